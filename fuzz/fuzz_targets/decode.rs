@@ -4,12 +4,12 @@
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use waljet_pgoutput::{BlockMessage, Message, ReplicationMessage, StandbyStatusUpdate, StreamMessage};
+use waljet_pgoutput::{BlockMessage, PgOutputMessage, ReplicationMessage, StandbyStatusUpdate, StreamMessage};
 
 fuzz_target!(|input: &[u8]| {
     let data = Bytes::copy_from_slice(input);
     let errors = [
-        Message::decode(data.clone()).err(),
+        PgOutputMessage::decode(data.clone()).err(),
         StreamMessage::decode(data.clone()).err(),
         BlockMessage::decode(data.clone()).err(),
     ];

@@ -7,9 +7,9 @@ use std::iter::repeat;
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use waljet_pgoutput::{Oid, Value, Xid};
+use waljet_pgoutput::{Oid, ColumnValue, Xid};
 use waljet_event::{Lsn, Subject, Timestamp, headers};
-use waljet_pipeline::{Assembler, CloudEventMode, CloudEventOptions, ColumnLayout, Columns, FromColumn, HeaderOptions, Moves, OutboundMessage, OutboxOptions, OutboxTable, Route, SourceChange, Step, TableLayout, UnsafeToken, row_headers};
+use waljet_pipeline::{Assembler, CloudEventMode, CloudEventOptions, ColumnLayout, Columns, FromColumn, HeaderOptions, Moves, OutboundMessage, OutboxOptions, OutboxTable, Route, SourceChange, AssemblerStep, TableLayout, UnsafeToken, row_headers};
 
 /// The columns of a row, in the order in which an input has them.
 const COLUMNS: [&str; 8] =
@@ -45,8 +45,8 @@ fn row(data: &Bytes) -> [SourceChange; 2] {
     let column = |name: &str| ColumnLayout { name: name.to_owned(), now: None, type_oid: Oid(25) };
     let (outbox, moves, columns) = (Some("public.outbox".into()), Moves::Never, COLUMNS.map(column).into());
     let layout = TableLayout { table: Oid(1), outbox, moves, columns, unclear: Vec::new() };
-    let values = data.splitn(COLUMNS.len(), |byte| *byte == 0xff).map(Value::Text);
-    let row = values.chain(repeat(Value::Null)).take(COLUMNS.len()).collect();
+    let values = data.splitn(COLUMNS.len(), |byte| *byte == 0xff).map(ColumnValue::Text);
+    let row = values.chain(repeat(ColumnValue::Null)).take(COLUMNS.len()).collect();
     [SourceChange::Layout(Box::new(layout)), SourceChange::Insert { table: Oid(1), row }]
 }
 
@@ -78,7 +78,7 @@ fuzz_target!(|input: &[u8]| {
     let mut changes = vec![SourceChange::Begin { commit_lsn: Lsn(32), commit_time: Timestamp(0), xid: Xid(1) }];
     if choice & 16 == 0 { changes.extend(row(&data)) } else { changes.push(logical(&data)) }
     for change in changes {
-        if let Step::Event(message) = assembler.step(change, data.len()).expect("the stream holds together") {
+        if let AssemblerStep::Event(message) = assembler.step(change, data.len()).expect("the stream holds together") {
             check(&message);
         }
     }

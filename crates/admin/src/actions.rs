@@ -18,13 +18,13 @@ use waljet_config::Config;
 use waljet_fault::Fault;
 use waljet_job::{Failure, halt};
 use waljet_ops::consumers::{Consumers, PauseRequest};
-use waljet_ops::dead_letters::{DeadLetters, Filter, Owner, Selection, ShowRequest};
+use waljet_ops::dead_letters::{DeadLetterOwner, DeadLetterSelection, DeadLetters, Filter, ShowRequest};
 use waljet_ops::error::{CONSUMER, DEAD_LETTER};
-use waljet_ops::targets::{TABLES, TARGET, Targets};
-use waljet_ops::{Caller, Effect, ExactJson, Outcome};
+use waljet_ops::targets::{TABLES, TARGET, TargetOperations};
+use waljet_ops::{Caller, Effect, ExactJson, OperationOutcome};
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::Decision;
-use waljet_supervisor::process::{self, Process};
+use waljet_supervisor::process::{self, RunningProcess};
 
 use crate::access::{self, Rejection, bad_request};
 use crate::error::ADMIN_TOKEN;
@@ -49,7 +49,7 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(6);
 /// The valid values of `{action}` in `/actions/{action}`.
 const ACTIONS: [&str; 4] = ["pause", "resume", "retry", "discard"];
 
-type ProcessState = State<Arc<Process>>;
+type ProcessState = State<Arc<RunningProcess>>;
 
 /// The body of a request.
 #[derive(Debug, Default, Deserialize)]
@@ -74,7 +74,7 @@ struct ActionRequest {
 }
 
 /// Routes the paths that need the token.
-pub(super) fn routes() -> Router<Arc<Process>> {
+pub(super) fn routes() -> Router<Arc<RunningProcess>> {
     Router::new()
         .route("/dead-letters", get(list))
         .route("/dead-letters/{number}", get(show_dead_letter))
@@ -123,7 +123,12 @@ async fn handle_action(
     })
 }
 
-async fn perform(process: &Process, action: &str, remote: IpAddr, request: Request) -> Result<Response, Rejection> {
+async fn perform(
+    process: &RunningProcess,
+    action: &str,
+    remote: IpAddr,
+    request: Request,
+) -> Result<Response, Rejection> {
     let config = &process.config;
     authorize(config, request.headers())?;
     access::require_json(request.headers())?;
@@ -159,8 +164,8 @@ async fn perform(process: &Process, action: &str, remote: IpAddr, request: Reque
         patience: CONFIRMATION_TIMEOUT,
     });
     let decision = match (action, target, types) {
-        ("pause", Some(name), _) => return respond_with_timeout(Targets::new(config).pause(name)).await,
-        ("resume", Some(name), _) => return respond_with_timeout(Targets::new(config).resume(name)).await,
+        ("pause", Some(name), _) => return respond_with_timeout(TargetOperations::new(config).pause(name)).await,
+        ("resume", Some(name), _) => return respond_with_timeout(TargetOperations::new(config).resume(name)).await,
         ("pause", None, Some(types)) => return respond_with_timeout(body_request.consumers(config).pause(types)).await,
         ("resume", None, Some(types)) => {
             return respond_with_timeout(body_request.consumers(config).resume(types)).await;
@@ -176,9 +181,9 @@ async fn perform(process: &Process, action: &str, remote: IpAddr, request: Reque
         }
     };
     let selection = match letters[..] {
-        [] if *all => Selection::Matching(Filter::default(), Effect::Confirmed),
+        [] if *all => DeadLetterSelection::Matching(Filter::default(), Effect::Confirmed),
         [] => return Err(bad_request("expected the numbers of dead letters in \"letters\"")),
-        _ => Selection::AnyOf(letters.clone()),
+        _ => DeadLetterSelection::AnyOf(letters.clone()),
     };
     respond_with_timeout(async { body_request.dead_letters(config).await?.decide(decision, selection, caller).await })
         .await
@@ -198,9 +203,9 @@ impl ActionRequest {
     async fn dead_letters<'a>(&self, config: &'a Config) -> Result<DeadLetters<'a>, Failure> {
         let consumers = self.consumers(config);
         let owner = match (&self.consumer, &self.target) {
-            (Some(name), _) => Owner::Consumer(&consumers, name),
-            (None, Some(name)) => Owner::Target(name),
-            (None, None) => Owner::Relay,
+            (Some(name), _) => DeadLetterOwner::Consumer(&consumers, name),
+            (None, Some(name)) => DeadLetterOwner::Target(name),
+            (None, None) => DeadLetterOwner::Relay,
         };
         Ok(DeadLetters::of(config, owner).await?.report)
     }
@@ -245,11 +250,11 @@ fn caller_name(name: &str, remote: IpAddr) -> String {
 /// Runs an operation with a timeout that expires before the connection is closed, and converts the result to a
 /// response.
 pub(super) async fn respond_with_timeout<R: Serialize>(
-    operation: impl Future<Output = Result<Outcome<R>, Failure>>,
+    operation: impl Future<Output = Result<OperationOutcome<R>, Failure>>,
 ) -> Result<Response, Rejection> {
     let faults = match timeout(OPERATION_TIMEOUT, operation).await {
-        Ok(Ok(Outcome { report, faults, .. })) if faults.is_empty() => return Ok(respond(&report)),
-        Ok(Ok(Outcome { faults, .. }) | Err(Failure { faults, .. })) => faults,
+        Ok(Ok(OperationOutcome { report, faults, .. })) if faults.is_empty() => return Ok(respond(&report)),
+        Ok(Ok(OperationOutcome { faults, .. }) | Err(Failure { faults, .. })) => faults,
         Err(_) => Vec::new(),
     };
     let timed_out = format!("PostgreSQL or NATS did not respond within {} s", OPERATION_TIMEOUT.as_secs());

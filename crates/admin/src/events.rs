@@ -15,7 +15,7 @@ use waljet_event::check_pattern;
 use waljet_ops::Operation;
 use waljet_ops::timers::{self, Filter};
 use waljet_ops::trace::{self, EventName, SearchRequest, TraceRequest, Wanted};
-use waljet_supervisor::process::Process;
+use waljet_supervisor::process::RunningProcess;
 
 use crate::access::{Rejection, bad_request};
 use crate::actions::{authorize, respond_with_timeout};
@@ -32,12 +32,12 @@ const EVENT_SCAN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limits concurrent searches, so that many viewers cannot overload the servers that the relay depends on.
 static SEARCH_PERMITS: Semaphore = Semaphore::const_new(2);
 
-pub(super) fn routes() -> Router<Arc<Process>> {
+pub(super) fn routes() -> Router<Arc<RunningProcess>> {
     Router::new().route("/event", get(event)).route("/events", get(events)).route("/timers", get(waiting_timers))
 }
 
 /// Traces one event. An unknown id is not an error: the response has the state `unknown`.
-async fn event(State(process): State<Arc<Process>>, head: Parts) -> Result<Response, Rejection> {
+async fn event(State(process): State<Arc<RunningProcess>>, head: Parts) -> Result<Response, Rejection> {
     authorize(&process.config, &head.headers)?;
     let event = match (parameter(&head.uri, "id"), sequence(&head.uri, "sequence")?) {
         (Some(id), None) => EventName::Id(id),
@@ -49,7 +49,7 @@ async fn event(State(process): State<Arc<Process>>, head: Parts) -> Result<Respo
 }
 
 /// Lists the events with an id or of an aggregate, or else the newest ones.
-async fn events(State(process): State<Arc<Process>>, head: Parts) -> Result<Response, Rejection> {
+async fn events(State(process): State<Arc<RunningProcess>>, head: Parts) -> Result<Response, Rejection> {
     authorize(&process.config, &head.headers)?;
     // An HTML form also submits its empty fields.
     let filled = |name| parameter(&head.uri, name).filter(|value| !value.is_empty());
@@ -65,7 +65,7 @@ async fn events(State(process): State<Arc<Process>>, head: Parts) -> Result<Resp
 }
 
 /// Lists the timers that fire next.
-async fn waiting_timers(State(process): State<Arc<Process>>, head: Parts) -> Result<Response, Rejection> {
+async fn waiting_timers(State(process): State<Arc<RunningProcess>>, head: Parts) -> Result<Response, Rejection> {
     authorize(&process.config, &head.headers)?;
     let filled =
         ["type", "aggregate", "tenant"].map(|name| parameter(&head.uri, name).filter(|value| !value.is_empty()));

@@ -27,7 +27,7 @@ use waljet_fault::Fault;
 use waljet_job::error::START;
 use waljet_job::halt;
 use waljet_pipeline::log_fault;
-use waljet_supervisor::process::{CompanionHandles, MainPart, Process};
+use waljet_supervisor::process::{CompanionHandles, MainPart, RunningProcess};
 
 use crate::error::ADMIN_LISTEN;
 use crate::listener::{CONNECTION_TTL, LimitedListener, Remote};
@@ -77,7 +77,7 @@ impl Admin {
         };
         let has_token = config.admin_token.is_some() || config.deliver.token.is_some();
         let config = Arc::clone(config);
-        let admin = Self::serve(listener, listen, || Process::start(config, main, others));
+        let admin = Self::serve(listener, listen, || RunningProcess::start(config, main, others));
         let admin = admin.map_err(|error| halt(START, "could not start the admin endpoint").cause(error))?;
         let address = admin.address;
         info!(%address, "admin endpoint listens");
@@ -96,7 +96,7 @@ impl Admin {
     fn serve(
         listener: TcpListener,
         listen: &str,
-        process: impl FnOnce() -> Process + Send + 'static,
+        process: impl FnOnce() -> RunningProcess + Send + 'static,
     ) -> io::Result<Self> {
         let address = listener.local_addr()?;
         // On a loopback address, the `Host` header is checked against this name to prevent DNS rebinding.

@@ -13,7 +13,7 @@ use serde_json::json;
 use waljet_fault::{Invocation, plain_text};
 use waljet_ops::json_text;
 use waljet_ops::status::STANDBY_TOO;
-use waljet_supervisor::process::{Health, Process, Readiness};
+use waljet_supervisor::process::{Health, Readiness, RunningProcess};
 
 use crate::http::{JSON, http_response, parameter};
 use crate::{access, actions, events, page, targets};
@@ -24,7 +24,7 @@ const TEXT: &str = "text/plain; charset=utf-8";
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4";
 
 /// Routes all paths. With a name, the header `Host` must have that name or a loopback name, except for `/livez`.
-pub(crate) fn router(process: Process, only_name: Option<Arc<str>>) -> Router {
+pub(crate) fn router(process: RunningProcess, only_name: Option<Arc<str>>) -> Router {
     let of_targets = process.deliverer().map(|deliverer| targets::routes(&process.config, deliverer));
     let invocation = process.config.relay.invocation.clone();
     Router::new()
@@ -66,12 +66,12 @@ async fn add_security_headers(mut response: Response) -> Response {
 }
 
 /// The liveness probe. If it fails, the process must be restarted.
-async fn livez(State(process): State<Arc<Process>>, headers: HeaderMap) -> Response {
+async fn livez(State(process): State<Arc<RunningProcess>>, headers: HeaderMap) -> Response {
     health(&headers, "live", process.health(Readiness::Working).dead, None)
 }
 
 /// The readiness probe: reports whether events are flowing, or why not.
-async fn readyz(State(process): State<Arc<Process>>, uri: Uri, headers: HeaderMap) -> Response {
+async fn readyz(State(process): State<Arc<RunningProcess>>, uri: Uri, headers: HeaderMap) -> Response {
     let readiness = match uri.query() {
         Some(STANDBY_TOO) => Readiness::StandbyToo,
         Some(STOPPED_TOO) => Readiness::StoppedToo,
@@ -93,16 +93,16 @@ fn health(headers: &HeaderMap, word: &str, reason: Option<&str>, reason_code: Op
     http_response(code, TEXT, format!("{}\n", plain_text(reason.unwrap_or(word))))
 }
 
-async fn status(State(process): State<Arc<Process>>) -> Response {
+async fn status(State(process): State<Arc<RunningProcess>>) -> Response {
     http_response(StatusCode::OK, JSON, json_text(&process.status().await))
 }
 
-async fn overview(State(process): State<Arc<Process>>, uri: Uri) -> Response {
+async fn overview(State(process): State<Arc<RunningProcess>>, uri: Uri) -> Response {
     let search = parameter(&uri, "search").unwrap_or_default();
     http_response(StatusCode::OK, JSON, json_text(&process.overview(&search).await))
 }
 
-async fn metrics(State(process): State<Arc<Process>>) -> Response {
+async fn metrics(State(process): State<Arc<RunningProcess>>) -> Response {
     match process.metrics().await {
         Ok(text) => http_response(StatusCode::OK, PROMETHEUS_TEXT, text),
         Err(error) => {

@@ -22,7 +22,7 @@ use waljet_config::Config;
 use waljet_fault::Fault;
 use waljet_job::{Failure, halt};
 use waljet_ops::targets::{AttemptReport, CREDENTIALS, EVENT, MASTER_KEY, TARGET};
-use waljet_ops::{Caller, Outcome, json_text};
+use waljet_ops::{Caller, OperationOutcome, json_text};
 use waljet_supervisor::deliverer::DelivererHandle;
 
 use self::limiter::{Customer, PERMIT_TIMEOUT, RequestLimiter};
@@ -115,7 +115,7 @@ impl Routes {
     }
 }
 
-fn respond(result: Result<Outcome<impl Serialize>, Failure>) -> Result<Response, Rejection> {
+fn respond(result: Result<OperationOutcome<impl Serialize>, Failure>) -> Result<Response, Rejection> {
     let fault = match result {
         Ok(outcome) => return Ok(http_response(StatusCode::OK, JSON, json_text(&outcome.report))),
         Err(failure) => failure.faults.into_iter().next(),

@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use waljet_admin::Admin;
 use waljet_admin::error::ADMIN_LISTEN;
 use waljet_fault::Fault;
-use waljet_relay::service::{OnGap, Service};
+use waljet_relay::service::{OnGap, RelayService};
 use waljet_supervisor::process::{CompanionHandles, MainPart};
 
 fn start(listen: &str) -> Result<Option<Admin>, Fault> {
@@ -20,7 +20,7 @@ fn start(listen: &str) -> Result<Option<Admin>, Fault> {
         admin.token = '0123456789abcdef'";
     let config =
         Arc::new(waljet_config::Config { admin_listen: Some(listen.to_owned()), ..waljet_config::parsed(text) });
-    let relay = Service::new(&config.relay, OnGap::AsConfigured)?;
+    let relay = RelayService::new(&config.relay, OnGap::AsConfigured)?;
     Admin::start(&config, MainPart::Relay(relay.handle()), CompanionHandles::default())
 }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use waljet_fault::Invocation;
-use waljet_jetstream::{Auth, LaneOptions, ModeChoice, NatsOptions, StreamOptions, TlsOptions};
+use waljet_jetstream::{Auth, ModeChoice, NatsOptions, PublisherOptions, StreamOptions, TlsOptions};
 use waljet_pipeline::poll::{LEASE, PollOptions};
 use waljet_pipeline::recovery::InDoubt;
 use waljet_pipeline::{
@@ -63,7 +63,7 @@ pub(super) fn build(values: &Effective) -> Config {
             notes: values.bool("nats.notes") || values.has_own_nats,
             ..StreamOptions::default()
         },
-        lane: LaneOptions {
+        lane: PublisherOptions {
             mode: match values.text("publisher.mode").as_str() {
                 "atomic" => ModeChoice::Atomic,
                 "fast" => ModeChoice::Fast,
@@ -76,7 +76,7 @@ pub(super) fn build(values: &Effective) -> Config {
             has_keys: outbox.tables.iter().all(|table| table.columns.aggregate_id != table.columns.id),
             window: values.size("window.max_events"),
             ack_timeout: values.duration("publisher.ack_timeout"),
-            ..LaneOptions::default()
+            ..PublisherOptions::default()
         },
         window: WindowOptions {
             max_events: values.size("window.max_events"),

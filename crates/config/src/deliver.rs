@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use waljet_deliver::{
-    ATTEMPTS_AGE, Access, AfterDeadLetter, BodyForm, ConfiguredTarget, IpNet, KeySource, Limits, Options, Ordering,
-    Signature, TargetOptions, check_proxy, check_url,
+    ATTEMPTS_AGE, AfterDeadLetter, BodyForm, ConfiguredTarget, DelivererOptions, DeliveryLimits, IpNet, KeySource,
+    NetworkAccess, Ordering, Signature, TargetOptions, check_proxy, check_url,
 };
 use waljet_event::check_pattern;
 use waljet_fault::Fault;
@@ -25,7 +25,7 @@ const TARGETS: &str = "targets";
 #[derive(Clone, Debug)]
 pub struct Deliver {
     /// The options passed to the deliverer.
-    pub options: Options,
+    pub options: DelivererOptions,
     /// `deliver.listen`; `None` if it is off.
     pub listen: Option<Listen>,
     /// `deliver.token`. Without it, the `/targets` HTTP routes are disabled.
@@ -84,14 +84,14 @@ pub(super) fn check(values: &Effective) -> Vec<Fault> {
 pub(super) fn build(values: &Effective) -> Deliver {
     // `halt` is treated as `park` here, because it would let one customer stop deliveries to all others.
     let passes = values.is("dead_letter.order", "pass");
-    let options = Options {
+    let options = DelivererOptions {
         master_key: (values.exposed("deliver.master_key").map(KeySource::Value))
             .or_else(|| values.path("deliver.master_key_file").map(KeySource::File)),
         access: row_access(values),
         max_concurrency: values.number("deliver.max_concurrency") as u32,
         max_rate: values.text_if("deliver.max_rate").and_then(|rate| rate.parse().ok()),
         replays: values.list("deliver.replays"),
-        limits: Limits {
+        limits: DeliveryLimits {
             requests: values.size("deliver.max_requests"),
             first_pause: values.duration("deliver.retry_initial"),
             longest_pause: values.duration("deliver.retry_max"),
@@ -99,7 +99,7 @@ pub(super) fn build(values: &Effective) -> Deliver {
             longest_outage: values.duration("deliver.max_outage"),
             after_dead_letter: if passes { AfterDeadLetter::Pass } else { AfterDeadLetter::Park },
             failed_events: values.size("dead_letter.max_events"),
-            ..Limits::default()
+            ..DeliveryLimits::default()
         },
         keep_discarded: values.duration("dead_letter.keep"),
         keep_attempts: values.has_own_nats.then(|| keep_attempts(values)),
@@ -136,21 +136,21 @@ fn target(values: &Effective, number: usize) -> ConfiguredTarget {
     ConfiguredTarget { name: values.text(&path("name")), options, access: target_access(values, &path) }
 }
 
-fn row_access(values: &Effective) -> Access {
-    Access {
+fn row_access(values: &Effective) -> NetworkAccess {
+    NetworkAccess {
         allow_networks: networks(values, "deliver.allow_networks"),
         allow_http: values.bool("deliver.allow_http"),
         timeout: values.duration("deliver.timeout"),
         authorities: values.path("deliver.ca"),
         proxy: values.exposed("deliver.proxy"),
-        ..Access::default()
+        ..NetworkAccess::default()
     }
 }
 
 /// Returns the network permissions of a target in `[[targets]]`, which include those of targets in the database table.
-fn target_access(values: &Effective, path: &dyn Fn(&str) -> String) -> Access {
+fn target_access(values: &Effective, path: &dyn Fn(&str) -> String) -> NetworkAccess {
     let of_rows = row_access(values);
-    Access {
+    NetworkAccess {
         allow_networks: [of_rows.allow_networks, networks(values, &path("allow_networks"))].concat(),
         allow_http: of_rows.allow_http || values.bool(&path("allow_http")),
         allow_low_ports: true,
@@ -220,7 +220,8 @@ mod tests {
     #[test]
     fn the_proxy_of_all_targets_does_not_turn_the_address_filter_off() {
         let file = FILE.replace("allow_networks = []", "proxy = 'http://u:s3cret@all.internal:3128'");
-        let route = |access: &Access| (access.proxy.clone().unwrap().contains("all.internal"), access.trusts_proxy);
+        let route =
+            |access: &NetworkAccess| (access.proxy.clone().unwrap().contains("all.internal"), access.trusts_proxy);
         let shared = parsed(&file).deliver.options;
         let own = parsed(&format!("{file}proxy = 'http://own.internal'")).deliver.options;
         let routes = [&shared.access, &shared.targets[0].access, &own.targets[0].access].map(route);

@@ -1,6 +1,6 @@
 //! `[dispatch]`: the settings of `waljet dispatch`.
 
-use waljet_dispatch::Options;
+use waljet_dispatch::DispatcherOptions;
 use waljet_relay::RelayOptions;
 
 use super::libpq;
@@ -11,7 +11,7 @@ use super::values::Listen;
 #[derive(Clone, Debug)]
 pub struct Dispatch {
     /// The options passed to the dispatcher.
-    pub options: Options,
+    pub options: DispatcherOptions,
     /// Whether `dispatch.databases` is set.
     pub names_databases: bool,
     /// `dispatch.listen`; `None` if it is off.
@@ -21,7 +21,7 @@ pub struct Dispatch {
 pub(crate) fn build(values: &Effective, relay: &RelayOptions) -> Dispatch {
     let databases = libpq::databases(values, "dispatch.databases");
     let names_databases = !databases.is_empty();
-    let options = Options {
+    let options = DispatcherOptions {
         databases: or_default(databases, &[relay.source.connect.direct()]),
         journal: relay.against_refill().is_none().then(|| relay.source.connect.clone()),
         has_notes: relay.stream.notes,

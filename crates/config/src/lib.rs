@@ -257,7 +257,7 @@ pub fn parsed(text: &str) -> Config {
 mod tests {
     use std::time::Duration;
 
-    use waljet_jetstream::{Auth, LaneOptions, NatsOptions, Secret, StreamOptions};
+    use waljet_jetstream::{Auth, NatsOptions, PublisherOptions, Secret, StreamOptions};
     use waljet_pipeline::{CloudEventMode, Columns, FromColumn, HeaderOptions, RetryOptions, WindowOptions};
 
     use super::*;
@@ -272,7 +272,7 @@ mod tests {
         assert_eq!((columns.columns.len(), columns.assumed.len()), (5, 3));
         assert_eq!(config.relay.nats, NatsOptions::default());
         assert_eq!(config.relay.stream, StreamOptions::default());
-        assert_eq!(config.relay.lane, LaneOptions::default());
+        assert_eq!(config.relay.lane, PublisherOptions::default());
         assert_eq!(config.relay.window, WindowOptions::default());
         assert_eq!(config.relay.retry, RetryOptions::default());
         let sent = FromColumn::Unclaimed;

@@ -32,7 +32,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use waljet_fault::Fault;
-use waljet_jetstream::trial::TrialStream;
+use waljet_jetstream::test_stream::TestStream;
 use waljet_job::error::ABORTED;
 use waljet_job::{Failure, Job, Reporter, Shutdown, halt};
 use waljet_postgres::{ConnectOptions, SqlSession};
@@ -103,7 +103,7 @@ pub fn test_consumer<'a>(
         session.first_column("run the query of --effects", &request.effects).await?;
         let database = DatabaseProxy::start(&request.database).await?;
         let stream =
-            TrialStream::create(&relay.nats, &relay.stream.stream, relay.stream.subject_space.filters()).await?;
+            TestStream::create(&relay.nats, &relay.stream.stream, relay.stream.subject_space.filters()).await?;
         let test = Test { request, seed, events, session, database, stream, reporter };
         let report = test.run(&mut shutdown).await;
         let name = test.stream.name().to_owned();
@@ -123,7 +123,7 @@ struct Test<'a> {
     /// Reads the consumer's database directly.
     session: SqlSession,
     database: DatabaseProxy,
-    stream: TrialStream,
+    stream: TestStream,
     reporter: &'a dyn Reporter,
 }
 

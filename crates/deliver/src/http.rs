@@ -29,7 +29,7 @@ mod tests;
 mod tls_budget;
 mod wire;
 
-pub(crate) use client::{Client, TlsSettings, replaced};
+pub(crate) use client::{Client, TlsCache, replaced};
 pub(crate) use dns::Resolver;
 pub(crate) use files::max_requests;
 pub(crate) use response::HttpResponse;

@@ -21,7 +21,7 @@ pub use self::filter::Mismatch;
 use crate::credentials::{CredentialStatus, Credentials, NewCredentials, SealedCredentials};
 use crate::endpoint::Endpoint;
 use crate::error::CREDENTIALS;
-use crate::http::{Client, Resolver, TlsSettings};
+use crate::http::{Client, Resolver, TlsCache};
 use crate::options::{DelivererOptions, Rate};
 use crate::rules::{Policy, TargetId, Time};
 use crate::signing::MasterKey;
@@ -44,7 +44,7 @@ impl PreparedSettings {
     /// Reads the files.
     pub fn new(options: DelivererOptions) -> Result<Self, Fault> {
         let key = MasterKey::of(options.master_key.as_ref())?;
-        let (mut of_configured, mut tls) = (HashMap::new(), TlsSettings::default());
+        let (mut of_configured, mut tls) = (HashMap::new(), TlsCache::default());
         for target in &options.targets {
             let named =
                 |fault: Fault| Fault { message: format!("target {:?}: {}", target.name, fault.message), ..fault };

@@ -293,13 +293,13 @@ impl<'a> Declarations<'a> {
             let what = format!("database {} is behind a pooler, expected a direct connection", name(self.options));
             Fault::new(POOLER, what)
                 .hint("set dispatch.databases to the URL of the PostgreSQL server itself, not the pooler")
-        } else if ServerError::is_behind(&fault, UNDEFINED_TABLE) {
+        } else if ServerError::has_sqlstate(&fault, UNDEFINED_TABLE) {
             let what = format!(
                 "database {} has no functions for workers: the consumer tables are not installed",
                 name(self.options)
             );
             Fault::new(TABLES, what).hint(hint!("create them with: {}", command("init --consumer --database URL")))
-        } else if ServerError::is_behind(&fault, INSUFFICIENT_PRIVILEGE) {
+        } else if ServerError::has_sqlstate(&fault, INSUFFICIENT_PRIVILEGE) {
             let role = waljet_fault::shell_option("--dispatcher", self.options.user());
             fault.hint(hint!(
                 "to grant the missing privileges, run this as the owner of schema waljet: {}",

@@ -30,12 +30,12 @@ use serde::Deserialize;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use waljet_engine::database::{Abandoned, JobChanges, OwnerStatus};
-use waljet_engine::keeper::{Job, Keeper, Reply};
+use waljet_engine::db_writer::{DbJob, DbReply, DbWriter};
+use waljet_engine::executor::OwnershipEnd;
 use waljet_engine::lifecycle::Halt;
-use waljet_engine::outlet::End;
 use waljet_engine::renewal::Owners;
-use waljet_engine::rules::{Limits, Origin, Retries};
-use waljet_engine::service::{Service, Start, stopped};
+use waljet_engine::rules::{DeclarationOrigin, Retries, SchedulerLimits};
+use waljet_engine::service::{ConsumerService, StartPosition, stopped};
 use waljet_engine::sql::Pool;
 use waljet_event::Timestamp;
 use waljet_event::headers::parse_commit_time;
@@ -80,9 +80,9 @@ pub(crate) struct DeclaredConsumer {
 }
 
 impl DeclaredConsumer {
-    fn start(&self) -> Start {
+    fn start(&self) -> StartPosition {
         let since = self.types.0.values().min().copied().flatten();
-        since.map_or(Start::First, |since| Start::At(since.saturating_sub(CLOCK_SKEW)))
+        since.map_or(StartPosition::First, |since| StartPosition::At(since.saturating_sub(CLOCK_SKEW)))
     }
 
     /// Looks up in the relay's journal which sequence the stream had reached at the declaration, if the consumer's own
@@ -91,20 +91,20 @@ impl DeclaredConsumer {
         if !self.is_new || self.stream_marks.iter().any(|mark| mark.stream == stream) {
             return;
         }
-        let journal = JournalTable::new(journal, "", None).only_reading();
+        let journal = JournalTable::new(journal, "", None).read_only();
         let found = timeout(JOURNAL_TIMEOUT, journal.sequences_at(stream, Timestamp(self.declared_at))).await;
         let mark = |(created, sequence)| StreamMark { stream: stream.to_owned(), created, sequence };
         self.stream_marks.extend(found.into_iter().flatten().flatten().map(mark));
     }
 
-    fn origin(&self, stream: &str) -> Origin {
+    fn origin(&self, stream: &str) -> DeclarationOrigin {
         // After a restore, a type can count from before the declaration that the database knows.
         if let Some(&time) = self.types.0.values().flatten().min().filter(|since| **since < self.declared_at) {
-            return Origin { time, mark: None };
+            return DeclarationOrigin { time, mark: None };
         }
         let marks = self.stream_marks.iter().filter(|mark| mark.stream == stream);
         let mark = marks.filter_map(|mark| Some((parse_commit_time(&mark.created)?.0, mark.sequence))).max();
-        Origin { time: self.declared_at, mark }
+        DeclarationOrigin { time: self.declared_at, mark }
     }
 }
 
@@ -183,11 +183,11 @@ impl Dispatcher {
     ///
     /// The consumer cannot continue. A gap is recorded in the database, so that an operator can accept it.
     pub(crate) fn run(self, database: impl Pool) -> BoxFuture<'static, Result<(), Fault>> {
-        let db_writer = Keeper::new(database, &self.consumer.borrow().name);
+        let db_writer = DbWriter::new(database, &self.consumer.borrow().name);
         Box::pin(self.serve(db_writer))
     }
 
-    async fn serve(self, db_writer: Keeper) -> Result<(), Fault> {
+    async fn serve(self, db_writer: DbWriter) -> Result<(), Fault> {
         let Self {
             consumer: last_read,
             changes,
@@ -207,12 +207,12 @@ impl Dispatcher {
         if let Some(journal) = journal {
             Box::pin(consumer.learn_marks(journal, &broker.stream)).await;
         }
-        let usual = Limits::new(usize::MAX, Retries::default());
-        let mut service = Service {
+        let usual = SchedulerLimits::new(usize::MAX, Retries::default());
+        let mut service = ConsumerService {
             start: consumer.start(),
             origin: Some(consumer.origin(&broker.stream)),
             name: consumer.name,
-            limits: Limits { queued_bytes: queued_bytes.unwrap_or(usual.queued_bytes), ..usual },
+            limits: SchedulerLimits { queued_bytes: queued_bytes.unwrap_or(usual.queued_bytes), ..usual },
             abandoned: Abandoned::All,
             replays: consumer.replays,
             accepted: consumer.accepted_gaps,
@@ -230,19 +230,20 @@ impl Dispatcher {
         let db_writer = service.keeper.clone();
         let mut drained = None;
         let ended = async {
-            let Some((takeover, mut lanes)) = service.open(takeover).await? else { return Ok(End::TakenOver) };
-            let Reply::Issuer(issuer) = db_writer.clone().perform(Job::Issue(owned, takeover.position)).await? else {
-                return Ok(End::TakenOver);
+            let Some((takeover, mut lanes)) = service.open(takeover).await? else { return Ok(OwnershipEnd::TakenOver) };
+            let DbReply::Issuer(issuer) = db_writer.clone().perform(DbJob::Issue(owned, takeover.position)).await?
+            else {
+                return Ok(OwnershipEnd::TakenOver);
             };
-            let Reply::Declaration(declaration) = db_writer.clone().perform(Job::Declaration(owned)).await? else {
-                return Ok(End::TakenOver);
+            let DbReply::Declaration(declaration) = db_writer.clone().perform(DbJob::Declaration(owned)).await? else {
+                return Ok(OwnershipEnd::TakenOver);
             };
             // The database may have been restored while this process was a standby. Lost types have to be restored
             // first.
             let declared = &declaration.subscription.types;
             let types = Types(declared.iter().map(|own| (own.range.pattern.clone(), own.range.since)).collect());
             if !types.lacking(&last_read.borrow().types).0.is_empty() {
-                return Ok(End::TakenOver);
+                return Ok(OwnershipEnd::TakenOver);
             }
             // Stop at once: finding the event of an unsure type again would take seconds, in which the consumer would
             // look healthy.
@@ -251,14 +252,14 @@ impl Dispatcher {
             if let Some(halt) = halts.find(|halt| halt.gap == declaration.gap) {
                 return Err(halt);
             }
-            let Reply::Handover(handover) = db_writer.clone().perform(Job::ReadHandover(owned)).await? else {
-                return Ok(End::TakenOver);
+            let DbReply::Handover(handover) = db_writer.clone().perform(DbJob::ReadHandover(owned)).await? else {
+                return Ok(OwnershipEnd::TakenOver);
             };
             // An unreadable handover is ignored. That loses only the pauses in it.
             let handover = handover.and_then(|(json, age)| Some((serde_json::from_str(&json).ok()?, age)));
-            let Reply::Jobs(table) = db_writer.clone().perform(Job::SyncJobs(owned, JobChanges::default())).await?
+            let DbReply::Jobs(table) = db_writer.clone().perform(DbJob::SyncJobs(owned, JobChanges::default())).await?
             else {
-                return Ok(End::TakenOver);
+                return Ok(OwnershipEnd::TakenOver);
             };
             let (jobs, now) = (table.unwrap_or_default().jobs, ownership.since.elapsed());
             let initial_state =
@@ -277,19 +278,19 @@ impl Dispatcher {
             );
             owners.add(&ownership);
             match service.own(ownership, &takeover, lanes, &mut workers).await? {
-                End::UnsureType(declared) => Err(hints::unsure_type(&service.name, &declared)),
-                End::Stopped => {
+                OwnershipEnd::UnsureType(declared) => Err(hints::unsure_type(&service.name, &declared)),
+                OwnershipEnd::Stopped => {
                     drained = Some(workers.release());
-                    Ok(End::Stopped)
+                    Ok(OwnershipEnd::Stopped)
                 }
                 end => Ok(end),
             }
         };
-        let ended: Result<End, Halt> = ended.await;
+        let ended: Result<OwnershipEnd, Halt> = ended.await;
         let gap = ended.as_ref().err().and_then(|halt| halt.gap.clone());
         let (handover, long_jobs) = drained.unzip();
-        let report = Job::Report { owned, status: OwnerStatus::default(), gap };
-        service.release(handover.into_iter().chain([report, Job::Release(owned)])).await;
+        let report = DbJob::Report { owned, status: OwnerStatus::default(), gap };
+        service.release(handover.into_iter().chain([report, DbJob::Release(owned)])).await;
         drop(stop_reason);
         if let Some((jobs, transport)) = long_jobs {
             Box::pin(former_owner::report_jobs(jobs, transport, db_writer)).await?;

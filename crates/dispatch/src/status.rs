@@ -8,7 +8,7 @@ use async_nats::Client;
 use async_nats::connection::State;
 use serde::Serialize;
 use tokio::sync::watch;
-use waljet_engine::database::{Failures, HandlerResults, Report};
+use waljet_engine::database::{Failures, HandlerResults, OwnerReport};
 use waljet_engine::rules::AttemptCounts;
 use waljet_fault::{Fault, Hint};
 
@@ -73,7 +73,7 @@ pub struct ConsumerStatus {
     /// How many attempts the successful events have needed, since this process became the owner.
     pub attempts: AttemptCounts,
     /// The limits of the handlers, and why events wait.
-    pub report: Report,
+    pub report: OwnerReport,
 }
 
 /// What a process does for a consumer.

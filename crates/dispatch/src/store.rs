@@ -250,9 +250,9 @@ fn subjects(row: &Row) -> Result<Vec<String>, tokio_postgres::Error> {
 }
 
 fn with_hint(fault: Fault, role: &str) -> Fault {
-    if ServerError::is_behind(&fault, INSUFFICIENT_PRIVILEGE) && fault.remedy != Remedy::Grant {
+    if ServerError::has_sqlstate(&fault, INSUFFICIENT_PRIVILEGE) && fault.remedy != Remedy::Grant {
         with_grant(fault, role)
-    } else if ServerError::is_behind(&fault, LOCK_NOT_AVAILABLE) {
+    } else if ServerError::has_sqlstate(&fault, LOCK_NOT_AVAILABLE) {
         fault.hint(
             "a transaction of the consumer is still open, so nothing was changed: try again, or stop the service first",
         )

@@ -14,7 +14,7 @@ use waljet_event::{Timestamp, headers};
 use waljet_fault::{Fault, shell_word};
 use waljet_pipeline::error::REFILL;
 use waljet_pipeline::journal::upkeep::LISTED;
-use waljet_pipeline::journal::{Call, Copies, Entry, JournaledStream, Messages, Origin, StreamState};
+use waljet_pipeline::journal::{Call, Copies, EntryOrigin, JournalEntry, JournaledStream, Messages, StreamState};
 use waljet_stream::{Message, RefillNote, note_copies, stored_subjects};
 
 use crate::connect::api::{ClusterInfo, JetStreamApi, StreamInfo, nanos};
@@ -270,7 +270,7 @@ impl JournaledStream for StreamOfJournal {
         })
     }
 
-    fn entry_at(&self, sequence: u64) -> Call<'_, Option<Option<Entry>>> {
+    fn entry_at(&self, sequence: u64) -> Call<'_, Option<Option<JournalEntry>>> {
         Box::pin(async move {
             let api = self.api()?;
             let own = self.own_subjects(&api.state(self.name()).await?);
@@ -485,20 +485,20 @@ fn is_full(StreamInfo { config, state, .. }: &StreamInfo, largest: u64) -> bool 
 }
 
 /// Returns the journal entry for a message, if it is an event from any relay. `own` are this relay's subjects.
-fn entry(message: &Message, own: &[String]) -> Option<Entry> {
+fn entry(message: &Message, own: &[String]) -> Option<JournalEntry> {
     let header = |name| message.headers.get(name);
     if header(headers::REPLAY).is_some() {
         return None;
     }
     // The id of another relay's event must not match a row in this relay's outbox.
     let is_own = own.iter().any(|filter| subject::covers(filter, &message.subject));
-    Some(Entry {
+    Some(JournalEntry {
         sequence: message.position.sequence,
         id: headers::decoded(header(headers::MSG_ID).filter(|_| is_own).unwrap_or_default()).as_ref().into(),
         position: header(headers::POSITION)?.parse().ok()?,
         commit_time: header(headers::COMMIT_TIME).and_then(headers::parse_commit_time).unwrap_or_default(),
         stored_at: Timestamp(message.position.stored_at),
-        origin: Origin::of(header(headers::DEAD_LETTER)),
+        origin: EntryOrigin::of(header(headers::DEAD_LETTER)),
         shape: 0,
     })
 }

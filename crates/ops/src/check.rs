@@ -14,7 +14,7 @@ use waljet_deliver::error::SETTINGS;
 use waljet_fault::Remedy::StartRelay;
 use waljet_fault::{Action, Check, Code, Finding, Hint};
 use waljet_postgres::error::{COLUMN_MISSING, SLOT_MISSING};
-use waljet_postgres::{Duty, SharedControl, risks, subscribers};
+use waljet_postgres::{Duty, SharedControlConnection, risks, subscribers};
 use waljet_relay::preflight::Preflight;
 use waljet_tls::Weakness;
 
@@ -90,7 +90,7 @@ impl CheckResult {
 pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
     Box::pin(async move {
         let duties = Box::pin(roles::Duties::of(config, with)).await;
-        let mut preflight = Preflight::make(&config.relay, &SharedControl::default()).await;
+        let mut preflight = Preflight::make(&config.relay, &SharedControlConnection::default()).await;
         preflight.compare_checkpoint(&config.relay).await;
         let mut runs = false;
         if config.servers.is_store_elsewhere {

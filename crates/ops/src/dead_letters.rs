@@ -13,7 +13,7 @@ mod waiting;
 
 use serde::Serialize;
 use waljet_config::Config;
-use waljet_deliver::Targets;
+use waljet_deliver::TargetStore;
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_relay::dead_letters::RelayDeadLetters;
@@ -108,7 +108,7 @@ impl<'a> DeadLetters<'a> {
                     DeadLetterBackend::Consumer(tables.keeping(config.relay.dead_letters.keep), consumer)
                 }
                 DeadLetterOwner::Target(name) => {
-                    let targets = Targets::new(&config.relay.source.connect);
+                    let targets = TargetStore::new(&config.relay.source.connect);
                     DeadLetterBackend::Target(targets.clone(), targets.named(name).await?.0)
                 }
             };

@@ -25,10 +25,10 @@ use waljet_postgres::error::{PUBLICATION_MISSING, TABLE_MISSING};
 use waljet_postgres::installation::{copied_at, is_complete, remove_mark};
 use waljet_postgres::presence::{self, Variable};
 use waljet_postgres::provision::TableForm;
-use waljet_postgres::slot::{DEFAULT_CREATE_WAIT, LONG_CREATE_WAIT};
+use waljet_postgres::slot::{DEFAULT_CREATE_TIMEOUT, LONG_CREATE_TIMEOUT};
 use waljet_postgres::{
-    Done, ExistingRows, Failover, Grant, Outcome, ProvisionOptions, ProvisionTable, TableName, relay_grants, standby,
-    subscribers,
+    ExistingRows, Failover, Grant, ProvisionOptions, ProvisionTable, StepOutcome, StepResult, TableName, relay_grants,
+    standby, subscribers,
 };
 use waljet_relay::retention::cleans_up;
 use waljet_relay::{CheckpointStore, DeadLetterStore, RelayOptions, gap, takeover};
@@ -95,13 +95,13 @@ pub enum InitStep<'a> {
     Revoked(&'a str),
 }
 
-impl<'a> From<&'a Done> for InitStep<'a> {
-    fn from(done: &'a Done) -> Self {
+impl<'a> From<&'a StepResult> for InitStep<'a> {
+    fn from(done: &'a StepResult) -> Self {
         match &done.outcome {
-            Outcome::Created => Self::Created(&done.what),
-            Outcome::Existed => Self::Exists(&done.what),
-            Outcome::Outdated(hint) => Self::Outdated(&done.what, hint),
-            Outcome::Replaced => Self::Replaced(&done.what),
+            StepOutcome::Created => Self::Created(&done.what),
+            StepOutcome::Existed => Self::Exists(&done.what),
+            StepOutcome::Outdated(hint) => Self::Outdated(&done.what, hint),
+            StepOutcome::Replaced => Self::Replaced(&done.what),
         }
     }
 }
@@ -377,7 +377,7 @@ impl InitRequest {
     }
 
     fn create_wait(&self) -> Duration {
-        if self.is_command { DEFAULT_CREATE_WAIT } else { LONG_CREATE_WAIT }
+        if self.is_command { DEFAULT_CREATE_TIMEOUT } else { LONG_CREATE_TIMEOUT }
     }
 
     /// Like [`options`](Self::options), but leaves the slot out if a backfill or the relay creates it.

@@ -14,9 +14,9 @@ use waljet_job::{Exit, Failure, Job, Reporter, Shutdown, halt};
 use waljet_pipeline::Survey;
 use waljet_postgres::error::REPLAY_WINDOW;
 use waljet_relay::RelayOptions;
-use waljet_relay::assemble::Views;
-use waljet_relay::drive::Ended;
-use waljet_relay::replay::{self, CopyIds, From, Omitted, Prepared, Published, ReplayRequest};
+use waljet_relay::assemble::StatusViews;
+use waljet_relay::drive::RunOutcome;
+use waljet_relay::replay::{self, CopyIds, From, Omitted, PreparedReplay, Published, ReplayRequest};
 
 use crate::problem::counted;
 use crate::{HOW_TO_ASK, OperationOutcome};
@@ -96,7 +96,7 @@ struct PublishCounts {
 pub struct Replay {
     /// What the replay would publish.
     pub plan: ReplayPlan,
-    prepared: Prepared,
+    prepared: PreparedReplay,
     /// Whether the events are selected by id or aggregate.
     names_events: bool,
     is_strict: bool,
@@ -177,7 +177,7 @@ impl Replay {
             let to_continue =
                 hint!("to continue without duplicates: {}", command(format!("replay {} --yes", plan.again)));
             let (events, began, mut progress) = (plan.events, Instant::now(), reporter.begin("replay"));
-            let mut show = |views: &Views| {
+            let mut show = |views: &StatusViews| {
                 progress.show(views.settled().min(events), events);
                 progress.waits_for(views.reason());
             };
@@ -214,13 +214,13 @@ impl Replay {
                 )
             });
             let unfinished = match (ended, plan.events.saturating_sub(views.settled())) {
-                (Ended::Done, 0) => None,
-                (Ended::Done, left) if plan.from == From::Journal => Some(hint!(
+                (RunOutcome::Done, 0) => None,
+                (RunOutcome::Done, left) if plan.from == From::Journal => Some(hint!(
                     "{left} events could not be published: they have expired meanwhile, or the stream does \
                      not accept them"
                 )),
-                (Ended::Done, left) => Some(hint!("{left} events could not be published; the log says why")),
-                (Ended::Stopped, _) => Some(to_continue),
+                (RunOutcome::Done, left) => Some(hint!("{left} events could not be published; the log says why")),
+                (RunOutcome::Stopped, _) => Some(to_continue),
             };
             plan.partial |= plan.rows_removed || unfinished.is_some() || dropped > 0;
             let exit = match unfinished {
@@ -351,7 +351,7 @@ impl ReplayPlan {
         hint!("the table may still have their rows: {}", command(format!("replay --until {until}")))
     }
 
-    fn of(prepared: &Prepared) -> Self {
+    fn of(prepared: &PreparedReplay) -> Self {
         let found = &prepared.found;
         let Survey { events, bytes, first, last, refused } = found.survey;
         let (stream, subjects) = prepared.destination();

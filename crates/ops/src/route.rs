@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use serde::Serialize;
 use waljet_job::Job;
-use waljet_pipeline::{Selection, SurveyedEvent, survey};
+use waljet_pipeline::{ReplaySelection, SurveyedEvent, survey};
 use waljet_postgres::{ReplayRows, TableSource};
 use waljet_relay::RelayOptions;
 use waljet_relay::replay::replay_tables;
@@ -55,7 +55,7 @@ pub fn sample(relay: &RelayOptions, rows: u32) -> Job<'_, OperationOutcome<Vec<R
             last: Some(rows),
         };
         let (mut source, _) = TableSource::replay(&rows).await?;
-        let (everything, mut events) = (Selection { to: source.end(), ..Selection::default() }, Vec::new());
+        let (everything, mut events) = (ReplaySelection { to: source.end(), ..ReplaySelection::default() }, Vec::new());
         survey(&mut source, relay.message_options(), &everything, |found| events.push(RoutedEvent::of(found)), |_| {})
             .await?;
         let client = waljet_jetstream::connect(&relay.nats).await?;

@@ -108,7 +108,7 @@ pub fn seek(relay: &RelayOptions, request: SeekRequest) -> Operation<'_, SeekPos
         });
         let filter_warning = if confirmed.is_ok() {
             let subjects = request.subject.as_deref().map_or_else(|| space.clone(), Into::into);
-            waljet_jetstream::place_consumer(&client, nats, (stream, &subjects), &name, before.as_ref(), to).await?
+            waljet_jetstream::seek_consumer(&client, nats, (stream, &subjects), &name, before.as_ref(), to).await?
         } else {
             None
         };

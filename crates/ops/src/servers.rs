@@ -12,7 +12,7 @@ mod table;
 
 use waljet_config::database_url::exported;
 use waljet_config::secret::printable_urls;
-use waljet_config::{Config, Inputs, Kept, NATS_URL, has_pghost_beside_url};
+use waljet_config::{Config, Inputs, LegacyServerRules, NATS_URL, has_pghost_beside_url};
 use waljet_fault::Fault;
 use waljet_job::{Failure, Job, Reporter, halt};
 
@@ -67,7 +67,7 @@ impl Choice {
     pub fn preliminary(mut inputs: Inputs, load: Load<'_>) -> Result<Self, Failure> {
         let config = load(&inputs).or_else(|failure| {
             for (database, nats) in [(false, true), (true, false), (true, true)] {
-                inputs.kept = Kept { database, nats };
+                inputs.kept = LegacyServerRules { database, nats };
                 let could_help = (!database || has_pghost_beside_url()) && (!nats || exported(NATS_URL).is_some());
                 if could_help && let Ok(config) = load(&inputs) {
                     return Ok(config);
@@ -104,7 +104,7 @@ impl Choice {
         exported(NATS_URL).is_some() || waljet_config::read(&self.inputs).0.is_given("nats.url")
     }
 
-    fn with(&self, kept: Kept, load: Load<'_>) -> Result<Self, Failure> {
+    fn with(&self, kept: LegacyServerRules, load: Load<'_>) -> Result<Self, Failure> {
         let inputs = Inputs { kept, ..self.inputs.clone() };
         Ok(Self { config: load(&inputs)?, inputs })
     }

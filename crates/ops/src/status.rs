@@ -14,7 +14,7 @@ use waljet_fault::{Check, Fault, Finding, Hint, Remedy, hint};
 use waljet_jetstream::ModeChoice;
 use waljet_jetstream::error::UNREACHABLE;
 use waljet_job::Exit;
-use waljet_pipeline::poll::Lease;
+use waljet_pipeline::poll::LeaseStore;
 use waljet_postgres::error::SLOT_MISSING;
 use waljet_postgres::{CatchUpLock, PolledDatabase, SlotState, risks, slot};
 use waljet_relay::{RelayOptions, checkpoint, gap, journal};

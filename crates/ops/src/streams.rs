@@ -80,7 +80,7 @@ impl Streams {
             Some(client) => Access::Nats(self.requests(client), name),
             None => Access::Archive(self.only_archive(name)?, &self.space),
         };
-        Stream::observe_with(access, space, after, waljet_jetstream::failed).await
+        Stream::observe_with(access, space, after, waljet_jetstream::read_fault).await
     }
 
     /// Opens a stream with the same view that the owner of a consumer with these subjects has.

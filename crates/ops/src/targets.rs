@@ -12,7 +12,7 @@ use tokio::sync::OnceCell;
 use tokio::time::timeout;
 use waljet_config::Config;
 pub use waljet_deliver::error::{CREDENTIALS, EVENT, MASTER_KEY, TABLES, TARGET};
-use waljet_deliver::{Attempt, Prepared, Source, TargetOptions, TargetRow, TargetStatus, Time};
+use waljet_deliver::{Attempt, EventSource, PreparedSettings, TargetOptions, TargetRow, TargetStatus, Time};
 pub use waljet_deliver::{AttemptQuery, KEPT_ATTEMPTS, NewCredentials};
 use waljet_event::Timestamp;
 use waljet_fault::Remedy::StartDeliverer;
@@ -42,8 +42,8 @@ const COUNT_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub struct TargetOperations<'a> {
     pub(crate) config: &'a Config,
-    pub(crate) store: waljet_deliver::Targets,
-    pub(crate) source: Arc<OnceCell<Source>>,
+    pub(crate) store: waljet_deliver::TargetStore,
+    pub(crate) source: Arc<OnceCell<EventSource>>,
     pub(crate) viewer: Viewer,
 }
 
@@ -53,7 +53,7 @@ pub(crate) enum Viewer {
     /// An operator, who sees all targets.
     Operator,
     /// A service. It sees only targets from the table, of `tenant` if set, and uses the keys of a running deliverer.
-    Service { tenant: Option<String>, prepared: Arc<Prepared> },
+    Service { tenant: Option<String>, prepared: Arc<PreparedSettings> },
 }
 
 /// A target with its settings and its state.
@@ -169,15 +169,15 @@ impl<'a> TargetOperations<'a> {
     /// the table, or only those of one tenant.
     pub fn of_service(
         config: &'a Config,
-        (store, source): (waljet_deliver::Targets, Arc<OnceCell<Source>>),
-        (tenant, prepared): (Option<String>, Arc<Prepared>),
+        (store, source): (waljet_deliver::TargetStore, Arc<OnceCell<EventSource>>),
+        (tenant, prepared): (Option<String>, Arc<PreparedSettings>),
     ) -> Self {
         Self { config, store, source, viewer: Viewer::Service { tenant, prepared } }
     }
 
     /// Creates the operations for an operator. Connects on first use.
     pub fn new(config: &'a Config) -> Self {
-        let store = waljet_deliver::Targets::new(&config.relay.source.connect);
+        let store = waljet_deliver::TargetStore::new(&config.relay.source.connect);
         Self { config, store, source: Arc::default(), viewer: Viewer::Operator }
     }
 
@@ -410,7 +410,7 @@ impl<'a> TargetOperations<'a> {
         Attempt { event_id, event_type, response, ..*attempt }
     }
 
-    fn prepared(&self) -> Result<Arc<Prepared>, Failure> {
+    fn prepared(&self) -> Result<Arc<PreparedSettings>, Failure> {
         match &self.viewer {
             Viewer::Operator => prepared(self.config).map(Arc::new),
             Viewer::Service { prepared, .. } => Ok(Arc::clone(prepared)),

@@ -13,7 +13,7 @@ use waljet_fault::{Check, Fault, Finding, Hint, hint};
 use waljet_job::units::format_duration;
 use waljet_postgres::error::PRIVILEGE;
 pub use waljet_postgres::timers::{Filter, Timer};
-use waljet_postgres::timers::{Late, MOST_COUNTED, Plan, TimerOptions, Timers};
+use waljet_postgres::timers::{Late, MAX_COUNTED, TimerOptions, TimerPlan, Timers};
 use waljet_relay::{RelayOptions, TimerMode};
 
 pub use self::list::{TimerEntry, TimerListing, list};
@@ -110,7 +110,7 @@ async fn read(timers: &Timers) -> Result<TimerSample, Fault> {
     };
     let mut sample = TimerSample { late, block_reason: None };
     if sample.late.as_ref().is_none_or(|late| late.overdue_seconds >= OVERDUE_SECONDS)
-        && let Plan::Blocked(fault) = timers.plan().await?
+        && let TimerPlan::Blocked(fault) = timers.plan().await?
         && (fault.code != PRIVILEGE || timers.has_role_of_relay().await?)
     {
         sample.block_reason = Some((fault.message, fault.advice.unwrap_or_default()));
@@ -164,7 +164,7 @@ fn unread(why: impl Into<Hint>) -> Problem {
 fn count(timers: u64) -> String {
     match timers {
         1 => "1 timer is".to_owned(),
-        MOST_COUNTED.. => format!("{MOST_COUNTED} or more timers are"),
+        MAX_COUNTED.. => format!("{MAX_COUNTED} or more timers are"),
         _ => format!("{timers} timers are"),
     }
 }

@@ -3,7 +3,7 @@
 use futures_util::future::BoxFuture;
 use tokio::sync::OnceCell;
 use waljet_config::Config;
-use waljet_deliver::{Attempt, AttemptLog, Prepared, Source, TargetRow, Targets};
+use waljet_deliver::{Attempt, AttemptLog, EventSource, PreparedSettings, TargetRow, TargetStore};
 use waljet_fault::Fault;
 use waljet_job::Failure;
 use waljet_pipeline::FromColumn;
@@ -12,23 +12,23 @@ use waljet_stream::reader::Stream;
 use crate::streams::Streams;
 
 /// Reads the master key and the files of targets.
-pub fn prepared(config: &Config) -> Result<Prepared, Failure> {
+pub fn prepared(config: &Config) -> Result<PreparedSettings, Failure> {
     // The usual hint would create another key, with which no receiver could verify a request.
     let lacks_key = config.servers.is_store_elsewhere && config.deliver.options.master_key.is_none();
     let hint = "the database does not have the master key; set WALJET_DELIVER__MASTER_KEY to the key of waljet serve";
-    Prepared::new(config.deliver.options.clone())
+    PreparedSettings::new(config.deliver.options.clone())
         .map_err(|fault| Failure::usage([if lacks_key { fault.hint(hint) } else { fault }]))
 }
 
 /// Connects to NATS. The future borrows nothing, so it can run on another thread.
-pub fn source(config: &Config) -> impl Future<Output = Result<Source, Fault>> + Send + use<> {
+pub fn source(config: &Config) -> impl Future<Output = Result<EventSource, Fault>> + Send + use<> {
     let (nats, stream) = (config.relay.nats.clone(), &config.relay.stream);
     let (name, subjects) = (stream.stream.clone(), stream.subject_space.clone());
     let journal = config.dispatch.options.journal_for_readers();
     let archive = waljet_relay::journal::archive(&config.relay);
     async move {
         let client = Box::pin(waljet_jetstream::connect(&nats)).await?;
-        Ok(Source::new(client, &nats.js_prefix(), (&name, &subjects)).with_journal(journal).with_archive(archive))
+        Ok(EventSource::new(client, &nats.js_prefix(), (&name, &subjects)).with_journal(journal).with_archive(archive))
     }
 }
 
@@ -45,7 +45,7 @@ pub(crate) fn events(config: &Config) -> BoxFuture<'static, Result<Stream, Fault
 /// Reads the last attempts of a target, the oldest one first. It connects to NATS only if they may be there.
 pub(crate) async fn attempts(
     config: &Config,
-    (targets, nats): (&Targets, &OnceCell<Source>),
+    (targets, nats): (&TargetStore, &OnceCell<EventSource>),
     target: &TargetRow,
 ) -> Result<Vec<Attempt>, Fault> {
     if config.relay.has_own_broker {

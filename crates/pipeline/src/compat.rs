@@ -12,8 +12,8 @@ pub(crate) mod root {
     pub use crate::DeadLetterOutcome as Outcome;
     pub use crate::DeliveryReport as Delivery;
     pub use crate::EventPositions as Places;
+    pub use crate::PipelineStatus as Status;
     pub use crate::RelayComponent as Part;
-    pub use crate::RelayStatus as Status;
     pub use crate::ReplaySelection as Selection;
     pub use crate::SnapshotAtLsn as Horizon;
     pub use crate::StatusChange as Change;
@@ -84,7 +84,7 @@ pub(crate) mod source {
 }
 
 pub(crate) mod status {
-    pub use crate::status::RelayStatus as Status;
+    pub use crate::status::PipelineStatus as Status;
     pub use crate::status::StatusTracker as Monitor;
     pub use crate::status::StatusTrackerOptions as MonitorOptions;
 }

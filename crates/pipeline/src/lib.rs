@@ -110,7 +110,7 @@ pub use repeats::FailureLog;
 pub use retry::{Backoff, DEFAULT_MAX_BACKOFF, DEFAULT_MIN_BACKOFF, RetryOptions};
 pub use sink::{Ack, Opened, Placement, PublisherMode, Rejection, Sink, StoredIds};
 pub use source::{ChangeSource, ColumnLayout, Frame, Moves, SnapshotAtLsn, SourceChange, TableLayout, Visible};
-pub use status::{ConnectionState, EventCounts, RelayStatus, StatusTracker, StatusTrackerOptions};
+pub use status::{ConnectionState, EventCounts, PipelineStatus, StatusTracker, StatusTrackerOptions};
 pub use store_check::{dead_letter_store_check, store_check};
 pub use stream_mark::{StoredEvent, StreamMark, StreamSample};
 pub use tick::{aligned_interval, next_aligned_tick};

@@ -1,6 +1,6 @@
 //! All metrics of the pipeline: names, labels and help texts.
 //!
-//! Gauges are set from a [`RelayStatus`](crate::RelayStatus) when they are read, so that both always agree.
+//! Gauges are set from a [`PipelineStatus`](crate::PipelineStatus) when they are read, so that both always agree.
 //! `docs/reference/metrics.md` describes them all.
 
 mod by_label;

@@ -1,4 +1,4 @@
-//! Tracks the state of the pipeline. The health probes, the metrics and the status page all use one [`RelayStatus`]
+//! Tracks the state of the pipeline. The health probes, the metrics and the status page all use one [`PipelineStatus`]
 //! snapshot.
 
 mod lag;
@@ -31,7 +31,7 @@ const LIVENESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A snapshot of a pipeline.
 #[derive(Clone, Debug, Serialize)]
-pub struct RelayStatus {
+pub struct PipelineStatus {
     /// Whether events are published, or would be if there were any.
     pub ready: bool,
     /// Why not.
@@ -277,7 +277,7 @@ impl StatusTracker {
 
     /// Returns a snapshot.
     #[must_use]
-    pub fn status(&self) -> RelayStatus {
+    pub fn status(&self) -> PipelineStatus {
         let now = Instant::now();
         let state = self.lock();
         let mut window = state.window;
@@ -299,7 +299,7 @@ impl StatusTracker {
             duplicate: self.metrics.duplicate.get(),
             skipped: self.metrics.skipped.get(),
         };
-        RelayStatus {
+        PipelineStatus {
             ready: why.is_none(),
             code: why.as_ref().map(|why| why.code.to_owned()),
             hint: why.as_ref().and_then(|why| why.hint.clone()),

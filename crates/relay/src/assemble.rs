@@ -10,13 +10,13 @@ use std::sync::{Arc, Mutex, OnceLock};
 use prometheus::Registry;
 use tokio::sync::watch;
 use waljet_fault::Fault;
-use waljet_jetstream::{JetStreamSink, LaneOptions, Matching};
+use waljet_jetstream::{JetStreamSink, Matching, PublisherOptions};
 use waljet_job::error::START;
 use waljet_job::{halt, now};
-use waljet_pipeline::journal::{Cache, Recorder, ReplayRoom};
+use waljet_pipeline::journal::{Cache, Recorder, ReplayCreditSource};
 use waljet_pipeline::{
-    DeadLetterOptions, Metrics, Monitor, MonitorOptions, NoDeadLetters, Pipeline, PipelineOptions, ReplayWindow,
-    Republish, Source,
+    ChangeSource, DeadLetterOptions, Metrics, NoDeadLetters, Pipeline, PipelineOptions, ReplayWindow, Republish,
+    StatusTracker, StatusTrackerOptions,
 };
 use waljet_postgres::{SharedConnection, SourceState};
 
@@ -116,7 +116,7 @@ struct RelayParts<S> {
 }
 
 /// Builds a relay from its parts; connects to nothing.
-fn assemble_with<S: Source>(
+fn assemble_with<S: ChangeSource>(
     config: &RelayOptions,
     parts: RelayParts<S>,
     gap: Gap,
@@ -127,16 +127,16 @@ fn assemble_with<S: Source>(
     let metrics = Metrics::register(&registry).and_then(|metrics| metrics.with_labels(&registry, config.labels));
     let relay_metrics = RelayMetrics::register(&registry, config).map_err(fault)?;
     let database = config.source.connect.addresses();
-    let options = MonitorOptions {
+    let options = StatusTrackerOptions {
         window: config.window,
         source: database.clone(),
         sink: config.nats.describe(),
         changes: process.changes.clone(),
         clock: now,
     };
-    let status_tracker = Arc::new(Monitor::new(metrics.map_err(fault)?, options));
-    let lane = LaneOptions { matching: parts.run.matching(), ..config.lane };
-    let sink = JetStreamSink::new(config.nats.clone(), config.stream.clone(), lane).beside(parts.replays);
+    let status_tracker = Arc::new(StatusTracker::new(metrics.map_err(fault)?, options));
+    let lane = PublisherOptions { matching: parts.run.matching(), ..config.lane };
+    let sink = JetStreamSink::new(config.nats.clone(), config.stream.clone(), lane).with_replay_status(parts.replays);
     let (endless, by_id) = (matches!(parts.run, RunMode::Continuous), matches!(parts.run, RunMode::CatchUp));
     // A replay does not write the journal. The running relay records the replay's copies.
     let recorder = journal::recorder(config, parts.shared, sink.stream_of_journal()).filter(|_| endless || by_id);
@@ -144,7 +144,7 @@ fn assemble_with<S: Source>(
         cache.trust_clients_until(process.consumers_restored_at());
     }
     let replay_capacity = journal::capacity(config).filter(|_| !endless && !by_id);
-    let replay_capacity = replay_capacity.map(|capacity| ReplayRoom::new(sink.stream_of_journal(), capacity));
+    let replay_capacity = replay_capacity.map(|capacity| ReplayCreditSource::new(sink.stream_of_journal(), capacity));
     let views = StatusViews {
         status_tracker: Arc::clone(&status_tracker),
         source: parts.watch,
@@ -194,7 +194,7 @@ fn assemble_with<S: Source>(
         pipeline = pipeline.with_journal(recorder);
     }
     if let Some(replay_capacity) = replay_capacity {
-        pipeline = pipeline.waiting_for_room(replay_capacity);
+        pipeline = pipeline.with_replay_credits(replay_capacity);
     }
     Ok(AssembledRelay { pipeline, views: Arc::new(views) })
 }

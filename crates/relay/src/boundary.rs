@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use waljet_fault::Fault;
 use waljet_pipeline::error::JOURNAL;
 use waljet_pipeline::journal::{Boundary, Journal, Survey, Surveyor};
-use waljet_pipeline::{Checkpoint, log_fault, next_beat};
+use waljet_pipeline::{Checkpoint, log_fault, next_aligned_tick};
 use waljet_postgres::{JournalTable, SharedConnection, survey_tables};
 
 use crate::assemble::StatusViews;
@@ -114,7 +114,7 @@ impl Surveyor for ServerSurveyor<'_> {
 
     async fn checkpoint_changed(&self) {
         loop {
-            sleep_until(next_beat(CHECKPOINT_POLL_INTERVAL)).await;
+            sleep_until(next_aligned_tick(CHECKPOINT_POLL_INTERVAL)).await;
             let stored = self.views.checkpoint();
             if stored.stream_sequence.is_some() && self.writes.swap(stored.writes, Ordering::Relaxed) != stored.writes {
                 return;

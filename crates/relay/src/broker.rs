@@ -4,7 +4,7 @@ use tokio::sync::OnceCell;
 use waljet_event::Position;
 use waljet_fault::Fault;
 use waljet_jetstream::Client;
-use waljet_pipeline::poll::Claim;
+use waljet_pipeline::poll::LeaseClaim;
 use waljet_pipeline::{BrokerView, DeadLetters, StreamMark};
 
 use crate::RelayOptions;
@@ -14,12 +14,12 @@ use crate::dead_letters::RelayDeadLetters;
 pub(crate) struct NatsStreamView<'a> {
     config: &'a RelayOptions,
     /// What a polling relay found when it began a catch-up.
-    claim: Option<&'a Claim>,
+    claim: Option<&'a LeaseClaim>,
     client: OnceCell<Client>,
 }
 
 impl<'a> NatsStreamView<'a> {
-    pub(crate) fn new(config: &'a RelayOptions, claim: Option<&'a Claim>) -> Self {
+    pub(crate) fn new(config: &'a RelayOptions, claim: Option<&'a LeaseClaim>) -> Self {
         Self { config, claim, client: OnceCell::new() }
     }
 
@@ -31,7 +31,7 @@ impl<'a> NatsStreamView<'a> {
 impl BrokerView for NatsStreamView<'_> {
     async fn stream(&self) -> Result<StreamMark, Fault> {
         let RelayOptions { nats, stream, .. } = self.config;
-        let now = waljet_jetstream::mark(self.client().await?, nats, stream).await?;
+        let now = waljet_jetstream::read_stream_mark(self.client().await?, nats, stream).await?;
         Ok(match self.claim {
             Some(claim) => claim.own_part(now),
             None => now,
@@ -43,7 +43,7 @@ impl BrokerView for NatsStreamView<'_> {
     }
 
     async fn is_whole(&self) -> Result<bool, Fault> {
-        waljet_jetstream::is_whole(self.client().await?, &self.config.nats, &self.config.stream.stream).await
+        waljet_jetstream::has_all_messages(self.client().await?, &self.config.nats, &self.config.stream.stream).await
     }
 
     fn dead_letters(&self) -> impl DeadLetters {

@@ -17,8 +17,8 @@ use waljet_fault::Remedy::AcceptGap;
 use waljet_fault::{Fault, hint};
 use waljet_job::{Job, Progress, Shutdown, halt};
 pub use waljet_pipeline::recovery::Policy;
-use waljet_pipeline::recovery::{Compare, Recovered, Recovery, Terms};
-use waljet_postgres::SharedControl;
+use waljet_pipeline::recovery::{Compare, Recovered, Recovery, RecoveryOptions};
+use waljet_postgres::SharedControlConnection;
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::installation::backfill;
 
@@ -56,7 +56,7 @@ pub struct PreparedCatchUp {
 pub fn prepare<'a>(
     config: &'a RelayOptions,
     new_slot: NewSlot,
-    options: Terms,
+    options: RecoveryOptions,
     process: &'a ProcessState,
 ) -> Job<'a, Option<PreparedCatchUp>, Fault> {
     Box::pin(async move {
@@ -77,12 +77,14 @@ pub fn prepare<'a>(
                 .asking_for(AcceptGap));
         }
         if !matches!(options.compare, Compare::Chosen | Compare::ChosenAfterExpiry) {
-            backfill::obstacle(&config.source, &SharedControl::default(), None).await?.map_or(Ok(()), Err)?;
+            backfill::block_reason(&config.source, &SharedControlConnection::default(), None)
+                .await?
+                .map_or(Ok(()), Err)?;
         }
         let servers = Box::pin(RecoveryServers::read(config, options.compare)).await?;
         // Everything is checked again: another relay may have published what was missing.
         let owner = Arc::new(Box::pin(RecoveryLock::acquire(&servers.config)).await?);
-        let options = Terms { compare: owner.compare(options.compare).await?, ..options };
+        let options = RecoveryOptions { compare: owner.compare(options.compare).await?, ..options };
         let mut servers = servers.owned_by(Arc::clone(&owner), new_slot);
         let recovery = tokio::select! {
             biased;
@@ -114,7 +116,7 @@ impl RecoveryServers {
         let (source, store) =
             (FiniteSource::Table(Box::new(self.take_source()?)), RelayCheckpointStore::Pass(recovery.pass_store()));
         let mut relay = assemble_finite(&self.config, source, store, RunMode::CatchUp, process)?;
-        relay.pipeline = relay.pipeline.knowing(recovery.take_rows());
+        relay.pipeline = relay.pipeline.with_known_rows(recovery.take_rows());
         let (stored, at) = recovery.since();
         let bytes = recovery.snapshot().at.lsn.bytes_since(stored);
         relay.views.set_catching_up(CatchingUp { first: None, bytes: Some(bytes), since: Some(at) });

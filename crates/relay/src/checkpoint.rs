@@ -6,7 +6,7 @@ use waljet_fault::{Action, Check, Fault};
 use waljet_pipeline::poll::PollCheckpoints;
 use waljet_pipeline::recovery::{PassStore, after_advance};
 use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, NoCheckpoints, Replace};
-use waljet_postgres::{CheckpointTable, PolledDatabase, SharedControl};
+use waljet_postgres::{CheckpointTable, PolledDatabase, SharedControlConnection};
 
 use self::bucket::NatsStore;
 #[doc(hidden)]
@@ -30,17 +30,17 @@ pub enum RelayCheckpointStore {
 
 impl RelayCheckpointStore {
     /// Creates the configured store. `control` is the source's control connection, if there is one.
-    pub fn new(config: &RelayOptions, control: SharedControl) -> Self {
+    pub fn new(config: &RelayOptions, control: SharedControlConnection) -> Self {
         Self::named(config, &config.source.slot, control)
     }
 
     /// Returns the entry of the configured store that holds the count of the dead letters kept in JetStream.
     pub fn for_dead_letter_count(config: &RelayOptions) -> Self {
         // No slot has a slash in its name.
-        Self::named(config, &format!("{}/dead-letters", config.source.slot), SharedControl::default())
+        Self::named(config, &format!("{}/dead-letters", config.source.slot), SharedControlConnection::default())
     }
 
-    fn named(config: &RelayOptions, name: &str, control: SharedControl) -> Self {
+    fn named(config: &RelayOptions, name: &str, control: SharedControlConnection) -> Self {
         match config.checkpoint.store {
             CheckpointStore::Postgres => {
                 Self::Postgres(Box::new(CheckpointTable::new(config.source.connect.clone(), name, control)))
@@ -71,8 +71,8 @@ impl RelayCheckpointStore {
 /// Reads the checkpoint outside a running relay.
 pub fn load(config: &RelayOptions) -> Call<'_, Result<Option<Checkpoint>, Fault>> {
     Box::pin(async move {
-        match RelayCheckpointStore::new(config, SharedControl::default()) {
-            RelayCheckpointStore::Postgres(table) => table.look().await,
+        match RelayCheckpointStore::new(config, SharedControlConnection::default()) {
+            RelayCheckpointStore::Postgres(table) => table.load_read_only().await,
             store => store.load().await,
         }
     })
@@ -81,7 +81,7 @@ pub fn load(config: &RelayOptions) -> Call<'_, Result<Option<Checkpoint>, Fault>
 /// Like [`load`], but reads as the table's owner. `waljet init` must not lend a superuser's privileges to that owner.
 pub fn load_as_owner(config: &RelayOptions) -> Call<'_, Result<Option<Checkpoint>, Fault>> {
     Box::pin(async move {
-        match RelayCheckpointStore::new(config, SharedControl::default()) {
+        match RelayCheckpointStore::new(config, SharedControlConnection::default()) {
             RelayCheckpointStore::Postgres(table) => table.load_as_owner().await,
             store => store.load().await,
         }
@@ -91,7 +91,7 @@ pub fn load_as_owner(config: &RelayOptions) -> Call<'_, Result<Option<Checkpoint
 /// Records that the operator moved the slot. If there is no store, nothing is stored.
 pub fn record_advance(config: &RelayOptions, to: Confirmed) -> Call<'_, Result<(), Fault>> {
     Box::pin(async move {
-        let store = RelayCheckpointStore::new(config, SharedControl::default());
+        let store = RelayCheckpointStore::new(config, SharedControlConnection::default());
         let stored = match store.load().await {
             Err(fault) if fault.action == Action::Halt => None,
             loaded => loaded?,

@@ -7,9 +7,11 @@ use waljet_event::Position;
 use waljet_fault::{Check, Fault};
 use waljet_jetstream::DeadLetterBucket;
 use waljet_job::now;
-use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, Edit, HistoryEntry, LossChecked, Outcome, Scope};
+use waljet_pipeline::dead_letter::{
+    DeadLetterOutcome, DeadLetterRecord, Decision, Edit, HistoryEntry, LossChecked, Scope,
+};
 use waljet_pipeline::{DeadLetter, DeadLetters, KnownDeadLetters, NoDeadLetters, OpenDeadLetter, StreamMark};
-use waljet_postgres::{DeadLetterTable, SharedControl};
+use waljet_postgres::{DeadLetterTable, SharedControlConnection};
 
 use crate::checkpoint::RelayCheckpointStore;
 use crate::{Call, DeadLetterStore, RelayOptions, boxed};
@@ -46,7 +48,7 @@ impl RelayDeadLetters {
     }
 
     /// Checks that the store is usable. Tables are read over the `shared` connection, if it is open.
-    pub(crate) async fn check(&self, shared: &SharedControl) -> Option<Check> {
+    pub(crate) async fn check(&self, shared: &SharedControlConnection) -> Option<Check> {
         match self {
             Self::Postgres(table) => Some(table.check(shared).await),
             Self::Nats(bucket) => Some(bucket.store().check().await),
@@ -123,7 +125,7 @@ impl DeadLetters for RelayDeadLetters {
         forward!(self, [Postgres, Nats, None], store => boxed(store.take(numbers, sequence)).await)
     }
 
-    async fn settle(&self, outcomes: &[(u64, Outcome)]) -> Result<(), Fault> {
+    async fn settle(&self, outcomes: &[(u64, DeadLetterOutcome)]) -> Result<(), Fault> {
         forward!(self, [Postgres, Nats, None], store => boxed(store.settle(outcomes)).await)
     }
 

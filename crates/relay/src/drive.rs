@@ -8,7 +8,7 @@ use waljet_fault::{Action, Code, Fault};
 use waljet_jetstream::error as nats;
 use waljet_job::{Failure, Shutdown, halt};
 use waljet_pipeline::error::{DEAD_LETTERS_FULL, DEAD_LETTERS_MISSING};
-use waljet_pipeline::{ConnectionState, Status};
+use waljet_pipeline::{ConnectionState, PipelineStatus};
 
 use crate::assemble::{AssembledRelay, StatusViews};
 #[doc(hidden)]
@@ -102,7 +102,7 @@ pub(crate) async fn drive(
 }
 
 /// Returns the fault that keeps the relay from publishing, if further retries cannot help.
-fn lasting_configuration_error(status: Status) -> Option<Fault> {
+fn lasting_configuration_error(status: PipelineStatus) -> Option<Fault> {
     // The dead-letter store can have a fault that blocks no event, so use only the fault that the status reports.
     let mut faults = status.sink.fault.into_iter().chain(status.dead_letters.fault);
     let fault = faults.find(|fault| status.code.as_deref() == Some(fault.code))?;

@@ -13,7 +13,7 @@ use waljet_pipeline::gap::{self, SlotView};
 use waljet_pipeline::{BrokerView, Checkpoint, Checkpoints, compare_stream, database_went_back, pending_gap};
 use waljet_postgres::error::{SLOT_INVALIDATED, SLOT_MISSING, WAL_REMOVED};
 use waljet_postgres::installation::Relays;
-use waljet_postgres::{SharedControl, SqlSession};
+use waljet_postgres::{SharedControlConnection, SqlSession};
 
 use crate::broker::NatsStreamView;
 use crate::checkpoint::{self, RelayCheckpointStore};
@@ -187,7 +187,7 @@ pub fn stream_loss(config: &RelayOptions) -> Call<'_, Option<Fault>> {
 /// Detects that the stream ends with an event that the database cannot have. A relay does not store this gap.
 async fn stream_ahead(config: &RelayOptions, stored: Option<Checkpoint>) -> Option<Fault> {
     let client = waljet_jetstream::connect(&config.nats).await.ok()?;
-    let now = waljet_jetstream::mark(&client, &config.nats, &config.stream).await.ok()?;
+    let now = waljet_jetstream::read_stream_mark(&client, &config.nats, &config.stream).await.ok()?;
     let last = now.event?;
     if stored.and_then(|stored| stored.stream).is_some_and(|known| known.includes(&now.created, last)) {
         return None;
@@ -212,7 +212,7 @@ async fn stream_ahead(config: &RelayOptions, stored: Option<Checkpoint>) -> Opti
 pub fn other_clusters_events(config: &RelayOptions) -> Call<'_, Option<Fault>> {
     Box::pin(async move {
         let client = waljet_jetstream::connect(&config.nats).await.ok()?;
-        let now = waljet_jetstream::mark(&client, &config.nats, &config.stream).await.ok()?;
+        let now = waljet_jetstream::read_stream_mark(&client, &config.nats, &config.stream).await.ok()?;
         let last = now.event?;
         let history = waljet_postgres::identify_preferring_sql(&config.source.connect).await.ok()?;
         if history.system_id == last.position.history.system_id {
@@ -302,7 +302,7 @@ pub fn find(config: &RelayOptions) -> Call<'_, Option<Fault>> {
         }
         // Read the slot first: a running relay saves a position before it advances the slot.
         let slot = waljet_postgres::slot::show(&config.source.connect, &config.source.slot).await.ok()?;
-        let store = RelayCheckpointStore::new(config, SharedControl::default());
+        let store = RelayCheckpointStore::new(config, SharedControlConnection::default());
         let stored = checkpoint::load_as_owner(config).await.ok()??;
         let history = waljet_postgres::identify_preferring_sql(&config.source.connect).await.ok()?;
         // Another check reports a publication that does not send the rows at all.

@@ -15,9 +15,9 @@ use std::time::Duration;
 
 use waljet_event::Timestamp;
 use waljet_fault::{Action, Fault};
-use waljet_jetstream::{Inherited, RefillNote, StreamOfJournal};
+use waljet_jetstream::{InheritedSettings, RefillNote, StreamOfJournal};
 use waljet_pipeline::journal::{
-    Change, Head, Holes, IdRule, Journal, Origin, OutboxRows, Reader, Recorder, find_holes, upkeep,
+    EntryOrigin, Head, Holes, IdRule, Journal, JournalChange, JournalReader, OutboxRows, Recorder, find_holes, upkeep,
 };
 use waljet_postgres::{JournalTable, SharedConnection};
 
@@ -85,16 +85,16 @@ async fn id_rules(config: &RelayOptions) -> Result<Vec<IdRule>, Fault> {
 
 /// Returns the settings and metadata that `waljet init` gives the stream if it has to create it now. If the journal
 /// covers a lost stream completely, the metadata marks the new stream as its continuation.
-pub fn for_new_stream(config: &RelayOptions) -> Call<'_, Result<Option<Inherited>, Fault>> {
+pub fn for_new_stream(config: &RelayOptions) -> Call<'_, Result<Option<InheritedSettings>, Fault>> {
     Box::pin(async move {
-        let Some(journal) = table(config, None).map(JournalTable::reading_as_owner) else { return Ok(None) };
+        let Some(journal) = table(config, None).map(JournalTable::read_as_owner) else { return Ok(None) };
         let head = usable_head(&journal).await?.filter(|head| head.stream == config.stream.stream);
-        let Some(head) = head else { return Ok(Some(Inherited::default())) };
+        let Some(head) = head else { return Ok(Some(InheritedSettings::default())) };
         let until = checkpoint::load_as_owner(config)
             .await?
             .and_then(|stored| stored.stream)
             .map_or(0, |mark| mark.last_sequence);
-        let mut inherited = Inherited::default();
+        let mut inherited = InheritedSettings::default();
         // Only waljet sets the built-in server's settings. A journal that is behind the checkpoint has outdated ones.
         if !config.has_own_broker && head.end >= until {
             inherited.settings = head.settings;
@@ -136,10 +136,10 @@ pub fn without_rows(config: &RelayOptions, after: u64) -> Call<'_, Result<Option
         if !reaches_checkpoint(config, &journal, Some(&head)).await? {
             return Ok(None);
         }
-        let mut reader = Reader::new(&journal, None, head.floor.max(after + 1)..=head.end);
+        let mut reader = JournalReader::new(&journal, None, head.floor.max(after + 1)..=head.end);
         let (mut tables, mut count) = (Tables::new(config), 0);
         while let Some(mut entries) = reader.next_entries().await? {
-            entries.retain(|entry| entry.origin == Origin::Row && !head.is_deleted(entry.sequence));
+            entries.retain(|entry| entry.origin == EntryOrigin::Row && !head.is_deleted(entry.sequence));
             count += tables.exist(&entries).await?.into_iter().filter(|exists| !exists).count() as u64;
         }
         Ok(Some(count + reader.unknown()))
@@ -164,7 +164,7 @@ pub(crate) async fn note_accepted(config: &RelayOptions, gap: Call<'_, Option<Fa
         return Ok(());
     };
     // The next boundary includes the rows that are given up, so that no later catch-up publishes them.
-    journal.change(Change::Boundary(None)).await?;
+    journal.change(JournalChange::Boundary(None)).await?;
     journal.note_given_up(&format!("{}-{}", gap.code, stored.confirmed.lsn), stored.at).await
 }
 

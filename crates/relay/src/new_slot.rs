@@ -7,7 +7,7 @@ use waljet_fault::{Action, Fault, Hint, hint};
 use waljet_pipeline::error::DROP_SLOT_WARNING;
 use waljet_pipeline::recovery::after_new_slot;
 use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, Replace};
-use waljet_postgres::{SharedControl, identify, slot};
+use waljet_postgres::{SharedControlConnection, identify, slot};
 
 use crate::checkpoint::RelayCheckpointStore;
 use crate::{Call, RelayOptions};
@@ -22,7 +22,8 @@ impl BeforeNewSlot {
     pub fn read(config: &RelayOptions) -> Call<'_, Self> {
         Box::pin(async move {
             let read = async {
-                let store @ RelayCheckpointStore::Nats(_) = RelayCheckpointStore::new(config, SharedControl::default())
+                let store @ RelayCheckpointStore::Nats(_) =
+                    RelayCheckpointStore::new(config, SharedControlConnection::default())
                 else {
                     return Ok(None);
                 };
@@ -55,6 +56,6 @@ impl BeforeNewSlot {
         let history = identify(&config.source.connect).await?;
         let slot = slot.and_then(|slot| slot.confirmed_flush).map(|lsn| Confirmed { history, lsn });
         let Some(gap) = slot.and_then(|slot| after_new_slot(stored, slot)) else { return Ok(()) };
-        RelayCheckpointStore::new(config, SharedControl::default()).save(&gap, Replace::Anything).await
+        RelayCheckpointStore::new(config, SharedControlConnection::default()).save(&gap, Replace::Anything).await
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use http::{HeaderMap, Uri};
 use waljet_event::Timestamp;
 use waljet_fault::{Fault, Invocation};
-use waljet_jetstream::{LaneOptions, ModeChoice, NatsOptions, StreamOptions};
+use waljet_jetstream::{ModeChoice, NatsOptions, PublisherOptions, StreamOptions};
 use waljet_pipeline::poll::PollOptions;
 use waljet_pipeline::recovery::InDoubt;
 use waljet_pipeline::{
@@ -50,7 +50,7 @@ pub struct RelayOptions {
     /// `[nats]`: the stream.
     pub stream: StreamOptions,
     /// `[publisher]`, and how many events of the window can be in flight.
-    pub lane: LaneOptions,
+    pub lane: PublisherOptions,
     /// `[window]`.
     pub window: WindowOptions,
     /// `[checkpoint]`.

@@ -4,7 +4,7 @@ use waljet_fault::{Action, Check, Code, Fault, Finding, Hint, Remedy, hint};
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_pipeline::error::{CHECKPOINT_MISSING, DEAD_LETTERS_MISSING, SAME_ID};
 use waljet_postgres::error::{PRIVILEGE, PUBLICATION_MISSING, SLOT_MISSING, TABLE_MISSING};
-use waljet_postgres::{CLEAN_UP, SharedConnection, SharedControl, TableName, check_clean_up};
+use waljet_postgres::{CLEAN_UP, SharedConnection, SharedControlConnection, TableName, check_clean_up};
 
 use crate::checkpoint::RelayCheckpointStore;
 use crate::dead_letters::RelayDeadLetters;
@@ -31,10 +31,10 @@ pub struct Preflight {
 
 impl Preflight {
     /// Checks both servers at the same time. The connection to the database is left in `control`.
-    pub fn make<'a>(config: &'a RelayOptions, control: &'a SharedControl) -> Call<'a, Self> {
+    pub fn make<'a>(config: &'a RelayOptions, control: &'a SharedControlConnection) -> Call<'a, Self> {
         Box::pin(async move {
             let postgres = waljet_postgres::check_with(&config.source, control, |shared| in_database(config, shared));
-            let nats = waljet_jetstream::check_with_lane(&config.nats, &config.stream, config.lane);
+            let nats = waljet_jetstream::check_with_publisher(&config.nats, &config.stream, config.lane);
             let in_broker = async {
                 let (checkpoint, letters) = check_stores(config, ServerKind::Nats, control).await;
                 checkpoint.into_iter().chain(letters)
@@ -139,7 +139,7 @@ impl Preflight {
 }
 
 /// Checks the stores that are in the database, over the `shared` connection.
-async fn in_database(config: &RelayOptions, shared: SharedControl) -> Vec<Check> {
+async fn in_database(config: &RelayOptions, shared: SharedControlConnection) -> Vec<Check> {
     let ((checkpoint, letters), journal) = tokio::join!(
         Box::pin(check_stores(config, ServerKind::Database, &shared)),
         Box::pin(journal::check_access(config, Some(SharedConnection::Control(shared.clone())))),
@@ -159,7 +159,7 @@ enum ServerKind {
 async fn check_stores(
     config: &RelayOptions,
     end: ServerKind,
-    shared: &SharedControl,
+    shared: &SharedControlConnection,
 ) -> (Option<Check>, Option<Check>) {
     let is_here = |is_in_broker: bool| is_in_broker == (end == ServerKind::Nats);
     let checkpoint = async {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use serde::Serialize;
 use waljet_event::Timestamp;
 use waljet_job::now;
-use waljet_pipeline::{Change, Changes, Part, Pause, Paused};
+use waljet_pipeline::{Pause, Paused, RelayComponent, StatusChange, StatusHistory};
 
 #[doc(hidden)]
 pub use crate::compat::process_state::*;
@@ -29,7 +29,7 @@ pub struct ProcessState {
     /// Pauses the relay.
     pub pause: Pause,
     /// Recent changes of state.
-    pub changes: Changes,
+    pub changes: StatusHistory,
     /// Whether the relay could take over from another one.
     pub(crate) standby: StandbyReadiness,
     /// Recent samples.
@@ -43,7 +43,7 @@ impl Default for ProcessState {
     fn default() -> Self {
         Self {
             pause: Pause::default(),
-            changes: Changes::new(now),
+            changes: StatusHistory::new(now),
             standby: StandbyReadiness::default(),
             samples: Arc::default(),
             started: now(),
@@ -72,7 +72,7 @@ pub struct StatusSample {
 pub struct ProcessHistory {
     started_at: Timestamp,
     paused: Option<Paused>,
-    changes: Vec<Change>,
+    changes: Vec<StatusChange>,
     samples: Samples,
 }
 
@@ -108,7 +108,7 @@ impl ProcessState {
 
     /// Adds an entry to the recent changes: something that happened to the process, or an operator's action.
     pub fn note(&self, what: impl Into<String>) {
-        self.changes.note(Part::Relay, None, what);
+        self.changes.note(RelayComponent::Relay, None, what);
     }
 
     /// Returns the pause and the recent history.

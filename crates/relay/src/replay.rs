@@ -26,7 +26,9 @@ use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint};
 use waljet_jetstream::{ModeChoice, SeekResult, SeekTarget};
 use waljet_job::{Job, Reporter, Shutdown, halt};
-use waljet_pipeline::{Columns, NoCheckpoints, OutboxTable, Places, PublishedEvents, Republish, Selection, Survey};
+use waljet_pipeline::{
+    Columns, EventPositions, NoCheckpoints, OutboxTable, PublishedEvents, ReplaySelection, Republish, Survey,
+};
 use waljet_postgres::error::COLUMN_MISSING;
 use waljet_postgres::{HeldReplayLock, ReplaySource, ReplayTable, TableName, TableSource};
 
@@ -95,7 +97,7 @@ enum Events {
         source: Box<ReplaySource>,
         /// Holds the WAL until the source has its own copy of the slot.
         kept: Box<ReplaySource>,
-        selection: Selection,
+        selection: ReplaySelection,
     },
     Journal(Box<Range>),
     Table(Box<TableSource>),
@@ -280,7 +282,7 @@ pub fn routed(mut config: RelayOptions, template: &str) -> Result<RelayOptions, 
             .hint("begin with fixed text and put fields in braces, such as replay.{aggregate_type}.{event_type}")
     })?;
     config.stream.subject_space = config.route.subject_space();
-    config.outbox = config.outbox.reading(&config.route.columns_of(""));
+    config.outbox = config.outbox.with_further_columns(&config.route.columns_of(""));
     Ok(config)
 }
 
@@ -320,13 +322,15 @@ impl PreparedReplay {
             let gone = Arc::<AtomicU64>::default();
             let (source, selection, places, _kept) = match events {
                 Events::Wal { source, kept, selection } => {
-                    (FiniteSource::Wal(source), selection, Places::Known, Some(kept))
+                    (FiniteSource::Wal(source), selection, EventPositions::Known, Some(kept))
                 }
                 Events::Journal(range) => {
                     let source = Box::new(range.read(config.clone(), Arc::clone(&gone)));
-                    (FiniteSource::Journal(source), request.filters(), Places::Known, None)
+                    (FiniteSource::Journal(source), request.filters(), EventPositions::Known, None)
                 }
-                Events::Table(source) => (FiniteSource::Table(source), Selection::default(), Places::Unknown, None),
+                Events::Table(source) => {
+                    (FiniteSource::Table(source), ReplaySelection::default(), EventPositions::Unknown, None)
+                }
             };
             let republish = Box::new(Republish { run, selection, places, rate: request.rate });
             let run = RunMode::Copy { republish, continued };

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tracing::debug;
 use waljet_fault::Fault;
 use waljet_jetstream::{ModeChoice, SinkWatch};
-use waljet_pipeline::{PublisherMode, beats};
+use waljet_pipeline::{PublisherMode, aligned_interval};
 use waljet_postgres::{HeldReplayLock, ReplayLock, SharedConnection, SourceOptions};
 
 use crate::RelayOptions;
@@ -60,7 +60,7 @@ impl ReplayHandshake {
         sink: watch::Receiver<SinkWatch>,
         is_reading: impl Fn() -> bool,
     ) -> Infallible {
-        let (mut acknowledgement, mut ticks) = (None, beats(REQUEST_POLL_INTERVAL));
+        let (mut acknowledgement, mut ticks) = (None, aligned_interval(REQUEST_POLL_INTERVAL));
         let (mode, is_requested) = (|| sink.borrow().mode, || *self.is_requested.borrow());
         loop {
             ticks.tick().await;

@@ -109,7 +109,7 @@ pub(crate) async fn run(config: &RelayOptions, views: &StatusViews) -> Infallibl
 }
 
 fn explain_foreign_key(fault: Fault) -> Fault {
-    if !ServerError::is_behind(&fault, FOREIGN_KEY_VIOLATION) {
+    if !ServerError::has_sqlstate(&fault, FOREIGN_KEY_VIOLATION) {
         return fault;
     }
     fault.hint("drop that foreign key, give it ON DELETE CASCADE or ON DELETE SET NULL, or unset retention.mode")

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use waljet_fault::Fault;
 use waljet_job::{Failure, Job, Reporter, Shutdown};
-use waljet_pipeline::beats;
+use waljet_pipeline::aligned_interval;
 use waljet_pipeline::error::NOT_DRAINED;
 use waljet_pipeline::recovery::{CatchUps, Policy};
 
@@ -57,7 +57,7 @@ impl RelayHandle {
     }
 
     async fn take_samples(&self) -> Infallible {
-        let mut ticks = beats(process_state::SAMPLE_INTERVAL);
+        let mut ticks = aligned_interval(process_state::SAMPLE_INTERVAL);
         loop {
             ticks.tick().await;
             self.views().sample();

@@ -8,10 +8,11 @@ use tokio::sync::watch;
 use waljet_event::Lsn;
 use waljet_fault::Fault;
 use waljet_jetstream::{NatsOptions, StreamOptions};
-use waljet_pipeline::poll::{PollSource, StreamState};
-use waljet_pipeline::{Confirmed, Frame, Identity, Resume, Source, StreamMark};
+use waljet_pipeline::poll::{PollSource, StreamStateReader};
+use waljet_pipeline::{ChangeSource, Confirmed, Frame, Identity, Resume, StreamMark};
 use waljet_postgres::{
-    PolledDatabase, ReplaySource, ReplicationSource, SharedConnection, SharedControl, SourceState, TableSource, slot,
+    PolledDatabase, ReplaySource, ReplicationSource, SharedConnection, SharedControlConnection, SourceState,
+    TableSource, slot,
 };
 
 use self::events::EventSource;
@@ -35,8 +36,8 @@ impl RelaySource {
     pub fn new(config: &RelayOptions) -> (Self, watch::Receiver<SourceState>, RelayCheckpointStore) {
         if !config.polls() {
             let source = ReplicationSource::new(config.source.clone());
-            let (watch, store) = (source.watch(), RelayCheckpointStore::new(config, source.control()));
-            let replays = ReplayHandshake::new(config, SharedConnection::Control(source.control()));
+            let (watch, store) = (source.watch(), RelayCheckpointStore::new(config, source.control_connection()));
+            let replays = ReplayHandshake::new(config, SharedConnection::Control(source.control_connection()));
             return (Self::Wal(Box::new(source), replays), watch, store);
         }
         let database = Arc::new(PolledDatabase::new(config.source.clone()));
@@ -58,7 +59,7 @@ impl RelaySource {
     /// Returns the connection over which the checkpoint is stored.
     pub(crate) fn shared_connection(&self) -> SharedConnection {
         match self {
-            Self::Wal(source, _) => SharedConnection::Control(source.control()),
+            Self::Wal(source, _) => SharedConnection::Control(source.control_connection()),
             Self::Poll(source, _) => SharedConnection::Lease(source.database()),
         }
     }
@@ -70,9 +71,9 @@ impl RelaySource {
     }
 
     /// Returns the shared control connection, in which the preflight checks leave their session for reuse.
-    pub fn control(&self) -> SharedControl {
+    pub fn control(&self) -> SharedControlConnection {
         match self {
-            Self::Wal(source, _) => source.control(),
+            Self::Wal(source, _) => source.control_connection(),
             Self::Poll(source, _) => source.database().checked.clone(),
         }
     }
@@ -88,7 +89,7 @@ pub fn is_read(config: &RelayOptions) -> Call<'_, Result<bool, Fault>> {
     })
 }
 
-impl Source for RelaySource {
+impl ChangeSource for RelaySource {
     async fn connect(&mut self, resume: Option<Resume>) -> Result<Identity, Fault> {
         let identity = match self {
             Self::Wal(source, _) => source.connect(resume).await,
@@ -151,7 +152,7 @@ impl FiniteSource {
 }
 
 // No source overrides another method that has a default.
-impl Source for FiniteSource {
+impl ChangeSource for FiniteSource {
     async fn connect(&mut self, resume: Option<Resume>) -> Result<Identity, Fault> {
         forward!(self, [Wal, Table, Journal], source => source.connect(resume).await)
     }
@@ -177,10 +178,10 @@ impl Source for FiniteSource {
 #[derive(Debug)]
 pub struct RelayStream(NatsOptions, StreamOptions);
 
-impl StreamState for RelayStream {
+impl StreamStateReader for RelayStream {
     async fn mark(&self) -> Result<StreamMark, Fault> {
         let Self(nats, stream) = self;
         let client = Box::pin(waljet_jetstream::connect(nats)).await?;
-        waljet_jetstream::mark(&client, nats, stream).await
+        waljet_jetstream::read_stream_mark(&client, nats, stream).await
     }
 }

@@ -20,7 +20,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{info, warn};
 use waljet_fault::Fault;
 use waljet_job::{Shutdown, halt};
-use waljet_pipeline::{Delivery, Observer};
+use waljet_pipeline::{DeliveryReport, Observer};
 
 use self::collector::Collector;
 use self::context::TraceContext;
@@ -141,7 +141,7 @@ impl Recorder {
 }
 
 impl Observer for Recorder {
-    fn ended(&self, delivery: &Delivery<'_>) {
+    fn ended(&self, delivery: &DeliveryReport<'_>) {
         let parent = delivery.message.headers.get("traceparent").and_then(TraceContext::parse);
         let sampled = match &parent {
             Some(parent) => parent.is_sampled(),

@@ -10,8 +10,8 @@ use tokio::time::sleep;
 use tracing::info;
 use waljet_fault::{Action, Fault, Finding};
 use waljet_jetstream::error as nats;
-use waljet_pipeline::{beats, log_fault};
-use waljet_postgres::{SharedControl, error as postgres};
+use waljet_pipeline::{aligned_interval, log_fault};
+use waljet_postgres::{SharedControlConnection, error as postgres};
 
 use crate::preflight::Preflight;
 use crate::readiness::{CheckResult, StandbyReadiness};
@@ -35,7 +35,8 @@ impl StandbyReadiness {
 
     /// While the relay stands by, repeats all checks until they pass, and from then on only the logins.
     pub(crate) async fn keep_checking(&self, config: &RelayOptions, relay: &RelayHandle) -> Infallible {
-        let (mut ticks, mut backoff) = (beats(process_state::SAMPLE_INTERVAL), process_state::SAMPLE_INTERVAL);
+        let (mut ticks, mut backoff) =
+            (aligned_interval(process_state::SAMPLE_INTERVAL), process_state::SAMPLE_INTERVAL);
         loop {
             ticks.tick().await;
             if !relay.views().has_other_reader() {
@@ -48,7 +49,7 @@ impl StandbyReadiness {
                     rejection.iter().for_each(log_blocking_fault);
                 }
                 CheckResult::Failed(before) => {
-                    let preflight = Preflight::make(config, &SharedControl::default()).await;
+                    let preflight = Preflight::make(config, &SharedControlConnection::default()).await;
                     match self.record_preflight(&preflight) {
                         // Each round logs in several times, and the servers log each rejection.
                         Some(fault) if fault.code.name() == before.code => {

@@ -9,12 +9,12 @@ use waljet_fault::{Fault, Hint, hint};
 use waljet_jetstream::StreamOfJournal;
 use waljet_job::halt;
 use waljet_pipeline::journal::{JournaledStream, StreamState};
-use waljet_pipeline::{BrokerView, Checkpoint, Selection, SurveyedEvent, survey};
+use waljet_pipeline::{BrokerView, Checkpoint, ReplaySelection, SurveyedEvent, survey};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::installation::backfill;
 use waljet_postgres::installation::earlier_rows::{EarlierRows, OwnRows, Recording, StreamBefore};
 use waljet_postgres::sql::{quote_ident, quote_literal};
-use waljet_postgres::{ReplaySource, SharedControl, SqlSession, end_of_wal};
+use waljet_postgres::{ReplaySource, SharedControlConnection, SqlSession, end_of_wal};
 
 use crate::broker::NatsStreamView;
 use crate::{Call, CheckpointStore, RelayOptions, checkpoint};
@@ -134,7 +134,7 @@ async fn ids_in_slot(config: &RelayOptions) -> Result<Vec<String>, Fault> {
 async fn read_slot(config: &RelayOptions, each: impl FnMut(SurveyedEvent<'_>) + Send) -> Result<(), Fault> {
     let to = end_of_wal(&config.source.connect).await?;
     let mut source = ReplaySource::new(config.source.clone(), None, to);
-    let everything = Selection { to, ..Selection::default() };
+    let everything = ReplaySelection { to, ..ReplaySelection::default() };
     let read = Box::pin(survey(&mut source, config.message_options(), &everything, each, |_| {}));
     let too_long = || halt(CATCH_UP, format!("slot {:?} has too much unread WAL", config.source.slot));
     timeout(SLOT_READ_TIMEOUT, read).await.map_err(|_| too_long())??;
@@ -169,7 +169,7 @@ pub fn record_excluded<'a>(config: &'a RelayOptions, condition: &'a str) -> Call
         for table in tables {
             rows += recording.add(table, OwnRows::Matching(condition), &stream).await?;
         }
-        if backfill::unfinished(source, &SharedControl::default()).await?.as_deref() != Some(condition) {
+        if backfill::unfinished(source, &SharedControlConnection::default()).await?.as_deref() != Some(condition) {
             backfill::mark(source, condition).await?;
         }
         recording.commit().await?;
@@ -179,7 +179,9 @@ pub fn record_excluded<'a>(config: &'a RelayOptions, condition: &'a str) -> Call
 
 /// Returns the fault for an unfinished conditional backfill. Also `None` if the database cannot be queried.
 pub fn unfinished_backfill(config: &RelayOptions) -> Call<'_, Option<Fault>> {
-    Box::pin(async move { backfill::obstacle(&config.source, &SharedControl::default(), None).await.ok()? })
+    Box::pin(
+        async move { backfill::block_reason(&config.source, &SharedControlConnection::default(), None).await.ok()? },
+    )
 }
 
 /// Returns whether a stream has removed only messages from before the relay.

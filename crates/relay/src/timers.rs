@@ -16,8 +16,8 @@ use waljet_fault::{Fault, LOCK_NOT_AVAILABLE, Repeats, hint};
 use waljet_job::Shutdown;
 use waljet_pipeline::log_fault;
 use waljet_postgres::error::TIMER_REFUSED;
-use waljet_postgres::timers::{MoveStatement, Plan, Timers};
-use waljet_postgres::{ServerError, SharedControl};
+use waljet_postgres::timers::{MoveStatement, TimerPlan, Timers};
+use waljet_postgres::{ServerError, SharedControlConnection};
 
 use self::last_events::LastEvents;
 use crate::RelayOptions;
@@ -44,7 +44,7 @@ const BACKPRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Moves timers until the relay has to stop, and returns when their events are stored.
 pub(crate) async fn until_stop(
     config: &RelayOptions,
-    shared: &SharedControl,
+    shared: &SharedControlConnection,
     views: &StatusViews,
     mut shutdown: Shutdown,
 ) {
@@ -62,7 +62,7 @@ pub(crate) async fn until_stop(
 /// Runs until it is dropped. No fault of timers stops the relay.
 async fn move_timers(
     config: &RelayOptions,
-    shared: &SharedControl,
+    shared: &SharedControlConnection,
     views: &StatusViews,
     last_events: &LastEvents,
 ) -> Infallible {
@@ -97,9 +97,9 @@ impl Mover<'_> {
             }
             self.views.note_timers();
             match timers.plan().await? {
-                Plan::Move(statement) => self.follow(timers, &statement).await?,
-                Plan::Yield => sleep(REPLAN_INTERVAL).await,
-                Plan::Blocked(fault) => {
+                TimerPlan::Move(statement) => self.follow(timers, &statement).await?,
+                TimerPlan::Yield => sleep(REPLAN_INTERVAL).await,
+                TimerPlan::Blocked(fault) => {
                     self.log(&fault);
                     sleep(BLOCKED_RETRY_DELAY).await;
                 }
@@ -143,7 +143,7 @@ impl Mover<'_> {
                     }
                     sleep(BATCHING_DELAY).await;
                 }
-                Err(fault) if ServerError::is_behind(&fault, LOCK_NOT_AVAILABLE) => self.log(&fault),
+                Err(fault) if ServerError::has_sqlstate(&fault, LOCK_NOT_AVAILABLE) => self.log(&fault),
                 Err(fault) => return Err(fault),
             }
         }

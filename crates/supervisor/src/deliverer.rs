@@ -16,7 +16,9 @@ use tokio::task::JoinSet;
 use tracing::{info, warn};
 use waljet_config::{Config, Inputs};
 use waljet_deliver::error::{SETTINGS, TABLES};
-use waljet_deliver::{Company, Deliverer, Observer, OnGap, Prepared, Source, State, Targets};
+use waljet_deliver::{
+    ColocatedComponents, Deliverer, DelivererState, EventSource, Observer, OnGap, PreparedSettings, TargetStore,
+};
 use waljet_fault::{Action, Fault};
 use waljet_job::error::{ABORTED, START};
 use waljet_job::{Failure, Job, Shutdown, halt};
@@ -35,7 +37,7 @@ pub(crate) struct DelivererService {
     /// The sources from which the configuration is reloaded.
     inputs: Inputs,
     on_gap: OnGap,
-    settings: watch::Sender<Arc<Prepared>>,
+    settings: watch::Sender<Arc<PreparedSettings>>,
     observer: Arc<ProcessObserver>,
 }
 
@@ -68,7 +70,7 @@ impl DelivererService {
     }
 
     /// Runs until shutdown. A standalone deliverer also exits at a gap, and if it cannot start.
-    pub(crate) fn run(self, company: Company, mut shutdown: Shutdown) -> Job<'static, ()> {
+    pub(crate) fn run(self, company: ColocatedComponents, mut shutdown: Shutdown) -> Job<'static, ()> {
         Box::pin(async move {
             let Self { config, inputs, on_gap, settings: changes, observer } = self;
             let settings = changes.subscribe();
@@ -111,11 +113,17 @@ impl DelivererService {
     }
 }
 
-async fn wait_for_servers(config: &Config, company: Company, observer: &ProcessObserver) -> Result<Source, Fault> {
-    let targets = Targets::new(&config.relay.source.connect);
+async fn wait_for_servers(
+    config: &Config,
+    company: ColocatedComponents,
+    observer: &ProcessObserver,
+) -> Result<EventSource, Fault> {
+    let targets = TargetStore::new(&config.relay.source.connect);
     loop {
         let state = match Box::pin(connect(config, &targets)).await {
-            Err(fault) if fault.action == Action::Retry || company != Company::Alone => State::hindered_by(&fault),
+            Err(fault) if fault.action == Action::Retry || company != ColocatedComponents::Alone => {
+                DelivererState::hindered_by(&fault)
+            }
             connected => return connected,
         };
         if state.is_news_after(observer.current().as_ref()) {
@@ -126,7 +134,7 @@ async fn wait_for_servers(config: &Config, company: Company, observer: &ProcessO
     }
 }
 
-async fn connect(config: &Config, targets: &Targets) -> Result<Source, Fault> {
+async fn connect(config: &Config, targets: &TargetStore) -> Result<EventSource, Fault> {
     match targets.overview().await {
         Err(fault) if fault.code == TABLES => {
             let done = waljet_postgres::init_deliver(&config.relay.source.connect, &[]).await?;

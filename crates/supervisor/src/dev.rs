@@ -18,11 +18,11 @@ mod stream;
 use std::ffi::OsString;
 use std::sync::Arc;
 
-use waljet_config::{Command, Config, Inputs, Settings};
+use waljet_config::{Config, Inputs, ProcessCommand, Settings};
 use waljet_job::{Failure, Job, Shutdown};
 use waljet_ops::init::Parts;
 use waljet_ops::servers;
-use waljet_ops::tail::Event;
+use waljet_ops::tail::TailedEvent;
 
 use self::cycle::DevCycles;
 use self::directory::Directory;
@@ -47,7 +47,7 @@ pub trait Host: process::Host {
     fn is_quiet(&self) -> bool;
 
     /// Shows an event that the stream has stored.
-    fn event(&self, event: &Event);
+    fn event(&self, event: &TailedEvent);
 
     /// Shows why an event has had no effect.
     fn notice(&self, notice: &Notice<'_>);
@@ -86,7 +86,7 @@ impl Dev {
         let project = Project { nats_port, ..Project::read(&given).map_err(|fault| Failure::usage([fault]))? };
         let (mut settings, nats_port) = settings::complete(&inputs, &given, &project);
         let others: Vec<Settings> =
-            Settings::running().into_iter().filter(|other| other.command == Command::Dev).collect();
+            Settings::running().into_iter().filter(|other| other.command == ProcessCommand::Dev).collect();
         let nats_port = settings::avoid_other_instances(&mut settings, &others).or(nats_port);
         inputs.settings = Some(settings.clone());
         let mut config = waljet_config::load(&inputs).map_err(Failure::usage)?;
@@ -126,7 +126,7 @@ impl Dev {
                     .map_or(NatsMode::Shared, |port| NatsMode::Kept(self.directory.nats_server_options(port))),
                 at_gap: AtGap::AcceptForWebhooks,
                 at_failure: AtFailure::Recover,
-                command: Some(UserCommand { line, nats_url: &self.nats_url, beside: Command::Dev }),
+                command: Some(UserCommand { line, nats_url: &self.nats_url, beside: ProcessCommand::Dev }),
                 installation: &cycles,
                 probes: Probes::new(host, None),
                 traces: None,

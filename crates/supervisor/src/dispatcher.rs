@@ -4,13 +4,15 @@ pub(crate) mod beside_relay;
 
 use std::collections::BTreeSet;
 
-use waljet_dispatch::{AttemptCounts, ConsumerState, ConsumerStatus, Failures, Monitor, Status};
-use waljet_ops::consumers::Handler;
+use waljet_dispatch::{
+    AttemptCounts, ConsumerState, ConsumerStatus, DispatchStatusTracker, DispatcherStatus, Failures,
+};
+use waljet_ops::consumers::HandlerSummary;
 use waljet_ops::metrics::{Families, Histogram, Metric};
 
 use crate::health::{Health, with_hint};
 
-const OF_PROCESS: [Metric<Status>; 1] =
+const OF_PROCESS: [Metric<DispatcherStatus>; 1] =
     [("waljet_dispatch_ready", "1 if all servers are reachable and no consumer has stopped.", |of| {
         Some(of.ready.into())
     })];
@@ -65,7 +67,7 @@ fn of_owner(consumer: &ConsumerStatus, value: f64) -> Option<f64> {
     (consumer.state == ConsumerState::Owner).then_some(value)
 }
 
-pub(crate) fn health(monitor: &Monitor) -> Health {
+pub(crate) fn health(monitor: &DispatchStatusTracker) -> Health {
     let status = monitor.status();
     let of_consumers = status.consumers.iter().filter_map(|consumer| consumer.problem.as_ref());
     let problem = status.problems.iter().chain(of_consumers).next();
@@ -80,19 +82,19 @@ pub(crate) fn health(monitor: &Monitor) -> Health {
 
 /// Returns whether the dispatcher can reach NATS and at least one database. Other databases may be down, and consumers
 /// may have stopped.
-pub(crate) fn can_serve(monitor: &Monitor) -> bool {
-    let Status { databases, problems, .. } = monitor.status();
+pub(crate) fn can_serve(monitor: &DispatchStatusTracker) -> bool {
+    let DispatcherStatus { databases, problems, .. } = monitor.status();
     let unreadable = databases.values().filter(|is_readable| !**is_readable).count();
     // Each unreadable database has one problem, so any additional problem is about NATS.
     unreadable < databases.len() && problems.len() == unreadable
 }
 
 /// Returns `false` if it is certain that no consumer has a worker.
-pub(crate) fn may_have_workers(monitor: &Monitor) -> bool {
+pub(crate) fn may_have_workers(monitor: &DispatchStatusTracker) -> bool {
     monitor.status().consumers.iter().any(|consumer| consumer.state != ConsumerState::Owner || consumer.workers > 0)
 }
 
-pub(crate) fn write_metrics(monitor: &Monitor, text: &mut String) {
+pub(crate) fn write_metrics(monitor: &DispatchStatusTracker, text: &mut String) {
     let status = monitor.status();
     let (mut process, mut consumers) = (Families::new(&OF_PROCESS), Families::new(&OF_CONSUMER));
     let (mut failing, mut handlers) = (Families::new(&OF_FAILING_TYPE), Families::new(&OF_HANDLER));
@@ -113,8 +115,10 @@ pub(crate) fn write_metrics(monitor: &Monitor, text: &mut String) {
         consumer.unserved_types.iter().for_each(|pattern| unserved.add(&[name, database, ("type", pattern)], &()));
         consumer.report.paused_types.iter().for_each(|pattern| paused.add(&[name, database, ("type", pattern)], &()));
         // During a deployment, two handlers can have the same types. Prometheus rejects duplicate series.
-        let states: BTreeSet<(String, &str)> =
-            Handler::all(&consumer.report).iter().map(|handler| (handler.name(), handler.state.into())).collect();
+        let states: BTreeSet<(String, &str)> = HandlerSummary::all(&consumer.report)
+            .iter()
+            .map(|handler| (handler.name(), handler.state.into()))
+            .collect();
         for (handler, state) in &states {
             handlers.add(&[name, database, ("handler", handler), ("state", state)], &());
         }

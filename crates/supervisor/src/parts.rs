@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
-use waljet_deliver::Company;
-use waljet_dispatch::Monitor;
+use waljet_deliver::ColocatedComponents;
+use waljet_dispatch::DispatchStatusTracker;
 use waljet_fault::Fault;
 use waljet_job::{Failure, Shutdown, Trigger};
 use waljet_ops::consumers::cleanup;
@@ -35,7 +35,7 @@ pub(crate) struct CycleParts<'a> {
     prepared: &'a CycleConfig,
     gaps: Gaps,
     main: Main<'a>,
-    monitor: Monitor,
+    monitor: DispatchStatusTracker,
     stop_main: (Trigger, Shutdown),
     main_ended: (Trigger, Shutdown),
     /// The dispatcher can stay longer than the `others`.
@@ -66,7 +66,7 @@ impl<'a> CycleParts<'a> {
             prepared,
             gaps,
             main,
-            monitor: Monitor::default(),
+            monitor: DispatchStatusTracker::default(),
             stop_main: Trigger::new(),
             main_ended: Trigger::new(),
             dispatcher: Threads::new(),
@@ -139,7 +139,7 @@ impl<'a> CycleParts<'a> {
                     MainPart::Deliverer(Box::new(deliverer.handle())),
                     CompanionHandles::default(),
                 )?;
-                deliverer.run(Company::Alone, shutdown).await
+                deliverer.run(ColocatedComponents::Alone, shutdown).await
             }
         }
     }

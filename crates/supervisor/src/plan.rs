@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
 use waljet_config::{Config, Inputs};
-use waljet_deliver::Company;
+use waljet_deliver::ColocatedComponents;
 use waljet_job::{Failure, Job};
 use waljet_relay::service::{OnGap, RelayService};
 use waljet_relay::spans::Traces;
@@ -122,7 +122,7 @@ pub(crate) struct Gaps {
     pub(crate) relay: OnGap,
     pub(crate) deliverer: waljet_deliver::OnGap,
     /// What a co-located deliverer can expect the relay to do at a gap.
-    pub(crate) company: Company,
+    pub(crate) company: ColocatedComponents,
 }
 
 impl AtGap {
@@ -134,7 +134,11 @@ impl AtGap {
             Self::AcceptForWebhooks => (prepared.on_gap, waljet_deliver::OnGap::Accept),
         };
         let catches_up = relay == OnGap::CatchUp || prepared.config.relay.catches_up;
-        Gaps { relay, deliverer, company: if catches_up { Company::RelayThatCatchesUp } else { Company::Relay } }
+        Gaps {
+            relay,
+            deliverer,
+            company: if catches_up { ColocatedComponents::RelayThatCatchesUp } else { ColocatedComponents::Relay },
+        }
     }
 
     /// Returns the policy for later cycles: a gap is accepted only once.

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use tracing::field::display;
 use tracing::{error, warn};
 use waljet_config::{Config, Inputs};
-use waljet_dispatch::Monitor;
+use waljet_dispatch::DispatchStatusTracker;
 use waljet_fault::{Action, Fault};
 use waljet_job::Failure;
 use waljet_pipeline::error::CONNECTING;
@@ -164,7 +164,7 @@ impl<'a> Probes<'a> {
         let step = async || if let Some(failure) = first.take() { Err(failure) } else { step().await };
         let main = match role {
             Role::Relay(_) => return self.repeat_as_relay(planned, step, may_heal).await,
-            Role::Dispatcher => MainPart::Dispatcher(Monitor::default()),
+            Role::Dispatcher => MainPart::Dispatcher(DispatchStatusTracker::default()),
             Role::Deliverer => {
                 // It never runs, so it does not read its configuration again.
                 let idle = deliverer::DelivererService::new(

@@ -9,15 +9,15 @@ use std::sync::Arc;
 use prometheus::TextEncoder;
 use serde::Serialize;
 use waljet_config::{Address, Config};
-use waljet_dispatch::Monitor;
+use waljet_dispatch::DispatchStatusTracker;
 use waljet_fault::{Code, Fault, Hint};
 use waljet_job::now;
 use waljet_ops::Caller;
 use waljet_ops::consumers::ConsumersStatus;
 use waljet_ops::init::StepReporter;
-use waljet_ops::overview::{Overview, Readings};
+use waljet_ops::overview::{Overview, StatusCaches};
 use waljet_ops::targets::WebhooksStatus;
-use waljet_pipeline::{Changes, Part, Paused};
+use waljet_pipeline::{Paused, RelayComponent, StatusHistory};
 use waljet_relay::assemble::RelayStatus;
 use waljet_relay::process_state::ProcessHistory;
 use waljet_relay::service::RelayHandle;
@@ -54,7 +54,7 @@ pub enum MainPart {
     /// `waljet run`.
     Relay(RelayHandle),
     /// `waljet dispatch`.
-    Dispatcher(Monitor),
+    Dispatcher(DispatchStatusTracker),
     /// `waljet deliver`.
     Deliverer(Box<DelivererHandle>),
 }
@@ -66,9 +66,9 @@ pub struct RunningProcess {
     /// The part that the process was started for.
     pub main: MainPart,
     companions: CompanionHandles,
-    samples: Readings,
+    samples: StatusCaches,
     /// The log of rejected admin requests, for a process without a relay.
-    refusals: Changes,
+    refusals: StatusHistory,
 }
 
 /// The whole state of a process. Scripts rely on the member names.
@@ -102,7 +102,7 @@ enum MainStatus {
         ready: bool,
         reason: Option<Hint>,
         code: Option<String>,
-        dispatch: waljet_dispatch::Status,
+        dispatch: waljet_dispatch::DispatcherStatus,
     },
     Deliverer {
         version: &'static str,
@@ -141,12 +141,12 @@ impl RunningProcess {
     pub fn start(config: Arc<Config>, main: MainPart, companions: CompanionHandles) -> Self {
         let samples = match main {
             MainPart::Relay(_) if companions.dispatcher().is_some() => {
-                Readings::of_relay(&config, &config.dispatch.options.databases)
+                StatusCaches::of_relay(&config, &config.dispatch.options.databases)
             }
-            MainPart::Relay(_) => Readings::of_relay(&config, &[]),
-            MainPart::Dispatcher(_) | MainPart::Deliverer(_) => Readings::on_demand(&config),
+            MainPart::Relay(_) => StatusCaches::of_relay(&config, &[]),
+            MainPart::Dispatcher(_) | MainPart::Deliverer(_) => StatusCaches::on_demand(&config),
         };
-        Self { config, main, companions, samples, refusals: Changes::new(now) }
+        Self { config, main, companions, samples, refusals: StatusHistory::new(now) }
     }
 
     /// Returns the deliverer, whether it is the main part or co-located with the relay.
@@ -154,7 +154,7 @@ impl RunningProcess {
         if let MainPart::Deliverer(deliverer) = &self.main { Some(deliverer) } else { self.companions.deliverer() }
     }
 
-    fn dispatcher(&self) -> Option<&Monitor> {
+    fn dispatcher(&self) -> Option<&DispatchStatusTracker> {
         if let MainPart::Dispatcher(monitor) = &self.main { Some(monitor) } else { self.companions.dispatcher() }
     }
 
@@ -223,7 +223,7 @@ impl RunningProcess {
     /// Adds a rejected request to the recent changes. Returns `false` if it only repeats the last one.
     pub fn note_refusal(&self, code: Code, what: &str) -> bool {
         let changes = self.relay().map(|relay| relay.views().process.changes.clone());
-        changes.as_ref().unwrap_or(&self.refusals).note(Part::Relay, Some(code.name()), what)
+        changes.as_ref().unwrap_or(&self.refusals).note(RelayComponent::Relay, Some(code.name()), what)
     }
 
     /// Returns the relay, if it is the main part.

@@ -3,9 +3,9 @@
 use waljet_config::{Config, Inputs};
 use waljet_fault::{Action, Fault, Remedy, hint};
 use waljet_job::{Failure, Job, Shutdown};
-use waljet_ops::init::{self, Changes, InitRequest, StepReporter};
-use waljet_ops::repair::{self, Losses, Repair, Request, StepKind};
-use waljet_ops::{Effect, Outcome};
+use waljet_ops::init::{self, ChangesOnlyReporter, InitRequest, StepReporter};
+use waljet_ops::repair::{self, Losses, Repair, RepairRequest, StepKind};
+use waljet_ops::{Effect, OperationOutcome};
 use waljet_pipeline::error::{NOT_DRAINED, OTHER_CLUSTER};
 use waljet_postgres::RepairLock;
 use waljet_postgres::installation::Installation;
@@ -23,7 +23,7 @@ pub struct RepairCommand<'a> {
     /// The configuration sources that `waljet serve` would use.
     pub inputs: Inputs,
     /// What the command line allows.
-    pub request: Request,
+    pub request: RepairRequest,
     /// Reports the progress.
     pub reporter: &'a dyn StepReporter,
 }
@@ -31,7 +31,7 @@ pub struct RepairCommand<'a> {
 impl RepairCommand<'_> {
     /// Repairs everything that the request allows, unless a signal arrives first. Each step is crash-safe, so a signal
     /// cancels it without draining.
-    pub fn run(&self, mut signals: Shutdown) -> Job<'_, Outcome<Repair>> {
+    pub fn run(&self, mut signals: Shutdown) -> Job<'_, OperationOutcome<Repair>> {
         Box::pin(async move {
             tokio::select! {
                 outcome = self.plan_and_repair() => outcome,
@@ -44,7 +44,7 @@ impl RepairCommand<'_> {
         })
     }
 
-    async fn plan_and_repair(&self) -> Result<Outcome<Repair>, Failure> {
+    async fn plan_and_repair(&self) -> Result<OperationOutcome<Repair>, Failure> {
         let Self { config, mut request, .. } = *self;
         let lock = if request.effect.is_confirmed() { Some(repair::lock(&config.relay).await?) } else { None };
         let mut plan = repair::diagnose(config, request).await?;
@@ -64,7 +64,7 @@ impl RepairCommand<'_> {
         let ended = steps.await;
         Ok(match ended {
             Ok(()) => plan.into_outcome(request),
-            failed => Outcome::of(plan).and(failed),
+            failed => OperationOutcome::of(plan).and(failed),
         })
     }
 
@@ -88,7 +88,7 @@ impl RepairCommand<'_> {
                 StepKind::CreatePublication if !relay.has_own_broker => {
                     let request = InitRequest { keeps_position: true, ..InitRequest::default() };
                     let _steps = waljet_postgres::Steps::begin();
-                    init::init(config, &request, &Changes(self.reporter)).await?;
+                    init::init(config, &request, &ChangesOnlyReporter(self.reporter)).await?;
                 }
                 StepKind::CatchUp if relay.has_own_broker => {
                     let catch_up = async |relay: &RelayOptions| self.catch_up(relay, lock, &mut *losses).await;

@@ -14,7 +14,7 @@ mod state;
 use std::ffi::OsString;
 use std::sync::Arc;
 
-use waljet_config::{Command, Config, Inputs};
+use waljet_config::{Config, Inputs, ProcessCommand};
 use waljet_job::{Failure, Job, Shutdown};
 use waljet_ops::init::{Parts, StepReporter};
 use waljet_ops::served::APPLICATION_NAME;
@@ -115,7 +115,7 @@ impl Serve {
                 command: Some(UserCommand {
                     line: &request.command,
                     nats_url: base.nats_url(),
-                    beside: Command::Serve,
+                    beside: ProcessCommand::Serve,
                 }),
                 installation: &Context { base, database, request, host },
                 probes: Probes::new(host, base.admin_port.take()),

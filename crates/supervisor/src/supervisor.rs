@@ -7,7 +7,7 @@ use std::future::pending;
 
 use futures_util::FutureExt as _;
 use tokio::sync::watch;
-use waljet_config::Command;
+use waljet_config::ProcessCommand;
 use waljet_fault::{Action, Fault};
 use waljet_job::{Failure, Job, Shutdown, Trigger};
 use waljet_ops::error::MAY_BE_COPY;
@@ -50,7 +50,7 @@ struct Supervisor<'a> {
 impl<'a> Supervisor<'a> {
     fn new(plan: &'a SupervisorPlan<'a>, mut phases: Phases, signals: &'a Shutdown) -> Self {
         // Tests that are interrupted need all parts for their cleanup.
-        if plan.command.as_ref().is_some_and(|command| command.beside == Command::Dev) {
+        if plan.command.as_ref().is_some_and(|command| command.beside == ProcessCommand::Dev) {
             phases.stop = phases.command_ended.clone();
         }
         let (life, at_gap) = (watch::Sender::default(), Cell::new(plan.at_gap));
@@ -142,7 +142,7 @@ impl<'a> Supervisor<'a> {
     async fn stop_in_order(&self, cycle: &dyn Cycle, parts: &CycleParts<'_>) {
         self.until(|state| state != LifecycleState::Leading).await;
         // Under `waljet dev`, the command is mostly a run of tests, which may end at any time.
-        let is_service = self.plan.command.as_ref().is_some_and(|command| command.beside == Command::Serve);
+        let is_service = self.plan.command.as_ref().is_some_and(|command| command.beside == ProcessCommand::Serve);
         if is_service && self.phases.command_ended.has_begun() && !self.signals.has_begun() {
             parts.note_worker_exit();
         }

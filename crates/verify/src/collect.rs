@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use waljet_event::{History, Position, Timestamp, headers};
 use waljet_fault::Fault;
 use waljet_jetstream::{ForeignId, StreamMessage};
-use waljet_pipeline::{OutboundMessage, Step};
+use waljet_pipeline::{AssemblerStep, OutboundMessage};
 use waljet_postgres::ScannedRow;
 
 use super::digest::{self, HeaderDigest, header_lines};
@@ -58,10 +58,10 @@ impl Collector {
     pub(super) fn row(&mut self, table: u32, row: ScannedRow) -> Result<(), Fault> {
         let only_id = |id| SortEntry { id, ..SortEntry::default() };
         let (kind, entry) = match row.step {
-            Step::Event(message) if row.selected => (EntryKind::Row, self.expected(&message)),
-            Step::Event(message) => (EntryKind::OtherRow, only_id(message.id.to_string())),
-            Step::Dropped(id) => (EntryKind::DroppedRow, only_id(id)),
-            Step::Refused(event) => (
+            AssemblerStep::Event(message) if row.selected => (EntryKind::Row, self.expected(&message)),
+            AssemblerStep::Event(message) => (EntryKind::OtherRow, only_id(message.id.to_string())),
+            AssemblerStep::Dropped(id) => (EntryKind::DroppedRow, only_id(id)),
+            AssemblerStep::Refused(event) => (
                 EntryKind::RefusedRow,
                 only_id(String::from_utf8_lossy(&event.raw.id.unwrap_or_default()).into_owned()),
             ),

@@ -9,11 +9,13 @@ use waljet_fault::Fault;
 use waljet_job::Reporter;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::error::DEAD_LETTERS_MISSING;
-use waljet_pipeline::poll::{Lease, Tables, compare_checkpoint};
-use waljet_pipeline::{Checkpoint, Checkpoints, DeadLetterState, Selection, SurveyedEvent, survey};
+use waljet_pipeline::poll::{LeaseStore, Tables, compare_checkpoint};
+use waljet_pipeline::{Checkpoint, Checkpoints, DeadLetterState, ReplaySelection, SurveyedEvent, survey};
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::installation::earlier_rows::EarlierRows;
-use waljet_postgres::{PolledDatabase, ReplaySource, RowOptions, SharedControl, identify, rows_not_stored, slot};
+use waljet_postgres::{
+    PolledDatabase, ReplaySource, RowOptions, SharedControlConnection, identify, rows_not_stored, slot,
+};
 use waljet_relay::RelayOptions;
 use waljet_relay::checkpoint::{self, RelayCheckpointStore};
 use waljet_relay::dead_letters::RelayDeadLetters;
@@ -42,7 +44,7 @@ pub(super) async fn in_slot(
     };
     let mut progress = reporter.begin("reading the WAL that the relay has not published (bytes)");
     let show = |lsn: Lsn| progress.show(lsn.bytes_since(from), end.bytes_since(from));
-    let selection = Selection { from, to: end, ..Selection::default() };
+    let selection = ReplaySelection { from, to: end, ..ReplaySelection::default() };
     let refusal = match Box::pin(survey(&mut source, config.message_options(), &selection, each, show)).await {
         Err(fault) if fault.code == PRIVILEGE => fault,
         surveyed => return surveyed.and(added),
@@ -63,7 +65,7 @@ pub(super) async fn in_slot(
 async fn behind_at(config: &RelayOptions, end: Lsn, wait: Duration) -> Result<Option<Lsn>, Fault> {
     let (connect, began) = (&config.source.connect, Instant::now());
     let (store, history) =
-        (RelayCheckpointStore::new(config, SharedControl::default()), Box::pin(identify(connect)).await?);
+        (RelayCheckpointStore::new(config, SharedControlConnection::default()), Box::pin(identify(connect)).await?);
     loop {
         let slot = slot::show(connect, &config.source.slot).await?;
         let Some(slot) = slot.filter(|slot| slot.invalidated().is_none()) else { return Ok(None) };

@@ -46,8 +46,8 @@ use waljet_fault::{Fault, Invocation, Runner};
 use waljet_job::error::START;
 use waljet_job::units::{parse_duration, parse_time as time};
 use waljet_job::{Exit, Failure, Shutdown, halt};
-use waljet_ops::servers::{Access, Choice, OfServe, UnnamedSlot};
-use waljet_ops::{Caller, Effect, Outcome, runner};
+use waljet_ops::servers::{Choice, OfServe, ServerAccess, UnnamedSlot};
+use waljet_ops::{Caller, Effect, OperationOutcome, runner};
 
 use crate::progress::Terminal;
 use crate::render::{print, print_data};
@@ -93,7 +93,7 @@ pub(crate) struct Global {
     publication: Option<String>,
     /// Whether the command reads, writes or deletes data on its servers.
     #[arg(skip)]
-    access: Access,
+    access: ServerAccess,
     #[arg(skip)]
     repeated_sigterm: signal::RepeatedSigterm,
     /// Whether hints may need to name the command that runs the relay, which then has to be looked up.
@@ -156,7 +156,7 @@ impl Global {
     /// [Prints](print()) an outcome, with the flags of this installation in its hints.
     fn print<R: Serialize>(
         &self,
-        outcome: Outcome<R>,
+        outcome: OperationOutcome<R>,
         json: bool,
         text: impl FnOnce(&R) -> String,
     ) -> Result<Exit, Failure> {
@@ -403,27 +403,27 @@ impl Command {
             Self::Wait(_) | Self::Verify(_) | Self::Seek(_) | Self::Timers(timers::Command::List { .. }) => true,
             Self::Retention(args) => !args.yes,
             Self::Replay(args) => !args.yes,
-            _ => self.access() == Access::Reads,
+            _ => self.access() == ServerAccess::Reads,
         }
     }
 
-    fn access(&self) -> Access {
+    fn access(&self) -> ServerAccess {
         match self {
             Self::Check(_) | Self::Status(_) | Self::Tail(_) | Self::Route(_) | Self::Trace(_) | Self::Config(_) => {
-                Access::Reads
+                ServerAccess::Reads
             }
-            Self::Slot(slot::Command::Show { .. }) => Access::Reads,
+            Self::Slot(slot::Command::Show { .. }) => ServerAccess::Reads,
             Self::Slot(slot::Command::Drop { yes: true, .. } | slot::Command::Advance { yes: true, .. }) => {
-                Access::Deletes
+                ServerAccess::Deletes
             }
-            Self::Copy(args) if args.yes => Access::Deletes,
-            Self::Repair(args) if args.yes && (args.replace_stream || args.accept_gap) => Access::Deletes,
-            Self::Seek(args) if args.yes => Access::Deletes,
-            Self::Retention(args) if args.yes => Access::Deletes,
+            Self::Copy(args) if args.yes => ServerAccess::Deletes,
+            Self::Repair(args) if args.yes && (args.replace_stream || args.accept_gap) => ServerAccess::Deletes,
+            Self::Seek(args) if args.yes => ServerAccess::Deletes,
+            Self::Retention(args) if args.yes => ServerAccess::Deletes,
             Self::DeadLetters(args) => args.access(),
             Self::Consumers(args) => args.access(),
             Self::Targets(args) => args.access(),
-            _ => Access::Writes,
+            _ => ServerAccess::Writes,
         }
     }
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use indicatif::{ProgressBar, ProgressStyle};
 use waljet_fault::{Hint, Invocation};
 use waljet_job::Reporter;
-use waljet_ops::init::{Step, StepReporter};
+use waljet_ops::init::{InitStep, StepReporter};
 
 use crate::render::{print_data, print_note};
 use crate::stderr;
@@ -35,7 +35,7 @@ impl Reporter for Terminal {
 }
 
 impl StepReporter for Terminal {
-    fn step(&self, step: Step<'_>) {
+    fn step(&self, step: InitStep<'_>) {
         // Continue the work even if standard output is closed.
         let _ = print_data(&self.0.printing(|| format!("{step}\n")));
     }
@@ -56,7 +56,7 @@ impl Reporter for StderrReporter {
 }
 
 impl StepReporter for StderrReporter {
-    fn step(&self, step: Step<'_>) {
+    fn step(&self, step: InitStep<'_>) {
         let Self(Terminal(invocation)) = self;
         print_note(&invocation.printing(|| step.to_string()));
     }
@@ -81,7 +81,7 @@ impl Reporter for LogReporter {
 }
 
 impl StepReporter for LogReporter {
-    fn step(&self, step: Step<'_>) {
+    fn step(&self, step: InitStep<'_>) {
         tracing::info!("{step}");
     }
 }

@@ -10,7 +10,7 @@ use serde::Serialize;
 pub(crate) use waljet_fault::plain_text;
 use waljet_fault::{Fault, Hint, hint, plain_output};
 use waljet_job::{Exit, Failure, halt};
-use waljet_ops::{ExactJson, Outcome, json_text};
+use waljet_ops::{ExactJson, OperationOutcome, json_text};
 
 use crate::error::OUTPUT;
 use crate::stderr::Stderr;
@@ -23,11 +23,11 @@ const MAX_COLUMN_WIDTH: usize = 120;
 /// The text may contain colour codes, so it is not escaped here. Any user data in it must already be
 /// [escaped](plain_text), as the cells of a [`table`] are.
 pub(crate) fn print<R: Serialize>(
-    outcome: Outcome<R>,
+    outcome: OperationOutcome<R>,
     json: bool,
     text: impl FnOnce(&R) -> String,
 ) -> Result<Exit, Failure> {
-    let Outcome { report, remarks, exit, faults } = outcome;
+    let OperationOutcome { report, remarks, exit, faults } = outcome;
     match print_verbatim(&if json { json_text(&report) } else { text(&report) }) {
         Err(failure) if failure.exit != Exit::Done => return Err(failure),
         // A closed pipe must not hide a fault.

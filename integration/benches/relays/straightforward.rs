@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 use pgwire_replication::{Lsn, ReplicationEvent};
-use waljet_pgoutput::{Message, Tuple, Value};
+use waljet_pgoutput::{ColumnValue, PgOutputMessage, Tuple};
 
 use self::client::Client;
 use crate::connect;
@@ -38,7 +38,7 @@ pub(crate) async fn run(postgres: &str, nats: &str) -> Result<()> {
             event = client.recv(), if pending.len() < WINDOW => {
                 match event?.context("the server ended the stream")? {
                     ReplicationEvent::XLogData { data, .. } => {
-                        if let Message::Insert(insert) = Message::decode(data)? {
+                        if let PgOutputMessage::Insert(insert) = PgOutputMessage::decode(data)? {
                             let ack = publish(&jetstream, &insert.new).await?;
                             pending.push_back(Box::pin(async move {
                                 ack.await?;
@@ -56,7 +56,7 @@ pub(crate) async fn run(postgres: &str, nats: &str) -> Result<()> {
 
 async fn publish(jetstream: &jetstream::Context, row: &Tuple) -> Result<jetstream::context::PublishAckFuture> {
     let column = |index: usize| match row.get(index) {
-        Some(Value::Text(text)) => row.data().slice_ref(text),
+        Some(ColumnValue::Text(text)) => row.data().slice_ref(text),
         _ => Bytes::new(),
     };
     let text = |index: usize| String::from_utf8(column(index).to_vec());

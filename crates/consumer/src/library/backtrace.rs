@@ -2,7 +2,7 @@
 
 use std::error::Error;
 
-use waljet_engine::rules::LONGEST_STACK;
+use waljet_engine::rules::MAX_STACK_CHARS;
 
 /// Stands for frames that are left out.
 const GAP: &str = "      ...\n";
@@ -29,7 +29,7 @@ fn truncated(backtrace: &str) -> String {
     }
     let mut by_rank: Vec<&mut String> = frames.iter_mut().collect();
     by_rank.sort_by_key(|frame| LIBRARIES.iter().any(|path| frame.contains(path)));
-    let mut remaining = LONGEST_STACK - GAP.len();
+    let mut remaining = MAX_STACK_CHARS - GAP.len();
     for frame in by_rank {
         match remaining.checked_sub(frame.len() + GAP.len()) {
             Some(rest) => remaining = rest,
@@ -49,7 +49,7 @@ mod tests {
         let library = "   1: orm::query\n             at /cargo/registry/src/orm/lib.rs:7:1\n".repeat(100);
         let own = "   2: shop::bill\n             at ./src/main.rs:7:1\n";
         let stack = truncated(&[&library, own, &library].concat());
-        assert!(stack.len() <= LONGEST_STACK && stack.starts_with("   1: orm::query"), "{stack}");
+        assert!(stack.len() <= MAX_STACK_CHARS && stack.starts_with("   1: orm::query"), "{stack}");
         assert!(stack.ends_with(&[GAP, own, GAP].concat()), "{stack}");
     }
 }

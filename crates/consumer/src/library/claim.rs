@@ -5,7 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
-use waljet_engine::rules::Failure;
+use waljet_engine::rules::FailureKind;
 
 use super::failure::Failed;
 
@@ -34,10 +34,11 @@ impl ClaimAttempts {
         E: StdError + Send + Sync + 'static,
     {
         match timeout_at(self.deadline, step).await {
-            Ok(result) => result.map_err(|error| Failed { failure: Failure::Worker, ..Failed::of(error) }),
-            Err(_) => {
-                Err(Failed::hung(Failure::Worker, format!("got no connection and no claim within {CLAIM_TIMEOUT:?}")))
-            }
+            Ok(result) => result.map_err(|error| Failed { failure: FailureKind::Worker, ..Failed::of(error) }),
+            Err(_) => Err(Failed::hung(
+                FailureKind::Worker,
+                format!("got no connection and no claim within {CLAIM_TIMEOUT:?}"),
+            )),
         }
     }
 
@@ -50,7 +51,7 @@ impl ClaimAttempts {
 impl Failed {
     /// Returns whether the claim might have succeeded on another connection.
     pub(super) fn blames_connection(&self) -> bool {
-        self.failure == Failure::Worker && !self.has_state(ALREADY_DONE)
+        self.failure == FailureKind::Worker && !self.has_state(ALREADY_DONE)
     }
 }
 
@@ -111,13 +112,15 @@ mod tests {
     use super::*;
 
     fn refused(state: &str) -> Failed {
-        Failed { state: Some(state.to_owned()), ..Failed::new(Failure::Worker, "refused") }
+        Failed { state: Some(state.to_owned()), ..Failed::new(FailureKind::Worker, "refused") }
     }
 
     #[test]
     fn only_a_claim_that_another_connection_might_get_is_tried_again_and_only_once() {
         let mut claim_attempts = ClaimAttempts::new();
-        for failed in [refused(ALREADY_DONE), Failed::hung(Failure::Worker, ""), Failed::new(Failure::Server, "")] {
+        for failed in
+            [refused(ALREADY_DONE), Failed::hung(FailureKind::Worker, ""), Failed::new(FailureKind::Server, "")]
+        {
             assert!(!claim_attempts.allows_another(&failed), "{failed:?}");
         }
         assert!(claim_attempts.allows_another(&refused(TICKET_IS_OUTDATED)));
@@ -134,7 +137,7 @@ mod tests {
             matches!(*log.state(), ClaimHealth::Warned { .. })
         };
         let refused = &refused(TICKET_IS_OUTDATED);
-        let hung = &Failed::hung(Failure::Worker, "");
+        let hung = &Failed::hung(FailureKind::Worker, "");
         assert!(!warns_at(0, refused) && !warns_at(4, refused));
         log.succeeded(at(5));
         assert!(!warns_at(6, refused) && !warns_at(10, refused) && warns_at(11, refused));
@@ -148,7 +151,7 @@ mod tests {
     fn a_standby_is_named_also_if_the_outage_began_with_another_error() {
         let mut now = Instant::now();
         let log = ClaimLog::new(now);
-        let (other, of_standby) = (Failed::new(Failure::Worker, "refused"), refused(TICKET_IS_OUTDATED));
+        let (other, of_standby) = (Failed::new(FailureKind::Worker, "refused"), refused(TICKET_IS_OUTDATED));
         log.failed(&other, now);
         for (failed, has_named_standby) in [(&other, false), (&of_standby, true), (&other, true)] {
             now += CLAIM_WARNING_DELAY;

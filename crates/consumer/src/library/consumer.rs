@@ -17,10 +17,10 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use waljet_engine::database::Abandoned;
-use waljet_engine::keeper::Keeper;
-use waljet_engine::protocol::Handler;
-use waljet_engine::rules::{Limits, Retries};
-use waljet_engine::service::{Service, Start, stopped};
+use waljet_engine::db_writer::DbWriter;
+use waljet_engine::protocol::HandlerSpec;
+use waljet_engine::rules::{Retries, SchedulerLimits};
+use waljet_engine::service::{ConsumerService, StartPosition, stopped};
 use waljet_engine::sql::Pool;
 use waljet_fault::Fault;
 use waljet_stream::{Broker, Requests};
@@ -75,9 +75,9 @@ pub struct Consumer<P> {
     attempts: Option<u32>,
     team: Team,
     claims: Arc<ClaimLog>,
-    limits: Limits,
+    limits: SchedulerLimits,
     /// Where a new consumer begins, if the service has said so.
-    start: Option<Start>,
+    start: Option<StartPosition>,
     /// Whether the types of this handler also get the events from before their declaration.
     starts_at_first: bool,
     /// Becomes true when the database knows the consumer and its types. All handlers of a worker share it.
@@ -113,7 +113,7 @@ impl<P: Pool + Clone> Consumer<P> {
             attempts: None,
             team: Team::new(),
             claims: Arc::new(ClaimLog::new(Instant::now())),
-            limits: Limits::new(DEFAULT_LANES, retries),
+            limits: SchedulerLimits::new(DEFAULT_LANES, retries),
             start: None,
             starts_at_first: false,
             is_declared: watch::Sender::new(false),
@@ -224,14 +224,14 @@ impl<P: Pool + Clone> Consumer<P> {
     ///
     /// This has no effect on a consumer that the database already knows.
     pub fn only_new(mut self) -> Self {
-        self.start = Some(Start::New);
+        self.start = Some(StartPosition::New);
         self
     }
 
     /// Begins with the oldest event of the stream, which is the default. Without this, a new
     /// [worker](Self::worker_for) logs a warning, since it would for example mail all past customers.
     pub fn with_old_events(mut self) -> Self {
-        self.start = Some(Start::First);
+        self.start = Some(StartPosition::First);
         self
     }
 
@@ -400,14 +400,14 @@ impl<P: Pool + Clone> Consumer<P> {
             subjects.push(">".to_owned());
         }
         let broker = Broker::find(self.requests, self.stream, subjects).await?;
-        let keeper = Keeper::new(self.pool, &self.name);
+        let keeper = DbWriter::new(self.pool, &self.name);
         keeper.prepare(hints::PREPARE).await?;
         let retries = self.limits.retries;
         let attempts = self.attempts.unwrap_or(if retries.retry_for.is_some() { u32::MAX } else { retries.attempts });
-        let service = Service {
+        let service = ConsumerService {
             name: self.name,
-            limits: Limits { retries: Retries { attempts, ..retries }, ..self.limits },
-            start: self.start.unwrap_or(Start::First),
+            limits: SchedulerLimits { retries: Retries { attempts, ..retries }, ..self.limits },
+            start: self.start.unwrap_or(StartPosition::First),
             origin: None,
             abandoned: Abandoned::Old,
             replays: self.replays,
@@ -426,7 +426,7 @@ impl<P: Pool + Clone> Consumer<P> {
     /// Returns the task that runs the worker. There is none for a further handler, or if the service has stopped.
     async fn start_worker(self, deliveries: mpsc::Sender<Delivery>) -> Result<Option<Engine>, Fault> {
         let timeout_ms = Some((self.timeout.as_millis() as u64).max(1));
-        let handler = Handler {
+        let handler = HandlerSpec {
             types: self.types,
             timeout_ms,
             batch: Some(self.batch.unwrap_or(1)),
@@ -444,7 +444,7 @@ impl<P: Pool + Clone> Consumer<P> {
             name: self.name,
             types: types_of(&|_| true),
             first_types: types_of(&|member| member.starts_at_first),
-            only_new: self.start == Some(Start::New),
+            only_new: self.start == Some(StartPosition::New),
             warned_types: types_of(&|_| self.start.is_none()),
             stream: self.stream,
             attempts: self.attempts.unwrap_or(self.limits.retries.attempts),

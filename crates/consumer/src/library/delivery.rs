@@ -22,10 +22,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
-use waljet_engine::database::{Claim, begin, begin_statement};
+use waljet_engine::database::{ClaimResult, begin, begin_statement};
 use waljet_engine::ownership::Ownership;
-use waljet_engine::protocol::{self, Answer};
-use waljet_engine::rules::{EventLocation, Failure, LONGEST_REASON, Work};
+use waljet_engine::protocol::{self, WorkerReply};
+use waljet_engine::rules::{EventLocation, FailureKind, MAX_REASON_CHARS, Work};
 use waljet_engine::sql::{SqlError, Transaction, error_text};
 use waljet_fault::Fault;
 use waljet_stream::Event;
@@ -72,7 +72,7 @@ enum DeliverySource {
         outcomes: mpsc::Sender<(Arc<str>, DeliveryOutcome)>,
     },
     /// A dispatcher.
-    Dispatcher { task: Task, answers: mpsc::Sender<Answer> },
+    Dispatcher { task: Task, answers: mpsc::Sender<WorkerReply> },
 }
 
 impl Delivery {
@@ -90,14 +90,14 @@ impl Delivery {
         Self::new(DeliverySource::Owner { event, key: work.key, location: work.location, ownership, outcomes })
     }
 
-    pub(crate) fn of_worker(task: Task, answers: mpsc::Sender<Answer>) -> Self {
+    pub(crate) fn of_worker(task: Task, answers: mpsc::Sender<WorkerReply>) -> Self {
         Self::new(DeliverySource::Dispatcher { task, answers })
     }
 
     fn new(source: DeliverySource) -> Self {
         // This is reported if the service drops the event without an outcome. A service also does that when it cannot
         // reach its database, so this is a server failure, which does not count as an attempt at once.
-        let outcome = DeliveryOutcome::Failed(Failed::new(Failure::Server, "the service dropped the event"));
+        let outcome = DeliveryOutcome::Failed(Failed::new(FailureKind::Server, "the service dropped the event"));
         Self { source, outcome: Some(outcome) }
     }
 
@@ -153,23 +153,23 @@ impl Delivery {
                 begin(tx, &format!("{guard}{claim}")).await
             }
             DeliverySource::Dispatcher { task, .. } => {
-                task.admit(tx).await.map(|is_new| if is_new { Claim::New } else { Claim::Done })
+                task.admit(tx).await.map(|is_new| if is_new { ClaimResult::New } else { ClaimResult::Done })
             }
         };
         self.interpret_claim(claim)
     }
 
     /// Returns whether the event is new. If the claim has failed, its reason becomes the outcome.
-    fn interpret_claim(&mut self, claim: Result<Claim, SqlError>) -> Result<bool, Error> {
+    fn interpret_claim(&mut self, claim: Result<ClaimResult, SqlError>) -> Result<bool, Error> {
         match claim {
-            Ok(Claim::New) => Ok(true),
-            Ok(Claim::Done) => Ok(false),
-            Ok(Claim::TakenOver) => {
+            Ok(ClaimResult::New) => Ok(true),
+            Ok(ClaimResult::Done) => Ok(false),
+            Ok(ClaimResult::TakenOver) => {
                 self.outcome = Some(DeliveryOutcome::TakenOver);
                 Err(Fault::new(TAKEN_OVER, "another process has become the owner of this consumer").into())
             }
             Err(cause) => {
-                let failure = if cause.is_temporary { Failure::Server } else { Failure::Event };
+                let failure = if cause.is_temporary { FailureKind::Server } else { FailureKind::Event };
                 self.outcome = Some(DeliveryOutcome::Failed(Failed::new(failure, error_text(&cause))));
                 Err(Fault::new(DATABASE, "could not claim the event").cause(cause).into())
             }
@@ -243,7 +243,7 @@ impl Delivery {
     /// Returns whether no other process can have got the event yet, as far as this one can know.
     pub(crate) fn is_owned(&self) -> bool {
         match &self.source {
-            DeliverySource::Owner { ownership, .. } => ownership.holds(),
+            DeliverySource::Owner { ownership, .. } => ownership.is_lease_valid(),
             // A worker has no lease. It learns only from its claim that the task has gone to another worker.
             DeliverySource::Dispatcher { .. } => true,
         }
@@ -251,40 +251,42 @@ impl Delivery {
 }
 
 /// Claims a task in a transaction of the service. It has no guard, because the service has to commit it.
-async fn claim_task(tx: &mut dyn Transaction, task: &Task) -> Result<Claim, SqlError> {
+async fn claim_task(tx: &mut dyn Transaction, task: &Task) -> Result<ClaimResult, SqlError> {
     match tx.rows(&task.claim(false), &[]).await {
-        Ok(_) => Ok(Claim::New),
+        Ok(_) => Ok(ClaimResult::New),
         // Both errors abort the transaction. So even an event that is done cannot be `Claim::Done`, after which the
         // service would commit.
-        Err(error) if matches!(error.state.as_deref(), Some(ALREADY_DONE | TICKET_IS_OUTDATED)) => Ok(Claim::TakenOver),
+        Err(error) if matches!(error.state.as_deref(), Some(ALREADY_DONE | TICKET_IS_OUTDATED)) => {
+            Ok(ClaimResult::TakenOver)
+        }
         Err(error) => Err(error),
     }
 }
 
 /// Translates an outcome into the protocol for workers.
-fn task_result(task: &mut Task, outcome: DeliveryOutcome) -> Answer {
+fn task_result(task: &mut Task, outcome: DeliveryOutcome) -> WorkerReply {
     let id = std::mem::take(&mut task.id);
     let Failed { failure, reason, stack, .. } = match outcome {
-        DeliveryOutcome::Succeeded => return Answer::new(id, protocol::Outcome::Done, None),
-        DeliveryOutcome::TakenOver => Failed::new(Failure::Worker, "the ticket was refused"),
+        DeliveryOutcome::Succeeded => return WorkerReply::new(id, protocol::ReportedOutcome::Done, None),
+        DeliveryOutcome::TakenOver => Failed::new(FailureKind::Worker, "the ticket was refused"),
         DeliveryOutcome::Failed(failed) => failed,
     };
-    let reason = Some(reason.chars().take(LONGEST_REASON).collect());
+    let reason = Some(reason.chars().take(MAX_REASON_CHARS).collect());
     let event = task.failed_event;
-    let with = |outcome| Answer { event, stack, ..Answer::new(id, outcome, reason) };
+    let with = |outcome| WorkerReply { event, stack, ..WorkerReply::new(id, outcome, reason) };
     match failure {
-        Failure::Event => with(protocol::Outcome::Failed),
+        FailureKind::Event => with(protocol::ReportedOutcome::Failed),
         // Only if the handler has run can the event have caused the server's failure.
-        Failure::Server if task.has_reached_handler => with(protocol::Outcome::Interrupted),
-        Failure::Server | Failure::Worker => with(protocol::Outcome::Returned),
-        Failure::Conflict => {
-            Answer { sqlstate: Some(SERIALIZATION_FAILURE.to_owned()), ..with(protocol::Outcome::Failed) }
+        FailureKind::Server if task.has_reached_handler => with(protocol::ReportedOutcome::Interrupted),
+        FailureKind::Server | FailureKind::Worker => with(protocol::ReportedOutcome::Returned),
+        FailureKind::Conflict => {
+            WorkerReply { sqlstate: Some(SERIALIZATION_FAILURE.to_owned()), ..with(protocol::ReportedOutcome::Failed) }
         }
-        Failure::TimedOut => with(protocol::Outcome::TimedOut),
-        Failure::Rejected => with(protocol::Outcome::Rejected),
-        Failure::RetryLater { after, pause } => {
+        FailureKind::TimedOut => with(protocol::ReportedOutcome::TimedOut),
+        FailureKind::Rejected => with(protocol::ReportedOutcome::Rejected),
+        FailureKind::RetryLater { after, pause } => {
             let retry_after_ms = Some(after.as_micros().div_ceil(1000) as u64);
-            Answer { retry_after_ms, pause, ..with(protocol::Outcome::RetryLater) }
+            WorkerReply { retry_after_ms, pause, ..with(protocol::ReportedOutcome::RetryLater) }
         }
     }
 }

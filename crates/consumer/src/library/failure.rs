@@ -6,8 +6,8 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use waljet_engine::protocol::LONGEST_RETRY_AFTER;
-use waljet_engine::rules::Failure;
+use waljet_engine::protocol::MAX_RETRY_DELAY;
+use waljet_engine::rules::FailureKind;
 use waljet_engine::sql::{causes, error_text, first_state, is_conflict_state, is_temporary};
 
 use super::backtrace::backtrace;
@@ -88,7 +88,7 @@ impl RetryLater {
     /// The event comes again after this time, and not earlier. More than 30 days count as 30 days.
     #[must_use]
     pub fn after(time: Duration) -> Self {
-        Self(Delay { after: time.min(LONGEST_RETRY_AFTER), pause: false })
+        Self(Delay { after: time.min(MAX_RETRY_DELAY), pause: false })
     }
 
     /// The handler of a [worker](crate::Consumer::worker_for) gets no other event until then, in any process. With
@@ -124,7 +124,7 @@ impl Error for Delay {}
 /// Why an attempt had no effect.
 #[derive(Debug)]
 pub(crate) struct Failed {
-    pub(super) failure: Failure,
+    pub(super) failure: FailureKind,
     pub(super) reason: String,
     /// The backtrace, if the error has captured one.
     pub(super) stack: Option<String>,
@@ -137,11 +137,11 @@ pub(crate) struct Failed {
 }
 
 impl Failed {
-    pub(super) fn new(failure: Failure, reason: impl Into<String>) -> Self {
+    pub(super) fn new(failure: FailureKind, reason: impl Into<String>) -> Self {
         Self { failure, reason: reason.into(), stack: None, state: None, has_hung: false, call: None }
     }
 
-    pub(super) fn hung(failure: Failure, reason: impl Into<String>) -> Self {
+    pub(super) fn hung(failure: FailureKind, reason: impl Into<String>) -> Self {
         Self { has_hung: true, ..Self::new(failure, reason) }
     }
 
@@ -164,7 +164,7 @@ impl Failed {
         let reason = format!("the handler panicked: {}", text.unwrap_or("its value is no text"));
         // Even dropping the value may panic.
         drop(catch_unwind(AssertUnwindSafe(|| drop(value))));
-        Self::new(Failure::Event, reason)
+        Self::new(FailureKind::Event, reason)
     }
 
     pub(super) fn has_state(&self, state: &str) -> bool {
@@ -173,17 +173,17 @@ impl Failed {
 }
 
 /// Classifies a handler's error by its cause.
-fn classify(error: &(dyn Error + 'static)) -> Failure {
+fn classify(error: &(dyn Error + 'static)) -> FailureKind {
     if causes(error).any(|cause| cause.is::<RejectionReason>()) {
-        Failure::Rejected
+        FailureKind::Rejected
     } else if let Some(&Delay { after, pause }) = causes(error).find_map(|cause| cause.downcast_ref()) {
-        Failure::RetryLater { after, pause }
+        FailureKind::RetryLater { after, pause }
     } else if first_state(error).as_deref().is_some_and(is_conflict_state) {
-        Failure::Conflict
+        FailureKind::Conflict
     } else if is_temporary(error) {
-        Failure::Server
+        FailureKind::Server
     } else {
-        Failure::Event
+        FailureKind::Event
     }
 }
 
@@ -198,16 +198,16 @@ mod tests {
         let rejected = || anyhow::Error::from(Rejected::new("no currency"));
         for error in [rejected(), Err::<(), _>(rejected()).context("bill").unwrap_err()] {
             let Failed { failure, reason, .. } = Failed::of(error);
-            assert_eq!(failure, Failure::Rejected);
+            assert_eq!(failure, FailureKind::Rejected);
             assert!(reason.ends_with("the event can never be processed: no currency"), "{reason}");
         }
-        assert_eq!(Failed::of(std::io::Error::other("the provider is unavailable")).failure, Failure::Event);
+        assert_eq!(Failed::of(std::io::Error::other("the provider is unavailable")).failure, FailureKind::Event);
     }
 
     #[test]
     fn so_is_the_wish_for_a_later_try() {
         let later = anyhow::Error::from(RetryLater::after(Duration::MAX).pause()).context("send the mail");
-        assert_eq!(Failed::of(later).failure, Failure::RetryLater { after: LONGEST_RETRY_AFTER, pause: true });
+        assert_eq!(Failed::of(later).failure, FailureKind::RetryLater { after: MAX_RETRY_DELAY, pause: true });
     }
 
     #[test]
@@ -257,7 +257,7 @@ mod tests {
 
     #[test]
     fn no_error_and_no_panic_of_a_handler_can_stop_its_report() {
-        let reason = |failed: Failed| (failed.failure == Failure::Event).then_some(failed.reason).unwrap();
+        let reason = |failed: Failed| (failed.failure == FailureKind::Event).then_some(failed.reason).unwrap();
         assert_eq!(reason(Failed::of(Odd::PanicsInDisplay)), "the handler's error panicked when it was printed");
         assert_eq!(reason(Failed::of(Odd::PanicsInDrop)), "the handler panicked: odd");
         assert_eq!(reason(Failed::of(Odd::IsItsOwnCause)), "odd");

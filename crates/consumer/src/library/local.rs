@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep_until;
-use waljet_engine::keeper::Job;
-use waljet_engine::outlet::{End, Outlet};
+use waljet_engine::db_writer::DbJob;
+use waljet_engine::executor::{Executor, OwnershipEnd};
 use waljet_engine::ownership::Ownership;
-use waljet_engine::rules::{FailedTry, Failure, Flow};
-use waljet_engine::service::{Service, stopped};
+use waljet_engine::rules::{FailedTry, FailureKind, KeyedScheduler};
+use waljet_engine::service::{ConsumerService, stopped};
 use waljet_fault::Fault;
 use waljet_stream::Event;
 
@@ -20,7 +20,7 @@ use super::failure::Failed;
 ///
 /// `is_declared` becomes true when the database has a position for the consumer.
 pub(crate) async fn run(
-    mut service: Service,
+    mut service: ConsumerService,
     deliveries: mpsc::Sender<Delivery>,
     is_declared: watch::Sender<bool>,
 ) -> Result<(), Fault> {
@@ -44,7 +44,7 @@ pub(crate) async fn run(
             );
         }
         let owned = takeover.owned;
-        let lease_expiry = Box::pin(service.keeper.guard(owned));
+        let lease_expiry = Box::pin(service.keeper.run_watchdog(owned));
         let stopping = Arc::new(AtomicBool::new(false));
         let announce_stop = async {
             stopped(&mut stop).await;
@@ -52,25 +52,25 @@ pub(crate) async fn run(
             std::future::pending().await
         };
         let own = async {
-            let Some((takeover, scheduler)) = service.open(takeover).await? else { return Ok(End::TakenOver) };
+            let Some((takeover, scheduler)) = service.open(takeover).await? else { return Ok(OwnershipEnd::TakenOver) };
             let handlers = LocalHandlers::new(deliveries.clone(), ownership.clone(), stopping.clone());
             service.own(ownership, &takeover, scheduler, handlers).await
         };
         let end = tokio::select! {
             end = own => end,
             never = announce_stop => never,
-            () = lease_expiry => Ok(End::TakenOver),
+            () = lease_expiry => Ok(OwnershipEnd::TakenOver),
         };
         // The handlers that still run cannot commit under another owner.
         stopping.store(true, Ordering::Relaxed);
-        if let Ok(End::TakenOver) = end {
+        if let Ok(OwnershipEnd::TakenOver) = end {
             tracing::warn!(
                 consumer = service.name,
                 "not the owner any more: disconnected, taken over, rewound or removed"
             );
             continue;
         }
-        service.release([Job::Release(owned)]).await;
+        service.release([DbJob::Release(owned)]).await;
         return end.map(drop).map_err(|halt| halt.fault);
     }
 }
@@ -93,30 +93,30 @@ impl LocalHandlers {
     }
 }
 
-impl Outlet for LocalHandlers {
-    async fn wait(&mut self, scheduler: &mut Flow<Event>, may_start: bool) -> Result<(), End> {
+impl Executor for LocalHandlers {
+    async fn wait(&mut self, scheduler: &mut KeyedScheduler<Event>, may_start: bool) -> Result<(), OwnershipEnd> {
         let since = self.ownership.since;
         let start = scheduler.next_start().filter(|_| may_start);
         let can_start = start.is_some_and(|at| at <= since.elapsed());
         tokio::select! {
             Some((key, outcome)) = self.outcomes.recv() => match outcome {
-                DeliveryOutcome::Succeeded => scheduler.succeeded(&key, 1),
+                DeliveryOutcome::Succeeded => scheduler.record_success(&key, 1),
                 DeliveryOutcome::Failed(Failed { failure, reason, stack, .. }) => {
                     // Only a dispatcher lowers the concurrency. Without that, endless conflicts have to count.
-                    let failure = if failure == Failure::Conflict { Failure::Server } else { failure };
-                    scheduler.failed(&key, FailedTry { stack, ..FailedTry::new(failure, reason) }, since.elapsed());
+                    let failure = if failure == FailureKind::Conflict { FailureKind::Server } else { failure };
+                    scheduler.record_failure(&key, FailedTry { stack, ..FailedTry::new(failure, reason) }, since.elapsed());
                 }
-                DeliveryOutcome::TakenOver => return Err(End::TakenOver),
+                DeliveryOutcome::TakenOver => return Err(OwnershipEnd::TakenOver),
             },
             permit = self.deliveries.reserve(), if can_start => {
-                let permit = permit.map_err(|_| End::Stopped)?;
-                if let Some(work) = scheduler.start(since.elapsed()) {
+                let permit = permit.map_err(|_| OwnershipEnd::Stopped)?;
+                if let Some(work) = scheduler.start_next(since.elapsed()) {
                     work.message.follow(&self.stopping);
                     permit.send(Delivery::of_owner(work, self.ownership.clone(), self.reports.clone()));
                 }
             }
             () = sleep_until(since + start.unwrap_or_default()), if start.is_some() && !can_start => {}
-            () = self.deliveries.closed() => return Err(End::Stopped),
+            () = self.deliveries.closed() => return Err(OwnershipEnd::Stopped),
         }
         Ok(())
     }

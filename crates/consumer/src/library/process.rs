@@ -9,7 +9,7 @@ use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
-use waljet_engine::rules::Failure;
+use waljet_engine::rules::FailureKind;
 use waljet_engine::sql::{Connection, Pool, Transaction};
 use waljet_stream::Event;
 
@@ -130,7 +130,7 @@ impl<P: Pool> Handlers<P> {
             }
             // The inbox has rejected the id.
             Err(failed) if failed.state.as_ref().is_some_and(|state| state.starts_with("22")) => {
-                Err(Failed { failure: Failure::Event, ..failed })
+                Err(Failed { failure: FailureKind::Event, ..failed })
             }
             Err(failed) => Err(failed),
         }
@@ -144,7 +144,7 @@ impl<P: Pool> Handlers<P> {
     {
         // A process that was frozen must not repeat what its successor has done.
         if !delivery.is_owned() {
-            return Err(Failed::new(Failure::Server, "this process may not be the owner any more"));
+            return Err(Failed::new(FailureKind::Server, "this process may not be the owner any more"));
         }
         self.handle(async { effect(delivery).await }, delivery).await
     }
@@ -165,7 +165,7 @@ impl<P: Pool> Handlers<P> {
             Ok(Err(_)) if !delivery.is_owned() => Err(no_response()),
             Ok(Err(_)) => {
                 let reason = format!("the handler ran for more than {:?}; `.timeout(…)` allows more", self.limit);
-                Err(Failed::hung(Failure::TimedOut, reason))
+                Err(Failed::hung(FailureKind::TimedOut, reason))
             }
             Err(panic) => Err(Failed::panicked(panic)),
         }
@@ -173,19 +173,19 @@ impl<P: Pool> Handlers<P> {
 
     /// Finds the mistakes of a handler that look like the database's faults. Call it while `tx` is still open.
     pub(super) async fn diagnose(&self, tx: &mut dyn Transaction, failed: Failed) -> Failed {
-        let may_have_waited = failed.failure == Failure::TimedOut || failed.reason.contains(POOL_TIMED_OUT);
+        let may_have_waited = failed.failure == FailureKind::TimedOut || failed.reason.contains(POOL_TIMED_OUT);
         if let Some(capacity) = self.pool.capacity().filter(|_| may_have_waited && self.pool.is_exhausted()) {
             let reason = format!(
                 "{}; the pool has {capacity} connections, and all are in use: a handler that also uses the pool needs \
                  a second one, so use `tx`, or a pool that is larger than `lanes`",
                 failed.reason
             );
-            let failure = if failed.failure == Failure::Server { Failure::Event } else { failed.failure };
+            let failure = if failed.failure == FailureKind::Server { FailureKind::Event } else { failed.failure };
             return Failed { failure, reason, ..failed };
         }
         // The guard rejects a write after the handler's own rollback with the same error as a standby.
         if failed.has_state(READ_ONLY)
-            && failed.failure == Failure::Server
+            && failed.failure == FailureKind::Server
             && let Err(mistake) = self.close(tx, "").await
             && mistake.has_state(GUARD_IS_GONE)
         {
@@ -243,10 +243,10 @@ impl<P: Pool> Handlers<P> {
         let statements = [rollback, self.guard().after_rollback()].concat();
         let Err(lost) = self.request(connection.rows(&statements, &[])).await else { return true };
         match ended {
-            Ok(_) => *ended = Err(Failed { failure: Failure::Worker, ..lost }),
+            Ok(_) => *ended = Err(Failed { failure: FailureKind::Worker, ..lost }),
             // The handler's error may hide that the connection is lost.
-            Err(failed) if failed.failure == Failure::Event && lost.failure == Failure::Server => {
-                failed.failure = Failure::Server;
+            Err(failed) if failed.failure == FailureKind::Event && lost.failure == FailureKind::Server => {
+                failed.failure = FailureKind::Server;
             }
             Err(_) => {}
         }
@@ -256,7 +256,7 @@ impl<P: Pool> Handlers<P> {
     /// Reports the result of an attempt.
     pub(super) fn report(&self, mut delivery: Delivery, ended: Result<TransactionEnd, Failed>) {
         let Err(failed) = ended else { return delivery.done() };
-        if failed.has_hung && failed.failure != Failure::TimedOut {
+        if failed.has_hung && failed.failure != FailureKind::TimedOut {
             self.pool.close_idle();
         }
         let call = failed.call.filter(|_| self.has_groups);
@@ -267,9 +267,9 @@ impl<P: Pool> Handlers<P> {
             let event = call.and_then(|call| delivery.each_event(call)).unwrap_or(delivery.event()).id();
             let batch = delivery.batch().len();
             let reason = &failed.reason;
-            if matches!(failed.failure, Failure::RetryLater { .. }) {
+            if matches!(failed.failure, FailureKind::RetryLater { .. }) {
                 tracing::debug!(event, batch, reason, "the event comes again later");
-            } else if failed.failure != Failure::Worker {
+            } else if failed.failure != FailureKind::Worker {
                 tracing::warn!(event, batch, reason, "the event has no effect yet");
             } else if failed.blames_connection() {
                 self.claims.failed(&failed, Instant::now());
@@ -280,7 +280,7 @@ impl<P: Pool> Handlers<P> {
 }
 
 fn no_response() -> Failed {
-    Failed::hung(Failure::Server, "the database did not answer in time")
+    Failed::hung(FailureKind::Server, "the database did not answer in time")
 }
 
 /// Writes to the log. The subscriber is code of the service, whose panic must not end the work on other events.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use tokio::sync::Notify;
-use waljet_engine::rules::Failure;
+use waljet_engine::rules::FailureKind;
 
 use super::failure::Failed;
 
@@ -41,7 +41,7 @@ impl Revocation {
                 ended = transaction => Ok(ended),
                 () = signal.notified().then(|()| tokio::time::sleep(GRACE_PERIOD)) => {
                     // This does not count as hung: after a takeover, the idle connections of the pool are sound.
-                    Err(Failed::new(Failure::Server, "the transaction was lost in a takeover or a failover"))
+                    Err(Failed::new(FailureKind::Server, "the transaction was lost in a takeover or a failover"))
                 }
             }
         };

@@ -32,13 +32,13 @@ pub(crate) struct Task {
 
 impl Task {
     /// Takes a task of a reply, and the payloads of its events from the beginning of `payloads`.
-    pub(crate) fn new(task: protocol::Task<'_>, payloads: &mut Bytes, inbox_name: Option<Arc<str>>) -> Self {
+    pub(crate) fn new(task: protocol::AssignedTask<'_>, payloads: &mut Bytes, inbox_name: Option<Arc<str>>) -> Self {
         let with_payload = |head: protocol::EventHead<'_>| {
             let payload = payloads.split_to(head.size);
             event(head, payload)
         };
         let events: Vec<_> = task.events.into_iter().map(with_payload).collect();
-        let protocol::Task { id, handler, ticket, .. } = task;
+        let protocol::AssignedTask { id, handler, ticket, .. } = task;
         let new = (0..events.len()).collect();
         Self {
             id,

@@ -17,8 +17,8 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 use waljet_engine::protocol::{
-    Answer, DEFAULT_SILENCE, Handler, Outcome, REVISION_WITH_GROUPS, REVISION_WITH_HANDLER_RULES, REVISION_WITH_JOBS,
-    REVISION_WITH_LIMITS, REVISION_WITH_SILENCE, Reply, Request,
+    DEFAULT_SILENCE_TIMEOUT, DispatcherResponse, HandlerSpec, REVISION_WITH_GROUPS, REVISION_WITH_HANDLER_RULES,
+    REVISION_WITH_JOBS, REVISION_WITH_LIMITS, REVISION_WITH_SILENCE, ReportedOutcome, WorkerReply, WorkerRequest,
 };
 use waljet_engine::ready;
 use waljet_engine::rules::OnDead;
@@ -65,7 +65,7 @@ pub(crate) struct WorkerOptions {
 impl WorkerOptions {
     /// Returns an option that a dispatcher with this revision of the protocol ignores, and the release that knows it.
     pub(super) fn unknown_to(&self, revision: u32) -> Option<(&'static str, &'static str)> {
-        let any = |has: fn(&Handler) -> bool| self.members.iter().any(|member| has(&member.handler));
+        let any = |has: fn(&HandlerSpec) -> bool| self.members.iter().any(|member| has(&member.handler));
         let options = [
             ("backoff", any(|handler| handler.backoff_ms.is_some()), REVISION_WITH_JOBS),
             ("on_dead", any(|handler| handler.on_dead == Some(OnDead::Pass)), REVISION_WITH_JOBS),
@@ -112,7 +112,7 @@ pub(crate) struct Worker {
     queue: VecDeque<(Task, Instant)>,
     /// The tasks that have started, by their ids.
     running: BTreeMap<String, Running>,
-    answers: Vec<Answer>,
+    answers: Vec<WorkerReply>,
     /// When the last request was sent.
     asked: Instant,
     /// When the last reply has come; `None` if it has asked to declare again.
@@ -147,8 +147,8 @@ impl Running {
     }
 
     /// Returns the index of its handler. A thread of a cancelled handler may still run, and no shutdown reaches it later.
-    fn end(self, outcome: Outcome) -> usize {
-        if matches!(outcome, Outcome::TimedOut | Outcome::Interrupted) {
+    fn end(self, outcome: ReportedOutcome) -> usize {
+        if matches!(outcome, ReportedOutcome::TimedOut | ReportedOutcome::Interrupted) {
             self.ask_to_stop();
         }
         self.handler
@@ -263,7 +263,7 @@ impl Worker {
     }
 
     fn receive(&mut self, body: &Bytes) {
-        let Some((reply, mut payloads)) = Reply::decode(body) else { return };
+        let Some((reply, mut payloads)) = DispatcherResponse::decode(body) else { return };
         self.heard = (!reply.declare).then(Instant::now);
         if let Some(error) = reply.error {
             tracing::error!(code = %SETTINGS, error, "the dispatcher has refused a request");
@@ -294,7 +294,7 @@ impl Worker {
         for result in &self.answers {
             let handler = self.running.remove(&result.task).map(|task| task.end(result.outcome));
             pausing.extend(handler.filter(|_| result.pause));
-            let is_unknown = result.outcome == Outcome::RetryLater && self.revision < REVISION_WITH_LIMITS;
+            let is_unknown = result.outcome == ReportedOutcome::RetryLater && self.revision < REVISION_WITH_LIMITS;
             if is_unknown && !std::mem::replace(&mut self.has_warned_of_retry_later, true) {
                 tracing::warn!(hint = "use waljet 0.3.0 or later", "this dispatcher counts `RetryLater` as an attempt");
             }
@@ -308,7 +308,7 @@ impl Worker {
         }
     }
 
-    fn start_tasks(&mut self, result_sender: &mpsc::Sender<Answer>) {
+    fn start_tasks(&mut self, result_sender: &mpsc::Sender<WorkerReply>) {
         if self.options.concurrency == 0 {
             self.running.values().for_each(Running::ask_to_stop);
             self.return_older_than(Duration::ZERO);
@@ -338,14 +338,14 @@ impl Worker {
 
     async fn request(&mut self) {
         let silence = std::mem::replace(&mut self.asked, Instant::now()).elapsed();
-        if silence > self.options.max_silence.unwrap_or(DEFAULT_SILENCE) {
+        if silence > self.options.max_silence.unwrap_or(DEFAULT_SILENCE_TIMEOUT) {
             let hint = "the process was frozen, or a handler has blocked the runtime; move such code into \
                 `spawn_blocking`, or allow a longer silence with `.max_silence(…)`";
             tracing::warn!(?silence, hint, "sent no request for so long that the dispatcher gives the tasks to others");
         }
         let with_stacks = self.answers.iter_mut().filter(|result| result.stack.is_some());
         with_stacks.skip(STACKS_IN_A_REQUEST).for_each(|result| result.stack = None);
-        let request = Request {
+        let request = WorkerRequest {
             worker: self.name.as_str().into(),
             concurrency: self.options.concurrency,
             max_silence_ms: self.options.max_silence.map(|silence| silence.as_millis() as u64),
@@ -367,8 +367,8 @@ impl Worker {
     }
 }
 
-fn returned((task, _): (Task, Instant)) -> Answer {
-    Answer::new(task.id, Outcome::Returned, None)
+fn returned((task, _): (Task, Instant)) -> WorkerReply {
+    WorkerReply::new(task.id, ReportedOutcome::Returned, None)
 }
 
 #[cfg(test)]
@@ -377,7 +377,11 @@ mod tests {
 
     #[test]
     fn a_task_that_is_cut_off_is_asked_to_stop() {
-        for (outcome, stops) in [(Outcome::TimedOut, true), (Outcome::Interrupted, true), (Outcome::Rejected, false)] {
+        for (outcome, stops) in [
+            (ReportedOutcome::TimedOut, true),
+            (ReportedOutcome::Interrupted, true),
+            (ReportedOutcome::Rejected, false),
+        ] {
             let stopping = Arc::new(AtomicBool::new(false));
             let task = Running { handler: 3, stopping: Arc::clone(&stopping), revocation: Revocation::default() };
             assert_eq!(task.end(outcome), 3);

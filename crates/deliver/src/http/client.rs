@@ -11,7 +11,7 @@ use futures_util::future::FusedFuture;
 use http::{HeaderMap, HeaderName, HeaderValue, Uri};
 use tokio::time::{Instant, timeout_at};
 use waljet_fault::Fault;
-use waljet_tls::{Names, Session, Verify};
+use waljet_tls::{SettingNames, TlsSettings, Verify};
 
 use super::connection::HttpConnection;
 use super::connector::{Connector, Tls};
@@ -26,7 +26,8 @@ use crate::error::SETTINGS;
 use crate::options::{HeaderSource, NetworkAccess};
 use crate::rules::FailureReason;
 
-const NAMES: Names = Names { code: SETTINGS, authorities: "ca", identity: ("cert", "key"), any_name: None };
+const NAMES: SettingNames =
+    SettingNames { code: SETTINGS, authorities: "ca", identity: ("cert", "key"), any_name: None };
 
 /// Sends requests. Targets share a client and its connections only if the same addresses are allowed for them.
 #[derive(Debug)]
@@ -40,7 +41,7 @@ pub(crate) struct Client {
 
 /// A cache of TLS settings by their files. Thousands of targets may name the same large CA bundle.
 #[derive(Debug, Default)]
-pub(crate) struct TlsSettings<'a>(HashMap<TlsFiles<'a>, Tls>);
+pub(crate) struct TlsCache<'a>(HashMap<TlsFiles<'a>, Tls>);
 
 /// The authorities, and the client's certificate and key.
 type TlsFiles<'a> = (Option<&'a Path>, Option<(&'a Path, &'a Path)>);
@@ -48,21 +49,21 @@ type TlsFiles<'a> = (Option<&'a Path>, Option<(&'a Path, &'a Path)>);
 impl Client {
     /// Creates a client, and reads the files that the settings name.
     pub(crate) fn new(access: &NetworkAccess, resolver: Resolver) -> Result<Self, Fault> {
-        Self::sharing(access, resolver, &mut TlsSettings::default())
+        Self::sharing(access, resolver, &mut TlsCache::default())
     }
 
     /// Like [`Self::new`], but reuses the certificates that another client has already read.
     pub(crate) fn sharing<'a>(
         access: &'a NetworkAccess,
         resolver: Resolver,
-        known: &mut TlsSettings<'a>,
+        known: &mut TlsCache<'a>,
     ) -> Result<Self, Fault> {
         let identity = access.identity.as_ref().map(|(certificate, key)| (certificate.as_path(), key.as_path()));
         let authorities = access.authorities.as_deref();
         let tls = match known.0.entry((authorities, identity)) {
             Entry::Occupied(entry) => entry.get().clone(),
             Entry::Vacant(entry) => {
-                let session = Session { verify: Verify::Name, authorities, identity, names: &NAMES };
+                let session = TlsSettings { verify: Verify::Name, authorities, identity, names: &NAMES };
                 entry.insert((Arc::new(session.prepare()?.config), Sessions::default())).clone()
             }
         };

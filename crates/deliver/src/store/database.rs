@@ -91,16 +91,16 @@ fn parsed<T: DeserializeOwned>(context: &str, row: &str) -> Result<T, Fault> {
 }
 
 fn with_hint(fault: Fault, role: &str) -> Fault {
-    if MISSING.iter().any(|state| ServerError::is_behind(&fault, state)) {
+    if MISSING.iter().any(|state| ServerError::has_sqlstate(&fault, state)) {
         return Fault::new(TABLES, "the database does not have waljet.target and the other tables of webhooks")
             .hint(command("init --deliver"));
     }
-    if ServerError::is_behind(&fault, UNDEFINED_COLUMN) {
+    if ServerError::has_sqlstate(&fault, UNDEFINED_COLUMN) {
         return Fault::new(TABLES, "the webhook tables have an older version, which does not support this operation")
             .hint(hint!("to upgrade them, run as their owner: {}", command("init --deliver")));
     }
     let has_own_hint = fault.code == waljet_postgres::error::ROW_SECURITY || fault.remedy == Remedy::Grant;
-    if ServerError::is_behind(&fault, INSUFFICIENT_PRIVILEGE) && !has_own_hint {
+    if ServerError::has_sqlstate(&fault, INSUFFICIENT_PRIVILEGE) && !has_own_hint {
         let grant = shell_option("--grant-to", role);
         return fault.hint(hint!(
             "connect with the role of the deliverer; or let the owner of the tables give role {role:?} the \

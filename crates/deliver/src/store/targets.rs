@@ -149,7 +149,7 @@ impl TargetStore {
             return Ok(None);
         }
         match self.read(&format!("name = {}", quote_literal(name))).await {
-            Err(fault) if ServerError::is_behind(&fault, NOT_IN_ENCODING) => Ok(None),
+            Err(fault) if ServerError::has_sqlstate(&fault, NOT_IN_ENCODING) => Ok(None),
             found => Ok(found?.pop()),
         }
     }

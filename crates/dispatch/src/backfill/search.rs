@@ -3,7 +3,7 @@
 use std::mem::take;
 use std::ops::Range;
 
-use waljet_engine::database::{Backfill, CommitTime, EventFacts, Place, Subscription, Verdict};
+use waljet_engine::database::{Backfill, CommitTime, EventDisposition, EventFacts, RelativePosition, Subscription};
 use waljet_engine::rules::{Arrived, Recent};
 
 /// A batch is stored when it has this many events, or this many bytes.
@@ -54,7 +54,8 @@ impl<M> BackfillSearch<M> {
 
     /// Examines the next event. Events before the search's first position only serve to recognize duplicates.
     pub(crate) fn read(&mut self, event: EarlierEvent<M>) {
-        let is_found = self.subscription.verdict(&event.facts()) == Verdict::AwaitsBackfill { has_started: true };
+        let is_found =
+            self.subscription.disposition(&event.facts()) == EventDisposition::AwaitsBackfill { has_started: true };
         if self.recent.insert(&event.arrived.id) && is_found {
             self.bytes += event.arrived.size;
             self.found.push(event.arrived);
@@ -79,11 +80,11 @@ impl<M> BackfillSearch<M> {
 
 impl<M> EarlierEvent<M> {
     pub(super) fn facts(&self) -> EventFacts<'_> {
-        EventFacts::of(&self.arrived, self.time, Place::Behind)
+        EventFacts::of(&self.arrived, self.time, RelativePosition::Behind)
     }
 
     /// Returns whether only another backfill would deliver this event.
     pub(super) fn is_too_old_for(&self, subscription: &Subscription) -> bool {
-        !self.arrived.ignored && matches!(subscription.verdict(&self.facts()), Verdict::TooOld(_))
+        !self.arrived.ignored && matches!(subscription.disposition(&self.facts()), EventDisposition::TooOld(_))
     }
 }

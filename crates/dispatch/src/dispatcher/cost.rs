@@ -13,7 +13,7 @@ use std::time::Duration;
 use serde_json::json;
 use waljet_engine::database::{Declaration, Subscription, TypeState};
 use waljet_engine::protocol::REVISION_WITH_HANDLER_RULES;
-use waljet_engine::rules::{Arrived, Flow, Limits, Opened, Position, Retries, Time};
+use waljet_engine::rules::{Arrived, KeyedScheduler, Opened, Position, Retries, SchedulerLimits, Time};
 
 use super::known_handlers::KnownHandlers;
 use super::rules::{Dispatch, InitialState, WorkerAddress};
@@ -66,7 +66,7 @@ struct FakeWorker {
 /// A dispatcher with an endless backlog, whose servers respond at once.
 struct CostScenario {
     shape: Shape,
-    lanes: Flow<()>,
+    lanes: KeyedScheduler<()>,
     rules: Dispatch<()>,
     known_handlers: KnownHandlers,
     /// The list of handlers, as JSON.
@@ -89,7 +89,7 @@ impl CostScenario {
             attempts: 3,
             ..Declaration::default()
         };
-        let mut lanes = Flow::new(Opened::default(), Limits::new(usize::MAX, Retries::default()));
+        let mut lanes = KeyedScheduler::new(Opened::default(), SchedulerLimits::new(usize::MAX, Retries::default()));
         // Busy workers get an eighth of the memory. There is no database here that could take the waiting events.
         lanes.limits.queued += 8 * shape.waiting as usize;
         let initial_state = InitialState {
@@ -175,7 +175,7 @@ fn count_these_instructions(
         service.rules.finish_check(&mut service.lanes, &events.into_iter().collect(), now);
         service.done = service.read - (service.lanes.waiting_from_stream() + service.lanes.running()) as u64;
     }
-    while service.lanes.make_room(now) && service.rules.wants_message(&service.lanes) {
+    while service.lanes.try_free_capacity(now) && service.rules.wants_message(&service.lanes) {
         service.read += 1;
         let arrived = service.arrived(service.read);
         service.rules.read(&mut service.lanes, arrived, 0);

@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 use waljet_engine::database::{Backfill, CoverageChange, SkippedEvents, Subscription};
 use waljet_engine::ready;
-use waljet_engine::service::Service;
+use waljet_engine::service::ConsumerService;
 use waljet_fault::{Fault, hint};
 use waljet_stream::Event;
 use waljet_stream::reader::Stream;
@@ -53,7 +53,7 @@ enum Found {
 }
 
 impl EarlierEvents {
-    pub(super) fn new(service: &Service, created: i64) -> Self {
+    pub(super) fn new(service: &ConsumerService, created: i64) -> Self {
         let stream = Stream::of(service.broker.clone(), created).waiting_at_holes(&service.replays);
         Self {
             reader: Arc::new(EarlierEventReader { consumer: service.name.clone(), stream }),

@@ -3,7 +3,7 @@
 
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
-use waljet_engine::keeper::{Job, Keeper, Reply};
+use waljet_engine::db_writer::{DbJob, DbReply, DbWriter};
 use waljet_engine::{ready, ticks};
 use waljet_fault::Fault;
 
@@ -15,18 +15,19 @@ use super::transport::{InboundMessage, WorkerTransport};
 pub(super) async fn report_jobs(
     mut jobs: RunningJobs,
     mut transport: WorkerTransport,
-    db_writer: Keeper,
+    db_writer: DbWriter,
 ) -> Result<(), Fault> {
     if !jobs.is_empty() {
         tracing::info!(jobs = jobs.len(), "released the consumer; its long jobs keep running");
     }
     transport.disown_tasks();
     let (mut ticks, mut last_tick, mut is_due) = (ticks(TICK_INTERVAL), Instant::now(), false);
-    let mut writing: Option<BoxFuture<'static, Result<Reply, Fault>>> = None;
+    let mut writing: Option<BoxFuture<'static, Result<DbReply, Fault>>> = None;
     while !jobs.is_empty() || writing.is_some() {
         if writing.is_none() && (std::mem::take(&mut is_due) || jobs.has_outcome()) {
-            writing =
-                Some(Box::pin(db_writer.clone().perform(Job::ReportJobs(transport.issuer.owned, jobs.take_reports()))));
+            writing = Some(Box::pin(
+                db_writer.clone().perform(DbJob::ReportJobs(transport.issuer.owned, jobs.take_reports())),
+            ));
         }
         tokio::select! {
             inbound = transport.next() => match inbound {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use waljet_engine::database::{Declaration, Subscription};
 use waljet_engine::protocol::REVISION_WITH_GROUPS;
-use waljet_engine::rules::{Arrived, EventLocation, Flow, Limits, Opened, Position, Retries, Time};
+use waljet_engine::rules::{Arrived, EventLocation, KeyedScheduler, Opened, Position, Retries, SchedulerLimits, Time};
 use waljet_event::matches_pattern;
 
 use super::known_handlers::KnownHandlers;
@@ -23,7 +23,7 @@ const AGGREGATES: u64 = 3;
 /// commits its tasks. An empty line advances the time by a second. The ids of the tasks are `t-1`, `t-2`, and so on.
 #[cfg_attr(not(feature = "fuzzing"), allow(unreachable_pub, reason = "only the fuzz target needs it from outside"))]
 pub fn check(lines: &[u8]) -> u64 {
-    let mut lanes = Flow::new(Opened::default(), Limits::new(usize::MAX, Retries::default()));
+    let mut lanes = KeyedScheduler::new(Opened::default(), SchedulerLimits::new(usize::MAX, Retries::default()));
     let subscription = Subscription::of_types(["*"]).into();
     let declaration = Declaration { subscription, attempts: 3, ..Declaration::default() };
     let initial_state = InitialState {

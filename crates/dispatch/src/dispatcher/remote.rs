@@ -7,13 +7,13 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::sync::watch;
 use tokio::time::{Instant, Interval, sleep_until};
-use waljet_engine::database::{CommitTime, Declaration, HandlerReport, Hindrance, OwnerStatus, Report};
+use waljet_engine::database::{CommitTime, Declaration, HandlerReport, OwnerReport, OwnerStatus, WaitReason};
+use waljet_engine::db_writer::{DbJob, DbReply};
 use waljet_engine::error::SETTINGS;
-use waljet_engine::keeper::{Job, Reply};
-use waljet_engine::outlet::{End, Outlet};
+use waljet_engine::executor::{Executor, OwnershipEnd};
 use waljet_engine::ownership::Ownership;
-use waljet_engine::rules::{Arrived, Failure, Flow, Position, Read};
-use waljet_engine::service::Service;
+use waljet_engine::rules::{Arrived, FailureKind, KeyedScheduler, Position, Read};
+use waljet_engine::service::ConsumerService;
 use waljet_engine::ticks;
 use waljet_fault::hint::command;
 use waljet_fault::{Repeats, hint};
@@ -60,7 +60,7 @@ pub(super) struct RemoteWorkers {
     consumer: watch::Receiver<DeclaredConsumer>,
     is_outdated: bool,
     /// The last report, and the status that still has to be written to the database.
-    reported: Option<(usize, Vec<String>, Report)>,
+    reported: Option<(usize, Vec<String>, OwnerReport)>,
     to_report: Option<OwnerStatus>,
     is_sweep_due: bool,
     /// The watched tasks that wait for the next handover write, and those that wait for the write in progress.
@@ -78,7 +78,7 @@ impl RemoteWorkers {
         transport: WorkerTransport,
         rules: Dispatch<Event>,
         ownership: Arc<Ownership>,
-        (service, created): (&Service, i64),
+        (service, created): (&ConsumerService, i64),
         (consumer, changes, stop_reason): (
             watch::Receiver<DeclaredConsumer>,
             watch::Receiver<()>,
@@ -122,12 +122,12 @@ impl RemoteWorkers {
     }
 
     /// Ends the ownership after draining. Returns the last handover, and what is needed to keep reporting on long jobs.
-    pub(super) fn release(self) -> (Job, (RunningJobs, WorkerTransport)) {
+    pub(super) fn release(self) -> (DbJob, (RunningJobs, WorkerTransport)) {
         let (handover, jobs) = self.rules.release(self.ownership.since.elapsed());
-        (Job::HandOver(self.transport.issuer.owned, handover), (jobs, self.transport))
+        (DbJob::HandOver(self.transport.issuer.owned, handover), (jobs, self.transport))
     }
 
-    fn handle_message(&mut self, lanes: &mut Flow<Event>, inbound: InboundMessage) {
+    fn handle_message(&mut self, lanes: &mut KeyedScheduler<Event>, inbound: InboundMessage) {
         let now = self.ownership.since.elapsed();
         match inbound {
             InboundMessage::Request {
@@ -159,7 +159,7 @@ impl RemoteWorkers {
                     needs_reply && (has_former_subject || !self.rules.has_declared(&request.options.handlers));
                 // Revoke only as the current owner: the tickets of another database's owner, or of a successor, are
                 // valid.
-                if needs_reply && !has_former_subject && self.ownership.holds() {
+                if needs_reply && !has_former_subject && self.ownership.is_lease_valid() {
                     let revoked = request.working.iter().zip(tasks).filter(|(task, _)| self.rules.is_revoked(task));
                     self.transport.revoke(&address, revoked.map(|(_, id)| id).collect());
                 }
@@ -189,7 +189,7 @@ impl RemoteWorkers {
 
     /// Sends the echo for the next tick. If echoes stop coming back, reports that, since no tick would update the
     /// status.
-    fn send_echo(&mut self, lanes: &Flow<Event>) {
+    fn send_echo(&mut self, lanes: &KeyedScheduler<Event>) {
         self.transport.echo();
         self.open_echoes += 1;
         if self.open_echoes > MAX_LOST_ECHOES {
@@ -197,7 +197,7 @@ impl RemoteWorkers {
         }
     }
 
-    fn tick(&mut self, lanes: &mut Flow<Event>) {
+    fn tick(&mut self, lanes: &mut KeyedScheduler<Event>) {
         self.open_echoes = 0;
         if std::mem::replace(&mut self.last_tick, Instant::now()).elapsed() > TICK_INTERVAL * 3 / 2 {
             self.rules.note_nats_recovered();
@@ -224,7 +224,7 @@ impl RemoteWorkers {
         self.publish_status(lanes);
     }
 
-    fn publish_status(&mut self, lanes: &Flow<Event>) {
+    fn publish_status(&mut self, lanes: &KeyedScheduler<Event>) {
         let mut status = OwnerStatus { attempts: lanes.attempts(), ..self.rules.status() };
         status.report.is_search_stalled = self.earlier.is_stalled();
         status.report.obstacle = self.block_reason();
@@ -238,7 +238,7 @@ impl RemoteWorkers {
             self.reported = report;
             self.to_report = Some(status.clone());
         }
-        if self.ownership.holds() {
+        if self.ownership.is_lease_valid() {
             self.role.send_replace(self.block_reason().map_or(Role::Owner(status), Role::Blocked));
         }
     }
@@ -250,7 +250,7 @@ impl RemoteWorkers {
             let reason = format!(
                 "the message for the worker would have {size} bytes, but the NATS server's max_payload is {limit}"
             );
-            self.rules.end(task, TaskResponse::Failed(Failure::Rejected, reason));
+            self.rules.end(task, TaskResponse::Failed(FailureKind::Rejected, reason));
         }
     }
 
@@ -263,18 +263,18 @@ impl RemoteWorkers {
         }
     }
 
-    fn handover_job(&mut self) -> Option<Job> {
+    fn handover_job(&mut self) -> Option<DbJob> {
         let handover = self.rules.take_handover(self.ownership.since.elapsed())?;
         self.being_written.append(&mut self.unwritten);
         self.has_handed_over = true;
-        Some(Job::HandOver(self.transport.issuer.owned, handover))
+        Some(DbJob::HandOver(self.transport.issuer.owned, handover))
     }
 
-    fn other_job(&mut self, lanes: &Flow<Event>) -> Option<Job> {
+    fn other_job(&mut self, lanes: &KeyedScheduler<Event>) -> Option<DbJob> {
         // Sync before the commit check, so that a job is revoked before its failure is stored. Otherwise the next owner
         // would count the failure again.
         if let Some(changes) = self.rules.begin_job_sync() {
-            return Some(Job::SyncJobs(self.transport.issuer.owned, changes));
+            return Some(DbJob::SyncJobs(self.transport.issuer.owned, changes));
         }
         // Round-robin: with a slow database, the jobs that are due at each tick would otherwise starve the later kinds.
         let kinds = [Self::report_job, Self::sweep_job, Self::series_job, Self::declaration_job, Self::check_job];
@@ -283,23 +283,23 @@ impl RemoteWorkers {
         round_robin.find_map(|(index, job)| job(self, lanes).inspect(|_| self.next_kind = index + 1))
     }
 
-    fn report_job(&mut self, _: &Flow<Event>) -> Option<Job> {
-        self.to_report.take().map(|status| Job::Report { owned: self.transport.issuer.owned, status, gap: None })
+    fn report_job(&mut self, _: &KeyedScheduler<Event>) -> Option<DbJob> {
+        self.to_report.take().map(|status| DbJob::Report { owned: self.transport.issuer.owned, status, gap: None })
     }
 
-    fn sweep_job(&mut self, lanes: &Flow<Event>) -> Option<Job> {
+    fn sweep_job(&mut self, lanes: &KeyedScheduler<Event>) -> Option<DbJob> {
         let open = std::mem::take(&mut self.is_sweep_due).then(|| self.rules.open_tasks(lanes)).flatten()?;
-        Some(Job::EndOthers { issuer: self.transport.issuer, open, last: self.rules.last_task() })
+        Some(DbJob::EndOthers { issuer: self.transport.issuer, open, last: self.rules.last_task() })
     }
 
-    fn series_job(&mut self, _: &Flow<Event>) -> Option<Job> {
-        self.rules.series_to_end(ROWS_PER_SERIES).map(|former| Job::NextSeries(self.transport.issuer, former))
+    fn series_job(&mut self, _: &KeyedScheduler<Event>) -> Option<DbJob> {
+        self.rules.series_to_end(ROWS_PER_SERIES).map(|former| DbJob::NextSeries(self.transport.issuer, former))
     }
 
-    fn declaration_job(&mut self, lanes: &Flow<Event>) -> Option<Job> {
+    fn declaration_job(&mut self, lanes: &KeyedScheduler<Event>) -> Option<DbJob> {
         let issuer = self.transport.issuer;
         if let Some(change) = self.earlier.next_change(self.rules.next_coverage_change(lanes)) {
-            return Some(Job::ChangeCoverage(issuer.owned, change));
+            return Some(DbJob::ChangeCoverage(issuer.owned, change));
         }
         let may_have_changed = self.changes.has_changed().unwrap_or(true);
         let is_outdated = std::mem::take(&mut self.is_outdated);
@@ -307,13 +307,13 @@ impl RemoteWorkers {
         if self.rules.needs_declaration(lanes, age, may_have_changed || is_outdated) {
             self.changes.mark_unchanged();
             self.declaration_age = 0;
-            return Some(Job::Declaration(issuer.owned));
+            return Some(DbJob::Declaration(issuer.owned));
         }
         None
     }
 
-    fn check_job(&mut self, lanes: &Flow<Event>) -> Option<Job> {
-        self.rules.begin_check(lanes).map(|events| Job::Check(self.transport.issuer.owned, events))
+    fn check_job(&mut self, lanes: &KeyedScheduler<Event>) -> Option<DbJob> {
+        self.rules.begin_check(lanes).map(|events| DbJob::Check(self.transport.issuer.owned, events))
     }
 
     /// Returns why events do not get from the stream to the workers.
@@ -329,20 +329,20 @@ impl RemoteWorkers {
     }
 }
 
-impl Outlet for &mut RemoteWorkers {
-    async fn wait(&mut self, lanes: &mut Flow<Event>, may_start: bool) -> Result<(), End> {
+impl Executor for &mut RemoteWorkers {
+    async fn wait(&mut self, lanes: &mut KeyedScheduler<Event>, may_start: bool) -> Result<(), OwnershipEnd> {
         if self.rules.is_out_of_task_numbers() {
-            return Err(End::TakenOver);
+            return Err(OwnershipEnd::TakenOver);
         }
         if let Some(declared) = self.rules.unsure_type() {
-            return Err(End::UnsureType(Box::new(declared.clone())));
+            return Err(OwnershipEnd::UnsureType(Box::new(declared.clone())));
         }
         let resumption = self.rules.next_assignment(lanes).filter(|_| may_start);
         self.lookahead_scan.run_after(self.rules.lookahead_start(lanes), lanes.done_to());
         self.earlier.run(self.rules.backfills());
         tokio::select! {
             inbound = self.transport.next() => {
-                self.handle_message(lanes, inbound.ok_or(End::TakenOver)?);
+                self.handle_message(lanes, inbound.ok_or(OwnershipEnd::TakenOver)?);
                 for _ in 1..MAX_MESSAGES_PER_POLL {
                     let Some(Some(inbound)) = self.transport.next().now_or_never() else { break };
                     self.handle_message(lanes, inbound);
@@ -359,7 +359,7 @@ impl Outlet for &mut RemoteWorkers {
         Ok(())
     }
 
-    fn start(&mut self, lanes: &mut Flow<Event>, may_start: bool) {
+    fn start(&mut self, lanes: &mut KeyedScheduler<Event>, may_start: bool) {
         for address in self.rules.take_recalls() {
             self.transport.recall(&address);
             self.withdraw_unsent(|assignment| assignment.address == address);
@@ -378,7 +378,7 @@ impl Outlet for &mut RemoteWorkers {
         self.rules.stop(*self.stop_reason.borrow(), self.ownership.since.elapsed());
     }
 
-    fn is_drained(&self, _: &Flow<Event>) -> bool {
+    fn is_drained(&self, _: &KeyedScheduler<Event>) -> bool {
         self.rules.is_drained()
     }
 
@@ -387,16 +387,16 @@ impl Outlet for &mut RemoteWorkers {
         *self.stop_reason.borrow() != Stop::Alone
     }
 
-    fn wants_message(&self, lanes: &Flow<Event>) -> bool {
+    fn wants_message(&self, lanes: &KeyedScheduler<Event>) -> bool {
         self.rules.wants_message(lanes)
     }
 
-    fn read(&mut self, lanes: &mut Flow<Event>, arrived: Arrived<Event>) -> Read {
+    fn read(&mut self, lanes: &mut KeyedScheduler<Event>, arrived: Arrived<Event>) -> Read {
         let committed = CommitTime::of(&arrived.message, arrived.position.stored_at);
         self.rules.read(lanes, arrived.with_original_id(), committed)
     }
 
-    fn job(&mut self, lanes: &Flow<Event>) -> Option<Job> {
+    fn job(&mut self, lanes: &KeyedScheduler<Event>) -> Option<DbJob> {
         // Alternate with the other jobs, since the handover changes constantly while tasks are watched.
         if std::mem::take(&mut self.has_handed_over) {
             self.other_job(lanes).or_else(|| self.handover_job())
@@ -405,9 +405,9 @@ impl Outlet for &mut RemoteWorkers {
         }
     }
 
-    fn answered(&mut self, lanes: &mut Flow<Event>, reply: Reply) {
+    fn answered(&mut self, lanes: &mut KeyedScheduler<Event>, reply: DbReply) {
         match reply {
-            Reply::Declaration(declaration) => {
+            DbReply::Declaration(declaration) => {
                 let has_changed = self.declaration.as_ref() != Some(&declaration);
                 if has_changed {
                     self.declaration = Some(declaration.clone());
@@ -419,12 +419,12 @@ impl Outlet for &mut RemoteWorkers {
                     self.publish_status(lanes);
                 }
             }
-            Reply::Committed(events) => self.rules.finish_check(lanes, &events, self.ownership.since.elapsed()),
-            Reply::NextSeries { issuer, has_deleted } => {
+            DbReply::Committed(events) => self.rules.finish_check(lanes, &events, self.ownership.since.elapsed()),
+            DbReply::NextSeries { issuer, has_deleted } => {
                 self.transport.issuer = issuer;
                 self.rules.begin_series(has_deleted);
             }
-            Reply::Jobs(table) => {
+            DbReply::Jobs(table) => {
                 if table.is_none() {
                     let init = command("init --consumer --dispatcher ROLE");
                     let hint = hint!(
@@ -439,7 +439,7 @@ impl Outlet for &mut RemoteWorkers {
                 }
                 self.rules.finish_job_sync(lanes, table);
             }
-            Reply::HandedOver(has_log) => {
+            DbReply::HandedOver(has_log) => {
                 if let Some(has_log) = has_log {
                     self.rules.note_wait_log(has_log);
                 }
@@ -457,8 +457,8 @@ impl Outlet for &mut RemoteWorkers {
 }
 
 /// Logs the handlers whose circuit breaker has opened or closed between two reports.
-fn log_breaker_changes(before: Option<&Report>, now: &Report) {
-    let is_down = |handler: &HandlerReport| handler.hindrance == Some(Hindrance::Down);
+fn log_breaker_changes(before: Option<&OwnerReport>, now: &OwnerReport) {
+    let is_down = |handler: &HandlerReport| handler.hindrance == Some(WaitReason::Down);
     let down_before: Vec<_> = before.iter().flat_map(|report| &report.handlers).filter(|one| is_down(one)).collect();
     for handler in &now.handlers {
         let was_down = down_before.iter().any(|earlier| earlier.types == handler.types);

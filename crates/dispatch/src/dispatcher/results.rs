@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use tracing::{Level, debug, enabled};
-use waljet_engine::rules::Failure;
+use waljet_engine::rules::FailureKind;
 use waljet_stream::Event;
 
 use super::rules::{Assignment, TaskResponse};
@@ -49,11 +49,13 @@ fn lines(events: &[(String, u32)], response: &TaskResponse) -> Vec<String> {
     match (events, response) {
         ([], _) | (_, TaskResponse::Returned | TaskResponse::Lost | TaskResponse::Silence) => Vec::new(),
         (_, TaskResponse::Done) => events.iter().map(|(event, _)| format!("{event}  done")).collect(),
-        ([(event, _)], TaskResponse::Failed(Failure::Rejected, reason)) => vec![format!("{event}  rejected: {reason}")],
-        (_, TaskResponse::Failed(Failure::RetryLater { after, .. }, _)) => {
+        ([(event, _)], TaskResponse::Failed(FailureKind::Rejected, reason)) => {
+            vec![format!("{event}  rejected: {reason}")]
+        }
+        (_, TaskResponse::Failed(FailureKind::RetryLater { after, .. }, _)) => {
             events.iter().map(|(event, _)| format!("{event}  comes again in {after:?}")).collect()
         }
-        ([(event, _)], TaskResponse::Failed(Failure::Conflict, reason)) => {
+        ([(event, _)], TaskResponse::Failed(FailureKind::Conflict, reason)) => {
             vec![format!("{event}  comes again: {reason}")]
         }
         ([(event, attempt)], TaskResponse::Failed(_, reason)) => {
@@ -76,7 +78,7 @@ mod tests {
     #[test]
     fn the_failure_of_a_batch_blames_none_of_its_events() {
         let events = [("a".to_owned(), 1), ("b".to_owned(), 1)];
-        let rejected = TaskResponse::Failed(Failure::Rejected, "no".into());
+        let rejected = TaskResponse::Failed(FailureKind::Rejected, "no".into());
         assert_eq!(
             lines(&events, &rejected),
             ["2 events in one transaction failed, which counts against none of them: no"]

@@ -22,8 +22,8 @@
 //! | [`RollCall`] | whether the workers of the previous owner have reported which tasks they still run |
 //! | [`RunningJobs`] | whether the [long jobs](long_jobs) of former owners still run |
 //!
-//! Only [`Tasks`] and [`DeclarationState`] get mutable access to the [`Flow`], because only they may remove an event
-//! from it. The other components get at most its [`Schedule`](waljet_engine::rules::Schedule), a restricted view with
+//! Only [`Tasks`] and [`DeclarationState`] get mutable access to the [`KeyedScheduler`], because only they may remove an event
+//! from it. The other components get at most its [`Schedule`](waljet_engine::rules::SchedulerView), a restricted view with
 //! which they cannot lose or repeat an event.
 //!
 //! # Why an event waits
@@ -35,14 +35,14 @@
 //! | --- | --- |
 //! | this process may not be the owner any more, or is stopping | the engine's session, which then starts nothing |
 //! | this process has just become the owner, and a worker of the previous owner has not yet reported its tasks | [`RollCall`] |
-//! | backpressure keeps it unread: memory is full, all workers are busy, or the database holds `max_moved_events` | [`Flow::is_full`] and [`Prefetch::wants_message`] |
+//! | backpressure keeps it unread: memory is full, all workers are busy, or the database holds `max_moved_events` | [`KeyedScheduler::is_full`] and [`Prefetch::wants_message`] |
 //! | it is not yet certain that its type is unwanted, or an earlier event of its aggregate is in that state | the type filter of [`DeclarationState`] |
 //! | a backfill is searching for earlier events of its type, or an earlier event of its aggregate waits for that | [`Backfills`] |
-//! | an earlier event of its aggregate is not done | its lane in the [`Flow`] |
+//! | an earlier event of its aggregate is not done | its lane in the [`KeyedScheduler`] |
 //! | a handler has returned, and the shelved events of its backfill are not yet back in their lanes | the shelf of [`DeclarationState`] |
-//! | it is a retried dead letter that later events have passed, and another event of its aggregate is running | [`Flow::is_aggregate_busy`] |
+//! | it is a retried dead letter that later events have passed, and another event of its aggregate is running | [`KeyedScheduler::is_aggregate_busy`] |
 //! | it belongs to a long job of a former owner | [`RunningJobs::reserve_events`] |
-//! | it has failed, or its handler has asked for a later try | the engine's retry rules, behind [`Flow::failed`] |
+//! | it has failed, or its handler has asked for a later try | the engine's retry rules, behind [`KeyedScheduler::failed`] |
 //! | it is in the database and not loaded yet, or has to be stored before a slow handler gets it | [`Prefetch::review`] |
 //! | no running worker has its type, or an operator has paused it | [`Scheduler::requeue`] |
 //! | its handler has a limit, a pause, an open circuit breaker or transaction conflicts | [`admission`], which has a table of these |
@@ -79,7 +79,7 @@ use std::time::Duration;
 use waljet_engine::database::{
     CommitTime, CoverageChange, Declaration, FormerSeries, OperatorPauses, StoredJob, Subscription, TypeRange,
 };
-use waljet_engine::rules::{Arrived, EventLocation, Failure, Flow, Read, Time};
+use waljet_engine::rules::{Arrived, EventLocation, FailureKind, KeyedScheduler, Read, Time};
 
 use self::admission::{AdmissionController, AdmissionPermit};
 use self::clock::Clock;
@@ -147,7 +147,7 @@ pub(crate) struct Dispatch<M> {
 
 /// The beginning and the end of an ownership.
 impl<M> Dispatch<M> {
-    pub(crate) fn new(lanes: &mut Flow<M>, initial_state: InitialState) -> Self {
+    pub(crate) fn new(lanes: &mut KeyedScheduler<M>, initial_state: InitialState) -> Self {
         let InitialState { declaration, handover, jobs, owner_lock, max_moved_events, now } = initial_state;
         let (handover, age) = handover.unwrap_or_default();
         let mut rules = Self {
@@ -172,7 +172,7 @@ impl<M> Dispatch<M> {
         rules.admissions.named_quotas.keep_declared(rules.declared.patterns());
         if handover.is_by_tenant {
             rules.declared.inherit_tenant_fairness();
-            lanes.schedule().tell_tenants_apart();
+            lanes.schedule().enable_tenant_fairness();
         }
         rules.apply_operator_pauses(lanes, declaration.pauses);
         rules
@@ -188,32 +188,42 @@ impl<M> Dispatch<M> {
 impl<M> Dispatch<M> {
     /// Returns whether [`Dispatch::read`] should get another message. `false` applies backpressure to the stream
     /// reader.
-    pub(crate) fn wants_message(&self, lanes: &Flow<M>) -> bool {
+    pub(crate) fn wants_message(&self, lanes: &KeyedScheduler<M>) -> bool {
         !self.declared.type_filter.is_full() && self.prefetch.wants_message(lanes, &self.workers)
     }
 
     /// Accepts a message from the stream, with the commit time of its event.
-    pub(crate) fn read(&mut self, lanes: &mut Flow<M>, arrived: Arrived<M>, committed: impl Into<CommitTime>) -> Read {
+    pub(crate) fn read(
+        &mut self,
+        lanes: &mut KeyedScheduler<M>,
+        arrived: Arrived<M>,
+        committed: impl Into<CommitTime>,
+    ) -> Read {
         self.declared.type_filter.read(lanes, arrived, committed.into())
     }
 
     /// Returns the sequence after which the lookahead scan should start, or `None` if no scan is needed.
-    pub(crate) fn lookahead_start(&self, lanes: &Flow<M>) -> Option<u64> {
+    pub(crate) fn lookahead_start(&self, lanes: &KeyedScheduler<M>) -> Option<u64> {
         self.prefetch.lookahead_start(lanes, self.clock.tick)
     }
 
     /// Records an event that the lookahead scan has found.
-    pub(crate) fn add_lookahead_entry(&mut self, lanes: &Flow<M>, lookahead_entry: LookaheadEntry) {
+    pub(crate) fn add_lookahead_entry(&mut self, lanes: &KeyedScheduler<M>, lookahead_entry: LookaheadEntry) {
         self.prefetch.add_lookahead_entry(lanes, lookahead_entry, &self.declared);
     }
 
     /// Returns whether the declaration has to be read now. If so, pass it to [`Dispatch::apply_declaration`].
-    pub(crate) fn needs_declaration(&mut self, lanes: &Flow<M>, ticks_since: Tick, may_have_changed: bool) -> bool {
+    pub(crate) fn needs_declaration(
+        &mut self,
+        lanes: &KeyedScheduler<M>,
+        ticks_since: Tick,
+        may_have_changed: bool,
+    ) -> bool {
         self.declared.begin_refresh(lanes, ticks_since, may_have_changed)
     }
 
     /// Applies a freshly read declaration. Returns the types whose older events are skipped, each type only once.
-    pub(crate) fn apply_declaration(&mut self, lanes: &mut Flow<M>, declaration: Declaration) -> Vec<String> {
+    pub(crate) fn apply_declaration(&mut self, lanes: &mut KeyedScheduler<M>, declaration: Declaration) -> Vec<String> {
         self.apply_operator_pauses(lanes, declaration.pauses.clone());
         if self.declared.patterns().ne(declaration.subscription.patterns()) {
             self.scheduler.reset();
@@ -231,7 +241,7 @@ impl<M> Dispatch<M> {
     }
 
     /// Returns the next database change that the backfills need. After making it, call [`Dispatch::apply_declaration`].
-    pub(crate) fn next_coverage_change(&mut self, lanes: &Flow<M>) -> Option<CoverageChange<M>> {
+    pub(crate) fn next_coverage_change(&mut self, lanes: &KeyedScheduler<M>) -> Option<CoverageChange<M>> {
         if self.stop.is_some() { None } else { self.declared.next_change(lanes, self.clock.tick) }
     }
 
@@ -246,7 +256,7 @@ impl<M> Dispatch<M> {
         self.declared.subscription()
     }
 
-    fn apply_operator_pauses(&mut self, lanes: &mut Flow<M>, pauses: OperatorPauses) {
+    fn apply_operator_pauses(&mut self, lanes: &mut KeyedScheduler<M>, pauses: OperatorPauses) {
         if self.admissions.paused_types() != pauses.paused_types {
             self.scheduler.reset();
         }
@@ -274,7 +284,7 @@ impl<M> Dispatch<M> {
     /// Processes a worker's request. Returns whether the worker is new, has returned, or is stopping.
     pub(crate) fn handle_request(
         &mut self,
-        lanes: &mut Flow<M>,
+        lanes: &mut KeyedScheduler<M>,
         address: &WorkerAddress,
         request: WorkerRequest,
         now: Time,
@@ -318,7 +328,7 @@ impl<M> Dispatch<M> {
     /// Advances the logical clock by one tick: times out silent workers and lost tasks, and detects stalled reading.
     ///
     /// Returns how many workers timed out while they had tasks.
-    pub(crate) fn tick(&mut self, lanes: &mut Flow<M>, now: Time) -> usize {
+    pub(crate) fn tick(&mut self, lanes: &mut KeyedScheduler<M>, now: Time) -> usize {
         self.clock = Clock { now, tick: self.clock.tick + 1 };
         let given_up = self.workers.given_up_with_tasks(self.clock.tick);
         for (number, response) in self.tasks.overdue(&self.workers, self.clock.tick) {
@@ -354,7 +364,7 @@ impl<M> Dispatch<M> {
     }
 
     /// Applies what the running workers ask for, if they have changed.
-    fn apply_worker_changes(&mut self, lanes: &mut Flow<M>) {
+    fn apply_worker_changes(&mut self, lanes: &mut KeyedScheduler<M>) {
         if self.workers.take_change() {
             self.handover.mark_outdated();
         }
@@ -372,15 +382,15 @@ impl<M> Dispatch<M> {
         self.scheduler.reset();
     }
 
-    fn tell_tenants_apart(&mut self, lanes: &mut Flow<M>) {
+    fn tell_tenants_apart(&mut self, lanes: &mut KeyedScheduler<M>) {
         if !lanes.is_by_tenant() {
-            lanes.schedule().tell_tenants_apart();
+            lanes.schedule().enable_tenant_fairness();
             self.prefetch.clear_lookahead();
         }
     }
 
     /// Handles a worker's first request. A worker that has just been deployed may contain fixed handlers.
-    fn on_new_worker(&mut self, lanes: &mut Flow<M>, address: &str, handlers: &[HandlerSpec]) {
+    fn on_new_worker(&mut self, lanes: &mut KeyedScheduler<M>, address: &str, handlers: &[HandlerSpec]) {
         if lanes.may_have_failed() && !self.handover.is_former_worker(address) {
             self.admissions.note_deployment(handlers);
             self.retry_after_deployments(lanes);
@@ -388,7 +398,7 @@ impl<M> Dispatch<M> {
     }
 
     /// Retries the failed events of newly deployed handlers at once.
-    fn retry_after_deployments(&mut self, lanes: &mut Flow<M>) {
+    fn retry_after_deployments(&mut self, lanes: &mut KeyedScheduler<M>) {
         if let Some(deployed) = self.admissions.take_deployments(self.clock.now) {
             lanes.schedule().retry_early(deployed);
             self.scheduler.reset();
@@ -437,12 +447,17 @@ impl<M> Dispatch<M> {
     /// Returns the events of ended tasks whose commits have to be checked in the database.
     ///
     /// Pass the result to [`Dispatch::finish_check`]. Tasks that end in the meantime wait for the next check.
-    pub(crate) fn begin_check(&mut self, lanes: &Flow<M>) -> Option<Vec<EventLocation>> {
+    pub(crate) fn begin_check(&mut self, lanes: &KeyedScheduler<M>) -> Option<Vec<EventLocation>> {
         self.tasks.begin_check(self.clock.tick, |ended| self.scheduler.can_check_later(ended, lanes, &self.workers))
     }
 
     /// Decides the outcome of each checked task. `committed` has the events that the database has recorded as done.
-    pub(crate) fn finish_check(&mut self, lanes: &mut Flow<M>, committed: &HashSet<EventLocation>, now: Time) {
+    pub(crate) fn finish_check(
+        &mut self,
+        lanes: &mut KeyedScheduler<M>,
+        committed: &HashSet<EventLocation>,
+        now: Time,
+    ) {
         self.clock.now = now;
         for outcome in self.tasks.finish_check(committed) {
             self.counts.add_outcome(&outcome, self.clock.tick);
@@ -479,7 +494,7 @@ impl<M> Dispatch<M> {
     }
 
     /// Returns the tasks whose transactions may stay open, or `None` if no other transaction needs to be terminated.
-    pub(crate) fn open_tasks(&self, lanes: &Flow<M>) -> Option<Vec<u64>> {
+    pub(crate) fn open_tasks(&self, lanes: &KeyedScheduler<M>) -> Option<Vec<u64>> {
         self.tasks.tasks_to_spare(lanes)
     }
 
@@ -489,14 +504,16 @@ impl<M> Dispatch<M> {
     }
 
     /// Reports a task's outcome to the circuit breaker and the adaptive concurrency limit of its handler.
-    fn update_admission(&mut self, lanes: &mut Flow<M>, outcome: &TaskOutcome) {
+    fn update_admission(&mut self, lanes: &mut KeyedScheduler<M>, outcome: &TaskOutcome) {
         let permit = outcome.task().permit;
         if permit.is_probe {
             self.admissions.end_probe(permit);
             self.prefetch.request_review();
         }
-        let is_no_error =
-            matches!(outcome.response(), TaskResponse::Failed(Failure::RetryLater { .. } | Failure::Rejected, _));
+        let is_no_error = matches!(
+            outcome.response(),
+            TaskResponse::Failed(FailureKind::RetryLater { .. } | FailureKind::Rejected, _)
+        );
         if (outcome.is_done() || is_no_error)
             && let Some(recovered) = self.admissions.note_success(permit)
         {
@@ -506,7 +523,7 @@ impl<M> Dispatch<M> {
         }
         if outcome.is_done() {
             self.admissions.note_commit(permit, outcome.task().time_for_event());
-        } else if matches!(outcome.response(), TaskResponse::Failed(Failure::Conflict, _)) {
+        } else if matches!(outcome.response(), TaskResponse::Failed(FailureKind::Conflict, _)) {
             self.admissions.note_conflict(permit, outcome.task().number, self.tasks.last_number());
         }
     }

@@ -13,10 +13,10 @@ use tokio::sync::watch;
 use waljet_engine::database::Issuer;
 use waljet_engine::error::BROKER;
 use waljet_engine::protocol::{
-    self, EventHead, LONGEST_RETRY_AFTER, Outcome, REVISION_WITH_JOBS, REVISION_WITH_LIMITS, REVISION_WITH_SILENCE,
-    Reply, Task,
+    self, AssignedTask, DispatcherResponse, EventHead, MAX_RETRY_DELAY, REVISION_WITH_JOBS, REVISION_WITH_LIMITS,
+    REVISION_WITH_SILENCE, ReportedOutcome,
 };
-use waljet_engine::rules::{Failure, Retries, Work};
+use waljet_engine::rules::{FailureKind, Retries, Work};
 use waljet_engine::sql::{is_conflict_state, is_temporary_state};
 use waljet_event::headers;
 use waljet_fault::Fault;
@@ -161,22 +161,31 @@ impl WorkerTransport {
 
     /// Sends a reply without tasks.
     pub(super) fn reply(&self, address: &str, declare: bool, error: Option<String>) {
-        self.send_reply(address, &Reply { declare, error, ..Reply::new(Vec::new(), self.revision) });
+        self.send_reply(
+            address,
+            &DispatcherResponse { declare, error, ..DispatcherResponse::new(Vec::new(), self.revision) },
+        );
     }
 
     /// Tells a worker to return the tasks that it has not started.
     pub(super) fn recall(&self, address: &str) {
-        self.send_reply(address, &Reply { recall: true, ..Reply::new(Vec::new(), self.revision) });
+        self.send_reply(
+            address,
+            &DispatcherResponse { recall: true, ..DispatcherResponse::new(Vec::new(), self.revision) },
+        );
     }
 
     /// Tells a worker which of its tasks have been fenced off and can no longer commit, if there are any.
     pub(super) fn revoke(&self, address: &str, revoked: Vec<String>) {
         if !revoked.is_empty() {
-            self.send_reply(address, &Reply { revoked, ..Reply::new(Vec::new(), self.revision) });
+            self.send_reply(
+                address,
+                &DispatcherResponse { revoked, ..DispatcherResponse::new(Vec::new(), self.revision) },
+            );
         }
     }
 
-    fn send_reply(&self, address: &str, reply: &Reply<()>) {
+    fn send_reply(&self, address: &str, reply: &DispatcherResponse<()>) {
         try_publish(self.client.publish(address.to_owned(), reply.encode(std::iter::empty())));
     }
 
@@ -208,16 +217,16 @@ impl WorkerTransport {
     }
 
     fn send_message(&mut self, address: &str, message: TaskMessage<'_>) {
-        let body = Reply::new(message.tasks, self.revision).encode(message.payloads.into_iter());
+        let body = DispatcherResponse::new(message.tasks, self.revision).encode(message.payloads.into_iter());
         self.size_limit.sent(message.first.unwrap_or_default(), body.len());
         // NATS sends "no responders" to this subject if the worker is gone.
         let reply = format!("{}.{}", self.signal_prefix, message.first.unwrap_or_default());
         try_publish(self.client.publish_with_reply(address.to_owned(), reply, body));
     }
 
-    fn to_wire_task<'a>(&self, assignment: &'a Assignment<Event>) -> Task<'a> {
+    fn to_wire_task<'a>(&self, assignment: &'a Assignment<Event>) -> AssignedTask<'a> {
         let label = assignment.label.map(|label| format!("{label:x}")).unwrap_or_default();
-        Task {
+        AssignedTask {
             id: format!("{}{}-{label}-{:x}", self.task_prefix, assignment.task, assignment.topic),
             ticket: self.issuer.ticket(assignment.task, assignment.timeout, &assignment.events),
             handler: assignment.handler,
@@ -260,8 +269,8 @@ pub(super) fn read_request(
     Ok(translate(request, handlers, task_prefix))
 }
 
-fn parse(body: &[u8], revision: u32) -> Result<protocol::Request<'_>, String> {
-    let mut request: protocol::Request<'_> = serde_json::from_slice(body).map_err(|error| error.to_string())?;
+fn parse(body: &[u8], revision: u32) -> Result<protocol::WorkerRequest<'_>, String> {
+    let mut request: protocol::WorkerRequest<'_> = serde_json::from_slice(body).map_err(|error| error.to_string())?;
     request.check()?;
     if revision < REVISION_WITH_LIMITS {
         request.remove_limits();
@@ -270,7 +279,7 @@ fn parse(body: &[u8], revision: u32) -> Result<protocol::Request<'_>, String> {
 }
 
 fn translate(
-    mut request: protocol::Request<'_>,
+    mut request: protocol::WorkerRequest<'_>,
     handlers: Handlers,
     task_prefix: &str,
 ) -> (RequestNames, WorkerRequest) {
@@ -310,8 +319,9 @@ fn translate(
     (RequestNames { worker: request.worker.into_owned(), tasks: request.working }, translated)
 }
 
-fn convert_handler(handler: protocol::Handler) -> HandlerSpec {
-    let protocol::Handler { types, timeout_ms, batch, group, name, rate, burst, max_running, per, limit, .. } = handler;
+fn convert_handler(handler: protocol::HandlerSpec) -> HandlerSpec {
+    let protocol::HandlerSpec { types, timeout_ms, batch, group, name, rate, burst, max_running, per, limit, .. } =
+        handler;
     let timeout = timeout_ms.map_or(Retries::default().quick_for, Duration::from_millis);
     let plain = HandlerSpec::new(types, timeout, group.or(batch).unwrap_or(1));
     HandlerSpec {
@@ -359,25 +369,25 @@ fn event_head(work: &Work<Event>) -> EventHead<'_> {
     }
 }
 
-fn convert_response(response: protocol::Answer) -> TaskResponse {
+fn convert_response(response: protocol::WorkerReply) -> TaskResponse {
     let failure = match response.outcome {
-        Outcome::Done => return TaskResponse::Done,
-        Outcome::Returned if response.reason.is_none() => return TaskResponse::Returned,
-        Outcome::Returned => Failure::Worker,
-        Outcome::Rejected => Failure::Rejected,
-        Outcome::TimedOut => Failure::TimedOut,
-        Outcome::Interrupted => Failure::Server,
-        Outcome::RetryLater => {
-            let after = Duration::from_millis(response.retry_after_ms.unwrap_or_default()).min(LONGEST_RETRY_AFTER);
-            Failure::RetryLater { after, pause: response.pause }
+        ReportedOutcome::Done => return TaskResponse::Done,
+        ReportedOutcome::Returned if response.reason.is_none() => return TaskResponse::Returned,
+        ReportedOutcome::Returned => FailureKind::Worker,
+        ReportedOutcome::Rejected => FailureKind::Rejected,
+        ReportedOutcome::TimedOut => FailureKind::TimedOut,
+        ReportedOutcome::Interrupted => FailureKind::Server,
+        ReportedOutcome::RetryLater => {
+            let after = Duration::from_millis(response.retry_after_ms.unwrap_or_default()).min(MAX_RETRY_DELAY);
+            FailureKind::RetryLater { after, pause: response.pause }
         }
-        Outcome::Failed if response.sqlstate.as_deref().is_some_and(is_conflict_state) => Failure::Conflict,
-        Outcome::Failed if response.sqlstate.as_deref().is_some_and(is_temporary_state) => Failure::Server,
-        Outcome::Failed => Failure::Event,
+        ReportedOutcome::Failed if response.sqlstate.as_deref().is_some_and(is_conflict_state) => FailureKind::Conflict,
+        ReportedOutcome::Failed if response.sqlstate.as_deref().is_some_and(is_temporary_state) => FailureKind::Server,
+        ReportedOutcome::Failed => FailureKind::Event,
     };
     let default_reason = match failure {
-        Failure::TimedOut => "the handler did not finish in time",
-        Failure::RetryLater { .. } => "the handler has asked for a later try",
+        FailureKind::TimedOut => "the handler did not finish in time",
+        FailureKind::RetryLater { .. } => "the handler has asked for a later try",
         _ => "the handler failed",
     };
     TaskResponse::Failed(failure, response.reason.unwrap_or_else(|| default_reason.to_owned()))

@@ -12,8 +12,8 @@ use waljet_engine::database::{
     Declaration, FormerSeries, HandoverChange, OperatorPauses, Skip, TicketId, TypeRange, TypeState,
 };
 use waljet_engine::rules::{
-    Command, EventLocation, Flow, IdHash, Loaded, MovedMark, Opened, Position, Record, StoredEvent, Time, Tried,
-    Waiting,
+    EventLocation, EventToStore, IdHash, KeyedScheduler, Loaded, MovedMark, Opened, Position, RetryRecord, RetryUpdate,
+    StorageCommand, StoredEvent, Time,
 };
 use waljet_schema::waiting::is_no_handler_reason;
 
@@ -34,7 +34,7 @@ const BETWEEN_INVENTORIES: Time = Time::from_secs(10);
 struct EventRow {
     key: Arc<str>,
     message: Arc<SimMessage>,
-    record: Record,
+    record: RetryRecord,
     due: Option<Time>,
     dead: bool,
     reason: Option<String>,
@@ -43,7 +43,7 @@ struct EventRow {
 }
 
 impl EventRow {
-    fn tried(&mut self, tried: &Tried, now: Time) {
+    fn tried(&mut self, tried: &RetryUpdate, now: Time) {
         self.record = tried.record;
         self.reason = tried.reason.clone();
         self.dead = tried.next.is_none();
@@ -221,20 +221,29 @@ impl SimDatabase {
     }
 
     /// Returns whether a command would have to wait for an open transaction.
-    pub(super) fn is_locked(&self, command: &Command<SimMessage>) -> bool {
+    pub(super) fn is_locked(&self, command: &StorageCommand<SimMessage>) -> bool {
         match command {
-            Command::Store(events) => events.iter().any(|event| self.is_claimed(EventLocation::Stream(event.position))),
-            Command::Postpone(row, ..) | Command::Delete(row) => self.is_claimed(EventLocation::Stored(*row)),
-            Command::Load { .. } | Command::Wake | Command::RetryEarly(_) => false,
+            StorageCommand::Store(events) => {
+                events.iter().any(|event| self.is_claimed(EventLocation::Stream(event.position)))
+            }
+            StorageCommand::Postpone(row, ..) | StorageCommand::Delete(row) => {
+                self.is_claimed(EventLocation::Stored(*row))
+            }
+            StorageCommand::Load { .. } | StorageCommand::Wake | StorageCommand::RetryEarly(_) => false,
         }
     }
 
     /// Executes a command, unless the caller has lost the ownership. Returns the loaded events.
-    pub(super) fn perform(&mut self, epoch: u64, command: &Command<SimMessage>, now: Time) -> Vec<Loaded<SimMessage>> {
+    pub(super) fn perform(
+        &mut self,
+        epoch: u64,
+        command: &StorageCommand<SimMessage>,
+        now: Time,
+    ) -> Vec<Loaded<SimMessage>> {
         self.digest.add_command(command);
         let is_waiting = |row: &&mut EventRow| row.due.is_some_and(|due| due > now);
         match command {
-            Command::Load { keys, depth } => {
+            StorageCommand::Load { keys, depth } => {
                 return keys
                     .iter()
                     .take((LOADED_AT_ONCE / depth).max(1))
@@ -242,14 +251,14 @@ impl SimDatabase {
                     .collect();
             }
             _ if epoch != self.epoch => {}
-            Command::Store(events) => self.store(events, now),
-            Command::Postpone(row, _, tried) => self.postpone(*row, tried, now),
-            Command::Delete(row) => self.delete(*row),
-            Command::Wake => {
+            StorageCommand::Store(events) => self.store(events, now),
+            StorageCommand::Postpone(row, _, tried) => self.postpone(*row, tried, now),
+            StorageCommand::Delete(row) => self.delete(*row),
+            StorageCommand::Wake => {
                 let has_no_handler = |row: &&mut EventRow| row.reason.as_deref().is_some_and(is_no_handler_reason);
                 self.rows.values_mut().filter(is_waiting).filter(has_no_handler).for_each(|row| row.make_due(now));
             }
-            Command::RetryEarly(early_retry) => {
+            StorageCommand::RetryEarly(early_retry) => {
                 for row in self.rows.values_mut().filter(is_waiting) {
                     if early_retry.includes(row.message.kind) && row.record.bring_forward(early_retry.is_after_outage) {
                         row.make_due(now);
@@ -264,14 +273,14 @@ impl SimDatabase {
     pub(super) fn respond(
         &mut self,
         epoch: u64,
-        command: &Command<SimMessage>,
-        lanes: &mut Flow<SimMessage>,
+        command: &StorageCommand<SimMessage>,
+        lanes: &mut KeyedScheduler<SimMessage>,
         now: Time,
     ) {
         let loaded = self.perform(epoch, command, now);
         match command {
-            Command::Load { .. } => lanes.loaded(loaded),
-            Command::Store(_) => lanes.stored(),
+            StorageCommand::Load { .. } => lanes.on_loaded(loaded),
+            StorageCommand::Store(_) => lanes.on_stored(),
             _ => {}
         }
     }
@@ -344,7 +353,7 @@ impl SimDatabase {
         is_safe
     }
 
-    fn store(&mut self, events: &[Waiting<SimMessage>], now: Time) {
+    fn store(&mut self, events: &[EventToStore<SimMessage>], now: Time) {
         let fresh: Vec<_> = events.iter().filter(|event| self.done.insert(event.position)).collect();
         for event in fresh {
             self.id_hashes.insert(event.position, IdHash::of(&event.message.id));
@@ -355,15 +364,22 @@ impl SimDatabase {
             self.last_row += 1;
             let key = event.key.clone();
             let message = event.message.clone();
-            let row =
-                EventRow { key, message, record: Record::default(), due: None, dead: false, reason: None, told: 0 };
+            let row = EventRow {
+                key,
+                message,
+                record: RetryRecord::default(),
+                due: None,
+                dead: false,
+                reason: None,
+                told: 0,
+            };
             self.index.insert((event.key.clone(), self.last_row));
             self.rows.insert(self.last_row, row);
             event.tried.iter().for_each(|tried| self.postpone(self.last_row, tried, now));
         }
     }
 
-    fn postpone(&mut self, number: i64, tried: &Tried, now: Time) {
+    fn postpone(&mut self, number: i64, tried: &RetryUpdate, now: Time) {
         let Some(row) = self.rows.get_mut(&number) else { return };
         row.tried(tried, now);
         if let Some(own_key) = &tried.own_key {
@@ -418,7 +434,7 @@ impl SimDatabase {
         let mut count = 0;
         for row in self.rows.values_mut().filter(|row| row.dead) {
             row.dead = false;
-            row.record = Record::default();
+            row.record = RetryRecord::default();
             row.make_due(now);
             count += 1;
         }

@@ -6,7 +6,7 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use waljet_engine::database::OwnerStatus;
-use waljet_engine::rules::{Command, Flow, Record, Tried};
+use waljet_engine::rules::{KeyedScheduler, RetryRecord, RetryUpdate, StorageCommand};
 
 use super::stream::SimMessage;
 use crate::dispatcher::rules::{Assignment, Dispatch};
@@ -35,32 +35,34 @@ impl Digest {
         }
     }
 
-    pub(super) fn add_command(&mut self, command: &Command<SimMessage>) {
+    pub(super) fn add_command(&mut self, command: &StorageCommand<SimMessage>) {
         match command {
-            Command::Store(events) => {
+            StorageCommand::Store(events) => {
                 for event in events {
                     self.add(("store", event.position, &event.key));
                     event.tried.iter().for_each(|tried| self.add_tried(tried));
                 }
             }
-            Command::Postpone(row, _, tried) => {
+            StorageCommand::Postpone(row, _, tried) => {
                 self.add(("postpone", row));
                 self.add_tried(tried);
             }
-            Command::Load { keys, depth } => self.add(("load", keys, depth)),
-            Command::Delete(row) => self.add(("delete", row)),
-            Command::Wake => self.add("wake"),
-            Command::RetryEarly(early_retry) => self.add(("early", &early_retry.types, early_retry.is_after_outage)),
+            StorageCommand::Load { keys, depth } => self.add(("load", keys, depth)),
+            StorageCommand::Delete(row) => self.add(("delete", row)),
+            StorageCommand::Wake => self.add("wake"),
+            StorageCommand::RetryEarly(early_retry) => {
+                self.add(("early", &early_retry.types, early_retry.is_after_outage));
+            }
         }
     }
 
-    fn add_tried(&mut self, Tried { record, next, reason, .. }: &Tried) {
-        let Record { attempts, retried_for, is_postponed, is_early, was_early_after_outage } = record;
+    fn add_tried(&mut self, RetryUpdate { record, next, reason, .. }: &RetryUpdate) {
+        let RetryRecord { attempts, retried_for, is_postponed, is_early, was_early_after_outage } = record;
         self.add((attempts, retried_for, is_postponed, is_early, was_early_after_outage, next, reason));
     }
 
     /// Adds what a dispatcher wants to do next.
-    pub(super) fn add_plans(&mut self, rules: &Dispatch<SimMessage>, lanes: &Flow<SimMessage>) {
+    pub(super) fn add_plans(&mut self, rules: &Dispatch<SimMessage>, lanes: &KeyedScheduler<SimMessage>) {
         self.add((rules.next_assignment(lanes), rules.wants_message(lanes), rules.lookahead_start(lanes)));
     }
 

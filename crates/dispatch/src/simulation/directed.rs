@@ -8,8 +8,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use waljet_engine::database::TypeState;
-use waljet_engine::protocol::DEFAULT_SILENCE;
-use waljet_engine::rules::{FailedTry, Failure, Flow, Limits, Retries, Time};
+use waljet_engine::protocol::DEFAULT_SILENCE_TIMEOUT;
+use waljet_engine::rules::{FailedTry, FailureKind, KeyedScheduler, Retries, SchedulerLimits, Time};
 
 use super::database::{ClaimResult, SimDatabase, SimTransaction};
 use super::stream::{SimMessage, SimStream};
@@ -22,7 +22,7 @@ struct Scene {
     stream: SimStream,
     read: u64,
     database: SimDatabase,
-    lanes: Flow<SimMessage>,
+    lanes: KeyedScheduler<SimMessage>,
     rules: Dispatch<SimMessage>,
     /// The workers that send requests, each with its concurrency.
     workers: Vec<(&'static str, usize, HandlerSpec)>,
@@ -40,14 +40,15 @@ fn handler(pattern: &str, batch: usize, seconds: u64) -> HandlerSpec {
 }
 
 fn failure() -> TaskResponse {
-    TaskResponse::Failed(Failure::Event, "no".to_owned())
+    TaskResponse::Failed(FailureKind::Event, "no".to_owned())
 }
 
 impl Scene {
     fn new(attempts: u32, workers: &[(&'static str, usize, HandlerSpec)]) -> Self {
         let mut database = SimDatabase::new(1);
-        let limits = Limits { queued: 100, window: 200, ..Limits::new(usize::MAX, Retries::default()) };
-        let mut lanes = Flow::new(database.take_over().1, limits);
+        let limits =
+            SchedulerLimits { queued: 100, window: 200, ..SchedulerLimits::new(usize::MAX, Retries::default()) };
+        let mut lanes = KeyedScheduler::new(database.take_over().1, limits);
         database.types = vec![TypeState::new("*", None)];
         database.attempts = attempts;
         Self {
@@ -57,7 +58,7 @@ impl Scene {
             database,
             lanes,
             workers: workers.to_vec(),
-            max_silence: DEFAULT_SILENCE,
+            max_silence: DEFAULT_SILENCE_TIMEOUT,
             given: Vec::new(),
             pending: Vec::new(),
             now: Time::ZERO,
@@ -74,7 +75,7 @@ impl Scene {
         for _ in 0..seconds {
             self.rules.tick(&mut self.lanes, self.now);
             self.database.digest.add_report(&self.rules);
-            self.database.due(1, self.now).iter().for_each(|key| self.lanes.due(key));
+            self.database.due(1, self.now).iter().for_each(|key| self.lanes.mark_due(key));
             (0..10).for_each(|_| self.step());
             let position = self.lanes.done_to();
             let keep = if self.keeps_rows { self.rules.rows_to_keep(position.sequence) } else { Vec::new() };
@@ -96,7 +97,7 @@ impl Scene {
             let committed = self.database.committed(&locations);
             self.rules.finish_check(&mut self.lanes, &committed, self.now);
         }
-        while self.lanes.make_room(self.now)
+        while self.lanes.try_free_capacity(self.now)
             && self.rules.wants_message(&self.lanes)
             && let Some(message) = self.stream.next(self.read)
         {
@@ -106,7 +107,7 @@ impl Scene {
         while let Some(message) = self.rules.lookahead_start(&self.lanes).and_then(|after| self.stream.next(after)) {
             self.rules.add_lookahead_entry(&self.lanes, message.lookahead_entry());
         }
-        while let Some(command) = self.lanes.command() {
+        while let Some(command) = self.lanes.next_command() {
             self.database.respond(1, &command, &mut self.lanes, self.now);
         }
         let given = self.rules.assign(&mut self.lanes, self.now, usize::MAX);
@@ -153,7 +154,7 @@ impl Scene {
             self.advance(1);
             for task in std::mem::take(&mut self.given) {
                 if aggregates.contains(&events(&task)[0].0) {
-                    self.respond(&task, TaskResponse::Failed(Failure::Server, "interrupted".to_owned()));
+                    self.respond(&task, TaskResponse::Failed(FailureKind::Server, "interrupted".to_owned()));
                 } else {
                     self.succeed(&task);
                 }
@@ -244,7 +245,7 @@ fn the_database_decides_against_the_answer() {
     let again = scene.next_task();
     assert_eq!((events(&again), again.events[0].attempt), (vec![(0, 1)], 2));
     assert!(scene.commit(&again));
-    scene.respond(&again, TaskResponse::Failed(Failure::Rejected, "no".to_owned()));
+    scene.respond(&again, TaskResponse::Failed(FailureKind::Rejected, "no".to_owned()));
     assert_eq!(events(&scene.next_task()), [(0, 2)]);
 }
 
@@ -337,17 +338,17 @@ fn nor_do_they_with_handlers_in_the_same_process() {
     scene.publish([0; 500].into_iter().chain([1]));
     let Scene { stream, mut read, mut lanes, .. } = scene;
     for now in (0..60).map(Time::from_secs) {
-        while lanes.make_room(now)
+        while lanes.try_free_capacity(now)
             && let Some(message) = stream.next(read)
         {
             read = message.position.sequence;
-            lanes.read(message.arrived());
+            lanes.accept_message(message.arrived());
         }
-        while lanes.command().is_some() {
-            lanes.stored();
+        while lanes.next_command().is_some() {
+            lanes.on_stored();
         }
-        while let Some(work) = lanes.start(now) {
-            lanes.failed(&work.key, FailedTry::new(Failure::Server, String::new()), now);
+        while let Some(work) = lanes.start_next(now) {
+            lanes.record_failure(&work.key, FailedTry::new(FailureKind::Server, String::new()), now);
         }
     }
     assert_eq!(read, 501);

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use waljet_engine::database::{Declaration, JobTable};
-use waljet_engine::rules::{EventLocation, Flow, Time};
+use waljet_engine::rules::{EventLocation, KeyedScheduler, Time};
 
 use super::database::SimDatabase;
 use super::stream::{SimMessage, SimStream};
@@ -25,7 +25,7 @@ pub(super) struct Dispatcher {
 }
 
 impl Dispatcher {
-    pub(super) fn new(epoch: u64, lanes: &mut Flow<SimMessage>, database: &SimDatabase, now: Time) -> Self {
+    pub(super) fn new(epoch: u64, lanes: &mut KeyedScheduler<SimMessage>, database: &SimDatabase, now: Time) -> Self {
         Self {
             epoch,
             rules: Dispatch::new(lanes, database.initial_state(now)),
@@ -43,7 +43,7 @@ impl Dispatcher {
 
     pub(super) fn step(
         &mut self,
-        lanes: &mut Flow<SimMessage>,
+        lanes: &mut KeyedScheduler<SimMessage>,
         (stream, database, worker_set): (&SimStream, &mut SimDatabase, &mut SimWorkerSet),
         now: Time,
         random: &mut fastrand::Rng,

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use waljet_engine::rules::gap::{Reading, Seen, same_stream};
 use waljet_engine::rules::{
-    Command, EventLocation, FailedTry, Failure, Flow, Limits, Opened, Position, Read, Retries, Time,
+    EventLocation, FailedTry, FailureKind, KeyedScheduler, Opened, Position, Read, Retries, SchedulerLimits,
+    StorageCommand, Time,
 };
 use waljet_stream::{JournalEnd, Journaled};
 
@@ -15,7 +16,7 @@ use super::stream::{SimMessage, SimStream};
 use super::worker_set::SimWorkerSet;
 
 /// Few lanes and short times, so that every limit is reached.
-const LIMITS: Limits = Limits {
+const LIMITS: SchedulerLimits = SchedulerLimits {
     lanes: 4,
     retries: Retries { quick_for: Time::from_millis(200), attempts: 5, ..Retries::DEFAULT },
     queued: 8,
@@ -44,7 +45,7 @@ struct RunningHandler {
 pub(super) struct SimProcess {
     pub(super) epoch: u64,
     created: i64,
-    lanes: Flow<SimMessage>,
+    lanes: KeyedScheduler<SimMessage>,
     read_state: Reading,
     journaled: Journaled,
     /// The reader's last message.
@@ -58,7 +59,7 @@ pub(super) struct SimProcess {
     /// The last observed state of the stream, with the read and finished positions from before the observation.
     asked: Option<(u64, Position, Seen)>,
     /// A command whose reply got lost: it is sent again.
-    unacknowledged: Option<Command<SimMessage>>,
+    unacknowledged: Option<StorageCommand<SimMessage>>,
     pub(super) frozen: bool,
 }
 
@@ -70,7 +71,7 @@ impl SimProcess {
             created: stream.created,
             last: position,
             restarts: stream.restarts,
-            lanes: Flow::new(opened, LIMITS),
+            lanes: KeyedScheduler::new(opened, LIMITS),
             read_state: Reading::new(position),
             journaled: Journaled::new(position),
             // A few messages before, whose ids are remembered.
@@ -160,7 +161,7 @@ impl SimProcess {
             // The reader begins again, and gets messages a second time.
             self.cursor = self.cursor.saturating_sub(random.u64(..5));
         }
-        let has_capacity = self.lanes.make_room(now);
+        let has_capacity = self.lanes.try_free_capacity(now);
         if !has_capacity
             || self.dispatcher.as_ref().is_some_and(|dispatcher| !dispatcher.rules.wants_message(&self.lanes))
         {
@@ -174,14 +175,14 @@ impl SimProcess {
         }
         let read = match &mut self.dispatcher {
             Some(dispatcher) => dispatcher.rules.read(&mut self.lanes, message.arrived(), message.position.stored_at),
-            None => self.lanes.read(message.arrived()),
+            None => self.lanes.accept_message(message.arrived()),
         };
         counts.known += u64::from(read != Read::New);
         Ok(())
     }
 
     fn start(&mut self, now: Time) {
-        if let Some(work) = self.lanes.start(now) {
+        if let Some(work) = self.lanes.start_next(now) {
             self.handlers.push(RunningHandler {
                 key: work.key,
                 location: work.location,
@@ -216,7 +217,7 @@ impl SimProcess {
                 ClaimResult::New => handler.transaction = Some(transaction),
                 ClaimResult::Done => {
                     self.handlers.swap_remove(index);
-                    self.lanes.succeeded(key, 1);
+                    self.lanes.record_success(key, 1);
                 }
             }
             return Ok(());
@@ -227,13 +228,13 @@ impl SimProcess {
         let dice = if chaos { random.u8(..20) } else { 20 };
         if is_poison || dice < 2 {
             database.roll_back(transaction);
-            let failure = if is_poison || dice == 0 { Failure::Event } else { Failure::Server };
-            self.lanes.failed(key, FailedTry::new(failure, String::new()), now);
+            let failure = if is_poison || dice == 0 { FailureKind::Event } else { FailureKind::Server };
+            self.lanes.record_failure(key, FailedTry::new(failure, String::new()), now);
         } else if !database.commit(transaction, event) || dice == 3 {
             counts.lost_replies += 1;
-            self.lanes.failed(key, FailedTry::new(Failure::Server, String::new()), now);
+            self.lanes.record_failure(key, FailedTry::new(FailureKind::Server, String::new()), now);
         } else {
-            self.lanes.succeeded(key, 1);
+            self.lanes.record_success(key, 1);
         }
         Ok(())
     }
@@ -246,11 +247,11 @@ impl SimProcess {
         chaos: bool,
         counts: &mut FaultTally,
     ) -> Result<(), ExitReason> {
-        let Some(command) = self.unacknowledged.take().or_else(|| self.lanes.command()) else {
+        let Some(command) = self.unacknowledged.take().or_else(|| self.lanes.next_command()) else {
             for key in database.due(self.epoch, now) {
-                self.lanes.due(&key);
+                self.lanes.mark_due(&key);
             }
-            self.lanes.counted(database.stored());
+            self.lanes.set_stored_count(database.stored());
             return Ok(());
         };
         if database.is_locked(&command) {
@@ -264,12 +265,15 @@ impl SimProcess {
         }
         match command {
             _ if self.epoch != database.epoch => return Err(ExitReason::TakenOver),
-            Command::Store(events) => {
+            StorageCommand::Store(events) => {
                 counts.stored += events.len() as u64;
-                self.lanes.stored();
+                self.lanes.on_stored();
             }
-            Command::Postpone(..) | Command::Delete(_) | Command::Wake | Command::RetryEarly(_) => {}
-            Command::Load { .. } => self.lanes.loaded(loaded),
+            StorageCommand::Postpone(..)
+            | StorageCommand::Delete(_)
+            | StorageCommand::Wake
+            | StorageCommand::RetryEarly(_) => {}
+            StorageCommand::Load { .. } => self.lanes.on_loaded(loaded),
         }
         Ok(())
     }

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use fastrand::Rng;
-use waljet_engine::database::{EventFacts, Place, Subscription, Verdict};
+use waljet_engine::database::{EventDisposition, EventFacts, RelativePosition, Subscription};
 
 use super::database::SimDatabase;
 use super::stream::{KINDS, SimMessage, SimStream, kind};
@@ -60,9 +60,10 @@ impl Releases {
     pub(super) fn predict(&mut self, database: &SimDatabase, stream: &SimStream) {
         let subscription = database.subscription();
         for (event, message) in originals(stream) {
-            let decisions = [Place::Ahead, Place::Behind].map(|position| decision(&subscription, message, position));
+            let decisions = [RelativePosition::Ahead, RelativePosition::Behind]
+                .map(|position| decision(&subscription, message, position));
             // A handler may have had the event before it was given up.
-            if !decisions.iter().any(|one| matches!(one, Verdict::Dropped(_) | Verdict::Skipped(_))) {
+            if !decisions.iter().any(|one| matches!(one, EventDisposition::Dropped(_) | EventDisposition::Skipped(_))) {
                 self.predicted.push((event, decisions[0].is_for_handler()));
             }
         }
@@ -141,14 +142,19 @@ fn check_traces(database: &SimDatabase, stream: &SimStream) {
     let subscription = database.subscription();
     for (event, message) in originals(stream).filter(|(_, message)| database.has_no_trace_of(message)) {
         let (decision, has_effect) =
-            (decision(&subscription, message, Place::Behind), database.effects.contains(&event));
-        let is_true = matches!(decision, Verdict::Dropped(_)) || has_effect == (decision == Verdict::Wanted);
+            (decision(&subscription, message, RelativePosition::Behind), database.effects.contains(&event));
+        let is_true =
+            matches!(decision, EventDisposition::Dropped(_)) || has_effect == (decision == EventDisposition::Wanted);
         assert!(is_true, "{decision:?} is wrong for {message:?}: {subscription:?}");
     }
 }
 
-fn decision<'a>(subscription: &'a Subscription, message: &SimMessage, position: Place) -> Verdict<'a> {
-    subscription.verdict(&EventFacts::of(&message.arrived(), message.position.stored_at.into(), position))
+fn decision<'a>(
+    subscription: &'a Subscription,
+    message: &SimMessage,
+    position: RelativePosition,
+) -> EventDisposition<'a> {
+    subscription.disposition(&EventFacts::of(&message.arrived(), message.position.stored_at.into(), position))
 }
 
 /// Returns the first message of each event.

@@ -20,7 +20,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use waljet_engine::database::{OwnerStatus, TypeState};
-use waljet_engine::rules::{Failure, Flow, Limits, Retries, Time, Work};
+use waljet_engine::rules::{FailureKind, KeyedScheduler, Retries, SchedulerLimits, Time, Work};
 
 use super::database::{ClaimResult, SimDatabase, SimTransaction, ticket};
 use super::stream::{SimMessage, SimStream};
@@ -53,13 +53,13 @@ struct Call {
 }
 
 /// Returns how long a call takes, and its failure if it fails.
-type Provider = Box<dyn FnMut(&Call) -> (Duration, Option<Failure>)>;
+type Provider = Box<dyn FnMut(&Call) -> (Duration, Option<FailureKind>)>;
 
 struct TimedTask {
     epoch: u64,
     assignment: Assignment<SimMessage>,
     /// Set once the task has started: when it ends, and its failure if it fails.
-    end: Option<(Time, Option<Failure>)>,
+    end: Option<(Time, Option<FailureKind>)>,
 }
 
 impl TimedTask {
@@ -123,7 +123,7 @@ impl TimedWorker {
 
 struct TimedOwner {
     epoch: u64,
-    lanes: Flow<SimMessage>,
+    lanes: KeyedScheduler<SimMessage>,
     rules: Dispatch<SimMessage>,
     read: u64,
     is_stopping: bool,
@@ -179,7 +179,7 @@ fn seconds(seconds: u64) -> Duration {
 
 impl TimedService {
     /// Returns a service with two workers, each of which runs eight tasks at once.
-    fn new(options: &WorkerOptions, provider: impl FnMut(&Call) -> (Duration, Option<Failure>) + 'static) -> Self {
+    fn new(options: &WorkerOptions, provider: impl FnMut(&Call) -> (Duration, Option<FailureKind>) + 'static) -> Self {
         let mut database = SimDatabase::new(1);
         database.types = vec![TypeState::new("*", None)];
         database.attempts = 15;
@@ -295,7 +295,7 @@ impl TimedService {
         if self.owner.is_none() && self.now >= self.next_owner {
             let (epoch, opened) = self.database.take_over();
             let read = opened.done_to.sequence;
-            let mut lanes = Flow::new(opened, Limits::new(usize::MAX, Retries::default()));
+            let mut lanes = KeyedScheduler::new(opened, SchedulerLimits::new(usize::MAX, Retries::default()));
             let rules = Dispatch::new(&mut lanes, self.database.initial_state(self.now));
             self.owner = Some(TimedOwner { epoch, lanes, rules, read, is_stopping: false });
         }
@@ -330,7 +330,7 @@ impl TimedService {
                 {
                     TaskResponse::Done
                 } else {
-                    TaskResponse::Failed(Failure::Server, "its transaction was ended".to_owned())
+                    TaskResponse::Failed(FailureKind::Server, "its transaction was ended".to_owned())
                 };
                 worker.responses.push((task.epoch, task.assignment.task, response));
             }
@@ -368,8 +368,8 @@ impl TimedService {
             rules.tick(lanes, now);
             database.digest.add_report(rules);
             rules.apply_declaration(lanes, database.declaration());
-            database.due(*epoch, now).iter().for_each(|key| lanes.due(key));
-            lanes.counted(database.stored());
+            database.due(*epoch, now).iter().for_each(|key| lanes.mark_due(key));
+            lanes.set_stored_count(database.stored());
             database.heartbeat(*epoch, lanes.done_to(), &rules.rows_to_keep(lanes.done_to().sequence));
         }
         super::dispatcher::search(rules, &self.stream, || 200);
@@ -386,7 +386,7 @@ impl TimedService {
         if let Some(handover) = rules.take_handover(now) {
             rules.note_wait_log(database.hand_over(*epoch, handover, now));
         }
-        while lanes.make_room(now)
+        while lanes.try_free_capacity(now)
             && rules.wants_message(lanes)
             && let Some(message) = self.stream.next(*read)
         {
@@ -398,7 +398,7 @@ impl TimedService {
             rules.add_lookahead_entry(lanes, message.lookahead_entry());
         }
         for _ in 0..COMMANDS {
-            let Some(command) = lanes.command() else { break };
+            let Some(command) = lanes.next_command() else { break };
             let ready_lanes = lanes.ready_lanes();
             database.respond(*epoch, &command, lanes, now);
             self.loads += usize::from(lanes.ready_lanes() > ready_lanes);

@@ -5,7 +5,7 @@ use std::mem::take;
 use std::time::Duration;
 
 use fastrand::Rng;
-use waljet_engine::rules::{Failure, OnDead};
+use waljet_engine::rules::{FailureKind, OnDead};
 
 use super::database::{ClaimResult, SimDatabase, SimTransaction, ticket};
 use super::stream::SimMessage;
@@ -301,7 +301,7 @@ impl SimWorkerSet {
         }
         if dice == 2 {
             task.is_abandoned = true;
-            return worker.responses.push((task.id, TaskResponse::Failed(Failure::TimedOut, String::new())));
+            return worker.responses.push((task.id, TaskResponse::Failed(FailureKind::TimedOut, String::new())));
         }
         let Some(response) = task.step(database, dice, &mut self.incidents) else { return };
         let task = worker.tasks.swap_remove(index);
@@ -324,7 +324,7 @@ impl SimTask {
                 ClaimResult::Done => Incident::RefusedAsDone,
                 ClaimResult::TakenOver => Incident::RefusedAsStale,
             });
-            return failed(Failure::Worker);
+            return failed(FailureKind::Worker);
         }
         // One event in seven cannot be processed until the chaos is over.
         let is_poison =
@@ -336,22 +336,22 @@ impl SimTask {
             incidents.extend((dice == 9).then_some(Incident::AskedForLaterTry));
             return match dice {
                 3 => Some(TaskResponse::Done),
-                4 => failed(Failure::Server),
-                5 => failed(Failure::Rejected),
-                8 => failed(Failure::Conflict),
-                9 | 10 => failed(Failure::RetryLater { after: Duration::from_millis(300), pause: dice == 10 }),
-                _ => failed(Failure::Event),
+                4 => failed(FailureKind::Server),
+                5 => failed(FailureKind::Rejected),
+                8 => failed(FailureKind::Conflict),
+                9 | 10 => failed(FailureKind::RetryLater { after: Duration::from_millis(300), pause: dice == 10 }),
+                _ => failed(FailureKind::Event),
             };
         }
         if !self.claims.iter().zip(&self.events).all(|(claim, event)| database.commit(*claim, *event)) {
             incidents.push(Incident::TransactionEnded);
-            return failed(Failure::Server);
+            return failed(FailureKind::Server);
         }
         incidents.extend(self.is_abandoned.then_some(Incident::CommittedAfterTimeout));
         incidents.extend((self.id.0 < database.epoch).then_some(Incident::CommittedAfterHandover));
         let kind = if self.is_group { Incident::CommittedGroup } else { Incident::CommittedBatch };
         incidents.extend((self.events.len() > 1).then_some(kind));
         incidents.extend((dice == 7).then_some(Incident::FalseFailure));
-        if dice == 7 { failed(Failure::Rejected) } else { Some(TaskResponse::Done) }
+        if dice == 7 { failed(FailureKind::Rejected) } else { Some(TaskResponse::Done) }
     }
 }

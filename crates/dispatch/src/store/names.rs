@@ -60,7 +60,7 @@ impl ConsumerTables {
         );
         let mut done = self.session.execute(&context, &sql).await;
         for _ in 0..RETRIES_AT_DEADLOCK {
-            if !done.as_ref().is_err_and(|fault| ServerError::is_behind(fault, DEADLOCK_DETECTED)) {
+            if !done.as_ref().is_err_and(|fault| ServerError::has_sqlstate(fault, DEADLOCK_DETECTED)) {
                 break;
             }
             done = self.session.execute(&context, &sql).await;

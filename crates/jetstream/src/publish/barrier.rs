@@ -30,7 +30,7 @@ use memchr::memmem::Finder;
 use tokio::time::Instant;
 use waljet_event::{Position, SubjectSpace};
 use waljet_fault::{Action, Fault};
-use waljet_pipeline::{Ack, StoredEvent, StreamMark, StreamReading};
+use waljet_pipeline::{Ack, StoredEvent, StreamMark, StreamSample};
 use waljet_stream::response::{ResponseError, parse};
 
 use crate::connect::api::StreamInfo;
@@ -351,7 +351,7 @@ impl StreamCheckBarrier {
         };
         let known = mark(created, request.last_sequence, request.event);
         let now = mark(&info.created, info.state.last_seq, None);
-        let what = match known.check(&StreamReading { now, found, has_removed: false }) {
+        let what = match known.check(&StreamSample { now, found, has_removed: false }) {
             Err(fault) => fault.message,
             // Nothing is lost, but the generation depends on the settings of the old stream.
             Ok(()) if info.created != *created => format!("stream {stream:?} was recreated while it was empty"),

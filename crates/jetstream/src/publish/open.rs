@@ -9,7 +9,7 @@ use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout};
 use waljet_event::{Position, SubjectSpace};
 use waljet_fault::{Action, Fault};
-use waljet_pipeline::{Missing, Opened, PublisherMode, ReadBack, StreamMark, StreamReading};
+use waljet_pipeline::{Missing, Opened, PublisherMode, ReadBack, StreamMark, StreamSample};
 
 use crate::connect::api::{JetStreamApi, StreamInfo, nanos};
 use crate::connect::client::{ApiConnection, Reconnect, addresses};
@@ -283,11 +283,11 @@ impl JetStreamSink {
     ) -> Result<(), Fault> {
         let (stream, created) = (seen.stream.clone(), info.created.clone());
         let now = StreamMark { stream, created, last_sequence: info.state.last_seq, event: tail.event() };
-        let found = match seen.to_look_for(&now) {
+        let found = match seen.event_to_verify(&now) {
             Some(event) => tail::read_event(api, &seen.stream, event.sequence).await?,
             None => None,
         };
-        seen.check(&StreamReading { now, found, has_removed: front_removed(info) })
+        seen.check(&StreamSample { now, found, has_removed: front_removed(info) })
     }
 
     /// Chooses the mode.

@@ -7,7 +7,7 @@ use waljet_event::{Lsn, Position, Timestamp, headers, pasted};
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint};
 use waljet_pipeline::IdDigest;
-use waljet_pipeline::locate::{Bound, Locator, Sample};
+use waljet_pipeline::locate::{Bound, EventSample, Locator};
 use waljet_stream::Message;
 use waljet_stream::reader::{Bounds, Detail, Stream};
 
@@ -95,12 +95,12 @@ pub async fn find_event(stream: &Stream, id: &str) -> Result<SeekResult, Fault> 
 
 /// Finds the first event at or after `bound`. The stream may hold events of several histories (database clusters or
 /// timelines). From each, the locator needs only the first event, the last one, and those around `bound`.
-async fn locate(stream: &Stream, bound: Bound, mut next: Option<Sample>) -> Result<SeekResult, Fault> {
+async fn locate(stream: &Stream, bound: Bound, mut next: Option<EventSample>) -> Result<SeekResult, Fault> {
     let (mut locator, mut results, mut is_beyond_stream) = (Locator::new(bound), Vec::new(), true);
     while let Some(first) = next {
         let (last, history) = (last_of(stream, first).await?, first.position.history);
-        let is_before = |event: Sample| event.position.history != history || bound.is_after(&event.position);
-        let mut observe = |event: Sample| {
+        let is_before = |event: EventSample| event.position.history != history || bound.is_after(&event.position);
+        let mut observe = |event: EventSample| {
             if event.position.history == history {
                 locator.add(event);
             }
@@ -118,13 +118,13 @@ async fn locate(stream: &Stream, bound: Bound, mut next: Option<Sample>) -> Resu
     }
 }
 
-async fn first_event(stream: &Stream, from: u64) -> Result<Option<Sample>, Fault> {
+async fn first_event(stream: &Stream, from: u64) -> Result<Option<EventSample>, Fault> {
     read(stream, from..stream.bounds.last + 1, &mut |_| false).await
 }
 
 /// Finds the last event that has the history of `first`.
-async fn last_of(stream: &Stream, first: Sample) -> Result<Sample, Fault> {
-    let (is_own, end) = (|event: Sample| event.position.history == first.position.history, stream.bounds.last + 1);
+async fn last_of(stream: &Stream, first: EventSample) -> Result<EventSample, Fault> {
+    let (is_own, end) = (|event: EventSample| event.position.history == first.position.history, stream.bounds.last + 1);
     let low = stream.last_where(first.sequence + 1..end, &|message| sample(message).is_some_and(is_own)).await?;
     let mut last = first;
     let mut take = |event| {
@@ -140,13 +140,13 @@ async fn last_of(stream: &Stream, first: Sample) -> Result<Sample, Fault> {
 async fn search(
     stream: &Stream,
     range: Range<u64>,
-    is_before: &(dyn Fn(Sample) -> bool + Sync),
-    observe: &mut (dyn FnMut(Sample) + Send),
+    is_before: &(dyn Fn(EventSample) -> bool + Sync),
+    observe: &mut (dyn FnMut(EventSample) + Send),
 ) -> Result<SeekResult, Fault> {
     // A message without a position counts as past the searched one, so the result can only be too early.
     let low = stream.last_where(range.clone(), &|message| sample(message).is_some_and(is_before)).await?;
     let mut found = at_end(stream);
-    let mut take = |event @ Sample { sequence, position, commit_time }| {
+    let mut take = |event @ EventSample { sequence, position, commit_time }| {
         observe(event);
         if !is_before(event) {
             found.first_commit = found.first_commit.into_iter().chain([position.commit_lsn]).min();
@@ -164,8 +164,8 @@ async fn search(
 async fn read(
     stream: &Stream,
     range: Range<u64>,
-    needs_more: &mut (dyn FnMut(Sample) -> bool + Send),
-) -> Result<Option<Sample>, Fault> {
+    needs_more: &mut (dyn FnMut(EventSample) -> bool + Send),
+) -> Result<Option<EventSample>, Fault> {
     let mut records = stream.records(range, Detail::Ids);
     while let Some(message) = records.next_message().await? {
         if let Some(event) = sample(&message).filter(|event| !needs_more(*event)) {
@@ -178,9 +178,9 @@ async fn read(
 
 /// Returns the position and commit time of a message that is stored in commit order. Replay copies and retried dead
 /// letters are not.
-fn sample(message: &Message) -> Option<Sample> {
+fn sample(message: &Message) -> Option<EventSample> {
     let StoredHeaders { sequence, position, commit_time, .. } = described(message);
-    Some(Sample {
+    Some(EventSample {
         sequence,
         position: position?,
         commit_time: commit_time.unwrap_or(Timestamp(message.position.stored_at)),

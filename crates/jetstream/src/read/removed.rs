@@ -14,7 +14,7 @@ use async_nats::{Client, ServerInfo};
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 use waljet_fault::Fault;
-use waljet_pipeline::recovery::Remains;
+use waljet_pipeline::recovery::RetainedRange;
 use waljet_pipeline::{IdDigest, Missing};
 
 use crate::connect::api::{JetStreamApi, StreamInfo, nanos};
@@ -70,7 +70,7 @@ pub fn read_retained_range<'a>(
     nats: &'a NatsOptions,
     options: &'a StreamOptions,
     mut published: HashMap<IdDigest, u64>,
-) -> BoxFuture<'a, Result<Remains, Fault>> {
+) -> BoxFuture<'a, Result<RetainedRange, Fault>> {
     Box::pin(async move {
         let StreamOptions { stream, subject_space: space, .. } = options;
         let api = JetStreamApi::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
@@ -91,7 +91,7 @@ pub fn read_retained_range<'a>(
             ControlFlow::Continue(())
         };
         HeaderScan::new(&api, stream, space, &info).read_from(first, &mut on_message).await?;
-        Ok(Remains { events, lost_dead_letters: published.into_keys().collect() })
+        Ok(RetainedRange { events, lost_dead_letters: published.into_keys().collect() })
     })
 }
 

@@ -90,7 +90,7 @@ pub fn read_stream_mark<'a>(
     })
 }
 
-/// Reads the position of the message at a sequence, in the form of [`waljet_pipeline::StreamReading::found`].
+/// Reads the position of the message at a sequence, in the form of [`waljet_pipeline::StreamSample::found`].
 pub fn event_at<'a>(
     client: &'a Client,
     nats: &'a NatsOptions,

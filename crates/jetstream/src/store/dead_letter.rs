@@ -29,11 +29,11 @@ use tokio::sync::Mutex;
 use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::Remedy::Init;
 use waljet_fault::{Check, Fault};
-use waljet_pipeline::dead_letter::{Counted, Place};
+use waljet_pipeline::dead_letter::{Counted, EventIdentity};
 use waljet_pipeline::error::{DEAD_LETTERS_MISSING, DEAD_LETTERS_TAKEN};
 use waljet_pipeline::{
-    DeadLetter, DeadLetterState, DeadLetters, IdDigest, KnownDeadLetters, OpenDeadLetter, Outcome, StreamMark,
-    dead_letter_store_check,
+    DeadLetter, DeadLetterOutcome, DeadLetterState, DeadLetters, IdDigest, KnownDeadLetters, OpenDeadLetter,
+    StreamMark, dead_letter_store_check,
 };
 
 use crate::error;
@@ -74,7 +74,7 @@ pub struct DeadLetterBucket {
     /// The random fencing token of this relay process.
     token: String,
     /// The last used number, if it is known, and the events of the most recent `put`.
-    last: Mutex<Option<(u64, HashSet<Place>)>>,
+    last: Mutex<Option<(u64, HashSet<EventIdentity>)>>,
     clock: fn() -> Timestamp,
 }
 
@@ -267,10 +267,10 @@ impl DeadLetterBucket {
     }
 
     /// Stores the outcome of a retry or discard, and removes the notification of the operator's decision.
-    async fn settle_one(&self, number: u64, outcome: &Outcome, now: Timestamp) -> Result<(), Fault> {
+    async fn settle_one(&self, number: u64, outcome: &DeadLetterOutcome, now: Timestamp) -> Result<(), Fault> {
         let ask = self.key(number, "ask");
         // After a failed retry, an operator decides again. The notification about that has a later sequence.
-        let is_refused = matches!(outcome, Outcome::Refused { .. });
+        let is_refused = matches!(outcome, DeadLetterOutcome::Refused { .. });
         let notification = if is_refused { self.bucket.get(&ask).await? } else { None };
         match (self.change(number, Notify::No, |record| record.settle(outcome, now)).await?, notification) {
             // An empty history means that no operator has requested anything.
@@ -286,7 +286,7 @@ impl DeadLetterBucket {
     /// even after a failure.
     async fn store_all(&self, dead_letters: &[DeadLetter]) -> Result<Vec<OpenDeadLetter>, Fault> {
         let mut held = self.last.lock().await;
-        let wanted: HashSet<_> = dead_letters.iter().map(DeadLetter::place).collect();
+        let wanted: HashSet<_> = dead_letters.iter().map(DeadLetter::event_identity).collect();
         // After a failure, the last number is unknown: the write may have succeeded nevertheless, and another relay may
         // use numbers, too. A call that succeeded is also repeated, if a step of the caller failed after it.
         let remembered = held.take().filter(|(_, before)| before.is_disjoint(&wanted));
@@ -303,7 +303,7 @@ impl DeadLetterBucket {
             .collect();
         let mut prepared = Vec::new();
         for dead_letter in dead_letters {
-            let found = known.remove(&dead_letter.place());
+            let found = known.remove(&dead_letter.event_identity());
             // A new dead letter gets the next number, of which its future takes a copy.
             last += u64::from(found.is_none());
             prepared.push(async move {
@@ -431,9 +431,9 @@ impl DeadLetters for DeadLetterBucket {
         Ok(self.bucket.disconnect_on_error(take_all.await).await?.into_iter().flatten().collect())
     }
 
-    async fn settle(&self, outcomes: &[(u64, Outcome)]) -> Result<(), Fault> {
+    async fn settle(&self, outcomes: &[(u64, DeadLetterOutcome)]) -> Result<(), Fault> {
         let now = (self.clock)();
-        let settle = async |(number, outcome): &(u64, Outcome)| self.settle_one(*number, outcome, now).await;
+        let settle = async |(number, outcome): &(u64, DeadLetterOutcome)| self.settle_one(*number, outcome, now).await;
         self.bucket.disconnect_on_error(try_join_all(outcomes.iter().map(settle)).await.map(drop)).await
     }
 

@@ -1,6 +1,6 @@
 //! Decides whether a database belongs to this installation, is a copy, or belongs to another one. Does no I/O.
 
-use waljet_postgres::installation::Place;
+use waljet_postgres::installation::InstallationLocation;
 
 /// The kind of process that wants to use a database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +45,7 @@ pub(super) struct AdmissionFacts {
     pub(super) is_set_up: bool,
     pub(super) is_declared_copy: bool,
     pub(super) is_being_restored: bool,
-    pub(super) place: Option<Place>,
+    pub(super) place: Option<InstallationLocation>,
     /// Whether no relay has run since PostgreSQL started.
     pub(super) is_unused_since_start: bool,
     /// Evidence that an installation other than `waljet dev` has used the database.
@@ -120,12 +120,12 @@ mod tests {
     fn each_applicant_gets_the_standing_that_the_facts_allow() {
         let new = AdmissionFacts { address: "here/shop".to_owned(), ..AdmissionFacts::default() };
         let used = AdmissionFacts { is_set_up: true, trace: Some("a checkpoint".to_owned()), ..new.clone() };
-        let at = |name: &str| Place { name: Some(name.to_owned()), ..Place::default() };
+        let at = |name: &str| InstallationLocation { name: Some(name.to_owned()), ..InstallationLocation::default() };
         let served = |place| AdmissionFacts { place: Some(place), ..used.clone() };
         let named = |place| AdmissionFacts { name: Some("production".to_owned()), ..served(place) };
-        let declared = Place { is_restored: true, ..Place::default() };
-        let worked = |name| Place { has_had_relay: true, ..at(name) };
-        let confirmed = Place { is_confirmed: true, ..at("old/shop") };
+        let declared = InstallationLocation { is_restored: true, ..InstallationLocation::default() };
+        let worked = |name| InstallationLocation { has_had_relay: true, ..at(name) };
+        let confirmed = InstallationLocation { is_confirmed: true, ..at("old/shop") };
         let restarted = |facts| AdmissionFacts { is_unused_since_start: true, ..facts };
         for (facts, expected) in [
             (new.clone(), ["New"; 3]),
@@ -137,12 +137,21 @@ mod tests {
             (restarted(served(worked("pooler/shop"))), ["MayBeCopy", "OwnForNow", "OfAnother"]),
             (restarted(named(worked("production"))), ["Own", "Own", "OfAnother"]),
             (restarted(named(worked("other"))), ["MayBeCopy", "MayBeCopy", "OfAnother"]),
-            (served(Place { is_used_by_run: true, ..at("old/shop") }), ["MayBeCopy", "Own", "OfAnother"]),
-            (served(Place { is_of_slot: true, ..at("production") }), ["MayBeCopy", "Own", "OfAnother"]),
-            (served(Place { is_of_slot: true, ..at("old/shop") }), ["MayBeCopy", "MayBeCopy", "OfAnother"]),
+            (
+                served(InstallationLocation { is_used_by_run: true, ..at("old/shop") }),
+                ["MayBeCopy", "Own", "OfAnother"],
+            ),
+            (served(InstallationLocation { is_of_slot: true, ..at("production") }), ["MayBeCopy", "Own", "OfAnother"]),
+            (
+                served(InstallationLocation { is_of_slot: true, ..at("old/shop") }),
+                ["MayBeCopy", "MayBeCopy", "OfAnother"],
+            ),
             (served(confirmed.clone()), ["Own", "Own", "OfAnother"]),
-            (served(Place { is_restored: true, ..confirmed }), ["MayBeCopy", "MayBeCopy", "OfAnother"]),
-            (named(Place { is_restored: true, ..at("production") }), ["MayBeCopy", "MayBeCopy", "OfAnother"]),
+            (served(InstallationLocation { is_restored: true, ..confirmed }), ["MayBeCopy", "MayBeCopy", "OfAnother"]),
+            (
+                named(InstallationLocation { is_restored: true, ..at("production") }),
+                ["MayBeCopy", "MayBeCopy", "OfAnother"],
+            ),
             (AdmissionFacts { is_declared_copy: true, trace: None, ..served(declared) }, ["DeclaredCopy"; 3]),
             (AdmissionFacts { is_being_restored: true, ..served(at("here/shop")) }, ["BeingRestored"; 3]),
             (AdmissionFacts { is_being_restored: true, ..new }, ["BeingRestored", "New", "BeingRestored"]),

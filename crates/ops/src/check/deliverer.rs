@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use waljet_config::Config;
-use waljet_deliver::{Prepared, Targets};
+use waljet_deliver::{PreparedSettings, TargetStore};
 use waljet_fault::Remedy::StartDeliverer;
 use waljet_fault::hint::command;
 use waljet_fault::{Check, Fault, shell_option, shell_word};
@@ -35,9 +35,9 @@ const TARGETS: &str = "targets";
 const RETENTION: &str = "waiting events";
 
 async fn master_key(config: &Config) -> Result<(), Fault> {
-    let prepared = Prepared::new(config.deliver.options.clone())?;
+    let prepared = PreparedSettings::new(config.deliver.options.clone())?;
     // If the tables cannot be read, the `targets` check reports that.
-    let other = Targets::new(&config.relay.source.connect).other_key(&prepared).await.ok().flatten();
+    let other = TargetStore::new(&config.relay.source.connect).other_key(&prepared).await.ok().flatten();
     other.map_or(Ok(()), Err)
 }
 
@@ -48,7 +48,7 @@ async fn targets(config: &Config, duty: Duty) -> Result<Check, Fault> {
     if let Some(check) = holders.without_grant(TARGETS, role, duty, "deliver", &init).filter(|_| holders.is_installed) {
         return Ok(check);
     }
-    let overview = Targets::new(connect).overview().await?;
+    let overview = TargetStore::new(connect).overview().await?;
     if overview.owner.is_none() && overview.target_count > 0 {
         let what = format!("{}; no deliverer runs, so their webhooks are not sent", overview.target_count);
         return Ok(Check::warning(TARGETS, what, StartDeliverer));

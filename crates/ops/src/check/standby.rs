@@ -3,12 +3,12 @@
 use std::time::{Duration, Instant};
 
 use waljet_config::Config;
-use waljet_deliver::Prepared;
+use waljet_deliver::PreparedSettings;
 use waljet_fault::{Action, Check, Fault, Finding};
 use waljet_jetstream::error::{AUTHENTICATION, PERMISSION};
 use waljet_postgres::error::SLOT_ACTIVE;
 use waljet_postgres::installation::catalog_version;
-use waljet_postgres::{Duty, SharedControl};
+use waljet_postgres::{Duty, SharedControlConnection};
 use waljet_relay::Call;
 use waljet_relay::preflight::Preflight;
 
@@ -30,7 +30,7 @@ impl StandbyChecks {
     pub fn could_lead<'a>(&'a mut self, config: &'a Config) -> Call<'a, Result<(), Fault>> {
         Box::pin(async move {
             if config.deliver.is_used() {
-                Prepared::new(config.deliver.options.clone())?;
+                PreparedSettings::new(config.deliver.options.clone())?;
             }
             // The catalog version covers only one server. If it cannot be read, the checks explain why.
             let has_one_server = config.relay.has_own_broker && !config.dispatch.names_databases;
@@ -48,7 +48,8 @@ impl StandbyChecks {
 /// Runs the server checks. Returns `false` if a transient fault may have hidden a permanent one.
 fn check_servers(config: &Config) -> Call<'_, Result<bool, Fault>> {
     Box::pin(async move {
-        let Preflight { postgres, nats, .. } = Preflight::make(&config.relay, &SharedControl::default()).await;
+        let Preflight { postgres, nats, .. } =
+            Preflight::make(&config.relay, &SharedControlConnection::default()).await;
         let is_complete = postgres.iter().chain(&nats).all(has_result);
         if let Some(fault) = postgres.into_iter().chain(nats).find_map(lasting_fault) {
             return Err(fault);

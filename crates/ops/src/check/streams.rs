@@ -2,7 +2,7 @@
 
 use futures_util::future::join_all;
 use waljet_config::Config;
-use waljet_dispatch::{Options, not_served, original_stream_hint};
+use waljet_dispatch::{DispatcherOptions, not_served, original_stream_hint};
 use waljet_event::Timestamp;
 use waljet_fault::Remedy::Init;
 use waljet_fault::{Check, Fault, hint};
@@ -25,7 +25,7 @@ pub(super) async fn of_consumers(config: &Config, duty: Duty) -> Vec<Check> {
     checks
 }
 
-async fn unserved_consumers(options: &Options, database: &ConnectOptions) -> Result<Vec<Fault>, Fault> {
+async fn unserved_consumers(options: &DispatcherOptions, database: &ConnectOptions) -> Result<Vec<Fault>, Fault> {
     let tables = connect(database).await?;
     let (rows, declarations) = (tables.consumers().await?, tables.declarations().await?);
     let mut faults = Vec::new();
@@ -42,7 +42,7 @@ async fn unserved_consumers(options: &Options, database: &ConnectOptions) -> Res
 
 /// Checks each stream of `dispatch.streams`. Other checks report a server that cannot be reached.
 pub(super) async fn of_other_services(config: &Config, duty: Duty) -> Vec<Check> {
-    let Options { nats, streams, databases, .. } = &config.dispatch.options;
+    let DispatcherOptions { nats, streams, databases, .. } = &config.dispatch.options;
     if streams.is_empty() {
         return Vec::new();
     }

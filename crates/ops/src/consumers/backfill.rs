@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use waljet_dispatch::backfill::{Count, count};
-use waljet_dispatch::store::Crew;
+use waljet_dispatch::store::WorkerSet;
 use waljet_dispatch::{Backfill, Subscription, TypeRange};
 use waljet_event::headers::commit_time;
 use waljet_event::{Timestamp, check_pattern, matches_pattern};
@@ -211,7 +211,7 @@ pub(super) fn check_drop(name: &str, subscription: &Subscription, pattern: &str)
 }
 
 /// Waits until the dispatcher has noticed a dropped type. A later backfill covers only events read after that point.
-pub(super) async fn wait_for_drop(at: &Location, crew: Option<&Crew>) -> Result<(), Fault> {
+pub(super) async fn wait_for_drop(at: &Location, crew: Option<&WorkerSet>) -> Result<(), Fault> {
     if crew.and_then(report_of).is_some_and(|report| report.runs_backfills) {
         poll(DISPATCHER_TIMEOUT, || at.subscription(), |read| read.unnoticed_drops().is_empty()).await?;
     }

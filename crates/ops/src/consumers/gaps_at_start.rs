@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 use waljet_dispatch::store::ConsumerTables;
-use waljet_dispatch::{Monitor, UNSURE_TYPE_GAP, gap_id, removed_id};
+use waljet_dispatch::{DispatchStatusTracker, UNSURE_TYPE_GAP, gap_id, removed_id};
 use waljet_fault::Fault;
 use waljet_fault::hint::command;
 use waljet_postgres::ConnectOptions;
@@ -21,7 +21,7 @@ const STARTUP_WINDOW: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Accepts the gap of each consumer in `database` that stops at one during startup, like `waljet consumers accept-gap`.
-pub async fn accept(database: &ConnectOptions, dispatcher: &Monitor) {
+pub async fn accept(database: &ConnectOptions, dispatcher: &DispatchStatusTracker) {
     let name = database_name(database);
     while dispatcher.status().databases.get(&name) != Some(&true) {
         sleep(POLL_INTERVAL).await;

@@ -63,7 +63,7 @@ pub(crate) fn remark(consumer: &ConsumerState) -> Option<Hint> {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use waljet_dispatch::store::{Crew, DeclarationRow};
+    use waljet_dispatch::store::{DeclarationRow, WorkerSet};
 
     use super::*;
     use crate::consumers::{WorkersState, causes};
@@ -80,7 +80,7 @@ mod tests {
 
     /// Returns a consumer with one worker, whose dispatcher has written `report`.
     fn reported(report: &Value) -> ConsumerState {
-        let crew = Some(Crew { workers: 1, unserved_types: Vec::new(), report: Some(report.to_string()) });
+        let crew = Some(WorkerSet { workers: 1, unserved_types: Vec::new(), report: Some(report.to_string()) });
         let (name, types) = (String::new(), Vec::new());
         let declaration = DeclarationRow {
             name,

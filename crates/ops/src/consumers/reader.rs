@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
-use waljet_dispatch::store::{ConsumerRow, ConsumerTables, Crew, DeclarationRow, LateType, Settings, watch_hint};
+use waljet_dispatch::store::{ConsumerRow, ConsumerTables, DeclarationRow, LateType, Settings, WorkerSet, watch_hint};
 use waljet_dispatch::{Report, UNSURE_TYPE_GAP};
 use waljet_fault::Remedy::CatchUp;
 use waljet_fault::{Fault, hint};
@@ -185,7 +185,7 @@ impl WorkersState {
 }
 
 /// Returns what the running dispatcher has reported.
-pub(super) fn report_of(crew: &Crew) -> Option<Report> {
+pub(super) fn report_of(crew: &WorkerSet) -> Option<Report> {
     serde_json::from_str(crew.report.as_ref()?).ok()
 }
 

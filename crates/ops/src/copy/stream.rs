@@ -5,9 +5,9 @@ use waljet_fault::{Fault, shell_operand};
 use waljet_jetstream::error::{STREAM_MISSING, STREAM_OVERLAP};
 use waljet_jetstream::{NatsOptions, open_stream};
 use waljet_job::halt;
-use waljet_postgres::SharedControl;
+use waljet_postgres::SharedControlConnection;
 use waljet_relay::RelayOptions;
-use waljet_relay::checkpoint::Store;
+use waljet_relay::checkpoint::RelayCheckpointStore;
 use waljet_relay::dead_letters::RelayDeadLetters;
 use waljet_stream::reader::Bounds;
 
@@ -60,15 +60,18 @@ pub(super) async fn create(relay: &RelayOptions) -> Result<(), Fault> {
     // The usual hint would suggest the original's stream.
     let with_hint = |fault: Fault| if fault.code == STREAM_OVERLAP { fault.hint(OWN_STREAM) } else { fault };
     // The journal in the copy belongs to the original, so the new stream does not continue it.
-    let note = relay.against_refill().is_none().then(waljet_jetstream::Inherited::default);
+    let note = relay.against_refill().is_none().then(waljet_jetstream::InheritedSettings::default);
     waljet_jetstream::init(&relay.nats, &relay.stream, note.as_ref()).await.map(drop).map_err(with_hint)
 }
 
 /// Removes the checkpoint and the dead letters that an earlier copy has left in buckets. Their keys begin with the
 /// name of the stream, which is new, so they are not the original's.
 pub async fn forget_earlier_copy(relay: &RelayOptions) -> Result<(), Fault> {
-    for store in [Store::new(relay, SharedControl::default()), Store::for_dead_letter_count(relay)] {
-        if let Store::Nats(bucket) = store {
+    for store in [
+        RelayCheckpointStore::new(relay, SharedControlConnection::default()),
+        RelayCheckpointStore::for_dead_letter_count(relay),
+    ] {
+        if let RelayCheckpointStore::Nats(bucket) = store {
             bucket.forget().await?;
         }
     }

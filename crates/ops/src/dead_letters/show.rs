@@ -10,7 +10,7 @@ use waljet_fault::{Fault, Hint, hint};
 use waljet_jetstream::error::size_limit_hint;
 use waljet_job::halt;
 use waljet_job::units::human_bytes;
-use waljet_pipeline::dead_letter::{COLUMN_FIELD, Change, DeadLetterRecord, HistoryEntry};
+use waljet_pipeline::dead_letter::{COLUMN_FIELD, DeadLetterRecord, FieldChange, HistoryEntry};
 use waljet_pipeline::error::{SAME_ID, same_id_hint};
 use waljet_pipeline::{CloudEventMode, CloudEventOptions, DeadLetterState, EventError, preview};
 
@@ -209,7 +209,7 @@ impl DeadLetters<'_> {
     }
 
     fn history(&self, mut history: Vec<HistoryEntry>, shows_values: bool) -> Vec<HistoryEntry> {
-        for Change { field, before, after } in history.iter_mut().flat_map(|entry| &mut entry.changes) {
+        for FieldChange { field, before, after } in history.iter_mut().flat_map(|entry| &mut entry.changes) {
             let column = field.strip_prefix(COLUMN_FIELD).unwrap_or(field);
             for value in [before, after].into_iter().flatten() {
                 *value = match field.as_str() {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use waljet_deliver::{TargetRow, Targets};
+use waljet_deliver::{TargetRow, TargetStore};
 use waljet_dispatch::StoredTry;
 use waljet_dispatch::store::{ConsumerRow, ConsumerTables};
 use waljet_fault::hint::command;
@@ -25,7 +25,7 @@ pub(super) enum DeadLetterBackend {
     /// Events for which a consumer's handler fails.
     Consumer(ConsumerTables, ConsumerRow),
     /// Events that a target of webhooks does not accept.
-    Target(Targets, TargetRow),
+    Target(TargetStore, TargetRow),
 }
 
 impl DeadLetterBackend {

@@ -10,7 +10,7 @@ use waljet_deliver::error::{PAUSED, REFUSED};
 use waljet_event::{History, Lsn, Position, Timestamp, headers};
 use waljet_fault::{Code, Fault};
 use waljet_job::halt;
-use waljet_pipeline::dead_letter::{Change, DeadLetterRecord, Edit, HistoryEntry};
+use waljet_pipeline::dead_letter::{DeadLetterRecord, Edit, FieldChange, HistoryEntry};
 use waljet_pipeline::{DeadLetter, DeadLetterState, RawEvent};
 use waljet_postgres::consumers::WaitingEvent;
 use waljet_stream::{Event, StoredHead};
@@ -101,7 +101,11 @@ pub(crate) fn edited_head(before: &WaitingEvent, edit: &Edit, entry: &mut Histor
         let event = head.clone().with_payload(Bytes::new());
         let is_tenant = *header == headers::TENANT_ID;
         let before = if is_tenant { event.tenant_id() } else { event.header(header) };
-        entry.changes.push(Change { field: field.clone(), before: before.map(Cow::into_owned), after: value.clone() });
+        entry.changes.push(FieldChange {
+            field: field.clone(),
+            before: before.map(Cow::into_owned),
+            after: value.clone(),
+        });
         set_header(&mut head, header, value.as_deref());
         // The header of the tenant column takes precedence if present. It is empty for an event without a tenant.
         if is_tenant && event.header(headers::OWN_TENANT_ID).is_some() {
@@ -113,7 +117,7 @@ pub(crate) fn edited_head(before: &WaitingEvent, edit: &Edit, entry: &mut Histor
             return Err(halt(DEAD_LETTER, "--subject is empty, expected a subject: only the relay has a route"));
         }
         let before = Some(std::mem::replace(&mut head.subject, subject.clone()));
-        entry.changes.push(Change { field: "subject".to_owned(), before, after: Some(subject.clone()) });
+        entry.changes.push(FieldChange { field: "subject".to_owned(), before, after: Some(subject.clone()) });
     }
     Ok(head.to_bytes())
 }

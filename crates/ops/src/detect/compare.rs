@@ -9,7 +9,7 @@ use waljet_event::filter::covers;
 use waljet_event::headers::{AGGREGATE_ID, AGGREGATE_TYPE, EVENT_TYPE, MSG_ID, SCHEMA_VERSION, TENANT_ID, is_word};
 use waljet_fault::Fault;
 use waljet_jetstream::{ExistingStream, RecentMessage};
-use waljet_pipeline::{OutboundMessage, Step};
+use waljet_pipeline::{AssemblerStep, OutboundMessage};
 
 use super::pairing::Pairs;
 use super::secrets::masked;
@@ -95,7 +95,7 @@ impl MessageComparison {
                         let reason = format!("a relay has one stream, and this one publishes to {:?}", stream.name);
                         diff.add(MessagePart::Stream, &stored_in.name, reason);
                     }
-                    Step::Event(new) => {
+                    AssemblerStep::Event(new) => {
                         let subject = new.subject.as_str();
                         if subject != old.subject || stream.transforms_subjects {
                             let (name, other) =
@@ -114,7 +114,7 @@ impl MessageComparison {
                         diff.headers(old, &new);
                         diff.body(&old.body, &new.payload);
                     }
-                    Step::Refused(event) => {
+                    AssemblerStep::Refused(event) => {
                         let reason = format!("it would become a dead letter: {}", event.fault.summary());
                         diff.add(MessagePart::Row, &pairs.rows.name.to_string(), reason);
                     }

@@ -4,7 +4,7 @@ use serde::Serialize;
 use waljet_config::Config;
 use waljet_event::headers::AGGREGATE_ID;
 use waljet_fault::Fault;
-use waljet_pipeline::Step;
+use waljet_pipeline::AssemblerStep;
 use waljet_postgres::TableSample;
 
 use super::mark::{self, SentMark};
@@ -52,13 +52,13 @@ impl Preview {
         let of_sink = (!detected.relay.lane.shared).then_some("Nats-Expected-Last-Sequence");
         for step in table.steps(detected.relay.message_options())?.into_iter().rev() {
             match step {
-                Step::Event(message) if messages.len() < SHOWN => messages.push(PreviewMessage {
+                AssemblerStep::Event(message) if messages.len() < SHOWN => messages.push(PreviewMessage {
                     subject: message.subject.to_string(),
                     id: message.id.to_string(),
                     key: redaction.header(AGGREGATE_ID, message.headers.get(AGGREGATE_ID).unwrap_or_default()),
                     headers: message.headers.iter().map(|(name, _)| name).chain(of_sink).map(str::to_owned).collect(),
                 }),
-                Step::Refused(event) => {
+                AssemblerStep::Refused(event) => {
                     dead_letters += 1;
                     // The rows of a sample have no real position.
                     let id = event.raw.id.as_deref().map(String::from_utf8_lossy);

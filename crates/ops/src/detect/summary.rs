@@ -6,7 +6,7 @@ use waljet_config::Config;
 use waljet_event::headers::POSITION;
 use waljet_fault::Fault;
 use waljet_jetstream::RecentMessage;
-use waljet_pipeline::Step;
+use waljet_pipeline::AssemblerStep;
 
 use super::compare::{Difference, MessageComparison, sent_headers};
 use super::mark;
@@ -186,7 +186,7 @@ impl Evidence<'_> {
     fn own_outline(&self) -> Result<String, Fault> {
         let Some(table) = self.plan.tables.first() else { return Ok(String::new()) };
         let newest = table.sample.select(&Vec::from_iter(table.sample.rows().checked_sub(1)));
-        if let Some(Step::Event(new)) = newest.steps(self.config.relay.message_options())?.pop() {
+        if let Some(AssemblerStep::Event(new)) = newest.steps(self.config.relay.message_options())?.pop() {
             let names = sent_headers(&new).map(|(name, _)| name);
             return Ok(outline(&masked(new.subject.as_str()), names, &body_keys(&new.payload)));
         }

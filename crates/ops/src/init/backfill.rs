@@ -7,14 +7,14 @@ use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint};
 use waljet_job::{Exit, Failure, Job, Reporter, Shutdown, halt};
 use waljet_pipeline::error::{CHECKPOINT_MISSING, DROP_SLOT_WARNING, ROWS_IN_DOUBT};
-use waljet_pipeline::recovery::{Compare, Terms};
+use waljet_pipeline::recovery::{Compare, RecoveryOptions};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::installation::backfill::{backfill_command, unmark};
 use waljet_postgres::installation::earlier_rows::EarlierRows;
 use waljet_postgres::installation::remove_mark;
 use waljet_postgres::owner_below_superuser;
 use waljet_relay::catch_up::{self, NewSlot, Policy};
-use waljet_relay::drive::Ended;
+use waljet_relay::drive::RunOutcome;
 use waljet_relay::process_state::ProcessState;
 use waljet_relay::takeover::Unsent;
 use waljet_relay::{RelayOptions, checkpoint, takeover};
@@ -108,7 +108,8 @@ async fn publish(
     reporter: &dyn StepReporter,
 ) -> Result<Exit, Failure> {
     let (process, in_doubt) = (ProcessState::default(), relay.in_doubt);
-    let terms = Terms { compare, in_doubt, accepts_move: relay.polls(), is_attended: true, ..Policy::Any.into() };
+    let terms =
+        RecoveryOptions { compare, in_doubt, accepts_move: relay.polls(), is_attended: true, ..Policy::Any.into() };
     let stopped = || {
         let again = backfill_command(request.condition.as_deref());
         reporter.advise(&hint!("stopped; {} continues, and publishes nothing twice", again));
@@ -133,10 +134,10 @@ async fn publish(
     let views = Arc::clone(prepared.views());
     let prepared = if request.is_command { prepared.stopping_at_configuration_errors() } else { prepared };
     let ended = prepared.run(&mut shutdown, reporter.begin("backfill")).await;
-    if !matches!(ended, Ok(Ended::Done)) {
+    if !matches!(ended, Ok(RunOutcome::Done)) {
         warn_of_unread_slot(relay, reporter).await;
     }
-    if ended? == Ended::Stopped {
+    if ended? == RunOutcome::Stopped {
         return Ok(stopped());
     }
     let letters = views.snapshot().pipeline.dead_letters;

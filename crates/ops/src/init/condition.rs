@@ -8,15 +8,15 @@ use waljet_job::{Failure, halt};
 use waljet_pipeline::error::DROP_SLOT_WARNING;
 use waljet_postgres::error::{CATCH_UP, PRIVILEGE, SLOT_ACTIVE, TABLE_MISSING};
 use waljet_postgres::installation::Installation;
-use waljet_postgres::installation::backfill::{backfill_command, check_condition, obstacle, unfinished};
-use waljet_postgres::{RepairLock, ServerError, SharedControl};
+use waljet_postgres::installation::backfill::{backfill_command, block_reason, check_condition, unfinished};
+use waljet_postgres::{RepairLock, ServerError, SharedControlConnection};
 use waljet_relay::{CheckpointStore, DeadLetterStore, RelayOptions, takeover};
 
 use super::backfill::has_finished_slot;
 
 /// Validates the condition. Also rejects any `init` that would not continue an unfinished backfill.
 pub(super) async fn check(relay: &RelayOptions, condition: Option<&str>) -> Result<(), Failure> {
-    let (source, shared) = (&relay.source, &SharedControl::default());
+    let (source, shared) = (&relay.source, &SharedControlConnection::default());
     let Some(condition) = condition else {
         return takeover::unfinished_backfill(relay).await.map_or(Ok(()), |fault| Err(fault.into()));
     };
@@ -29,7 +29,7 @@ pub(super) async fn check(relay: &RelayOptions, condition: Option<&str>) -> Resu
         let what = "--where needs an outbox table, a checkpoint, and schema waljet to record the excluded rows";
         return Err(Failure::usage([halt(CONFIG_CONFLICT, what).hint("set checkpoint.store = \"postgres\"")]));
     }
-    obstacle(source, shared, Some(condition)).await?.map_or(Ok(()), Err)?;
+    block_reason(source, shared, Some(condition)).await?.map_or(Ok(()), Err)?;
     if unfinished(source, shared).await?.is_none() {
         check_no_relay(relay, condition).await?;
     }

@@ -41,7 +41,7 @@ pub async fn is_due(relay: &RelayOptions) -> Result<bool, Fault> {
     }
     let client = waljet_jetstream::connect(&relay.nats).await?;
     // A missing stream has no events, and `init` reports any other fault.
-    Ok(waljet_jetstream::is_whole(&client, &relay.nats, &relay.stream.stream).await?
+    Ok(waljet_jetstream::has_all_messages(&client, &relay.nats, &relay.stream.stream).await?
         && !matches!(gap::last_stored(relay).await, Ok(Some(_)))
         && Installation::inspect(&relay.source).await?.awaits_first_start(relay.has_own_broker).await?)
 }

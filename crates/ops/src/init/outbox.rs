@@ -5,8 +5,8 @@ use waljet_fault::Remedy::CatchUp;
 use waljet_fault::{Action, Fault, Runner, hint};
 use waljet_job::{Exit, Failure};
 use waljet_postgres::installation::Installation;
-use waljet_postgres::{Done, ExistingRows, Outcome, ProvisionOptions, SharedControl};
-use waljet_relay::checkpoint::Store;
+use waljet_postgres::{ExistingRows, ProvisionOptions, SharedControlConnection, StepOutcome, StepResult};
+use waljet_relay::checkpoint::RelayCheckpointStore;
 use waljet_relay::dead_letters::RelayDeadLetters;
 use waljet_relay::new_slot::BeforeNewSlot;
 use waljet_relay::{RelayOptions, gap, journal};
@@ -51,7 +51,7 @@ pub(super) async fn check(
 }
 
 /// Creates the stream unless it exists. If the journal describes a lost stream, the new one is marked as its successor.
-pub async fn create_stream(relay: &RelayOptions) -> Result<Vec<waljet_jetstream::Done>, Fault> {
+pub async fn create_stream(relay: &RelayOptions) -> Result<Vec<waljet_jetstream::InitResult>, Fault> {
     let inherited = journal::for_new_stream(relay).await?;
     waljet_jetstream::init(&relay.nats, &relay.stream, inherited.as_ref()).await
 }
@@ -72,8 +72,8 @@ pub(super) async fn create(
     InitRequest { roles, without_stream, .. }: &InitRequest,
     reporter: &dyn StepReporter,
 ) -> Result<bool, Failure> {
-    let report = |done: &waljet_jetstream::Done| {
-        let is_new = done.outcome == waljet_jetstream::Outcome::Created;
+    let report = |done: &waljet_jetstream::InitResult| {
+        let is_new = done.outcome == waljet_jetstream::InitOutcome::Created;
         reporter.step(if is_new { InitStep::Created(&done.what) } else { InitStep::Exists(&done.what) });
         done.warning.iter().for_each(|warning| reporter.warn(warning));
         is_new
@@ -98,8 +98,8 @@ pub(super) async fn create(
             warn_of(&checks.unwrap_or_default(), reporter);
         }
     }
-    let had_bucket = match Store::new(relay, SharedControl::default()) {
-        Store::Nats(bucket) => !report(&bucket.init(&relay.stream).await?),
+    let had_bucket = match RelayCheckpointStore::new(relay, SharedControlConnection::default()) {
+        RelayCheckpointStore::Nats(bucket) => !report(&bucket.init(&relay.stream).await?),
         _ => false,
     };
     if let RelayDeadLetters::Nats(bucket) = RelayDeadLetters::new(relay) {
@@ -108,11 +108,11 @@ pub(super) async fn create(
     let last_stored = if relay.polls() && !without_stream { gap::last_stored(relay).await? } else { None };
     let options = &ProvisionOptions { last_stored, ..options.clone() };
     let (mut is_new_slot, mut new_tables) = (false, Vec::new());
-    let mut each = |done: &Done| {
+    let mut each = |done: &StepResult| {
         // The slot is created last. Otherwise it would skip rows that were written before both the table and the
         // publication exist.
-        is_new_slot = options.create_slot && done.outcome == Outcome::Created;
-        new_tables.extend(done.table.clone().filter(|_| done.outcome == Outcome::Created));
+        is_new_slot = options.create_slot && done.outcome == StepOutcome::Created;
+        new_tables.extend(done.table.clone().filter(|_| done.outcome == StepOutcome::Created));
         reporter.step(done.into());
     };
     // A new bucket has no checkpoint, and the user of `init` need not be allowed to read it.

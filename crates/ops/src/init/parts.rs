@@ -1,7 +1,7 @@
 //! Installs the parts of schema `waljet` that do not depend on the outbox: the tables for consumers and for webhooks.
 
 use waljet_config::Config;
-use waljet_deliver::Targets;
+use waljet_deliver::TargetStore;
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint};
 use waljet_job::Job;
@@ -81,7 +81,7 @@ pub fn webhooks<'a>(config: &'a Config, roles: &'a Roles, reporter: &'a dyn Step
         if let Some(role) = &roles.grant_to {
             let_read_journal(database, role, reporter).await?;
         }
-        Ok(Targets::new(database).register(&config.deliver.options).await?)
+        Ok(TargetStore::new(database).register(&config.deliver.options).await?)
     })
 }
 

@@ -1,11 +1,11 @@
 //! The steps of `init` for a slot that exists already.
 
-use waljet_config::{Command, Config};
+use waljet_config::{Config, ProcessCommand};
 use waljet_fault::Remedy::StartRelay;
 use waljet_fault::{Check, Fault, hint};
 use waljet_postgres::existing_slot::skip_wal_without_events;
 use waljet_relay::RelayOptions;
-use waljet_relay::existing_slot::{Verdict, judge, needs_publication, start_anew};
+use waljet_relay::existing_slot::{SlotDecision, assess_slot, needs_publication, recreate_slot_hint};
 
 use super::warnings::warn_of;
 use super::{InitRequest, StepReporter};
@@ -13,7 +13,7 @@ use crate::servers::OtherTables;
 
 /// The result of [`check`], which [`finish`] acts on.
 pub(super) struct Checked {
-    slot_check: Verdict,
+    slot_check: SlotDecision,
     other_tables: Option<Box<Check>>,
 }
 
@@ -23,11 +23,11 @@ pub(super) async fn check(config: &Config, request: &InitRequest) -> Result<Chec
     if let Some(others) = &others {
         others.protect_slot().await?;
     }
-    let is_serve = config.servers.process == Some(Command::Serve) && config.servers.found.is_empty();
+    let is_serve = config.servers.process == Some(ProcessCommand::Serve) && config.servers.found.is_empty();
     let command = if is_serve { StartRelay.into() } else { hint::command(format!("init {}", request.flags(None))) };
-    match judge(&config.relay).await? {
-        Verdict::Use(name) => Err(needs_publication(&config.relay, &name, command)),
-        Verdict::Refuse(fault) => Err(match (others, fault.advice.clone()) {
+    match assess_slot(&config.relay).await? {
+        SlotDecision::Use(name) => Err(needs_publication(&config.relay, &name, command)),
+        SlotDecision::Refuse(fault) => Err(match (others, fault.advice.clone()) {
             (Some(others), Some(advice)) => fault.hint(hint!("{}; {}", others.hint(), advice)),
             _ => fault,
         }),
@@ -40,16 +40,18 @@ pub(super) async fn finish(relay: &RelayOptions, checked: &Checked, reporter: &d
     warn_of(checked.other_tables.as_deref(), reporter);
     let slot = &relay.source.slot;
     let left = |why: &str| {
-        reporter
-            .warn(&hint!("slot {slot:?} is older than its publication, and was not moved ({why}); {}", start_anew()));
+        reporter.warn(&hint!(
+            "slot {slot:?} is older than its publication, and was not moved ({why}); {}",
+            recreate_slot_hint()
+        ));
     };
     match &checked.slot_check {
-        Verdict::Warn(warning) => reporter.warn(warning),
-        Verdict::Skip => match skip_wal_without_events(&relay.source).await {
+        SlotDecision::Warn(warning) => reporter.warn(warning),
+        SlotDecision::Skip => match skip_wal_without_events(&relay.source).await {
             Ok(true) => reporter.remark(&format!("slot {slot:?} had no events, and now begins after its publication")),
             Ok(false) => left("the outbox received its first row in the meantime"),
             Err(fault) => left(&fault.summary()),
         },
-        Verdict::Ready | Verdict::Use(_) | Verdict::Refuse(_) => {}
+        SlotDecision::Ready | SlotDecision::Use(_) | SlotDecision::Refuse(_) => {}
     }
 }

@@ -7,7 +7,7 @@ use waljet_fault::{Fault, Hint, hint, shell_option};
 use waljet_postgres::error::{PRIVILEGE, STANDBY};
 use waljet_postgres::timers::Timers;
 use waljet_postgres::{
-    Grantee, Outcome, TableName, grant, has_insert_policy, init_timers, mover_grants, producers_without_timers,
+    Grantee, StepOutcome, TableName, grant, has_insert_policy, init_timers, mover_grants, producers_without_timers,
     timer_grants,
 };
 use waljet_relay::RelayOptions;
@@ -77,7 +77,7 @@ async fn create_and_grant(
         }
     }
     // After an upgrade, the server tells such a role only "permission denied for schema waljet".
-    if done.outcome == Outcome::Created && roles.producer.is_none() {
+    if done.outcome == StepOutcome::Created && roles.producer.is_none() {
         for role in producers_without_timers(connect, outbox).await? {
             let flag = shell_option("--producer", &role);
             reporter.advise(&hint!(

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 use waljet_jetstream::DurableConsumer;
-use waljet_relay::assemble::Views;
+use waljet_relay::assemble::StatusViews;
 
 use super::{Condition, StatusCaches, of_durable};
 use crate::metrics::{Families, Metric};
@@ -34,7 +34,7 @@ const GAUGES: [Metric<(DurableConsumer, bool)>; 4] = [
 
 impl StatusCaches {
     /// Writes the metrics that a relay has about consumers and timers.
-    pub async fn write_metrics(&self, relay: &Views, text: &mut String) {
+    pub async fn write_metrics(&self, relay: &StatusViews, text: &mut String) {
         let Self { durable, consumers, timers, .. } = self;
         consumers.want_counts();
         let (stream, _) =

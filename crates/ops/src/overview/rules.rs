@@ -237,7 +237,8 @@ mod tests {
                 "name": "acme", "state": "healthy", "delivered": 0, "failed_attempts": 0, "waiting": 1,
                 "dead_letters": 0, "expired": 0, "waiting_since": waljet_deliver::Time(since.0),
             });
-            let (owner, targets, totals) = (Some("host:1".to_owned()), Vec::new(), waljet_deliver::Totals::default());
+            let (owner, targets, totals) =
+                (Some("host:1".to_owned()), Vec::new(), waljet_deliver::DeliveryTotals::default());
             let mut problems = of_webhooks(
                 &waljet_config::parsed("[postgres]\nurl = \"postgres://a@b/c\"\n"),
                 &Webhooks {

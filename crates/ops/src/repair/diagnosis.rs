@@ -14,7 +14,7 @@ use waljet_pipeline::journal::Holes;
 use waljet_pipeline::recovery::CatchUps;
 use waljet_postgres::error::{PUBLICATION_MISSING, SLOT_ACTIVE, SLOT_INVALIDATED, SLOT_MISSING};
 use waljet_postgres::timers::Timers;
-use waljet_postgres::{SharedControl, identify, slot};
+use waljet_postgres::{SharedControlConnection, identify, slot};
 use waljet_relay::catch_up::{StreamFound, forecast};
 use waljet_relay::gap::Unconfirmed;
 use waljet_relay::journal::Restore;
@@ -96,7 +96,7 @@ pub fn diagnose(config: &Config, request: RepairRequest) -> Job<'_, Repair> {
 
 /// Returns the lost objects and the gaps, each with its remedy.
 async fn damage(relay: &RelayOptions, stored: Option<&Checkpoint>) -> Result<Vec<Fault>, Failure> {
-    let control = SharedControl::default();
+    let control = SharedControlConnection::default();
     let checks = if relay.has_own_broker {
         waljet_postgres::check(&relay.source, &control).await
     } else {
@@ -273,7 +273,7 @@ impl Repair {
     }
 
     async fn warn_of_low_capacity(&mut self, relay: &RelayOptions) -> Result<(), Fault> {
-        let check = waljet_jetstream::check_room_for_refill(&relay.nats, &relay.stream.stream).await?;
+        let check = waljet_jetstream::check_capacity_for_refill(&relay.nats, &relay.stream.stream).await?;
         if let Some(Check { finding: Finding::Warning { message, .. }, advice: Some(raise), .. }) = check {
             self.losses.all.push(hint!(
                 "{message}; the new stream gets the limit that a running relay has last seen, so first: {}",

@@ -9,9 +9,9 @@ use waljet_fault::{Action, Fault, hint, shell_operand};
 use waljet_job::{Failure, Reporter};
 use waljet_pipeline::poll::LEASE;
 use waljet_postgres::error::SLOT_ACTIVE;
-use waljet_postgres::{Failover, RepairLock, SharedControl, slot};
+use waljet_postgres::{Failover, RepairLock, SharedControlConnection, slot};
 use waljet_relay::RelayOptions;
-use waljet_relay::checkpoint::Store;
+use waljet_relay::checkpoint::RelayCheckpointStore;
 use waljet_relay::dead_letters::RelayDeadLetters;
 
 use crate::{init, served};
@@ -27,7 +27,7 @@ pub async fn lock(relay: &RelayOptions) -> Result<RepairLock, Fault> {
             return Ok(lock);
         }
         if Instant::now() > deadline
-            && let Some(holder) = RepairLock::holder(&relay.source, &SharedControl::default()).await?
+            && let Some(holder) = RepairLock::holder(&relay.source, &SharedControlConnection::default()).await?
         {
             let what = format!("nothing was done: another repair is running: {holder}");
             return Err(Fault::acting(SLOT_ACTIVE, Action::Gap, what).hint("wait for that repair to finish"));
@@ -70,7 +70,7 @@ pub async fn delete_stream(relay: &RelayOptions) -> Result<(), Fault> {
 
 /// Recreates the buckets and the stream. The stream comes last, because its absence makes a repair repeat this step.
 pub async fn create_stream(relay: &RelayOptions, reporter: &dyn Reporter) -> Result<(), Fault> {
-    if let Store::Nats(bucket) = Store::new(relay, SharedControl::default()) {
+    if let RelayCheckpointStore::Nats(bucket) = RelayCheckpointStore::new(relay, SharedControlConnection::default()) {
         bucket.init(&relay.stream).await?;
     }
     if let RelayDeadLetters::Nats(bucket) = RelayDeadLetters::new(relay) {
@@ -93,5 +93,5 @@ pub async fn replace_lost_slot(relay: &RelayOptions) -> Result<(), Failure> {
         slot::drop(connect, name).await?;
     }
     let failover = if old.is_some_and(|old| old.failover == Some(true)) { Failover::On } else { Failover::Off };
-    crate::slot::create(relay, failover, slot::LONG_CREATE_WAIT).await.map(drop)
+    crate::slot::create(relay, failover, slot::LONG_CREATE_TIMEOUT).await.map(drop)
 }

@@ -11,9 +11,9 @@ use serde_json::{Map, Value};
 use waljet_config::Address;
 use waljet_fault::Hint;
 use waljet_pipeline::EventCounts;
-use waljet_pipeline::journal::{Holder, Holes, JournalMode, LateReader};
+use waljet_pipeline::journal::{EvictionBlocker, Holes, JournalMode, LateReader};
 use waljet_relay::assemble::FaultSummary;
-use waljet_relay::readers::Hold;
+use waljet_relay::readers::CleanupBlocker;
 
 use crate::PartStatus;
 use crate::consumers::ConsumerState;
@@ -83,8 +83,8 @@ lenient! {
         version: String, reason: Option<String>, hint: Option<Hint>, polling: bool, source: SourceEnd, sink: SinkEnd,
         window: Window, events: EventCounts, lag_bytes: Option<u64>, lag_seconds: Option<f64>, checkpoint: Checkpoint,
         dead_letter_store: DeadLetters, postgres: Database, nats: Broker, parts: Vec<PartStatus>,
-        consumers: Vec<Consumer>, stands_by: bool, clean_up_waits_for: Option<Hold>, holes: Option<Holes>,
-        store_is_held_by: Option<Holder>, late_reader: Option<LateReader>, database: Option<Address>,
+        consumers: Vec<Consumer>, stands_by: bool, clean_up_waits_for: Option<CleanupBlocker>, holes: Option<Holes>,
+        store_is_held_by: Option<EvictionBlocker>, late_reader: Option<LateReader>, database: Option<Address>,
         journal: Option<JournalMode>
     }
     Consumer { name: String, lag_seconds: Option<f64>, waiting: u64, dead_letters: u64 }

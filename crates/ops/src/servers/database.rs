@@ -1,7 +1,7 @@
 //! Chooses between the databases of `DATABASE_URL` and of `PGHOST`.
 
 use waljet_config::database_url::DATABASE_URL;
-use waljet_config::{Config, Kept, has_pghost_beside_url};
+use waljet_config::{Config, LegacyServerRules, has_pghost_beside_url};
 use waljet_fault::{Action, Fault};
 use waljet_job::Failure;
 use waljet_postgres::error::DATABASE_MISSING;
@@ -21,7 +21,8 @@ pub(super) async fn settle(
     if !has_pghost_beside_url() {
         return Ok(None);
     }
-    let [named, earlier] = [false, true].map(|database| choice.with(Kept { database, ..choice.inputs.kept }, load));
+    let [named, earlier] =
+        [false, true].map(|database| choice.with(LegacyServerRules { database, ..choice.inputs.kept }, load));
     // Release 0.4.0 could not have started.
     let Ok(earlier) = earlier else { return Ok(None) };
     let (new, old) = (named.as_ref().ok().map(|named| &named.config), &earlier.config);

@@ -3,7 +3,7 @@
 //! Most machines have no default server, so an unreachable one must not block every command. The database is queried
 //! first, then the server of `NATS_URL`, and the default server only if the stream could still be there.
 
-use waljet_config::{Kept, NATS_URL};
+use waljet_config::{LegacyServerRules, NATS_URL};
 use waljet_fault::{Action, Fault, Remedy};
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_job::Failure;
@@ -35,7 +35,8 @@ pub(super) async fn settle(
     if !choice.config.servers.follows_nats_url && !choice.inputs.kept.nats {
         return Ok(None);
     }
-    let [named, earlier] = [false, true].map(|nats| choice.with(Kept { nats, ..choice.inputs.kept }, load));
+    let [named, earlier] =
+        [false, true].map(|nats| choice.with(LegacyServerRules { nats, ..choice.inputs.kept }, load));
     let (earlier, new) = (earlier?, named.as_ref().ok());
     let name = new.map_or_else(|| "no usable server".to_owned(), Choice::nats_servers);
     let both = format!("{NATS_URL} names {name}, but release 0.4.0 has used {}", earlier.nats_servers());
@@ -105,7 +106,7 @@ async fn record(relay: &RelayOptions) -> Result<Option<StreamRecord>, Fault> {
 
 async fn stream(relay: &RelayOptions) -> Result<Option<StreamMark>, Fault> {
     let client = Box::pin(waljet_jetstream::connect(&relay.nats)).await?;
-    match waljet_jetstream::mark(&client, &relay.nats, &relay.stream).await {
+    match waljet_jetstream::read_stream_mark(&client, &relay.nats, &relay.stream).await {
         Err(fault) if fault.code == STREAM_MISSING => Ok(None),
         found => found.map(Some),
     }

@@ -4,7 +4,7 @@ use waljet_config::Config;
 use waljet_fault::{Action, Fault, Hint, hint};
 use waljet_job::Reporter;
 use waljet_postgres::error::PRIVILEGE;
-use waljet_postgres::installation::{Installation, Place, Relay, Relays};
+use waljet_postgres::installation::{Installation, InstallationLocation, RelayRecord, Relays};
 use waljet_postgres::publication::fingerprint;
 use waljet_postgres::publication_of;
 use waljet_relay::CheckpointStore;
@@ -30,7 +30,7 @@ pub enum UnnamedSlot {
 pub(crate) struct OtherSlots {
     names: Vec<String>,
     /// Set if there is one, and its checkpoint shows that it is the relay of this outbox and this stream.
-    only: Option<Relay>,
+    only: Option<RelayRecord>,
 }
 
 impl OtherSlots {
@@ -86,8 +86,8 @@ pub(crate) async fn follow(
 }
 
 /// Returns the configuration with the slot of a relay, and with its publication and source unless others are named.
-async fn as_relay(given: &Choice, installation: &Installation, relay: &Relay) -> Result<Box<Choice>, Fault> {
-    let Relay { slot, publication, .. } = relay;
+async fn as_relay(given: &Choice, installation: &Installation, relay: &RelayRecord) -> Result<Box<Choice>, Fault> {
+    let RelayRecord { slot, publication, .. } = relay;
     let mut choice = Box::new(Choice { inputs: given.inputs.clone(), config: given.config.clone() });
     choice.inputs.invocation.slot = Some(slot.clone());
     choice.assume("postgres.slot", slot);
@@ -104,7 +104,7 @@ async fn as_relay(given: &Choice, installation: &Installation, relay: &Relay) ->
 
 /// Returns whether a relay belongs to `waljet run`, and has read exactly what this configuration would. With fewer
 /// tables or another stream, we would confirm events that it has yet to publish.
-async fn continues_run(config: &Config, relay: &Relay) -> Result<bool, Fault> {
+async fn continues_run(config: &Config, relay: &RelayRecord) -> Result<bool, Fault> {
     let source = &config.relay.source;
     let unfit = |fault: Fault| if fault.action == Action::Retry { Err(fault) } else { Ok(None) };
     Ok(relay.is_established
@@ -114,7 +114,10 @@ async fn continues_run(config: &Config, relay: &Relay) -> Result<bool, Fault> {
 }
 
 /// Adopts the source that `waljet serve` chose, and returns its record. `None` if it has never used the database.
-pub(super) async fn follow_serve(choice: &mut Choice, installation: &Installation) -> Result<Option<Place>, Fault> {
+pub(super) async fn follow_serve(
+    choice: &mut Choice,
+    installation: &Installation,
+) -> Result<Option<InstallationLocation>, Fault> {
     let Some(place) = unless_denied(installation.place().await)? else { return Ok(None) };
     follow_polling(choice, installation).await.map(|()| Some(place))
 }

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 use waljet_deliver::error::{EVENT, TABLES};
-use waljet_deliver::{Attempt, AttemptQuery, CredentialStatus, EventResend, NewCredentials, Reason, Time};
+use waljet_deliver::{Attempt, AttemptQuery, CredentialStatus, EventResend, FailureReason, NewCredentials, Time};
 use waljet_job::halt;
 use waljet_pipeline::dead_letter::Decision;
 
@@ -33,7 +33,7 @@ pub struct AttemptReport {
     pub event_type: Box<str>,
     pub attempt: u32,
     pub status: Option<u16>,
-    pub reason: Option<Reason>,
+    pub reason: Option<FailureReason>,
     /// What the reason means, and what helps.
     pub explanation: Option<String>,
     pub latency_seconds: f64,

@@ -7,7 +7,7 @@ use serde::Serialize;
 use tokio::time::timeout;
 use waljet_config::Config;
 use waljet_deliver::error::TABLES;
-use waljet_deliver::{Overview, TargetRow, TargetStatus, Targets, Totals};
+use waljet_deliver::{DeliveryTotals, Overview, TargetRow, TargetStatus, TargetStore};
 use waljet_dispatch::Problem;
 use waljet_event::{SubjectSpace, Timestamp};
 use waljet_fault::{Fault, Hint};
@@ -46,7 +46,7 @@ pub(crate) struct Webhooks {
     pub(crate) target_count: u64,
     pub(crate) targets: Vec<TargetReport>,
     #[serde(skip)]
-    pub(crate) totals: Totals,
+    pub(crate) totals: DeliveryTotals,
     /// The sequence up to which the deliverer has read the stream.
     #[serde(skip)]
     pub(crate) head: Option<u64>,
@@ -81,7 +81,7 @@ struct TargetSample {
 #[derive(Clone)]
 struct TargetReader {
     config: Arc<Config>,
-    store: Targets,
+    store: TargetStore,
     /// Whether the status includes the sample. Only the status needs the list of the least healthy targets.
     is_in_status: bool,
 }
@@ -127,7 +127,7 @@ fn start(config: &Arc<Config>, schedule: RefreshSchedule) -> Cache<TargetSample>
     let config = Arc::clone(config);
     Cache::start(schedule, move || TargetReader {
         config: Arc::clone(&config),
-        store: Targets::new(&config.relay.source.connect),
+        store: TargetStore::new(&config.relay.source.connect),
         is_in_status: matches!(schedule, RefreshSchedule::Every(_)),
     })
 }
@@ -145,7 +145,7 @@ impl Webhooks {
 
 impl WebhooksStatus {
     /// Reads the targets.
-    pub async fn read(store: &Targets) -> Result<Self, Fault> {
+    pub async fn read(store: &TargetStore) -> Result<Self, Fault> {
         Ok(Self { overview: Some(store.overview().await?), targets: store.worst(IN_STATUS).await?, fault: None })
     }
 

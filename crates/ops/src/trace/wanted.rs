@@ -64,7 +64,7 @@ fn has_type(event: &Event, wanted: &str) -> bool {
 
 /// Matches an aggregate. A message without an aggregate type may belong to the wanted one, so it matches too.
 fn has_aggregate(event: &Event, wanted: &str, templates: &Templates) -> bool {
-    let is_wanted = |id: &Cow<'_, str>| pasted::readings(wanted).any(|(_, wanted)| pasted::is_id(wanted, id));
+    let is_wanted = |id: &Cow<'_, str>| pasted::interpretations(wanted).any(|(_, wanted)| pasted::is_id(wanted, id));
     let Some(id) = event.aggregate_id().filter(is_wanted) else { return false };
     if let Some(whole_type) = event.header(headers::WHOLE_TYPE) {
         return pasted::is_aggregate(wanted, ("", &id), &whole_type);

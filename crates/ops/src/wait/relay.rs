@@ -12,8 +12,8 @@ use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::poll::POLLED;
 use waljet_pipeline::{Checkpoint, Checkpoints, DeadLetterState};
 use waljet_postgres::timers::Timers;
-use waljet_postgres::{PolledDatabase, SharedControl, SqlSession, checkpoint_target, slot};
-use waljet_relay::checkpoint::Store;
+use waljet_postgres::{PolledDatabase, SharedControlConnection, SqlSession, checkpoint_target, slot};
+use waljet_relay::checkpoint::RelayCheckpointStore;
 use waljet_relay::dead_letters::RelayDeadLetters;
 use waljet_relay::source::is_read;
 use waljet_relay::{CheckpointStore, RelayOptions};
@@ -35,7 +35,7 @@ pub(super) enum CommitWatermark {
 pub(super) struct RelayProgress<'a> {
     options: &'a RelayOptions,
     database: &'a SqlSession,
-    checkpoints: Store,
+    checkpoints: RelayCheckpointStore,
     polled: PolledDatabase,
     dead_letters: RelayDeadLetters,
     timers: Option<Timers>,
@@ -48,7 +48,7 @@ impl<'a> RelayProgress<'a> {
         Self {
             options,
             database,
-            checkpoints: Store::new(options, SharedControl::default()),
+            checkpoints: RelayCheckpointStore::new(options, SharedControlConnection::default()),
             polled: PolledDatabase::new(options.source.clone()),
             dead_letters: RelayDeadLetters::new(options),
             timers: None,

@@ -78,7 +78,7 @@ fn is_of(message: &OutboundMessage, aggregate: &str) -> bool {
     let has_type = |kind: &str| {
         message.key == OrderingKey::of(kind, own_id) || whole_type.is_some_and(|whole| pasted::mentions(whole, kind))
     };
-    pasted::readings(aggregate).any(|(kind, id)| pasted::is_id(id, own_id) && kind.is_none_or(has_type))
+    pasted::interpretations(aggregate).any(|(kind, id)| pasted::is_id(id, own_id) && kind.is_none_or(has_type))
 }
 
 /// Whether the positions of events are known.

@@ -1,11 +1,11 @@
 //! Sets the gauges from a status.
 
 use super::Metrics;
-use crate::RelayStatus;
+use crate::PipelineStatus;
 
 impl Metrics {
     /// Sets the gauges.
-    pub fn set(&self, status: &RelayStatus) {
+    pub fn set(&self, status: &PipelineStatus) {
         let int = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
         self.in_flight_events.set(int(status.window.events as u64));
         self.in_flight_bytes.set(int(status.window.bytes as u64));

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use waljet_event::{History, Lsn, Timestamp};
 use waljet_fault::{Action, Code, Fault};
-use waljet_pgoutput::{Oid, Tuple, Value, Xid};
+use waljet_pgoutput::{ColumnValue, Oid, Tuple, Xid};
 
 use super::{Broker, MemoryDeadLetters, SimulatedSink};
 use crate::error::{SLOT_MISSING, SLOT_MOVED, WAL_BEHIND};
@@ -524,7 +524,7 @@ pub(super) fn frames(tx: &SimulatedTransaction, commit_time: Timestamp, malforme
 
 /// Returns the row of an event.
 pub(super) fn row(id: &str, event_type: &str) -> Tuple {
-    Tuple::from_iter([id, "order", &key(id), event_type, "{}"].map(|text| Value::Text(text.as_bytes())))
+    Tuple::from_iter([id, "order", &key(id), event_type, "{}"].map(|text| ColumnValue::Text(text.as_bytes())))
 }
 
 /// Returns the key of an event: the remainder of its number.

@@ -2,7 +2,7 @@
 
 use waljet_event::{History, Lsn, Timestamp};
 use waljet_fault::Fault;
-use waljet_pgoutput::{Oid, Tuple, Value, Xid};
+use waljet_pgoutput::{ColumnValue, Oid, Tuple, Xid};
 use waljet_pipeline::error::PROTOCOL;
 use waljet_pipeline::testing::options;
 use waljet_pipeline::{Assembler, AssemblerStep, ColumnLayout, Columns, Moves, Operation, SourceChange, TableLayout};
@@ -32,7 +32,7 @@ fn outbox() -> SourceChange {
 }
 
 fn row(id: &str, xid: &str) -> Tuple {
-    [id, "order", "1", "paid", "{}", xid].map(|text| Value::Text(text.as_bytes())).into_iter().collect()
+    [id, "order", "1", "paid", "{}", xid].map(|text| ColumnValue::Text(text.as_bytes())).into_iter().collect()
 }
 
 fn insert(table: Oid, id: &str) -> SourceChange {
@@ -134,21 +134,21 @@ fn changes_in_an_impossible_order_are_a_fault() {
 
 #[test]
 fn a_row_that_an_update_moves_to_another_partition_is_not_an_event_if_its_deletion_proves_it() {
-    let delete = |id: Value<'_>| {
-        let key = [id, Value::Null, Value::Null, Value::Null, Value::Null, Value::Null];
+    let delete = |id: ColumnValue<'_>| {
+        let key = [id, ColumnValue::Null, ColumnValue::Null, ColumnValue::Null, ColumnValue::Null, ColumnValue::Null];
         SourceChange::Delete { table: OUTBOX, key: key.into_iter().collect() }
     };
     let written = |id: &str, xid: &str| SourceChange::Insert { table: OUTBOX, row: row(id, xid) };
     let changes = [
         layout(OUTBOX, Some("public.outbox"), Moves::Whole),
         begin(0x10),
-        delete(Value::Text(b"a")),
+        delete(ColumnValue::Text(b"a")),
         written("a", "7"),
         // The cases: deleted together with a new row; copied; and deleted without an id.
-        delete(Value::Text(b"b")),
+        delete(ColumnValue::Text(b"b")),
         written("c", "1"),
         written("b", "7"),
-        delete(Value::Null),
+        delete(ColumnValue::Null),
         written("d", "7"),
         commit(0x10),
     ];
@@ -188,7 +188,8 @@ fn a_new_row_with_the_id_of_a_deleted_one_is_an_event() {
         other.name = "other".into();
         options.outbox.tables.push(other);
         options.outbox.tables[0].columns = Columns { headers: None, ..Columns::waljet() };
-        let key = [Value::Text(b"a"), Value::Text(old_type.as_bytes()), Value::Null].into_iter().collect();
+        let key =
+            [ColumnValue::Text(b"a"), ColumnValue::Text(old_type.as_bytes()), ColumnValue::Null].into_iter().collect();
         let changes = [
             layout(OUTBOX, Some("public.outbox"), Moves::Whole),
             layout(OTHER, Some("public.other"), Moves::Whole),

@@ -10,13 +10,13 @@ use tokio_postgres::config::ChannelBinding;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use waljet_fault::Fault;
-use waljet_tls::{FailureExplainer, Names, Session, Verify, Weakness};
+use waljet_tls::{FailureExplainer, SettingNames, TlsSettings, Verify, Weakness};
 
 use crate::connect::options::{ConnectOptions, SslMode, SslNegotiation};
 use crate::error::{TLS, lost};
 
 /// The names of the settings, for messages.
-const NAMES: Names = Names {
+const NAMES: SettingNames = SettingNames {
     code: TLS,
     authorities: "sslrootcert",
     identity: ("sslcert", "sslkey"),
@@ -35,7 +35,7 @@ pub(crate) async fn handshake(
     host: &str,
     stream: TcpStream,
 ) -> Result<(Encrypted, FailureExplainer), Fault> {
-    let session = Session {
+    let session = TlsSettings {
         verify: match (options.ssl_mode, &options.ssl_root_cert) {
             (SslMode::VerifyFull, _) => Verify::Name,
             // As in libpq, `require` with a root certificate verifies against it.

@@ -4,7 +4,7 @@
 use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Fault;
-use waljet_pipeline::journal::{Limit, Limits, Survey};
+use waljet_pipeline::journal::{Limit, Survey, TableLimits};
 use waljet_pipeline::recovery::RowAge;
 use waljet_pipeline::{OutboxTable, Visible};
 
@@ -74,7 +74,7 @@ impl AgeColumns {
         Ok(all)
     }
 
-    /// Returns the key of the table in [`Limits`].
+    /// Returns the key of the table in [`TableLimits`].
     #[must_use]
     pub fn key(&self) -> String {
         format!("{} ({}, {})", self.table.quoted(), value(self.sequence.as_deref()), value(self.created_at.as_deref()))
@@ -83,7 +83,7 @@ impl AgeColumns {
     /// Returns the table's limit. If the limit was read with other columns configured, only the value of the unchanged
     /// column is kept.
     #[must_use]
-    pub fn limit_in(&self, limits: &Limits) -> Option<Limit> {
+    pub fn limit_in(&self, limits: &TableLimits) -> Option<Limit> {
         let table = format!("{} (", self.table.quoted());
         let (columns, limit) = limits.iter().find_map(|(key, limit)| Some((key.strip_prefix(&table)?, *limit)))?;
         let same_sequence = columns.starts_with(&format!("{}, ", value(self.sequence.as_deref())));
@@ -102,7 +102,7 @@ impl AgeColumns {
 
     /// Returns the condition that a row is beyond the table's limit, or `None` if no row is known to be within it.
     #[must_use]
-    pub fn is_beyond(&self, limits: &Limits) -> Option<String> {
+    pub fn is_beyond(&self, limits: &TableLimits) -> Option<String> {
         let Limit::Sequence { last, created_at } = limits.get(&self.key())? else { return None };
         let is_old = created_at.map(|time| format!(" AND {} <= {time}", micros(self.created_at.as_deref())));
         Some(format!("({} <= {last}{}) IS NOT TRUE", value(self.sequence.as_deref()), is_old.unwrap_or_default()))
@@ -166,7 +166,7 @@ pub fn survey_tables<'a>(
     tables: &'a [(&'a OutboxTable, &'a TableName)],
 ) -> BoxFuture<'a, Result<Survey, Fault>> {
     Box::pin(async move {
-        let (control, mut limits) = (ControlConnection::connect(&source.connect).await?, Limits::new());
+        let (control, mut limits) = (ControlConnection::connect(&source.connect).await?, TableLimits::new());
         for columns in AgeColumns::read(&control, tables).await? {
             if !columns.is_readable {
                 continue;

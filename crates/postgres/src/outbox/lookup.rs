@@ -13,8 +13,8 @@ use futures_util::StreamExt;
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow, SimpleQueryStream};
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
-use waljet_pgoutput::{Oid, Tuple, Value};
-use waljet_pipeline::journal::{Entry, IdRule, TableIds};
+use waljet_pgoutput::{ColumnValue, Oid, Tuple};
+use waljet_pipeline::journal::{IdRule, JournalEntry, TableIds};
 use waljet_pipeline::{Columns, EventIds, OutboxOptions, TableLayout};
 
 use super::layout;
@@ -147,11 +147,11 @@ impl RowLookup {
 
     /// Returns the rule by which a row of the table with this index could have produced an entry's event id.
     #[must_use]
-    pub fn ids_of(&self, entry: &Entry, table: usize) -> Option<&EventIds> {
+    pub fn ids_of(&self, entry: &JournalEntry, table: usize) -> Option<&EventIds> {
         self.fitting_ids(entry)?.get(table)?.as_ref()
     }
 
-    fn fitting_ids(&self, entry: &Entry) -> Option<&TableIds> {
+    fn fitting_ids(&self, entry: &JournalEntry) -> Option<&TableIds> {
         let noted = self.noted_ids.iter().rfind(|(from, _)| *from <= entry.sequence).or(self.noted_ids.first());
         let fits = |(table, ids): (&LookupTable, &Option<EventIds>)| table.row_id(ids.as_ref(), entry).is_some();
         let mut candidates = noted.map(|(_, ids)| ids).into_iter().chain(&self.other_ids);
@@ -160,14 +160,14 @@ impl RowLookup {
 
     /// Returns the array of the ids that the rows of these events have in a table. It has NULL where no row can have
     /// the event.
-    fn array(&self, (index, table): (usize, &LookupTable), entries: &[Entry]) -> String {
+    fn array(&self, (index, table): (usize, &LookupTable), entries: &[JournalEntry]) -> String {
         let ids = entries.iter().map(|entry| table.row_id(self.ids_of(entry, index), entry));
         format!("{}::{}[]", array_literal(ids), table.id.form.name())
     }
 
     /// Returns the condition that a row has the id of one of these events, if the table is one of the outbox.
     #[must_use]
-    pub fn has_id_of(&self, name: &TableName, entries: &[Entry]) -> Option<String> {
+    pub fn has_id_of(&self, name: &TableName, entries: &[JournalEntry]) -> Option<String> {
         let (index, table) = self.tables.iter().enumerate().find(|(_, table)| table.name == *name)?;
         Some(format!("{} = ANY ({})", table.id_column(), self.array((index, table), entries)))
     }
@@ -192,7 +192,7 @@ impl RowLookup {
     /// # Errors
     ///
     /// Any fault of the connection.
-    pub async fn begin(&mut self, entries: &[Entry]) -> Result<(), Fault> {
+    pub async fn begin(&mut self, entries: &[JournalEntry]) -> Result<(), Fault> {
         (self.rows, self.next) = (None, None);
         if !self.tables.is_empty() {
             self.rows = Some(Box::pin(self.control.stream(CONTEXT, &self.query(entries)).await?));
@@ -205,7 +205,7 @@ impl RowLookup {
     /// # Errors
     ///
     /// Any fault of the connection.
-    pub async fn exist(&mut self, entries: &[Entry]) -> Result<Vec<bool>, Fault> {
+    pub async fn exist(&mut self, entries: &[JournalEntry]) -> Result<Vec<bool>, Fault> {
         (self.rows, self.next) = (None, None);
         let mut found = HashSet::new();
         for (number, table) in self.tables.iter().enumerate() {
@@ -225,11 +225,11 @@ impl RowLookup {
     /// Returns whether an event may have a row that cannot be looked for: its id fits no known settings, and it is
     /// older than the first that were noted.
     #[must_use]
-    pub fn has_unknown_prefix(&self, entry: &Entry) -> bool {
+    pub fn has_unknown_prefix(&self, entry: &JournalEntry) -> bool {
         self.noted_ids.first().is_none_or(|(from, _)| entry.sequence < *from) && self.fitting_ids(entry).is_none()
     }
 
-    fn query(&self, entries: &[Entry]) -> String {
+    fn query(&self, entries: &[JournalEntry]) -> String {
         let (mut arrays, mut names, mut columns, mut joins) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         for (number, table) in self.tables.iter().enumerate() {
             arrays.push(self.array((number, table), entries));
@@ -338,7 +338,7 @@ impl LookupTable {
         Ok(Self { name: name.clone(), layout, id, payload, partitioned_by, columns })
     }
 
-    fn row_id<'a>(&self, ids: Option<&EventIds>, entry: &'a Entry) -> Option<&'a str> {
+    fn row_id<'a>(&self, ids: Option<&EventIds>, entry: &'a JournalEntry) -> Option<&'a str> {
         ids?.row_id(&entry.id).filter(|id| self.id.form.takes(id))
     }
 
@@ -351,7 +351,7 @@ impl LookupTable {
     }
 
     /// Returns the join of the table with the list of ids.
-    fn join(&self, alias: &str, wanted: &str, entries: &[Entry]) -> String {
+    fn join(&self, alias: &str, wanted: &str, entries: &[JournalEntry]) -> String {
         let (table, id) = (self.name.quoted(), self.id_column());
         if self.id.is_indexed {
             let columns = self.column_names().collect::<Vec<_>>().join(", ");
@@ -368,7 +368,7 @@ impl LookupTable {
     }
 
     /// Returns the condition for the partitions that are likely to have the rows of these events.
-    fn likely_partitions(&self, entries: &[Entry]) -> Option<String> {
+    fn likely_partitions(&self, entries: &[JournalEntry]) -> Option<String> {
         let (time, commits) = (self.partitioned_by.as_ref()?, entries.iter().map(|entry| entry.commit_time.0));
         let limits = [commits.clone().min()?.saturating_sub(NEAR_COMMIT), commits.max()?.saturating_add(NEAR_COMMIT)];
         let [from, to] = limits.map(|limit| timestamptz(Timestamp(limit)));
@@ -381,7 +381,8 @@ impl LookupTable {
         if row.try_get(self.columns.start + self.id.index)?.is_none() {
             return Ok(None);
         }
-        let value = |index| Ok(row.try_get(index)?.map_or(Value::Null, |text| Value::Text(text.as_bytes())));
+        let value =
+            |index| Ok(row.try_get(index)?.map_or(ColumnValue::Null, |text| ColumnValue::Text(text.as_bytes())));
         self.columns.clone().map(value).collect::<Result<_, _>>().map(Some)
     }
 }

@@ -4,8 +4,8 @@ mod rows;
 
 use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
-use waljet_pgoutput::{Oid, Value};
-use waljet_pipeline::{ColumnLayout, MessageOptions, SourceChange, Step};
+use waljet_pgoutput::{ColumnValue, Oid};
+use waljet_pipeline::{AssemblerStep, ColumnLayout, MessageOptions, SourceChange};
 
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::{flag, optional, parsed, text};
@@ -147,13 +147,14 @@ impl TableSample {
     }
 
     /// Returns what the relay makes of each row.
-    pub fn steps(&self, making: MessageOptions) -> Result<Vec<Step>, Fault> {
+    pub fn steps(&self, making: MessageOptions) -> Result<Vec<AssemblerStep>, Fault> {
         let layout = |of: &SampledColumn| ColumnLayout { name: of.name.clone(), now: None, type_oid: Oid(of.type_oid) };
         let mut assembler = assembler(making, &self.name, self.columns.iter().map(layout).collect())?;
         let step = |index: usize| {
             let texts = self.columns.iter().map(|column| column.values.get(index)?.as_deref());
-            let row = texts.map(|text| text.map_or(Value::Null, |text| Value::Text(text.as_bytes()))).collect();
-            assembler.step(SourceChange::Insert { table: Oid(0), row }, 0)
+            let row =
+                texts.map(|text| text.map_or(ColumnValue::Null, |text| ColumnValue::Text(text.as_bytes()))).collect();
+            assembler.handle_change(SourceChange::Insert { table: Oid(0), row }, 0)
         };
         (0..self.rows()).map(step).collect()
     }

@@ -13,8 +13,8 @@ use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
 use waljet_fault::hint::command;
-use waljet_pgoutput::{Oid, Value, Xid};
-use waljet_pipeline::{Assembler, ColumnLayout, Columns, MessageOptions, SourceChange, Step};
+use waljet_pgoutput::{ColumnValue, Oid, Xid};
+use waljet_pipeline::{Assembler, AssemblerStep, ColumnLayout, Columns, MessageOptions, SourceChange};
 
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::text;
@@ -74,7 +74,7 @@ pub enum RowTime {
 #[derive(Debug)]
 pub struct ScannedRow {
     /// The result of converting the row as the relay would. Position and commit time have no meaning.
-    pub step: Step,
+    pub step: AssemblerStep,
     /// The value of the sequence column, if that is a number.
     pub sequence: Option<i64>,
     /// When the row was written.
@@ -206,11 +206,12 @@ impl TableScan {
 
     fn row(&mut self, row: &SimpleQueryRow) -> Result<ScannedRow, Fault> {
         let get = |index: usize| row.try_get(index).ok().flatten();
-        let values = (0..self.mapped).map(|index| get(index).map_or(Value::Null, |text| Value::Text(text.as_bytes())));
+        let values = (0..self.mapped)
+            .map(|index| get(index).map_or(ColumnValue::Null, |text| ColumnValue::Text(text.as_bytes())));
         let seconds =
             get(self.mapped + 1).and_then(|text| text.parse::<f64>().ok()).filter(|seconds| seconds.is_finite());
         Ok(ScannedRow {
-            step: self.assembler.step(SourceChange::Insert { table: Oid(0), row: values.collect() }, 0)?,
+            step: self.assembler.handle_change(SourceChange::Insert { table: Oid(0), row: values.collect() }, 0)?,
             sequence: get(self.mapped).and_then(|text| text.parse().ok()),
             created_at: seconds.map(|seconds| Timestamp::from_unix_micros((seconds * 1e6).round() as i64)),
             selected: get(self.mapped + 2) == Some("t"),
@@ -255,7 +256,7 @@ pub(super) fn assembler(
 ) -> Result<Assembler, Fault> {
     let mut assembler = Assembler::new(&message_options.outbox, message_options.route, message_options.headers);
     let layout = layout::table(Oid(0), table, columns);
-    assembler.step(SourceChange::Begin { commit_lsn: Lsn(1), commit_time: Timestamp(0), xid: Xid(0) }, 0)?;
-    assembler.step(SourceChange::Layout(Box::new(layout)), 0)?;
+    assembler.handle_change(SourceChange::Begin { commit_lsn: Lsn(1), commit_time: Timestamp(0), xid: Xid(0) }, 0)?;
+    assembler.handle_change(SourceChange::Layout(Box::new(layout)), 0)?;
     Ok(assembler)
 }

@@ -261,5 +261,5 @@ fn has_aggregate([aggregate_type, aggregate_id, event_type]: [String; 3], aggreg
             quote_literal(&pasted::words(kind))
         ),
     };
-    pasted::readings(aggregate).map(condition).collect::<Vec<_>>().join(" OR ")
+    pasted::interpretations(aggregate).map(condition).collect::<Vec<_>>().join(" OR ")
 }

@@ -16,7 +16,7 @@ use waljet_event::{Lsn, Timestamp};
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint};
 use waljet_pgoutput::Oid;
-use waljet_pipeline::{Confirmed, Frame, Identity, Resume, Source, SourceChange};
+use waljet_pipeline::{ChangeSource, Confirmed, Frame, Identity, Resume, SourceChange};
 
 use crate::connect::commands;
 use crate::connect::commands::Values;
@@ -35,7 +35,7 @@ use crate::source::replication::relations::Relations;
 use crate::source::replication::session::{ReplicationSession, SessionStart, SessionTimeouts};
 use crate::sql::quote_literal;
 
-/// A [`Source`] that reads a part of the WAL again.
+/// A [`ChangeSource`] that reads a part of the WAL again.
 #[derive(Debug)]
 pub struct ReplaySource {
     options: Arc<SourceOptions>,
@@ -113,7 +113,7 @@ impl ReplaySource {
     }
 }
 
-impl Source for ReplaySource {
+impl ChangeSource for ReplaySource {
     async fn connect(&mut self, resume: Option<Resume>) -> Result<Identity, Fault> {
         (self.session, self.copy) = (None, None);
         Box::pin(self.open(resume)).await

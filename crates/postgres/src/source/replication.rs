@@ -29,7 +29,7 @@ use tokio::sync::{mpsc, watch as channel};
 use tokio::time::timeout;
 use waljet_event::{History, Lsn};
 use waljet_fault::{Action, Fault};
-use waljet_pipeline::{Confirmed, FailureLog, Frame, Identity, Resume, Source, binary};
+use waljet_pipeline::{ChangeSource, Confirmed, FailureLog, Frame, Identity, Resume, binary};
 
 use crate::connect::commands::{self, Values};
 use crate::connect::control_connection::ControlConnection;
@@ -59,7 +59,7 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long closing may take in total.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(3000);
 
-/// A [`Source`] that reads a replication slot.
+/// A [`ChangeSource`] that reads a replication slot.
 #[derive(Debug)]
 pub struct ReplicationSource {
     options: Arc<SourceOptions>,
@@ -280,7 +280,7 @@ impl ReplicationSource {
     }
 }
 
-impl Source for ReplicationSource {
+impl ChangeSource for ReplicationSource {
     async fn connect(&mut self, resume: Option<Resume>) -> Result<Identity, Fault> {
         self.disconnect();
         // This future is large and rarely used.

@@ -26,10 +26,11 @@ use tokio_postgres::{SimpleQueryMessage, SimpleQueryStream};
 use waljet_event::Lsn;
 use waljet_fault::Remedy::CatchUp;
 use waljet_fault::{Action, Code, Fault, hint};
-use waljet_pgoutput::{Oid, Tuple, Value, Xid};
-use waljet_pipeline::recovery::Snapshot;
+use waljet_pgoutput::{ColumnValue, Oid, Tuple, Xid};
+use waljet_pipeline::recovery::TableSnapshot;
 use waljet_pipeline::{
-    ColumnLayout, Confirmed, EventIds, Frame, Identity, Resume, Source, SourceChange, TableLayout, Visible, constant,
+    ChangeSource, ColumnLayout, Confirmed, EventIds, Frame, Identity, Resume, SourceChange, TableLayout, Visible,
+    constant,
 };
 
 use super::catch_up_lock::CatchUpLock;
@@ -205,7 +206,7 @@ fn value_sql(column: &str) -> String {
     constant(column).map_or_else(|| quote_ident(column), quote_literal)
 }
 
-/// A [`Source`] that reads rows from tables.
+/// A [`ChangeSource`] that reads rows from tables.
 pub struct TableSource {
     /// Why the tables are read.
     purpose: ReadPurpose,
@@ -295,7 +296,7 @@ impl TableSource {
     ///
     /// The slot already exists, a column is missing, the role may not read a table, or an older transaction did not end
     /// in time.
-    pub fn create(options: TableOptions, lock: &CatchUpLock) -> BoxFuture<'_, Result<(Self, Snapshot), Fault>> {
+    pub fn create(options: TableOptions, lock: &CatchUpLock) -> BoxFuture<'_, Result<(Self, TableSnapshot), Fault>> {
         Box::pin(async move {
             if let SlotLifetime::Kept(name, _) = &options.slot {
                 slot::validate_name(name)?;
@@ -320,7 +321,7 @@ impl TableSource {
                     return Err(fault);
                 }
             };
-            let about = Snapshot {
+            let about = TableSnapshot {
                 at: Confirmed { history: identity.history, lsn: at },
                 visible: Visible { snapshot: visible, after: at },
                 rows,
@@ -411,8 +412,8 @@ impl TableSource {
                 None => self.current = None,
                 Some(Ok(SimpleQueryMessage::Row(row))) => {
                     let read = |column: &String| match value(&row, column) {
-                        Some(text) => Value::Text(text.as_bytes()),
-                        None => Value::Null,
+                        Some(text) => ColumnValue::Text(text.as_bytes()),
+                        None => ColumnValue::Null,
                     };
                     let row: Tuple = current.columns.iter().map(read).collect();
                     return Ok(Some(SourceChange::Insert { table: current.table, row }));
@@ -427,7 +428,7 @@ impl TableSource {
     }
 }
 
-impl Source for TableSource {
+impl ChangeSource for TableSource {
     async fn connect(&mut self, _: Option<Resume>) -> Result<Identity, Fault> {
         if self.state != TableReadState::Unconnected {
             return Err(self.interrupted("its connection was lost"));

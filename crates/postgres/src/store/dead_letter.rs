@@ -19,7 +19,7 @@ use tokio_postgres::{Row, Statement, Transaction};
 use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::Remedy::Init;
 use waljet_fault::{Check, Fault, hint};
-use waljet_pipeline::dead_letter::{DeadLetter, DeadLetters, KnownDeadLetters, OpenDeadLetter, Outcome};
+use waljet_pipeline::dead_letter::{DeadLetter, DeadLetterOutcome, DeadLetters, KnownDeadLetters, OpenDeadLetter};
 use waljet_pipeline::error::{DEAD_LETTERS_MISSING, DEAD_LETTERS_TAKEN, DEAD_LETTERS_UNAVAILABLE};
 use waljet_pipeline::{IdDigest, StreamMark, dead_letter_store_check};
 
@@ -309,7 +309,7 @@ impl DeadLetters for DeadLetterTable {
         self.request("read dead letters", read).await
     }
 
-    async fn settle(&self, outcomes: &[(u64, Outcome)]) -> Result<(), Fault> {
+    async fn settle(&self, outcomes: &[(u64, DeadLetterOutcome)]) -> Result<(), Fault> {
         self.request("store the results of dead letters", async |session| settle(session, outcomes).await).await
     }
 
@@ -473,20 +473,22 @@ async fn take(
     Ok(letters)
 }
 
-async fn settle(session: &mut ControlConnection, outcomes: &[(u64, Outcome)]) -> Result<(), StepError> {
+async fn settle(session: &mut ControlConnection, outcomes: &[(u64, DeadLetterOutcome)]) -> Result<(), StepError> {
     let transaction = with_timeout(session.transaction()).await?;
     let stored = with_timeout(transaction.prepare(row::STORED)).await?;
     let discarded = with_timeout(transaction.prepare(row::DISCARDED)).await?;
     let refused = with_timeout(transaction.prepare(row::REFUSED)).await?;
-    let note = async |(number, outcome): &(u64, Outcome)| {
+    let note = async |(number, outcome): &(u64, DeadLetterOutcome)| {
         let number = row::signed(*number);
         match outcome {
-            Outcome::Stored(sequence) => {
+            DeadLetterOutcome::Stored(sequence) => {
                 let sequence = sequence.map(|sequence| sequence.to_string());
                 transaction.execute(&stored, &[&number, &sequence]).await
             }
-            Outcome::Discarded => transaction.execute(&discarded, &[&number]).await,
-            Outcome::Refused { code, error } => transaction.execute(&refused, &[&number, &code.name(), error]).await,
+            DeadLetterOutcome::Discarded => transaction.execute(&discarded, &[&number]).await,
+            DeadLetterOutcome::Refused { code, error } => {
+                transaction.execute(&refused, &[&number, &code.name(), error]).await
+            }
         }
     };
     with_timeout(try_join_all(outcomes.iter().map(note))).await?;

@@ -21,7 +21,7 @@ use waljet_event::Timestamp;
 use waljet_fault::Remedy::Init;
 use waljet_fault::{Action, Fault};
 use waljet_pipeline::error::{DROP_SLOT_WARNING, JOURNAL};
-use waljet_pipeline::journal::{Boundary, Call, Change, Copies, Head, Journal, Page, Source};
+use waljet_pipeline::journal::{Boundary, Call, Copies, Head, Journal, JournalChange, JournalPage, PageSource};
 
 use crate::PolledDatabase;
 use crate::accepted_gaps::add_given_up;
@@ -281,10 +281,11 @@ impl Journal for JournalTable {
         })
     }
 
-    fn change(&self, change: Change) -> Call<'_, ()> {
+    fn change(&self, change: JournalChange) -> Call<'_, ()> {
         Box::pin(async move {
             // `waljet init` may have run since.
-            if matches!(change, Change::Copies(_) | Change::GiveUp { .. }) && !self.is_upgraded.load(Ordering::Relaxed)
+            if matches!(change, JournalChange::Copies(_) | JournalChange::GiveUp { .. })
+                && !self.is_upgraded.load(Ordering::Relaxed)
             {
                 self.check_access().await?;
             }
@@ -292,7 +293,7 @@ impl Journal for JournalTable {
             if self.is_upgraded.load(Ordering::Relaxed) {
                 statements.extend(changes::of_later_columns(&self.slot, &change));
             }
-            if !self.is_swept && matches!(change, Change::RaiseFloor(..) | Change::Boundary(Some(_))) {
+            if !self.is_swept && matches!(change, JournalChange::RaiseFloor(..) | JournalChange::Boundary(Some(_))) {
                 statements.push(changes::remove_settled(&self.slot, u64::MAX));
             }
             if statements.is_empty() {
@@ -302,7 +303,7 @@ impl Journal for JournalTable {
         })
     }
 
-    fn add<'a>(&'a self, page: &'a Page, created: &'a str) -> Call<'a, bool> {
+    fn add<'a>(&'a self, page: &'a JournalPage, created: &'a str) -> Call<'a, bool> {
         Box::pin(async move {
             let (slot, first, last) = (&self.slot, page.first(), page.last());
             let range = format!("'{{[{first},{last}]}}'::int8multirange");
@@ -320,9 +321,9 @@ impl Journal for JournalTable {
                    FROM before, added WHERE j.slot = {slot} AND (last + 1 < {first} OR missing && {range})) \
                  TABLE added",
                 match page.source() {
-                    Source::Sent => quote_literal(created),
-                    Source::Recorded => of_record(created),
-                    Source::ReadBack => format!("{}, {}", quote_literal(created), of_record(created)),
+                    PageSource::Sent => quote_literal(created),
+                    PageSource::Recorded => of_record(created),
+                    PageSource::ReadBack => format!("{}, {}", quote_literal(created), of_record(created)),
                 },
                 time(page.oldest_row_at),
                 time(page.stored_at),
@@ -332,7 +333,7 @@ impl Journal for JournalTable {
         })
     }
 
-    fn pages(&self, from: u64, bytes: usize) -> Call<'_, Vec<Page>> {
+    fn pages(&self, from: u64, bytes: usize) -> Call<'_, Vec<JournalPage>> {
         Box::pin(async move {
             let sql = format!(
                 "SELECT {PAGE} FROM (SELECT *, sum(length(entries)) OVER (ORDER BY last_sequence) - length(entries) AS before \
@@ -397,7 +398,7 @@ fn head(row: &SimpleQueryRow) -> Result<Head, Fault> {
         settings: json(row, "stream_settings")?,
         id_rules: json(row, "id_rules")?,
         refilled_to: if is_record_only { 0 } else { refilled_to },
-        plan: Page::from_plan(&read_bytea(row, "plan")?),
+        plan: JournalPage::from_plan(&read_bytea(row, "plan")?),
         is_shared: flag(row, "is_shared"),
     })
 }
@@ -416,8 +417,8 @@ fn json<T: DeserializeOwned + Default>(row: &SimpleQueryRow, column: &str) -> Re
     }
 }
 
-fn page(row: &SimpleQueryRow) -> Result<Page, Fault> {
-    Ok(Page {
+fn page(row: &SimpleQueryRow) -> Result<JournalPage, Fault> {
+    Ok(JournalPage {
         range: parsed(row, "first_sequence")?..=parsed(row, "last_sequence")?,
         oldest_row_at: read_time(row, "oldest_row_at"),
         stored_at: read_time(row, "stored_at"),

@@ -8,8 +8,8 @@ use waljet_event::{Timestamp, headers};
 use waljet_fault::{Code, Fault, Hint};
 use waljet_job::units::human_bytes;
 use waljet_pipeline::error::REFILL;
-use waljet_pipeline::journal::Progress;
-use waljet_pipeline::{Paused, Status};
+use waljet_pipeline::journal::RefillProgress;
+use waljet_pipeline::{Paused, PipelineStatus};
 use waljet_postgres::error::{CATCH_UP, SILENT};
 use waljet_postgres::{InvisibleTransaction, PublicationState, SlotState, SourceState};
 
@@ -27,7 +27,7 @@ pub struct CatchingUp {
 
 impl CatchingUp {
     /// Writes the lag and the current step into `status`.
-    pub(super) fn apply_to(self, status: &mut Status, now: Timestamp) {
+    pub(super) fn apply_to(self, status: &mut PipelineStatus, now: Timestamp) {
         status.lag_bytes = self.bytes;
         status.lag_seconds = self.since.map(|since| now.0.saturating_sub(since.0).max(0) as f64 / 1e6);
         if let Some(first) = self.first {
@@ -40,7 +40,7 @@ impl CatchingUp {
 /// The state of a refill.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Refilling {
-    pub(crate) progress: Progress,
+    pub(crate) progress: RefillProgress,
     /// The fault that ended the last attempt. The refill will be retried.
     pub(crate) waits_for: Option<(Code, String)>,
     /// How to fix the fault in `waits_for`.
@@ -49,11 +49,11 @@ pub(crate) struct Refilling {
 
 impl Refilling {
     /// Writes the refill's progress into `status`.
-    pub(super) fn apply_to(self, status: &mut Status) {
+    pub(super) fn apply_to(self, status: &mut PipelineStatus) {
         let state = match (self.waits_for, self.progress) {
             (Some((_, fault)), _) => format!("the refill of lost messages is waiting to retry: {fault}"),
-            (None, Progress { total: 0, .. }) => "comparing the stream with the journal".to_owned(),
-            (None, Progress { done, total }) => {
+            (None, RefillProgress { total: 0, .. }) => "comparing the stream with the journal".to_owned(),
+            (None, RefillProgress { done, total }) => {
                 format!("refilling the stream: {done} of {total} lost messages are processed")
             }
         };
@@ -66,7 +66,7 @@ impl Refilling {
 #[derive(Clone, Debug)]
 pub enum Idle {
     /// The relay is filling its standby stream, so that it can take over later.
-    Filling(Progress),
+    Filling(RefillProgress),
     /// The relay can take over at any time. This counts as ready, because a rolling deployment stops the old process
     /// only when the new one is ready.
     StandingBy,
@@ -89,7 +89,7 @@ impl From<&Fault> for Idle {
 
 impl Idle {
     /// Writes the reason for being idle into `status`.
-    pub(super) fn apply_to(self, status: &mut Status) {
+    pub(super) fn apply_to(self, status: &mut PipelineStatus) {
         match self {
             Self::Filling(progress) => Refilling { progress, ..Refilling::default() }.apply_to(status),
             Self::StandingBy => (status.ready, status.code, status.reason, status.hint) = (true, None, None, None),

@@ -11,9 +11,9 @@ use tokio::sync::watch;
 use waljet_fault::{Code, Fault, Hint, hint};
 use waljet_jetstream::SinkWatch;
 use waljet_job::now;
-use waljet_pipeline::journal::{Holder, Holes, JournalMode, LateReader, ModeView, Progress, Shortfall};
+use waljet_pipeline::journal::{EvictionBlocker, Holes, JournalMode, LateReader, ModeView, RefillProgress, Shortfall};
 use waljet_pipeline::status::CheckpointStatus;
-use waljet_pipeline::{ConnectionState, EventCounts, Monitor, Part, Status};
+use waljet_pipeline::{ConnectionState, EventCounts, PipelineStatus, RelayComponent, StatusTracker};
 use waljet_postgres::SourceState;
 use waljet_postgres::error::SLOT_ACTIVE;
 
@@ -26,7 +26,7 @@ use crate::readiness::{CheckResult, is_outage};
 
 /// The state of a relay, for the admin endpoint, metrics and progress reports.
 pub struct StatusViews {
-    pub(super) status_tracker: Arc<Monitor>,
+    pub(super) status_tracker: Arc<StatusTracker>,
     pub(super) source: watch::Receiver<SourceState>,
     pub(crate) sink: watch::Receiver<SinkWatch>,
     /// The database's addresses, for messages.
@@ -46,7 +46,7 @@ pub struct StatusViews {
     pub(super) journal: Option<ModeView>,
     pub(super) holes: Option<watch::Receiver<Option<Holes>>>,
     /// The reader that keeps the built-in store above its size limit.
-    pub(super) holder: Option<watch::Receiver<Option<Holder>>>,
+    pub(super) holder: Option<watch::Receiver<Option<EvictionBlocker>>>,
     pub(super) late_reader: Option<watch::Receiver<Option<LateReader>>>,
     pub(super) shortfall: Option<watch::Receiver<Option<Shortfall>>>,
     pub(super) metrics: RelayMetrics,
@@ -65,7 +65,7 @@ pub struct RelayStatus {
     version: &'static str,
     /// What the pipeline knows.
     #[serde(flatten)]
-    pub pipeline: Status,
+    pub pipeline: PipelineStatus,
     polling: bool,
     postgres: SourceState,
     nats: SinkWatch,
@@ -74,7 +74,7 @@ pub struct RelayStatus {
     #[serde(skip_serializing_if = "Option::is_none")]
     journal: Option<JournalMode>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    refill: Option<Progress>,
+    refill: Option<RefillProgress>,
     /// The code of the fault that ended the last refill attempt.
     #[serde(skip)]
     pub refill_fault: Option<Code>,
@@ -87,7 +87,7 @@ pub struct RelayStatus {
     #[serde(skip_serializing_if = "Option::is_none")]
     clean_up_waits_for: Option<CleanupBlocker>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    store_is_held_by: Option<Holder>,
+    store_is_held_by: Option<EvictionBlocker>,
     #[serde(skip_serializing_if = "Option::is_none")]
     late_reader: Option<LateReader>,
     /// Holes: events that are missing from the stream for no known reason.
@@ -117,7 +117,7 @@ impl RelayStatus {
     }
 }
 
-fn not_ready(status: &Status) -> Option<Hint> {
+fn not_ready(status: &PipelineStatus) -> Option<Hint> {
     let hint = status.hint.as_ref().map(|hint| hint!("; hint: {}", hint)).unwrap_or_default();
     status.reason.as_ref().map(|reason| hint!("{reason}{}", hint))
 }
@@ -146,7 +146,7 @@ impl StatusViews {
         let mut shown = self.cleanup_blocker.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(blocker) = cleanup_blocker.as_ref().filter(|_| shown.is_none()) {
             tracing::warn!(code = %RETENTION, hint = %blocker.hint().printed(), "{}", blocker.describe());
-            self.process.changes.note(Part::Relay, Some(RETENTION.name()), blocker.describe());
+            self.process.changes.note(RelayComponent::Relay, Some(RETENTION.name()), blocker.describe());
         }
         self.metrics.set_cleanup_blocker(cleanup_blocker.as_ref());
         *shown = cleanup_blocker;
@@ -253,10 +253,14 @@ impl StatusViews {
         let was_stalled = self.stalled.swap(stalled.is_some(), Ordering::Relaxed);
         if let Some(fault) = stalled {
             if !was_stalled {
-                self.process.changes.note(Part::Source, Some(&fault.code), fault.message);
+                self.process.changes.note(RelayComponent::Source, Some(&fault.code), fault.message);
             }
         } else if was_stalled {
-            self.process.changes.note(Part::Source, None, "the database is responding and sending changes again");
+            self.process.changes.note(
+                RelayComponent::Source,
+                None,
+                "the database is responding and sending changes again",
+            );
         }
         self.process.sample(StatusSample {
             at: now(),
@@ -268,7 +272,7 @@ impl StatusViews {
     }
 
     /// Reads the part of the state that all views share.
-    fn read_state(&self) -> (Status, SourceState) {
+    fn read_state(&self) -> (PipelineStatus, SourceState) {
         let mut status = self.status_tracker.status();
         let postgres = self.source.borrow().clone();
         // Under backpressure (a full window) nothing is received, but the lag still grows.
@@ -294,7 +298,7 @@ impl StatusViews {
 
     /// Returns whether this relay is a standby that could take over. If the standby checks have failed, adds the
     /// failure to `status`.
-    fn assess_standby(&self, status: &mut Status) -> bool {
+    fn assess_standby(&self, status: &mut PipelineStatus) -> bool {
         let Some(source_fault) = status.source.fault.as_ref().map(|fault| fault.code) else { return false };
         let is_slot_taken = source_fault == SLOT_ACTIVE.name();
         match self.process.standby.result() {

@@ -10,13 +10,13 @@ use waljet_fault::Fault;
 use waljet_jetstream::StreamOfJournal;
 use waljet_job::now;
 use waljet_pipeline::journal::Recorder;
-use waljet_pipeline::poll::Claim;
-use waljet_pipeline::recovery::{Compare, KeptSlot, ServerState, Site, SlotPosition, Snapshot};
-use waljet_pipeline::{IdDigest, OutboxTable, Selection, SurveyedEvent, Visible, survey};
+use waljet_pipeline::poll::LeaseClaim;
+use waljet_pipeline::recovery::{Compare, KeptSlot, RecoveryBackend, ServerState, SlotPosition, TableSnapshot};
+use waljet_pipeline::{IdDigest, OutboxTable, ReplaySelection, SurveyedEvent, Visible, survey};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::installation::earlier_rows::{EarlierRows, StreamBefore};
 use waljet_postgres::installation::{Installation, copied_at};
-use waljet_postgres::slot::{self, LONG_CREATE_WAIT};
+use waljet_postgres::slot::{self, LONG_CREATE_TIMEOUT};
 use waljet_postgres::sql::quote_ident;
 use waljet_postgres::timers::TimerOptions;
 use waljet_postgres::{
@@ -38,7 +38,7 @@ pub struct NewSlot {
 
 impl Default for NewSlot {
     fn default() -> Self {
-        Self { failover: Failover::Off, wait: LONG_CREATE_WAIT }
+        Self { failover: Failover::Off, wait: LONG_CREATE_TIMEOUT }
     }
 }
 
@@ -49,7 +49,7 @@ pub(super) struct RecoveryServers<O = Arc<RecoveryLock>> {
     new_slot: NewSlot,
     pub(super) owner: O,
     /// What a polling relay found when it became the owner.
-    pub(super) claim: Option<Claim>,
+    pub(super) claim: Option<LeaseClaim>,
     /// `false` in the dry run of a repair that will replace the stream.
     pub(super) has_stream: bool,
     /// Whether the counts are for the dry run of a repair.
@@ -149,7 +149,7 @@ impl<O> RecoveryServers<O> {
         let mut dropped = HashSet::new();
         if self.is_dry_run && self.config.route.drops_events() {
             let mut source = TableSource::preview(&self.config.source.connect, &self.table_rows(stored)).await?;
-            let all = Selection { to: source.end(), ..Selection::default() };
+            let all = ReplaySelection { to: source.end(), ..ReplaySelection::default() };
             let note = |event: SurveyedEvent<'_>| {
                 if let SurveyedEvent::Dropped(id) = event {
                     dropped.insert(IdDigest::of(id));
@@ -178,7 +178,7 @@ impl RecoveryServers {
     }
 }
 
-impl Site for RecoveryServers {
+impl RecoveryBackend for RecoveryServers {
     type Store = RecoveryLock;
 
     fn store(&self) -> &RecoveryLock {
@@ -237,7 +237,7 @@ impl Site for RecoveryServers {
         Ok(())
     }
 
-    async fn snapshot(&mut self, kept: bool, stored: Option<&Visible>) -> Result<Snapshot, Fault> {
+    async fn snapshot(&mut self, kept: bool, stored: Option<&Visible>) -> Result<TableSnapshot, Fault> {
         let tables = self.table_rows(stored);
         let NewSlot { failover, wait } = self.new_slot;
         let slot =

@@ -2,11 +2,11 @@
 //! runs a catch-up or a refill. The holder also writes its checkpoint through this type.
 
 use waljet_fault::Fault;
-use waljet_pipeline::poll::{Claim, Lease, Tables, keep_lease};
+use waljet_pipeline::poll::{LeaseClaim, LeaseStore, Tables, keep_lease};
 use waljet_pipeline::recovery::Compare;
 use waljet_pipeline::{Checkpoint, Checkpoints, Identity, Replace};
 use waljet_postgres::error::CATCH_UP;
-use waljet_postgres::{CatchUpLock, PolledDatabase, SharedControl};
+use waljet_postgres::{CatchUpLock, PolledDatabase, SharedControlConnection};
 
 use crate::RelayOptions;
 use crate::checkpoint::RelayCheckpointStore;
@@ -23,7 +23,7 @@ pub(crate) enum RecoveryLock {
 pub(crate) struct Leased {
     pub(super) database: PolledDatabase,
     server: Identity,
-    claim: Claim,
+    claim: LeaseClaim,
 }
 
 impl RecoveryLock {
@@ -31,7 +31,7 @@ impl RecoveryLock {
     pub(crate) async fn acquire(config: &RelayOptions) -> Result<Self, Fault> {
         if !config.polls() {
             let lock = CatchUpLock::take(&config.source).await?;
-            let store = match RelayCheckpointStore::new(config, SharedControl::default()) {
+            let store = match RelayCheckpointStore::new(config, SharedControlConnection::default()) {
                 RelayCheckpointStore::Postgres(_) => {
                     RelayCheckpointStore::Postgres(Box::new(lock.checkpoints(&config.source)))
                 }
@@ -72,7 +72,7 @@ impl RecoveryLock {
     }
 
     /// Returns what a polling relay found when it took the lease.
-    pub(crate) fn claim(&self) -> Option<&Claim> {
+    pub(crate) fn claim(&self) -> Option<&LeaseClaim> {
         if let Self::Poll(leased) = self { Some(&leased.claim) } else { None }
     }
 

@@ -18,12 +18,12 @@ use waljet_event::{Position, Timestamp};
 use waljet_fault::{Check, Fault, Finding};
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::error::DEAD_LETTERS_MISSING;
-use waljet_pipeline::journal::{Head, Limits};
-use waljet_pipeline::recovery::{KeptSlot, KnownId, Missing, Remains, RowAge, RowId, Rows};
-use waljet_pipeline::{BrokerView, DeadLetters, EventIds, IdDigest, Selection, SurveyedEvent, Visible, survey};
-use waljet_postgres::slot::LONG_CREATE_WAIT;
+use waljet_pipeline::journal::{Head, TableLimits};
+use waljet_pipeline::recovery::{KeptSlot, KnownId, Missing, RetainedRange, RowAge, RowId, Rows};
+use waljet_pipeline::{BrokerView, DeadLetters, EventIds, IdDigest, ReplaySelection, SurveyedEvent, Visible, survey};
+use waljet_postgres::slot::LONG_CREATE_TIMEOUT;
 use waljet_postgres::{
-    RowOptions, SharedControl, end_of_wal, has_copied_rows, has_reusable_ids, ids_not_stored, may_reuse_xids,
+    RowOptions, SharedControlConnection, end_of_wal, has_copied_rows, has_reusable_ids, ids_not_stored, may_reuse_xids,
     repeated_id, reusable_ids, wait_for_writers,
 };
 
@@ -87,7 +87,7 @@ impl<O> RecoveryServers<O> {
         match Box::pin(store.list(scope, each)).await {
             Err(fault) if fault.code == DEAD_LETTERS_MISSING => Ok(()),
             // A role may lack the privileges for a table that was never used. The check of the store then only warns.
-            Err(_) if is_warning(store.check(&SharedControl::default()).await) => Ok(()),
+            Err(_) if is_warning(store.check(&SharedControlConnection::default()).await) => Ok(()),
             listed => listed,
         }
     }
@@ -135,7 +135,7 @@ impl<O> Rows for RecoveryServers<O> {
         before.map_or(0, |before| before.sequence)
     }
 
-    fn fit(&self, limits: Limits) -> Limits {
+    fn fit(&self, limits: TableLimits) -> TableLimits {
         self.ages.iter().filter_map(|columns| Some((columns.key(), columns.limit_in(&limits)?))).collect()
     }
 
@@ -144,7 +144,7 @@ impl<O> Rows for RecoveryServers<O> {
     }
 
     /// Reads the events that the stream still has, and finds the published dead letters that it has lost.
-    async fn remains(&self) -> Result<Remains, Fault> {
+    async fn remains(&self) -> Result<RetainedRange, Fault> {
         let mut published_dead_letters = HashMap::new();
         self.for_each_dead_letter(&Scope::All, |dead_letter| {
             if let Some(sequence) = dead_letter.published_at {
@@ -153,7 +153,8 @@ impl<O> Rows for RecoveryServers<O> {
         })
         .await?;
         let client = waljet_jetstream::connect(&self.config.nats).await?;
-        waljet_jetstream::remains(&client, &self.config.nats, &self.config.stream, published_dead_letters).await
+        waljet_jetstream::read_retained_range(&client, &self.config.nats, &self.config.stream, published_dead_letters)
+            .await
     }
 
     /// Calls `each` with the event and the transaction of every row, in the tables that record the transaction.
@@ -166,7 +167,7 @@ impl<O> Rows for RecoveryServers<O> {
         Ok(())
     }
 
-    fn leave_out(&mut self, limits: &Limits) {
+    fn leave_out(&mut self, limits: &TableLimits) {
         let conditions: Vec<_> = self.ages.iter().map(|columns| columns.is_beyond(limits)).collect();
         self.narrow(conditions);
     }
@@ -230,7 +231,7 @@ impl<O> Rows for RecoveryServers<O> {
         for TableQuery { rows, event_ids, filter, .. } in self.outbox_tables(Some(stored)) {
             // A transaction that is still open may have written a row while the publication lacked the table. The slot
             // will never send that row, so it has to be committed before the table is read.
-            wait_for_writers(&rows.connect, &rows.table, LONG_CREATE_WAIT).await?;
+            wait_for_writers(&rows.connect, &rows.table, LONG_CREATE_TIMEOUT).await?;
             ids.extend(ids_not_stored(&rows, &event_ids, filter).await?);
         }
         Ok(ids)
@@ -265,7 +266,7 @@ impl<O> Rows for RecoveryServers<O> {
     /// Reads the WAL from the position of the slot to its end, and calls `each` for the events in it.
     async fn ids_in_slot(&self, slot: &KeptSlot, mut each: impl FnMut(IdDigest)) -> Result<(), Fault> {
         let to = end_of_wal(&self.config.source.connect).await?;
-        let everything = Selection { to, ..Selection::default() };
+        let everything = ReplaySelection { to, ..ReplaySelection::default() };
         let found = |found: SurveyedEvent<'_>| match found {
             SurveyedEvent::Event(message) => each(IdDigest::of(&message.id)),
             SurveyedEvent::Dropped(id) => each(IdDigest::of(id)),

@@ -2,7 +2,7 @@
 //! events. That looks like a first start, so this module also checks whether the slot was read before.
 
 use waljet_fault::{Action, Check, Fault};
-use waljet_jetstream::{CheckpointBucket, Done, StreamOptions};
+use waljet_jetstream::{CheckpointBucket, InitResult, StreamOptions};
 use waljet_job::now;
 use waljet_pipeline::recovery::after_lost_checkpoint;
 use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, Replace};
@@ -26,7 +26,7 @@ impl NatsStore {
     }
 
     /// Creates the bucket if it does not exist.
-    pub async fn init(&self, options: &StreamOptions) -> Result<Done, Fault> {
+    pub async fn init(&self, options: &StreamOptions) -> Result<InitResult, Fault> {
         self.bucket.init(options).await
     }
 
@@ -61,7 +61,7 @@ async fn read_in_vain(RelayOptions { source, nats, stream, .. }: &RelayOptions) 
     let StreamOptions { stream, subject_space, .. } = stream;
     let tail = waljet_jetstream::read_tail(&client, nats, stream, subject_space).await?;
     let may_have_events = tail.position.is_some() || tail.unread_before().is_some();
-    if may_have_events || !waljet_jetstream::is_whole(&client, nats, stream).await? {
+    if may_have_events || !waljet_jetstream::has_all_messages(&client, nats, stream).await? {
         return Ok(None);
     }
     let lsn = slot::show(&source.connect, &source.slot).await?.and_then(|slot| slot.confirmed_flush);

@@ -10,7 +10,7 @@ use waljet_fault::{Action, Fault};
 use waljet_jetstream::error::PERMISSION;
 use waljet_jetstream::{ConsumerAdmin, ConsumerListing, ConsumerRecord, MAX_RECORDED_CONSUMERS};
 use waljet_pipeline::error::JOURNAL;
-use waljet_pipeline::{log_fault, next_beat};
+use waljet_pipeline::{log_fault, next_aligned_tick};
 use waljet_postgres::{JournalTable, SharedConnection};
 
 use crate::assemble::StatusViews;
@@ -28,7 +28,7 @@ pub(crate) async fn run(config: &RelayOptions, shared: SharedConnection, views: 
     let mut recorder = ConsumerRecorder { config, journal, admin: None, stored: None };
     let (mut interval, mut has_warned) = (STARTUP_INTERVAL, false);
     loop {
-        sleep_until(next_beat(interval)).await;
+        sleep_until(next_aligned_tick(interval)).await;
         // Consumers skip a hole, so its repair needs their earlier positions.
         let is_publishing = views.is_reading() && views.sink.borrow().connected && views.holes().is_none();
         let Some(confirmed) = views.checkpoint().stream_sequence.filter(|_| is_publishing) else {

@@ -63,7 +63,7 @@ impl<'a> ConsumerRestore<'a> {
             // A service that has recreated its consumer keeps the settings that it has now.
             let existing = present.record.consumers.get(name);
             let next = present.first_sequence.max(lost.ack_floor + 1);
-            let positioned = match (existing, self.admin.obstacle(existing.unwrap_or(lost))) {
+            let positioned = match (existing, self.admin.restore_blocker(existing.unwrap_or(lost))) {
                 (Some(existing), _) if existing.continues(lost) => Ok(()),
                 (_, Some(reason)) => {
                     self.skipped.push(skip(reason));

@@ -13,7 +13,7 @@ use waljet_fault::Fault;
 use waljet_jetstream::{Client, open_stream};
 use waljet_pipeline::OutboundMessage;
 use waljet_pipeline::error::JOURNAL;
-use waljet_pipeline::journal::{Call, Entry, Head, Journal, Reader};
+use waljet_pipeline::journal::{Call, Head, Journal, JournalEntry, JournalReader};
 use waljet_postgres::JournalTable;
 use waljet_stream::reader::Stream;
 use waljet_stream::{Absences, Archive, Excerpt, Extent, Message, PackedHeaders, Part, StreamPosition};
@@ -63,7 +63,7 @@ impl OutboxArchive {
     /// Creates the archive without connecting.
     #[must_use]
     pub fn new(config: &RelayOptions) -> Self {
-        let journal = JournalTable::new(config.source.connect.clone(), &config.source.slot, None).only_reading();
+        let journal = JournalTable::new(config.source.connect.clone(), &config.source.slot, None).read_only();
         Self { database: Arc::new(ArchiveReader { config: config.clone(), journal }), requests: Mutex::default() }
     }
 
@@ -111,7 +111,8 @@ impl Archive for OutboxArchive {
     fn ids(&self, range: RangeInclusive<u64>) -> Call<'_, Excerpt> {
         Box::pin(async move {
             let (head, range) = self.database.kept_part(range, MAX_EXCERPT_IDS).await?;
-            let (mut reader, mut messages) = (Reader::new(&self.database.journal, None, range.clone()), Vec::new());
+            let (mut reader, mut messages) =
+                (JournalReader::new(&self.database.journal, None, range.clone()), Vec::new());
             while let Some(entries) = reader.next_entries().await? {
                 messages.extend(entries.iter().filter(|entry| !head.is_deleted(entry.sequence)).map(only_id));
             }
@@ -158,8 +159,9 @@ impl ArchiveReader {
     ) -> Result<Excerpt, Fault> {
         let (head, mut range) = self.kept_part(range, MAX_EXCERPT_ROWS).await?;
         outbox.id_rules = Some(head.id_rules.clone());
-        let (mut reader, mut messages, mut bytes) = (Reader::new(&self.journal, None, range.clone()), Vec::new(), 0);
-        let is_kept = |entry: &Entry| !head.is_deleted(entry.sequence);
+        let (mut reader, mut messages, mut bytes) =
+            (JournalReader::new(&self.journal, None, range.clone()), Vec::new(), 0);
+        let is_kept = |entry: &JournalEntry| !head.is_deleted(entry.sequence);
         while let Some((entry, original)) = reader.next_message(outbox, &is_kept).await? {
             let Some(original) = original else { continue };
             bytes += original.size();
@@ -185,14 +187,14 @@ fn excerpt(head: &Head, range: RangeInclusive<u64>, messages: Vec<Message>) -> E
     Excerpt { messages, lost, last }
 }
 
-fn message(entry: &Entry, original: &OutboundMessage) -> Message {
+fn message(entry: &JournalEntry, original: &OutboundMessage) -> Message {
     let stored_at = commit_time(entry.stored_at).unwrap_or_default();
     let headers: Vec<_> = original.headers.iter().chain([(FIRST_STORED, &*stored_at)]).collect();
     let subject = original.subject.as_str().to_owned();
     Message::new(position(entry), subject, PackedHeaders::new(&headers), original.payload.clone())
 }
 
-fn only_id(entry: &Entry) -> Message {
+fn only_id(entry: &JournalEntry) -> Message {
     let (id, wal_position, time) = (encoded(&entry.id), entry.position.to_string(), commit_time(entry.commit_time));
     let mut headers =
         vec![(MSG_ID, &*id), (POSITION, &*wal_position), (COMMIT_TIME, time.as_deref().unwrap_or_default())];
@@ -200,6 +202,6 @@ fn only_id(entry: &Entry) -> Message {
     Message::new(position(entry), String::new(), PackedHeaders::new(&headers), Bytes::new())
 }
 
-fn position(entry: &Entry) -> StreamPosition {
+fn position(entry: &JournalEntry) -> StreamPosition {
     StreamPosition::new(entry.sequence, entry.stored_at.0)
 }

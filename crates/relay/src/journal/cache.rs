@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::Mutex;
 use tokio::time::timeout;
-use waljet_pipeline::journal::{Backing, Cache, Call, Capacity, Entry, OutboxRows, ReaderPosition};
+use waljet_pipeline::journal::{Backing, Cache, Call, Capacity, JournalEntry, OutboxRows, ReaderPosition};
 use waljet_postgres::{ReadTargets, reader_positions};
 
 use super::rows::Tables;
@@ -26,7 +26,7 @@ pub(crate) fn capacity(config: &RelayOptions) -> Option<Capacity> {
     let of_stream = Capacity(config.stream.max_bytes.unwrap_or(u64::MAX));
     config
         .has_own_broker
-        .then(|| config.max_store.map_or(Capacity::ALL, |max_bytes| Capacity::of_folder(max_bytes).min(of_stream)))
+        .then(|| config.max_store.map_or(Capacity::ALL, |max_bytes| Capacity::of_directory(max_bytes).min(of_stream)))
 }
 
 /// The database behind the cache. It keeps no connection open, since evictions are rare.
@@ -63,7 +63,7 @@ impl Backing for CacheBacking {
         })
     }
 
-    fn has_rows<'a>(&'a self, entries: &'a [Entry]) -> Call<'a, Vec<bool>> {
+    fn has_rows<'a>(&'a self, entries: &'a [JournalEntry]) -> Call<'a, Vec<bool>> {
         Box::pin(async move { Tables::new(&self.config).exist(entries).await })
     }
 }

@@ -7,7 +7,8 @@ use waljet_fault::{Action, Check, Fault, hint, shell_word};
 use waljet_jetstream::StreamOfJournal;
 use waljet_job::units::format_duration;
 use waljet_pipeline::journal::{
-    Entry, Head, Journal, JournalMode, JournaledStream, Origin, Originals, Page, Source, StreamState,
+    EntryOrigin, Head, Journal, JournalEntry, JournalMode, JournalPage, JournaledStream, Originals, PageSource,
+    StreamState,
 };
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::{JournalTable, RowLookup, SharedConnection};
@@ -142,7 +143,7 @@ async fn check_rows(config: &RelayOptions, state: &StreamState) -> Result<Vec<Ch
 }
 
 /// Rebuilds the messages of `entries`, and warns about the newest one that the stream would now reject as too large.
-async fn check_sizes(config: &RelayOptions, mut entries: Vec<Entry>) -> Result<Option<Check>, Fault> {
+async fn check_sizes(config: &RelayOptions, mut entries: Vec<JournalEntry>) -> Result<Option<Check>, Fault> {
     if entries.is_empty() {
         return Ok(None);
     }
@@ -172,7 +173,7 @@ async fn check_sizes(config: &RelayOptions, mut entries: Vec<Entry>) -> Result<O
 }
 
 /// Reads the entries of this relay's last messages that the stream still has.
-async fn newest_entries(config: &RelayOptions, state: &StreamState) -> Result<Vec<Entry>, Fault> {
+async fn newest_entries(config: &RelayOptions, state: &StreamState) -> Result<Vec<JournalEntry>, Fault> {
     let Some(journal) = table(config, None) else { return Ok(Vec::new()) };
     let Some(head) = journal.head().await?.filter(|head| head.stream == state.name) else { return Ok(Vec::new()) };
     let from = head.end.saturating_sub(SAMPLE - 1).max(head.floor).max(state.first);
@@ -181,10 +182,15 @@ async fn newest_entries(config: &RelayOptions, state: &StreamState) -> Result<Ve
     let keep = i64::try_from((config.retention.keep / 2).as_micros()).unwrap_or(i64::MAX);
     let kept_since = config.retention.mode.map(|_| Timestamp(waljet_job::now().0.saturating_sub(keep)));
     let young = pages.iter().filter(|page| page.oldest_row_at >= kept_since);
-    let own = young.filter(|page| !head.is_shared || page.source() == Source::Sent);
-    let needs_row =
-        |entry: &Entry| entry.origin == Origin::Row && !entry.id.is_empty() && !head.is_deleted(entry.sequence);
-    Ok(own.filter_map(Page::entries).flatten().filter(|entry| entry.sequence >= from && needs_row(entry)).collect())
+    let own = young.filter(|page| !head.is_shared || page.source() == PageSource::Sent);
+    let needs_row = |entry: &JournalEntry| {
+        entry.origin == EntryOrigin::Row && !entry.id.is_empty() && !head.is_deleted(entry.sequence)
+    };
+    Ok(own
+        .filter_map(JournalPage::entries)
+        .flatten()
+        .filter(|entry| entry.sequence >= from && needs_row(entry))
+        .collect())
 }
 
 /// Warns if cleanup removes the rows of messages that the stream still has.

@@ -6,7 +6,7 @@ use waljet_event::{History, Lsn, Position};
 use waljet_fault::Fault;
 use waljet_jetstream::StreamOfJournal;
 use waljet_jetstream::error::STREAM_MISSING;
-use waljet_pipeline::journal::{self, Head, Journal, JournaledStream, Reader, can_refill, consumed_or_lost};
+use waljet_pipeline::journal::{self, Head, Journal, JournalReader, JournaledStream, can_refill, consumed_or_lost};
 use waljet_pipeline::{IdDigest, StreamMark};
 
 use super::{table, usable_head};
@@ -78,7 +78,8 @@ pub(crate) async fn count_lost_events(
         stored =
             waljet_jetstream::ids_since(&client, &config.nats, (&stream.stream, &stream.subject_space), &from).await?;
     }
-    let (mut reader, mut lost, mut has_seen_stored) = (Reader::new(journal, None, head.floor..=head.end), 0, false);
+    let (mut reader, mut lost, mut has_seen_stored) =
+        (JournalReader::new(journal, None, head.floor..=head.end), 0, false);
     while let Some(entries) = reader.next_entries().await? {
         for entry in entries.iter().filter(|entry| !entry.id.is_empty() && !head.is_deleted(entry.sequence)) {
             if !stored.contains(&IdDigest::of(&entry.id)) {

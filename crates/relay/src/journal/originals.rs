@@ -4,8 +4,8 @@ use std::collections::{HashMap, HashSet};
 
 use tokio::task::JoinSet;
 use waljet_fault::Fault;
-use waljet_pipeline::dead_letter::{DeadLetterRecord, Place, Scope};
-use waljet_pipeline::journal::{Entry, IdRule, Origin, Originals};
+use waljet_pipeline::dead_letter::{DeadLetterRecord, EventIdentity, Scope};
+use waljet_pipeline::journal::{EntryOrigin, IdRule, JournalEntry, Originals};
 use waljet_pipeline::{OutboundMessage, Restorer};
 use waljet_postgres::RowLookup;
 use waljet_stream::Part;
@@ -26,7 +26,7 @@ pub(crate) struct OriginalMessages<'a> {
     opening: JoinSet<Result<(RowLookup, Restorer), Fault>>,
     dead_letters: RelayDeadLetters,
     /// The dead letters among the entries that are looked up.
-    letters: HashMap<Place, DeadLetterRecord>,
+    letters: HashMap<EventIdentity, DeadLetterRecord>,
 }
 
 impl<'a> OriginalMessages<'a> {
@@ -58,13 +58,13 @@ impl<'a> OriginalMessages<'a> {
 }
 
 impl Originals for OriginalMessages<'_> {
-    async fn look_up(&mut self, entries: &[Entry]) -> Result<(), Fault> {
+    async fn look_up(&mut self, entries: &[JournalEntry]) -> Result<(), Fault> {
         self.letters.clear();
-        let wanted: HashSet<Place> =
-            entries.iter().filter(|entry| entry.origin != Origin::Row).map(dead_letter_key).collect();
+        let wanted: HashSet<EventIdentity> =
+            entries.iter().filter(|entry| entry.origin != EntryOrigin::Row).map(dead_letter_key).collect();
         if !wanted.is_empty() {
             let keep = |record: DeadLetterRecord| {
-                let key = record.letter.place();
+                let key = record.letter.event_identity();
                 self.letters.extend(wanted.contains(&key).then_some((key, record)));
             };
             self.dead_letters.list(&Scope::All, keep).await?;
@@ -80,9 +80,9 @@ impl Originals for OriginalMessages<'_> {
         rows.begin(entries).await
     }
 
-    async fn message(&mut self, index: usize, entry: &Entry) -> Result<Option<OutboundMessage>, Fault> {
+    async fn message(&mut self, index: usize, entry: &JournalEntry) -> Result<Option<OutboundMessage>, Fault> {
         let Some((rows, restorer)) = &mut self.tables else { return Ok(None) };
-        let record = if entry.origin == Origin::Row { None } else { self.letters.remove(&dead_letter_key(entry)) };
+        let record = if entry.origin == EntryOrigin::Row { None } else { self.letters.remove(&dead_letter_key(entry)) };
         // Prefer the row unless an operator has edited the event, so that data erased from the row stays erased.
         if !record.as_ref().is_some_and(DeadLetterRecord::is_edited)
             && let Some((table, row)) = rows.row(index).await?
@@ -98,6 +98,6 @@ impl Originals for OriginalMessages<'_> {
     }
 }
 
-fn dead_letter_key(entry: &Entry) -> Place {
+fn dead_letter_key(entry: &JournalEntry) -> EventIdentity {
     (entry.position.commit_lsn, entry.position.ordinal, entry.commit_time)
 }

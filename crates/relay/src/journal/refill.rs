@@ -1,10 +1,12 @@
 //! One attempt at a refill: storing the messages that NATS has lost again, while holding the recovery lock or lease.
 
 use waljet_fault::{Action, Fault};
-use waljet_jetstream::{JetStreamSink, LaneOptions, Matching, ModeChoice, StreamOfJournal};
+use waljet_jetstream::{JetStreamSink, Matching, ModeChoice, PublisherOptions, StreamOfJournal};
 use waljet_job::now;
 use waljet_pipeline::error::SLOT_ACTIVE;
-use waljet_pipeline::journal::{Consent, Head, JournaledStream, Obstacle, Progress, Refill, can_refill};
+use waljet_pipeline::journal::{
+    Head, JournaledStream, Refill, RefillBlockReason, RefillPolicy, RefillProgress, can_refill,
+};
 use waljet_pipeline::{Checkpoint, log_fault};
 use waljet_postgres::JournalTable;
 
@@ -26,15 +28,15 @@ use crate::{RelayOptions, checkpoint};
 /// A fault of a server, or [`SLOT_ACTIVE`] if another relay repairs the stream, or has done so.
 pub(crate) async fn refill(
     config: &RelayOptions,
-    policy: Consent,
+    policy: RefillPolicy,
     process: &ProcessState,
-    on_progress: &mut (dyn FnMut(Progress) + Send),
-) -> Result<Result<(), Obstacle>, Fault> {
-    let Some(journal) = table(config, None) else { return Ok(Err(Obstacle::NoJournal)) };
-    let Some(head) = usable_head(&journal).await? else { return Ok(Err(Obstacle::NoJournal)) };
+    on_progress: &mut (dyn FnMut(RefillProgress) + Send),
+) -> Result<Result<(), RefillBlockReason>, Fault> {
+    let Some(journal) = table(config, None) else { return Ok(Err(RefillBlockReason::NoJournal)) };
+    let Some(head) = usable_head(&journal).await? else { return Ok(Err(RefillBlockReason::NoJournal)) };
     let owner = Box::pin(RecoveryLock::acquire(config)).await?;
     let repair = async {
-        let Some(stored) = checkpoint::load(config).await? else { return Ok(Err(Obstacle::NoJournal)) };
+        let Some(stored) = checkpoint::load(config).await? else { return Ok(Err(RefillBlockReason::NoJournal)) };
         // With a slot, the recovery lock does not stop another relay from publishing. Only a stored gap does.
         if stored.gap.is_none() && !config.polls() && is_read(config).await? {
             return Err(Fault::new(SLOT_ACTIVE, "another relay reads the slot"));
@@ -56,7 +58,7 @@ pub(crate) async fn refill(
         match consumers {
             // The next attempt continues the refill.
             _ if refilled.as_ref().is_err_and(|fault| fault.action == Action::Retry) => {}
-            Some(mut consumers) if matches!(refilled, Ok(Ok(_) | Err(Obstacle::DeadLettersAreLost))) => {
+            Some(mut consumers) if matches!(refilled, Ok(Ok(_) | Err(RefillBlockReason::DeadLettersAreLost))) => {
                 // A journal with missing pages can still be enough, if their messages have expired.
                 if !consumers.has_positioned() {
                     Box::pin(consumers.position_consumers()).await?;
@@ -66,14 +68,14 @@ pub(crate) async fn refill(
                 }
             }
             // Unless the policy allows a catch-up, the relay stops here, so no sequence is given to another event.
-            Some(consumers) if policy != Consent::None => {
+            Some(consumers) if policy != RefillPolicy::None => {
                 Box::pin(consumers.abandon(&stream_state(config).await?)).await?;
             }
             _ => {}
         }
         let repaired = match refilled? {
             Err(block_reason) if block_reason.allows_new_sequences() => {
-                let lane = LaneOptions { mode: ModeChoice::Serial, matching: Matching::Id, ..config.lane };
+                let lane = PublisherOptions { mode: ModeChoice::Serial, matching: Matching::Id, ..config.lane };
                 let sink = JetStreamSink::new(config.nats.clone(), config.stream.clone(), lane);
                 // The other sink stays open, since `stream` uses its connection.
                 let (journal, stream, originals) = (&journal, &stream, OriginalMessages::new(config));
@@ -108,14 +110,14 @@ async fn restore_consumers<'a>(
     config: &'a RelayOptions,
     (journal, head): (&JournalTable, &Head),
     checkpoint: &Checkpoint,
-    policy: Consent,
+    policy: RefillPolicy,
 ) -> Result<Option<ConsumerRestore<'a>>, Fault> {
     let client = waljet_jetstream::connect(&config.nats).await?;
     let stream = StreamOfJournal::on_client(&client, &config.nats, &config.stream);
     let state = stream.state().await?;
     let is_replaced = checkpoint.stream.as_ref().is_some_and(|lost| lost.created != state.created);
     // Unless the policy allows it, a refill of a new stream only resumes one that was interrupted.
-    if !is_replaced || policy == Consent::None && state.first > state.last {
+    if !is_replaced || policy == RefillPolicy::None && state.first > state.last {
         return Ok(None);
     }
     let Some(mut consumers) = ConsumerRestore::prepare(config).await? else { return Ok(None) };

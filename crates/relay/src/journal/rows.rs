@@ -1,6 +1,6 @@
 //! Looks up whether the events in the journal still have their rows in the outbox tables.
 
-use waljet_pipeline::journal::{Call, Entry, OutboxRows};
+use waljet_pipeline::journal::{Call, JournalEntry, OutboxRows};
 use waljet_postgres::RowLookup;
 
 use crate::RelayOptions;
@@ -24,7 +24,7 @@ impl<'a> Tables<'a> {
 }
 
 impl OutboxRows for Tables<'_> {
-    fn exist<'a>(&'a mut self, entries: &'a [Entry]) -> Call<'a, Vec<bool>> {
+    fn exist<'a>(&'a mut self, entries: &'a [JournalEntry]) -> Call<'a, Vec<bool>> {
         Box::pin(async move {
             let lookup = match &mut self.lookup {
                 Some(lookup) => lookup,
@@ -37,7 +37,8 @@ impl OutboxRows for Tables<'_> {
             let found = lookup.exist(entries).await?;
             // The events of logical messages and of other relays never had a row.
             let has_only_rows = self.config.outbox.message_prefix.is_none();
-            let may_exist = |entry: &Entry| has_only_rows && !entry.id.is_empty() && lookup.has_unknown_prefix(entry);
+            let may_exist =
+                |entry: &JournalEntry| has_only_rows && !entry.id.is_empty() && lookup.has_unknown_prefix(entry);
             Ok(entries.iter().zip(found).map(|(entry, is_found)| is_found || may_exist(entry)).collect())
         })
     }

@@ -4,7 +4,7 @@
 use waljet_fault::Fault;
 use waljet_jetstream::JetStreamSink;
 use waljet_job::now;
-use waljet_pipeline::journal::{Journal, JournaledStream, Obstacle, Progress, Refill};
+use waljet_pipeline::journal::{Journal, JournaledStream, Refill, RefillBlockReason, RefillProgress};
 use waljet_postgres::{ConnectOptions, JournalTable};
 
 use super::cache::cache;
@@ -41,7 +41,7 @@ impl<'a> StandbyStream<'a> {
     /// # Errors
     ///
     /// A fault of a server. The call can then be repeated.
-    pub async fn fill(&mut self, on_progress: &mut (dyn FnMut(Progress) + Send)) -> Result<Filled, Fault> {
+    pub async fn fill(&mut self, on_progress: &mut (dyn FnMut(RefillProgress) + Send)) -> Result<Filled, Fault> {
         let (config, journal) = (self.config, &self.journal);
         let Some(head) = journal.head().await? else { return Ok(Filled::UpToDate) };
         if self.filled_to == Some(head.end) {
@@ -56,7 +56,7 @@ impl<'a> StandbyStream<'a> {
         }
         let filled = Box::pin(refill.fill_spare((head.end, now()), on_progress)).await?;
         let state = stream.state().await?;
-        if filled == Err(Obstacle::SequencesAreUsed) || state.history != head.history && state.last > 0 {
+        if filled == Err(RefillBlockReason::SequencesAreUsed) || state.history != head.history && state.last > 0 {
             return Ok(Filled::Outdated);
         }
         if head.floor > state.first {

@@ -14,9 +14,9 @@ use waljet_jetstream::error::STREAM_MISSING;
 use waljet_jetstream::{SeekTarget, StreamOfJournal};
 use waljet_job::Reporter;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
-use waljet_pipeline::journal::{Entry, Head, Journal, JournaledStream, Origin, Reader, StreamState};
-use waljet_pipeline::locate::{Bound, Locator, Rank, Sample};
-use waljet_pipeline::{IdDigest, Selection, Survey};
+use waljet_pipeline::journal::{EntryOrigin, Head, Journal, JournalEntry, JournalReader, JournaledStream, StreamState};
+use waljet_pipeline::locate::{Bound, EventSample, Locator, Rank};
+use waljet_pipeline::{IdDigest, ReplaySelection, Survey};
 use waljet_postgres::JournalTable;
 
 use super::ReplayRequest;
@@ -71,7 +71,7 @@ pub(super) struct Range {
     from: Rank,
     to: Option<Rank>,
     /// The request's filters other than its LSN bounds.
-    selection: Selection,
+    selection: ReplaySelection,
     omitted: Omitted,
     /// Whether the request begins before the first event that the stream has ever had.
     pub(super) precedes_stream: bool,
@@ -197,7 +197,7 @@ impl JournalSnapshot {
 
     async fn first_commit_time(&self, sequences: RangeInclusive<u64>) -> Result<Option<Timestamp>, Fault> {
         let entries = self.reader(&sequences).next_entries().await?.unwrap_or_default();
-        Ok(entries.iter().find(|entry| entry.origin == Origin::Row).map(|entry| entry.commit_time))
+        Ok(entries.iter().find(|entry| entry.origin == EntryOrigin::Row).map(|entry| entry.commit_time))
     }
 
     async fn scan(
@@ -208,9 +208,10 @@ impl JournalSnapshot {
     ) -> Result<(), Fault> {
         let (mut reader, mut show) = (self.reader(&sequences), progress(reporter, "searching the journal", &sequences));
         while let Some(entries) = reader.next_entries().await? {
-            for Entry { sequence, position, commit_time, .. } in entries.into_iter().filter(|e| e.origin == Origin::Row)
+            for JournalEntry { sequence, position, commit_time, .. } in
+                entries.into_iter().filter(|e| e.origin == EntryOrigin::Row)
             {
-                let event = Sample { sequence, position, commit_time };
+                let event = EventSample { sequence, position, commit_time };
                 from.add(event);
                 to.iter_mut().for_each(|to| to.add(event));
             }
@@ -219,9 +220,9 @@ impl JournalSnapshot {
         Ok(())
     }
 
-    fn reader(&self, sequences: &RangeInclusive<u64>) -> Reader<'_> {
+    fn reader(&self, sequences: &RangeInclusive<u64>) -> JournalReader<'_> {
         let stream = self.stream.as_ref().map(|(stream, _)| stream as &dyn JournaledStream);
-        Reader::new(&self.journal, stream, sequences.clone())
+        JournalReader::new(&self.journal, stream, sequences.clone())
     }
 }
 
@@ -245,7 +246,7 @@ impl Range {
         let (mut count, mut gone, mut show) = (Count::default(), 0, progress(reporter, "counting", &self.sequences));
         while let Some((entry, message)) = reader.next_message(&mut outbox, &|entry| self.has(entry)).await? {
             match message {
-                Some(message) if self.selection.takes(&message) => {
+                Some(message) if self.selection.includes(&message) => {
                     self.add(&mut count, &entry);
                     count.survey.bytes += message.payload.len() as u64;
                 }
@@ -280,7 +281,7 @@ impl Range {
                     };
                     // The subject that an operator has given to a dead letter does not follow --subject.
                     let subject = message.subject.as_str();
-                    if entry.origin == Origin::Row || config.stream.subject_space.covers(subject) {
+                    if entry.origin == EntryOrigin::Row || config.stream.subject_space.covers(subject) {
                         feed.push(message).await;
                     } else {
                         error!(
@@ -297,8 +298,8 @@ impl Range {
         })
     }
 
-    fn has(&self, entry: &Entry) -> bool {
-        self.spans(entry.sequence, &entry.position) && self.selection.may_take(&entry.id, entry.commit_time)
+    fn has(&self, entry: &JournalEntry) -> bool {
+        self.spans(entry.sequence, &entry.position) && self.selection.may_include(&entry.id, entry.commit_time)
     }
 
     fn spans(&self, sequence: u64, position: &Position) -> bool {
@@ -306,7 +307,7 @@ impl Range {
         self.from <= rank && self.to.is_none_or(|to| rank < to)
     }
 
-    fn add(&self, count: &mut Count, entry: &Entry) {
+    fn add(&self, count: &mut Count, entry: &JournalEntry) {
         let commit = (entry.position.commit_lsn, entry.commit_time);
         count.survey.events += 1;
         count.survey.first.get_or_insert(commit);
@@ -317,7 +318,7 @@ impl Range {
         }
     }
 
-    async fn omitted(&self, config: &RelayOptions, reader: &Reader<'_>) -> Result<Omitted, Fault> {
+    async fn omitted(&self, config: &RelayOptions, reader: &JournalReader<'_>) -> Result<Omitted, Fault> {
         let mut dead_letters = 0;
         let add = |record: DeadLetterRecord| dead_letters += u64::from(self.spans(u64::MAX, &record.letter.position));
         Box::pin(RelayDeadLetters::new(config).list(&Scope::Open, add)).await?;

@@ -12,7 +12,7 @@ use waljet_pipeline::poll::POLLED;
 use waljet_pipeline::{Checkpoint, Checkpoints};
 use waljet_postgres::installation::Relays;
 use waljet_postgres::{
-    HeldReplayLock, PolledDatabase, PolledTable, ReplayLock, SharedControl, SqlSession, provoke_checkpoint,
+    HeldReplayLock, PolledDatabase, PolledTable, ReplayLock, SharedControlConnection, SqlSession, provoke_checkpoint,
     publication_of,
 };
 
@@ -88,8 +88,10 @@ impl CommitPoint {
     /// whether the checkpoint has passed this point.
     pub(super) async fn wait(&self, relay: &RelayOptions) -> Result<(Option<Checkpoint>, bool), Fault> {
         let deadline = Instant::now() + if is_read(relay).await? { RELAY_WAIT_TIMEOUT } else { Duration::ZERO };
-        let (store, tables) =
-            (RelayCheckpointStore::new(relay, SharedControl::default()), PolledDatabase::new(relay.source.clone()));
+        let (store, tables) = (
+            RelayCheckpointStore::new(relay, SharedControlConnection::default()),
+            PolledDatabase::new(relay.source.clone()),
+        );
         loop {
             let stored = store.load().await?;
             let has_passed = match (self, stored.as_ref().filter(|stored| stored.gap.is_none())) {

@@ -7,7 +7,7 @@ use tokio::time::timeout;
 use waljet_event::{Timestamp, headers, pasted};
 use waljet_fault::Fault;
 use waljet_jetstream::{SeekTarget, find_commit};
-use waljet_pipeline::journal::{Entry, Origin, OutboxRows};
+use waljet_pipeline::journal::{EntryOrigin, JournalEntry, OutboxRows};
 use waljet_stream::Message;
 use waljet_stream::reader::{Detail, Record};
 
@@ -71,7 +71,7 @@ impl Tally {
         while let Some(record) = records.next().await? {
             match record {
                 Record::Message(message) => {
-                    let entry = entry(&message).filter(|entry| selection.may_take(&entry.id, entry.commit_time));
+                    let entry = entry(&message).filter(|entry| selection.may_include(&entry.id, entry.commit_time));
                     batch.extend(entry.filter(|_| self.may_select(&message, &request.aggregates)));
                     unseen -= 1;
                 }
@@ -103,7 +103,8 @@ impl Tally {
         if aggregates.is_empty() || aggregates.iter().any(|one| pasted::is_aggregate(one, (&kind, &id), &whole_type)) {
             return true;
         }
-        let has_id = aggregates.iter().flat_map(|one| pasted::readings(one)).any(|(_, one)| pasted::is_id(one, &id));
+        let has_id =
+            aggregates.iter().flat_map(|one| pasted::interpretations(one)).any(|(_, one)| pasted::is_id(one, &id));
         let is_unclear = has_id && kind.is_empty() && whole_type.is_empty();
         self.is_upper_bound |= is_unclear;
         is_unclear
@@ -111,14 +112,14 @@ impl Tally {
 }
 
 /// Describes a message, if it is an event. The copies of a replay have no position.
-pub(super) fn entry(message: &Message) -> Option<Entry> {
-    Some(Entry {
+pub(super) fn entry(message: &Message) -> Option<JournalEntry> {
+    Some(JournalEntry {
         sequence: message.position.sequence,
         id: headers::decoded(message.headers.get(headers::MSG_ID)?).as_ref().into(),
         position: message.headers.get(headers::POSITION)?.parse().ok()?,
         commit_time: headers::parse_commit_time(message.headers.get(headers::COMMIT_TIME)?)?,
         stored_at: Timestamp(message.position.stored_at),
-        origin: Origin::Row,
+        origin: EntryOrigin::Row,
         shape: 0,
     })
 }

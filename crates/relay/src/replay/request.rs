@@ -7,7 +7,7 @@ use serde::Serialize;
 use waljet_event::{Timestamp, headers, pasted};
 use waljet_fault::{Fault, shell_option};
 use waljet_job::halt;
-use waljet_pipeline::Selection;
+use waljet_pipeline::ReplaySelection;
 use waljet_pipeline::locate::Bound;
 
 use crate::error::REPLAY;
@@ -96,13 +96,13 @@ impl ReplayRequest {
     }
 
     /// Returns the filters other than the LSN bounds.
-    pub(super) fn filters(&self) -> Selection {
-        Selection {
+    pub(super) fn filters(&self) -> ReplaySelection {
+        ReplaySelection {
             since: self.since,
             until: self.until,
             ids: self.ids.iter().flat_map(|id| pasted::spellings(id)).collect(),
             aggregates: self.aggregates.clone(),
-            ..Selection::default()
+            ..ReplaySelection::default()
         }
     }
 

@@ -5,7 +5,7 @@ use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint};
 use waljet_job::{Reporter, halt};
 use waljet_pipeline::locate::Bound;
-use waljet_pipeline::{Selection, Survey, SurveyedEvent, survey};
+use waljet_pipeline::{ReplaySelection, Survey, SurveyedEvent, survey};
 use waljet_postgres::error::REPLAY_WINDOW;
 use waljet_postgres::{ReplayRows, TableSource, server_time};
 
@@ -116,7 +116,7 @@ impl SourceSearch<'_> {
     /// Reads the selected rows. Returns their events, and the number of rows that can never be published.
     pub(super) async fn read_table(self) -> Result<(Vec<CandidateEvent>, u64), Fault> {
         let (mut source, _) = TableSource::replay(&self.rows()?).await?;
-        let (selection, mut events) = (Selection { to: source.end(), ..Selection::default() }, Vec::new());
+        let (selection, mut events) = (ReplaySelection { to: source.end(), ..ReplaySelection::default() }, Vec::new());
         let each = |found: SurveyedEvent<'_>| {
             if let SurveyedEvent::Event(message) = found {
                 events.push(CandidateEvent::of(message));

@@ -9,7 +9,7 @@ use waljet_jetstream::SeekTarget;
 use waljet_job::halt;
 use waljet_pipeline::error::POSITION_UNCLEAR;
 use waljet_pipeline::locate::Bound;
-use waljet_pipeline::{IdDigest, Selection, SurveyedEvent, survey};
+use waljet_pipeline::{IdDigest, ReplaySelection, SurveyedEvent, survey};
 use waljet_postgres::error::{COLUMN_MISSING, PRIVILEGE, REPLAY_WINDOW};
 use waljet_postgres::{ReplaySource, SourceOptions, end_of_wal, identify, slot, timeline_start};
 
@@ -92,8 +92,8 @@ pub(super) fn find(search: SourceSearch<'_>) -> Call<'_, Result<Found, Fault>> {
         let source = Box::new(ReplaySource::new(SourceOptions { slot, ..config.source.clone() }, from, to));
         // The slot keeps advancing, so a resumed run uses the narrowest bounds that still contain its events.
         let first = survey.first.map(|(lsn, _)| Bound::Lsn(lsn));
-        let from_lsn = request.from_lsn.into_iter().chain(first).max_by_key(|bound| bound.place());
-        let to_lsn = request.to_lsn.into_iter().chain([Bound::Lsn(to)]).min_by_key(|bound| bound.place());
+        let from_lsn = request.from_lsn.into_iter().chain(first).max_by_key(|bound| bound.lsn_and_ordinal());
+        let to_lsn = request.to_lsn.into_iter().chain([Bound::Lsn(to)]).min_by_key(|bound| bound.lsn_and_ordinal());
         let request = ReplayRequest { from: From::Wal, from_lsn, to_lsn, ..request };
         Ok(Found { coverage, candidates, ..Found::new(request, Events::Wal { source, kept, selection }, survey) })
     })
@@ -110,11 +110,11 @@ pub(super) async fn may_have(relay: &RelayOptions, request: &ReplayRequest) -> R
 }
 
 /// Returns what a request selects of the WAL before `end`.
-pub(super) fn selection(request: &ReplayRequest, end: Lsn) -> Selection {
-    let from = request.from_lsn.unwrap_or(Bound::FIRST).place();
-    let (to, ordinal) = request.to_lsn.map_or((end, 0), |to| to.place().min((end, 0)));
+pub(super) fn selection(request: &ReplayRequest, end: Lsn) -> ReplaySelection {
+    let from = request.from_lsn.unwrap_or(Bound::FIRST).lsn_and_ordinal();
+    let (to, ordinal) = request.to_lsn.map_or((end, 0), |to| to.lsn_and_ordinal().min((end, 0)));
     let after = Lsn(to.0 + u64::from(ordinal > 0));
-    Selection { from: from.0, to: after, places: from..(to, ordinal), ..request.filters() }
+    ReplaySelection { from: from.0, to: after, places: from..(to, ordinal), ..request.filters() }
 }
 
 /// Checks that a bound belongs to the server's cluster and timeline. In another history, the same LSN means other
@@ -178,7 +178,7 @@ async fn may_cover(relay: &RelayOptions, since: Timestamp) -> Result<Option<Lsn>
     let journal_has_all = relay.has_own_broker && found.first_sequence <= 1;
     if found.sequence <= found.first_sequence && !journal_has_all || found.deleted > 0 {
         let client = waljet_jetstream::connect(&relay.nats).await?;
-        if !waljet_jetstream::is_whole(&client, &relay.nats, &relay.stream.stream).await? {
+        if !waljet_jetstream::has_all_messages(&client, &relay.nats, &relay.stream.stream).await? {
             return Ok(None);
         }
     }

@@ -3,7 +3,7 @@
 
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
-use waljet_pipeline::journal::{Entry, Sweep};
+use waljet_pipeline::journal::{JournalEntry, Sweep};
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::{CleanUp, Cleaner, JournalTable, RowLookup, TableName};
 
@@ -61,7 +61,7 @@ impl LargeTables<'_> {
         Ok(Some(sweep.done_to()))
     }
 
-    async fn delete_rows_of(&self, lookup: &mut RowLookup, entries: &[Entry]) -> Result<u64, Fault> {
+    async fn delete_rows_of(&self, lookup: &mut RowLookup, entries: &[JournalEntry]) -> Result<u64, Fault> {
         let mut total = 0;
         for clean_up in self.tables {
             let Some(has_id) = lookup.has_id_of(clean_up.table, entries) else { continue };
@@ -72,7 +72,7 @@ impl LargeTables<'_> {
         Ok(total)
     }
 
-    async fn count_waiting(&self, lookup: &mut RowLookup, entries: &[Entry]) -> Result<u64, Fault> {
+    async fn count_waiting(&self, lookup: &mut RowLookup, entries: &[JournalEntry]) -> Result<u64, Fault> {
         let mut total = 0;
         for clean_up in self.tables {
             let Some(has_id) = lookup.has_id_of(clean_up.table, entries) else { continue };

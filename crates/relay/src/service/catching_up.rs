@@ -5,11 +5,11 @@ use std::time::Duration;
 use tracing::warn;
 use waljet_fault::Fault;
 use waljet_job::{Exit, Failure, Reporter, Shutdown};
-use waljet_pipeline::recovery::{CatchUps, NextStep, Terms};
-use waljet_pipeline::{Part, log_fault};
+use waljet_pipeline::recovery::{CatchUps, NextStep, RecoveryOptions};
+use waljet_pipeline::{RelayComponent, log_fault};
 use waljet_postgres::error::{CATCH_UP, SLOT_ACTIVE};
 use waljet_postgres::slot::waits;
-use waljet_postgres::{CatchUpLock, SharedControl};
+use waljet_postgres::{CatchUpLock, SharedControlConnection};
 
 use super::refilling::RefillOutcome;
 use super::{RelayService, with_heartbeat};
@@ -41,7 +41,7 @@ impl RelayService<'_> {
         for fault in &lost {
             let what = "publishing the missing events from the table";
             warn!(code = %fault.code, error = fault.summary(), "{what}");
-            self.process.changes.note(Part::Relay, Some(fault.code.name()), what);
+            self.process.changes.note(RelayComponent::Relay, Some(fault.code.name()), what);
         }
         let (mut last_warned, mut attempts) = (None, 0);
         let mut lease_attempts = 1..LEASE_ATTEMPTS;
@@ -83,7 +83,7 @@ impl RelayService<'_> {
             }
             // The catch-up may be blocked by a hole in the stream, which a concurrent repair fixes by replacing the
             // stream.
-            if self.other_repair(&SharedControl::default()).await.is_some() {
+            if self.other_repair(&SharedControlConnection::default()).await.is_some() {
                 return Ok(RunOutcome::Done);
             }
             // Refill first: the catch-up would give new sequences to messages that the stream has lost meanwhile.
@@ -129,7 +129,7 @@ impl RelayService<'_> {
         let views = assemble(self.config, Gap::Refuse, &self.process)?.views;
         views.set_catching_up(CatchingUp { first: Some(PREPARING), ..CatchingUp::default() });
         self.handle.set_current(&views);
-        let options = Terms {
+        let options = RecoveryOptions {
             in_doubt: self.config.in_doubt,
             accepts_move: self.accepts_move(),
             has_own_broker: self.config.has_own_broker,

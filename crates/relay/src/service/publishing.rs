@@ -63,7 +63,7 @@ impl RelayService<'_> {
             // An unfinished backfill takes priority, because the hints of all other faults would not work. The pipeline
             // reports an unresponsive database.
             if let Ok(Ok(Some(fault))) =
-                timeout(LOCK_QUERY_TIMEOUT, Box::pin(backfill::obstacle(&config.source, &control, None))).await
+                timeout(LOCK_QUERY_TIMEOUT, Box::pin(backfill::block_reason(&config.source, &control, None))).await
             {
                 return Err(fault.into());
             }

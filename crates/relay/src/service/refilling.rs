@@ -8,9 +8,9 @@ use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, hint};
 use waljet_job::{Reporter, Shutdown};
 use waljet_pipeline::error::{CATCH_UP_BLIND, REFILL, REFILL_REFUSED, SLOT_ACTIVE};
-use waljet_pipeline::journal::{Consent, Obstacle, Progress};
+use waljet_pipeline::journal::{RefillBlockReason, RefillPolicy, RefillProgress};
 use waljet_pipeline::recovery::Policy;
-use waljet_pipeline::{Part, log_fault};
+use waljet_pipeline::{RelayComponent, log_fault};
 
 use super::{RelayService, with_heartbeat};
 use crate::assemble::{Gap, Refilling, StatusViews, assemble};
@@ -56,7 +56,7 @@ impl RelayService<'_> {
             attempts += 1;
             let fault = match Box::pin(self.refill_once(views, reporter)).await {
                 Ok(Ok(())) => return Ok(RefillOutcome::Completely),
-                Ok(Err(Obstacle::NoJournal)) => return Ok(RefillOutcome::Not(None)),
+                Ok(Err(RefillBlockReason::NoJournal)) => return Ok(RefillOutcome::Not(None)),
                 Ok(Err(block_reason)) => return Ok(RefillOutcome::Not(Some(self.refused(block_reason)))),
                 Err(fault) if fault.code == SLOT_ACTIVE => {
                     info!(code = %fault.code, error = fault.summary(), "the repair waits for another relay");
@@ -82,29 +82,33 @@ impl RelayService<'_> {
         }
     }
 
-    async fn refill_once(&self, views: &StatusViews, reporter: &dyn Reporter) -> Result<Result<(), Obstacle>, Fault> {
+    async fn refill_once(
+        &self,
+        views: &StatusViews,
+        reporter: &dyn Reporter,
+    ) -> Result<Result<(), RefillBlockReason>, Fault> {
         let mut shown = None;
-        let mut show = |progress: Progress| {
+        let mut show = |progress: RefillProgress| {
             let begin = || {
                 let (stream, what) = (&self.config.stream.stream, "the stream has lost messages: refilling it");
                 info!(code = %REFILL, stream, messages = progress.total, "{what} from the journal");
-                self.process.changes.note(Part::Relay, Some(REFILL.name()), what);
+                self.process.changes.note(RelayComponent::Relay, Some(REFILL.name()), what);
                 reporter.begin("refilling the stream")
             };
             shown.get_or_insert_with(begin).show(progress.done, progress.total);
             views.set_refilling(Refilling { progress, ..Refilling::default() });
         };
         let refill_policy = match self.policy() {
-            _ if self.config.has_own_broker => Consent::OwnBroker,
-            Policy::Any => Consent::Given,
-            Policy::Publication => Consent::None,
+            _ if self.config.has_own_broker => RefillPolicy::OwnBroker,
+            Policy::Any => RefillPolicy::Given,
+            Policy::Publication => RefillPolicy::None,
         };
         refill(self.config, refill_policy, &self.process, &mut show).await
     }
 
-    fn refused(&self, block_reason: Obstacle) -> Fault {
+    fn refused(&self, block_reason: RefillBlockReason) -> Fault {
         let hint = match block_reason {
-            Obstacle::NewStream => {
+            RefillBlockReason::NewStream => {
                 hint!(
                     "if this is the right server, {} refills the stream with the lost messages, and {} shows which \
                      durable consumers it can restore; postgres.on_gap = \"catch-up\" allows that in advance",
@@ -112,7 +116,7 @@ impl RelayService<'_> {
                     command("repair")
                 )
             }
-            Obstacle::MissingRows(_) => {
+            RefillBlockReason::MissingRows(_) => {
                 hint!(
                     "restore the rows and start the relay again; or {} refills the stream without them, and \
                      a reader that has not processed those events stops",

@@ -10,7 +10,7 @@ use waljet_fault::{Action, Fault};
 use waljet_job::{Exit, Failure, Job, Reporter, Shutdown, Trigger, halt};
 use waljet_pipeline::ConnectionState;
 use waljet_pipeline::error::{NOT_DRAINED, SLOT_ACTIVE};
-use waljet_postgres::{PolledDatabase, RepairLock, SharedControl, SqlSession};
+use waljet_postgres::{PolledDatabase, RepairLock, SharedControlConnection, SqlSession};
 
 use super::{OnGap, RelayService, with_heartbeat};
 use crate::assemble::{Gap, StatusViews, assemble};
@@ -113,7 +113,7 @@ impl RelayService<'_> {
     }
 
     /// Returns why this relay has to stand by, if another process repairs the installation.
-    pub(super) async fn other_repair(&self, control: &SharedControl) -> Option<Fault> {
+    pub(super) async fn other_repair(&self, control: &SharedControlConnection) -> Option<Fault> {
         if self.repair_target.is_some() {
             return None;
         }
@@ -127,7 +127,7 @@ impl RelayService<'_> {
 
     /// Stands by while a repair runs, which may remove the cause of a failure. Returns whether to start again.
     pub(super) async fn waits_for_repair(&self, failure: &Failure, shutdown: &mut Shutdown) -> Result<bool, Fault> {
-        let control = SharedControl::default();
+        let control = SharedControlConnection::default();
         let found = if failure.exit == Exit::Gap { self.other_repair(&control).await } else { None };
         let at_start =
             failure.faults.first().filter(|fault| (fault.code, fault.action) == (SLOT_ACTIVE, Action::Retry));

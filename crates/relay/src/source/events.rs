@@ -8,7 +8,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use waljet_event::{History, Lsn};
 use waljet_fault::Fault;
-use waljet_pipeline::{Confirmed, Frame, Identity, OutboundMessage, Resume, Source};
+use waljet_pipeline::{ChangeSource, Confirmed, Frame, Identity, OutboundMessage, Resume};
 use waljet_postgres::error::REPLAY_TABLE;
 
 use crate::Call;
@@ -51,7 +51,7 @@ impl EventSource {
     }
 }
 
-impl Source for EventSource {
+impl ChangeSource for EventSource {
     async fn connect(&mut self, _: Option<Resume>) -> Result<Identity, Fault> {
         Ok(Identity::new(History::default(), END))
     }

@@ -16,7 +16,7 @@ use hyper_util::rt::TokioExecutor;
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceResponse;
 use prost::Message;
 use waljet_fault::Fault;
-use waljet_tls::{Names, Session, Verify};
+use waljet_tls::{SettingNames, TlsSettings, Verify};
 
 use super::headers;
 use crate::TracingOptions;
@@ -29,8 +29,12 @@ const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 const MAX_ERROR_CHARS: usize = 200;
 
 /// The configuration keys of the collector's TLS settings, for error messages. There is no client certificate.
-static NAMES: Names =
-    Names { code: TRACE_EXPORT, authorities: "tracing.ca", identity: ("tracing.ca", "tracing.ca"), any_name: None };
+static NAMES: SettingNames = SettingNames {
+    code: TRACE_EXPORT,
+    authorities: "tracing.ca",
+    identity: ("tracing.ca", "tracing.ca"),
+    any_name: None,
+};
 
 /// Whatever goes wrong in a request.
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -66,8 +70,8 @@ impl Collector {
     pub(super) fn new(options: &TracingOptions) -> Result<Self, Fault> {
         // Where nothing is encrypted, no file is read.
         let authorities = options.ca_file.as_deref().filter(|_| options.endpoint.scheme_str() == Some("https"));
-        let session = Session { verify: Verify::Name, authorities, identity: None, names: &NAMES };
-        let config = session.prepare_lasting(&[], Arc::default())?.config;
+        let session = TlsSettings { verify: Verify::Name, authorities, identity: None, names: &NAMES };
+        let config = session.prepare_reloading(&[], Arc::default())?.config;
         let connector = HttpsConnectorBuilder::new().with_tls_config(config).https_or_http().enable_http1().build();
         Ok(Self {
             client: Client::builder(TokioExecutor::new()).build(connector),

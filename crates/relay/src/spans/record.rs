@@ -13,7 +13,7 @@ use opentelemetry_proto::tonic::trace::v1::span::{Event, Link, SpanKind};
 use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
 use opentelemetry_proto::tonic::trace::v1::{ResourceSpans, ScopeSpans, Span, SpanFlags, Status};
 use waljet_event::{Position, Timestamp, headers};
-use waljet_pipeline::Delivery;
+use waljet_pipeline::DeliveryReport;
 
 use super::context::TraceContext;
 use crate::TracingOptions;
@@ -47,7 +47,7 @@ pub(super) struct EventSpanData {
 
 impl EventSpanData {
     /// Copies the fields that the span needs.
-    pub(super) fn new(delivery: &Delivery<'_>, parent: Option<TraceContext>) -> Self {
+    pub(super) fn new(delivery: &DeliveryReport<'_>, parent: Option<TraceContext>) -> Self {
         let message = delivery.message;
         let state =
             message.headers.get("tracestate").filter(|state| parent.is_some() && state.len() <= MAX_TEXT_LENGTH);
@@ -201,7 +201,7 @@ mod tests {
             row: PackedRow::default(),
             received: 0,
         };
-        let delivery = Delivery {
+        let delivery = DeliveryReport {
             message: &message,
             received: at(10),
             published: Some(at(11)),

@@ -7,7 +7,7 @@ use prometheus::proto::MetricFamily;
 use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout;
 use waljet_config::Config;
-use waljet_deliver::{Prepared, Source, State, Targets};
+use waljet_deliver::{DelivererState, EventSource, PreparedSettings, TargetStore};
 use waljet_fault::Hint;
 use waljet_ops::targets::WebhooksStatus;
 use waljet_ops::webhooks::source;
@@ -24,43 +24,47 @@ const SERVER_TIMEOUT: Duration = Duration::from_secs(4);
 pub struct DelivererHandle {
     config: Arc<Config>,
     observer: Arc<ProcessObserver>,
-    targets: Targets,
-    source: Arc<OnceCell<Source>>,
-    settings: watch::Receiver<Arc<Prepared>>,
+    targets: TargetStore,
+    source: Arc<OnceCell<EventSource>>,
+    settings: watch::Receiver<Arc<PreparedSettings>>,
 }
 
 impl DelivererHandle {
     pub(super) fn new(
         config: &Arc<Config>,
         observer: &Arc<ProcessObserver>,
-        settings: watch::Receiver<Arc<Prepared>>,
+        settings: watch::Receiver<Arc<PreparedSettings>>,
     ) -> Self {
-        let targets = Targets::new(&config.relay.source.connect);
+        let targets = TargetStore::new(&config.relay.source.connect);
         Self { config: Arc::clone(config), observer: Arc::clone(observer), targets, source: Arc::default(), settings }
     }
 
     /// Returns the targets that the service may manage: those of the table, or only those of one tenant.
-    pub fn targets_of_service(&self, tenant: Option<String>) -> waljet_ops::targets::Targets<'_> {
+    pub fn targets_of_service(&self, tenant: Option<String>) -> waljet_ops::targets::TargetOperations<'_> {
         let connections = (self.targets.clone(), Arc::clone(&self.source));
-        waljet_ops::targets::Targets::of_service(&self.config, connections, (tenant, self.settings.borrow().clone()))
+        waljet_ops::targets::TargetOperations::of_service(
+            &self.config,
+            connections,
+            (tenant, self.settings.borrow().clone()),
+        )
     }
 
     pub(crate) fn health(&self) -> Health {
         let state = self.observer.current();
         let (reason, code) = match &state {
-            Some(State::Delivering) => (None, None),
-            Some(State::Waiting { code, reason }) => (Some(Hint::from(reason)), Some(code.to_string())),
-            Some(State::Stopped { code, reason, hint }) => {
+            Some(DelivererState::Delivering) => (None, None),
+            Some(DelivererState::Waiting { code, reason }) => (Some(Hint::from(reason)), Some(code.to_string())),
+            Some(DelivererState::Stopped { code, reason, hint }) => {
                 (Some(with_hint(reason, hint.as_ref())), Some(code.to_string()))
             }
-            Some(State::Standby) => (Some("standby: another deliverer has the lease".into()), None),
+            Some(DelivererState::Standby) => (Some("standby: another deliverer has the lease".into()), None),
             None => (Some("starting".into()), None),
         };
         Health {
             dead: (!self.observer.is_alive()).then_some("the deliverer does not respond"),
             not_ready: reason,
             code,
-            standby: state == Some(State::Standby),
+            standby: state == Some(DelivererState::Standby),
         }
     }
 
@@ -73,7 +77,7 @@ impl DelivererHandle {
     /// Appends the per-target metrics to `text`, and returns the process's own metrics.
     pub(crate) async fn metrics(&self, text: &mut String) -> Vec<MetricFamily> {
         // A standby omits them, or every series would be exported once per process.
-        if self.observer.current() != Some(State::Standby) {
+        if self.observer.current() != Some(DelivererState::Standby) {
             let keeps = async { self.source.get_or_try_init(|| source(&self.config)).await?.keeps_for().await };
             let keeps = timeout(SERVER_TIMEOUT / 4, keeps).await.ok().and_then(Result::ok).flatten();
             // Without the database, `waljet_deliver_active` is 0.

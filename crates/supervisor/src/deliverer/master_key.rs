@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tracing::debug;
 use waljet_deliver::error::TABLES;
-use waljet_deliver::{Prepared, Targets};
+use waljet_deliver::{PreparedSettings, TargetStore};
 use waljet_fault::Fault;
 use waljet_pipeline::log_fault;
 use waljet_postgres::ConnectOptions;
@@ -19,10 +19,10 @@ use waljet_postgres::ConnectOptions;
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Runs until the future is dropped. It holds a connection only during a comparison.
-pub(super) async fn watch(database: ConnectOptions, mut settings: watch::Receiver<Arc<Prepared>>) {
+pub(super) async fn watch(database: ConnectOptions, mut settings: watch::Receiver<Arc<PreparedSettings>>) {
     loop {
         let prepared = settings.borrow_and_update().clone();
-        let compared = Box::pin(compare(&Targets::new(&database), &prepared)).await;
+        let compared = Box::pin(compare(&TargetStore::new(&database), &prepared)).await;
         // Tables of an older version cannot store the key's fingerprint. The deliverer reports any other fault.
         if let Some(fault) = compared.err().filter(|fault| fault.code != TABLES) {
             debug!(error = fault.summary(), "the master key could not be compared; retrying");
@@ -33,7 +33,7 @@ pub(super) async fn watch(database: ConnectOptions, mut settings: watch::Receive
     }
 }
 
-async fn compare(targets: &Targets, prepared: &Prepared) -> Result<(), Fault> {
+async fn compare(targets: &TargetStore, prepared: &PreparedSettings) -> Result<(), Fault> {
     let Some(fault) = targets.other_key(prepared).await? else { return targets.record_key(prepared).await };
     log_fault!(error, fault, "the master key has changed");
     Ok(())

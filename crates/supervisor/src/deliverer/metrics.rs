@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use waljet_deliver::{TargetStatus, Targets, Time};
+use waljet_deliver::{TargetStatus, TargetStore, Time};
 use waljet_fault::Fault;
 use waljet_ops::metrics::{Families, Metric};
 
@@ -37,7 +37,11 @@ fn lag(of: &TargetStatus) -> Option<f64> {
     Some(Time::from(SystemTime::now()).since(of.waiting_since?).as_secs_f64())
 }
 
-pub(super) async fn write(targets: &Targets, stream_keeps: Option<Duration>, text: &mut String) -> Result<(), Fault> {
+pub(super) async fn write(
+    targets: &TargetStore,
+    stream_keeps: Option<Duration>,
+    text: &mut String,
+) -> Result<(), Fault> {
     let mut families = Families::new(&METRICS);
     targets.each(|row, status| families.add(&[("target", &row.name)], &(status, stream_keeps))).await?;
     families.write(text);

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use prometheus::{Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, Opts, Registry};
-use waljet_deliver::{Ended, Observer, State};
+use waljet_deliver::{DelivererState, EndedRequest, Observer};
 
 use waljet_relay::spans::{Recorder, WebhookRequest};
 
@@ -17,7 +17,7 @@ const ATTEMPT_LABELS: [&str; 10] = ["1", "2", "3", "4", "5", "6", "7", "8", "9",
 pub(crate) struct ProcessObserver {
     pub(crate) registry: Registry,
     /// `None` during startup.
-    state: Mutex<Option<State>>,
+    state: Mutex<Option<DelivererState>>,
     alive_at: Mutex<Instant>,
     active: IntGauge,
     ready: IntGauge,
@@ -82,15 +82,15 @@ impl ProcessObserver {
         self.alive_at.lock().unwrap_or_else(PoisonError::into_inner).elapsed() < LIVENESS_TIMEOUT
     }
 
-    pub(crate) fn current(&self) -> Option<State> {
+    pub(crate) fn current(&self) -> Option<DelivererState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
 impl Observer for ProcessObserver {
-    fn state(&self, state: &State) {
-        self.active.set((*state == State::Delivering).into());
-        self.ready.set(matches!(state, State::Delivering | State::Standby).into());
+    fn state(&self, state: &DelivererState) {
+        self.active.set((*state == DelivererState::Delivering).into());
+        self.ready.set(matches!(state, DelivererState::Delivering | DelivererState::Standby).into());
         *self.state.lock().unwrap_or_else(PoisonError::into_inner) = Some(state.clone());
     }
 
@@ -102,7 +102,7 @@ impl Observer for ProcessObserver {
         self.dead_letters.inc();
     }
 
-    fn ended(&self, request: &Ended<'_>) {
+    fn ended(&self, request: &EndedRequest<'_>) {
         tracing::debug!(target: waljet_ops::RESULTS, "{}", line(request));
         self.seconds.observe(request.attempt.latency_ms / 1000.0);
         match request.attempt.reason {
@@ -112,7 +112,7 @@ impl Observer for ProcessObserver {
         let counters = &self.attempts[(request.attempt.attempt as usize).clamp(1, ATTEMPT_LABELS.len()) - 1];
         counters[usize::from(request.attempt.reason.is_some())].inc();
         if let Some((traces, (parent, traceparent))) = self.traces.as_ref().zip(request.trace) {
-            let Ended { target, attempt, .. } = request;
+            let EndedRequest { target, attempt, .. } = request;
             let [event_id, _] = attempt.id_and_type();
             traces.end_request(WebhookRequest {
                 parent,
@@ -131,7 +131,7 @@ impl Observer for ProcessObserver {
 }
 
 /// Describes a request for `waljet dev`.
-fn line(Ended { target, attempt, .. }: &Ended<'_>) -> String {
+fn line(EndedRequest { target, attempt, .. }: &EndedRequest<'_>) -> String {
     let result = match attempt.reason {
         None => "delivered".to_owned(),
         Some(reason) => format!("attempt {} failed: {}", attempt.attempt, reason.explain(attempt.status)),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tracing::{info, warn};
-use waljet_deliver::Prepared;
+use waljet_deliver::PreparedSettings;
 use waljet_fault::Fault;
 use waljet_pipeline::log_fault;
 
@@ -17,7 +17,7 @@ use waljet_config::{DEFAULT_FILE, Deliver, Inputs, load};
 const FILE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Runs until the future is dropped. An invalid configuration is logged, and the previous one stays in effect.
-pub(crate) async fn follow(inputs: Inputs, mut current: Deliver, settings: watch::Sender<Arc<Prepared>>) {
+pub(crate) async fn follow(inputs: Inputs, mut current: Deliver, settings: watch::Sender<Arc<PreparedSettings>>) {
     let mut read = file_fingerprints(&inputs, &current);
     let mut seen = read.clone();
     loop {
@@ -42,10 +42,10 @@ pub(crate) async fn follow(inputs: Inputs, mut current: Deliver, settings: watch
     }
 }
 
-fn prepare(inputs: &Inputs, current: &mut Deliver) -> Result<Prepared, Vec<Fault>> {
+fn prepare(inputs: &Inputs, current: &mut Deliver) -> Result<PreparedSettings, Vec<Fault>> {
     // Update `current` even if one of its files is missing, so that the file is watched from now on.
     *current = load(inputs)?.deliver;
-    Prepared::new(current.options.clone()).map_err(|fault| vec![fault])
+    PreparedSettings::new(current.options.clone()).map_err(|fault| vec![fault])
 }
 
 /// Returns a fingerprint of each file (inode, size and change time), which changes when it is written or replaced.

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use waljet_config::Config;
 use waljet_fault::Fault;
 use waljet_job::{Reporter, halt};
-use waljet_ops::admission::{Applicant, Standing, hint_for_dev, refusal, standing};
+use waljet_ops::admission::{Applicant, DatabaseStatus, database_status, hint_for_dev, refusal};
 use waljet_ops::consumers::database_name;
 use waljet_ops::error::DATABASE_IN_USE;
 use waljet_postgres::installation::{Counted, Installation};
@@ -19,7 +19,7 @@ use super::settings::APPLICATION_NAME;
 const ADMISSION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Checks that the databases may be used. No part of this process may run meanwhile.
-pub(super) async fn admit(config: &Config, reporter: &dyn Reporter) -> Result<Standing, Fault> {
+pub(super) async fn admit(config: &Config, reporter: &dyn Reporter) -> Result<DatabaseStatus, Fault> {
     let (source, name) = (&config.relay.source, database_name(&config.relay.source.connect));
     let (installation, standing) = restored(config, reporter).await?;
     // Another `waljet dev` leaves the same traces as this one.
@@ -55,12 +55,12 @@ pub(super) async fn until_used_by_another(config: &Config) {
 }
 
 /// Waits for the end of a restore. Until then, the database of another installation may look unused.
-async fn restored(config: &Config, reporter: &dyn Reporter) -> Result<(Installation, Standing), Fault> {
+async fn restored(config: &Config, reporter: &dyn Reporter) -> Result<(Installation, DatabaseStatus), Fault> {
     let (source, mut has_said) = (&config.relay.source, false);
     loop {
         let installation = Installation::open(&source.connect, source).await?;
-        let standing = standing(&installation, config, Applicant::Dev).await?;
-        if standing != Standing::BeingRestored {
+        let standing = database_status(&installation, config, Applicant::Dev).await?;
+        if standing != DatabaseStatus::BeingRestored {
             return Ok((installation, standing));
         }
         if !std::mem::replace(&mut has_said, true) {

@@ -11,10 +11,10 @@ use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint};
 use waljet_job::{Exit, Failure, Job, Shutdown, Silent, Trigger};
 use waljet_ops::Redaction;
-use waljet_ops::admission::Standing;
-use waljet_ops::dev_locks::{LOOK, Lock, Locks};
+use waljet_ops::admission::DatabaseStatus;
+use waljet_ops::dev_locks::{LOCK_POLL_INTERVAL, Lock, Locks};
 use waljet_ops::tail::Begin;
-use waljet_ops::tail::{Event, TailRequest, tail};
+use waljet_ops::tail::{TailRequest, TailedEvent, tail};
 use waljet_relay::service::{OnGap, RelayService};
 
 use super::admission::{admit, until_used_by_another};
@@ -122,7 +122,7 @@ impl<'a> DevCycles<'a> {
         let locks = Locks::connect(&dev.config.relay.source.connect).await?;
         let standing = loop {
             while database.is_reset_wanted().await? {
-                sleep(LOOK).await;
+                sleep(LOCK_POLL_INTERVAL).await;
             }
             // If a `waljet dev` in another directory holds the lock, admission rejects the database.
             let has_lock = locks.try_take(Lock::Work).await?;
@@ -130,7 +130,7 @@ impl<'a> DevCycles<'a> {
             if has_lock {
                 break standing;
             }
-            sleep(LOOK).await;
+            sleep(LOCK_POLL_INTERVAL).await;
         };
         let prepared = Box::pin(database.prepare(standing, dev.starts_nats(), no_shutdown(), host)).await?;
         if !prepared.is_stream_own {
@@ -140,7 +140,7 @@ impl<'a> DevCycles<'a> {
         Ok((prepared, locks))
     }
 
-    async fn greet(&self, standing: &Standing) {
+    async fn greet(&self, standing: &DatabaseStatus) {
         if standing.is_declared_copy() {
             self.host.advise(&hint!(
                 "this database is a copy: {} shows what is paused, and how to resume it",
@@ -182,7 +182,7 @@ impl DevCycle<'_> {
         let (DevCycles { host, database, .. }, config, watch) = (self.cycles, &self.prepared.config, Watch::default());
         let (begin, redaction) = (self.begin, Some(Redaction::of(config)));
         let request = TailRequest { begin, subject: None, aggregate: None, event_type: None, count: None, redaction };
-        let mut show = |event: &Event| {
+        let mut show = |event: &TailedEvent| {
             host.event(event);
             watch.add(event.sequence);
             Ok(())

@@ -6,10 +6,10 @@ use tokio::time::sleep;
 use waljet_config::Config;
 use waljet_fault::Fault;
 use waljet_job::{Failure, Reporter, Shutdown, Silent};
-use waljet_ops::admission::Standing;
+use waljet_ops::admission::DatabaseStatus;
 use waljet_ops::copy::forget_earlier_copy;
-use waljet_ops::dev_locks::{Held, Lock};
-use waljet_ops::init::{self, Changes, InitRequest, Roles, Step, StepReporter, Warnings};
+use waljet_ops::dev_locks::{HeldLocks, Lock};
+use waljet_ops::init::{self, ChangesOnlyReporter, InitRequest, InitStep, Roles, StepReporter, Warnings};
 use waljet_postgres::SqlSession;
 use waljet_postgres::installation::Installation;
 use waljet_postgres::sql::quote_literal;
@@ -38,7 +38,7 @@ pub(super) struct Identity {
 /// The result of setting up the database.
 pub(super) struct PreparedDatabase {
     pub(super) identity: Identity,
-    pub(super) standing: Standing,
+    pub(super) standing: DatabaseStatus,
     pub(super) is_stream_new: bool,
     /// Whether a reset may remove the stream.
     pub(super) is_stream_own: bool,
@@ -78,7 +78,7 @@ impl<'a> DevDatabase<'a> {
     /// Creates what is missing. In a database that is new to us, the rows of waljet's own outbox are published, too.
     pub(super) async fn prepare(
         &self,
-        standing: Standing,
+        standing: DatabaseStatus,
         owns_server: bool,
         shutdown: Shutdown,
         reporter: &dyn StepReporter,
@@ -106,7 +106,7 @@ impl<'a> DevDatabase<'a> {
         // Tests reset constantly, so do not report each time that the stream and the checkpoint were created.
         let host: &dyn StepReporter = if is_reset { &Silent } else { reporter };
         let warnings = Warnings(host);
-        let reporter = &Changes(if is_new { &warnings } else { host });
+        let reporter = &ChangesOnlyReporter(if is_new { &warnings } else { host });
         let mut has_sent_rows = false;
         for (_, table) in config.relay.tables().filter(|_| !is_reset) {
             has_sent_rows |= installation.has_other_columns(table).await?;
@@ -127,14 +127,14 @@ impl<'a> DevDatabase<'a> {
             init::backfill(&config.relay, &request, shutdown, reporter).await?;
         }
         if is_new {
-            host.step(Step::Created("the tables of waljet"));
+            host.step(InitStep::Created("the tables of waljet"));
         }
         Ok(PreparedDatabase { identity, standing, is_stream_new, is_stream_own })
     }
 
     /// Returns whether `waljet reset` wants the parts to stop.
     pub(super) async fn is_reset_wanted(&self) -> Result<bool, Fault> {
-        Ok(Held::read(&self.session).await?.has(Lock::Stop))
+        Ok(HeldLocks::read(&self.session).await?.has(Lock::Stop))
     }
 
     /// Completes when `waljet reset` wants the parts to stop.

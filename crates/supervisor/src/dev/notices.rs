@@ -11,7 +11,7 @@ use waljet_config::Config;
 use waljet_fault::hint::command;
 use waljet_fault::{Hint, hint};
 use waljet_ops::counted;
-use waljet_ops::trace::{self, Effects, Names, Step, StepState};
+use waljet_ops::trace::{self, EffectStep, Effects, EventNames, StepState};
 use waljet_postgres::installation::{Installation, Pending};
 
 /// An event is first checked at this age. By then, the dispatcher has recorded why the event is waiting.
@@ -27,9 +27,9 @@ const MAX_WATCHED: usize = 200;
 #[derive(Debug)]
 pub struct Notice<'a> {
     /// The event.
-    pub event: &'a Names,
+    pub event: &'a EventNames,
     /// The consumer or target at which it waits; `None` if nobody wants it.
-    pub waits_at: Option<&'a Step>,
+    pub waits_at: Option<&'a EffectStep>,
 }
 
 struct Watched {
@@ -75,7 +75,7 @@ impl Watch {
 
 impl Watched {
     /// Shows the notices for an event, and returns whether none is outstanding. Failed attempts are logged elsewhere.
-    fn explain(&mut self, event: &Names, effects: &Effects, show: &dyn Fn(&Notice<'_>)) -> bool {
+    fn explain(&mut self, event: &EventNames, effects: &Effects, show: &dyn Fn(&Notice<'_>)) -> bool {
         if effects.unwanted.is_some() {
             show(&Notice { event, waits_at: None });
         }

@@ -11,11 +11,11 @@ use waljet_config::{Config, Inputs};
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, LOCK_NOT_AVAILABLE, hint};
 use waljet_job::{Failure, Job, Reporter, halt};
-use waljet_ops::admission::{Applicant, Standing, standing};
+use waljet_ops::admission::{Applicant, DatabaseStatus, database_status};
 use waljet_ops::consumers::database_name;
-use waljet_ops::dev_locks::{LOOK, Lock, Locks};
+use waljet_ops::dev_locks::{LOCK_POLL_INTERVAL, Lock, Locks};
 use waljet_ops::error::{DATABASE_IN_USE, DEV, NOT_OF_DEV};
-use waljet_ops::{Effect, Outcome};
+use waljet_ops::{Effect, OperationOutcome};
 use waljet_postgres::installation::{Counted, Installation, Pending};
 use waljet_postgres::{ServerError, TableName};
 
@@ -66,7 +66,7 @@ pub fn config_of_dev(inputs: &Inputs) -> Result<Config, Failure> {
 }
 
 /// Removes all events, timers and dead letters. When it returns, a running `waljet dev` takes new events again.
-pub fn reset<'a>(config: &'a Config, effect: Effect, reporter: &'a dyn Reporter) -> Job<'a, Outcome<Reset>> {
+pub fn reset<'a>(config: &'a Config, effect: Effect, reporter: &'a dyn Reporter) -> Job<'a, OperationOutcome<Reset>> {
     Box::pin(async move {
         let source = &config.relay.source;
         let installation = Installation::open(&source.connect, source).await?;
@@ -75,7 +75,7 @@ pub fn reset<'a>(config: &'a Config, effect: Effect, reporter: &'a dyn Reporter)
         step(reporter, "the end of another reset", locks.take(Lock::Reset)).await?;
         let is_set_up = async {
             while locks.held().await?.shows_set_up() {
-                sleep(LOOK).await;
+                sleep(LOCK_POLL_INTERVAL).await;
             }
             Ok(())
         };
@@ -91,8 +91,14 @@ pub fn reset<'a>(config: &'a Config, effect: Effect, reporter: &'a dyn Reporter)
         let (database, events) = (database_name(&source.connect), installation.outbox_rows(&outbox).await?);
         let Pending { dead_letters, waiting, timers } = installation.pending().await?;
         let would = format!("{database} would lose all events, timers and dead letters");
-        let outcome =
-            Outcome::of(Reset { database, events, timers, dead_letters, waiting, done: effect.is_confirmed() });
+        let outcome = OperationOutcome::of(Reset {
+            database,
+            events,
+            timers,
+            dead_letters,
+            waiting,
+            done: effect.is_confirmed(),
+        });
         if !effect.is_confirmed() {
             return Ok(outcome.and(effect.confirm(&would)));
         }
@@ -104,7 +110,7 @@ pub fn reset<'a>(config: &'a Config, effect: Effect, reporter: &'a dyn Reporter)
         locks.release(Lock::Work).await?;
         let is_back = async {
             while held.has(Lock::Work) && !locks.held().await?.has(Lock::Ready) {
-                sleep(LOOK).await;
+                sleep(LOCK_POLL_INTERVAL).await;
             }
             Ok(())
         };
@@ -114,11 +120,13 @@ pub fn reset<'a>(config: &'a Config, effect: Effect, reporter: &'a dyn Reporter)
 
 /// Rejects a database unless `waljet dev`, and no other installation, has used it.
 async fn admit(config: &Config, installation: &Installation) -> Result<(), Fault> {
-    let why = match standing(installation, config, Applicant::Dev).await? {
-        Standing::Own | Standing::DeclaredCopy { is_new: false } => return Ok(()),
-        Standing::New | Standing::DeclaredCopy { is_new: true } => "waljet dev has never run with it".to_owned(),
-        Standing::BeingRestored => "a restore is not finished".to_owned(),
-        Standing::OfAnother(why) | Standing::MayBeCopy(why) | Standing::OwnForNow(why) => why,
+    let why = match database_status(installation, config, Applicant::Dev).await? {
+        DatabaseStatus::Own | DatabaseStatus::DeclaredCopy { is_new: false } => return Ok(()),
+        DatabaseStatus::New | DatabaseStatus::DeclaredCopy { is_new: true } => {
+            "waljet dev has never run with it".to_owned()
+        }
+        DatabaseStatus::BeingRestored => "a restore is not finished".to_owned(),
+        DatabaseStatus::OfAnother(why) | DatabaseStatus::MayBeCopy(why) | DatabaseStatus::OwnForNow(why) => why,
     };
     let name = database_name(&config.relay.source.connect);
     Err(halt(NOT_OF_DEV, format!("nothing was changed: {name} is not a database of waljet dev: {why}"))

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::timeout;
-use waljet_dispatch::{Monitor, Options};
+use waljet_dispatch::{DispatchStatusTracker, DispatcherOptions};
 use waljet_job::Shutdown;
 use waljet_ops::consumers::gaps_at_start;
 use waljet_relay::service::OnGap;
@@ -14,7 +14,12 @@ use waljet_relay::service::OnGap;
 const RESTART_DELAY: Duration = Duration::from_secs(2);
 
 /// Serves the consumers until the shutdown.
-pub(crate) async fn run(options: &Options, monitor: &Monitor, on_gap: OnGap, shutdown: Shutdown) {
+pub(crate) async fn run(
+    options: &DispatcherOptions,
+    monitor: &DispatchStatusTracker,
+    on_gap: OnGap,
+    shutdown: Shutdown,
+) {
     let accept = async {
         if on_gap == OnGap::Accept {
             join_all(options.databases.iter().map(|database| gaps_at_start::accept(database, monitor))).await;
@@ -27,7 +32,7 @@ pub(crate) async fn run(options: &Options, monitor: &Monitor, on_gap: OnGap, shu
     }
 }
 
-async fn keep_running(options: &Options, monitor: &Monitor, mut shutdown: Shutdown) {
+async fn keep_running(options: &DispatcherOptions, monitor: &DispatchStatusTracker, mut shutdown: Shutdown) {
     while let Err(fault) = waljet_dispatch::run(options, monitor, shutdown.clone()).await {
         monitor.not_connected(&fault);
         if timeout(RESTART_DELAY, shutdown.draining()).await.is_ok() {

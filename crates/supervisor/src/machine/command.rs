@@ -8,7 +8,7 @@ use std::process::ExitStatus;
 
 use rustix::process::Signal;
 use tracing::info;
-use waljet_config::Command;
+use waljet_config::ProcessCommand;
 use waljet_fault::Fault;
 use waljet_job::{Failure, Shutdown, Trigger, halt};
 use waljet_ops::error::{DEV, SERVE};
@@ -26,7 +26,7 @@ pub(crate) struct UserCommand<'a> {
     /// The program and its arguments. It is empty if there is no command.
     pub(crate) line: &'a [OsString],
     pub(crate) nats_url: &'a str,
-    pub(crate) beside: Command,
+    pub(crate) beside: ProcessCommand,
 }
 
 /// The signals that coordinate the user's command with waljet's parts.
@@ -85,23 +85,23 @@ impl UserCommand<'_> {
             () = tables_exist.draining(), if !self.line.is_empty() => {}
         }
         let Some((program, arguments)) = self.line.split_first() else { return Ok(0) };
-        let code = if self.beside == Command::Dev { DEV } else { SERVE };
+        let code = if self.beside == ProcessCommand::Dev { DEV } else { SERVE };
         let failed = |error| halt(code, format!("could not run the command {program:?}")).cause(error);
         let mut child = self.start(program, arguments).map_err(failed)?;
         let status = match self.beside {
-            Command::Dev => wait_or_interrupt(&mut child, &mut stop).await,
-            Command::Serve => wait_or_terminate(&mut child, &mut stop).await,
+            ProcessCommand::Dev => wait_or_interrupt(&mut child, &mut stop).await,
+            ProcessCommand::Serve => wait_or_terminate(&mut child, &mut stop).await,
         };
         let status = status.map_err(failed)?;
         info!(command = %program.to_string_lossy(), "the command has ended ({status})");
-        Ok(exit_code(status, stop.has_begun() && self.beside == Command::Serve))
+        Ok(exit_code(status, stop.has_begun() && self.beside == ProcessCommand::Serve))
     }
 
     fn start(&self, program: &OsStr, arguments: &[OsString]) -> io::Result<Child> {
         let prepare = |command: &mut tokio::process::Command| {
             // systemd expects its reports from waljet.
             command.args(arguments).env(NATS_URL, self.nats_url).env_remove("NOTIFY_SOCKET");
-            if self.beside == Command::Serve {
+            if self.beside == ProcessCommand::Serve {
                 command.env(SUPERVISED, "1");
             }
         };
@@ -116,7 +116,7 @@ impl UserCommand<'_> {
 
     /// The exit code if the command never started. Tests that never ran must not look as if they had passed.
     fn code_without_start(&self) -> u8 {
-        let is_interrupted = self.beside == Command::Dev && !self.line.is_empty();
+        let is_interrupted = self.beside == ProcessCommand::Dev && !self.line.is_empty();
         if is_interrupted { exit_code(ExitStatus::from_raw(Signal::INT.as_raw()), false) } else { 0 }
     }
 }

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 use tokio::sync::watch;
-use waljet_dispatch::{Monitor, Status};
+use waljet_dispatch::{DispatchStatusTracker, DispatcherStatus};
 use waljet_fault::hint;
 use waljet_ops::PartStatus;
 use waljet_ops::error::TWO_SERVERS;
@@ -14,7 +14,7 @@ use crate::health::{Health, Readiness};
 /// Handles to the parts that run alongside the main part.
 #[derive(Clone, Default)]
 pub struct CompanionHandles {
-    pub(crate) dispatcher: Option<Monitor>,
+    pub(crate) dispatcher: Option<DispatchStatusTracker>,
     pub(crate) deliverer: Option<DelivererHandle>,
     /// If set, the dispatcher is not ready, for this reason, while it has no workers.
     pub(crate) without_workers: Option<String>,
@@ -28,7 +28,7 @@ pub(super) struct CompanionsStatus {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) parts: Vec<PartStatus>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    dispatch: Option<Status>,
+    dispatch: Option<DispatcherStatus>,
 }
 
 impl CompanionHandles {
@@ -36,7 +36,7 @@ impl CompanionHandles {
         self.deliverer.as_ref()
     }
 
-    pub(super) fn dispatcher(&self) -> Option<&Monitor> {
+    pub(super) fn dispatcher(&self) -> Option<&DispatchStatusTracker> {
         self.dispatcher.as_ref()
     }
 
@@ -56,7 +56,7 @@ impl CompanionHandles {
         relay
     }
 
-    fn health_of_dispatcher(&self, monitor: &Monitor) -> Health {
+    fn health_of_dispatcher(&self, monitor: &DispatchStatusTracker) -> Health {
         let health = dispatcher::health(monitor);
         // Without any consumer, the installation may only send webhooks.
         let needs_workers = || self.deliverer.is_none() || !monitor.status().consumers.is_empty();
@@ -69,7 +69,7 @@ impl CompanionHandles {
     }
 
     pub(super) fn status(&self) -> CompanionsStatus {
-        CompanionsStatus { parts: self.parts(), dispatch: self.dispatcher().map(Monitor::status) }
+        CompanionsStatus { parts: self.parts(), dispatch: self.dispatcher().map(DispatchStatusTracker::status) }
     }
 
     pub(crate) fn parts(&self) -> Vec<PartStatus> {

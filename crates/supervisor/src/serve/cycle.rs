@@ -16,10 +16,10 @@ use waljet_ops::check::StandbyChecks;
 use waljet_ops::error::{MAY_BE_COPY, SERVE};
 use waljet_ops::init::create_stream;
 use waljet_pipeline::error::{JOURNAL, SLOT_ACTIVE};
-use waljet_pipeline::journal::Progress;
+use waljet_pipeline::journal::RefillProgress;
 use waljet_pipeline::log_fault;
 use waljet_postgres::installation::served::STORE_LEASE;
-use waljet_postgres::{RepairLock, SharedControl};
+use waljet_postgres::{RepairLock, SharedControlConnection};
 use waljet_relay::assemble::{Idle, StatusViews};
 use waljet_relay::journal::{self, Filled, StandbyStream};
 use waljet_relay::service::RelayService;
@@ -150,7 +150,7 @@ impl<'a> ServeCycle<'a> {
             checked: None,
         };
         let mut logged = None;
-        views.set_idle(Idle::Filling(Progress::default()));
+        views.set_idle(Idle::Filling(RefillProgress::default()));
         loop {
             match Box::pin(self.poll_lease(&mut waiting)).await {
                 Ok(Some(waited)) => return waited,
@@ -221,7 +221,7 @@ impl<'a> ServeCycle<'a> {
     async fn fill(&self, StandbyState { views, spare, checked, .. }: &mut StandbyState<'_>) -> Result<Filled, Fault> {
         let Some(spare) = spare else { return Ok(Filled::UpToDate) };
         let (host, is_first, mut shown) = (self.context.host, checked.is_none(), None);
-        let mut show = |progress: Progress| {
+        let mut show = |progress: RefillProgress| {
             if is_first {
                 views.set_idle(Idle::Filling(progress));
                 shown
@@ -250,7 +250,7 @@ impl<'a> ServeCycle<'a> {
         // A repair needs the lease for a store of its own. With a shared server, only the relay stands by for it.
         let source = &self.prepared.config.relay.source;
         if waiting.spare.is_some()
-            && let Some(holder) = RepairLock::holder(source, &SharedControl::default()).await?
+            && let Some(holder) = RepairLock::holder(source, &SharedControlConnection::default()).await?
         {
             let fault = Fault::new(SLOT_ACTIVE, format!("a repair is running: {holder}"));
             return Err(fault.hint("no action is needed: this process starts when the repair has ended"));

@@ -10,11 +10,11 @@ use waljet_job::{Failure, halt};
 use waljet_ops::admission::{Applicant, admit};
 use waljet_ops::consumers::database_name;
 use waljet_ops::error::{MAY_BE_COPY, SERVE};
-use waljet_ops::init::{self, Changes, InitRequest, Parts, Roles, first_start};
+use waljet_ops::init::{self, ChangesOnlyReporter, InitRequest, Parts, Roles, first_start};
 use waljet_ops::repair::AFTER_RESTORE;
 use waljet_pipeline::error::{CHECKPOINT_MISSING, DROP_SLOT_WARNING};
 use waljet_postgres::installation::Installation;
-use waljet_postgres::installation::served::{LastStart, Served, Source};
+use waljet_postgres::installation::served::{LastStart, Served, SourceChoice};
 use waljet_postgres::provision::set_up_alone;
 use waljet_relay::{RelayOptions, journal};
 
@@ -69,7 +69,8 @@ impl SetUp<'_> {
                 check_journal(&config.relay).await?;
             }
             let with = Parts { dispatch: !config.dispatch.names_databases, deliver: false };
-            init::beside_relay(&config, &InitRequest { with, ..InitRequest::default() }, &Changes(*host)).await?;
+            init::beside_relay(&config, &InitRequest { with, ..InitRequest::default() }, &ChangesOnlyReporter(*host))
+                .await?;
             self.add_tables_of_readers(&config).await
         };
         let (parts, inherited) = tokio::join!(Box::pin(parts), journal::for_new_stream(relay));
@@ -94,12 +95,12 @@ impl SetUp<'_> {
         }
         Box::pin(after_dev::take_over(base, database)).await?;
         let with_slot = base.complete(Installed::default())?.config;
-        Box::pin(first_start::clear_after_reset(&with_slot.relay, &Changes(*host))).await?;
+        Box::pin(first_start::clear_after_reset(&with_slot.relay, &ChangesOnlyReporter(*host))).await?;
         let source = database.source(&with_slot.relay.source).await?;
         // Only the built-in store guarantees that each event has a row, which polling needs.
-        let gives_up_slot = matches!(source, Source::NoSlotHere(_)) && base.own_nats.is_some();
-        let polls = gives_up_slot || matches!(source, Source::Kept { polls: true } | Source::Polling(_));
-        let is_new = matches!(source, Source::Slot | Source::Polling(_));
+        let gives_up_slot = matches!(source, SourceChoice::NoSlotHere(_)) && base.own_nats.is_some();
+        let polls = gives_up_slot || matches!(source, SourceChoice::Kept { polls: true } | SourceChoice::Polling(_));
+        let is_new = matches!(source, SourceChoice::Slot | SourceChoice::Polling(_));
         // After a lost connection, the next attempt finds the checkpoint. Without the record, nothing is ever cleaned
         // up.
         base.is_creating.set(is_new || base.is_creating.get());
@@ -119,7 +120,7 @@ impl SetUp<'_> {
             with,
             ..InitRequest::default()
         };
-        init::init(&config, &request, &Changes(*host)).await?;
+        init::init(&config, &request, &ChangesOnlyReporter(*host)).await?;
         if base.is_creating.get() && base.own_nats.is_some() && !config.relay.polls() {
             // A role that may not do this leaves it to the relay.
             let stored = database.store_first_checkpoint(&config.relay.source).await;
@@ -144,7 +145,7 @@ impl SetUp<'_> {
         let fence = if base.own_nats.is_some() { Some(database.fence().await?) } else { None };
         let prepared = self.prepare(&config, Installed { polls, created_at, fence, ..Installed::default() }).await?;
         if backfill {
-            Box::pin(first_start::begin(&prepared.config.relay, &Changes(*host))).await?;
+            Box::pin(first_start::begin(&prepared.config.relay, &ChangesOnlyReporter(*host))).await?;
         }
         Ok(prepared)
     }
@@ -152,7 +153,7 @@ impl SetUp<'_> {
     /// Creates the tables that `init` leaves out: for webhooks that may be added later, and for consumers in other
     /// databases.
     async fn add_tables_of_readers(&self, config: &Config) -> Result<(), Failure> {
-        let reporter = &Changes(self.context.host);
+        let reporter = &ChangesOnlyReporter(self.context.host);
         if !config.deliver.is_used() {
             init::webhook_tables(&config.relay.source.connect, reporter).await?;
         }
@@ -216,14 +217,14 @@ fn explain_slot_without_checkpoint(fault: Fault) -> Fault {
     ))
 }
 
-fn report(source: &Source) {
+fn report(source: &SourceChoice) {
     match source {
-        Source::Polling(reason) | Source::NoSlotHere(reason) => info!(
+        SourceChoice::Polling(reason) | SourceChoice::NoSlotHere(reason) => info!(
             reason,
             "the outbox is polled, because no slot can be read: its rows must stay until the cleanup removes them; \
              later starts keep this source (docs/advanced/polling.md)"
         ),
-        Source::Slot | Source::Kept { .. } => info!(
+        SourceChoice::Slot | SourceChoice::Kept { .. } => info!(
             "the outbox is read through a slot, because the server and the role allow one: while waljet does not run, \
              PostgreSQL keeps WAL for it; later starts keep this source; to remove the slot for good \
              ({DROP_SLOT_WARNING}): {}",

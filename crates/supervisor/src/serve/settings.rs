@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use waljet_config::database_url::{DATABASE_URL, DatabaseUrl, exported};
 use waljet_config::error::CONFIG_MISSING;
-use waljet_config::{Command, Config, Effective, Inputs, Kept, Settings};
+use waljet_config::{Config, Effective, Inputs, LegacyServerRules, ProcessCommand, Settings};
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
 use waljet_job::{Failure, halt};
@@ -70,7 +70,8 @@ pub(super) struct Installed {
 
 impl BaseSettings {
     pub(super) fn read(mut inputs: Inputs) -> Result<Self, Failure> {
-        let mut settings = Settings { command: Command::Serve, file: inputs.file.clone(), ..Settings::default() };
+        let mut settings =
+            Settings { command: ProcessCommand::Serve, file: inputs.file.clone(), ..Settings::default() };
         // This hides the settings of another process in the same directory. Faults are reported by `load` below.
         inputs.settings = Some(settings.clone());
         let (given, _) = waljet_config::read(&inputs);
@@ -148,7 +149,7 @@ impl BaseSettings {
         if !self.inputs.kept.database || self.config.dispatch.names_databases {
             return None;
         }
-        let inputs = Inputs { kept: Kept { database: false, ..self.inputs.kept }, ..self.inputs.clone() };
+        let inputs = Inputs { kept: LegacyServerRules { database: false, ..self.inputs.kept }, ..self.inputs.clone() };
         let (own, named) = (&self.config.servers.database, waljet_config::load(&inputs).ok()?.servers.database);
         (*own != named).then(|| {
             format!(

@@ -4,7 +4,7 @@ use std::io;
 
 use clap::Args;
 use waljet_job::{Exit, Failure};
-use waljet_ops::check::{CheckResult, Verdict, check};
+use waljet_ops::check::{CheckOutcome, CheckResult, check};
 
 use super::run::CompanionPart;
 use super::{Global, block_on};
@@ -34,9 +34,9 @@ pub(crate) fn run(global: &Global, args: &Check) -> Result<Exit, Failure> {
 fn text(results: &[CheckResult], style: Style) -> String {
     let row = |CheckResult { end, check, message, verdict, .. }: &CheckResult| {
         let (word, message) = match verdict {
-            Verdict::Ok => ("ok", printed(message)),
-            Verdict::Warning { .. } => ("warn", printed(message)),
-            Verdict::Fault { code, .. } => ("FAULT", format!("{} [{code}]", message.printed())),
+            CheckOutcome::Ok => ("ok", printed(message)),
+            CheckOutcome::Warning { .. } => ("warn", printed(message)),
+            CheckOutcome::Fault { code, .. } => ("FAULT", format!("{} [{code}]", message.printed())),
         };
         vec![word.to_owned(), (*end).to_owned(), check.clone(), message]
     };
@@ -44,9 +44,9 @@ fn text(results: &[CheckResult], style: Style) -> String {
     for (result, line) in results.iter().zip(table(&results.iter().map(row).collect::<Vec<_>>()).lines()) {
         let (word, rest) = line.split_once(' ').unwrap_or_default();
         let (word, causes, hint) = match &result.verdict {
-            Verdict::Ok => (style.green(word), &[][..], None),
-            Verdict::Warning { hint } => (style.yellow(word), &[][..], Some(hint)),
-            Verdict::Fault { causes, hint, .. } => (style.red(word), &causes[..], hint.as_ref()),
+            CheckOutcome::Ok => (style.green(word), &[][..], None),
+            CheckOutcome::Warning { hint } => (style.yellow(word), &[][..], Some(hint)),
+            CheckOutcome::Fault { causes, hint, .. } => (style.red(word), &causes[..], hint.as_ref()),
         };
         text.push_str(&format!("{word} {rest}\n"));
         for (label, remark) in

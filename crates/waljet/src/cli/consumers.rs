@@ -8,10 +8,10 @@ use waljet_event::Timestamp;
 use waljet_job::{Exit, Failure};
 use waljet_ops::Caller;
 use waljet_ops::consumers::{
-    self, BackfillRequest, ConsumerState, GapDecision, Handler, MoveRequest, PauseChange, PauseRequest, RewindRequest,
-    SkipRequest,
+    self, BackfillRequest, ConsumerState, GapDecision, HandlerSummary, MoveRequest, PauseChange, PauseRequest,
+    RewindRequest, SkipRequest,
 };
-use waljet_ops::servers::Access;
+use waljet_ops::servers::ServerAccess;
 
 use super::{Global, block_on, caller, effect, read_quietly, time};
 use crate::render::{labelled_lines, list_of, value_text};
@@ -170,17 +170,17 @@ impl PauseArgs {
 }
 
 impl Consumers {
-    pub(super) fn access(&self) -> Access {
+    pub(super) fn access(&self) -> ServerAccess {
         match &self.command {
-            None | Some(Command::List) => Access::Reads,
+            None | Some(Command::List) => ServerAccess::Reads,
             Some(
                 Command::Remove(consumer)
                 | Command::Skip { consumer, .. }
                 | Command::DropType { consumer, .. }
                 | Command::AcceptGap { consumer, .. }
                 | Command::Move { consumer, .. },
-            ) if consumer.yes => Access::Deletes,
-            _ => Access::Writes,
+            ) if consumer.yes => ServerAccess::Deletes,
+            _ => ServerAccess::Writes,
         }
     }
 }
@@ -305,7 +305,7 @@ fn consumer_table(all: &[ConsumerState]) -> String {
 }
 
 fn handler_table(all: &[ConsumerState]) -> String {
-    let mut handlers: Vec<(&ConsumerState, &Handler)> = Vec::new();
+    let mut handlers: Vec<(&ConsumerState, &HandlerSummary)> = Vec::new();
     for consumer in all {
         let own = consumer.of_workers.iter().flat_map(|workers| &workers.handlers);
         handlers.extend(own.map(|handler| (consumer, handler)));

@@ -8,13 +8,14 @@ use serde_json::json;
 use waljet_job::units::human_bytes;
 use waljet_job::{Exit, Failure, halt};
 use waljet_ops::dead_letters::{
-    self, Decisions, ExplainedDeadLetter, FailedTry, LetterResult, Listing, Owner, ShowRequest, Summary,
+    self, DeadLetterListing, DeadLetterOwner, Decisions, ExplainedDeadLetter, FailedTry, LetterResult, ShowRequest,
+    Summary,
 };
 use waljet_ops::error::DEAD_LETTER;
-use waljet_ops::servers::Access;
+use waljet_ops::servers::ServerAccess;
 use waljet_ops::{ExactJson, overview};
 use waljet_pipeline::DeadLetterState;
-use waljet_pipeline::dead_letter::{Change, Decision, HistoryEntry};
+use waljet_pipeline::dead_letter::{Decision, FieldChange, HistoryEntry};
 
 use self::arguments::{Discard, EditDeadLetter, List, Retry, Show};
 use super::{Global, block_on, consumers};
@@ -54,11 +55,11 @@ enum Command {
 }
 
 impl DeadLetters {
-    pub(super) fn access(&self) -> Access {
+    pub(super) fn access(&self) -> ServerAccess {
         match &self.command {
-            Command::List(_) | Command::Show(_) => Access::Reads,
-            Command::Discard(_) => Access::Deletes,
-            _ => Access::Writes,
+            Command::List(_) | Command::Show(_) => ServerAccess::Reads,
+            Command::Discard(_) => ServerAccess::Deletes,
+            _ => ServerAccess::Writes,
         }
     }
 }
@@ -75,17 +76,18 @@ pub(crate) fn run(global: &Global, args: &DeadLetters) -> Result<Exit, Failure> 
         (Some(_), Some(_)) => {
             return Err(Failure::usage([halt(DEAD_LETTER, "expected --consumer or --target, found both")]));
         }
-        (Some(name), None) => Owner::Consumer(&consumers, name),
-        (None, Some(name)) => Owner::Target(name),
-        (None, None) => Owner::Relay,
+        (Some(name), None) => DeadLetterOwner::Consumer(&consumers, name),
+        (None, Some(name)) => DeadLetterOwner::Target(name),
+        (None, None) => DeadLetterOwner::Relay,
     };
     block_on(async {
         let letters = dead_letters::DeadLetters::of(&config, owner).await?.report;
         match &args.command {
             Command::List(args) => {
                 let filter = args.which.filter(args.code.as_ref());
-                let mut listed = letters.list(filter, args.states(), args.limit).await?.map(Listing::into_array);
-                if matches!(owner, Owner::Relay) {
+                let mut listed =
+                    letters.list(filter, args.states(), args.limit).await?.map(DeadLetterListing::into_array);
+                if matches!(owner, DeadLetterOwner::Relay) {
                     // Also mention the failed events of consumers and targets, so that the user does not overlook them.
                     let problems = overview::problems(&config).await?.report;
                     let failed = problems.iter().filter(|problem| problem.has_events);
@@ -123,7 +125,7 @@ fn result(LetterResult { letter, what, .. }: &LetterResult) -> String {
     format!("{letter}  {}\n", plain_text(&printed(what)))
 }
 
-fn list(letters: &[Summary], owner: Owner<'_>) -> String {
+fn list(letters: &[Summary], owner: DeadLetterOwner<'_>) -> String {
     let text = |value: &Option<String>| truncate(&value_text(value));
     list_of(["number", "state", "reason", "since", "aggregate", "event", "id", "payload"], letters, |of| {
         [
@@ -131,9 +133,9 @@ fn list(letters: &[Summary], owner: Owner<'_>) -> String {
             value_text(&of.state),
             match owner {
                 // All events of a consumer have the same code.
-                Owner::Consumer(..) if of.state == DeadLetterState::Parked => "-".to_owned(),
-                Owner::Consumer(..) => truncate(&of.error),
-                Owner::Relay | Owner::Target(_) => truncate(&of.reason),
+                DeadLetterOwner::Consumer(..) if of.state == DeadLetterState::Parked => "-".to_owned(),
+                DeadLetterOwner::Consumer(..) => truncate(&of.error),
+                DeadLetterOwner::Relay | DeadLetterOwner::Target(_) => truncate(&of.reason),
             },
             of.set_aside_at.chars().take(19).collect(),
             format!("{}/{}", text(&of.aggregate_type), text(&of.aggregate_id)),
@@ -189,8 +191,9 @@ fn details(ExplainedDeadLetter { details, columns, hint, .. }: &ExplainedDeadLet
 }
 
 fn history(HistoryEntry { at, by, did, reason, changes }: &HistoryEntry) -> String {
-    let change =
-        |Change { field, before, after }: &Change| format!("{field}: {} became {}", json!(before), json!(after));
+    let change = |FieldChange { field, before, after }: &FieldChange| {
+        format!("{field}: {} became {}", json!(before), json!(after))
+    };
     let changes = changes.iter().map(change).collect::<Vec<_>>().join("; ");
     let changes = if changes.is_empty() { changes } else { format!(" ({changes})") };
     format!("{at} {did} by {by}: {}{changes}", value_text(reason))

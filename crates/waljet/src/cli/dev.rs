@@ -11,8 +11,8 @@ use waljet_config::Config;
 use waljet_config::secret::printable_urls;
 use waljet_fault::{Fault, Hint};
 use waljet_job::{Failure, Progress, Reporter};
-use waljet_ops::init::{Step, StepReporter};
-use waljet_ops::tail::Event;
+use waljet_ops::init::{InitStep, StepReporter};
+use waljet_ops::tail::TailedEvent;
 use waljet_supervisor::dev::{Dev, Host, Notice};
 use waljet_supervisor::process::{self, CompanionHandles, MainPart};
 
@@ -78,7 +78,7 @@ impl Reporter for Console {
 }
 
 impl StepReporter for Console {
-    fn step(&self, step: Step<'_>) {
+    fn step(&self, step: InitStep<'_>) {
         self.line(&self.terminal.0.printing(|| step.to_string()));
     }
 }
@@ -110,7 +110,7 @@ impl Host for Console {
         self.is_quiet
     }
 
-    fn event(&self, event: &Event) {
+    fn event(&self, event: &TailedEvent) {
         self.line(&format!("event    {}", tail::line(event)));
     }
 

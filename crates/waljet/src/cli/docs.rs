@@ -7,7 +7,7 @@ use clap::{Arg, ArgAction, CommandFactory, Subcommand};
 use clap_complete::Shell;
 use waljet_config::error::CONFIG_VALUE;
 use waljet_fault::{Action, Code};
-use waljet_jetstream::error::ANSWERS;
+use waljet_jetstream::error::JETSTREAM_ERRORS;
 use waljet_job::{Exit, Failure, halt};
 use waljet_pipeline::error::{CATCH_UP, NOT_DRAINED};
 
@@ -150,7 +150,7 @@ fn effect(code: Code) -> Option<String> {
         Action::Gap => "The relay exits with code 4.",
     };
     let jetstream_codes =
-        ANSWERS.iter().filter(|(_, of)| *of == code).flat_map(|(jetstream_codes, _)| *jetstream_codes);
+        JETSTREAM_ERRORS.iter().filter(|(_, of)| *of == code).flat_map(|(jetstream_codes, _)| *jetstream_codes);
     let jetstream_codes: Vec<String> = jetstream_codes.map(ToString::to_string).collect();
     let jetstream_codes =
         if jetstream_codes.is_empty() { String::new() } else { format!(" JetStream: {}.", jetstream_codes.join(", ")) };

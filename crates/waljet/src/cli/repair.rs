@@ -4,9 +4,9 @@ use clap::Args;
 use waljet_config::Inputs;
 use waljet_job::{Exit, Failure};
 use waljet_ops::counted;
-use waljet_ops::repair::{Repair, Request};
+use waljet_ops::repair::{Repair, RepairRequest};
 use waljet_ops::servers::Choice;
-use waljet_supervisor::repair::Run;
+use waljet_supervisor::repair::RepairCommand;
 
 use super::{Global, block_on, effect, read_with_log_filter, until_stopped};
 use crate::progress::StderrReporter;
@@ -42,13 +42,13 @@ pub(crate) struct Arguments {
 pub(crate) fn run(global: &Global, args: &Arguments) -> Result<Exit, Failure> {
     let Choice { config, inputs } =
         block_on(global.resolve_servers(read_with_log_filter(global.inputs(), REPAIR_LOG_FILTER)?))?;
-    let request = Request {
+    let request = RepairRequest {
         effect: effect(args.yes),
         replaces_stream: args.replace_stream,
         accepts_gap: args.accept_gap,
         is_original: args.is_original,
     };
-    let run = Run {
+    let run = RepairCommand {
         config: &config,
         inputs: Inputs { stored: None, ..inputs },
         request,

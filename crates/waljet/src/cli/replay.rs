@@ -6,7 +6,7 @@ use clap::{ArgGroup, Args};
 use waljet_event::Timestamp;
 use waljet_job::units::human_bytes;
 use waljet_job::{Exit, Failure};
-use waljet_ops::replay::{self, Commit, Plan};
+use waljet_ops::replay::{self, Commit, ReplayPlan};
 use waljet_pipeline::locate::Bound;
 use waljet_relay::replay::{CopyIds, From, ReplayRequest};
 
@@ -137,12 +137,13 @@ pub(crate) fn run(global: &Global, args: &Replay) -> Result<Exit, Failure> {
         if !args.json {
             print_data(&global.invocation().printing(|| text(&replay.plan, &replay.plan.run)))?;
         }
-        let result = |plan: &Plan| plan.shortfall().map(|what| labelled_lines([("partial", what)])).unwrap_or_default();
+        let result =
+            |plan: &ReplayPlan| plan.shortfall().map(|what| labelled_lines([("partial", what)])).unwrap_or_default();
         global.print(replay.publish(&mut shutdown, &terminal).await?, args.json, result)
     })
 }
 
-fn text(plan: &Plan, run: &str) -> String {
+fn text(plan: &ReplayPlan, run: &str) -> String {
     let size = match plan.bytes {
         Some(bytes) => format!(" ({})", human_bytes(bytes)),
         // The rows are read only when they are published.

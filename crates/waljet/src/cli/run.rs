@@ -82,7 +82,7 @@ pub(crate) fn deliver(global: &Global, args: &Deliver) -> Result<Exit, Failure> 
 fn run_role(global: &Global, name: &str, role: Role, at_gap: AtGap) -> Result<Exit, Failure> {
     let ended =
         run_process(global, ProcessKind { name, load: &load, role }, async |config, inputs, traces, shutdown| {
-            waljet_supervisor::run::Run { config: Arc::clone(config), inputs, role, at_gap }
+            waljet_supervisor::run::RunCommand { config: Arc::clone(config), inputs, role, at_gap }
                 .run(shutdown, traces, &LogReporter)
                 .await
         });

@@ -4,7 +4,7 @@ use clap::{ArgGroup, Args};
 use waljet_event::Timestamp;
 use waljet_jetstream::SeekTarget;
 use waljet_job::{Exit, Failure};
-use waljet_ops::seek::{Landmark, Place, Placement, SeekRequest, seek};
+use waljet_ops::seek::{Landmark, Placement, SeekPosition, SeekRequest, seek};
 use waljet_pipeline::locate::Bound;
 
 use super::{Global, block_on, effect, time};
@@ -58,7 +58,7 @@ pub(crate) fn run(global: &Global, args: &Seek) -> Result<Exit, Failure> {
     global.print(block_on(seek(&config.relay, request))?, args.json, text)
 }
 
-fn text(location: &Place) -> String {
+fn text(location: &SeekPosition) -> String {
     let event = match (&location.position, location.commit_time) {
         (Some(position), Some(time)) => format!("{position}, committed {}", value_text(&time)),
         (Some(position), None) => position.clone(),

@@ -11,10 +11,10 @@ use waljet_config::{Config, Inputs};
 use waljet_fault::Fault;
 use waljet_job::Failure;
 use waljet_ops::init::Parts;
-use waljet_ops::servers::{Access, Choice};
+use waljet_ops::servers::{Choice, ServerAccess};
 use waljet_supervisor::Role;
 use waljet_supervisor::process::{CompanionHandles, Host, MainPart};
-use waljet_supervisor::serve::{Request, Serve};
+use waljet_supervisor::serve::{Serve, ServeRequest};
 
 use super::run::{self, ProcessKind};
 use super::{Global, block_on};
@@ -39,11 +39,11 @@ pub(crate) struct Arguments {
 pub(crate) fn run(global: &Global, args: &Arguments) -> Result<ExitCode, Failure> {
     if args.is_original {
         let mut choice = Choice::preliminary(global.inputs(), &load)?;
-        block_on(choice.settle(Access::Writes, &load, &global.terminal()))?;
+        block_on(choice.settle(ServerAccess::Writes, &load, &global.terminal()))?;
         let serve = Serve::open(choice.inputs)?;
         return print_data(&format!("{}\n", block_on(serve.confirm_original())?)).map(|()| ExitCode::SUCCESS);
     }
-    let request = Request { command: args.command.clone(), accepts_gap: args.accept_gap };
+    let request = ServeRequest { command: args.command.clone(), accepts_gap: args.accept_gap };
     let kind = ProcessKind { name: "process", load: &load, role: Role::Relay(Parts::default()) };
     let ended = run::run_process(global, kind, async |_, inputs, traces, shutdown| {
         Serve::open(inputs)?.run(&request, shutdown, traces, &LogReporter).await

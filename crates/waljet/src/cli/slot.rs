@@ -7,7 +7,7 @@ use waljet_event::Lsn;
 use waljet_job::units::{format_duration, human_bytes};
 use waljet_job::{Exit, Failure};
 use waljet_ops::slot::{self, Growth, Slots};
-use waljet_postgres::slot::DEFAULT_CREATE_WAIT;
+use waljet_postgres::slot::DEFAULT_CREATE_TIMEOUT;
 use waljet_postgres::{Failover, SlotState, WalHolder};
 
 use super::{Global, block_on, duration, effect};
@@ -68,7 +68,8 @@ pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
             return global.print(block_on(slot::show(relay, all, sample))?, json, slots);
         }
         Command::Create { failover, json } => {
-            let created = slot::create(relay, if failover { Failover::On } else { Failover::Off }, DEFAULT_CREATE_WAIT);
+            let created =
+                slot::create(relay, if failover { Failover::On } else { Failover::Off }, DEFAULT_CREATE_TIMEOUT);
             return global.print(block_on(slot::reporting_waits(&global.terminal(), created))?, json, one_slot);
         }
         Command::Drop { yes, json } => (slot::drop(relay, effect(yes)), json),

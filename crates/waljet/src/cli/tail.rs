@@ -8,7 +8,7 @@ use waljet_event::Timestamp;
 use waljet_job::units::human_bytes;
 use waljet_job::{Exit, Failure};
 use waljet_ops::Redaction;
-use waljet_ops::tail::{Begin, Event, TailRequest, tail};
+use waljet_ops::tail::{Begin, TailRequest, TailedEvent, tail};
 
 use super::{Global, time, until_stopped};
 use crate::render::{plain_text, print_data, print_note};
@@ -67,13 +67,14 @@ pub(crate) fn run(global: &Global, args: &Tail) -> Result<Exit, Failure> {
     if io::stderr().is_terminal() {
         print_note(&format!("following stream {:?}; press Ctrl-C to stop", config.relay.stream.stream));
     }
-    let mut print = |event: &Event| print_data(&if args.json { format!("{}\n", json!(event)) } else { line(event) });
+    let mut print =
+        |event: &TailedEvent| print_data(&if args.json { format!("{}\n", json!(event)) } else { line(event) });
     until_stopped(async |shutdown| tail(&config.relay, request, shutdown, &global.terminal(), &mut print).await)?;
     Ok(Exit::Done)
 }
 
 /// Formats an event as one human-readable line.
-pub(super) fn line(event: &Event) -> String {
+pub(super) fn line(event: &TailedEvent) -> String {
     let mut parts = vec![event.subject.clone()];
     parts.extend(event.fields.aggregate().map(|aggregate| format!("aggregate={aggregate}")));
     parts.extend(event.fields.id.as_ref().map(|id| format!("id={id}")));
@@ -119,21 +120,23 @@ mod tests {
 
     #[test]
     fn an_event_is_one_line_on_which_nothing_acts_on_the_terminal() {
-        let shown = line(&Event::new(&message(b"{\"a\": 1}\r\n\x1b[31m\xe2\x80\xaex"), fields(None), None));
+        let shown = line(&TailedEvent::new(&message(b"{\"a\": 1}\r\n\x1b[31m\xe2\x80\xaex"), fields(None), None));
         assert_eq!(shown, "outbox.a.b  aggregate=a/\\u{1b}[2J4  id=7  {\"a\": 1}\\r\\n\\u{1b}[31m\\u{202e}x\n");
-        assert!(line(&Event::new(&message(b"\xff\x00"), fields(None), None)).ends_with("  (2 B of binary data)\n"));
         assert!(
-            line(&Event::new(&message("é".repeat(1001).as_bytes()), fields(None), None))
+            line(&TailedEvent::new(&message(b"\xff\x00"), fields(None), None)).ends_with("  (2 B of binary data)\n")
+        );
+        assert!(
+            line(&TailedEvent::new(&message("é".repeat(1001).as_bytes()), fields(None), None))
                 .ends_with("é… (2.0 KiB in all)\n")
         );
     }
 
     #[test]
     fn json_has_the_payload_as_it_was_sent() {
-        let text = json!(Event::new(&message(b"{ \"a\":1.10 }"), fields(Some("b")), None));
+        let text = json!(TailedEvent::new(&message(b"{ \"a\":1.10 }"), fields(Some("b")), None));
         assert_eq!((&text["payload"], &text["payload_base64"]), (&json!("{ \"a\":1.10 }"), &Value::Null));
         assert_eq!((&text["headers"]["A"], &text["commit_time"]), (&json!("1, 2"), &json!("t")));
-        let binary = json!(Event::new(&message(b"\xff"), fields(None), None));
+        let binary = json!(TailedEvent::new(&message(b"\xff"), fields(None), None));
         assert_eq!((&binary["payload"], &binary["payload_base64"]), (&Value::Null, &json!("/w==")));
     }
 
@@ -142,7 +145,7 @@ mod tests {
         let file = "[postgres]\nurl = \"postgres://a@b/c\"\n[dead_letter]\nredact = [\"a\", \"aggregate_id\"]";
         let sent = message(b"{ \"a\":1, \"b\":1.10 }");
         let shown = |redaction| {
-            let event = json!(Event::new(&sent, fields(None), redaction));
+            let event = json!(TailedEvent::new(&sent, fields(None), redaction));
             json!([event["payload"], event["headers"]["A"], event["headers"]["Tenant-Id"], event["aggregate_id"]])
         };
         let expected = json!(["{ \"a\":\"[hidden]\", \"b\":1.10 }", "[hidden], [hidden]", "Zoë", "[hidden]"]);

@@ -7,10 +7,10 @@ use waljet_deliver::{Attempt, Cursor, PauseCause, Time};
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
 use waljet_job::{Exit, Failure};
-use waljet_ops::servers::Access;
+use waljet_ops::servers::ServerAccess;
 use waljet_ops::targets::{
-    self, AttemptQuery, AttemptReport, CREDENTIALS, KeyAcceptance, NewCredentials, Pause, Removal, Resend, Target,
-    TargetDetails, TargetState,
+    self, AttemptQuery, AttemptReport, CREDENTIALS, KeyAcceptance, NewCredentials, Pause, Removal, Resend,
+    TargetDetails, TargetReport, TargetState,
 };
 
 use super::{Global, block_on, caller, effect, time};
@@ -127,11 +127,11 @@ struct TargetName {
 }
 
 impl TargetsArgs {
-    pub(super) fn access(&self) -> Access {
+    pub(super) fn access(&self) -> ServerAccess {
         match &self.command {
-            None | Some(Command::List | Command::Show { .. } | Command::Attempts { .. }) => Access::Reads,
-            Some(Command::Remove { yes: true, .. }) => Access::Deletes,
-            _ => Access::Writes,
+            None | Some(Command::List | Command::Show { .. } | Command::Attempts { .. }) => ServerAccess::Reads,
+            Some(Command::Remove { yes: true, .. }) => ServerAccess::Deletes,
+            _ => ServerAccess::Writes,
         }
     }
 }
@@ -139,7 +139,7 @@ impl TargetsArgs {
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &TargetsArgs) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
-    let (targets, json) = (targets::Targets::new(&config), args.json);
+    let (targets, json) = (targets::TargetOperations::new(&config), args.json);
     match args.command.as_ref().unwrap_or(&Command::List) {
         Command::List => global.print(block_on(targets.list())?, json, |all| list(all)),
         Command::Show { target, limit } => global.print(block_on(targets.show(&target.name, *limit))?, json, details),
@@ -195,7 +195,7 @@ fn read_credentials(file: Option<&Path>) -> Result<NewCredentials, Fault> {
 /// How many characters of a response fit in a table.
 const MAX_RESPONSE_CHARS: usize = 60;
 
-fn list(targets: &[Target]) -> String {
+fn list(targets: &[TargetReport]) -> String {
     list_of(["target", "host", "state", "delivered", "waiting", "dead letters", "last failure"], targets, |target| {
         let of = &target.status;
         let [delivered, waiting, dead] = [of.delivered, of.waiting, of.dead_letters].map(|count| count.to_string());
@@ -270,7 +270,7 @@ fn credentials(TargetState { target, credentials }: &TargetState) -> String {
     ])
 }
 
-fn state(target: &Target) -> &str {
+fn state(target: &TargetReport) -> &str {
     match target.status.pause_cause.filter(|_| target.paused) {
         _ if target.options.url.is_none() => "not in this configuration",
         Some(PauseCause::Gone) => "paused: it responded with 410",

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use clap::{Args, value_parser};
 use waljet_consumer_test::{Kind, Report, Request, test_consumer};
 use waljet_job::{Exit, Failure};
-use waljet_ops::Outcome;
+use waljet_ops::OperationOutcome;
 
 use super::{Global, consumers, until_stopped};
 use crate::render::labelled_lines;
@@ -89,7 +89,7 @@ pub(crate) fn run(global: &Global, args: &TestConsumer) -> Result<Exit, Failure>
     let report =
         until_stopped(async |shutdown| test_consumer(&config.relay, &request, &global.terminal(), shutdown).await)?;
     let has_failed = !report.passed;
-    global.print(Outcome::of(report).shows_fault(has_failed), args.json, text)
+    global.print(OperationOutcome::of(report).shows_fault(has_failed), args.json, text)
 }
 
 fn text(report: &Report) -> String {

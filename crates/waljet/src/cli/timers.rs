@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 use waljet_job::{Exit, Failure};
-use waljet_ops::timers::{self, Filter, Listed, Listing};
+use waljet_ops::timers::{self, Filter, TimerEntry, TimerListing};
 
 use super::{Global, block_on};
 use crate::render::{labelled_lines, table_of, value_text};
@@ -63,12 +63,12 @@ pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
     }
 }
 
-fn listing(Listing { timers, .. }: &Listing) -> String {
+fn listing(TimerListing { timers, .. }: &TimerListing) -> String {
     if timers.is_empty() {
         return "no such timer waits\n".to_owned();
     }
     let head = ["DUE", "TYPE", "AGGREGATE", "KEY", "TENANT", "EVERY", "STATE", "ID"];
-    table_of(head, timers, |Listed { id, event_type, aggregate_id, tenant_id, timer }| {
+    table_of(head, timers, |TimerEntry { id, event_type, aggregate_id, tenant_id, timer }| {
         let or_dash = |text: Option<String>| text.filter(|text| !text.is_empty()).unwrap_or_else(|| "-".to_owned());
         let every = timer.every.as_ref().zip(timer.zone.as_ref()).map(|(every, zone)| format!("{every} in {zone}"));
         let state = match (timer.paused, &timer.refusal) {

@@ -8,11 +8,11 @@ use waljet_event::Timestamp;
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint};
 use waljet_job::{Exit, Failure, halt, now};
-use waljet_ops::Outcome;
+use waljet_ops::OperationOutcome;
 use waljet_verify::dump::Dump;
 use waljet_verify::error::VERIFY;
-use waljet_verify::report::{Finding, Report};
-use waljet_verify::run::{Against, Options, verify};
+use waljet_verify::report::{EventDifference, VerifyReport};
+use waljet_verify::run::{Against, VerifyOptions, verify};
 use waljet_verify::schemas::Schemas;
 
 use super::{Global, duration, time};
@@ -58,10 +58,10 @@ pub(crate) fn run(global: &Global, args: &Verify) -> Result<Exit, Failure> {
     }
     let against = against(args.against.as_deref()).map_err(usage)?;
     let schemas = args.schemas.as_deref().map(Schemas::load).transpose().map_err(usage)?;
-    let options = Options { since, until, wait, max_lag, limit };
+    let options = VerifyOptions { since, until, wait, max_lag, limit };
     let report = super::block_on(verify(&config.relay, against, schemas, options, &global.terminal()))?;
     let json = global.invocation().printing(|| report.json());
-    global.print(Outcome::of(json).shows_fault(!report.is_ok()), args.json, |_| text(&report))
+    global.print(OperationOutcome::of(json).shows_fault(!report.is_ok()), args.json, |_| text(&report))
 }
 
 fn against(argument: Option<&str>) -> Result<Against, Fault> {
@@ -77,11 +77,11 @@ fn against(argument: Option<&str>) -> Result<Against, Fault> {
     }
 }
 
-fn text(report: &Report) -> String {
+fn text(report: &VerifyReport) -> String {
     let mut text = labelled_lines(report.summary().into_iter().filter(|(_, value)| !value.is_empty()));
     let listed = report.listed();
     if !listed.is_empty() {
-        let row = |Finding { kind, id, sequence, detail }: &&Finding| {
+        let row = |EventDifference { kind, id, sequence, detail }: &&EventDifference| {
             [(*kind).to_owned(), id.clone(), value_text(sequence), detail.clone()]
         };
         text = format!("{text}\n{}", table_of(["difference", "event", "at", ""], &listed, row));

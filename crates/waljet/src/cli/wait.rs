@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use waljet_job::{Exit, Failure};
-use waljet_ops::wait::{self, Request, Waited};
+use waljet_ops::wait::{self, WaitRequest, Waited};
 
 use super::{Global, duration};
 use crate::render::plain_text;
@@ -26,7 +26,7 @@ pub(crate) struct Arguments {
 
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Arguments) -> Result<Exit, Failure> {
-    let (config, request) = (global.load_quietly()?, Request { timeout: args.timeout, follows: !args.no_follow });
+    let (config, request) = (global.load_quietly()?, WaitRequest { timeout: args.timeout, follows: !args.no_follow });
     global.print(super::block_on(wait::wait(&config, request, &global.terminal()))?, args.json, text)
 }
 

@@ -14,7 +14,7 @@ use pgwire_replication::{Lsn, ReplicationClient, ReplicationConfig, ReplicationE
 use tokio::io::BufReader;
 use tokio::sync::{mpsc, watch};
 use tokio_postgres::Config;
-use waljet_pgoutput::Message;
+use waljet_pgoutput::PgOutputMessage;
 use waljet_testbed::SLOT;
 
 use crate::connect;
@@ -92,7 +92,7 @@ async fn read(
             ReplicationCopyData::KeepAlive { reply_requested, .. } => reply_requested,
             ReplicationCopyData::XLogData { wal_start, wal_end, server_time_micros, data } => {
                 let event = if data.starts_with(b"C")
-                    && let Message::Commit(commit) = Message::decode(data.clone())?
+                    && let PgOutputMessage::Commit(commit) = PgOutputMessage::decode(data.clone())?
                 {
                     let (lsn, end_lsn) = (Lsn(commit.commit_lsn.0), Lsn(commit.end_lsn.0));
                     ReplicationEvent::Commit { lsn, end_lsn, commit_time_micros: commit.commit_time.0 }

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use waljet_engine::protocol::{DEFAULT_SILENCE, LONGEST_RETRY_AFTER, LONGEST_RETRY_FOR, LONGEST_SILENCE, MOST};
+use waljet_engine::protocol::{
+    DEFAULT_SILENCE_TIMEOUT, MAX_COUNT, MAX_RETRY_DELAY, MAX_RETRY_PERIOD, MAX_SILENCE_TIMEOUT,
+};
 use waljet_engine::rules::{OnDead, Retries};
 use waljet_event::{check_pattern, is_space};
 use waljet_fault::Fault;
@@ -60,12 +62,14 @@ impl<P> Consumer<P> {
             "only a worker has `run_batches`, `inbox`, `max_silence`, `another_handler`, `fair`, `group`, \
              `start_at_first` and limits, expected for example `.worker_for(\"order.*\")`"
                 .to_owned()
-        } else if let Some(time) = self.max_silence.filter(|time| !(DEFAULT_SILENCE..=LONGEST_SILENCE).contains(time)) {
-            format!("`max_silence` is {time:?}, expected {DEFAULT_SILENCE:?} to an hour")
-        } else if let Some(size) = self.batch.filter(|size| !(1..=MOST).contains(size)) {
-            format!("the size of `run_batches` is {size}, expected 1 to {MOST}")
-        } else if let Some(size) = self.group.filter(|size| !(1..=MOST).contains(size)) {
-            format!("`group` is {size}, expected 1 to {MOST}")
+        } else if let Some(time) =
+            self.max_silence.filter(|time| !(DEFAULT_SILENCE_TIMEOUT..=MAX_SILENCE_TIMEOUT).contains(time))
+        {
+            format!("`max_silence` is {time:?}, expected {DEFAULT_SILENCE_TIMEOUT:?} to an hour")
+        } else if let Some(size) = self.batch.filter(|size| !(1..=MAX_COUNT).contains(size)) {
+            format!("the size of `run_batches` is {size}, expected 1 to {MAX_COUNT}")
+        } else if let Some(size) = self.group.filter(|size| !(1..=MAX_COUNT).contains(size)) {
+            format!("`group` is {size}, expected 1 to {MAX_COUNT}")
         } else if self.group.is_some() && self.handler_limits.counts_calls() {
             "a handler with `rate` or `max_running` has `group`, expected one event in each transaction".to_owned()
         } else if !names_stream && self.types.is_empty() {
@@ -74,9 +78,9 @@ impl<P> Consumer<P> {
             format!("`lanes` is {}, expected 1 to {MAX_LANES}", self.limits.lanes)
         } else if self.timeout.is_zero() || self.timeout > MAX_HANDLER_TIMEOUT {
             format!("`timeout` is {:?}, expected more than 0 and at most a day", self.timeout)
-        } else if let Some(time) = retry_for.filter(|time| time.as_millis() == 0 || *time > LONGEST_RETRY_FOR) {
+        } else if let Some(time) = retry_for.filter(|time| time.as_millis() == 0 || *time > MAX_RETRY_PERIOD) {
             format!("`retry_for` is {time:?}, expected a millisecond to a year")
-        } else if let Some(time) = backoff.filter(|time| time.as_millis() == 0 || *time > LONGEST_RETRY_AFTER) {
+        } else if let Some(time) = backoff.filter(|time| time.as_millis() == 0 || *time > MAX_RETRY_DELAY) {
             format!("`backoff` is {time:?}, expected a millisecond to 30 days")
         } else if self.attempts == Some(0) {
             "`attempts` is 0, expected at least 1".to_owned()

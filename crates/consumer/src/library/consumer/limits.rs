@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use waljet_engine::protocol::{Handler, MOST_RUNNING, Per};
+use waljet_engine::protocol::{HandlerSpec, MAX_RUNNING_LIMIT, Per};
 use waljet_engine::rules::OnDead;
 use waljet_fault::Fault;
 
@@ -42,12 +42,12 @@ impl HandlerLimits {
     }
 
     /// Returns a handler that has only these limits, or says which of them is invalid.
-    pub(super) fn read(&self) -> Result<Handler, Fault> {
+    pub(super) fn read(&self) -> Result<HandlerSpec, Fault> {
         let parse = |text: &String| {
             text.parse().map_err(|expected| Fault::new(SETTINGS, format!("`rate` is {text:?}, {expected}")))
         };
-        if let Some(calls) = self.max_running.filter(|calls| !(1..=MOST_RUNNING).contains(calls)) {
-            return Err(Fault::new(SETTINGS, format!("`max_running` is {calls}, expected 1 to {MOST_RUNNING}")));
+        if let Some(calls) = self.max_running.filter(|calls| !(1..=MAX_RUNNING_LIMIT).contains(calls)) {
+            return Err(Fault::new(SETTINGS, format!("`max_running` is {calls}, expected 1 to {MAX_RUNNING_LIMIT}")));
         }
         let rate = self.rate.as_ref().map(parse).transpose()?;
         let per = self.is_per_tenant.then_some(Per::Tenant);
@@ -55,7 +55,7 @@ impl HandlerLimits {
         let milliseconds = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let (retry_for_ms, backoff_ms) = (self.retry_for.map(milliseconds), self.backoff.map(milliseconds));
         let limit = self.name.clone();
-        let handler = Handler {
+        let handler = HandlerSpec {
             rate,
             max_running,
             per,
@@ -65,7 +65,7 @@ impl HandlerLimits {
             attempts,
             backoff_ms,
             on_dead,
-            ..Handler::default()
+            ..HandlerSpec::default()
         };
         handler.check_rules().map_err(|wrong| Fault::new(SETTINGS, wrong))?;
         Ok(handler)

@@ -5,11 +5,11 @@ use std::time::Duration;
 use serde_json::Value;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
-use waljet_engine::protocol::Handler;
+use waljet_engine::protocol::HandlerSpec;
 use waljet_stream::Requests;
 
 use super::Consumer;
-use crate::library::worker::Options;
+use crate::library::worker::WorkerOptions;
 use crate::library::worker::team::Member;
 use crate::{Database, OnDead};
 
@@ -62,10 +62,10 @@ fn with(worker: Consumer<Database>, option: &str, number: u64) -> Consumer<Datab
 
 /// Returns whether a worker works with a dispatcher of this revision.
 fn works_with(worker: &Consumer<Database>, revision: u64) -> bool {
-    let handler = Handler { group: worker.group, ..worker.handler_limits.read().unwrap() };
+    let handler = HandlerSpec { group: worker.group, ..worker.handler_limits.read().unwrap() };
     let mut member = Member { handler, deliveries: mpsc::channel(1).0, starts_at_first: false };
     member.inherit(worker.limits.retries);
-    let options = Options {
+    let options = WorkerOptions {
         members: vec![member],
         concurrency: worker.limits.lanes,
         has_inbox: worker.has_inbox,

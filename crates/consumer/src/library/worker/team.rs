@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use waljet_engine::protocol::{Handler, MOST};
+use waljet_engine::protocol::{HandlerSpec, MAX_COUNT};
 use waljet_engine::rules::Retries;
 use waljet_fault::Fault;
 
@@ -19,7 +19,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A handler that has begun: what it asks for, and where its tasks go.
 pub(crate) struct Member {
-    pub(crate) handler: Handler,
+    pub(crate) handler: HandlerSpec,
     pub(crate) deliveries: mpsc::Sender<Delivery>,
     /// Whether its types also get the events from before their declaration.
     pub(crate) starts_at_first: bool,
@@ -42,7 +42,7 @@ pub(crate) struct Team {
 
 impl Team {
     pub(crate) fn new() -> Self {
-        let (joining, joined) = mpsc::channel(MOST);
+        let (joining, joined) = mpsc::channel(MAX_COUNT);
         Self { joining, joined: Some(joined) }
     }
 
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     fn member(pattern: &str) -> Member {
-        let handler = Handler { types: vec![pattern.to_owned()], ..Handler::default() };
+        let handler = HandlerSpec { types: vec![pattern.to_owned()], ..HandlerSpec::default() };
         Member { handler, deliveries: mpsc::channel(1).0, starts_at_first: false }
     }
 

@@ -31,8 +31,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use waljet_engine::database::{HandlerReport, Hindrance, OperatorPauses};
-use waljet_engine::rules::{EarlyRetry, Flow, OnDead, Queue, QueuePosition, Schedule, Tenant, Time};
+use waljet_engine::database::{HandlerReport, OperatorPauses, WaitReason};
+use waljet_engine::rules::{EarlyRetry, KeyedScheduler, OnDead, QueueId, QueuePosition, SchedulerView, Tenant, Time};
 use waljet_event::{matches_pattern, patterns_overlap};
 
 pub(super) use self::circuit_breaker::HalfOpenProbe;
@@ -150,7 +150,7 @@ impl AdmissionController {
     }
 
     /// Sets the lane for the next half-open probe of the circuit breaker that applies to a tenant.
-    pub(super) fn set_probe_lane(&mut self, id: HandlerId, tenant: &Tenant, lane: Option<(Queue, QueuePosition)>) {
+    pub(super) fn set_probe_lane(&mut self, id: HandlerId, tenant: &Tenant, lane: Option<(QueueId, QueuePosition)>) {
         self.update_handler(id, |admission| admission.set_probe_lane(tenant, lane));
     }
 
@@ -159,14 +159,14 @@ impl AdmissionController {
         self.get(permit.handler_id).is_some_and(|admission| admission.open_breaker(permit.counter).is_some())
     }
 
-    fn wait_reason(&self, admission: &HandlerAdmission, now: Time) -> Option<Hindrance> {
+    fn wait_reason(&self, admission: &HandlerAdmission, now: Time) -> Option<WaitReason> {
         admission.wait_reason(self.limits.get(admission.limit()), now)
     }
 
     /// Returns whether a pause, a limit or an open circuit breaker may be the reason why events do not start.
     pub(super) fn is_throttling(&self, now: Time) -> bool {
         let is_hindered = |admission: &HandlerAdmission| {
-            self.wait_reason(admission, now).is_some_and(|why| why != Hindrance::Conflicts)
+            self.wait_reason(admission, now).is_some_and(|why| why != WaitReason::Conflicts)
         };
         !self.paused_types.is_empty() || self.all.values().any(is_hindered)
     }
@@ -187,7 +187,7 @@ impl AdmissionController {
     /// `key`.
     pub(super) fn start<M>(
         &mut self,
-        schedule: &mut Schedule<'_, M>,
+        schedule: &mut SchedulerView<'_, M>,
         key: &str,
         id: HandlerId,
         task: u64,
@@ -282,7 +282,7 @@ impl AdmissionController {
     }
 
     /// Removes state that no longer blocks anything. Call it at each tick.
-    pub(super) fn prune<M>(&mut self, lanes: &Flow<M>, now: Time) {
+    pub(super) fn prune<M>(&mut self, lanes: &KeyedScheduler<M>, now: Time) {
         if lanes.running() == 0 && lanes.ready_lanes() == 0 && lanes.next_resumption().is_none() {
             self.all.values_mut().for_each(HandlerAdmission::end_contention);
         }
@@ -454,7 +454,7 @@ impl AdmissionController {
         let served = self.all.values().filter(|admission| admission.has_workers());
         let report = |admission: &HandlerAdmission| {
             let hindrance = self.wait_reason(admission, now);
-            let paused = self.limits.get(admission.limit()).filter(|_| hindrance == Some(Hindrance::Paused));
+            let paused = self.limits.get(admission.limit()).filter(|_| hindrance == Some(WaitReason::Paused));
             let pause_end = paused.and_then(|limit| limit.pause_end(now));
             HandlerReport { pause_end, ..admission.report(hindrance, &is_declared) }
         };

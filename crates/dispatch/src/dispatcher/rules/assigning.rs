@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use waljet_engine::rules::{Failure, Flow, Queue, Retries, Time};
+use waljet_engine::rules::{FailureKind, KeyedScheduler, QueueId, Retries, Time};
 
 use super::admission::AdmissionPermit;
 use super::scheduler::{Scheduler, SchedulerContext, TaskStart};
@@ -12,7 +12,7 @@ use super::{Assignment, Dispatch, RetryPolicy, TaskResponse, WorkerAddress};
 
 impl<M> Dispatch<M> {
     /// Assigns the events that can start to workers. A task has at most `bytes` of events, unless it has only one.
-    pub(crate) fn assign(&mut self, lanes: &mut Flow<M>, now: Time, bytes: usize) -> Vec<Assignment<M>> {
+    pub(crate) fn assign(&mut self, lanes: &mut KeyedScheduler<M>, now: Time, bytes: usize) -> Vec<Assignment<M>> {
         self.clock.now = now;
         self.update_inherited_jobs(lanes);
         self.declared.confirm_skips(lanes);
@@ -46,14 +46,14 @@ impl<M> Dispatch<M> {
             let poison_reason =
                 events.first().and_then(|work| self.failure_history.poison_reason(&work.key, work.location));
             let Some(reason) = poison_reason else { return true };
-            self.end(*task, TaskResponse::Failed(Failure::Rejected, reason));
+            self.end(*task, TaskResponse::Failed(FailureKind::Rejected, reason));
             false
         });
         assignments.len() < before
     }
 
     /// Returns when [`Dispatch::assign`] has to be called again, if nothing else happens.
-    pub(crate) fn next_assignment(&self, lanes: &Flow<M>) -> Option<Time> {
+    pub(crate) fn next_assignment(&self, lanes: &KeyedScheduler<M>) -> Option<Time> {
         let roll_call = self.roll_call.end(self.clock.now);
         let times = [lanes.next_resumption(), self.scheduler.next_opening(), self.prefetch.next_review(), roll_call];
         times.into_iter().flatten().min()
@@ -69,7 +69,7 @@ impl<M> Dispatch<M> {
         self.workers.take_recalls()
     }
 
-    pub(super) fn assign_ready(&mut self, lanes: &mut Flow<M>, bytes: usize) -> Vec<Assignment<M>> {
+    pub(super) fn assign_ready(&mut self, lanes: &mut KeyedScheduler<M>, bytes: usize) -> Vec<Assignment<M>> {
         if self.roll_call.end(self.clock.now).is_some() || self.declared.shelf.is_restoring() {
             return Vec::new();
         }
@@ -92,7 +92,7 @@ impl<M> Dispatch<M> {
         assignments
     }
 
-    fn requeue_outdated_queues(&mut self, lanes: &mut Flow<M>) {
+    fn requeue_outdated_queues(&mut self, lanes: &mut KeyedScheduler<M>) {
         loop {
             let queues = self.scheduler.take_outdated_queues(&mut lanes.schedule());
             if queues.is_empty() {
@@ -103,7 +103,7 @@ impl<M> Dispatch<M> {
     }
 
     /// Removes the events of a queue that no worker will get, and updates the scheduler's entry for the rest.
-    fn requeue(&mut self, lanes: &mut Flow<M>, queue: Queue) {
+    fn requeue(&mut self, lanes: &mut KeyedScheduler<M>, queue: QueueId) {
         self.declared.discard_if_dropped(lanes, &queue);
         if self.workers.is_unserved(&queue.kind, lanes, self.clock.tick) && self.declared.includes(&queue.kind) {
             lanes.schedule().wait_for_handler(&queue);
@@ -118,7 +118,7 @@ impl<M> Dispatch<M> {
     }
 
     /// Creates a task from events that the scheduler has started, and counts it against all limits.
-    fn open_task(&mut self, lanes: &mut Flow<M>, start: TaskStart<M>) -> Assignment<M> {
+    fn open_task(&mut self, lanes: &mut KeyedScheduler<M>, start: TaskStart<M>) -> Assignment<M> {
         let TaskStart { key, handler_id, worker, runs } = start;
         let permit =
             self.admissions.start(&mut lanes.schedule(), &key, handler_id, self.tasks.next_number(), self.clock.now);
@@ -147,7 +147,7 @@ impl<M> Dispatch<M> {
     /// the last attempt. A task with several events is never a last attempt, because they are retried one by one.
     fn task_options(
         &self,
-        lanes: &Flow<M>,
+        lanes: &KeyedScheduler<M>,
         key: &str,
         worker: &(WorkerAddress, HandlerOffer),
         permit: AdmissionPermit,

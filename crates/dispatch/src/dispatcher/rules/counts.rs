@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use waljet_engine::database::{Failures, HandlerResults};
-use waljet_engine::rules::Failure;
+use waljet_engine::rules::FailureKind;
 
 use super::clock::Tick;
 use super::handler::HandlerId;
@@ -52,8 +52,8 @@ impl OutcomeCounts {
         self.succeeded += outcome.done_events() as u64;
         self.results.entry(outcome.task().permit.handler_id).or_default().finished += outcome.done_events() as u64;
         self.failed_tasks += u64::from(outcome.is_failure());
-        let is_unavailable =
-            !outcome.is_done() && matches!(response, TaskResponse::Failed(Failure::Server | Failure::Worker, _));
+        let is_unavailable = !outcome.is_done()
+            && matches!(response, TaskResponse::Failed(FailureKind::Server | FailureKind::Worker, _));
         self.unavailable_in_a_row = if is_unavailable { self.unavailable_in_a_row.saturating_add(1) } else { 0 };
         self.note_return(response, tick);
     }
@@ -106,7 +106,7 @@ impl OutcomeCounts {
         let reason = match response {
             TaskResponse::Returned => "the task has waited for too long in its worker's queue",
             TaskResponse::Lost => "the task was lost on its way to the worker, or its response was lost",
-            TaskResponse::Failed(Failure::Worker, reason) => reason,
+            TaskResponse::Failed(FailureKind::Worker, reason) => reason,
             _ => return self.returns = None,
         };
         let first = self.returns.as_ref().filter(|returns| returns.goes_on(tick)).map_or(tick, |returns| returns.first);

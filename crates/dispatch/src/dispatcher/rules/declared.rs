@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use waljet_engine::database::{CoverageChange, Declaration, Subscription};
-use waljet_engine::rules::{Flow, Queue};
+use waljet_engine::rules::{KeyedScheduler, QueueId};
 
 pub(crate) use self::backfills::Backfills;
 use self::shelf::Shelf;
@@ -46,7 +46,7 @@ pub(super) struct DeclarationState<M> {
 
 /// Which events the consumer gets.
 impl<M> DeclarationState<M> {
-    pub(super) fn new(lanes: &mut Flow<M>, Declaration { subscription, attempts, .. }: &Declaration) -> Self {
+    pub(super) fn new(lanes: &mut KeyedScheduler<M>, Declaration { subscription, attempts, .. }: &Declaration) -> Self {
         lanes.limits.retries.attempts = *attempts;
         let mut type_filter = TypeFilter::new(subscription.clone(), Vec::new(), lanes.done_to().sequence);
         let mut backfills = Backfills::new();
@@ -94,18 +94,18 @@ impl<M> DeclarationState<M> {
     }
 
     /// Notices which backfills have lost their handlers, or have them again.
-    pub(super) fn review_shelf(&mut self, lanes: &Flow<M>, workers: &Workers, tick: Tick) {
+    pub(super) fn review_shelf(&mut self, lanes: &KeyedScheduler<M>, workers: &Workers, tick: Tick) {
         self.shelf.review(lanes, self.type_filter.subscription(), workers, tick);
     }
 
     /// Returns the next database change for the backfills. Afterwards, call [`DeclarationState::finish_refresh`].
-    pub(super) fn next_change(&mut self, lanes: &Flow<M>, tick: Tick) -> Option<CoverageChange<M>> {
+    pub(super) fn next_change(&mut self, lanes: &KeyedScheduler<M>, tick: Tick) -> Option<CoverageChange<M>> {
         let shelving = self.shelf.begin(self.type_filter.subscription(), tick).map(CoverageChange::Shelve);
         shelving.or_else(|| self.backfills.next_change(lanes, &self.shelf.unserved, tick))
     }
 
     /// Records whether `waljet consumers skip` can proceed.
-    pub(super) fn confirm_skips(&mut self, lanes: &Flow<M>) {
+    pub(super) fn confirm_skips(&mut self, lanes: &KeyedScheduler<M>) {
         self.skips.confirm(lanes);
     }
 
@@ -118,7 +118,12 @@ impl<M> DeclarationState<M> {
     ///
     /// `may_have_changed` says whether the supervisor has seen a change since the last read. That notification lags
     /// slightly, so only an idle consumer relies on it.
-    pub(super) fn begin_refresh(&mut self, lanes: &Flow<M>, ticks_since: Tick, may_have_changed: bool) -> bool {
+    pub(super) fn begin_refresh(
+        &mut self,
+        lanes: &KeyedScheduler<M>,
+        ticks_since: Tick,
+        may_have_changed: bool,
+    ) -> bool {
         // While events wait or run, an operator's pause and its end are noticed within a tick.
         let is_idle = self.type_filter.is_empty() && lanes.running() + lanes.ready_lanes() == 0;
         let is_urgent = self.has_met_worker && self.type_filter.is_urgent(lanes);
@@ -133,7 +138,7 @@ impl<M> DeclarationState<M> {
     /// Applies a freshly read declaration. Returns the types whose older events are skipped, each type only once.
     pub(super) fn finish_refresh(
         &mut self,
-        lanes: &mut Flow<M>,
+        lanes: &mut KeyedScheduler<M>,
         declaration: Declaration,
         clock: Clock,
     ) -> Vec<String> {
@@ -155,7 +160,7 @@ impl<M> DeclarationState<M> {
     }
 
     /// Discards the ready events of a queue if an operator has dropped its type.
-    pub(super) fn discard_if_dropped(&self, lanes: &mut Flow<M>, queue: &Queue) {
+    pub(super) fn discard_if_dropped(&self, lanes: &mut KeyedScheduler<M>, queue: &QueueId) {
         if self.includes(&queue.kind) {
             return;
         }
@@ -200,7 +205,7 @@ impl<M> DeclarationState<M> {
 mod tests {
     use super::*;
     use waljet_engine::database::{Backfill, TypeRange, TypeState};
-    use waljet_engine::rules::{Arrived, Limits, Opened, Position, Retries, Time};
+    use waljet_engine::rules::{Arrived, Opened, Position, Retries, SchedulerLimits, Time};
 
     const START: Clock = Clock { now: Time::ZERO, tick: 0 };
 
@@ -209,8 +214,8 @@ mod tests {
     }
 
     /// Returns a consumer of `order.*` that has read one event of the type `user.created`.
-    fn with_undecided_event() -> (DeclarationState<()>, Flow<()>) {
-        let mut lanes = Flow::new(Opened::default(), Limits::new(usize::MAX, Retries::default()));
+    fn with_undecided_event() -> (DeclarationState<()>, KeyedScheduler<()>) {
+        let mut lanes = KeyedScheduler::new(Opened::default(), SchedulerLimits::new(usize::MAX, Retries::default()));
         let mut declared = DeclarationState::new(&mut lanes, &types(&["order.*"]));
         let arrived = Arrived {
             position: Position::new(1, 0),

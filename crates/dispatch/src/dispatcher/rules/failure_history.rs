@@ -11,7 +11,7 @@ use std::mem::take;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use waljet_engine::rules::{EventLocation, Failure};
+use waljet_engine::rules::{EventLocation, FailureKind};
 
 use super::clock::Tick;
 use super::handler::stable_hash;
@@ -147,39 +147,41 @@ impl FailureHistory {
         &mut self,
         response: &TaskResponse,
         suspects: FailureSource<'_>,
-    ) -> (Failure, String) {
-        if let TaskResponse::Failed(nobodys_fault @ (Failure::Conflict | Failure::RetryLater { .. }), reason) = response
+    ) -> (FailureKind, String) {
+        if let TaskResponse::Failed(nobodys_fault @ (FailureKind::Conflict | FailureKind::RetryLater { .. }), reason) =
+            response
         {
             return (*nobodys_fault, reason.clone());
         }
         let (failure, reason) = match response {
             TaskResponse::Failed(failure, reason) => (*failure, reason.clone()),
             TaskResponse::Done => {
-                (Failure::Event, "the worker reported success, but its transaction was not committed".to_owned())
+                (FailureKind::Event, "the worker reported success, but its transaction was not committed".to_owned())
             }
             // A returned or lost task does not come here.
             TaskResponse::Silence | TaskResponse::Returned | TaskResponse::Lost => self.note_silence(suspects),
         };
         let history = self.histories.entry(suspects.key.clone()).or_default();
-        let uses_up_attempts = suspects.is_last_attempt && matches!(failure, Failure::Event | Failure::TimedOut);
+        let uses_up_attempts =
+            suspects.is_last_attempt && matches!(failure, FailureKind::Event | FailureKind::TimedOut);
         let deserves_another_worker = uses_up_attempts && suspects.has_other_worker && history.failed_at.is_empty();
         history.add(suspects.worker);
-        (if deserves_another_worker { Failure::Worker } else { failure }, reason)
+        (if deserves_another_worker { FailureKind::Worker } else { failure }, reason)
     }
 
-    fn note_silence(&mut self, FailureSource { key, is_only_suspect, .. }: FailureSource<'_>) -> (Failure, String) {
+    fn note_silence(&mut self, FailureSource { key, is_only_suspect, .. }: FailureSource<'_>) -> (FailureKind, String) {
         let silences = self.suspects.entry(stable_hash(key)).or_default();
         silences.add(is_only_suspect);
         self.has_changed = true;
         if let Some(reason) = silences.poison_reason() {
-            (Failure::Rejected, reason)
+            (FailureKind::Rejected, reason)
         } else if silences.all > 1 && is_only_suspect {
             (
-                Failure::Event,
+                FailureKind::Event,
                 format!("its worker became silent, as did an earlier worker that ran this event: {CAUSES_OF_SILENCE}"),
             )
         } else {
-            (Failure::Worker, format!("its worker became silent: {CAUSES_OF_SILENCE}"))
+            (FailureKind::Worker, format!("its worker became silent: {CAUSES_OF_SILENCE}"))
         }
     }
 
@@ -265,7 +267,11 @@ mod tests {
     use super::*;
 
     /// Returns how a response is classified at the last attempt of an event.
-    fn last_attempt(failure_history: &mut FailureHistory, response: &TaskResponse, has_other_worker: bool) -> Failure {
+    fn last_attempt(
+        failure_history: &mut FailureHistory,
+        response: &TaskResponse,
+        has_other_worker: bool,
+    ) -> FailureKind {
         let (key, worker) = (&"order".into(), &"a".into());
         let suspects = FailureSource { key, worker, is_last_attempt: true, has_other_worker, is_only_suspect: true };
         failure_history.attribute_failure(response, suspects).0
@@ -274,29 +280,29 @@ mod tests {
     #[test]
     fn only_the_second_silent_worker_is_the_fault_of_the_event() {
         let mut failure_history = FailureHistory::default();
-        assert_eq!(last_attempt(&mut failure_history, &TaskResponse::Silence, false), Failure::Worker);
+        assert_eq!(last_attempt(&mut failure_history, &TaskResponse::Silence, false), FailureKind::Worker);
         assert_eq!(failure_history.crash_count("order"), CrashCount::Once);
-        assert_eq!(last_attempt(&mut failure_history, &TaskResponse::Silence, false), Failure::Event);
+        assert_eq!(last_attempt(&mut failure_history, &TaskResponse::Silence, false), FailureKind::Event);
         let mut successor = FailureHistory::inherit(failure_history.save());
-        assert_eq!(last_attempt(&mut successor, &TaskResponse::Silence, false), Failure::Rejected);
+        assert_eq!(last_attempt(&mut successor, &TaskResponse::Silence, false), FailureKind::Rejected);
         failure_history.forget("order");
-        assert_eq!(last_attempt(&mut failure_history, &TaskResponse::Silence, false), Failure::Worker);
+        assert_eq!(last_attempt(&mut failure_history, &TaskResponse::Silence, false), FailureKind::Worker);
     }
 
     #[test]
     fn one_worker_alone_makes_no_dead_letter_while_there_is_another() {
-        let failed = TaskResponse::Failed(Failure::Event, "no".to_owned());
-        assert_eq!(last_attempt(&mut FailureHistory::default(), &failed, false), Failure::Event);
+        let failed = TaskResponse::Failed(FailureKind::Event, "no".to_owned());
+        assert_eq!(last_attempt(&mut FailureHistory::default(), &failed, false), FailureKind::Event);
         let mut failure_history = FailureHistory::default();
-        assert_eq!(last_attempt(&mut failure_history, &failed, true), Failure::Worker);
-        assert_eq!(last_attempt(&mut failure_history, &failed, true), Failure::Event);
+        assert_eq!(last_attempt(&mut failure_history, &failed, true), FailureKind::Worker);
+        assert_eq!(last_attempt(&mut failure_history, &failed, true), FailureKind::Event);
     }
 
     #[test]
     fn a_conflict_leaves_no_history() {
         let mut failure_history = FailureHistory::default();
-        let conflict = TaskResponse::Failed(Failure::Conflict, "deadlock".to_owned());
-        assert_eq!(last_attempt(&mut failure_history, &conflict, true), Failure::Conflict);
+        let conflict = TaskResponse::Failed(FailureKind::Conflict, "deadlock".to_owned());
+        assert_eq!(last_attempt(&mut failure_history, &conflict, true), FailureKind::Conflict);
         assert!(!failure_history.has_history("order"));
     }
 }

@@ -1,12 +1,12 @@
 //! The invariants that hold between any two calls of the rules. The simulations and the fuzz target check them.
 
-use waljet_engine::rules::Flow;
+use waljet_engine::rules::KeyedScheduler;
 
 use super::Dispatch;
 
 impl<M> Dispatch<M> {
     /// Panics unless each counter and each index agrees with what it counts or lists.
-    pub(crate) fn check_invariants(&self, lanes: &Flow<M>) {
+    pub(crate) fn check_invariants(&self, lanes: &KeyedScheduler<M>) {
         let at_workers: Vec<_> = self.tasks.all_open().map(|task| (&task.address, task.crash_count)).collect();
         let permits: Vec<_> = self.tasks.all_open().map(|task| task.permit).collect();
         let undecided: Vec<_> = self.tasks.all().map(|task| task.permit).collect();
@@ -21,7 +21,7 @@ impl<M> Dispatch<M> {
 
     /// Panics if the last [`Dispatch::assign`] left an event that can start, because the scheduler was not notified of
     /// a change. The check runs a fresh scheduler, which examines all queues.
-    pub(crate) fn check_nothing_can_start(&mut self, lanes: &mut Flow<M>) {
+    pub(crate) fn check_nothing_can_start(&mut self, lanes: &mut KeyedScheduler<M>) {
         if self.scheduler.has_deferred_queues(self.clock.now) {
             return;
         }

@@ -6,7 +6,7 @@
 //! has found an unread event that could start, the review moves the events ahead of it into the database, unless that
 //! event is interleaved with them anyway (see [`mix`]).
 //!
-//! This module decides only where an event waits. It gets a [`Schedule`], which cannot finish or discard an event.
+//! This module decides only where an event waits. It gets a [`SchedulerView`], which cannot finish or discard an event.
 
 mod lookahead;
 mod mix;
@@ -17,8 +17,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use waljet_engine::database::{EventFacts, Place, Verdict};
-use waljet_engine::rules::{Flow, Queue, QueuePosition, Schedule, Tenant, Time};
+use waljet_engine::database::{EventDisposition, EventFacts, RelativePosition};
+use waljet_engine::rules::{KeyedScheduler, QueueId, QueuePosition, SchedulerView, Tenant, Time};
 
 use self::lookahead::Lookahead;
 pub(crate) use self::lookahead::{LookaheadEntry, ThroughputSample};
@@ -71,7 +71,7 @@ impl Prefetch {
     }
 
     /// Returns whether another message should be read. While all workers are busy, it would only take memory.
-    pub(super) fn wants_message<M>(&self, lanes: &Flow<M>, workers: &Workers) -> bool {
+    pub(super) fn wants_message<M>(&self, lanes: &KeyedScheduler<M>, workers: &Workers) -> bool {
         // A batch does not wait to be filled, so its events have to be there.
         let has_enough = workers.are_all_busy() && !workers.have_batches() && !self.lookahead.has_blocked_event();
         let limit = if has_enough { lanes.limits.queued / READ_AHEAD_DIVISOR } else { usize::MAX };
@@ -79,7 +79,7 @@ impl Prefetch {
     }
 
     /// Returns whether the database holds `max_moved_events` events, which should be processed before more are added.
-    pub(super) fn is_move_limit_reached<M>(&self, lanes: &Flow<M>) -> bool {
+    pub(super) fn is_move_limit_reached<M>(&self, lanes: &KeyedScheduler<M>) -> bool {
         lanes.stored_events() >= self.max_moved_events && lanes.has_stored_work()
     }
 
@@ -91,7 +91,7 @@ impl Prefetch {
     /// Decides whether the lookahead scan is needed. Call it at each tick.
     pub(super) fn watch_progress<M>(
         &mut self,
-        lanes: &Flow<M>,
+        lanes: &KeyedScheduler<M>,
         progress: ThroughputSample,
         workers: &Workers,
         clock: Clock,
@@ -100,21 +100,22 @@ impl Prefetch {
     }
 
     /// Returns the sequence after which the lookahead scan should start, or `None` if no scan is needed.
-    pub(super) fn lookahead_start<M>(&self, lanes: &Flow<M>, tick: Tick) -> Option<u64> {
+    pub(super) fn lookahead_start<M>(&self, lanes: &KeyedScheduler<M>, tick: Tick) -> Option<u64> {
         self.lookahead.lookahead_start(lanes, tick)
     }
 
     /// Records an event that the lookahead scan has found.
     pub(super) fn add_lookahead_entry<M>(
         &mut self,
-        lanes: &Flow<M>,
+        lanes: &KeyedScheduler<M>,
         lookahead_entry: LookaheadEntry,
         declared: &DeclarationState<M>,
     ) {
         let (sequence, time) = (lookahead_entry.sequence, lookahead_entry.committed.into());
         let (kind, tenant) = (&*lookahead_entry.kind, lookahead_entry.tenant.as_deref());
-        let event = EventFacts { sequence, kind, tenant, time, is_ignored: false, place: Place::Ahead };
-        let is_wanted = sequence > lanes.last_read() && declared.type_filter.classify(&event) == Verdict::Wanted;
+        let event = EventFacts { sequence, kind, tenant, time, is_ignored: false, place: RelativePosition::Ahead };
+        let is_wanted =
+            sequence > lanes.last_read() && declared.type_filter.classify(&event) == EventDisposition::Wanted;
         if is_wanted {
             self.mix.add(&lookahead_entry.kind, lookahead_entry.sequence, lanes.last_read());
         }
@@ -142,7 +143,7 @@ impl Prefetch {
     /// Runs a review if one is due. Returns whether it did.
     pub(super) fn review<M>(
         &mut self,
-        schedule: &mut Schedule<'_, M>,
+        schedule: &mut SchedulerView<'_, M>,
         admissions: &mut AdmissionController,
         workers: &Workers,
         declared: &DeclarationState<M>,
@@ -153,7 +154,7 @@ impl Prefetch {
         }
         let (visits, runs_low) = (self.lookahead.work(), schedule.waits_to_load());
         let mut review = Review { admissions, workers, declared, now, visits, runs_low };
-        let with_route = |queue: Queue| (review.route(&queue.kind), queue);
+        let with_route = |queue: QueueId| (review.route(&queue.kind), queue);
         let queues: Vec<_> = schedule.waiting_queues().into_iter().map(with_route).collect();
         let served: Vec<_> =
             queues.iter().filter_map(|(route, queue)| Some((queue, route.as_ref()?.handler_id))).collect();
@@ -161,7 +162,7 @@ impl Prefetch {
 
         let demand = review.demand(schedule, &served);
         if self.finds_event_to_let_pass(schedule, &mut review, &demand) && schedule.is_nearly_full() {
-            schedule.clear_the_way(now, self.max_moved_events);
+            schedule.spill_stream_lanes(now, self.max_moved_events);
         }
         for handler_id in review.admissions.need_probes().collect::<Vec<_>>() {
             let Some(admission) = review.admissions.get(handler_id) else { continue };
@@ -188,7 +189,7 @@ impl Prefetch {
     /// Returns whether an unread event is blocked by the events in memory, and should overtake them.
     fn finds_event_to_let_pass<M>(
         &mut self,
-        schedule: &Schedule<'_, M>,
+        schedule: &SchedulerView<'_, M>,
         review: &mut Review<'_, M>,
         demand: &Demand,
     ) -> bool {
@@ -210,7 +211,7 @@ impl Prefetch {
     /// Notes what has happened since the last review, and returns whether it is time for the next one.
     fn is_review_due<M>(
         &mut self,
-        schedule: &mut Schedule<'_, M>,
+        schedule: &mut SchedulerView<'_, M>,
         admissions: &AdmissionController,
         now: Time,
     ) -> bool {
@@ -251,7 +252,7 @@ impl<M> Review<'_, M> {
     ///
     /// A handler with `per` has enough tenants if one of them waits only for a worker, and most events in memory are
     /// for handlers without `per`. The events ahead are then an ordinary backlog, and not one tenant's backlog.
-    fn demand(&mut self, schedule: &Schedule<'_, M>, served: &[(&Queue, HandlerId)]) -> Demand {
+    fn demand(&mut self, schedule: &SchedulerView<'_, M>, served: &[(&QueueId, HandlerId)]) -> Demand {
         let has_per = |id| self.admissions.get(id).is_some_and(|admission| admission.quota().is_per_tenant);
         let mut with_per: Vec<_> = served.iter().copied().filter(|(_, id)| has_per(*id)).collect();
         let lanes: usize = with_per.iter().map(|(queue, _)| schedule.ready_lanes_in(queue)).sum();
@@ -259,12 +260,12 @@ impl<M> Review<'_, M> {
         with_per.retain(|&(queue, id)| {
             is_minority && schedule.tenants_in(queue).any(|of| self.is_open(id, queue, of, self.now))
         });
-        let handlers = |queues: &[(&Queue, HandlerId)]| queues.iter().map(|(_, id)| *id).collect();
+        let handlers = |queues: &[(&QueueId, HandlerId)]| queues.iter().map(|(_, id)| *id).collect();
         Demand { busy: handlers(served), have_enough_tenants: handlers(&with_per) }
     }
 
     /// Returns whether an event of a tenant could start by the time `by`, given a worker with capacity.
-    fn is_open(&mut self, id: HandlerId, queue: &Queue, tenant: &Tenant, by: Time) -> bool {
+    fn is_open(&mut self, id: HandlerId, queue: &QueueId, tenant: &Tenant, by: Time) -> bool {
         self.visits += 1;
         let attempt = Attempt::of(queue);
         let waits = self
@@ -282,7 +283,7 @@ impl<M> Review<'_, M> {
     /// Returns whether an event of this type and tenant would start soon, if it was in memory.
     fn would_start_soon(
         &mut self,
-        schedule: &Schedule<'_, M>,
+        schedule: &SchedulerView<'_, M>,
         kind: &Arc<str>,
         tenant: &Tenant,
         demand: &Demand,
@@ -301,7 +302,7 @@ impl<M> Review<'_, M> {
         let wants_tenants = admission.quota().is_per_tenant && !demand.have_enough_tenants.contains(&id);
         // Retries that wait for a circuit breaker to close do not keep their handler busy.
         let is_first = if self.declared.is_fair() || wants_tenants || admission.is_down_for(tenant) {
-            !schedule.is_waiting(&Queue { kind: kind.clone(), is_retry: false }, tenant)
+            !schedule.is_waiting(&QueueId { kind: kind.clone(), is_retry: false }, tenant)
         } else {
             is_idle()
         };
@@ -309,18 +310,18 @@ impl<M> Review<'_, M> {
     }
 
     /// Loads the next events of a queue into memory, which `queues` queues share.
-    fn load(&mut self, schedule: &mut Schedule<'_, M>, queue: &Queue, route: Option<&Route>, queues: usize) {
+    fn load(&mut self, schedule: &mut SchedulerView<'_, M>, queue: &QueueId, route: Option<&Route>, queues: usize) {
         let handler_id = route.map(|route| route.handler_id);
         let positions = self.positions_to_load(schedule, queue, handler_id, queues);
         let wanted = positions.len();
-        let missing = schedule.prepare(queue, positions, route.is_some_and(|route| route.must_store));
+        let missing = schedule.load_positions(queue, positions, route.is_some_and(|route| route.must_store));
         self.runs_low |= missing > 0 && missing * LOW_WATERMARK_DIVISOR >= wanted;
     }
 
     fn positions_to_load(
         &mut self,
-        schedule: &Schedule<'_, M>,
-        queue: &Queue,
+        schedule: &SchedulerView<'_, M>,
+        queue: &QueueId,
         handler_id: Option<HandlerId>,
         queues: usize,
     ) -> Vec<QueuePosition> {
@@ -359,10 +360,10 @@ fn opens_soon(
 mod tests {
     use super::super::request::WorkerRequest;
     use super::*;
-    use waljet_engine::rules::{Limits, Opened, Retries};
+    use waljet_engine::rules::{Opened, Retries, SchedulerLimits};
 
-    fn lanes() -> Flow<()> {
-        Flow::new(Opened::default(), Limits::new(usize::MAX, Retries::default()))
+    fn lanes() -> KeyedScheduler<()> {
+        KeyedScheduler::new(Opened::default(), SchedulerLimits::new(usize::MAX, Retries::default()))
     }
 
     /// Returns after how many ticks with a blocked reader the lookahead scan starts.

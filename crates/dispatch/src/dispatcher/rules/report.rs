@@ -1,6 +1,6 @@
 //! Builds the status that a dispatcher reports to operators. It only reads the state of the other components.
 
-use waljet_engine::database::{HandlerResults, OwnerStatus, Report};
+use waljet_engine::database::{HandlerResults, OwnerReport, OwnerStatus};
 
 use super::Dispatch;
 use super::clock::{Clock, Tick};
@@ -34,7 +34,7 @@ impl<M> Dispatch<M> {
             failed: counts.failed_tasks(),
             failures: counts.failures().clone(),
             results: results.flatten().collect(),
-            report: Report {
+            report: OwnerReport {
                 handlers: admissions.report(is_declared, *now),
                 awaits_workers,
                 fair: declared.is_fair(),
@@ -44,7 +44,7 @@ impl<M> Dispatch<M> {
                 runs_backfills: declared.subscription().has_record,
                 returning: counts.returning(*tick).map(str::to_owned),
                 is_move_limit_reached: counts.has_met_move_limit(*tick),
-                ..Report::default()
+                ..OwnerReport::default()
             },
             ..OwnerStatus::default()
         }

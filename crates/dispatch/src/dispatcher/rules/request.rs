@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use waljet_engine::database::TicketId;
-use waljet_engine::protocol::DEFAULT_SILENCE;
-use waljet_engine::rules::Failure;
+use waljet_engine::protocol::DEFAULT_SILENCE_TIMEOUT;
+use waljet_engine::rules::FailureKind;
 
 use super::handler::{Handlers, Label, RetryPolicy};
 
@@ -43,7 +43,7 @@ pub(crate) struct WorkerOptions {
 
 impl Default for WorkerOptions {
     fn default() -> Self {
-        Self { handlers: Vec::new().into(), max_silence: DEFAULT_SILENCE, is_fair: false, retry_policy: None }
+        Self { handlers: Vec::new().into(), max_silence: DEFAULT_SILENCE_TIMEOUT, is_fair: false, retry_policy: None }
     }
 }
 
@@ -104,7 +104,7 @@ pub(crate) enum TaskResponse {
     /// The worker says that it has committed.
     Done,
     /// The task has failed, for this reason.
-    Failed(Failure, String),
+    Failed(FailureKind, String),
     /// The worker removed the task from its queue without starting it, so its ticket can no longer be claimed.
     Returned,
     /// The task did not reach its worker, the response was lost, or a deployment killed the worker. This counts against
@@ -116,13 +116,13 @@ pub(crate) enum TaskResponse {
 
 impl TaskResponse {
     pub(super) fn timed_out(timeout: Duration) -> Self {
-        Self::Failed(Failure::TimedOut, format!("the handler did not finish within {timeout:?}"))
+        Self::Failed(FailureKind::TimedOut, format!("the handler did not finish within {timeout:?}"))
     }
 
     /// Returns for how long the handler wants no event at all, if it has asked for that.
     pub(super) fn pause(&self) -> Option<Duration> {
         match *self {
-            Self::Failed(Failure::RetryLater { after, pause: true }, _) => Some(after),
+            Self::Failed(FailureKind::RetryLater { after, pause: true }, _) => Some(after),
             _ => None,
         }
     }

@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::sync::Arc;
 
-use waljet_engine::rules::{Flow, Queue, Schedule, Time, Work};
+use waljet_engine::rules::{KeyedScheduler, QueueId, SchedulerView, Time, Work};
 
 use self::batching::Batching;
 use self::run_queue::{HandlerQueues, QueueSummary, RunQueue};
@@ -52,7 +52,7 @@ pub(super) struct Scheduler {
     /// One run queue for each set of worker pools that serves a type. If the pools are busy, its handlers are skipped.
     run_queues: BTreeMap<Arc<[PoolId]>, RunQueue>,
     /// The queues for which no worker has a handler.
-    unserved: BTreeSet<Queue>,
+    unserved: BTreeSet<QueueId>,
     wakeups: Wakeups,
 }
 
@@ -110,7 +110,7 @@ impl Scheduler {
     }
 
     /// Returns the queues that have to be [requeued](Scheduler::requeue) before the next event starts.
-    pub(super) fn take_outdated_queues<M>(&mut self, schedule: &mut Schedule<'_, M>) -> BTreeSet<Queue> {
+    pub(super) fn take_outdated_queues<M>(&mut self, schedule: &mut SchedulerView<'_, M>) -> BTreeSet<QueueId> {
         let mut queues = schedule.take_changed_queues();
         if !std::mem::replace(&mut self.knows_queues, true) {
             queues.extend(schedule.ready_queues());
@@ -119,12 +119,17 @@ impl Scheduler {
     }
 
     /// Returns the queues that have no handler, and forgets them until they are requeued.
-    pub(super) fn take_unserved_queues(&mut self) -> BTreeSet<Queue> {
+    pub(super) fn take_unserved_queues(&mut self) -> BTreeSet<QueueId> {
         take(&mut self.unserved)
     }
 
     /// Updates the position of a queue in its run queue. A queue that is paused or has no handler is left out.
-    pub(super) fn requeue<M>(&mut self, queue: Queue, schedule: &Schedule<'_, M>, context: &SchedulerContext<'_>) {
+    pub(super) fn requeue<M>(
+        &mut self,
+        queue: QueueId,
+        schedule: &SchedulerView<'_, M>,
+        context: &SchedulerContext<'_>,
+    ) {
         let lanes = schedule.ready_lanes_in(&queue);
         let Some(route) = context.workers.route(&queue.kind) else {
             return self.unserved.extend((lanes > 0).then_some(queue));
@@ -160,7 +165,7 @@ impl Scheduler {
     pub(super) fn start_next<M>(
         &mut self,
         round: &mut SchedulingRound,
-        schedule: &mut Schedule<'_, M>,
+        schedule: &mut SchedulerView<'_, M>,
         context: &mut SchedulerContext<'_>,
     ) -> Option<TaskStart<M>> {
         loop {
@@ -216,7 +221,7 @@ impl Scheduler {
     pub(super) fn can_check_later<M>(
         &self,
         ended: &[(WorkerTask, TaskResponse)],
-        lanes: &Flow<M>,
+        lanes: &KeyedScheduler<M>,
         workers: &Workers,
     ) -> bool {
         let is_open = |handler_id| {
@@ -234,7 +239,7 @@ impl Scheduler {
     }
 
     /// Returns the open queue that is served next.
-    fn next_queue(&self, round: &SchedulingRound) -> Option<&Queue> {
+    fn next_queue(&self, round: &SchedulingRound) -> Option<&QueueId> {
         let unfinished = self.run_queues.iter().filter(|(pools, _)| !round.finished.contains(*pools));
         unfinished.filter_map(|(_, run_queue)| run_queue.first()).min().map(|(_, queue)| queue)
     }

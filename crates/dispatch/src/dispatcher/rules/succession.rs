@@ -1,8 +1,8 @@
 //! The change of ownership: the steps of [`Dispatch`] for the handover, for long jobs, and for a graceful shutdown.
 
 use waljet_engine::database::{HandoverChange, JobChanges, JobTable};
-use waljet_engine::protocol::DEFAULT_SILENCE;
-use waljet_engine::rules::{Flow, Time};
+use waljet_engine::protocol::DEFAULT_SILENCE_TIMEOUT;
+use waljet_engine::rules::{KeyedScheduler, Time};
 
 use super::clock::Clock;
 use super::long_jobs::{LongJobOptions, RunningJobs};
@@ -76,7 +76,7 @@ impl<M> Dispatch<M> {
         for (task, rows, options) in self.tasks.long_jobs(&self.workers, self.clock) {
             // This process keeps reporting a blocked worker as alive. If its reports end, a co-located worker is gone,
             // too.
-            let max_silence = if stop == Stop::Alone { options.max_silence } else { DEFAULT_SILENCE };
+            let max_silence = if stop == Stop::Alone { options.max_silence } else { DEFAULT_SILENCE_TIMEOUT };
             self.job_writer.record(task.number, rows, &LongJobOptions { max_silence, ..options });
         }
     }
@@ -105,14 +105,14 @@ impl<M> Dispatch<M> {
     }
 
     /// Applies the table of jobs. With `None` the table is unusable, and all tasks have to end before the owner stops.
-    pub(crate) fn finish_job_sync(&mut self, lanes: &mut Flow<M>, table: Option<JobTable>) {
+    pub(crate) fn finish_job_sync(&mut self, lanes: &mut KeyedScheduler<M>, table: Option<JobTable>) {
         self.job_writer.finish_sync(table.as_ref());
         self.jobs.read(&table.unwrap_or_default().jobs, self.clock.tick);
         self.update_inherited_jobs(lanes);
     }
 
     /// Reserves the events of inherited jobs, and queues the jobs that have ended for a commit check.
-    pub(super) fn update_inherited_jobs(&mut self, lanes: &mut Flow<M>) {
+    pub(super) fn update_inherited_jobs(&mut self, lanes: &mut KeyedScheduler<M>) {
         if self.jobs.is_empty() {
             return;
         }

@@ -28,7 +28,7 @@ use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
-use waljet_engine::rules::{EventLocation, Flow, Retries, Time, Work};
+use waljet_engine::rules::{EventLocation, KeyedScheduler, Retries, Time, Work};
 
 pub(super) use self::outcome::{FailedEvent, FailureContext, TaskOutcome};
 use self::series::KeptRows;
@@ -357,7 +357,7 @@ impl Tasks {
     /// Returns the open tasks if the transactions of all other tasks have to be terminated.
     ///
     /// Terminating is necessary if a task was abandoned, since its transaction may lock an event that is being retried.
-    pub(super) fn tasks_to_spare<M>(&self, lanes: &Flow<M>) -> Option<Vec<u64>> {
+    pub(super) fn tasks_to_spare<M>(&self, lanes: &KeyedScheduler<M>) -> Option<Vec<u64>> {
         let matters = lanes.running() > 0 || lanes.has_stored();
         (self.has_given_up && matters).then(|| self.open.keys().copied().collect())
     }
@@ -387,7 +387,7 @@ impl Tasks {
 
     /// Panics unless the running events are exactly those of the tasks, plus `inherited` events of long jobs.
     #[cfg(any(test, feature = "fuzzing"))]
-    pub(super) fn check_invariants<M>(&self, lanes: &Flow<M>, inherited: usize) {
+    pub(super) fn check_invariants<M>(&self, lanes: &KeyedScheduler<M>, inherited: usize) {
         let mut keys = HashSet::new();
         for LaneRun { key, locations, .. } in self.all().flat_map(|task| &task.runs) {
             assert!(keys.insert(key), "lane {key} is in two tasks");
@@ -419,7 +419,7 @@ impl WorkerTask {
     }
 
     /// Returns whether a later event of one of the task's aggregates waits for the task's outcome.
-    pub(super) fn blocks_later_event<M>(&self, lanes: &Flow<M>) -> bool {
+    pub(super) fn blocks_later_event<M>(&self, lanes: &KeyedScheduler<M>) -> bool {
         self.runs.iter().any(|run| lanes.has_events_behind(&run.key, run.locations.len()))
     }
 

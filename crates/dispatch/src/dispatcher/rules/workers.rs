@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::sync::Arc;
 
-use waljet_engine::rules::Flow;
+use waljet_engine::rules::KeyedScheduler;
 
 pub(super) use self::pool::{AvailableWorker, Pool, PoolId};
 use self::pools::Pools;
@@ -205,7 +205,7 @@ impl Workers {
 
     /// Returns whether workers run, but none has a handler for a type, and its events should not wait in memory for
     /// one.
-    pub(super) fn is_unserved<M>(&self, kind: &Arc<str>, lanes: &Flow<M>, tick: Tick) -> bool {
+    pub(super) fn is_unserved<M>(&self, kind: &Arc<str>, lanes: &KeyedScheduler<M>, tick: Tick) -> bool {
         let has_waited = || tick - self.last_departure >= RESTART_GRACE_TICKS || lanes.is_full();
         // Without any worker, the stream is the better place to wait.
         self.route(kind).is_none() && has_waited() && self.any_runs()

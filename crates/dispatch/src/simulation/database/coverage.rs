@@ -6,7 +6,7 @@ use std::sync::Arc;
 use waljet_engine::database::{
     Backfill, BackfilledRows, CoverageChange, Declaration, SHELVED, Skip, Subscription, TypeRange, TypeState,
 };
-use waljet_engine::rules::{EventLocation, Record};
+use waljet_engine::rules::{EventLocation, RetryRecord};
 use waljet_event::matches_pattern;
 
 use super::super::stream::{SimMessage, SimStream};
@@ -122,7 +122,7 @@ impl SimDatabase {
                 for event in events {
                     self.last_row += 1;
                     self.index.insert((event.key.clone(), self.last_row));
-                    let (key, message, record) = (event.key, event.message, Record::default());
+                    let (key, message, record) = (event.key, event.message, RetryRecord::default());
                     let row = EventRow { key, message, record, due: None, dead: false, reason: None, told: epoch };
                     self.rows.insert(self.last_row, row);
                 }

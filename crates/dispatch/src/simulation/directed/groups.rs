@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use waljet_engine::rules::Failure;
+use waljet_engine::rules::FailureKind;
 
 use super::{Scene, events, failure, handler};
 use crate::dispatcher::rules::{
@@ -47,7 +47,7 @@ impl Scene {
 
 #[test]
 fn only_the_event_that_has_failed_comes_singly_and_that_was_no_attempt() {
-    for response in [failure(), TaskResponse::Failed(Failure::Rejected, "no".to_owned())] {
+    for response in [failure(), TaskResponse::Failed(FailureKind::Rejected, "no".to_owned())] {
         let mut scene = scene(1, 20);
         scene.publish_for_one_tenant([0, 1, 1, 1, 2]);
         let group = scene.next_task();
@@ -88,7 +88,7 @@ fn a_wish_for_a_later_try_holds_back_only_its_event_and_those_behind_it() {
         let mut scene = scene(1, 20);
         scene.publish_for_one_tenant([0, 0, 0, 1]);
         let group = scene.next_task();
-        let wish = Failure::RetryLater { after: Duration::from_secs(30), pause: false };
+        let wish = FailureKind::RetryLater { after: Duration::from_secs(30), pause: false };
         scene.fail_at(&group, before, TaskResponse::Failed(wish, "later".to_owned()));
         let mut others = scene.work(1).concat();
         others.sort_unstable();

@@ -1,6 +1,6 @@
 //! Tests long jobs during deployments, and workers that crash together with their dispatcher.
 
-use waljet_engine::rules::{Failure, OnDead};
+use waljet_engine::rules::{FailureKind, OnDead};
 
 use super::{Call, TimedService, handler, limited, ms, options, seconds};
 use crate::dispatcher::rules::{HandlerSpec, RetryPolicy, Stop, WorkerOptions};
@@ -13,7 +13,7 @@ fn shop() -> WorkerOptions {
 }
 
 /// Returns a service in which an export of aggregate 0 has started. The export takes a minute, and ends with `failure`.
-fn exporting(options: &WorkerOptions, mut failure: Option<Failure>) -> TimedService {
+fn exporting(options: &WorkerOptions, mut failure: Option<FailureKind>) -> TimedService {
     let provider =
         move |call: &Call| if call.message.kind == "export" { (seconds(60), failure.take()) } else { (ms(10), None) };
     let mut service = TimedService::new(options, provider);
@@ -81,13 +81,13 @@ fn a_long_job_outlives_several_dispatchers_and_delays_only_its_aggregate_and_its
 #[test]
 fn the_next_dispatcher_follows_the_answer_of_a_long_job() {
     for stop in STOPS {
-        let mut service = exporting(&shop(), Some(Failure::RetryLater { after: seconds(30), pause: true }));
+        let mut service = exporting(&shop(), Some(FailureKind::RetryLater { after: seconds(30), pause: true }));
         service.deploy(stop, &shop());
         service.publish("export", None, [1]);
         service.finish();
         assert!(service.exports()[1].at - service.exports()[0].at >= seconds(90), "{stop:?}");
 
-        let mut service = exporting(&shop(), Some(Failure::Event));
+        let mut service = exporting(&shop(), Some(FailureKind::Event));
         service.deploy(stop, &shop());
         service.finish();
         assert_eq!(service.exports().iter().map(|call| call.attempt).collect::<Vec<_>>(), [1, 2], "{stop:?}");
@@ -103,11 +103,11 @@ fn the_next_dispatcher_follows_backoff_and_on_dead_of_a_long_job() {
         ..handler("*")
     }]);
     for stop in STOPS {
-        let mut service = exporting(&options, Some(Failure::Event));
+        let mut service = exporting(&options, Some(FailureKind::Event));
         service.deploy(stop, &options);
         assert!(service.until(|service| service.exports().len() == 2) > seconds(88), "{stop:?}");
 
-        let mut service = exporting(&options, Some(Failure::Rejected));
+        let mut service = exporting(&options, Some(FailureKind::Rejected));
         service.deploy(stop, &options);
         service.publish("order", None, [0]);
         service.until(|service| service.database.effects == [(0, 2)]);

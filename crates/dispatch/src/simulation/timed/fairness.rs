@@ -1,6 +1,6 @@
 //! Tests fairness: one handler or tenant does not block another, and an ordinary backlog stays in the stream.
 
-use waljet_engine::rules::Failure;
+use waljet_engine::rules::FailureKind;
 
 use super::{Call, TimedService, handler, limited, ms, options, seconds};
 use crate::dispatcher::rules::{HandlerSpec, WorkerOptions};
@@ -11,14 +11,14 @@ const OTHER: usize = BACKLOG;
 
 #[test]
 fn a_backlog_of_one_handler_does_not_hold_back_another() {
-    let pause = Failure::RetryLater { after: seconds(600), pause: true };
+    let pause = FailureKind::RetryLater { after: seconds(600), pause: true };
     let cases = [
         ("slow", handler("mail"), (seconds(1), None)),
         ("stored first", HandlerSpec { timeout: seconds(60), ..handler("mail") }, (seconds(1), None)),
         ("with a rate", limited("mail", Some("10/s"), None, false), (ms(10), None)),
         ("with max_running", limited("mail", None, Some(1), false), (ms(100), None)),
         ("paused", handler("mail"), (ms(10), Some(pause))),
-        ("down", handler("mail"), (ms(10), Some(Failure::Event))),
+        ("down", handler("mail"), (ms(10), Some(FailureKind::Event))),
     ];
     for (name, mail, result) in cases {
         for aggregates in [10, BACKLOG] {
@@ -69,7 +69,7 @@ fn the_last_event_of_a_handler_is_found_although_its_aggregate_was_busy() {
 
 #[test]
 fn a_retry_does_not_wait_for_the_backlog() {
-    let later = Failure::RetryLater { after: seconds(5), pause: false };
+    let later = FailureKind::RetryLater { after: seconds(5), pause: false };
     let provider = move |call: &Call| (ms(10), (call.at < ms(3050)).then_some(later));
     let mut service = TimedService::new(&options(&[limited("mail", Some("10/s"), None, false)]), provider);
     service.publish("mail", None, 0..2000);

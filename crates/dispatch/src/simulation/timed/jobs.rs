@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use waljet_engine::rules::{Failure, OnDead};
+use waljet_engine::rules::{FailureKind, OnDead};
 
 use super::outages::{fails_if, is_down};
 use super::{Call, TimedService, handler, ms, options, seconds};
@@ -100,7 +100,7 @@ fn neither_the_probes_of_an_outage_nor_its_end_shorten_a_backoff() {
 
 #[test]
 fn the_time_of_retry_later_counts_instead_of_the_backoff() {
-    let mut failure = Some(Failure::RetryLater { after: seconds(2), pause: false });
+    let mut failure = Some(FailureKind::RetryLater { after: seconds(2), pause: false });
     let mut service = TimedService::new(&patient(), move |_| (ms(10), failure.take()));
     service.publish("job", None, [0]);
     assert!(service.finish() < seconds(5));

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use waljet_engine::database::Hindrance;
-use waljet_engine::rules::{Failure, Time};
+use waljet_engine::database::WaitReason;
+use waljet_engine::rules::{FailureKind, Time};
 
 use super::{Call, TimedService, handler, limited, ms, options, seconds};
 use crate::dispatcher::rules::{HandlerSpec, RetryPolicy, WorkerOptions};
@@ -12,7 +12,7 @@ fn aggregate(call: &Call) -> usize {
     call.message.event.unwrap().0
 }
 
-fn wait_reasons(service: &TimedService) -> Vec<Hindrance> {
+fn wait_reasons(service: &TimedService) -> Vec<WaitReason> {
     service.status().report.handlers.iter().filter_map(|handler| handler.hindrance).collect()
 }
 
@@ -21,7 +21,7 @@ fn a_rate_holds_for_all_workers_together_and_across_a_takeover() {
     let mut service = TimedService::new(&options(&[limited("mail", Some("10/s"), None, false)]), |_| (ms(50), None));
     service.publish("mail", None, 0..300);
     service.advance(seconds(10));
-    assert_eq!(wait_reasons(&service), [Hindrance::Limited]);
+    assert_eq!(wait_reasons(&service), [WaitReason::Limited]);
     service.kill_dispatcher();
     let took = seconds(10) + service.finish();
     assert!(took < seconds(33), "{took:?}");
@@ -107,7 +107,7 @@ fn a_batch_is_one_call_and_has_one_tenant_if_the_limits_count_for_each() {
 
 #[test]
 fn retry_later_is_no_attempt_and_its_time_survives_a_takeover_and_a_deployment() {
-    let later = Failure::RetryLater { after: seconds(5), pause: false };
+    let later = FailureKind::RetryLater { after: seconds(5), pause: false };
     let one_attempt = WorkerOptions { retry_policy: None, ..options(&[handler("mail")]) };
     let mut service = TimedService::new(&one_attempt, move |call| (ms(10), (call.at < seconds(20)).then_some(later)));
     service.database.attempts = 1;
@@ -124,7 +124,7 @@ fn retry_later_is_no_attempt_and_its_time_survives_a_takeover_and_a_deployment()
 #[test]
 fn retry_for_ends_a_handler_that_always_wants_a_later_try() {
     let retry_policy = Some(RetryPolicy { retry_for: Some(seconds(12)), attempts: u32::MAX });
-    let later = Failure::RetryLater { after: seconds(5), pause: false };
+    let later = FailureKind::RetryLater { after: seconds(5), pause: false };
     let short = WorkerOptions { retry_policy, ..options(&[handler("mail")]) };
     let mut service = TimedService::new(&short, move |_| (ms(10), Some(later)));
     service.publish("mail", None, [0]);
@@ -134,7 +134,7 @@ fn retry_for_ends_a_handler_that_always_wants_a_later_try() {
 
 #[test]
 fn a_pause_stops_its_handler_until_its_time_and_then_another_aggregate_goes_first() {
-    let pause = Failure::RetryLater { after: seconds(10), pause: true };
+    let pause = FailureKind::RetryLater { after: seconds(10), pause: true };
     let provider = move |call: &Call| (ms(10), (aggregate(call) == 500 && call.at < seconds(10)).then_some(pause));
     let mut service = TimedService::new(&options(&[handler("mail"), handler("other")]), provider);
     service.publish("mail", None, 0..1000);
@@ -143,7 +143,7 @@ fn a_pause_stops_its_handler_until_its_time_and_then_another_aggregate_goes_firs
     let calls = service.calls.len();
     service.publish("other", None, [1000]);
     service.advance(seconds(2));
-    assert_eq!(wait_reasons(&service), [Hindrance::Paused]);
+    assert_eq!(wait_reasons(&service), [WaitReason::Paused]);
     service.kill_dispatcher();
     service.advance(ms(7950));
     assert_eq!(service.calls[calls..].iter().map(aggregate).collect::<Vec<_>>(), [1000]);
@@ -153,7 +153,7 @@ fn a_pause_stops_its_handler_until_its_time_and_then_another_aggregate_goes_firs
 
 #[test]
 fn with_limits_for_each_tenant_a_pause_stops_only_its_tenant() {
-    let pause = Failure::RetryLater { after: seconds(60), pause: true };
+    let pause = FailureKind::RetryLater { after: seconds(60), pause: true };
     let provider = move |call: &Call| (ms(10), (aggregate(call) == 0).then_some(pause));
     let mut service = TimedService::new(&options(&[limited("mail", None, None, true)]), provider);
     service.publish("mail", Some(0), [0]);
@@ -168,7 +168,7 @@ fn with_limits_for_each_tenant_a_pause_stops_only_its_tenant() {
 
 #[test]
 fn an_operator_ends_the_pause_of_a_handler_with_any_pattern_that_shares_a_type_with_it() {
-    let pause = Failure::RetryLater { after: seconds(60), pause: true };
+    let pause = FailureKind::RetryLater { after: seconds(60), pause: true };
     let provider = move |call: &Call| (ms(10), (aggregate(call) == 0).then_some(pause));
     let mut service = TimedService::new(&options(&[handler("ma*")]), provider);
     service.publish("mail", None, [0]);
@@ -184,13 +184,13 @@ fn an_operator_ends_the_pause_of_a_handler_with_any_pattern_that_shares_a_type_w
 
 #[test]
 fn conflicts_are_no_attempts_and_lower_the_concurrency_until_the_events_get_through() {
-    let conflicts = |call: &Call| (ms(20), (call.running > 1).then_some(Failure::Conflict));
+    let conflicts = |call: &Call| (ms(20), (call.running > 1).then_some(FailureKind::Conflict));
     let mut service =
         TimedService::new(&WorkerOptions { retry_policy: None, ..options(&[handler("count")]) }, conflicts);
     service.database.attempts = 1;
     service.publish("count", None, 0..300);
     service.advance(seconds(2));
-    assert_eq!(wait_reasons(&service), [Hindrance::Conflicts]);
+    assert_eq!(wait_reasons(&service), [WaitReason::Conflicts]);
     service.finish();
     assert!(service.calls.len() < 600 && service.calls.iter().all(|call| call.attempt == 1), "{}", service.calls.len());
     service.advance(seconds(2));
@@ -211,8 +211,9 @@ fn the_limits_hold_whenever_dispatchers_die() {
         let options = WorkerOptions { is_fair: random.bool(), ..options(&[mail, handler("other")]) };
         let mut dice = random.fork();
         let provider = move |_: &Call| {
-            let later = Failure::RetryLater { after: ms(dice.u64(..3000)), pause: dice.u8(..4) == 0 };
-            let failure = [Failure::Event, Failure::Conflict, Failure::Server, later].get(dice.usize(..20)).copied();
+            let later = FailureKind::RetryLater { after: ms(dice.u64(..3000)), pause: dice.u8(..4) == 0 };
+            let failure =
+                [FailureKind::Event, FailureKind::Conflict, FailureKind::Server, later].get(dice.usize(..20)).copied();
             let max_duration = if dice.u8(..20) == 0 { 5000 } else { 100 };
             (ms(dice.u64(10..max_duration)), failure)
         };

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
 use fastrand::Rng;
-use waljet_engine::rules::{Failure, Time};
+use waljet_engine::rules::{FailureKind, Time};
 
 use super::outages::{fails_if, is_down};
 use super::{Call, TimedService, handler, limited, ms, options, seconds};
 use crate::dispatcher::rules::{HandlerSpec, RetryPolicy, WorkerOptions};
 use crate::simulation::{SeedReporter, seeds};
 
-const LATER: Option<Failure> = Some(Failure::RetryLater { after: Duration::from_secs(2), pause: false });
+const LATER: Option<FailureKind> = Some(FailureKind::RetryLater { after: Duration::from_secs(2), pause: false });
 
 #[test]
 fn a_tenant_whose_calls_fail_does_not_keep_the_others_waiting() {
@@ -60,7 +60,7 @@ fn a_wish_for_a_later_try_ends_an_outage_and_so_does_an_operator() {
 fn an_event_is_judged_by_its_own_handler_which_is_told_of_the_last_attempt() {
     let policy = |retry_for, attempts| Some(RetryPolicy { retry_for, attempts });
     let once = HandlerSpec { retry_policy: policy(None, 1), ..handler("sms") };
-    let mut service = TimedService::new(&options(&[handler("mail"), once]), |_| (ms(700), Some(Failure::Event)));
+    let mut service = TimedService::new(&options(&[handler("mail"), once]), |_| (ms(700), Some(FailureKind::Event)));
     service
         .start_worker(8, &WorkerOptions { retry_policy: policy(Some(seconds(3)), 99), ..options(&[handler("pay")]) });
     service.advance(seconds(3));
@@ -140,7 +140,7 @@ fn neither_a_second_worker_nor_a_new_one_adds_a_call_to_the_attempts_that_the_us
     for attempts in [1, 7] {
         let retry_policy = Some(RetryPolicy { retry_for: None, attempts });
         let options = options(&[HandlerSpec { retry_policy, ..handler("payment") }]);
-        let mut service = TimedService::new(&options, |_| (ms(10), Some(Failure::Event)));
+        let mut service = TimedService::new(&options, |_| (ms(10), Some(FailureKind::Event)));
         service.publish("payment", None, [0]);
         service.advance(seconds(2));
         service.start_worker(8, &options);

@@ -3,18 +3,18 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use waljet_engine::database::Hindrance;
-use waljet_engine::rules::Failure;
+use waljet_engine::database::WaitReason;
+use waljet_engine::rules::FailureKind;
 
 use super::{Call, TimedService, handler, ms, options, seconds};
 use crate::dispatcher::rules::{RetryPolicy, WorkerOptions};
 
-pub(super) fn fails_if(fails: bool) -> (Duration, Option<Failure>) {
-    (ms(10), fails.then_some(Failure::Event))
+pub(super) fn fails_if(fails: bool) -> (Duration, Option<FailureKind>) {
+    (ms(10), fails.then_some(FailureKind::Event))
 }
 
 pub(super) fn is_down(service: &TimedService) -> bool {
-    service.status().report.handlers.iter().any(|handler| handler.hindrance == Some(Hindrance::Down))
+    service.status().report.handlers.iter().any(|handler| handler.hindrance == Some(WaitReason::Down))
 }
 
 /// Returns a service whose only event has failed so often that its pauses take minutes.
@@ -83,7 +83,7 @@ fn a_handler_that_fails_at_each_first_attempt_is_not_down_for_long() {
 
 #[test]
 fn rejections_and_wishes_for_a_later_try_are_no_outage() {
-    for failure in [Failure::Rejected, Failure::RetryLater { after: seconds(60), pause: false }] {
+    for failure in [FailureKind::Rejected, FailureKind::RetryLater { after: seconds(60), pause: false }] {
         let mut service = TimedService::new(&options(&[handler("mail")]), move |_| (ms(10), Some(failure)));
         service.publish("mail", None, 0..100);
         service.advance(seconds(2));
@@ -137,7 +137,7 @@ fn an_operator_pauses_a_type_and_its_end_makes_failed_events_due() {
 
 #[test]
 fn workers_that_return_their_tasks_are_reported_until_one_runs() {
-    let no_database = |call: &Call| (ms(10), (call.at < seconds(30)).then_some(Failure::Worker));
+    let no_database = |call: &Call| (ms(10), (call.at < seconds(30)).then_some(FailureKind::Worker));
     let mut service = TimedService::new(&options(&[handler("mail")]), no_database);
     service.publish("mail", None, [0]);
     service.advance(seconds(20));

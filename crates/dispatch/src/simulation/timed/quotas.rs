@@ -1,6 +1,6 @@
 //! Tests that the used quotas of many tenants are cheap to store, and survive each takeover.
 
-use waljet_engine::rules::Failure;
+use waljet_engine::rules::FailureKind;
 
 use super::{Call, TimedService, handler, limited, ms, options, seconds};
 use crate::dispatcher::rules::{HandlerSpec, Quota, Stop, WorkerOptions};
@@ -73,7 +73,7 @@ fn each_tenant_gets_exactly_its_burst_whichever_dispatchers_follow_each_other() 
 
 #[test]
 fn the_pauses_of_many_tenants_outlast_a_crash_and_so_does_their_end() {
-    let pause = Some(Failure::RetryLater { after: seconds(600), pause: true });
+    let pause = Some(FailureKind::RetryLater { after: seconds(600), pause: true });
     let provider = move |call: &Call| (ms(10), pause.filter(|_| call.aggregates[0] < 40));
     let mut service = TimedService::new(&options(&[limited("mail", None, None, true)]), provider);
     publish_for(&mut service, 0..40);

@@ -1,7 +1,7 @@
 //! Tests limits that handlers share, bursts, and limits across releases.
 
 use waljet_engine::database::TypeState;
-use waljet_engine::rules::Failure;
+use waljet_engine::rules::FailureKind;
 
 use super::{Call, TimedService, handler, limited, ms, options, seconds};
 use crate::dispatcher::rules::{HandlerSpec, Quota};
@@ -51,8 +51,8 @@ fn a_shared_quota_outlasts_the_process_that_states_it_until_a_release_or_an_oper
 fn handlers_with_one_limit_share_a_pause_but_no_outage() {
     let handlers = ["news", "reset"].map(|kind| sharing(handler(kind)));
     let provider = |call: &Call| match call.aggregates[0] {
-        0..100 => (ms(10), Some(Failure::Event)),
-        100 if call.at < seconds(60) => (ms(10), Some(Failure::RetryLater { after: seconds(60), pause: true })),
+        0..100 => (ms(10), Some(FailureKind::Event)),
+        100 if call.at < seconds(60) => (ms(10), Some(FailureKind::RetryLater { after: seconds(60), pause: true })),
         _ => (ms(10), None),
     };
     let mut service = TimedService::new(&options(&handlers), provider);
@@ -84,7 +84,7 @@ fn a_burst_starts_at_once_after_a_quiet_time_but_not_after_a_restart() {
 
 #[test]
 fn a_handler_keeps_its_rate_its_pause_and_its_running_calls_when_a_release_changes_its_types() {
-    let pause = Some(Failure::RetryLater { after: seconds(60), pause: true });
+    let pause = Some(FailureKind::RetryLater { after: seconds(60), pause: true });
     let slow = Quota { rate: "1/m".parse().ok(), ..Quota::default() };
     let single = Quota { max_running: Some(1), ..Quota::default() };
     for (quota, result) in [(slow, (ms(10), None)), (Quota::default(), (ms(10), pause)), (single, (seconds(60), None))]

@@ -4,7 +4,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use waljet_event::{History, Lsn, OrderingKey, Position, Timestamp, headers};
 use waljet_pipeline::dead_letter::{DeadLetterRecord, HistoryEntry};
-use waljet_pipeline::{DeadLetter, DeadLetterState, OpenDeadLetter, Outcome, RawEvent};
+use waljet_pipeline::{DeadLetter, DeadLetterOutcome, DeadLetterState, OpenDeadLetter, RawEvent};
 
 /// The maximum number of characters of each field in a listing.
 const SHOWN: usize = 1024;
@@ -163,17 +163,17 @@ impl StoredDeadLetter {
     }
 
     /// Stores the result of a dead letter. `false` if that was done before.
-    pub(super) fn settle(&mut self, outcome: &Outcome, now: Timestamp) -> bool {
-        if matches!(outcome, Outcome::Refused { .. }) && (self.sent_after.is_none() || !self.open) {
+    pub(super) fn settle(&mut self, outcome: &DeadLetterOutcome, now: Timestamp) -> bool {
+        if matches!(outcome, DeadLetterOutcome::Refused { .. }) && (self.sent_after.is_none() || !self.open) {
             return false;
         }
         self.last_at = now.unix_micros();
         match outcome {
-            Outcome::Stored(sequence) => {
+            DeadLetterOutcome::Stored(sequence) => {
                 (self.state, self.open, self.sequence) = (DeadLetterState::Stored, false, *sequence);
             }
-            Outcome::Discarded => self.open &= self.state != DeadLetterState::Discarded,
-            Outcome::Refused { code, error } => {
+            DeadLetterOutcome::Discarded => self.open &= self.state != DeadLetterState::Discarded,
+            DeadLetterOutcome::Refused { code, error } => {
                 // A dead letter that an operator has discarded meanwhile stays discarded.
                 if self.state != DeadLetterState::Discarded {
                     self.state = DeadLetterState::Dead;
@@ -248,7 +248,7 @@ fn fields(event: RawEvent) -> [Option<Bytes>; 9] {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use waljet_pipeline::dead_letter::Change;
+    use waljet_pipeline::dead_letter::FieldChange;
 
     use super::*;
 
@@ -278,7 +278,7 @@ mod tests {
         };
         assert_eq!(read(200_000), record);
         assert_eq!(read(90_000), StoredDeadLetter { key: None, ..record.clone() });
-        let change = Change { field: "headers".into(), before: None, after: Some("y".repeat(100_000)) };
+        let change = FieldChange { field: "headers".into(), before: None, after: Some("y".repeat(100_000)) };
         record.history.push(HistoryEntry { by: "me".into(), changes: vec![change], ..HistoryEntry::default() });
         let json = record.to_json(150_000);
         let short: StoredDeadLetter = serde_json::from_slice(&json).expect("a record");

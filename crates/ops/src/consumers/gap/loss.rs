@@ -12,7 +12,7 @@ use waljet_jetstream::Gap;
 use waljet_job::halt;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::error::DEAD_LETTERS_MISSING;
-use waljet_pipeline::{DeadLetterState, IdDigest, Step};
+use waljet_pipeline::{AssemblerStep, DeadLetterState, IdDigest};
 use waljet_postgres::installation::Installation;
 use waljet_postgres::{RowTime, ScanOptions, ScannedRow, SqlSession, TableScan};
 use waljet_relay::dead_letters::RelayDeadLetters;
@@ -255,7 +255,7 @@ impl<'a> LossSearch<'a> {
                 return Err(halt(CONSUMER, what));
             }
             let mut take = |row: ScannedRow| {
-                if let (Step::Event(message), Some(created_at)) = (row.step, row.created_at) {
+                if let (AssemblerStep::Event(message), Some(created_at)) = (row.step, row.created_at) {
                     rows.push((IdDigest::of(&message.id), created_at));
                 }
                 Ok(())

@@ -3,7 +3,7 @@
 use tokio::sync::OnceCell;
 use waljet_config::Config;
 use waljet_deliver::error::TABLES;
-use waljet_deliver::{Mismatch, TargetRow, TargetStatus, Targets};
+use waljet_deliver::{Mismatch, TargetRow, TargetStatus, TargetStore};
 use waljet_fault::Remedy::StartDeliverer;
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, shell_operand};
@@ -29,7 +29,7 @@ struct Deliverer<'a> {
 
 /// Asks all targets.
 pub(super) async fn all(config: &Config, events: &[FoundEvent], depth: TraceDepth) -> Result<Reactions, Fault> {
-    let (targets, options) = (Targets::new(&config.relay.source.connect), &config.deliver.options);
+    let (targets, options) = (TargetStore::new(&config.relay.source.connect), &config.deliver.options);
     if !targets.is_installed().await? {
         return Ok(Vec::new());
     }

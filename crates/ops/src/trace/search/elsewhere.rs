@@ -12,7 +12,7 @@ use futures_util::future::{join, join_all};
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout};
 use waljet_config::Config;
-use waljet_deliver::Targets;
+use waljet_deliver::TargetStore;
 use waljet_event::Timestamp;
 use waljet_fault::{Fault, Hint, hint};
 use waljet_jetstream::error::{SILENCE_HINT, STREAM_MISSING};
@@ -51,7 +51,7 @@ struct OfStream {
 /// Adds the event with this id to the results. The request's timeout is the time left by the earlier searches.
 pub(super) async fn search(config: &Config, request: &SearchRequest, id: &str, results: &mut Results) {
     let own = &config.relay.stream.stream;
-    let targets = Targets::new(&config.relay.source.connect);
+    let targets = TargetStore::new(&config.relay.source.connect);
     let copy = timeout(GRACE_PERIOD, Box::pin(targets.kept_event(id)));
     let (OfConsumers { mut streams, kept }, copy) = join(ask_consumers(config, id, &mut results.warnings), copy).await;
     if copy.is_err() {

@@ -61,7 +61,7 @@ pub(super) async fn search(config: &Config, aggregate: &str, limit: usize) -> Wa
 /// keys.
 fn has_key(aggregate: &str) -> String {
     let (key, mut conditions) = ("split_part(key, chr(9), 1)", Vec::new());
-    for (kind, id) in pasted::readings(aggregate) {
+    for (kind, id) in pasted::interpretations(aggregate) {
         for id in pasted::spellings(id) {
             let names =
                 RowNames { aggregate_type: kind.map(str::to_owned), aggregate_id: Some(id), ..RowNames::default() };

@@ -1,6 +1,6 @@
 //! Tests of the assembler that need private access. The others are in `tests/simulations/transactions.rs`.
 
-use waljet_pgoutput::Value;
+use waljet_pgoutput::ColumnValue;
 
 use super::*;
 use crate::ColumnLayout;
@@ -29,7 +29,7 @@ fn begun(commit_lsn: u64, moves: Moves, columns: &[&str]) -> Assembler {
 }
 
 fn tuple(texts: &[&str]) -> Tuple {
-    texts.iter().map(|text| Value::Text(text.as_bytes())).collect()
+    texts.iter().map(|text| ColumnValue::Text(text.as_bytes())).collect()
 }
 
 fn row(xid: &str) -> Tuple {

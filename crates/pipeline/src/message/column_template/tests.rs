@@ -4,7 +4,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use serde_json::{Value as Json, json};
 use waljet_event::{History, Lsn, Position, Timestamp};
-use waljet_pgoutput::{Oid, Tuple, Value};
+use waljet_pgoutput::{ColumnValue, Oid, Tuple};
 
 use super::*;
 use crate::message::compose::{ComposeOutcome, Composer, SubjectBy};
@@ -62,7 +62,7 @@ impl TestRelay {
         let column = |(name, oid, _): (&str, u32, _)| ColumnLayout { name: name.into(), now: None, type_oid: Oid(oid) };
         let columns = all().map(column).collect();
         let layout = TableLayout { table: Oid(1), outbox: None, moves: Moves::Never, columns, unclear: Vec::new() };
-        let row: Tuple = all().map(|(_, _, value)| value.map_or(Value::Null, Value::Text)).collect();
+        let row: Tuple = all().map(|(_, _, value)| value.map_or(ColumnValue::Null, ColumnValue::Text)).collect();
         let origin = &self.0.origins[0];
         let (packed, error) = Mapping::new(origin, &layout)?.pack(origin, &row);
         error.map_or(Ok(packed), Err)

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use waljet_event::headers;
-use waljet_pgoutput::{Oid, Tuple, Value, Xid};
+use waljet_pgoutput::{ColumnValue, Oid, Tuple, Xid};
 
 use super::packed::{RowAge, shared};
 use super::template_values::{TemplateColumn, TemplateValues};
@@ -172,7 +172,7 @@ impl Mapping {
     pub(crate) fn has_id_of(&self, row: &Tuple, removed: &Tuple) -> Option<bool> {
         let FieldSource::Column(index, _) = self.id else { return None };
         let id = removed.get(index)?.as_bytes()?;
-        Some(row.get(index).and_then(Value::as_bytes) == Some(id))
+        Some(row.get(index).and_then(ColumnValue::as_bytes) == Some(id))
     }
 
     /// Returns who wrote a row that the transaction `xid` inserts.
@@ -223,8 +223,7 @@ impl Mapping {
         first = first.or(invalid);
         let context = origin.context_with(further);
         event.context = context.as_deref().map(Cow::Borrowed);
-        let in_text =
-            matches!(self.payload, FieldSource::Column(index, BYTEA) if matches!(row.get(index), Some(Value::Text(_))));
+        let in_text = matches!(self.payload, FieldSource::Column(index, BYTEA) if matches!(row.get(index), Some(ColumnValue::Text(_))));
         if let Some(text) = event.payload.as_ref().filter(|_| in_text) {
             match decode_hex(text) {
                 Some(bytes) => event.payload = Some(bytes.into()),
@@ -260,8 +259,8 @@ impl Mapping {
         match source {
             FieldSource::Constant(value) => Some(Cow::Borrowed(value.as_bytes())),
             FieldSource::Column(index, type_oid) => match row.get(*index) {
-                Some(Value::Text(bytes)) if *type_oid != BPCHAR => Some(Cow::Borrowed(bytes)),
-                Some(Value::Null) => None,
+                Some(ColumnValue::Text(bytes)) if *type_oid != BPCHAR => Some(Cow::Borrowed(bytes)),
+                Some(ColumnValue::Null) => None,
                 found => self.converted(found, *type_oid, name, first),
             },
         }
@@ -286,7 +285,7 @@ impl Mapping {
     #[cold]
     fn converted<'a>(
         &self,
-        found: Option<Value<'a>>,
+        found: Option<ColumnValue<'a>>,
         type_oid: Oid,
         name: &str,
         first: &mut Option<EventError>,
@@ -324,14 +323,14 @@ fn column_names(layout: &TableLayout) -> String {
 
 /// Returns the text of a column, or the bytes of a `bytea` that came in binary form; `None` for NULL.
 #[inline]
-fn value<'a>(found: Option<Value<'a>>, type_oid: Oid, name: &str) -> Result<Option<Cow<'a, [u8]>>, EventError> {
+fn value<'a>(found: Option<ColumnValue<'a>>, type_oid: Oid, name: &str) -> Result<Option<Cow<'a, [u8]>>, EventError> {
     match found {
-        Some(Value::Text(bytes)) => Ok(Some(bytes.into())),
-        Some(Value::Null) => Ok(None),
-        Some(Value::UnchangedToast) => Err(EventError::UnchangedToast(name.to_owned())),
+        Some(ColumnValue::Text(bytes)) => Ok(Some(bytes.into())),
+        Some(ColumnValue::Null) => Ok(None),
+        Some(ColumnValue::UnchangedToast) => Err(EventError::UnchangedToast(name.to_owned())),
         None => Err(EventError::Missing(name.to_owned())),
-        Some(Value::Binary(bytes)) if type_oid == BYTEA => Ok(Some(bytes.into())),
-        Some(Value::Binary(bytes)) => match binary::text(type_oid, bytes) {
+        Some(ColumnValue::Binary(bytes)) if type_oid == BYTEA => Ok(Some(bytes.into())),
+        Some(ColumnValue::Binary(bytes)) => match binary::text(type_oid, bytes) {
             Some(text) => Ok(Some(text)),
             None => Err(EventError::Binary(name.to_owned())),
         },

@@ -9,7 +9,7 @@ use fastrand::Rng;
 use tokio::time::{Instant, sleep};
 use waljet_event::{History, Lsn, Timestamp};
 use waljet_fault::{Code, Fault};
-use waljet_pgoutput::{Oid, Tuple, Value};
+use waljet_pgoutput::{ColumnValue, Oid, Tuple};
 use waljet_pipeline::poll::{
     LEASE, LeaseClaim, LeaseStore, POLLED, Range, Round, RoundRecording, RowPage, Section, StreamStateReader, Tables,
     Wanted,
@@ -175,7 +175,7 @@ pub(crate) fn layout() -> TableLayout {
 
 pub(crate) fn tuple(row: &OutboxRow) -> Tuple {
     let key = row.key.to_string();
-    Tuple::from_iter([&row.id, "order", &key, "created", "{}"].map(|text| Value::Text(text.as_bytes())))
+    Tuple::from_iter([&row.id, "order", &key, "created", "{}"].map(|text| ColumnValue::Text(text.as_bytes())))
 }
 
 impl Tables for Client {

@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
 use waljet_pipeline::Checkpoint;
 use waljet_pipeline::error::POLL_START;
-use waljet_pipeline::poll::{Lease, POLLED, Tables};
+use waljet_pipeline::poll::{LeaseStore, POLLED, Tables};
 
 use super::database::PolledDatabase;
 use super::replaced::{Succession, TableChange};

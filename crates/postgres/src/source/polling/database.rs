@@ -152,7 +152,7 @@ impl PolledDatabase {
         control.keep_open();
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).ok().map(|since| since.as_secs());
         self.source_state.send_modify(|source_state| {
-            (source_state.refreshed, source_state.refreshed_unix_seconds) = (Some(Instant::now()), now)
+            (source_state.refreshed, source_state.refreshed_unix_seconds) = (Some(Instant::now()), now);
         });
         Ok(rows)
     }

@@ -10,7 +10,7 @@ use waljet_event::{History, Lsn, Timestamp};
 use waljet_fault::Fault;
 use waljet_pgoutput::Oid;
 use waljet_pipeline::error::DATABASE_CHANGED;
-use waljet_pipeline::poll::{Claim, LEASE, Lease, POLLED, Round, never_started};
+use waljet_pipeline::poll::{LEASE, LeaseClaim, LeaseStore, POLLED, Round, never_started};
 use waljet_pipeline::{Checkpoint, Confirmed, StreamMark};
 
 use super::database::PolledDatabase;
@@ -124,13 +124,13 @@ impl PolledDatabase {
     }
 }
 
-impl Lease for PolledDatabase {
+impl LeaseStore for PolledDatabase {
     async fn load(&self) -> Result<Option<Checkpoint>, Fault> {
         let sql = format!("SELECT {CHECKPOINT} FROM waljet.checkpoint c WHERE slot = {}", self.name);
         self.own_rows("read the checkpoint", &sql).await?.first().map(checkpoint).transpose()
     }
 
-    async fn claim(&self) -> Result<Claim, Fault> {
+    async fn claim(&self) -> Result<LeaseClaim, Fault> {
         let (name, token, mine) = (&self.name, &self.token, self.is_mine());
         let wal = self.wal_functions().await?;
         let (position, timeline) = (wal.position(), wal.timeline());
@@ -171,7 +171,7 @@ impl Lease for PolledDatabase {
         self.renew().await?;
         let mut checkpoint = checkpoint(row)?;
         Box::pin(self.cover_tables(&mut checkpoint)).await?;
-        Ok(Claim {
+        Ok(LeaseClaim {
             history: History { system_id: parsed(row, "system_now")?, timeline: parsed(row, "timeline_now")? },
             wal_end: parsed(row, "wal_end")?,
             snapshot: parsed(row, "snapshot_now")?,

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use waljet_event::History;
 use waljet_fault::Fault;
 use waljet_pgoutput::Oid;
-use waljet_pipeline::poll::{Lease, POLLED, Page, Range, Record, Round, Section, Tables, Wanted};
+use waljet_pipeline::poll::{LeaseStore, POLLED, Range, Round, RoundRecording, RowPage, Section, Tables, Wanted};
 
 use super::database::{OpenTable, PolledDatabase};
 use super::lease::{ROUND, round};
@@ -78,7 +78,7 @@ impl PolledDatabase {
     /// snapshot. It gets its own transaction id and reads the end of the WAL after taking the snapshot, so it commits
     /// after every transaction in the snapshot. The earlier statements lock the tables, because a table that is
     /// rewritten after a snapshot appears empty in that snapshot.
-    fn record_sql(&self, history: History, after: &Round, when: Record, wal: WalFunctions) -> Vec<String> {
+    fn record_sql(&self, history: History, after: &Round, when: RoundRecording, wal: WalFunctions) -> Vec<String> {
         let mut statements = vec![format!("SELECT FROM {}", self.lock_rounds())];
         let (mut counts, mut same_tables, mut oids) = (String::new(), String::new(), Vec::new());
         for table in &self.state().tables {
@@ -106,7 +106,7 @@ impl PolledDatabase {
             timeline_now = wal.timeline(),
             position = wal.position(),
             last = after.end,
-            always = when == Record::Always,
+            always = when == RoundRecording::Always,
         ));
         statements
     }
@@ -128,7 +128,7 @@ impl Tables for PolledDatabase {
         Ok(self.finish(request, rows)?.iter().map(|row| text(row, "snapshot")).collect())
     }
 
-    async fn record(&self, history: History, after: &Round, when: Record) -> Result<Option<Round>, Fault> {
+    async fn record(&self, history: History, after: &Round, when: RoundRecording) -> Result<Option<Round>, Fault> {
         self.check_conditions().await?;
         Box::pin(self.stop_polling_replaced_tables()).await?;
         loop {
@@ -171,16 +171,16 @@ impl Tables for PolledDatabase {
         rows.iter().map(section).collect()
     }
 
-    async fn page(&self, range: Range<'_>, wanted: Wanted<'_>) -> Result<Page, Fault> {
+    async fn page(&self, range: Range<'_>, wanted: Wanted<'_>) -> Result<RowPage, Fault> {
         while let Some(table) = self.table(range.table) {
             let (request, context) = (self.request().await?, format!("read the new rows of {}", table.table.name));
             let rows = timeout(request.timeout, table.rows(&request.control, &context, range, wanted)).await;
             let rows = rows.unwrap_or_else(|_| Err(error::timed_out(&context, request.timeout)));
             match self.finish(request, rows)? {
-                Some(rows) => return Ok(Page { layout: Some(table.layout.clone()), rows }),
+                Some(rows) => return Ok(RowPage { layout: Some(table.layout.clone()), rows }),
                 None => self.read_layouts().await?,
             }
         }
-        Ok(Page::default())
+        Ok(RowPage::default())
     }
 }

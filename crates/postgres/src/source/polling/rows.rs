@@ -4,7 +4,7 @@ use futures_util::StreamExt;
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 use waljet_fault::Remedy::Init;
 use waljet_fault::{Fault, hint};
-use waljet_pgoutput::{Oid, Tuple, Value};
+use waljet_pgoutput::{ColumnValue, Oid, Tuple};
 use waljet_pipeline::ColumnLayout;
 use waljet_pipeline::poll::{Range, Section, Wanted};
 
@@ -184,6 +184,6 @@ impl OpenTable {
 }
 
 fn tuple(row: &SimpleQueryRow) -> Result<Tuple, Fault> {
-    let value = |index| Ok(row.try_get(index)?.map_or(Value::Null, |text| Value::Text(text.as_bytes())));
+    let value = |index| Ok(row.try_get(index)?.map_or(ColumnValue::Null, |text| ColumnValue::Text(text.as_bytes())));
     (0..row.len()).map(value).collect::<Result<_, tokio_postgres::Error>>().map_err(error::protocol)
 }

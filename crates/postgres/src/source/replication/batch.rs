@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use tokio::sync::Notify;
 use waljet_event::{Lsn, Timestamp};
-use waljet_pgoutput::Message;
+use waljet_pgoutput::PgOutputMessage;
 
 /// The memory that a frame needs besides its bytes.
 pub(crate) const FRAME_OVERHEAD: usize = 64;
@@ -27,7 +27,7 @@ impl FrameBatch {
             Received::Message { data, .. } if data.first() == Some(&b'B') => Some(data),
             _ => None,
         })?;
-        let Ok(Message::Begin(begin)) = Message::decode(begin.clone()) else { return None };
+        let Ok(PgOutputMessage::Begin(begin)) = PgOutputMessage::decode(begin.clone()) else { return None };
         Some(begin.commit_time)
     }
 }

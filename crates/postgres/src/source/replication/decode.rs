@@ -1,4 +1,4 @@
-//! Decodes `pgoutput` messages into the typed changes of a [`Source`](waljet_pipeline::Source).
+//! Decodes `pgoutput` messages into the typed changes of a [`Source`](waljet_pipeline::ChangeSource).
 //!
 //! Messages are decoded when the consumer takes them, not when they arrive. So the decoded values are still in the
 //! CPU's cache when they are used. Rows are slices of the received buffer.
@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use waljet_event::Lsn;
 use waljet_fault::Fault;
-use waljet_pgoutput::{BlockMessage, DecodeError, Insert, Message, OldTuple};
+use waljet_pgoutput::{BlockMessage, DecodeError, Insert, OldTuple, PgOutputMessage};
 use waljet_pipeline::error::UNDECODABLE;
 use waljet_pipeline::{Frame, SourceChange};
 
@@ -53,7 +53,7 @@ impl ChangeDecoder {
         }
         // The base type of a domain never changes, so a Type message holds even if its transaction is rolled back.
         if data.first() == Some(&b'Y')
-            && let Ok(BlockMessage::Change(_, Message::Type(message))) = BlockMessage::decode(data.clone())
+            && let Ok(BlockMessage::Change(_, PgOutputMessage::Type(message))) = BlockMessage::decode(data.clone())
         {
             self.domains.record(&message);
         }
@@ -68,9 +68,9 @@ impl ChangeDecoder {
     #[inline]
     pub(crate) fn decode(&mut self, wal_end: Lsn, data: Bytes) -> Option<Result<Frame, Fault>> {
         let size = data.len();
-        let change = match Message::decode(data) {
+        let change = match PgOutputMessage::decode(data) {
             // Nearly all messages are new rows. Returning this one directly saves a copy.
-            Ok(Message::Insert(Insert { relation, new })) => {
+            Ok(PgOutputMessage::Insert(Insert { relation, new })) => {
                 let change = SourceChange::Insert { table: relation, row: new };
                 return Some(Ok(Frame::Change { wal_end, size, change }));
             }
@@ -81,42 +81,42 @@ impl ChangeDecoder {
     }
 
     /// Converts all messages except new rows.
-    fn convert_message(&mut self, message: Message) -> Result<Option<SourceChange>, Fault> {
+    fn convert_message(&mut self, message: PgOutputMessage) -> Result<Option<SourceChange>, Fault> {
         Ok(Some(match message {
-            Message::Insert(insert) => SourceChange::Insert { table: insert.relation, row: insert.new },
-            Message::Begin(begin) => {
+            PgOutputMessage::Insert(insert) => SourceChange::Insert { table: insert.relation, row: insert.new },
+            PgOutputMessage::Begin(begin) => {
                 self.commit_lsn = begin.final_lsn;
                 if let Some(fallback) = self.fallback.as_mut().filter(|fallback| fallback.xid == begin.xid) {
                     fallback.lsn = begin.final_lsn;
                 }
                 SourceChange::Begin { commit_lsn: begin.final_lsn, commit_time: begin.commit_time, xid: begin.xid }
             }
-            Message::Commit(commit) => {
+            PgOutputMessage::Commit(commit) => {
                 self.returned = self.returned.max(commit.end_lsn);
                 SourceChange::Commit { commit_lsn: commit.commit_lsn, end_lsn: commit.end_lsn }
             }
-            Message::Relation(relation) => {
+            PgOutputMessage::Relation(relation) => {
                 if let Some(in_progress) = &mut self.in_progress {
                     in_progress.record_relation(&relation);
                 }
                 SourceChange::Layout(Box::new(self.domains.resolve(self.relations.layout(&relation, self.commit_lsn)?)))
             }
-            Message::Update(update) => SourceChange::Update { table: update.relation },
-            Message::Delete(delete) => {
+            PgOutputMessage::Update(update) => SourceChange::Update { table: update.relation },
+            PgOutputMessage::Delete(delete) => {
                 let (OldTuple::Key(key) | OldTuple::Full(key)) = delete.old;
                 SourceChange::Delete { table: delete.relation, key }
             }
-            Message::Truncate(truncate) => SourceChange::Truncate { tables: truncate.relations },
-            Message::Message(message) => SourceChange::Message {
+            PgOutputMessage::Truncate(truncate) => SourceChange::Truncate { tables: truncate.relations },
+            PgOutputMessage::Message(message) => SourceChange::Message {
                 transactional: message.transactional,
                 prefix: message.prefix,
                 content: message.content,
             },
-            Message::Type(message) => {
+            PgOutputMessage::Type(message) => {
                 self.domains.record(&message);
                 return Ok(None);
             }
-            Message::Origin(_) => return Ok(None),
+            PgOutputMessage::Origin(_) => return Ok(None),
         }))
     }
 }
@@ -133,7 +133,7 @@ fn undecodable(error: DecodeError) -> Fault {
 #[allow(clippy::unwrap_used, reason = "a missing value fails the test")]
 mod tests {
     use waljet_event::Timestamp;
-    use waljet_pgoutput::{Begin, Oid, Origin, Tuple, Value, Xid};
+    use waljet_pgoutput::{Begin, ColumnValue, Oid, ReplicationOrigin, Tuple, Xid};
 
     use super::*;
 
@@ -144,14 +144,14 @@ mod tests {
         }
     }
 
-    fn round_trip(message: &Message) -> Result<Option<SourceChange>, Fault> {
+    fn round_trip(message: &PgOutputMessage) -> Result<Option<SourceChange>, Fault> {
         decoded(message.to_bytes().unwrap())
     }
 
     #[test]
     fn a_row_is_a_slice_of_what_was_received() {
-        let new = Tuple::from_iter([Value::Text(b"1"), Value::Null]);
-        let data = Message::Insert(Insert { relation: Oid(7), new: new.clone() }).to_bytes().unwrap();
+        let new = Tuple::from_iter([ColumnValue::Text(b"1"), ColumnValue::Null]);
+        let data = PgOutputMessage::Insert(Insert { relation: Oid(7), new: new.clone() }).to_bytes().unwrap();
         let Some(SourceChange::Insert { table, row }) = decoded(data.clone()).unwrap() else {
             unreachable!("an insert")
         };
@@ -163,9 +163,9 @@ mod tests {
     fn what_says_nothing_of_rows_is_ignored_and_what_is_not_committed_is_refused() {
         let begin = Begin { final_lsn: Lsn(9), commit_time: Timestamp(3), xid: Xid(1) };
         let begun = SourceChange::Begin { commit_lsn: Lsn(9), commit_time: Timestamp(3), xid: Xid(1) };
-        assert_eq!(round_trip(&Message::Begin(begin)).unwrap(), Some(begun));
-        let origin = Origin { commit_lsn: Lsn(1), name: "other".into() };
-        assert_eq!(round_trip(&Message::Origin(origin)).unwrap(), None);
+        assert_eq!(round_trip(&PgOutputMessage::Begin(begin)).unwrap(), Some(begun));
+        let origin = ReplicationOrigin { commit_lsn: Lsn(1), name: "other".into() };
+        assert_eq!(round_trip(&PgOutputMessage::Origin(origin)).unwrap(), None);
         // A prepared transaction, which only version 3 sends.
         assert_eq!(decoded(Bytes::from_static(b"P")).unwrap_err().code, UNDECODABLE);
         assert_eq!(decoded(Bytes::from_static(b"?")).unwrap_err().code, UNDECODABLE);

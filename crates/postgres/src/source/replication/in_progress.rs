@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use waljet_event::Lsn;
-use waljet_pgoutput::{Begin, BlockMessage, Commit, DecodeError, Message, Oid, Relation, StreamMessage, Xid};
+use waljet_pgoutput::{Begin, BlockMessage, Commit, DecodeError, Oid, PgOutputMessage, Relation, StreamMessage, Xid};
 
 use crate::options::Messages;
 use crate::source::replication::batch::{FRAME_OVERHEAD, Received};
@@ -142,9 +142,9 @@ impl InProgress {
     pub(crate) fn record_relation(&mut self, relation: &Relation) {
         for transaction in self.open.values_mut() {
             if let Some(table) = transaction.tables.get(&relation.oid) {
-                let buffered = Message::decode(table.description.clone());
+                let buffered = PgOutputMessage::decode(table.description.clone());
                 transaction.is_outdated |=
-                    !matches!(buffered, Ok(Message::Relation(buffered)) if buffered == *relation);
+                    !matches!(buffered, Ok(PgOutputMessage::Relation(buffered)) if buffered == *relation);
             }
         }
     }
@@ -171,16 +171,19 @@ impl InProgress {
         let has_capacity = self.open.values().map(|open| open.bytes).sum::<usize>() + size <= MAX_KEPT;
         let transaction = self.open.entry(xid).or_default();
         match &message {
-            Message::Type(_) => {}
-            Message::Message(logical) if matches!(&self.messages, Messages::On(ours) if logical.prefix == *ours) => {
+            PgOutputMessage::Type(_) => {}
+            PgOutputMessage::Message(logical) if matches!(&self.messages, Messages::On(ours) if logical.prefix == *ours) =>
+            {
                 return Err("it has an event in a logical message");
             }
             // A logical message counts towards event positions, but does not identify its subtransaction.
-            Message::Message(_) => transaction.uncertainty = Some("it changes the outbox after a logical message"),
+            PgOutputMessage::Message(_) => {
+                transaction.uncertainty = Some("it changes the outbox after a logical message");
+            }
             change if transaction.is_unrelated(change) => transaction.unrelated += 1,
             _ if !has_capacity => return Err("it has too many changes of the outbox to keep them"),
             // After the commit, the server assumes that the table is known, also in other transactions.
-            Message::Relation(relation) => {
+            PgOutputMessage::Relation(relation) => {
                 let table =
                     StreamedTable { description: copy(&message)?, is_unrelated: relations.is_unrelated(relation) };
                 if transaction.tables.get(&relation.oid).is_none_or(|known| known.description != table.description) {
@@ -229,18 +232,18 @@ impl InProgress {
 
 impl StreamedTransaction {
     /// Returns whether a message changes only tables other than the outbox.
-    fn is_unrelated(&self, message: &Message) -> bool {
+    fn is_unrelated(&self, message: &PgOutputMessage) -> bool {
         let is_unrelated = |oid: &Oid| self.tables.get(oid).is_some_and(|table| table.is_unrelated);
         match message {
-            Message::Insert(insert) => is_unrelated(&insert.relation),
-            Message::Update(update) => is_unrelated(&update.relation),
-            Message::Delete(delete) => is_unrelated(&delete.relation),
-            Message::Truncate(truncate) => truncate.relations.iter().all(is_unrelated),
+            PgOutputMessage::Insert(insert) => is_unrelated(&insert.relation),
+            PgOutputMessage::Update(update) => is_unrelated(&update.relation),
+            PgOutputMessage::Delete(delete) => is_unrelated(&delete.relation),
+            PgOutputMessage::Truncate(truncate) => truncate.relations.iter().all(is_unrelated),
             _ => false,
         }
     }
 
-    fn buffer_outbox_change(&mut self, change: &Message) -> Result<(), FallbackReason> {
+    fn buffer_outbox_change(&mut self, change: &PgOutputMessage) -> Result<(), FallbackReason> {
         if let Some(reason) = self.uncertainty {
             return Err(reason);
         }
@@ -267,9 +270,10 @@ impl StreamedTransaction {
             return Err("one of its tables was altered meanwhile");
         }
         let commit_lsn = commit.commit_lsn;
-        let begin = Message::Begin(Begin { final_lsn: commit_lsn, commit_time: commit.commit_time, xid });
+        let begin = PgOutputMessage::Begin(Begin { final_lsn: commit_lsn, commit_time: commit.commit_time, xid });
         self.buffered.insert(0, Received::Message { wal_end: commit_lsn, data: copy(&begin)? });
-        self.buffered.push(Received::Message { wal_end: commit.end_lsn, data: copy(&Message::Commit(commit))? });
+        self.buffered
+            .push(Received::Message { wal_end: commit.end_lsn, data: copy(&PgOutputMessage::Commit(commit))? });
         if self.required_savepoints.is_empty() {
             return Ok(StreamingOutcome::Committed(self.buffered));
         }
@@ -281,7 +285,7 @@ impl StreamedTransaction {
 }
 
 /// Returns a message in protocol version 1, without spare capacity. A slice would keep its whole receive buffer alive.
-fn copy(message: &Message) -> Result<Bytes, FallbackReason> {
+fn copy(message: &PgOutputMessage) -> Result<Bytes, FallbackReason> {
     message.to_bytes().map(|data| Bytes::copy_from_slice(&data)).map_err(|_| "a message cannot be kept")
 }
 

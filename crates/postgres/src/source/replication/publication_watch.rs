@@ -21,7 +21,7 @@ use tokio::time::{self, sleep_until};
 use waljet_event::Lsn;
 use waljet_fault::{Action, Fault};
 use waljet_pipeline::error::PUBLICATION_CHANGED;
-use waljet_pipeline::{FailureLog, Horizon, Visible, next_beat};
+use waljet_pipeline::{FailureLog, SnapshotAtLsn, Visible, next_aligned_tick};
 
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::shared_connection::SharedControlConnection;
@@ -158,7 +158,7 @@ pub(crate) struct PublicationWatcher {
     pub(crate) verification: watch::Sender<VerificationStatus>,
     pub(crate) state: watch::Sender<SourceState>,
     pub(crate) wal_ends: watch::Sender<Lsn>,
-    pub(crate) snapshots: watch::Sender<Option<Horizon>>,
+    pub(crate) snapshots: watch::Sender<Option<SnapshotAtLsn>>,
     /// Ends the session, because new rows would overtake the skipped ones.
     pub(crate) end: mpsc::Sender<Fault>,
     /// Recent ends of the WAL with their times, at most one per second.
@@ -198,7 +198,7 @@ impl PublicationWatcher {
                                 self.verification.send_modify(|verification| verification.stopping = true);
                             }
                             self.state.send_modify(|state| state.control_fault = Some(fault.summary()));
-                            next_beat(self.options.watch_interval)
+                            next_aligned_tick(self.options.watch_interval)
                         }
                     }
                 }
@@ -264,7 +264,7 @@ impl PublicationWatcher {
             SampleComparison::Verified(to) => {
                 // No visible row was skipped. A standby is excluded, because it treats open transactions as visible.
                 if !standby {
-                    self.snapshots.send_replace(Some(Horizon { lsn: wal_end, visible }));
+                    self.snapshots.send_replace(Some(SnapshotAtLsn { lsn: wal_end, visible }));
                 }
                 self.verification
                     .send_if_modified(|verification| std::mem::replace(&mut verification.verified_lsn, to) != to);
@@ -303,7 +303,8 @@ impl PublicationWatcher {
         let soon =
             matches!(comparison, SampleComparison::Waiting | SampleComparison::Changed(..) | SampleComparison::Settled);
         // Poll less often while the WAL is idle.
-        let next_tick = next_beat(self.options.watch_interval * if self.unchanged_at.is_some() { 2 } else { 1 });
+        let next_tick =
+            next_aligned_tick(self.options.watch_interval * if self.unchanged_at.is_some() { 2 } else { 1 });
         Ok(if soon { next_tick.min(time::Instant::now() + RESAMPLE_DELAY) } else { next_tick })
     }
 }
@@ -367,7 +368,7 @@ pub(crate) async fn release_at_shutdown(
     let endpoint = control.endpoint.clone();
     let mut control = Some(control);
     loop {
-        sleep_until(next_beat(options.watch_interval)).await;
+        sleep_until(next_aligned_tick(options.watch_interval)).await;
         let is_responding = match &control {
             Some(control) => control.rows("check whether the server runs", "SELECT 1 AS one").await.is_ok(),
             None => false,

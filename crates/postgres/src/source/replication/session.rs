@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use waljet_event::Lsn;
 use waljet_fault::{Action, Fault};
-use waljet_pipeline::{Frame, Horizon, SourceChange};
+use waljet_pipeline::{Frame, SnapshotAtLsn, SourceChange};
 
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::dial::ServerSocket;
@@ -52,7 +52,7 @@ pub(crate) struct SessionStart {
 #[derive(Debug)]
 pub(crate) struct WatcherReports {
     /// The latest snapshot, with a position up to which the server is verified to have skipped no rows.
-    pub(crate) snapshots: watch::Receiver<Option<Horizon>>,
+    pub(crate) snapshots: watch::Receiver<Option<SnapshotAtLsn>>,
     /// A fault that must end the session.
     pub(crate) end: mpsc::Receiver<Fault>,
     /// The state of the slot.

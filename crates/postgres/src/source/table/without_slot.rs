@@ -2,8 +2,8 @@
 
 use waljet_event::Lsn;
 use waljet_fault::Fault;
-use waljet_pipeline::poll::Lease;
-use waljet_pipeline::recovery::Snapshot;
+use waljet_pipeline::poll::LeaseStore;
+use waljet_pipeline::recovery::TableSnapshot;
 use waljet_pipeline::{Confirmed, Identity, Visible};
 
 use super::{ReadPurpose, TableRows, TableSource, count, parts, stored_before};
@@ -21,9 +21,9 @@ impl TableSource {
     pub async fn without_slot(
         connect: &ConnectOptions,
         tables: &[TableRows],
-        lease: &impl Lease,
+        lease: &impl LeaseStore,
         server: &Identity,
-    ) -> Result<(Self, Snapshot), Fault> {
+    ) -> Result<(Self, TableSnapshot), Fault> {
         let control = ControlConnection::connect(connect).await?;
         let remaining = parts(&control, tables).await?;
         control.set(&[("statement_timeout", "0")]).await?;
@@ -37,7 +37,7 @@ impl TableSource {
         // This commit makes the snapshot durable. If the server has crashed in between, the next statement fails.
         lease.renew().await?;
         let role = connect.user().to_owned();
-        let about = Snapshot {
+        let about = TableSnapshot {
             at: Confirmed { history: server.history, lsn: at },
             visible: Visible { snapshot: parsed(&row, "snapshot")?, after: at },
             rows: count(&control, &remaining, &role, CATCH_UP).await?,

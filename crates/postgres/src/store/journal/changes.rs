@@ -3,22 +3,22 @@
 use std::ops::RangeInclusive;
 
 use serde_json::json;
-use waljet_pipeline::journal::{Change, Head, Page};
+use waljet_pipeline::journal::{Head, JournalChange, JournalPage};
 
 use super::{of_record, time};
 use crate::accepted_gaps::add_given_up;
 use crate::sql::{bytea, quote_literal};
 
 /// Returns the statements for the pages, and for the columns that exist in every schema version.
-pub(super) fn of_first_columns(slot: &str, change: &Change) -> Vec<String> {
+pub(super) fn of_first_columns(slot: &str, change: &JournalChange) -> Vec<String> {
     let set = |columns: String| update(slot, &columns);
-    let set_plan = |plan: &Option<Page>| {
+    let set_plan = |plan: &Option<JournalPage>| {
         set(format!("plan = {}", plan.as_ref().map_or_else(|| "NULL".to_owned(), |plan| bytea(&plan.to_plan()))))
     };
     let add_deleted = |ranges: &[_]| set(format!("deleted = deleted + {}", multirange(ranges)));
     let remove_pages = format!("DELETE FROM waljet.journal_page WHERE slot = {slot}");
     match change {
-        Change::Begin(head) => {
+        JournalChange::Begin(head) => {
             let Head { stream, created, history, floor, is_record_only, .. } = &**head;
             let quote = if *is_record_only { of_record } else { quote_literal };
             let (stream, created, history) = (quote(stream), quote(created), quote_literal(history));
@@ -29,8 +29,8 @@ pub(super) fn of_first_columns(slot: &str, change: &Change) -> Vec<String> {
             );
             vec![remove_pages, replace]
         }
-        Change::Plan(plan) => vec![set_plan(plan)],
-        Change::RaiseFloor(floor, below) => {
+        JournalChange::Plan(plan) => vec![set_plan(plan)],
+        JournalChange::RaiseFloor(floor, below) => {
             let above = format!("'{{[{floor},)}}'");
             let columns = format!(
                 "floor = {floor}, below_floor_at = {}, deleted = deleted * {above}, missing = missing * {above}",
@@ -38,9 +38,9 @@ pub(super) fn of_first_columns(slot: &str, change: &Change) -> Vec<String> {
             );
             vec![format!("{} AND floor < {floor}", set(columns))]
         }
-        Change::Deleted(ranges) => vec![add_deleted(ranges)],
-        Change::Copies(copies) => copies.values().map(|ranges| add_deleted(ranges)).collect(),
-        Change::GiveUp { gap, events, sequences } => {
+        JournalChange::Deleted(ranges) => vec![add_deleted(ranges)],
+        JournalChange::Copies(copies) => copies.values().map(|ranges| add_deleted(ranges)).collect(),
+        JournalChange::GiveUp { gap, events, sequences } => {
             let is_new = format!("given_up #>> '{{-1,gave_up}}' IS DISTINCT FROM {}", quote_literal(gap));
             let sum = format!("to_jsonb(coalesce((given_up #>> '{{-1,events}}')::bigint, 0) + {events})");
             vec![
@@ -49,26 +49,26 @@ pub(super) fn of_first_columns(slot: &str, change: &Change) -> Vec<String> {
                 add_deleted(sequences),
             ]
         }
-        Change::Compact(page) => vec![compact(slot, page)],
-        Change::Continue(created, refilled_to) => {
+        JournalChange::Compact(page) => vec![compact(slot, page)],
+        JournalChange::Continue(created, refilled_to) => {
             let created = quote_literal(created);
             vec![set(format!("stream_created = {created}, refilled_to = greatest(refilled_to, {refilled_to})"))]
         }
-        Change::CutAfter(last, plan) => {
+        JournalChange::CutAfter(last, plan) => {
             let cut = set(format!("deleted = deleted * '{{(,{last}]}}'"));
             vec![set_plan(plan), cut, format!("{remove_pages} AND last_sequence > {last}")]
         }
-        Change::Refilled { created, closed_gap } => vec![format!(
+        JournalChange::Refilled { created, closed_gap } => vec![format!(
             "UPDATE waljet.checkpoint SET stream_created = {}, gap = nullif(gap, {}) WHERE slot = {slot}",
             quote_literal(created),
             quote_literal(closed_gap.as_deref().unwrap_or_default())
         )],
-        Change::RecordOnly { stream, created, lost_from } => {
+        JournalChange::RecordOnly { stream, created, lost_from } => {
             let (stream, created, first) = (of_record(stream), of_record(created), lost_from.unwrap_or(0));
             let plan = if lost_from.is_some() { "plan" } else { "NULL" };
             vec![set(format!("stream = {stream}, stream_created = {created}, refilled_to = {first}, plan = {plan}"))]
         }
-        Change::Republished { mark, closed_gap, .. } => {
+        JournalChange::Republished { mark, closed_gap, .. } => {
             let event = mark.event.map_or_else(|| "NULL".to_owned(), |event| quote_literal(&event.to_string()));
             let checkpoint = format!(
                 "UPDATE waljet.checkpoint SET stream_created = {}, stream_sequence = {}, stream_event = {event}, \
@@ -79,42 +79,48 @@ pub(super) fn of_first_columns(slot: &str, change: &Change) -> Vec<String> {
             );
             vec![set("refilled_to = 0, plan = NULL".to_owned()), checkpoint]
         }
-        Change::Holes(..) | Change::Settings(_) | Change::IdRules(_) | Change::RowsGone(_) | Change::Boundary(_) => {
-            Vec::new()
-        }
+        JournalChange::Holes(..)
+        | JournalChange::Settings(_)
+        | JournalChange::IdRules(_)
+        | JournalChange::RowsGone(_)
+        | JournalChange::Boundary(_) => Vec::new(),
     }
 }
 
 /// Returns the statements for the columns that schema version 5 added.
-pub(super) fn of_later_columns(slot: &str, change: &Change) -> Vec<String> {
+pub(super) fn of_later_columns(slot: &str, change: &JournalChange) -> Vec<String> {
     let set = |columns: String| vec![update(slot, &columns)];
     match change {
-        Change::Copies(copies) => copies.iter().map(|(replay, ranges)| add_copies(slot, replay, ranges)).collect(),
-        Change::Holes(servers, holes) => {
+        JournalChange::Copies(copies) => {
+            copies.iter().map(|(replay, ranges)| add_copies(slot, replay, ranges)).collect()
+        }
+        JournalChange::Holes(servers, holes) => {
             set(format!("servers = {}, holes = {}", quote_literal(servers), multirange(holes)))
         }
-        Change::RecordOnly { .. } => set("holes = '{}'".to_owned()),
-        Change::Republished { servers, .. } => set(format!("servers = {}", quote_literal(servers))),
-        Change::GiveUp { .. } => set("holes = holes - deleted".to_owned()),
-        Change::Settings(settings) => set(format!("stream_settings = {}", quote_literal(&json!(settings).to_string()))),
-        Change::IdRules(rules) => set(format!("id_rules = {}", quote_literal(&json!(rules).to_string()))),
-        Change::RowsGone(range) => {
+        JournalChange::RecordOnly { .. } => set("holes = '{}'".to_owned()),
+        JournalChange::Republished { servers, .. } => set(format!("servers = {}", quote_literal(servers))),
+        JournalChange::GiveUp { .. } => set("holes = holes - deleted".to_owned()),
+        JournalChange::Settings(settings) => {
+            set(format!("stream_settings = {}", quote_literal(&json!(settings).to_string())))
+        }
+        JournalChange::IdRules(rules) => set(format!("id_rules = {}", quote_literal(&json!(rules).to_string()))),
+        JournalChange::RowsGone(range) => {
             let (first, last) = (range.start(), range.end());
             let moved = update(slot, &format!("settled_to = {last}"));
             vec![format!("{moved} AND settled_to + 1 BETWEEN {first} AND {last}")]
         }
-        Change::Boundary(Some(boundary)) => {
+        JournalChange::Boundary(Some(boundary)) => {
             let (json, last) = (quote_literal(&boundary.to_json()), boundary.settled_to);
             set(format!("boundary = {json}, settled_to = greatest(settled_to, {last})"))
         }
-        Change::Boundary(None) => set("boundary = NULL, settled_to = 0".to_owned()),
+        JournalChange::Boundary(None) => set("boundary = NULL, settled_to = 0".to_owned()),
         // A reader that is just before the copies below the floor has missed no event.
-        Change::RaiseFloor(..) => {
+        JournalChange::RaiseFloor(..) => {
             let all = "SELECT range_agg(one) FROM jsonb_each_text(copies), unnest(value::int8multirange) one";
             let first = format!("SELECT lower(run) FROM unnest(({all})) run WHERE run @> floor - 1");
             vec![keep_copies(slot, &format!("int8range(coalesce(({first}), floor), NULL)"))]
         }
-        Change::CutAfter(last, _) => vec![keep_copies(slot, &format!("int8range(NULL, {last}, '(]')"))],
+        JournalChange::CutAfter(last, _) => vec![keep_copies(slot, &format!("int8range(NULL, {last}, '(]')"))],
         _ => Vec::new(),
     }
 }
@@ -147,7 +153,7 @@ fn keep_copies(slot: &str, range: &str) -> String {
 
 /// Returns the statement that merges a range of pages into the last of them. It changes nothing if the last page has
 /// been deleted or replaced meanwhile.
-fn compact(slot: &str, page: &Page) -> String {
+fn compact(slot: &str, page: &JournalPage) -> String {
     let (first, last) = (page.first(), page.last());
     let [oldest_row_at, stored_at] = [page.oldest_row_at, page.stored_at].map(time);
     format!(

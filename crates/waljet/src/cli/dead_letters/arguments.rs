@@ -190,16 +190,16 @@ impl List {
 }
 
 impl SelectionArgs {
-    pub(super) fn selection(&self, only_dead: bool) -> Result<dead_letters::Selection, Failure> {
+    pub(super) fn selection(&self, only_dead: bool) -> Result<dead_letters::DeadLetterSelection, Failure> {
         let filter = Filter { only_dead, ..self.like.filter(self.code.as_ref()) };
         if !self.numbers.is_empty() {
-            return Ok(dead_letters::Selection::Exactly(self.numbers.clone(), filter));
+            return Ok(dead_letters::DeadLetterSelection::Exactly(self.numbers.clone(), filter));
         }
         if !self.all && filter == Filter::default() {
             let hint = "specify their numbers, select them with a filter such as --code or --type, or add --all";
             return Err(Failure::usage([halt(DEAD_LETTER, "no dead letters are selected").hint(hint)]));
         }
-        Ok(dead_letters::Selection::Matching(filter, effect(self.yes)))
+        Ok(dead_letters::DeadLetterSelection::Matching(filter, effect(self.yes)))
     }
 }
 

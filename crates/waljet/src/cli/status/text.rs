@@ -3,11 +3,11 @@
 use waljet_fault::Hint;
 use waljet_job::units::human_bytes;
 use waljet_ops::counted;
-use waljet_ops::overview::{Condition, Part, Problem};
+use waljet_ops::overview::{Condition, Problem, SystemPart};
 use waljet_ops::running_relay::{
     Checkpoint, Consumer, DeadLetters, RelayDetails, Retries, RunningRelay, SinkEnd, Slot,
 };
-use waljet_ops::status::{Answer, Status, StreamState};
+use waljet_ops::status::{StatusReport, StatusResponse, StreamSummary};
 use waljet_pipeline::error::SLOT_ACTIVE;
 
 use crate::render::{Style, command, labelled_lines, printed, value_text};
@@ -16,7 +16,7 @@ type StatusLine = (&'static str, String);
 
 const UNREADABLE: &str = "does not exist, or cannot be read";
 
-pub(super) fn text(status: &Status, style: Style) -> String {
+pub(super) fn text(status: &StatusReport, style: Style) -> String {
     let problem = |problem: &Problem| {
         let title = if problem.condition == Condition::Stuck { "STUCK" } else { "attention" };
         let errors =
@@ -27,23 +27,24 @@ pub(super) fn text(status: &Status, style: Style) -> String {
             .collect::<Vec<StatusLine>>()
     };
     // A gap at the relay causes most other problems and must be repaired first, so the relay's problems come first.
-    let (of_relay, others): (Vec<_>, Vec<_>) = status.problems.iter().partition(|problem| problem.part == Part::Relay);
+    let (of_relay, others): (Vec<_>, Vec<_>) =
+        status.problems.iter().partition(|problem| problem.part == SystemPart::Relay);
     let mut rows: Vec<StatusLine> = of_relay.into_iter().flat_map(problem).collect();
     let mut of_others: Vec<StatusLine> = others.into_iter().flat_map(problem).collect();
     // If the relay is not ready, the reason is also printed before the problems of other components.
-    if !matches!(&status.answer, Answer::Relay(relay) if !relay.ready) {
+    if !matches!(&status.answer, StatusResponse::Relay(relay) if !relay.ready) {
         rows.append(&mut of_others);
     }
     rows.push(("from", status.from.clone()));
     rows.extend((status.ready == Some(false)).then(|| ("ready", "no".to_owned())));
     match &status.answer {
-        Answer::Relay(relay) => {
+        StatusResponse::Relay(relay) => {
             rows.extend(readiness(relay));
             rows.append(&mut of_others);
             rows.extend(relay.details.consumers.iter().map(consumer));
             rows.extend(details(&relay.details));
         }
-        Answer::Polled { checkpoint: polled, stream: state, .. } => {
+        StatusResponse::Polled { checkpoint: polled, stream: state, .. } => {
             let who = polled.as_ref().map(|polled| if polled.owned { "a" } else { "no" });
             let lease = who.map(|who| format!(", {who} relay has the lease")).unwrap_or_default();
             let (store, confirmed_lsn) =
@@ -53,7 +54,7 @@ pub(super) fn text(status: &Status, style: Style) -> String {
             rows.extend(polled.as_ref().and_then(|polled| polled.gap.clone()).map(|gap| ("gap", gap)));
             rows.extend(stream(state.as_ref()));
         }
-        Answer::Replicated { slot: state, stream: stream_state } => {
+        StatusResponse::Replicated { slot: state, stream: stream_state } => {
             // A running relay sends the same JSON.
             rows.push(slot(serde_json::from_value(serde_json::json!(state)).ok().as_ref()));
             rows.extend(stream(stream_state.as_ref()));
@@ -62,8 +63,10 @@ pub(super) fn text(status: &Status, style: Style) -> String {
     rows.extend(status.given_up.iter().map(|gap| ("given up", format!("{}: {gap}", gap.who()))));
     rows.extend(status.remarks.iter().map(|remark| ("remark", printed(remark))));
     let paint = |line: &str| match &status.answer {
-        Answer::Relay(relay) if line.starts_with("ready ") && !relay.ready => style.red(line) + "\n",
-        Answer::Relay(_) if line.starts_with("ready ") && status.problems.is_empty() => style.green(line) + "\n",
+        StatusResponse::Relay(relay) if line.starts_with("ready ") && !relay.ready => style.red(line) + "\n",
+        StatusResponse::Relay(_) if line.starts_with("ready ") && status.problems.is_empty() => {
+            style.green(line) + "\n"
+        }
         _ if line.starts_with("STUCK ") => style.red(line) + "\n",
         _ => format!("{line}\n"),
     };
@@ -201,7 +204,7 @@ fn slot(slot: Option<&Slot>) -> StatusLine {
     ("slot", format!("{}, {reader}, confirmed {confirmed}, WAL kept {kept} ({safe}), wal_status {status}", slot.name))
 }
 
-fn stream(stream: Option<&StreamState>) -> Vec<StatusLine> {
+fn stream(stream: Option<&StreamSummary>) -> Vec<StatusLine> {
     let Some(stream) = stream else { return vec![("stream", UNREADABLE.to_owned())] };
     vec![
         ("nats", format!("server {} {}", stream.server, stream.server_version)),
@@ -237,8 +240,8 @@ mod tests {
             "nats": { "server": "n1", "server_version": "2.12.0", "stream": "OUTBOX" },
         });
         let status_of = |json: &serde_json::Value| {
-            let answer = Answer::Relay(Box::new(RunningRelay::parse(&json.to_string()).unwrap()));
-            Status::of_relay("the relay at 127.0.0.1:9464".to_owned(), answer, Vec::new())
+            let answer = StatusResponse::Relay(Box::new(RunningRelay::parse(&json.to_string()).unwrap()));
+            StatusReport::of_relay("the relay at 127.0.0.1:9464".to_owned(), answer, Vec::new())
         };
         let status = status_of(&json);
         let expected = "\
@@ -294,15 +297,16 @@ slot          does not exist, or cannot be read
             wal_status,
             ..SlotState::default()
         };
-        let stream = StreamState {
+        let stream = StreamSummary {
             name: "OUTBOX".into(),
             last_sequence: 5,
             last_position: Some("7:1:0/10:0".into()),
             server: "n1".into(),
             server_version: "2.12.0".into(),
         };
-        let answer = Answer::Replicated { slot: Some(Box::new(slot)), stream: Some(stream) };
-        let status = Status::of_relay("the servers, since admin.listen is \"off\"".to_owned(), answer, Vec::new());
+        let answer = StatusResponse::Replicated { slot: Some(Box::new(slot)), stream: Some(stream) };
+        let status =
+            StatusReport::of_relay("the servers, since admin.listen is \"off\"".to_owned(), answer, Vec::new());
         let expected = "\
 from        the servers, since admin.listen is \"off\"
 slot        waljet, nobody reads it, confirmed 0/10, WAL kept 4.0 KiB (no limit), wal_status reserved

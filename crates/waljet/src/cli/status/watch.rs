@@ -9,11 +9,11 @@ use serde_json::json;
 use waljet_config::Config;
 use waljet_job::units::{format_duration, human_bytes};
 use waljet_job::{Exit, Failure, Shutdown};
-use waljet_ops::Outcome;
+use waljet_ops::OperationOutcome;
 use waljet_ops::consumers::GivenUp;
-use waljet_ops::overview::{Part, Problem};
+use waljet_ops::overview::{Problem, SystemPart};
 use waljet_ops::running_relay::RunningRelay;
-use waljet_ops::status::{Answer, Status, relay_status, status};
+use waljet_ops::status::{StatusReport, StatusResponse, relay_status, status};
 
 use super::text;
 use crate::render::{Style, fault_text, print_data, value_text};
@@ -57,11 +57,13 @@ pub(super) async fn watch(config: &Config, args: &super::StatusArgs, mut shutdow
             // The state of consumers and webhooks needs new server connections, so it is refreshed less often.
             let is_full_refresh = others.as_ref().is_none_or(|(at, ..)| at.elapsed() >= SERVER_POLL_INTERVAL);
             let read = if is_full_refresh { status(config) } else { relay_status(config) };
-            let Outcome { report: mut status, faults, .. } = read.await?;
+            let OperationOutcome { report: mut status, faults, .. } = read.await?;
             match &others {
                 Some((_, problems, given_up)) if !is_full_refresh => {
-                    status.problems.retain(|problem| problem.part == Part::Relay);
-                    status.problems.extend(problems.iter().filter(|problem| problem.part != Part::Relay).cloned());
+                    status.problems.retain(|problem| problem.part == SystemPart::Relay);
+                    status
+                        .problems
+                        .extend(problems.iter().filter(|problem| problem.part != SystemPart::Relay).cloned());
                     status.given_up.clone_from(given_up);
                 }
                 _ => others = Some((Instant::now(), status.problems.clone(), status.given_up.clone())),
@@ -102,8 +104,8 @@ pub(super) async fn watch(config: &Config, args: &super::StatusArgs, mut shutdow
 }
 
 /// Returns how many events the running relay has published or found already in the stream; `None` if no relay runs.
-fn settled(status: &Status) -> Option<u64> {
-    let Answer::Relay(relay) = &status.answer else { return None };
+fn settled(status: &StatusReport) -> Option<u64> {
+    let StatusResponse::Relay(relay) = &status.answer else { return None };
     Some(relay.details.events.settled())
 }
 
@@ -114,9 +116,9 @@ fn rate(before: Option<(u64, Instant)>, now: Option<(u64, Instant)>) -> Option<f
 }
 
 /// Formats a summary of one line.
-fn line(status: &Status, rate: Option<f64>) -> String {
-    let (Answer::Relay(relay), Some(settled)) = (&status.answer, settled(status)) else {
-        let gap = status.problems.iter().find(|problem| problem.part == Part::Relay);
+fn line(status: &StatusReport, rate: Option<f64>) -> String {
+    let (StatusResponse::Relay(relay), Some(settled)) = (&status.answer, settled(status)) else {
+        let gap = status.problems.iter().find(|problem| problem.part == SystemPart::Relay);
         return format!(
             "no relay: from {}{}",
             status.from,
@@ -151,10 +153,13 @@ mod tests {
         });
         let expected =
             "not ready, lag 2.0 KiB and 3.2 s, in flight 7, settled 6, 2 a second: sink: no stream [stream-missing]";
-        let from = |answer| Status::of_relay("the servers".to_owned(), answer, Vec::new());
-        let status = from(Answer::Relay(Box::new(RunningRelay::parse(&status.to_string()).unwrap())));
+        let from = |answer| StatusReport::of_relay("the servers".to_owned(), answer, Vec::new());
+        let status = from(StatusResponse::Relay(Box::new(RunningRelay::parse(&status.to_string()).unwrap())));
         assert_eq!(line(&status, Some(2.0)), expected);
-        assert_eq!(line(&from(Answer::Replicated { slot: None, stream: None }), None), "no relay: from the servers");
+        assert_eq!(
+            line(&from(StatusResponse::Replicated { slot: None, stream: None }), None),
+            "no relay: from the servers"
+        );
     }
 
     #[test]

@@ -4,8 +4,8 @@ use waljet_fault::shell_option;
 use waljet_ops::HOW_TO_ASK;
 use waljet_ops::timers::Timer;
 use waljet_ops::trace::{
-    Effects, Letter, ListedTimer, Listing, Names, PassedOver, RelayAnswer, ReplayedCopy, Searched, State, Summary,
-    Trace,
+    Effects, EventListing, EventNames, EventState, Letter, ListedTimer, PassedOver, RelayResponse, ReplayedCopy,
+    Searched, Summary, Trace,
 };
 
 use crate::render::{command, labelled_lines, printed, value_text};
@@ -28,7 +28,7 @@ pub(super) fn of_event(trace: &Trace) -> String {
     rows.extend(timer.iter().flat_map(of_timer));
     if let Some(name) = &event.other_stream {
         rows.push(("from", format!("another service, through stream {name}")));
-    } else if event.state != State::Scheduled {
+    } else if event.state != EventState::Scheduled {
         rows.push(("table", row));
     }
     if let Some(sequence) = stream.sequence {
@@ -44,15 +44,15 @@ pub(super) fn of_event(trace: &Trace) -> String {
     rows.extend(of_effects(&event.effects));
     rows.extend(unread.iter().chain(warnings).map(|why| ("attention", printed(why))));
     rows.extend(searched.as_ref().map(search_extent));
-    rows.extend((event.state == State::Unknown).then(search_hint));
+    rows.extend((event.state == EventState::Unknown).then(search_hint));
     labelled_lines(rows)
 }
 
 /// Formats a paragraph for each event and timer of an aggregate, followed by one about the search.
-pub(super) fn of_aggregate(aggregate: &str, listing: &Listing) -> String {
-    let Listing { events, timers, relay, searched, unread, warnings } = listing;
+pub(super) fn of_aggregate(aggregate: &str, listing: &EventListing) -> String {
+    let EventListing { events, timers, relay, searched, unread, warnings } = listing;
     // An id without a type may match several aggregates, so name the aggregate if it differs from the query.
-    let title = |names: &Names| {
+    let title = |names: &EventNames| {
         let other = names.aggregate.as_ref().filter(|own| *own != aggregate).map(|own| format!(" of {own}"));
         format!("{}{}, id {}", value_text(&names.event_type), other.unwrap_or_default(), names.id)
     };
@@ -60,7 +60,7 @@ pub(super) fn of_aggregate(aggregate: &str, listing: &Listing) -> String {
     let mut rows = Rows::new();
     for event in events {
         rows.push(("event", format!("{}, at {}", title(&event.names), value_text(&event.at))));
-        rows.extend((event.state != State::Stored).then(|| state(event)));
+        rows.extend((event.state != EventState::Stored).then(|| state(event)));
         rows.extend(event.dead_letter.iter().flat_map(of_letter));
         rows.extend(of_effects(&event.effects));
         rows.push(blank_line());
@@ -87,7 +87,7 @@ fn search_hint() -> (&'static str, String) {
     ("hint", format!("{HOW_TO_ASK}; the events of a type: {}", command("tail --type TYPE")))
 }
 
-fn type_and_owner(Names { event_type, aggregate, tenant_id, .. }: &Names) -> String {
+fn type_and_owner(EventNames { event_type, aggregate, tenant_id, .. }: &EventNames) -> String {
     let owners =
         [aggregate.as_ref().map(|own| format!("of {own}")), tenant_id.as_ref().map(|own| format!("tenant {own}"))];
     [event_type.clone()].into_iter().chain(owners).flatten().collect::<Vec<_>>().join(", ")
@@ -110,7 +110,7 @@ fn of_letter(Letter { letter, state, reason, error }: &Letter) -> Rows {
     vec![("dead letter", what), ("hint", command(format!("dead-letters show {letter}")))]
 }
 
-fn of_relay(RelayAnswer { reason, readiness, .. }: &RelayAnswer) -> Rows {
+fn of_relay(RelayResponse { reason, readiness, .. }: &RelayResponse) -> Rows {
     let summary = match readiness {
         Some(readiness) if readiness.ready => "ready: the event will be published soon".to_owned(),
         _ => format!("not ready: {}", reason.as_deref().unwrap_or("no reason was reported")),

@@ -14,7 +14,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use waljet_engine::rules::{Queue, QueuePosition, Tenant, Time};
+use waljet_engine::rules::{QueueId, QueuePosition, Tenant, Time};
 
 /// The breaker opens when the first attempt has failed for this many aggregates in a row.
 const FAILURE_THRESHOLD: usize = 10;
@@ -51,7 +51,7 @@ pub(crate) struct CircuitBreaker {
     next_probe: Time,
     has_running_probe: bool,
     /// The lane that was chosen for the next probe.
-    pub(crate) candidate: Option<(Queue, QueuePosition)>,
+    pub(crate) candidate: Option<(QueueId, QueuePosition)>,
 }
 
 impl CircuitBreaker {

@@ -6,8 +6,8 @@ use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
-use waljet_engine::database::{HandlerReport, Hindrance};
-use waljet_engine::rules::{Queue, QueuePosition, Tenant, Time};
+use waljet_engine::database::{HandlerReport, WaitReason};
+use waljet_engine::rules::{QueueId, QueuePosition, Tenant, Time};
 
 use super::super::handler::{HandlerId, Label, Quota, stable_hash};
 use super::IDLE_HANDLER_TTL;
@@ -39,7 +39,7 @@ pub(crate) enum Attempt {
 }
 
 impl Attempt {
-    pub(crate) fn of(queue: &Queue) -> Self {
+    pub(crate) fn of(queue: &QueueId) -> Self {
         if queue.is_retry { Self::Retry } else { Self::First }
     }
 }
@@ -160,7 +160,7 @@ impl HandlerAdmission {
     }
 
     /// Returns a value that is lowest for the handler and the queue which should be served next.
-    pub(crate) fn rank(&self, queue: &Queue) -> Rank {
+    pub(crate) fn rank(&self, queue: &QueueId) -> Rank {
         Rank {
             running: self.running,
             last_task: self.last_task,
@@ -193,13 +193,13 @@ impl HandlerAdmission {
     }
 
     /// Returns the lanes of a queue that were chosen for the next probes.
-    pub(crate) fn probe_lanes<'a>(&'a self, queue: &'a Queue) -> impl Iterator<Item = &'a QueuePosition> {
+    pub(crate) fn probe_lanes<'a>(&'a self, queue: &'a QueueId) -> impl Iterator<Item = &'a QueuePosition> {
         let chosen = self.open_breakers().filter_map(|breaker| breaker.candidate.as_ref());
         chosen.filter(move |(its_queue, _)| its_queue == queue).map(|(_, position)| position)
     }
 
     /// Sets the lane for the next half-open probe of the circuit breaker that applies to a tenant.
-    pub(super) fn set_probe_lane(&mut self, tenant: &Tenant, lane: Option<(Queue, QueuePosition)>) {
+    pub(super) fn set_probe_lane(&mut self, tenant: &Tenant, lane: Option<(QueueId, QueuePosition)>) {
         if let Some(breaker) = self.open_breaker_mut(self.counter_of(tenant)) {
             breaker.candidate = lane;
         }
@@ -346,20 +346,20 @@ impl HandlerAdmission {
 /// Status reports and the handover to the next owner.
 impl HandlerAdmission {
     /// Returns why the handler's events wait although a worker could take them.
-    pub(super) fn wait_reason(&self, limit: Option<&Limit>, now: Time) -> Option<Hindrance> {
+    pub(super) fn wait_reason(&self, limit: Option<&Limit>, now: Time) -> Option<WaitReason> {
         if self.open_breakers().next().is_some() {
-            Some(Hindrance::Down)
+            Some(WaitReason::Down)
         } else if limit.is_some_and(|limit| limit.is_paused(now)) {
-            Some(Hindrance::Paused)
+            Some(WaitReason::Paused)
         } else if self.contention.is_active() {
-            Some(Hindrance::Conflicts)
+            Some(WaitReason::Conflicts)
         } else {
-            self.is_limited(now).then_some(Hindrance::Limited)
+            self.is_limited(now).then_some(WaitReason::Limited)
         }
     }
 
     /// Describes the handler, with those of its patterns that `is_declared` accepts.
-    pub(super) fn report(&self, hindrance: Option<Hindrance>, is_declared: impl Fn(&str) -> bool) -> HandlerReport {
+    pub(super) fn report(&self, hindrance: Option<WaitReason>, is_declared: impl Fn(&str) -> bool) -> HandlerReport {
         HandlerReport {
             types: self.types.iter().filter(|pattern| is_declared(pattern)).cloned().collect(),
             rate: self.quota.rate.map(String::from),

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use waljet_engine::database::{Backfill, CoverageChange, Subscription};
-use waljet_engine::rules::Flow;
+use waljet_engine::rules::KeyedScheduler;
 
 use super::super::clock::{Clock, Tick};
 use super::type_filter::{BackfillBarrier, TypeFilter};
@@ -96,7 +96,7 @@ impl<M> Backfills<M> {
     /// Applies a new subscription before the type filter does. Returns the barriers that the filter has to enforce.
     pub(super) fn follow(
         &mut self,
-        lanes: &Flow<M>,
+        lanes: &KeyedScheduler<M>,
         type_filter: &TypeFilter<M>,
         new: &Arc<Subscription>,
         tick: Tick,
@@ -149,7 +149,7 @@ impl<M> Backfills<M> {
     }
 
     /// Tells the keyed scheduler about the events that were stored, and lets the position reach the boundaries.
-    pub(in super::super) fn update_lanes(&mut self, lanes: &mut Flow<M>, clock: Clock) {
+    pub(in super::super) fn update_lanes(&mut self, lanes: &mut KeyedScheduler<M>, clock: Clock) {
         for key in std::mem::take(&mut self.to_adopt) {
             let keys = if lanes.adopt(&key) { &mut self.adopted } else { &mut self.to_adopt };
             keys.insert(key);
@@ -157,14 +157,14 @@ impl<M> Backfills<M> {
         // A paused type, or an event that fails, would keep the position where it is.
         let is_behind = self.boundaries.values().min().is_some_and(|boundary| lanes.done_to().sequence < *boundary);
         if is_behind && clock.tick >= self.began + POSITION_WAIT_TICKS {
-            lanes.schedule().clear_the_way(clock.now, usize::MAX);
+            lanes.schedule().spill_stream_lanes(clock.now, usize::MAX);
         }
     }
 
     /// Returns the next database change. The caller then passes in the new declaration.
     pub(super) fn next_change(
         &mut self,
-        lanes: &Flow<M>,
+        lanes: &KeyedScheduler<M>,
         unserved: &[String],
         tick: Tick,
     ) -> Option<CoverageChange<M>> {
@@ -199,7 +199,7 @@ impl<M> Backfills<M> {
     }
 
     /// The types of one release start together, so that their events keep their order.
-    fn start(&self, lanes: &Flow<M>) -> Option<CoverageChange<M>> {
+    fn start(&self, lanes: &KeyedScheduler<M>) -> Option<CoverageChange<M>> {
         let boundary = self.boundaries.values().min().filter(|boundary| lanes.done_to().sequence >= **boundary)?;
         let mut started = Subscription::clone(&self.subscription);
         for state in &mut started.types {
@@ -219,7 +219,7 @@ impl<M> Backfills<M> {
         }
     }
 
-    fn store_batch(&mut self, lanes: &Flow<M>) -> Option<CoverageChange<M>> {
+    fn store_batch(&mut self, lanes: &KeyedScheduler<M>) -> Option<CoverageChange<M>> {
         let is_outdated = self.all().ne(&self.batch.as_ref()?.old);
         self.adopted.retain(|key| !self.is_urgent && lanes.is_working_on(key));
         let has_capacity = self.adopted.len() + self.to_adopt.len() < MAX_AGGREGATES;

@@ -11,7 +11,7 @@
 use std::sync::Arc;
 
 use waljet_engine::database::{BackfilledRows, SHELVED, Subscription};
-use waljet_engine::rules::Flow;
+use waljet_engine::rules::KeyedScheduler;
 
 use super::super::clock::Tick;
 use super::super::workers::Workers;
@@ -32,14 +32,20 @@ pub(in super::super) struct Shelf {
 
 impl Shelf {
     /// Starts with all patterns if any row is shelved: a new owner does not know which types the previous one shelved.
-    pub(super) fn inherit<M>(lanes: &Flow<M>, subscription: &Subscription) -> Self {
+    pub(super) fn inherit<M>(lanes: &KeyedScheduler<M>, subscription: &Subscription) -> Self {
         let is_used = subscription.has_record && lanes.stored_keys().any(|key| key.ends_with(SHELVED));
         let shelved: Vec<_> = subscription.patterns().filter(|_| is_used).cloned().collect();
         Self { unserved: shelved.clone(), shelved, ..Self::default() }
     }
 
     /// Finds the types without a handler. A restart of workers changes nothing.
-    pub(super) fn review<M>(&mut self, lanes: &Flow<M>, subscription: &Subscription, workers: &Workers, tick: Tick) {
+    pub(super) fn review<M>(
+        &mut self,
+        lanes: &KeyedScheduler<M>,
+        subscription: &Subscription,
+        workers: &Workers,
+        tick: Tick,
+    ) {
         let is_unserved = |pattern: &String| {
             let kind = Arc::from(pattern.as_str());
             workers.is_unserved(&kind, lanes, tick) || self.unserved.contains(pattern) && workers.route(&kind).is_none()
@@ -66,7 +72,7 @@ impl Shelf {
 
     /// Accepts the keys whose rows were changed. The database changes a limited number of rows per statement, so the
     /// statement is repeated until it changes none.
-    pub(super) fn finish<M>(&mut self, lanes: &mut Flow<M>, moved_keys: &[Arc<str>], tick: Tick) {
+    pub(super) fn finish<M>(&mut self, lanes: &mut KeyedScheduler<M>, moved_keys: &[Arc<str>], tick: Tick) {
         let Some(asked) = self.asked.take() else { return };
         if moved_keys.is_empty() {
             (self.shelved, self.next_sweep) = (asked, tick + SWEEP_INTERVAL_TICKS);

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use waljet_engine::database::Skip;
-use waljet_engine::rules::Flow;
+use waljet_engine::rules::KeyedScheduler;
 use waljet_event::matches_pattern;
 
 #[derive(Debug)]
@@ -26,7 +26,7 @@ impl Skips {
 
     /// Applies the skips of the declaration. Until a skip is finished, each call also discards covered events that were
     /// running at the previous call and have failed since.
-    pub(super) fn follow<M>(&mut self, lanes: &mut Flow<M>, all: Vec<Skip>) {
+    pub(super) fn follow<M>(&mut self, lanes: &mut KeyedScheduler<M>, all: Vec<Skip>) {
         for skip in &all {
             if self.all.iter().all(|known| known.skip_id != skip.skip_id) {
                 self.late.insert(skip.skip_id);
@@ -45,7 +45,7 @@ impl Skips {
     }
 
     /// Acknowledges the last skip, once all pending writes of events to the database have completed.
-    pub(super) fn confirm<M>(&mut self, lanes: &Flow<M>) {
+    pub(super) fn confirm<M>(&mut self, lanes: &KeyedScheduler<M>) {
         if self.followed < last_of(&self.all) && !lanes.is_storing() {
             self.followed = last_of(&self.all);
         }

@@ -12,8 +12,8 @@
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
-use waljet_engine::database::{CommitTime, EventFacts, Place, Subscription, TypeRange, Verdict};
-use waljet_engine::rules::{Arrived, Flow, Read};
+use waljet_engine::database::{CommitTime, EventDisposition, EventFacts, RelativePosition, Subscription, TypeRange};
+use waljet_engine::rules::{Arrived, KeyedScheduler, Read};
 use waljet_event::matches_pattern;
 
 use super::super::patterns::PatternIndex;
@@ -82,9 +82,9 @@ impl<M> TypeFilter<M> {
         &self.subscription
     }
 
-    pub(in super::super) fn classify(&self, event: &EventFacts<'_>) -> Verdict<'_> {
+    pub(in super::super) fn classify(&self, event: &EventFacts<'_>) -> EventDisposition<'_> {
         let matching = || self.index.matching(event.kind).map(|index| &self.subscription.types[*index]);
-        self.subscription.verdict_among(matching, event)
+        self.subscription.disposition_among(matching, event)
     }
 
     pub(super) fn has_type_for(&self, kind: &str) -> bool {
@@ -104,7 +104,7 @@ impl<M> TypeFilter<M> {
     }
 
     /// Returns a sequence up to which no event waits here, or is still to be read.
-    pub(super) fn decided_to(&self, lanes: &Flow<M>) -> u64 {
+    pub(super) fn decided_to(&self, lanes: &KeyedScheduler<M>) -> u64 {
         let waiting = self.held.events.iter().chain(&self.undecided.events);
         waiting.map(|(arrived, _)| arrived.position.sequence.saturating_sub(1)).fold(lanes.last_read(), u64::min)
     }
@@ -122,16 +122,21 @@ impl<M> TypeFilter<M> {
     }
 
     /// Returns whether events behind a barrier may be the reason that nothing more is read.
-    pub(super) fn is_barrier_blocking_reads(&self, lanes: &Flow<M>) -> bool {
+    pub(super) fn is_barrier_blocking_reads(&self, lanes: &KeyedScheduler<M>) -> bool {
         self.held.is_full() || (lanes.is_full() && self.has_blocked_events())
     }
 
     /// Returns whether the types have to be read at once.
-    pub(super) fn is_urgent(&self, lanes: &Flow<M>) -> bool {
+    pub(super) fn is_urgent(&self, lanes: &KeyedScheduler<M>) -> bool {
         self.delays_an_event || self.undecided.is_full() || (lanes.is_full() && !self.undecided.events.is_empty())
     }
 
-    pub(in super::super) fn read(&mut self, lanes: &mut Flow<M>, arrived: Arrived<M>, committed: CommitTime) -> Read {
+    pub(in super::super) fn read(
+        &mut self,
+        lanes: &mut KeyedScheduler<M>,
+        arrived: Arrived<M>,
+        committed: CommitTime,
+    ) -> Read {
         let read = lanes.admit(&arrived);
         if read == Read::New {
             self.enqueue_or_buffer(lanes, arrived, committed);
@@ -147,7 +152,7 @@ impl<M> TypeFilter<M> {
     /// Applies the subscription that was read. Returns the patterns that were added too late for a filtered event.
     pub(super) fn apply_subscription(
         &mut self,
-        lanes: &mut Flow<M>,
+        lanes: &mut KeyedScheduler<M>,
         subscription: Arc<Subscription>,
         barriers: Vec<BackfillBarrier>,
     ) -> BTreeSet<String> {
@@ -160,9 +165,9 @@ impl<M> TypeFilter<M> {
             self.enqueue_or_buffer(lanes, arrived, committed);
         }
         for (index, (arrived, committed)) in undecided.events.into_iter().enumerate() {
-            let event = EventFacts::of(&arrived, committed, Place::Ahead);
+            let event = EventFacts::of(&arrived, committed, RelativePosition::Ahead);
             let decision = self.classify(&event);
-            let is_unwanted = !matches!(decision, Verdict::Wanted | Verdict::Skipped(_));
+            let is_unwanted = !matches!(decision, EventDisposition::Wanted | EventDisposition::Skipped(_));
             if index >= asked || !is_unwanted || self.is_held(&event, decision) {
                 self.enqueue_or_buffer(lanes, arrived, committed);
                 continue;
@@ -184,11 +189,11 @@ impl<M> TypeFilter<M> {
         late
     }
 
-    fn enqueue_or_buffer(&mut self, lanes: &mut Flow<M>, arrived: Arrived<M>, committed: CommitTime) {
-        let event = EventFacts::of(&arrived, committed, Place::Ahead);
+    fn enqueue_or_buffer(&mut self, lanes: &mut KeyedScheduler<M>, arrived: Arrived<M>, committed: CommitTime) {
+        let event = EventFacts::of(&arrived, committed, RelativePosition::Ahead);
         let (is_wanted, is_held) = match self.classify(&event) {
-            Verdict::Skipped(skip) => return lanes.skip(arrived, &skip.history),
-            decision => (matches!(decision, Verdict::Wanted), self.is_held(&event, decision)),
+            EventDisposition::Skipped(skip) => return lanes.skip(arrived, &skip.history),
+            decision => (matches!(decision, EventDisposition::Wanted), self.is_held(&event, decision)),
         };
         if self.undecided.has_aggregate_of(&arrived) || !(is_wanted || is_held) {
             self.delays_an_event |= is_wanted;
@@ -200,12 +205,12 @@ impl<M> TypeFilter<M> {
         }
     }
 
-    fn is_held(&self, event: &EventFacts<'_>, decision: Verdict<'_>) -> bool {
+    fn is_held(&self, event: &EventFacts<'_>, decision: EventDisposition<'_>) -> bool {
         let applies = |barrier: &&BackfillBarrier| {
             barrier.after < event.sequence && matches_pattern(&barrier.pattern, event.kind)
         };
         self.barriers.iter().filter(applies).any(|barrier| match decision {
-            Verdict::Wanted => Some(event.time.at) < barrier.before,
+            EventDisposition::Wanted => Some(event.time.at) < barrier.before,
             _ => barrier.includes_unwanted,
         })
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use waljet_engine::database::{JobReport, StoredJob, TicketId};
-use waljet_engine::rules::{EventLocation, Item, OnDead, Schedule};
+use waljet_engine::rules::{EventLocation, Item, OnDead, SchedulerView};
 
 use super::super::admission::AdmissionPermit;
 use super::super::clock::{HEARTBEAT, Tick};
@@ -171,7 +171,7 @@ impl RunningJobs {
     }
 
     /// Marks the jobs' events as running as soon as they are loaded, so that nothing else can start or move them.
-    pub(in super::super) fn reserve_events<M>(&mut self, schedule: &mut Schedule<'_, M>) {
+    pub(in super::super) fn reserve_events<M>(&mut self, schedule: &mut SchedulerView<'_, M>) {
         for LongJob { expected, held, .. } in self.all.values_mut() {
             expected.retain(|key, rows| {
                 let is_own = |item: &&Item<M>| rows.contains(&item.location);

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::mem::{replace, take};
 use std::sync::Arc;
 
-use waljet_engine::rules::{Flow, Tenant};
+use waljet_engine::rules::{KeyedScheduler, Tenant};
 
 use super::super::clock::{Clock, Tick};
 use super::super::workers::{WorkerState, Workers};
@@ -83,7 +83,7 @@ struct Notes {
 }
 
 impl Notes {
-    fn add<M>(&mut self, lanes: &Flow<M>, new: Note) {
+    fn add<M>(&mut self, lanes: &KeyedScheduler<M>, new: Note) {
         let kinds = |note: &Note| note.predecessors.unread_kinds(lanes.last_read());
         // An event stands for the earlier ones of its aggregate that wait for the same types.
         self.events.retain(|old| old.sequence > lanes.last_read() && (old.key != new.key || kinds(old) != kinds(&new)));
@@ -104,12 +104,12 @@ impl Notes {
         self.dropped.truncate(DROPPED);
     }
 
-    fn has_unread<M>(&self, lanes: &Flow<M>) -> bool {
+    fn has_unread<M>(&self, lanes: &KeyedScheduler<M>) -> bool {
         self.events.last().is_some_and(|note| note.sequence > lanes.last_read())
     }
 
     /// Returns the unread events that wait for no event in the keyed scheduler, each as the types of its predecessors.
-    fn candidates<M>(&self, lanes: &Flow<M>) -> impl Iterator<Item = Kinds> {
+    fn candidates<M>(&self, lanes: &KeyedScheduler<M>) -> impl Iterator<Item = Kinds> {
         let last_read = lanes.last_read();
         let dropped = self.dropped.iter().filter(move |(_, sequence)| *sequence > last_read);
         let noted = self.events.iter().filter(move |note| note.sequence > last_read && !lanes.has_events_of(&note.key));
@@ -158,12 +158,17 @@ impl Lookahead {
     }
 
     /// Returns the sequence after which the scan should start, or `None` if no scan is needed.
-    pub(super) fn lookahead_start<M>(&self, lanes: &Flow<M>, tick: Tick) -> Option<u64> {
+    pub(super) fn lookahead_start<M>(&self, lanes: &KeyedScheduler<M>, tick: Tick) -> Option<u64> {
         (tick < self.scans_until).then(|| self.seen_to.max(lanes.last_read()))
     }
 
     /// Records an event that the scan has found. It is noted only if it is unread and the consumer wants it.
-    pub(super) fn add_lookahead_entry<M>(&mut self, lanes: &Flow<M>, lookahead_entry: LookaheadEntry, is_wanted: bool) {
+    pub(super) fn add_lookahead_entry<M>(
+        &mut self,
+        lanes: &KeyedScheduler<M>,
+        lookahead_entry: LookaheadEntry,
+        is_wanted: bool,
+    ) {
         let LookaheadEntry { sequence, key, kind, tenant, .. } = lookahead_entry;
         self.seen_to = sequence;
         if !is_wanted {
@@ -183,7 +188,7 @@ impl Lookahead {
     /// Decides whether the lookahead scan is needed. Call it at each tick.
     pub(super) fn watch_progress<M>(
         &mut self,
-        lanes: &Flow<M>,
+        lanes: &KeyedScheduler<M>,
         progress: ThroughputSample,
         workers: &Workers,
         clock: Clock,
@@ -214,7 +219,7 @@ impl Lookahead {
     /// it were in memory. Returns whether a blocked event has a type that `may_overtake` accepts.
     pub(super) fn find_blocked_event<M>(
         &mut self,
-        lanes: &Flow<M>,
+        lanes: &KeyedScheduler<M>,
         mut would_start_soon: impl FnMut(&Arc<str>, &Tenant) -> bool,
         may_overtake: impl Fn(&Arc<str>) -> bool,
     ) -> bool {

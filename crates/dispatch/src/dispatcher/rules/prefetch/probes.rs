@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use waljet_engine::rules::{Queue, QueuePosition, Schedule, Tenant, Time};
+use waljet_engine::rules::{QueueId, QueuePosition, SchedulerView, Tenant, Time};
 
 use super::super::admission::{AdmissionController, Attempt, HalfOpenProbe, HandlerAdmission};
 use super::super::handler::HandlerId;
@@ -10,18 +10,18 @@ use super::opens_soon;
 
 /// The events of one handler that an open circuit breaker blocks. Admission checks treat each of them like a retry.
 pub(super) struct Candidates<'a, M> {
-    schedule: &'a Schedule<'a, M>,
+    schedule: &'a SchedulerView<'a, M>,
     handler_id: HandlerId,
-    queues: Vec<&'a Queue>,
+    queues: Vec<&'a QueueId>,
     now: Time,
 }
 
 impl<'a, M> Candidates<'a, M> {
     /// `served` has the queues with waiting events, and their handlers.
     pub(super) fn new(
-        schedule: &'a Schedule<'a, M>,
+        schedule: &'a SchedulerView<'a, M>,
         admission: &HandlerAdmission,
-        served: &[(&'a Queue, HandlerId)],
+        served: &[(&'a QueueId, HandlerId)],
         now: Time,
     ) -> Self {
         let own = served.iter().filter(|(_, id)| *id == admission.id()).map(|(queue, _)| *queue);
@@ -81,7 +81,7 @@ impl<'a, M> Candidates<'a, M> {
     }
 
     /// Returns the tenant's lane for this kind of probe.
-    fn find(&self, probe: HalfOpenProbe, tenant: &Tenant) -> Option<(Queue, QueuePosition)> {
+    fn find(&self, probe: HalfOpenProbe, tenant: &Tenant) -> Option<(QueueId, QueuePosition)> {
         let queues = self.queues.iter().filter(|queue| queue.is_retry == (probe == HalfOpenProbe::Repeated));
         let ends = queues.filter_map(|queue| Some((*queue, self.schedule.ends(queue, tenant)?)));
         let (queue, position) = if probe == HalfOpenProbe::Newest {

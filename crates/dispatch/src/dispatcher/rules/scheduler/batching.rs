@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use waljet_engine::rules::{Item, Queue, Schedule, Tenant, Work};
+use waljet_engine::rules::{Item, QueueId, SchedulerView, Tenant, Work};
 
 use super::super::request::WorkerAddress;
 use super::super::workers::{HandlerOffer, Route};
@@ -29,7 +29,7 @@ pub(super) struct Batching<'a> {
 
 impl Batching<'_> {
     /// Starts the first event of a lane, and the events that join it. Returns them by their lanes.
-    pub(super) fn start_runs<M>(&self, schedule: &mut Schedule<'_, M>, key: &Arc<str>) -> Vec<Vec<Work<M>>> {
+    pub(super) fn start_runs<M>(&self, schedule: &mut SchedulerView<'_, M>, key: &Arc<str>) -> Vec<Vec<Work<M>>> {
         let Self { route, worker: (address, offer), context: SchedulerContext { workers, admissions, .. }, .. } = *self;
         let admission = admissions.get(route.handler_id);
         let (Some(admission), Some(worker), Some(first)) = (admission, workers.get(address), schedule.first(key))
@@ -81,7 +81,7 @@ impl Batching<'_> {
         runs
     }
 
-    fn starts_singly<M>(&self, schedule: &Schedule<'_, M>, key: &str) -> bool {
+    fn starts_singly<M>(&self, schedule: &SchedulerView<'_, M>, key: &str) -> bool {
         self.context.failure_history.has_history(key) || schedule.first(key).is_none_or(|first| first.is_single)
     }
 
@@ -97,8 +97,8 @@ impl Batching<'_> {
 
 /// Returns the lanes of a queue that are in memory: those of one tenant, or with `None` all.
 fn ready_lanes<'a, M>(
-    schedule: &'a Schedule<'_, M>,
-    queue: &'a Queue,
+    schedule: &'a SchedulerView<'_, M>,
+    queue: &'a QueueId,
     tenant: Option<&'a Tenant>,
 ) -> impl Iterator<Item = &'a Arc<str>> {
     let of_one = tenant.map(|tenant| schedule.ready_lanes_of_tenant(queue, tenant));

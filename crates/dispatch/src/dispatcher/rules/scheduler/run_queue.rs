@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::time::Duration;
 
-use waljet_engine::rules::{Queue, Time};
+use waljet_engine::rules::{QueueId, Time};
 
 use super::super::admission::{HandlerAdmission, Rank};
 use super::super::handler::HandlerId;
@@ -34,18 +34,18 @@ pub(super) struct QueueSummary {
 pub(super) struct RunQueue {
     handlers: BTreeMap<HandlerId, HandlerQueues>,
     /// The next queue of each handler that is open.
-    order: BTreeMap<RunPriority, Queue>,
+    order: BTreeMap<RunPriority, QueueId>,
 }
 
 /// The queues of one handler within a run queue. There is at least one.
 #[derive(Debug, Default)]
 pub(super) struct HandlerQueues {
-    entries: BTreeMap<Queue, QueueSummary>,
+    entries: BTreeMap<QueueId, QueueSummary>,
     /// The total number of lanes in these queues.
     lanes: usize,
     /// The open queues with their precedence: first attempts at index 0, retries at index 1.
-    open: [BTreeSet<(u64, Queue)>; 2],
-    closed: BTreeSet<Queue>,
+    open: [BTreeSet<(u64, QueueId)>; 2],
+    closed: BTreeSet<QueueId>,
     /// Whether admission control blocks all queues of the handler.
     is_closed: bool,
     /// How many tenants were rejected since the closed queues were last opened, and until when they stay closed.
@@ -57,7 +57,7 @@ pub(super) struct HandlerQueues {
 
 impl RunQueue {
     /// Returns the queue that is served next.
-    pub(super) fn first(&self) -> Option<(&RunPriority, &Queue)> {
+    pub(super) fn first(&self) -> Option<(&RunPriority, &QueueId)> {
         self.order.first_key_value()
     }
 
@@ -69,7 +69,7 @@ impl RunQueue {
     pub(super) fn requeue(
         &mut self,
         admission: &HandlerAdmission,
-        queue: Queue,
+        queue: QueueId,
         entry: Option<QueueSummary>,
         now: Time,
     ) {
@@ -103,7 +103,7 @@ impl RunQueue {
 }
 
 impl HandlerQueues {
-    pub(super) fn open_queues(&self) -> impl Iterator<Item = &Queue> {
+    pub(super) fn open_queues(&self) -> impl Iterator<Item = &QueueId> {
         self.open.iter().flatten().map(|(_, queue)| queue)
     }
 
@@ -122,7 +122,7 @@ impl HandlerQueues {
 
     /// Closes a queue in which `refusals` tenants were rejected. Returns until when the closed queues are deferred, if
     /// at all.
-    pub(super) fn close_queue(&mut self, queue: &Queue, refusals: u32, now: Time) -> Option<Time> {
+    pub(super) fn close_queue(&mut self, queue: &QueueId, refusals: u32, now: Time) -> Option<Time> {
         let entry = self.entries.get(queue)?;
         self.open[usize::from(queue.is_retry)].remove(&(entry.precedence, queue.clone()));
         self.closed.insert(queue.clone());
@@ -149,7 +149,7 @@ impl HandlerQueues {
 
     /// Updates a queue. A changed queue is reopened unless it is deferred, because its new lane may be another
     /// tenant's.
-    fn requeue(&mut self, queue: Queue, entry: Option<QueueSummary>, now: Time) {
+    fn requeue(&mut self, queue: QueueId, entry: Option<QueueSummary>, now: Time) {
         let open = &mut self.open[usize::from(queue.is_retry)];
         let is_deferred = self.closed.remove(&queue) && now < self.deferred_until;
         if let Some(before) = self.entries.remove(&queue) {

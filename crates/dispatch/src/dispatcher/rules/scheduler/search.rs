@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use waljet_engine::rules::{Queue, Schedule, Time};
+use waljet_engine::rules::{QueueId, SchedulerView, Time};
 
 use super::super::admission::{AdmissionCheck, Attempt};
 use super::super::request::WorkerAddress;
@@ -38,8 +38,8 @@ pub(super) struct QueueBlockReason {
 /// Looks for the lane of a queue that can start now, and for its worker. No task may wait in the queue of a worker of
 /// the `reserved` pools.
 pub(super) fn search<M>(
-    schedule: &Schedule<'_, M>,
-    (queue, route): (&Queue, &Route),
+    schedule: &SchedulerView<'_, M>,
+    (queue, route): (&QueueId, &Route),
     reserved: &[PoolId],
     context: &mut SchedulerContext<'_>,
 ) -> SearchResult {
@@ -86,8 +86,8 @@ pub(super) fn search<M>(
 ///
 /// Of the lanes that an open circuit breaker blocks, only the one chosen for its next probe is included.
 fn admitted_lanes<'a, M>(
-    schedule: &'a Schedule<'_, M>,
-    queue: &'a Queue,
+    schedule: &'a SchedulerView<'_, M>,
+    queue: &'a QueueId,
     check: &mut AdmissionCheck<'_>,
 ) -> impl Iterator<Item = &'a Arc<str>> {
     let mut probes: Vec<_> = check.admission().probe_lanes(queue).cloned().collect();

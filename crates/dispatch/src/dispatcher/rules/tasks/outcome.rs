@@ -2,7 +2,7 @@
 //!
 //! The database has decided which events are done. The worker's [`TaskResponse`] only explains why the others are not.
 //!
-//! The events of one aggregate wait in a *lane* of the [`Flow`], and a [`LaneRun`] is a task's events of one lane. For
+//! The events of one aggregate wait in a *lane* of the [`KeyedScheduler`], and a [`LaneRun`] is a task's events of one lane. For
 //! each lane in the task, the first row of this table that fits applies:
 //!
 //! | what is known | what happens |
@@ -13,13 +13,13 @@
 //! | several events have failed, and any of them may be the cause | its events start again singly, to find the one at fault |
 //! | anything else | the first event has failed: see [`OutcomeApplier::fail`] |
 //!
-//! [`Failure::Worker`] means that the worker is at fault and not the event, for example because it has no database.
+//! [`FailureKind::Worker`] means that the worker is at fault and not the event, for example because it has no database.
 //! That failure, a transaction conflict, and a handler's request for a pause say nothing about any single event.
 //! Only the last row can count as an *attempt*. An event that has used up its attempts is a dead letter.
 
 use std::sync::Arc;
 
-use waljet_engine::rules::{FailedTry, Failure, Flow, Time};
+use waljet_engine::rules::{FailedTry, FailureKind, KeyedScheduler, Time};
 
 use super::super::failure_history::{FailureHistory, FailureSource};
 use super::super::request::TaskResponse;
@@ -82,7 +82,7 @@ impl TaskOutcome {
     pub(crate) fn is_failure(&self) -> bool {
         match self.response {
             // `RetryLater` is not a failure, and a conflict is not the worker's fault.
-            TaskResponse::Failed(Failure::RetryLater { .. } | Failure::Conflict, _) => false,
+            TaskResponse::Failed(FailureKind::RetryLater { .. } | FailureKind::Conflict, _) => false,
             TaskResponse::Done | TaskResponse::Failed(..) => !self.is_done(),
             TaskResponse::Returned | TaskResponse::Lost | TaskResponse::Silence => false,
         }
@@ -91,7 +91,7 @@ impl TaskOutcome {
     /// Applies the outcome to each lane of the task, following the module's table. Returns the events that have failed.
     pub(in super::super) fn apply<M>(
         self,
-        lanes: &mut Flow<M>,
+        lanes: &mut KeyedScheduler<M>,
         failure_history: &mut FailureHistory,
         context: FailureContext<'_>,
     ) -> Vec<FailedEvent> {
@@ -100,7 +100,10 @@ impl TaskOutcome {
         let is_batch = task.locations().nth(1).is_some();
         let is_unrelated_to_events = matches!(
             response,
-            TaskResponse::Failed(Failure::Worker | Failure::Conflict | Failure::RetryLater { pause: true, .. }, _)
+            TaskResponse::Failed(
+                FailureKind::Worker | FailureKind::Conflict | FailureKind::RetryLater { pause: true, .. },
+                _
+            )
         );
         // The index of the event at which a group has failed, counted from the first event of the current run.
         let mut culprit = task.failed_event.filter(|_| is_batch && matches!(response, TaskResponse::Failed(..)));
@@ -128,7 +131,7 @@ impl TaskOutcome {
 struct OutcomeApplier<'a, M> {
     task: &'a WorkerTask,
     response: &'a TaskResponse,
-    lanes: &'a mut Flow<M>,
+    lanes: &'a mut KeyedScheduler<M>,
     failure_history: &'a mut FailureHistory,
     context: FailureContext<'a>,
     failed: Vec<FailedEvent>,
@@ -138,7 +141,7 @@ impl<M> OutcomeApplier<'_, M> {
     /// Takes the events that are done out of their lane. The dispatcher does that nowhere else.
     fn finish(&mut self, key: &Arc<str>, events: usize) {
         self.failure_history.forget(key);
-        self.lanes.succeeded(key, events);
+        self.lanes.record_success(key, events);
         self.postpone_if_wanted(key);
     }
 
@@ -150,7 +153,7 @@ impl<M> OutcomeApplier<'_, M> {
     fn regroup(&mut self, key: &Arc<str>, culprit: Option<usize>) {
         if let Some(index) = culprit {
             let postponement = match self.response {
-                TaskResponse::Failed(retry_later @ Failure::RetryLater { .. }, reason) => {
+                TaskResponse::Failed(retry_later @ FailureKind::RetryLater { .. }, reason) => {
                     Some(FailedTry::new(*retry_later, reason.clone()))
                 }
                 _ => None,
@@ -173,8 +176,8 @@ impl<M> OutcomeApplier<'_, M> {
 
     /// Attributes the failure of a lane's first event to the event or the worker, and schedules the retry.
     ///
-    /// The keyed scheduler counts [`Failure::Event`] and [`Failure::TimedOut`] as attempts, and makes a dead letter at
-    /// once after [`Failure::Rejected`]. It counts [`Failure::Server`] only if that keeps happening while other events
+    /// The keyed scheduler counts [`FailureKind::Event`] and [`FailureKind::TimedOut`] as attempts, and makes a dead letter at
+    /// once after [`FailureKind::Rejected`]. It counts [`FailureKind::Server`] only if that keeps happening while other events
     /// succeed, and the other failures never.
     fn fail(&mut self, key: &Arc<str>) {
         let Some(first) = self.lanes.first(key) else { return };
@@ -198,8 +201,10 @@ impl<M> OutcomeApplier<'_, M> {
         let stack = self.task.stack.clone();
         let failed_try = FailedTry { failure, reason, stack, took: self.task.took, is_outage, is_last };
         let Some(failed) = self.plan_next_try(key, failed_try) else { return };
-        let has_handler_failed =
-            matches!(self.response, TaskResponse::Done | TaskResponse::Failed(Failure::Event | Failure::TimedOut, _));
+        let has_handler_failed = matches!(
+            self.response,
+            TaskResponse::Done | TaskResponse::Failed(FailureKind::Event | FailureKind::TimedOut, _)
+        );
         let is_first_failure_of_handler = has_handler_failed && attempts == 0;
         self.failed.push(FailedEvent { has_handler_failed, is_first_failure_of_handler, ..failed });
     }
@@ -207,7 +212,7 @@ impl<M> OutcomeApplier<'_, M> {
     /// Schedules the retry of a lane's first event, or makes it a dead letter.
     fn plan_next_try(&mut self, key: &Arc<str>, failed_try: FailedTry) -> Option<FailedEvent> {
         let kind = self.lanes.first(key)?.kind.clone();
-        let is_dead = self.lanes.failed_under(self.task.retries, key, failed_try, self.context.now);
+        let is_dead = self.lanes.record_failure_with(self.task.retries, key, failed_try, self.context.now);
         if is_dead {
             // If an operator retries the event, it begins without a history.
             self.failure_history.forget(key);

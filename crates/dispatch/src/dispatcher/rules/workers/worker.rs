@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use waljet_engine::protocol::DEFAULT_SILENCE;
+use waljet_engine::protocol::DEFAULT_SILENCE_TIMEOUT;
 use waljet_engine::rules::Time;
 
 use super::super::clock::{Clock, Tick};
@@ -15,7 +15,7 @@ use super::pool::{FULL, WorkerStatus};
 const ABSENT_AFTER_TICKS: Tick = 3;
 /// After this many ticks without a request, a worker no longer counts as running. Its tasks are reassigned, unless it
 /// has set a longer `max_silence`.
-const SILENT_AFTER_TICKS: Tick = DEFAULT_SILENCE.as_secs();
+const SILENT_AFTER_TICKS: Tick = DEFAULT_SILENCE_TIMEOUT.as_secs();
 /// A worker may be broken after this many failures in a row.
 const UNHEALTHY_AFTER_FAILURES: u32 = 3;
 /// A worker's speed is measured over this time.

@@ -37,8 +37,8 @@ fn layout(columns: &[(&str, u32)]) -> TableLayout {
 
 fn row(values: &[Option<&'static str>]) -> Tuple {
     let value = |value: &Option<&'static str>| match value {
-        Some(text) => Value::Text(text.as_bytes()),
-        None => Value::Null,
+        Some(text) => ColumnValue::Text(text.as_bytes()),
+        None => ColumnValue::Null,
     };
     values.iter().map(value).collect()
 }
@@ -136,7 +136,7 @@ fn values_in_binary_form_are_the_same_event() {
         [("payload", 17), ("id", UUID), ("event_type", 20_000), ("aggregate_id", 20), ("aggregate_type", TEXT)];
     let mapping = mapped(&layout(&columns)).unwrap();
     let values: [&[u8]; 5] = [b"\\x00", &[1; 16], b"paid", &[0, 0, 0, 0, 0, 0, 0, 7], b"order"];
-    let row = Tuple::from_iter(values.map(Value::Binary));
+    let row = Tuple::from_iter(values.map(ColumnValue::Binary));
     let event = mapping.event(&row).unwrap();
     let texts =
         event.as_slices().read(&mapping.names).map(|event| (event.id.to_owned(), event.aggregate_id.to_owned()));
@@ -150,15 +150,16 @@ fn values_in_binary_form_are_the_same_event() {
 fn a_row_that_cannot_be_an_event_is_refused_by_column() {
     let mapping = mapped(&layout(&MINIMAL)).unwrap();
     let why = |id| {
-        let row = [Value::Text(b"{}"), id, Value::Text(b"e"), Value::Text(b"a"), Value::Text(b"t")];
+        let row =
+            [ColumnValue::Text(b"{}"), id, ColumnValue::Text(b"e"), ColumnValue::Text(b"a"), ColumnValue::Text(b"t")];
         mapping.event(&Tuple::from_iter(row)).unwrap_err()
     };
-    assert_eq!(why(Value::Null), EventError::Empty("id".into()));
-    assert_eq!(why(Value::Text(b"")), EventError::Empty("id".into()));
-    assert_eq!(why(Value::Text("\u{a0}\u{3000}".as_bytes())), EventError::Empty("id".into()));
-    assert_eq!(why(Value::UnchangedToast), EventError::UnchangedToast("id".into()));
-    assert_eq!(why(Value::Text(b"\xe9")), EventError::NotUtf8("id".into()));
-    assert_eq!(why(Value::Text(b"a\nb")), EventError::ControlCharacter("id".into()));
+    assert_eq!(why(ColumnValue::Null), EventError::Empty("id".into()));
+    assert_eq!(why(ColumnValue::Text(b"")), EventError::Empty("id".into()));
+    assert_eq!(why(ColumnValue::Text("\u{a0}\u{3000}".as_bytes())), EventError::Empty("id".into()));
+    assert_eq!(why(ColumnValue::UnchangedToast), EventError::UnchangedToast("id".into()));
+    assert_eq!(why(ColumnValue::Text(b"\xe9")), EventError::NotUtf8("id".into()));
+    assert_eq!(why(ColumnValue::Text(b"a\nb")), EventError::ControlCharacter("id".into()));
     assert_eq!(mapping.event(&Tuple::default()), Err(EventError::Missing("id".into())));
 }
 

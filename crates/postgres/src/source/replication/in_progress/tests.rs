@@ -1,7 +1,9 @@
 #![allow(clippy::unwrap_used, reason = "a missing value fails the test")]
 
 use waljet_event::Timestamp;
-use waljet_pgoutput::{Delete, Insert, LogicalMessage, OldTuple, ReplicaIdentity, Truncate, Tuple, Update, Value};
+use waljet_pgoutput::{
+    ColumnValue, Delete, Insert, LogicalMessage, OldTuple, ReplicaIdentity, Truncate, Tuple, Update,
+};
 
 use super::*;
 
@@ -23,9 +25,9 @@ impl FakeConnection {
     }
 
     /// Sends a block that describes both tables first. Returns whether it needs no fallback.
-    fn block(&mut self, xid: u32, changes: &[(u32, Message)]) -> bool {
+    fn block(&mut self, xid: u32, changes: &[(u32, PgOutputMessage)]) -> bool {
         self.send(b'S', xid, &[0]);
-        let tables = [OUTBOX, OTHER].map(|oid| (xid, Message::Relation(relation(oid, "t"))));
+        let tables = [OUTBOX, OTHER].map(|oid| (xid, PgOutputMessage::Relation(relation(oid, "t"))));
         let is_taken = tables.iter().chain(changes).all(|(subxid, message)| {
             let data = message.to_bytes().unwrap();
             self.send(data[0], *subxid, &data[1..]) == StreamingOutcome::Nothing
@@ -38,7 +40,7 @@ impl FakeConnection {
     /// savepoints that have to be committed follow.
     fn commit(&mut self, xid: u32) -> Option<String> {
         let commit = Commit { flags: 0, commit_lsn: Lsn(8), end_lsn: Lsn(9), commit_time: Timestamp(1) };
-        let data = Message::Commit(commit).to_bytes().unwrap();
+        let data = PgOutputMessage::Commit(commit).to_bytes().unwrap();
         let (frames, condition) = match self.send(b'c', xid, &data[1..]) {
             StreamingOutcome::Committed(frames) => (frames, String::new()),
             StreamingOutcome::CommittedIf(subxids, Unverified { frames, .. }) => {
@@ -47,7 +49,9 @@ impl FakeConnection {
             StreamingOutcome::Nothing | StreamingOutcome::Fallback(_) => return None,
         };
         let show = |frame| match frame {
-            Received::Message { data, .. } => char::from(Message::decode(data).unwrap().kind().byte()).to_string(),
+            Received::Message { data, .. } => {
+                char::from(PgOutputMessage::decode(data).unwrap().kind().byte()).to_string()
+            }
             Received::Unrelated { count } => count.to_string(),
             Received::Keepalive { .. } => unreachable!("only the reader proves a position"),
         };
@@ -60,12 +64,20 @@ fn relation(oid: u32, name: &'static str) -> Relation {
     Relation { oid: Oid(oid), schema: "s".into(), name: name.into(), replica_identity, columns: Vec::new() }
 }
 
-fn row(table: u32, size: usize) -> Message {
-    Message::Insert(Insert { relation: Oid(table), new: Tuple::from_iter([Value::Text(&vec![b'x'; size])]) })
+fn row(table: u32, size: usize) -> PgOutputMessage {
+    PgOutputMessage::Insert(Insert {
+        relation: Oid(table),
+        new: Tuple::from_iter([ColumnValue::Text(&vec![b'x'; size])]),
+    })
 }
 
-fn logical(prefix: &'static str) -> Message {
-    Message::Message(LogicalMessage { transactional: true, lsn: Lsn(5), prefix: prefix.into(), content: Bytes::new() })
+fn logical(prefix: &'static str) -> PgOutputMessage {
+    PgOutputMessage::Message(LogicalMessage {
+        transactional: true,
+        lsn: Lsn(5),
+        prefix: prefix.into(),
+        content: Bytes::new(),
+    })
 }
 
 #[test]
@@ -85,7 +97,7 @@ fn a_commit_names_each_savepoint_up_to_the_last_change_of_the_outbox() {
         (vec![event(8)], "BRRIC if [8]"),
         (vec![other(8), other(9), event(7), other(10)], "BRR2IC if [8, 9]"),
         (vec![event(8), other(9), event(8)], "BRRI1IC if [8, 9]"),
-        (vec![(8, Message::Relation(relation(OUTBOX, "t"))), event(7)], "BRRIC if [8]"),
+        (vec![(8, PgOutputMessage::Relation(relation(OUTBOX, "t"))), event(7)], "BRRIC if [8]"),
     ] {
         let mut connection = FakeConnection::new();
         assert!(connection.block(7, &changes));
@@ -172,9 +184,9 @@ fn a_commit_does_not_bring_back_an_older_description_of_a_table() {
 fn updates_deletes_and_truncates_are_kept_only_for_the_outbox() {
     for (relation, expected) in [(Oid(OTHER), "BRR3IC"), (Oid(OUTBOX), "BRRUDTIC")] {
         let changes = [
-            Message::Update(Update { relation, old: None, new: Tuple::default() }),
-            Message::Delete(Delete { relation, old: OldTuple::Key(Tuple::default()) }),
-            Message::Truncate(Truncate {
+            PgOutputMessage::Update(Update { relation, old: None, new: Tuple::default() }),
+            PgOutputMessage::Delete(Delete { relation, old: OldTuple::Key(Tuple::default()) }),
+            PgOutputMessage::Truncate(Truncate {
                 cascade: false,
                 restart_identity: false,
                 relations: vec![Oid(OTHER), relation],
@@ -201,14 +213,14 @@ fn a_second_description_does_not_undo_the_first() {
 fn each_kept_message_counts_with_its_overhead() {
     let mut connection = FakeConnection::new();
     assert!(connection.block(7, &[]));
-    let description = Message::Relation(relation(OUTBOX, "t")).to_bytes().unwrap().len();
+    let description = PgOutputMessage::Relation(relation(OUTBOX, "t")).to_bytes().unwrap().len();
     assert_eq!(connection.0.open[&Xid(7)].bytes, 2 * (description + 2 * FRAME_OVERHEAD));
 }
 
 #[test]
 fn the_description_of_a_type_is_neither_kept_nor_counted() {
     let (mut connection, type_message) =
-        (FakeConnection::new(), Message::decode(Bytes::from_static(b"Y\0\0\0\x09s\0t\0")).unwrap());
+        (FakeConnection::new(), PgOutputMessage::decode(Bytes::from_static(b"Y\0\0\0\x09s\0t\0")).unwrap());
     assert!(connection.block(7, &[(7, type_message), (7, row(OUTBOX, 1))]));
     assert_eq!(connection.commit(7).unwrap(), "BRRIC");
 }
