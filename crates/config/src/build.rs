@@ -155,7 +155,7 @@ pub(super) fn build(values: &Effective) -> Config {
         },
         drain_timeout: values.duration("shutdown.drain_timeout"),
     };
-    relay.stream.has_journal = relay.against_refill().is_none();
+    relay.stream.has_journal = relay.why_no_refill().is_none();
     Config {
         dispatch: crate::dispatch::build(values, &relay),
         relay,

@@ -23,7 +23,7 @@ pub(crate) fn build(values: &Effective, relay: &RelayOptions) -> Dispatch {
     let names_databases = !databases.is_empty();
     let options = DispatcherOptions {
         databases: or_default(databases, &[relay.source.connect.direct()]),
-        journal: relay.against_refill().is_none().then(|| relay.source.connect.clone()),
+        journal: relay.why_no_refill().is_none().then(|| relay.source.connect.clone()),
         has_notes: relay.stream.notes,
         archive: waljet_relay::journal::archive(relay),
         nats: relay.nats.clone(),

@@ -209,7 +209,7 @@ pub(super) fn databases(effective: &Effective, path: &str) -> Vec<ConnectOptions
     let file = effective.renewable_file(path);
     let read = |url: &String| {
         let mut options = typed(url).ok()?;
-        options.list_file = file.clone().zip(Conninfo::parse(url).ok().as_ref().map(Conninfo::place));
+        options.list_file = file.clone().zip(Conninfo::parse(url).ok().as_ref().map(Conninfo::location));
         Some(options)
     };
     effective.urls(path).iter().filter_map(read).collect()

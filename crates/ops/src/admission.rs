@@ -81,7 +81,7 @@ pub async fn database_status(
             facts.trace = installation.trace_of_another().await?;
             facts.is_set_up = installation.has_checkpoint().await?;
         } else {
-            facts.place = installation.place().await?;
+            facts.place = installation.location().await?;
             if applicant == Applicant::Other && facts.name.is_some() && facts.doubt().is_some() {
                 facts.is_unused_since_start = installation.is_unused_since_start().await?;
             }

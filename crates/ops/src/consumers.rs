@@ -195,7 +195,7 @@ impl Consumers {
                 (true, true) => TypesAtRewind::From(since),
             };
             let rewound = effect.is_confirmed();
-            let lock = if rewound { Some(tables.hold_clean_up(&consumer.stream, reporter).await?) } else { None };
+            let lock = if rewound { Some(tables.lock_cleanup(&consumer.stream, reporter).await?) } else { None };
             // While we waited for the lock, the consumer and the cleanup may have advanced.
             let consumer = tables.consumers().await?.into_iter().find(|row| row.name == name).unwrap_or(consumer);
             let stream = stream_of(&self.streams, &consumer, 0).await?;

@@ -54,9 +54,9 @@ pub fn of_process(config: &Config, worker_inbox: &str) -> OperationOutcome<Permi
     add(publish, "check the account", api.requests(&["INFO", "STREAM.NAMES"], ""));
     add(publish, "create the stream", api.requests(&["STREAM.CREATE.{}"], stream));
     add(publish, "read the stream", api.requests(&READ, stream));
-    if relay.against_refill().is_none() {
+    if relay.why_no_refill().is_none() {
         add(publish, "refill the stream", api.requests(&["STREAM.PURGE.{}", "STREAM.MSG.DELETE.{}"], stream));
-    } else if relay.against_journal().is_none() && relay.retention.stream {
+    } else if relay.why_no_journal().is_none() && relay.retention.stream {
         add(publish, "remove expired events", api.requests(&["STREAM.PURGE.{}"], stream));
     }
     add(publish, "record, restore and move its durable consumers", api.requests(&DURABLE_CONSUMERS, stream));

@@ -49,7 +49,7 @@ struct Partitions {
 /// Cleans up once, whatever `retention.mode` says.
 pub fn clean_up_once(relay: &RelayOptions, effect: Effect) -> Operation<'_, Vec<TableCleanUp>> {
     Box::pin(async move {
-        let relay = &relay.fitted().await?;
+        let relay = &relay.with_existing_columns().await?;
         let mut cleaner = cleaner(relay, effect).await?;
         let has_partitions = effect.is_confirmed() && relay.retention.mode == Some(RetentionMode::Partitions);
         let (checkpoint, stored) = Box::pin(stored(relay, cleaner.history(), effect)).await?;

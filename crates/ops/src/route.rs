@@ -44,7 +44,7 @@ pub struct RoutedMessage {
 /// Routes the last `rows` rows of each outbox table, and publishes nothing.
 pub fn sample(relay: &RelayOptions, rows: u32) -> Job<'_, OperationOutcome<Vec<RoutedEvent>>> {
     Box::pin(async move {
-        let relay = relay.fitted().await?;
+        let relay = relay.with_existing_columns().await?;
         let rows = ReplayRows {
             connect: relay.source.connect.clone(),
             tables: replay_tables(&relay, true)?,

@@ -14,7 +14,7 @@ pub const APPLICATION_NAME: &str = "waljet serve";
 
 /// Returns whether `waljet serve` has run with the database of a configuration, or with its original.
 pub async fn has_used(config: &Config) -> Result<bool, Failure> {
-    Ok(Installation::inspect(&config.relay.source).await?.place().await?.is_some_and(|place| place.is_of_slot))
+    Ok(Installation::inspect(&config.relay.source).await?.location().await?.is_some_and(|place| place.is_of_slot))
 }
 
 /// Returns the fault of a command that needs the NATS server of `waljet serve`, and has not found it.

@@ -398,7 +398,7 @@ async fn ask_servers(relay: &RelayOptions, stream: impl Future<Output = Result<S
 
 /// Reports the session that blocks every relay from starting. An unreachable database is reported separately.
 async fn blocking_session(relay: &RelayOptions) -> Option<Problem> {
-    let Fault { message, advice: hint, .. } = CatchUpLock::obstacle(&relay.source).await.ok()??;
+    let Fault { message, advice: hint, .. } = CatchUpLock::block_reason(&relay.source).await.ok()??;
     Some(Problem { hint, ..Problem::new(SystemPart::Relay, "", Condition::Attention, "waiting", message) })
 }
 

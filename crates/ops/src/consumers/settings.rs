@@ -64,7 +64,7 @@ impl Consumers {
             let (tables, name, consumer) = self.with_settings(name).await?;
             let name = &*name;
             let gets_position = effect.is_confirmed() && consumer.as_ref().is_some_and(|row| row.stream != stream);
-            let lock = if gets_position { Some(tables.hold_clean_up(stream, reporter).await?) } else { None };
+            let lock = if gets_position { Some(tables.lock_cleanup(stream, reporter).await?) } else { None };
             let new = self.streams.open(stream, ">").await.map_err(|fault| {
                 if fault.code == STREAM_MISSING && !self.relay.has_own_broker {
                     fault.hint("specify a stream that exists on the server in nats.url")

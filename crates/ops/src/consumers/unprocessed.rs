@@ -205,7 +205,7 @@ async fn read(
         let mut take = |message: Message| {
             let (position, event) = (message.position, Event::new(message, name));
             let gets_it =
-                |consumer: &usize| consumers[*consumer].1.verdict_on(&event, position, Place::Ahead).is_for_handler();
+                |consumer: &usize| consumers[*consumer].1.disposition_of(&event, position, Place::Ahead).is_for_handler();
             let recipients = || (0..consumers.len()).filter(gets_it).collect();
             index.add(position.sequence, classifier.class_of(&event, position), recipients);
         };

@@ -71,7 +71,7 @@ impl<'a> UnreadEvents<'a> {
         let mut take = |message: Message| {
             let (position, event) = (message.position, Event::new(message, self.stream));
             let location = if position.sequence <= done_to { Place::Behind } else { Place::Ahead };
-            let found = match (self.subscription.verdict_on(&event, position, location), location) {
+            let found = match (self.subscription.disposition_of(&event, position, location), location) {
                 (Verdict::AwaitsBackfill { .. }, Place::Behind) => &mut behind,
                 (decision, Place::Ahead) if decision.is_for_handler() => &mut ahead,
                 _ => return,

@@ -60,7 +60,7 @@ pub(super) async fn create(relay: &RelayOptions) -> Result<(), Fault> {
     // The usual hint would suggest the original's stream.
     let with_hint = |fault: Fault| if fault.code == STREAM_OVERLAP { fault.hint(OWN_STREAM) } else { fault };
     // The journal in the copy belongs to the original, so the new stream does not continue it.
-    let note = relay.against_refill().is_none().then(waljet_jetstream::InheritedSettings::default);
+    let note = relay.why_no_refill().is_none().then(waljet_jetstream::InheritedSettings::default);
     waljet_jetstream::init(&relay.nats, &relay.stream, note.as_ref()).await.map(drop).map_err(with_hint)
 }
 

@@ -61,7 +61,7 @@ impl DeadLetterBackend {
     /// Reads the most recent failed attempts of an event. Only consumers store them.
     pub(super) async fn last_tries(&self, number: u64) -> Result<Vec<StoredTry>, Fault> {
         match self {
-            Self::Consumer(tables, consumer) => tables.last_tries(consumer, number).await,
+            Self::Consumer(tables, consumer) => tables.last_attempts(consumer, number).await,
             Self::Relay(_) | Self::Target(..) => Ok(Vec::new()),
         }
     }
@@ -75,7 +75,7 @@ impl DeadLetterBackend {
     /// appears here, but not in [`Self::list`].
     pub(super) async fn next_tries(&self, numbers: &[u64]) -> Result<BTreeMap<u64, Duration>, Fault> {
         match self {
-            Self::Consumer(tables, consumer) => tables.next_tries(consumer, numbers).await,
+            Self::Consumer(tables, consumer) => tables.next_attempts(consumer, numbers).await,
             Self::Relay(_) | Self::Target(..) => Ok(BTreeMap::new()),
         }
     }

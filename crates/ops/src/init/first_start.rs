@@ -36,7 +36,7 @@ pub async fn clear_after_reset(relay: &RelayOptions, reporter: &dyn Reporter) ->
 
 /// Returns whether a relay without a position is the first one of its outbox, and can [begin] with a backfill.
 pub async fn is_due(relay: &RelayOptions) -> Result<bool, Fault> {
-    if relay.outbox.tables.is_empty() || !has_own_outbox(relay) || relay.against_refill().is_some() {
+    if relay.outbox.tables.is_empty() || !has_own_outbox(relay) || relay.why_no_refill().is_some() {
         return Ok(false);
     }
     let client = waljet_jetstream::connect(&relay.nats).await?;

@@ -46,7 +46,7 @@ impl Repair {
         let keeps_sequences = !self.uses_new_sequences && journal::covers_stream(relay).await?;
         let removes_consumed =
             !keeps_sequences && matches!(journal::how_to_restore(relay).await?, Restore::Undecidable(_));
-        let reports = record.consumers.iter().map(|(name, lost)| match admin.obstacle(lost) {
+        let reports = record.consumers.iter().map(|(name, lost)| match admin.restore_blocker(lost) {
             _ if !keeps_sequences => ConsumerReport::without_position(stream, name, lost, removes_consumed),
             Some(obstacle) => ConsumerReport::needs_start_sequence(stream, name, lost, obstacle),
             None => ConsumerReport::restored(name, lost),
@@ -82,7 +82,7 @@ impl Repair {
             let has_read_again = present.get(name).is_some_and(|existing| {
                 existing.continues(lost)
                     && existing.start_sequence() <= lost.ack_floor
-                    && admin.obstacle(existing).is_some()
+                    && admin.restore_blocker(existing).is_some()
             });
             if has_read_again && was_planned {
                 let floor = lost.ack_floor;
@@ -96,7 +96,7 @@ impl Repair {
             _ if !keeps_sequences => ConsumerReport::without_position(stream, name, lost, state.removes_consumed),
             Some(existing) if existing.continues(lost) => ConsumerReport::restored(name, lost),
             existing => {
-                let obstacle = admin.obstacle(existing.unwrap_or(lost)).unwrap_or_else(|| NOT_PLACED.to_owned());
+                let obstacle = admin.restore_blocker(existing.unwrap_or(lost)).unwrap_or_else(|| NOT_PLACED.to_owned());
                 ConsumerReport::needs_start_sequence(stream, name, lost, obstacle)
             }
         });

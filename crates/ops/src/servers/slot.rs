@@ -110,7 +110,7 @@ async fn continues_run(config: &Config, relay: &RelayRecord) -> Result<bool, Fau
     Ok(relay.is_established
         && relay.polls() == config.relay.polls()
         && (relay.polls() || fingerprint(source).await.or_else(unfit)? == relay.publication)
-        && !unless_denied(Installation::inspect(source).await?.place().await)?.is_some_and(|place| place.is_of_slot))
+        && !unless_denied(Installation::inspect(source).await?.location().await)?.is_some_and(|place| place.is_of_slot))
 }
 
 /// Adopts the source that `waljet serve` chose, and returns its record. `None` if it has never used the database.
@@ -118,7 +118,7 @@ pub(super) async fn follow_serve(
     choice: &mut Choice,
     installation: &Installation,
 ) -> Result<Option<InstallationLocation>, Fault> {
-    let Some(place) = unless_denied(installation.place().await)? else { return Ok(None) };
+    let Some(place) = unless_denied(installation.location().await)? else { return Ok(None) };
     follow_polling(choice, installation).await.map(|()| Some(place))
 }
 

@@ -238,7 +238,7 @@ impl<'a> LossSearch<'a> {
 
     /// Returns the rows that were inserted since a time.
     async fn rows(&self, since: Timestamp) -> Result<Vec<EventRowTime>, Fault> {
-        let relay = self.relay.fitted().await?;
+        let relay = self.relay.with_existing_columns().await?;
         if relay.outbox.tables.is_empty() {
             return Err(halt(CONSUMER, "the events are logical messages, which have no rows"));
         }

@@ -102,7 +102,7 @@ impl TracedConsumer {
         };
         let unknown = |what: String| EffectStep::new(name, StepState::Unknown, what);
         let run = event.replay().unwrap_or_default();
-        self.wants(match subscription.verdict_on(event, *position, location) {
+        self.wants(match subscription.disposition_of(event, *position, location) {
             Verdict::OtherSubject => return passes_over(only("reads", &subscription.subjects).into(), false),
             Verdict::OtherType => {
                 return passes_over(only("takes", &subscription.patterns().cloned().collect::<Vec<_>>()).into(), false);
