@@ -15,6 +15,10 @@ pub(crate) mod root {
     pub use crate::DispatchStatusTracker as Monitor;
     pub use crate::DispatcherOptions as Options;
     pub use crate::DispatcherStatus as Status;
+    pub use crate::EventDisposition as Verdict;
+    pub use crate::OwnerReport as Report;
+    pub use crate::RelativePosition as Place;
+    pub use crate::WaitReason as Hindrance;
 }
 
 pub(crate) mod store {

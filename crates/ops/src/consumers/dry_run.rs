@@ -1,6 +1,6 @@
 //! Counts the events that a consumer would lose through a command, for the command's dry run.
 
-use waljet_dispatch::{Place, Subscription};
+use waljet_dispatch::{RelativePosition, Subscription};
 use waljet_event::matches_pattern;
 use waljet_fault::Fault;
 use waljet_stream::Event;
@@ -20,8 +20,9 @@ impl Consumers {
     pub(super) async fn count_only_of(&self, at: &Location, pattern: &str) -> Result<u64, Fault> {
         let before = at.subscription().await?;
         let (after, mut unread) = (without(&before, pattern), self.unread(at, &before).await?.with_backfills());
-        let in_stream =
-            unread.all(|event, position| !after.disposition_of(event, position, Place::Ahead).is_for_handler()).await?;
+        let in_stream = unread
+            .all(|event, position| !after.disposition_of(event, position, RelativePosition::Ahead).is_for_handler())
+            .await?;
         let Some(row) = &at.consumer else { return Ok(in_stream.count()) };
         let is_meant = |sequence, event: &Event| {
             let matches = |pattern: &str| matches_pattern(pattern, &event.full_type());
@@ -37,7 +38,7 @@ impl Consumers {
         timeless.types.iter_mut().for_each(|own| own.range.since = None);
         let mut unread = self.unread(at, &timeless).await?;
         Ok(unread
-            .all(|event, position| !declared.disposition_of(event, position, Place::Ahead).is_for_handler())
+            .all(|event, position| !declared.disposition_of(event, position, RelativePosition::Ahead).is_for_handler())
             .await?
             .count())
     }
@@ -55,7 +56,7 @@ impl Consumers {
         (own.range.since, own.backfill) = (own.original_since, None);
         plain.types.push(own);
         let note = |event: &Event, position| {
-            if !plain.disposition_of(event, position, Place::Ahead).is_for_handler() {
+            if !plain.disposition_of(event, position, RelativePosition::Ahead).is_for_handler() {
                 sequences.push(position.sequence);
             }
             false

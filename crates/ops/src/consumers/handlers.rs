@@ -1,7 +1,7 @@
 //! The state and limits of a consumer's handlers, as reported to operators.
 
 use serde::Serialize;
-use waljet_dispatch::{HandlerReport, Hindrance, Report};
+use waljet_dispatch::{HandlerReport, OwnerReport, WaitReason};
 use waljet_event::headers::commit_time;
 use waljet_event::{Timestamp, matches_pattern};
 
@@ -54,7 +54,7 @@ pub enum HandlerState {
 
 impl HandlerSummary {
     /// Returns the handlers in the report of a dispatcher.
-    pub fn all(report: &Report) -> Vec<Self> {
+    pub fn all(report: &OwnerReport) -> Vec<Self> {
         report.handlers.iter().map(|handler| Self::new(handler, &report.paused_types)).collect()
     }
 
@@ -64,10 +64,10 @@ impl HandlerSummary {
         let paused_types: Vec<String> = types.iter().filter(is_paused).cloned().collect();
         let state = match hindrance {
             _ if !types.is_empty() && paused_types == types => HandlerState::Paused,
-            Some(Hindrance::Down) => HandlerState::Down,
-            Some(Hindrance::Paused) => HandlerState::PausedByHandler,
-            Some(Hindrance::Conflicts) => HandlerState::Conflicts,
-            Some(Hindrance::Limited) => HandlerState::Limited,
+            Some(WaitReason::Down) => HandlerState::Down,
+            Some(WaitReason::Paused) => HandlerState::PausedByHandler,
+            Some(WaitReason::Conflicts) => HandlerState::Conflicts,
+            Some(WaitReason::Limited) => HandlerState::Limited,
             None => HandlerState::Working,
         };
         let limits: Vec<_> = rate

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 use waljet_dispatch::store::{ConsumerRow, ConsumerTables, DeclarationRow, LateType, Settings, WorkerSet, watch_hint};
-use waljet_dispatch::{Report, UNSURE_TYPE_GAP};
+use waljet_dispatch::{OwnerReport, UNSURE_TYPE_GAP};
 use waljet_fault::Remedy::CatchUp;
 use waljet_fault::{Fault, hint};
 use waljet_jetstream::error::STREAM_MISSING;
@@ -185,7 +185,7 @@ impl WorkersState {
 }
 
 /// Returns what the running dispatcher has reported.
-pub(super) fn report_of(crew: &WorkerSet) -> Option<Report> {
+pub(super) fn report_of(crew: &WorkerSet) -> Option<OwnerReport> {
     serde_json::from_str(crew.report.as_ref()?).ok()
 }
 

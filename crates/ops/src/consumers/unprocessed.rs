@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 use waljet_dispatch::store::{ConsumerRow, ConsumerTables, Unfinished};
-use waljet_dispatch::{Place, Subscription};
+use waljet_dispatch::{RelativePosition, Subscription};
 use waljet_event::matches_pattern;
 use waljet_fault::Fault;
 use waljet_postgres::error::PRIVILEGE;
@@ -204,8 +204,9 @@ async fn read(
         let step = index.to + 1..end.min(index.to + 1 + BATCH_SIZE);
         let mut take = |message: Message| {
             let (position, event) = (message.position, Event::new(message, name));
-            let gets_it =
-                |consumer: &usize| consumers[*consumer].1.disposition_of(&event, position, Place::Ahead).is_for_handler();
+            let gets_it = |consumer: &usize| {
+                consumers[*consumer].1.disposition_of(&event, position, RelativePosition::Ahead).is_for_handler()
+            };
             let recipients = || (0..consumers.len()).filter(gets_it).collect();
             index.add(position.sequence, classifier.class_of(&event, position), recipients);
         };

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use waljet_dispatch::store::{ConsumerRow, ConsumerTables};
-use waljet_dispatch::{Place, Recent, Subscription, Verdict};
+use waljet_dispatch::{EventDisposition, Recent, RelativePosition, Subscription};
 use waljet_fault::Fault;
 use waljet_stream::reader::Stream;
 use waljet_stream::{Event, Message, StreamPosition};
@@ -70,10 +70,11 @@ impl<'a> UnreadEvents<'a> {
         let (mut behind, mut ahead) = (Vec::new(), Vec::new());
         let mut take = |message: Message| {
             let (position, event) = (message.position, Event::new(message, self.stream));
-            let location = if position.sequence <= done_to { Place::Behind } else { Place::Ahead };
+            let location =
+                if position.sequence <= done_to { RelativePosition::Behind } else { RelativePosition::Ahead };
             let found = match (self.subscription.disposition_of(&event, position, location), location) {
-                (Verdict::AwaitsBackfill { .. }, Place::Behind) => &mut behind,
-                (decision, Place::Ahead) if decision.is_for_handler() => &mut ahead,
+                (EventDisposition::AwaitsBackfill { .. }, RelativePosition::Behind) => &mut behind,
+                (decision, RelativePosition::Ahead) if decision.is_for_handler() => &mut ahead,
                 _ => return,
             };
             if self.recent.insert(event.original_id()) && is_meant(&event, position) {

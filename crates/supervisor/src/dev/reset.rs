@@ -161,7 +161,7 @@ async fn remove(config: &Config, installation: &Installation, outbox: &[TableNam
 }
 
 fn with_hint(fault: Fault) -> Fault {
-    if ServerError::is_behind(&fault, LOCK_NOT_AVAILABLE) {
+    if ServerError::has_sqlstate(&fault, LOCK_NOT_AVAILABLE) {
         fault.hint("an open transaction has locked an event or a timer: end it, and repeat the command")
     } else {
         fault

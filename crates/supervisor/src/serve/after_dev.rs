@@ -32,7 +32,7 @@ pub(super) async fn take_over(base: &BaseSettings, database: &Served) -> Result<
         return Err(fault.hint("stop it with Ctrl-C, or give this process another DATABASE_URL").into());
     }
     // This comes first, so that the installation gets its cleanup even if the process is killed in between.
-    database.store_place(&base.location(), true).await?;
+    database.store_location(&base.location(), true).await?;
     database.continue_checkpoint(CHECKPOINT).await?;
     info!(database = name, "continuing where waljet dev has stopped; from now on, waljet dev rejects this database");
     Ok(())

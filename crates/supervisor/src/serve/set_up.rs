@@ -128,12 +128,12 @@ impl SetUp<'_> {
         }
         self.add_tables_of_readers(&config).await?;
         let is_resumed = backfill && database.record().await?.is_some();
-        database.store_place(&base.location(), base.is_creating.get() && !is_resumed).await.map_err(
-            |fault| match fault.action {
+        database.store_location(&base.location(), base.is_creating.get() && !is_resumed).await.map_err(|fault| {
+            match fault.action {
                 Action::Retry => fault,
                 _ => fault.hint(hint!("let the owner of the tables upgrade them: {}", Init)),
-            },
-        )?;
+            }
+        })?;
         base.is_creating.set(false);
         if backfill {
             Installation::inspect(&config.relay.source).await?.note_unsent_rows().await?;
@@ -185,7 +185,7 @@ pub(super) async fn confirm_original(base: &BaseSettings, database: &Served) -> 
     if base.own_nats.is_some() {
         database.note_dump().await?;
     }
-    database.store_place(&location, false).await?;
+    database.store_location(&location, false).await?;
     Ok(format!("{address} now counts as the original; a waiting waljet serve continues by itself\n{AFTER_RESTORE}"))
 }
 

@@ -2,7 +2,7 @@
 
 use waljet_config::Config;
 use waljet_dispatch::backfill::backfill_command;
-use waljet_dispatch::{Place, Subscription, Verdict};
+use waljet_dispatch::{EventDisposition, RelativePosition, Subscription};
 use waljet_event::filter::covers;
 use waljet_event::matches_pattern;
 use waljet_fault::{Fault, Hint, hint};
@@ -83,8 +83,12 @@ impl TracedConsumer {
             (_, Some(gap)) => {
                 EffectStep::new(name, StepState::Unknown, format!("it may have given this event up: {gap}"))
             }
-            (EventProgress::Ahead, None) => return Some(self.explain(found.stored()?, Place::Ahead, wait_reason)),
-            (EventProgress::Done, None) => return Some(self.explain(found.stored()?, Place::Behind, wait_reason)),
+            (EventProgress::Ahead, None) => {
+                return Some(self.explain(found.stored()?, RelativePosition::Ahead, wait_reason));
+            }
+            (EventProgress::Done, None) => {
+                return Some(self.explain(found.stored()?, RelativePosition::Behind, wait_reason));
+            }
         };
         Some(self.wants(step))
     }
@@ -93,7 +97,7 @@ impl TracedConsumer {
     fn explain(
         &self,
         FoundMessage { position, event }: &FoundMessage,
-        location: Place,
+        location: RelativePosition,
         wait_reason: Option<WaitReason>,
     ) -> Reaction {
         let Self { state: ConsumerState { name, gap, of_workers, .. }, subscription, .. } = self;
@@ -103,33 +107,35 @@ impl TracedConsumer {
         let unknown = |what: String| EffectStep::new(name, StepState::Unknown, what);
         let run = event.replay().unwrap_or_default();
         self.wants(match subscription.disposition_of(event, *position, location) {
-            Verdict::OtherSubject => return passes_over(only("reads", &subscription.subjects).into(), false),
-            Verdict::OtherType => {
+            EventDisposition::OtherSubject => return passes_over(only("reads", &subscription.subjects).into(), false),
+            EventDisposition::OtherType => {
                 return passes_over(only("takes", &subscription.patterns().cloned().collect::<Vec<_>>()).into(), false);
             }
-            Verdict::TooOld(own) => {
+            EventDisposition::TooOld(own) => {
                 let (pattern, backfill) = (&own.range.pattern, backfill_command(name, &own.range.pattern, ""));
                 let why =
                     hint!("its workers declared {pattern} only after the event; to get earlier ones: {}", backfill);
                 return passes_over(why, true);
             }
-            Verdict::Dropped(range) if location == Place::Ahead => {
+            EventDisposition::Dropped(range) if location == RelativePosition::Ahead => {
                 return passes_over(
                     format!("{} was dropped before the consumer reached the event", range.pattern).into(),
                     true,
                 );
             }
-            Verdict::Dropped(range) => unknown(format!(
+            EventDisposition::Dropped(range) => unknown(format!(
                 "{} was dropped or skipped, and nothing records whether this event had its effect before that",
                 range.pattern
             )),
             _ if gap.is_some() => at_gap(name, wait_reason),
-            Verdict::Ignored if of_workers.is_some() => EffectStep::ignores_copy(name, &run),
-            Verdict::Ignored => unknown(format!("it takes the copy only if its code names replay {run}")),
-            Verdict::Skipped(_) => EffectStep::new(name, StepState::Dead, "an operator has skipped it"),
-            Verdict::AwaitsBackfill { .. } => EffectStep::waiting(name, wait_reason),
-            Verdict::Wanted if location == Place::Behind => EffectStep::new(name, StepState::Done, "processed"),
-            Verdict::Wanted => {
+            EventDisposition::Ignored if of_workers.is_some() => EffectStep::ignores_copy(name, &run),
+            EventDisposition::Ignored => unknown(format!("it takes the copy only if its code names replay {run}")),
+            EventDisposition::Skipped(_) => EffectStep::new(name, StepState::Dead, "an operator has skipped it"),
+            EventDisposition::AwaitsBackfill { .. } => EffectStep::waiting(name, wait_reason),
+            EventDisposition::Wanted if location == RelativePosition::Behind => {
+                EffectStep::new(name, StepState::Done, "processed")
+            }
+            EventDisposition::Wanted => {
                 let unseen = || WaitReason::plain("not finished yet: a handler has it now, or it waits for its turn");
                 EffectStep::waiting(name, Some(wait_reason.unwrap_or_else(unseen)))
             }
