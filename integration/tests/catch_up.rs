@@ -165,7 +165,7 @@ async fn a_second_relay_finishes_the_catch_up_of_a_frozen_one_once_that_is_kille
     let logs = async |what| {
         wait_for(what, LIMIT, async || anyhow::Ok(second.log().contains(what))).await.with_context(|| second.log())
     };
-    logs("if that process hangs, kill it").await?;
+    logs("if it hangs, kill it").await?;
     rig.relay()?.kill()?;
     logs(CAUGHT_UP).await?;
     rig.compare().await?.check()

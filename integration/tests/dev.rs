@@ -128,7 +128,11 @@ async fn dev_needs_only_a_database_and_follows_it_when_it_is_dropped_and_migrate
     let for_workers = std::fs::read_to_string(project.folder.join(".waljet/settings.json"))?;
     ensure!(serde_json::from_str::<serde_json::Value>(&for_workers)?["nats_url"] == *project.nats, "{for_workers}");
     let mut second = project.dev(&path)?;
-    ensure!(!second.wait(LIMIT)?.success() && second.log().contains("in this folder already"), "{}", second.log());
+    ensure!(
+        !second.wait(LIMIT)?.success() && second.log().contains("already running in this directory"),
+        "{}",
+        second.log()
+    );
 
     let stop = watch::Sender::new(());
     let mut stopped = stop.subscribe();

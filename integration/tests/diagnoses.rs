@@ -92,7 +92,7 @@ async fn check_finds_a_dispatcher_behind_a_pooler() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn check_warns_of_streams_that_skip_sequences_by_design() -> Result<()> {
-    const GAP: &str = "take that for a gap";
+    const GAP: &str = "treat that as data loss";
     let mut rig = newest().await?;
     run_cli(&rig, &["init", "--with", "dispatch"]).await?;
     for (name, filter_subject) in [("WHOLE", None), ("PART", Some("outbox.order.>".to_owned()))] {
@@ -113,7 +113,7 @@ async fn check_warns_of_streams_that_skip_sequences_by_design() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn check_warns_of_a_second_slot_for_the_same_table_and_stream() -> Result<()> {
-    const WARNING: &str = "also leads from this outbox";
+    const WARNING: &str = "is also used to publish this outbox";
     let mut rig = newest().await?;
     rig.up().await?;
     insert(&rig, 1..=1).await?;

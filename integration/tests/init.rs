@@ -104,7 +104,8 @@ async fn the_command_for_a_superuser_has_the_flags_of_the_user() -> Result<()> {
     ensure!(hint.ends_with("--failover --backfill --grant-to relay --config waljet.toml"), "{hint}");
 
     let hint = fails(&rig, &["init", "--partitioned", "--producer", "my app"], 1, "postgres-privilege").await?.hint;
-    let commands = hint.split_once(": ").and_then(|(_, rest)| rest.split_once("; or let one run the output of "));
+    let commands =
+        hint.split_once(": ").and_then(|(_, rest)| rest.split_once("; or have a superuser run the output of "));
     let (command, print) = commands.with_context(|| hint.clone())?;
     let mut terminal = Terminal::open(&rig)?;
     run_sql(&rig.postgres.url(), &terminal.run(print)?).await?;

@@ -304,7 +304,11 @@ async fn the_page_names_a_broken_event_of_each_part_and_repairs_it() -> Result<(
         blocker.batch_execute("BEGIN; LOCK waljet.consumer_discarded").await?;
         browser.run(&look_up).await?;
         // On a busy machine, the time of the whole request ends before that of the query.
-        shows(browser, "event", "answer within").await?;
+        wait_for("the page to show the timeout", LIMIT, async || {
+            let script = "/(no response|did not respond) within/.test(document.getElementById('event')?.textContent)";
+            anyhow::Ok(browser.run(script).await? == true)
+        })
+        .await?;
         blocker.batch_execute("ROLLBACK").await?;
         shows(browser, "event", &format!("consumer <i>billingwaitingbehind event {AT_WORKER}")).await?;
         click(browser, "Show the events of consumer <i>billing").await?;
@@ -412,7 +416,7 @@ async fn a_durable_consumer_that_is_stuck_unread_or_misses_every_event_is_named(
             // NATS does not say who reads a durable consumer.
             ensure!(!listed.out.contains("not running"), "{}", listed.out);
             for said in [listed.err, rig.get("/overview").await?.body] {
-                ensure!(said.contains("sequence 2 came 3 times") && said.contains("no client asks"), "{said}");
+                ensure!(said.contains("sequence 2 was delivered 3 times") && said.contains("no client asks"), "{said}");
             }
             Ok(true)
         })

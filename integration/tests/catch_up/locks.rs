@@ -101,7 +101,7 @@ async fn a_standby_names_the_holder_and_continues_after_its_hint() -> Result<()>
 
     rig.nats.kill().await?;
     insert(&rig, 4..=4).await?;
-    not_ready(&rig, "stop it if a standby reaches NATS", LIMIT).await.map(drop)
+    not_ready(&rig, "stop it if a standby can reach NATS", LIMIT).await.map(drop)
 }
 
 mod long {

@@ -31,7 +31,7 @@ async fn breaks(rig: &Rig, run: &str, (name, kills): (&str, u32), kind: &str, ru
 async fn what_cannot_be_tested_is_no_fault_of_the_consumer() -> Result<()> {
     let rig = newest().await?;
     for (name, effects, command, expected) in [
-        ("ends", INVOICES, "true", "ended by itself"),
+        ("ends", INVOICES, "true", "times without receiving an event"),
         ("missing", INVOICES, "/nowhere/billing", "could not start the consumer"),
         ("query", "SELECT nothing", "true", "--effects"),
     ] {

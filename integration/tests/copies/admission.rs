@@ -69,7 +69,7 @@ async fn run_after_serve_continues_after_a_crash_until_serve_is_back() -> Result
     let mut terminal = shell(&rig, "poll")?;
     becomes_ready(&rig, &terminal, PRODUCTION).await?;
     until(&rig, HAS_HAD_RELAY).await?;
-    ensure!(terminal.run("waljet check")?.contains("would take this database for a copy"));
+    ensure!(terminal.run("waljet check")?.contains("would treat this database as a copy"));
     let crash = async || {
         rig.postgres.stop_immediate().await?;
         rig.postgres.start_again().await

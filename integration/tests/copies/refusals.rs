@@ -38,7 +38,7 @@ async fn the_original_is_refused_and_keeps_its_slot_beside_a_copy_on_its_server(
     refusal(&copy(&production.rig, &original, &OWN_STREAM).await?, "database-in-use")?.says(&["the deliverer"]);
     deliverer.terminate(waljet_integration::LIMIT)?;
     let rig = &production.rig;
-    refusal(&copy(rig, &original, &[]).await?, "copy-stream")?.says(&["has used"]);
+    refusal(&copy(rig, &original, &[]).await?, "copy-stream")?.says(&["has already been used"]);
     ensure!(holds(&original, IS_UNCHANGED).await?);
 
     let on_server = |name: &str| format!("{}/{name}", original.strip_suffix("/postgres").unwrap());

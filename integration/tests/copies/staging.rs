@@ -125,9 +125,9 @@ impl Staging {
         terminal.run(&format!("export WALJET_DISPATCH__STREAMS={STREAM}"))?;
         terminal.run("export WALJET_DISPATCH__LISTEN=off")?;
         let (_, checked) = terminal.try_run("waljet check")?;
-        ensure!(checked.contains("a stream of its original"), "{checked}");
+        ensure!(checked.contains("a stream that the original database uses"), "{checked}");
         let dispatcher = terminal.start("waljet dispatch")?;
-        prints(&dispatcher, "a stream of its original").await
+        prints(&dispatcher, "a stream of the original database").await
     }
 }
 

@@ -123,7 +123,7 @@ async fn a_large_message_is_refused_before_the_login() -> Result<()> {
     .await?;
     rig.set("nats.url", &format!("nats://{}", mock.address))?;
     let out = run_cli(&rig, &["check"]).await?.out;
-    ensure!(out.contains("too large for a login"), "{out}");
+    ensure!(out.contains("an oversized message during login"), "{out}");
     Ok(())
 }
 

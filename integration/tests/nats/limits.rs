@@ -129,7 +129,7 @@ async fn what_a_stream_does_not_keep_is_reported_before_the_first_event() -> Res
     broker.delete_stream(STREAM).await?;
     let inboxes = vec!["outbox.>".to_owned(), "_INBOX.>".to_owned()];
     broker.create_stream(Config { subjects: inboxes, ..stream_config("") }).await?;
-    let message = "stream \"OUTBOX\" stores \"_INBOX.>\", which includes replies of the broker";
+    let message = "stream \"OUTBOX\" stores \"_INBOX.>\", which also captures JetStream's replies";
     found(&rig, "stream-captures-replies").await?.says(&[message]);
     run_ends(&mut rig, 3, "stream-captures-replies").await?.says(&[message]).hints(&["--subjects='outbox.>'"]);
     edit_stream(&rig.nats.url(), |config| config.subjects = vec!["outbox.>".to_owned(), "replies.>".to_owned()])

@@ -54,7 +54,7 @@ async fn a_stream_that_the_user_may_not_read_is_not_taken_for_a_silent_database(
     connect(&rig.postgres.url()).await?.batch_execute(consumer).await?;
     let status = run_cli(&rig, &["status"]).await?;
     let status = status.out + &status.err;
-    ensure!(status.contains("NATS has not answered about stream"), "{status}");
+    ensure!(status.contains("NATS did not respond to a request for stream"), "{status}");
     ensure!(status.contains("waljet config nats-permissions"), "{status}");
     Ok(())
 }

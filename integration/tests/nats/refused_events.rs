@@ -139,7 +139,7 @@ async fn nothing_that_a_row_says_is_in_logs_reports_or_metrics() -> Result<()> {
         wait_for("the dead letter", LIMIT, async || Ok::<_, anyhow::Error>(reasons().await?[code].is_object())).await?;
         // A retry, which fails, too.
         let retried = run_cli(&rig, &["dead-letters", "retry", "1", "--wait", "90s"]).await?;
-        ensure!(retried.code == 1 && retried.out.contains("refused again"), "{}{}", retried.out, retried.err);
+        ensure!(retried.code == 1 && retried.out.contains("rejected again"), "{}{}", retried.out, retried.err);
         let mut shown = rig.log();
         for path in ["/readyz", "/status", "/metrics"] {
             shown.push_str(&rig.get(path).await?.body);

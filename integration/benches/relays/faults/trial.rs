@@ -18,7 +18,7 @@ const TICK: Duration = Duration::from_millis(500);
 
 /// With both servers up, a relay counts as stopped after this many exits, or after this time.
 const MOST_EXITS: u32 = 5;
-const PATIENCE: Duration = Duration::from_secs(300);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Relay {
@@ -117,7 +117,7 @@ impl Trial {
         connect(&self.primary()).await?.execute(insert, &[&mark]).await?;
         let stream = broker(&self.rig).await?.get_stream(STREAM).await?;
         let (began, exits) = (Instant::now(), self.exits);
-        while self.exits - exits < MOST_EXITS && began.elapsed() < PATIENCE {
+        while self.exits - exits < MOST_EXITS && began.elapsed() < RECOVERY_TIMEOUT {
             self.supervise().await?;
             match stream.get_last_raw_message_by_subject(&format!("outbox.mark.{mark}")).await {
                 Ok(_) => return Ok(true),

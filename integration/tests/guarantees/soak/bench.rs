@@ -175,7 +175,7 @@ impl Standby {
 
     /// Waits until it takes over, or says that the other relay has to be killed first. Returns whether it says so.
     pub(super) async fn asks_for_kill(&self) -> Result<bool> {
-        let requests = || self.log().matches("if that process hangs, kill it").count();
+        let requests = || self.log().matches("if it hangs, kill it").count();
         let before = requests();
         let has_decided = async || anyhow::Ok(self.streams() || requests() > before);
         wait_for("the second relay to take over", LIMIT, has_decided).await.with_context(|| self.log())?;

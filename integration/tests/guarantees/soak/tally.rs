@@ -68,7 +68,9 @@ pub(super) fn read_backs(log: &str) -> (usize, u64) {
 
 #[test]
 fn what_was_read_back_is_counted_from_the_log() {
-    let log = "INFO stream read back; the events found are stored already messages=40 found=12 seconds=0.1\nINFO ready\n\
-               {\"message\":\"stream read back; the events found are stored already\",\"messages\":31,\"found\":30}\n";
+    let log = "INFO stream read back; the events found are already stored and will be skipped \
+               messages=40 found=12 seconds=0.1\nINFO ready\n\
+               {\"message\":\"stream read back; the events found are already stored and will be skipped\",\
+               \"messages\":31,\"found\":30}\n";
     assert_eq!(read_backs(log), (2, 42));
 }

@@ -123,7 +123,7 @@ async fn without_exactly_one_outbox_it_lists_candidates_and_it_needs_no_nats() -
     let refused = fails(&rig, &both, 1, "postgres-privilege").await?;
     sql_on(&rig, &refused.hint).await?;
     let printed = output(&rig, &both).await?;
-    assert!(!printed.contains("hunter2") && printed.contains("NATS could not be asked"), "{printed}");
+    assert!(!printed.contains("hunter2") && printed.contains("NATS could not be queried"), "{printed}");
     let report: Value = serde_json::from_str(&printed)?;
     assert_eq!(report["tables"][1]["table"], "public.a_outbox");
     std::fs::write(rig.config(), report["config"].as_str().context("config")?)?;
