@@ -11,6 +11,8 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+RUST_ITEM = r"pub (?:async |const )*(?:fn|struct|enum|trait|type|const) (\w+)"
+
 
 def of_python(root: Path) -> Iterator[str]:
     package = root / "clients/python/src/waljet"
@@ -67,18 +69,33 @@ def of_go(root: Path) -> Iterator[str]:
 
 
 def of_rust(root: Path) -> Iterator[str]:
-    item = r"pub (?:async |const )*(?:fn|struct|enum|trait|type|const) (\w+)"
     for crate in "consumer", "event", "fault", "stream":
         folder = root / "crates" / crate / "src"
-        sources, top = _joined(folder, "**/*.rs"), (folder / "lib.rs").read_text()
-        modules = {f"::{name}": (folder / f"{name}.rs").read_text() for name in _words(r"^pub mod (\w+);", top)}
-        for module, text in (modules | {"": top}).items():
-            for name in _words(r"^pub use (?:\w+::)+([^;]*)", text) | _words(f"^{item}", text):
-                yield f"waljet_{crate}{module}::{name}"
-                members = _words(f"^    {item}", _bodies(rf"impl(?:<[^\n]*>)? {name}\b", sources))
-                members |= _words(r"^    pub (\w+):", _bodies(rf"pub struct {name}\b", sources))
-                members |= _words(r"^    ([A-Z]\w*)", _bodies(rf"pub enum {name}\b", sources))
-                yield from (f"waljet_{crate}{module}::{name}::{member}" for member in members)
+        yield from _rust_module(f"waljet_{crate}", (folder / "lib.rs").read_text(), folder)
+
+
+def _rust_module(path: str, text: str, folder: Path) -> Iterator[str]:
+    sources = _joined(folder, "**/*.rs")
+    modules = _words(r"^pub mod (\w+);", text)
+    names = modules | _words(r"^pub use (?!crate::compat::)(?:\w+::)+([^;]*)", text) | _words(f"^{RUST_ITEM}", text)
+    for public, declared in ({name: name for name in names} | _rust_aliases(text, folder)).items():
+        if declared in modules:
+            yield from _rust_module(f"{path}::{public}", (folder / f"{declared}.rs").read_text(), folder)
+            continue
+        yield f"{path}::{public}"
+        members = _words(f"^    {RUST_ITEM}", _bodies(rf"impl(?:<[^\n]*>)? {declared}\b", sources))
+        members |= _words(r"^    pub (\w+):", _bodies(rf"pub struct {declared}\b", sources))
+        members |= _words(r"^    ([A-Z]\w*)", _bodies(rf"pub enum {declared}\b", sources))
+        yield from (f"{path}::{public}::{member}" for member in members)
+
+
+def _rust_aliases(text: str, folder: Path) -> dict[str, str]:
+    """Maps each former name that a module re-exports from compat.rs to the item's current name."""
+    aliases: dict[str, str] = {}
+    for group in _words(r"^pub use crate::compat::(\w+)::\*;", text):
+        body = _bodies(rf"pub\(crate\) mod {group}\b", (folder / "compat.rs").read_text())
+        aliases |= {former: current for current, former in re.findall(r"(\w+) as (\w+);", body)}
+    return aliases
 
 
 def _joined(folder: Path, pattern: str) -> str:
