@@ -85,7 +85,7 @@ def test_the_example_for_pytest_sees_nothing_of_an_earlier_test(service: Service
         db.execute("INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('order', '1', 'created')")
         tests = run(command)
         assert tests.returncode == 0 and "2 passed" in tests.stdout, tests.stdout + tests.stderr
-        assert "another waljet dev runs in this folder" in tests.stderr
+        assert "another waljet dev runs in this directory" in tests.stderr
         assert db.execute("SELECT count(*) FROM outbox").fetchall() == [(1,)]
 
 

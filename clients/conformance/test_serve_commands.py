@@ -202,7 +202,7 @@ def test_each_command_gives_the_same_result_beside_the_process_elsewhere_and_wit
     assert without(OF_PROCESS, results(shop, READING, values)) == without(OF_PROCESS, beside)
     code, status = complete(shop, "status --json")
     assert (code, status.get("ready"), status["stream"]["last_sequence"]) == (1, False, 36)
-    assert status["problems"][0]["what"] == "no process of waljet serve works"
+    assert status["problems"][0]["what"] == "no process of waljet serve is running"
 
     dead = [number for (number,) in shop.sql("SELECT number::text FROM waljet.consumer_event WHERE dead")]
     numbers = [{"NUMBER": dead.pop(), "OTHER": dead.pop()} for _ in range(3)]
@@ -225,7 +225,7 @@ def test_each_command_gives_the_same_result_beside_the_process_elsewhere_and_wit
     serve.kill()
     shop.wait_for_rows("waljet.store_lease WHERE renewed_at < now() - interval '4 s'", 1)
     code, output = call(shop, "status")
-    assert code == 1 and "has not been heard of" in output
+    assert code == 1 and "has not renewed its lease" in output
 
 
 def test_attempts_survive_a_deployment_until_they_are_erased_or_expire(shop: Installation) -> None:

@@ -117,7 +117,7 @@ def test_operators_find_and_clear_what_waits_after_the_retention(shop: Installat
             events = json.JSONDecoder().raw_decode(shop.waljet("trace", aggregate, "--json"))[0]["events"]
         except AssertionError as failure:
             # The command gives each database a few seconds, which a busy machine can exceed.
-            if "no answer within" in str(failure):
+            if re.search("no response within|the connection attempt timed out", str(failure)):
                 return False
             raise
         return [event["id"] for event in events if event["consumers"] or event["targets"]] == expected

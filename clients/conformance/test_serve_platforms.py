@@ -231,7 +231,7 @@ def test_a_start_says_why_it_has_needed_the_whole_setup(shop: Installation) -> N
             AS $$ BEGIN IF nextval('public.tries') = 1 THEN RAISE 'not now' USING ERRCODE = '0A000'; END IF; END $$;
             CREATE EVENT TRIGGER refuse ON ddl_command_start WHEN TAG IN ('COMMENT') EXECUTE FUNCTION refuse()"""
         )
-    [line] = [line for line in shop.lead().log.read_text().splitlines() if "has needed the whole setup" in line]
+    [line] = [line for line in shop.lead().log.read_text().splitlines() if "ran the full setup" in line]
     assert "not now" in line
 
 

@@ -166,6 +166,6 @@ def test_a_slot_whose_events_may_be_needed_stays(shop: Installation) -> None:
         assert "publication-table" in refusal()
 
     shop.sql(PUBLISH + UNREAD + "DROP SCHEMA waljet CASCADE;" + MIGRATE)
-    command = re.findall(r"to begin anew, .*?: waljet ([a-z -]+)", refusal())[0]
+    command = re.findall(r"to start over, .*?: waljet ([a-z -]+)", refusal())[0]
     shop.waljet(*command.split())
     work(shop)

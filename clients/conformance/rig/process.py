@@ -118,7 +118,7 @@ def run_patiently(arguments: Sequence[str], run: Callable[[], T]) -> T:
     """`waljet status` gives each server 3 s, which a busy machine can exceed. Only then is the command repeated."""
     for _ in range(3):
         result = run()
-        if "status" not in arguments or "no answer within 3 s" not in str(result):
+        if "status" not in arguments or "no response within 3 s" not in str(result):
             break
     return result
 
