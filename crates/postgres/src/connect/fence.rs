@@ -57,6 +57,9 @@ impl Fence {
             return Err(Fault::new(UNAVAILABLE, "the server is a standby, but a primary is required"));
         }
         self.is_outdated.send_replace(true);
-        Err(Fault::new(UNAVAILABLE, "the database was restarted or replaced, so this component has to restart"))
+        Err(Fault::new(
+            UNAVAILABLE,
+            "the database was restarted or replaced, so waljet has to restart the work that used it",
+        ))
     }
 }

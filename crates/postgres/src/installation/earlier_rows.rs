@@ -139,8 +139,12 @@ impl Recording {
     pub async fn begin(source: &SourceOptions, awaited: &[&TableName]) -> Result<Self, Fault> {
         let control = ControlConnection::connect(&source.connect).await?;
         if !has_tables(&control).await? {
-            return Err(Fault::acting(TABLE_MISSING, Action::Halt, "table waljet.takeover does not exist")
-                .hint(hint!("ask the owner of schema waljet to upgrade it, with this command or {}", Init)));
+            return Err(Fault::acting(
+                TABLE_MISSING,
+                Action::Halt,
+                "could not record the outbox's existing rows: table waljet.takeover does not exist",
+            )
+            .hint(hint!("ask the owner of schema waljet to upgrade it, with this command or {}", Init)));
         }
         for table in awaited {
             until_writers_end(&control, table, DEFAULT_CREATE_TIMEOUT).await?;

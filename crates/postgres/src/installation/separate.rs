@@ -98,7 +98,7 @@ impl Installation {
 
     async fn run_as_owner(&self, part: Part, sql: &str) -> Result<(), Fault> {
         let denied =
-            || Fault::new(PRIVILEGE, format!("could not act as the owner of part {} of the schema", part.name));
+            || Fault::new(PRIVILEGE, format!("could not act as the owner of part {} of schema waljet", part.name));
         let script = install::usable(&self.control, part).await?.script(sql).ok_or_else(denied)?;
         self.control
             .rows_within(CONTEXT, &format!("{script}\n;SET LOCAL role TO DEFAULT"), SEPARATE_TIMEOUT)

@@ -177,7 +177,7 @@ impl Cleaner {
     async fn begin(connect: &ConnectOptions) -> Result<ControlConnection, Fault> {
         let control = ControlConnection::connect(connect).await?;
         if control.standby {
-            let what = "rows cannot be deleted on a standby";
+            let what = "could not clean up the outbox table: rows cannot be deleted on a standby";
             return Err(Fault::new(STANDBY, what).hint("set retention.mode = \"off\" for this relay"));
         }
         // After a crash of the server, some deletes may be lost. They are simply repeated.

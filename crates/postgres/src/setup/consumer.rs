@@ -60,14 +60,15 @@ pub async fn check_dispatcher(connect: &ConnectOptions, duty: Duty, no_tables: C
     if Box::pin(shares_sessions(&control, connect)).await? {
         return Err(Fault::new(
             POOLER,
-            "the address leads to a pooler in transaction mode: several clients share one server process",
+            "the address leads to a pooler in transaction mode: several clients share one server process; \
+             the dispatcher needs a session of its own, so connect it directly to PostgreSQL",
         ));
     }
     let init = command(format!("init --consumer {}", shell_option("--dispatcher", role)));
     let (holders, work) =
         (Holders::read(&control, &dispatcher_grants()).await?, format!("dispatch in database {database:?}"));
     Ok(Some(if !holders.is_installed {
-        let what = format!("database {database:?} has no functions for workers");
+        let what = format!("database {database:?} has no functions for workers in schema waljet");
         Check::fault(CHECK, Fault::new(no_tables, what).hint(init))
     } else if let Some(check) = holders.without_grant(CHECK, role, duty, &work, &init) {
         check

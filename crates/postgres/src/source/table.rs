@@ -144,7 +144,9 @@ impl ReplayRows {
         for (time, operator) in [(&self.since, ">="), (&self.until, "<")] {
             let Some(time) = time else { continue };
             let Some(column) = created_at else {
-                let what = format!("table {name} has no column with the time of the insert");
+                let what = format!(
+                    "table {name} has no column with the time of the insert, so rows cannot be selected by time"
+                );
                 return Err(Fault::new(error::COLUMN_MISSING, what)
                     .hint("set outbox.columns.created_at to a column of type timestamptz"));
             };

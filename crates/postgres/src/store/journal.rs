@@ -224,7 +224,7 @@ impl JournalTable {
         if tables.len() < JOURNAL_TABLES.len() {
             Err(not_created())
         } else if self.privileges != READ && tables.iter().any(|table| flag(table, "is_standby")) {
-            let what = "the server is a standby, and the journal cannot be written there";
+            let what = "the server is a standby, and the journal cannot be written there (table waljet.journal)";
             Err(Fault::acting(JOURNAL, Action::Halt, what)
                 .hint(format!("connect to the primary, and drop the slot on the standby ({DROP_SLOT_WARNING})")))
         } else if tables.iter().all(|table| flag(table, "is_granted")) {

@@ -55,7 +55,8 @@ impl Timers {
             );
         };
         if is_standby {
-            let what = "timers cannot be moved on a standby".to_owned();
+            let what =
+                "timers cannot be moved on a standby: a due timer must be written to the outbox table".to_owned();
             return blocked(
                 what,
                 format!(
@@ -90,7 +91,10 @@ impl Timers {
         }
         let (names, statements): (Vec<_>, Vec<_>) =
             missing.iter().map(|grant| (grant.to_string(), grant.statement(database, role))).unzip();
-        let what = format!("role {role:?} cannot move timers: it lacks {}", names.join(" and "));
+        let what = format!(
+            "role {role:?} cannot move timers into the outbox table when they are due: it lacks {}",
+            names.join(" and ")
+        );
         Ok(TimerPlan::Blocked(Fault::new(PRIVILEGE, what).hint(hint!("{}; or: {}", init, statements.join(" ")))))
     }
 

@@ -68,8 +68,11 @@ pub(crate) async fn check_not_polled(control: &ControlConnection, slot: &str) ->
     let sql = format!("SELECT FROM waljet.checkpoint WHERE slot = {} AND {}", quote_literal(slot), is_owned());
     match control.rows("look for a polling relay", &sql).await {
         Ok(rows) if rows.is_empty() => Ok(()),
-        Ok(_) => Err(Fault::new(SLOT_ACTIVE, format!("a polling relay owns checkpoint {slot:?}"))
-            .hint("stop the polling relay, or give all relays the same postgres.source")),
+        Ok(_) => Err(Fault::new(
+            SLOT_ACTIVE,
+            format!("a polling relay owns checkpoint {slot:?}, so the slot cannot be read as well"),
+        )
+        .hint("stop the polling relay, or give all relays the same postgres.source")),
         // This role keeps its checkpoint elsewhere.
         Err(fault) if fault.code == PRIVILEGE => Ok(()),
         Err(fault) => Err(fault),
@@ -111,12 +114,15 @@ impl PolledDatabase {
     }
 
     fn owned_by_other_fault(&self) -> Fault {
-        Fault::new(SLOT_ACTIVE, format!("another relay owns checkpoint {:?}", self.options.slot))
-            .hint(format!(
-                "this relay stands by, and takes over at most {} s after the other one has ended",
-                LEASE.as_secs() + 1
-            ))
-            .retry_within(CLAIM_RETRY_INTERVAL)
+        Fault::new(
+            SLOT_ACTIVE,
+            format!("another relay owns checkpoint {:?}, and only one relay may poll the outbox", self.options.slot),
+        )
+        .hint(format!(
+            "this relay stands by, and takes over at most {} s after the other one has ended",
+            LEASE.as_secs() + 1
+        ))
+        .retry_within(CLAIM_RETRY_INTERVAL)
     }
 
     pub(super) async fn own_rows(&self, context: &str, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {

@@ -151,7 +151,8 @@ impl Tables for PolledDatabase {
         }
         // The checks on the next connection determine which of these causes applies.
         let what = format!(
-            "could not continue polling after {}: the lease owner, the server or a table has changed",
+            "could not continue polling after {}: another relay has taken over the polling, or the server or a \
+             table has changed",
             after.end
         );
         Err(Fault::new(CONNECTION_LOST, what))

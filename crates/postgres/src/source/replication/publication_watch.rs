@@ -291,7 +291,10 @@ impl PublicationWatcher {
         | SampleComparison::Settled = comparison
         {
             let changed = || {
-                let what = format!("publication {:?} was changed", self.options.publication);
+                let what = format!(
+                    "publication {:?} was changed, so the relay reconnects to check it",
+                    self.options.publication
+                );
                 Fault::acting(PUBLICATION_CHANGED, Action::Retry, what)
             };
             let fault = fault.map_or_else(changed, |fault| Fault { action: Action::Retry, ..fault });

@@ -274,7 +274,7 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> SocketReader<S> {
             }
             ERROR_RESPONSE_TAG => Err(self.stream_fault(ServerError::parse(&message.payload))),
             COPY_DONE_TAG | COMMAND_COMPLETE_TAG | READY_FOR_QUERY_TAG => {
-                Err(Fault::new(UNAVAILABLE, "the server ended the stream"))
+                Err(Fault::new(UNAVAILABLE, "the server ended the replication stream"))
             }
             PARAMETER_STATUS_TAG | NOTIFICATION_RESPONSE_TAG => Ok(()),
             tag => Err(error::protocol(format_args!("it sent a message of type {:?} in the stream", char::from(tag)))),

@@ -256,7 +256,7 @@ impl ReplicationSession {
                     return Err(Fault { action: Action::Retry, ..fault });
                 }
                 None => {
-                    let what = "the task that reads the stream has ended";
+                    let what = "the task that reads the replication stream has ended";
                     return Err(Fault::new(CONNECTION_LOST, what));
                 }
             }
@@ -381,7 +381,7 @@ fn log_fallback(fallback: Fallback) -> Fallback {
 
 /// Returns the fault for a source that is read without a connection.
 pub(crate) fn unconnected() -> Fault {
-    Fault::new(CONNECTION_LOST, "the source is not connected")
+    Fault::new(CONNECTION_LOST, "could not read the outbox: the source is not connected to PostgreSQL")
 }
 
 /// Timeouts and intervals that depend on the server's `wal_sender_timeout`.

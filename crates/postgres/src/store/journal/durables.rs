@@ -23,9 +23,12 @@ impl JournalTable {
             self.slot
         );
         match self.rows("read the recorded consumers", &sql).await?.first() {
-            Some(row) if !flag(row, "has_column") => {
-                Err(Fault::acting(JOURNAL, Action::Halt, "the schema is too old to record them").hint(Init))
-            }
+            Some(row) if !flag(row, "has_column") => Err(Fault::acting(
+                JOURNAL,
+                Action::Halt,
+                "the schema is too old to record the durable consumers of the stream",
+            )
+            .hint(Init)),
             row => Ok(row.and_then(|row| optional(row, "record"))),
         }
     }
