@@ -217,7 +217,7 @@ pub(super) fn authorize(config: &Config, headers: &HeaderMap) -> Result<(), Reje
         return access::check_same_origin(headers);
     }
     let Some(token) = &config.admin_token else {
-        let fault = halt(ADMIN_TOKEN, "actions are off because admin.token is not set");
+        let fault = halt(ADMIN_TOKEN, "the request was refused: admin actions are off because admin.token is not set");
         let fault = fault.hint("set admin.token_file or admin.token, and restart the process");
         return Err(Rejection::new(StatusCode::FORBIDDEN, fault));
     };

@@ -120,7 +120,9 @@ fn respond(result: Result<OperationOutcome<impl Serialize>, Failure>) -> Result<
         Ok(outcome) => return Ok(http_response(StatusCode::OK, JSON, json_text(&outcome.report))),
         Err(failure) => failure.faults.into_iter().next(),
     };
-    let fault = fault.unwrap_or_else(|| Fault::new(TARGET, "the request has failed"));
+    let fault = fault.unwrap_or_else(|| {
+        Fault::new(TARGET, "the request has failed for the webhook target, and no reason was reported")
+    });
     let status = match fault.code {
         code if code == TARGET || code == EVENT => StatusCode::NOT_FOUND,
         code if code == CREDENTIALS => StatusCode::BAD_REQUEST,

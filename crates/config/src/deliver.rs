@@ -56,7 +56,7 @@ pub(super) fn check(values: &Effective) -> Vec<Fault> {
         let is_stored = values.entry(&path("name")).is_some_and(|name| name.origin == ValueOrigin::Database);
         for key in ["name", "url"].into_iter().filter(|key| is_missing(key) && !is_stored) {
             let fault = halt(CONFIG_MISSING, format!("{} is not set", path(key)));
-            faults.push(fault.hint("each of [[targets]] needs a name and a url"));
+            faults.push(fault.hint("each of [[targets]] needs a name and a url to define a webhook target"));
         }
         if let Some(name) = values.text_if(&path("name"))
             && (!names.insert(name.clone()) || name.contains(char::is_control))

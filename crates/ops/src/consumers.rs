@@ -263,7 +263,7 @@ impl Consumers {
                 known => known,
             };
             if declaration.as_ref().is_some_and(|declaration| declaration.has_workers()) {
-                let what = format!("workers of consumer {name:?} are still running");
+                let what = format!("cannot remove the consumer: workers of consumer {name:?} are still running");
                 let hint =
                     "stop them first: otherwise they would recreate the consumer, and process the whole stream again";
                 return Err(halt(CONSUMER_IN_USE, what).hint(hint).into());

@@ -137,7 +137,8 @@ impl Replay {
         let (ReplayPlan { events, stream, .. }, fails) = (&self.plan, self.plan.fails(self.is_strict));
         if *events == 0 {
             if self.plan.omitted.expired > 0 {
-                let fault = halt(REPLAY_WINDOW, "the journal no longer has any event of the range");
+                let fault =
+                    halt(REPLAY_WINDOW, "nothing can be replayed: the journal no longer has any event of the range");
                 let hint = self.plan.for_expired();
                 return OperationOutcome::of(self.plan).and(Err(fault.hint(hint))).shows_fault(fails);
             }

@@ -142,8 +142,11 @@ async fn check_readers(relay: &RelayOptions, checkpoint: &Checkpoint, effect: Ef
     match &readers.hold {
         _ if readers.have_passed(checkpoint) => Ok(lock),
         Some(hold) => Err(halt(RETENTION, hold.describe()).hint(hold.hint())),
-        None => Err(halt(RETENTION, "a consumer or a target has not processed all stored events yet")
-            .hint("repeat the command later, or set retention.mode so that the relay cleans up")),
+        None => Err(halt(
+            RETENTION,
+            "cannot clean up: a consumer or a webhook target has not processed all stored events yet",
+        )
+        .hint("repeat the command later, or set retention.mode so that the relay cleans up")),
     }
 }
 
@@ -153,8 +156,8 @@ async fn cleaner(relay: &RelayOptions, effect: Effect) -> Result<Cleaner, Fault>
         return Cleaner::preview(&relay.source.connect).await;
     }
     let busy = || {
-        halt(RETENTION, "the running relay cleans up by itself (retention.mode)")
-            .hint(hint!("{}, without --yes, shows the remaining rows", command("retention")))
+        halt(RETENTION, "this command was refused, because the running relay cleans up by itself (retention.mode)")
+            .hint(hint!("no action is needed; {}, without --yes, shows the remaining rows", command("retention")))
     };
     if relay.polls() && relay.retention.mode.is_some() && is_read(relay).await? {
         return Err(busy());
@@ -165,8 +168,14 @@ async fn cleaner(relay: &RelayOptions, effect: Effect) -> Result<Cleaner, Fault>
 /// Reads the checkpoint, and the snapshots that show which rows are in the stream. Its `history` must match.
 async fn stored(relay: &RelayOptions, history: History, effect: Effect) -> Result<(Checkpoint, Snapshots), Fault> {
     let missing = || {
-        halt(RETENTION, "no stored checkpoint shows which rows of this server are in the stream")
-            .hint("let the relay run for a few seconds, then repeat the command")
+        halt(
+            RETENTION,
+            "cannot clean up the outbox: no stored checkpoint shows which rows of this server are in the stream",
+        )
+        .hint(
+            "let the relay run for a few seconds, then repeat the command; a running relay records \
+             which rows it has published",
+        )
     };
     let checkpoint = checkpoint::load(relay)
         .await?

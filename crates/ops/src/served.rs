@@ -19,12 +19,15 @@ pub async fn has_used(config: &Config) -> Result<bool, Failure> {
 
 /// Returns the fault of a command that needs the NATS server of `waljet serve`, and has not found it.
 pub(crate) fn not_found() -> Fault {
-    halt(SERVE, "the database belongs to waljet serve, but neither that process nor a NATS server responds").hint(
-        hint!(
-            "start it: {}; if it is running, repeat this command on its machine, as its user and in its directory",
-            command("serve")
-        ),
+    halt(
+        SERVE,
+        "cannot reach NATS: the database belongs to waljet serve, but neither that process nor a NATS \
+         server responds",
     )
+    .hint(hint!(
+        "start it: {}; if it is running, repeat this command on its machine, as its user and in its directory",
+        command("serve")
+    ))
 }
 
 /// Reads the lease of the process with the built-in NATS server.

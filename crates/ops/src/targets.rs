@@ -289,7 +289,7 @@ impl<'a> TargetOperations<'a> {
             let attempt = self.prepared()?.endpoint(self.find(name).await?.0).test().await;
             let refused = attempt.reason.map(|reason| {
                 let why = reason.explain(attempt.status);
-                halt(TARGET, format!("target {name:?} has not accepted the test event: {why}"))
+                halt(TARGET, format!("webhook target {name:?} has not accepted the test event: {why}"))
             });
             Ok(OperationOutcome::of(self.shown(&attempt)).missing(refused.into_iter().collect()))
         })
@@ -348,7 +348,12 @@ impl<'a> TargetOperations<'a> {
         Box::pin(async move {
             let (row, TargetStatus { name, waiting, dead_letters, .. }) = self.find(name).await?;
             if row.configured && self.config.deliver.options.targets.iter().any(|target| target.name == name) {
-                let fault = halt(TARGET, format!("target {name:?} is in the configuration, so it would be recreated"));
+                let fault = halt(
+                    TARGET,
+                    format!(
+                        "webhook target {name:?} is in the configuration, so it would be recreated after its removal"
+                    ),
+                );
                 let deploy = if self.config.servers.is_store_elsewhere { ", start waljet serve again" } else { "" };
                 return Err(fault.hint(format!("remove it from [[targets]]{deploy}, then repeat this command")).into());
             }
@@ -390,7 +395,12 @@ impl<'a> TargetOperations<'a> {
                 |row: &TargetRow| !row.configured && (tenant.is_none() || row.options.tenant_id == *tenant);
             let found = self.store.find(name).await?.filter(|(row, _)| is_visible(row));
             let missing = || Fault::new(TARGET, format!("there is no target {name:?}"));
-            return found.ok_or_else(|| missing().hint("check its name and tenant, and that its row is committed"));
+            return found.ok_or_else(|| {
+                missing().hint(
+                    "check its name and tenant, and that its row is committed in waljet.target, the table \
+                     of webhook targets",
+                )
+            });
         }
         let options = &self.config.deliver.options;
         let (row, status) = match self.store.named(name).await {

@@ -526,7 +526,7 @@ fn with_signals<T>(
 /// threads, wake-ups would cost more than the work.
 fn runtime() -> Result<Runtime, Fault> {
     let built = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    built.map_err(|error| halt(START, "start the runtime").cause(error))
+    built.map_err(|error| halt(START, "could not start the runtime").cause(error))
 }
 
 #[cfg(test)]

@@ -103,7 +103,11 @@ async fn check_free(tables: &ConsumerTables, name: &str, new: &str) -> Result<()
              their effects. If they have processed nothing, stop them, and run: {}",
             remove
         );
-        return Err(halt(CONSUMER, format!("consumer {new:?} exists, expected a free name")).hint(hint));
+        return Err(halt(
+            CONSUMER,
+            format!("cannot rename the consumer: consumer {new:?} exists, expected a free name"),
+        )
+        .hint(hint));
     }
     Ok(())
 }

@@ -61,7 +61,8 @@ impl Consumers {
             let with_gap = poll_declaration((tables, name), GAP_DETECTION_TIMEOUT, |row| row.gap.is_some()).await?;
             let declaration = with_gap.unwrap_or(declaration);
             let Some(gap) = declaration.gap.clone() else {
-                let what = format!("no dispatcher has stopped at a gap of consumer {name:?}");
+                let what =
+                    format!("there is no gap to accept: no dispatcher has stopped at a gap of consumer {name:?}");
                 let hint =
                     "if the list of consumers shows a gap, start the dispatcher and a worker, then repeat the command";
                 return Err(halt(NO_GAP, what).hint(hint).into());
@@ -70,8 +71,10 @@ impl Consumers {
                 return Ok(decide_about_types(self, &at, decision, gap, effect).await?);
             }
             if decision.was_restored {
-                let what =
-                    format!("consumer {name:?} has stopped because its stream has lost events, not at a new type");
+                let what = format!(
+                    "--restored does not apply: consumer {name:?} has stopped because its stream \
+                     has lost events, not at a new type"
+                );
                 return Err(halt(CONSUMER, what).hint("omit --restored").into());
             }
             Ok(super::gap::accept(self, (tables, at.consumer.as_ref()), decision, gap, effect).await?)
@@ -104,7 +107,8 @@ impl Consumers {
             let (pattern, subscription) = (types.remove(index), at.subscription().await?);
             check_drop(&name, &subscription, &pattern)?;
             if crew.as_ref().is_some_and(|crew| crew.workers > 0 && !crew.unserved_types.contains(&pattern)) {
-                let what = format!("a worker of consumer {name:?} has a handler for {pattern:?}");
+                let what =
+                    format!("cannot drop the event type: a worker of consumer {name:?} has a handler for {pattern:?}");
                 return Err(halt(CONSUMER_IN_USE, what).hint("deploy the workers without this handler first").into());
             }
             let loss = LostEventCount::count(effect, Box::pin(self.count_only_of(&at, &pattern))).await;

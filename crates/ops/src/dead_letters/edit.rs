@@ -55,7 +55,11 @@ impl DeadLetters<'_> {
             let edit = Edit { fields, subject, payload: self.new_payload(number, &payload, &mut remarks).await? };
             if edit == Edit::default() {
                 let hint = "add --set, --null, --payload, --no-payload or --subject";
-                return Err(Failure::usage([halt(DEAD_LETTER, "no change was specified").hint(hint)]));
+                return Err(Failure::usage([halt(
+                    DEAD_LETTER,
+                    "cannot edit the dead letter: no change was specified",
+                )
+                .hint(hint)]));
             }
             self.check_columns(&edit)?;
             let record = self.store.one(number).await?;

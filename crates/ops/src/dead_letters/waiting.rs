@@ -114,7 +114,11 @@ pub(crate) fn edited_head(before: &WaitingEvent, edit: &Edit, entry: &mut Histor
     }
     if let Some(subject) = &edit.subject {
         if subject.is_empty() {
-            return Err(halt(DEAD_LETTER, "--subject is empty, expected a subject: only the relay has a route"));
+            return Err(halt(
+                DEAD_LETTER,
+                "--subject is empty, expected a subject: only the relay has a route (route.subject) to \
+                 derive one from",
+            ));
         }
         let before = Some(std::mem::replace(&mut head.subject, subject.clone()));
         entry.changes.push(FieldChange { field: "subject".to_owned(), before, after: Some(subject.clone()) });

@@ -73,7 +73,11 @@ pub(super) async fn has_finished_slot(relay: &RelayOptions) -> Result<bool, Faul
 
 async fn check_no_slot(relay: &RelayOptions) -> Result<(), Fault> {
     if has_finished_slot(relay).await? {
-        let what = format!("slot {:?} exists: it sends what was committed since it was created", relay.source.slot);
+        let what = format!(
+            "slot {:?} exists: it sends what was committed since it was created, and a backfill must \
+             start without a slot",
+            relay.source.slot
+        );
         let hint = hint!(
             "if no relay has ever read from it ({DROP_SLOT_WARNING}): {}, then {}",
             command("slot drop --yes"),

@@ -26,8 +26,10 @@ pub(super) async fn check(relay: &RelayOptions, condition: Option<&str>) -> Resu
         CheckpointStore::None => false,
     };
     if !has_tables || relay.outbox.tables.is_empty() {
-        let what = "--where needs an outbox table, a checkpoint, and schema waljet to record the excluded rows";
-        return Err(Failure::usage([halt(CONFIG_CONFLICT, what).hint("set checkpoint.store = \"postgres\"")]));
+        let what = "--where needs an outbox table, a checkpoint, and schema waljet to record the excluded \
+             rows, but the configuration has no outbox table, or keeps no checkpoint or dead letters in PostgreSQL";
+        return Err(Failure::usage([halt(CONFIG_CONFLICT, what)
+            .hint("check that outbox.table is not empty, and set checkpoint.store = \"postgres\"")]));
     }
     block_reason(source, shared, Some(condition)).await?.map_or(Ok(()), Err)?;
     if unfinished(source, shared).await?.is_none() {
@@ -58,8 +60,11 @@ async fn check_no_relay(relay: &RelayOptions, condition: &str) -> Result<(), Fau
             .hint(hint!("delete the rows that must not be published, then run: {}", backfill_command(None))));
     }
     if has_finished_slot(relay).await? {
-        let what =
-            format!("nothing was changed: slot {:?} exists, and sends each row since its position", relay.source.slot);
+        let what = format!(
+            "nothing was changed: slot {:?} exists, and sends each row since its position, so a \
+             backfill cannot exclude rows with --where",
+            relay.source.slot
+        );
         return Err(halt(CATCH_UP, what).hint(hint!(
             "if the backfill has finished: {}; if it has never run, or your poller has run since \
              ({DROP_SLOT_WARNING}): {}, then {}",
@@ -70,9 +75,8 @@ async fn check_no_relay(relay: &RelayOptions, condition: &str) -> Result<(), Fau
     }
     // Before the first `init`, there is no table with a lease.
     if let Ok(Some(process)) = RepairLock::reader(&relay.source).await {
-        return Err(
-            halt(SLOT_ACTIVE, format!("nothing was changed: a relay is running: {process}")).hint("stop it first")
-        );
+        return Err(halt(SLOT_ACTIVE, format!("nothing was changed: a relay is running: {process}"))
+            .hint("stop it first: it would publish every new row, regardless of --where"));
     }
     Ok(())
 }

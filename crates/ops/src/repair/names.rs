@@ -21,8 +21,11 @@ pub(super) async fn check(relay: &RelayOptions, stored: Option<&Checkpoint>, dam
         && let Some(fingerprint) = stored.and_then(|stored| stored.publication.as_ref())
         && let Some(other) = publication_of(&relay.source, fingerprint).await?
     {
-        let what =
-            format!("the relay of slot {slot:?} reads publication {other:?}, not {:?}", relay.source.publication);
+        let what = format!(
+            "cannot repair with these settings: the relay of slot {slot:?} reads publication \
+             {other:?}, not {:?}",
+            relay.source.publication
+        );
         let named = command("repair").with_slot(slot, Some(&other));
         return Err(halt(PUBLICATION_MISSING, what).hint(hint!("use the flags of your service: {}", named)));
     }

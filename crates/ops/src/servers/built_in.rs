@@ -25,7 +25,7 @@ pub(super) async fn settings(choice: &Choice, installation: &Installation) -> Re
     found.retain(|found| found.runs() || !names_nats);
     if found.len() > 1 {
         let slots: Vec<&str> = found.iter().map(|found| &*found.slot).collect();
-        let what = format!("waljet serve uses this database with the slots {slots:?}");
+        let what = format!("cannot tell which slot you mean: waljet serve uses this database with the slots {slots:?}");
         return Err(halt(SERVE, what).hint("specify one with --slot"));
     }
     found.first().map(|only| adopt(only, &choice.inputs)).transpose()

@@ -105,7 +105,7 @@ impl<'a> TargetOperations<'a> {
                     return self.state(name).await;
                 }
             }
-            let fault = halt(TABLES, format!("could not store the credentials of target {name:?}"));
+            let fault = halt(TABLES, format!("could not store the credentials of webhook target {name:?}"));
             Err(fault.hint("other requests keep changing them; try again").into())
         })
     }
@@ -162,7 +162,7 @@ impl<'a> TargetOperations<'a> {
             let ((row, _), entry) = (self.find(name).await?, history_entry(caller, "discard"));
             let discarded = self.store.decide_dead(&row, event_id, (Decision::Discard, &entry)).await?;
             if let (Some(event_id), 0) = (event_id, discarded) {
-                let fault = halt(EVENT, format!("target {name:?} has no dead letter of event {event_id:?}"));
+                let fault = halt(EVENT, format!("webhook target {name:?} has no dead letter of event {event_id:?}"));
                 return Err(fault.hint("waljet.target_delivery lists its dead letters, with state = 'dead'").into());
             }
             Ok(OperationOutcome::of(DeadLettersDiscarded { name: row.name, discarded }))

@@ -149,8 +149,10 @@ impl<'a> RelayProgress<'a> {
             },
             (_, polls) => {
                 let source = if polls { "poll" } else { "wal" };
-                let what =
-                    format!("the relay of this database has postgres.source = {source:?}, but this command does not");
+                let what = format!(
+                    "cannot wait for the relay: the relay of this database has postgres.source = \
+                     {source:?}, but this command does not"
+                );
                 Err(halt(CONFIG_CONFLICT, what).hint(format!("export WALJET_POSTGRES__SOURCE={source}")))
             }
         }

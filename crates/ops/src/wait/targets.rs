@@ -106,7 +106,7 @@ impl<'a> TargetProgress<'a> {
         );
         let found = self.database.first_column("read the progress of the targets", &query).await?;
         serde_json::from_str(&found.concat())
-            .map_err(|error| halt(TABLES, "could not read the progress of the targets").cause(error))
+            .map_err(|error| halt(TABLES, "could not read the progress of the webhook targets").cause(error))
     }
 }
 

@@ -188,7 +188,8 @@ fn read_credentials(file: Option<&Path>) -> Result<NewCredentials, Fault> {
         Some(file) => waljet_tls::read_bytes(file),
         None => waljet_tls::read_limited(std::io::stdin(), waljet_tls::MAX_FILE_BYTES),
     };
-    let read_error = |error| Fault::new(CREDENTIALS, "could not read the credentials").cause(error);
+    let read_error =
+        |error| Fault::new(CREDENTIALS, "could not read the credentials of the webhook target").cause(error);
     NewCredentials::from_json(waljet_tls::without_mark(&json.map_err(read_error)?).map_err(read_error)?)
 }
 
