@@ -90,12 +90,13 @@ pub fn check_history(checkpoint: &Checkpoint, server: ServerHistory) -> Result<(
         slot <= checkpoint.confirmed.lsn && checkpoint.last_commit.is_none_or(|last| last.is_verified_by(slot))
     };
     if !server.is_read && !server.slot.is_some_and(is_unmoved) {
-        let what = "the slot is not at the stored checkpoint: the database may have been restored, or replay.window \
-                    holds it back";
+        let what = "cannot clean up the outbox, because the slot is not at the stored checkpoint: the database may \
+                    have been restored, or replay.window holds it back";
         return Err(Fault::new(RETENTION, what).hint("start the relay, and repeat this while the relay runs"));
     }
     if checkpoint.visible.as_ref().is_some_and(|visible| visible.after < server.timeline_start) {
-        let what = "the snapshot of the stored checkpoint may be from before the last failover";
+        let what = "cannot clean up the outbox: the snapshot of the stored checkpoint may be from before the last \
+                    failover, so it may count unpublished rows as published";
         return Err(Fault::new(RETENTION, what).hint("let the relay publish events for a minute, then try again"));
     }
     Ok(())
@@ -109,8 +110,13 @@ pub fn check_history(checkpoint: &Checkpoint, server: ServerHistory) -> Result<(
 /// No row may be deleted: NATS does not respond, or [went back](crate::error::STREAM_WENT_BACK).
 pub async fn check_broker(broker: &impl BrokerView, stream: &str, checkpoint: &Checkpoint) -> Result<(), Fault> {
     let Some(seen) = checkpoint.stream.as_ref().filter(|seen| seen.stream == stream) else {
-        let what = format!("the stored checkpoint does not show which rows are in stream {stream:?}");
-        return Err(Fault::new(RETENTION, what).hint(hint!("let the relay run for some seconds first: {}", StartRelay)));
+        let what = format!(
+            "cannot clean up the outbox: the stored checkpoint does not show which rows are in stream {stream:?}"
+        );
+        return Err(Fault::new(RETENTION, what).hint(hint!(
+            "let the relay run for a few seconds, so that it records this in the checkpoint, then try again: {}",
+            StartRelay
+        )));
     };
     let seen = StreamMark::latest(Some(seen), broker.dead_letters().published().await?.as_ref());
     let Some(loss) = BrokerComparison::of(broker, seen.as_ref()).await?.loss else { return Ok(()) };

@@ -271,7 +271,8 @@ impl Locator {
         let later = self.ranges.iter().position(is_later);
         later.map(|range| Rank { range, lsn_and_ordinal: (Lsn::ZERO, 0) }).ok_or_else(|| {
             let what = format!(
-                "position {position} belongs to the history {history}, of which no event is kept in the stream"
+                "cannot locate position {position}: it is from the PostgreSQL cluster and timeline {history}, of \
+                 which no event is kept in the stream"
             );
             Fault::new(POSITION_UNCLEAR, what)
                 .hint("check that the position is from this stream; the LSN 0/0 stands for the first kept event")

@@ -234,7 +234,9 @@ pub fn replay_tables(config: &RelayOptions, one: bool) -> Result<Vec<ReplayTable
     let read = |(table, name): (&OutboxTable, &TableName)| {
         let Columns { id, aggregate_type, aggregate_id, event_type, sequence, created_at, .. } = table.columns.clone();
         let Some(order) = sequence.or_else(|| created_at.clone()).or_else(|| one.then(|| id.clone())) else {
-            let what = format!("the order in which the rows of {name} were inserted is not known");
+            let what = format!(
+                "cannot replay from the table: the order in which the rows of {name} were inserted is not known"
+            );
             return Err(halt(COLUMN_MISSING, what).hint(
                 "set outbox.columns.sequence to a column that grows with each insert, or outbox.columns.created_at to \
                  one with its time",

@@ -136,7 +136,15 @@ async fn read_slot(config: &RelayOptions, each: impl FnMut(SurveyedEvent<'_>) + 
     let mut source = ReplaySource::new(config.source.clone(), None, to);
     let everything = ReplaySelection { to, ..ReplaySelection::default() };
     let read = Box::pin(survey(&mut source, config.message_options(), &everything, each, |_| {}));
-    let too_long = || halt(CATCH_UP, format!("slot {:?} has too much unread WAL", config.source.slot));
+    let too_long = || {
+        halt(
+            CATCH_UP,
+            format!(
+                "timed out listing the events that the slot has yet to send: slot {:?} has too much unread WAL",
+                config.source.slot
+            ),
+        )
+    };
     timeout(SLOT_READ_TIMEOUT, read).await.map_err(|_| too_long())??;
     Ok(())
 }

@@ -98,7 +98,7 @@ impl DelivererService {
                 shutdown.draining().await;
                 stopping.send_replace(true);
                 shutdown.aborting().await;
-                halt(ABORTED, "a second signal ended the deliverer")
+                halt(ABORTED, "a second signal ended the deliverer of webhooks before it had shut down cleanly")
                     .hint("nothing is lost: the last events are sent again")
             };
             // Spawn a task, because the future passed to `block_on` is polled only between groups of tasks, and each

@@ -163,7 +163,10 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
             }
         }
         if reader.reached() < head.end {
-            let what = format!("the journal's page for entry {} is damaged", reader.reached() + 1);
+            let what = format!(
+                "cannot republish the lost events: the journal's page for entry {} is damaged",
+                reader.reached() + 1
+            );
             return Err(Fault::acting(REFILL, Action::Halt, what));
         }
         Ok(counts)

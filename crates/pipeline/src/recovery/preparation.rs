@@ -223,7 +223,8 @@ impl InitialState {
         // The steps before may have taken long.
         backend.check_alone().await?;
         if backend.store().load().await? != self.stored {
-            let what = "the checkpoint was changed while the relay determined which events are missing";
+            let what = "the catch-up did not start: the checkpoint was changed while the relay determined which events \
+                        are missing";
             return Err(Fault::new(CATCH_UP, what));
         }
         if has_all {

@@ -39,7 +39,10 @@ pub(crate) async fn refill(
         let Some(stored) = checkpoint::load(config).await? else { return Ok(Err(RefillBlockReason::NoJournal)) };
         // With a slot, the recovery lock does not stop another relay from publishing. Only a stored gap does.
         if stored.gap.is_none() && !config.polls() && is_read(config).await? {
-            return Err(Fault::new(SLOT_ACTIVE, "another relay reads the slot"));
+            return Err(Fault::new(
+                SLOT_ACTIVE,
+                "cannot restore the lost messages of the stream while another relay reads the slot",
+            ));
         }
         let sink = JetStreamSink::new(config.nats.clone(), config.stream.clone(), config.lane);
         let stream = sink.stream_of_journal();

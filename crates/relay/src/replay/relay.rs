@@ -43,7 +43,10 @@ pub(super) async fn find(given: &RelayOptions, has_lsns: bool) -> Result<RelayOp
         (Some(own), _) => own,
         (None, [only]) if relay.source.slot == DEFAULT_SLOT => only.clone(),
         (None, [_, _, ..]) if relay.source.slot == DEFAULT_SLOT && has_lsns => {
-            let what = format!("the relays of several slots publish to stream {:?}", relay.stream.stream);
+            let what = format!(
+                "cannot tell which slot to replay from: the relays of several slots publish to stream {:?}",
+                relay.stream.stream
+            );
             let flags: Vec<String> = others.iter().map(|other| shell_option("--slot", &other.slot)).collect();
             return Err(halt(REPLAY, what).hint(format!("add {}", flags.join(" or "))));
         }

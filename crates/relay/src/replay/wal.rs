@@ -190,6 +190,15 @@ async fn beginning(relay: &RelayOptions) -> Result<Option<Lsn>, Fault> {
 }
 
 fn too_old(relay: &RelayOptions) -> Fault {
-    halt(REPLAY_WINDOW, format!("slot {:?} may no longer have the WAL for the whole time range", relay.source.slot))
-        .hint(hint!("{}; replay.window keeps WAL for longer", command("replay --since TIME --from table")))
+    halt(
+        REPLAY_WINDOW,
+        format!(
+            "cannot replay from the WAL: slot {:?} may no longer have the WAL for the whole time range",
+            relay.source.slot
+        ),
+    )
+    .hint(hint!(
+        "replay from the outbox table instead: {}; replay.window keeps WAL for longer",
+        command("replay --since TIME --from table")
+    ))
 }

@@ -147,6 +147,6 @@ impl Collector {
     /// Names the collector by its host: path and query may hold a key.
     fn fault(&self, what: &str) -> Fault {
         let host = self.endpoint.authority().map_or("", |authority| authority.as_str());
-        Fault::new(TRACE_EXPORT, format!("the collector at {host} {what}"))
+        Fault::new(TRACE_EXPORT, format!("exporting traces failed: the collector at {host} {what}"))
     }
 }

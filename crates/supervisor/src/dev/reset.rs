@@ -179,7 +179,7 @@ async fn step(reporter: &dyn Reporter, what: &str, done: impl Future<Output = Re
     };
     tokio::select! {
         done = timeout(STEP_TIMEOUT, done) => done.unwrap_or_else(|_| {
-            let what = format!("waited {} s for {what}", STEP_TIMEOUT.as_secs());
+            let what = format!("the reset timed out: it waited {} s for {what}", STEP_TIMEOUT.as_secs());
             Err(halt(DEV, what).hint("check the output of waljet dev to see what it is waiting for"))
         }),
         never = show => never,

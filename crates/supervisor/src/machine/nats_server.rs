@@ -44,7 +44,7 @@ impl NatsServer {
         let NatsServerOptions { port, store, log, ending, code } = options;
         let program = find().ok_or_else(|| {
             let hint = hint!("set {NATS_URL} to a running server with JetStream, or run: {}", install_command());
-            halt(*code, format!("{PROGRAM} is not on PATH")).hint(hint)
+            halt(*code, format!("cannot start a local NATS server: {PROGRAM} is not on PATH")).hint(hint)
         })?;
         let started = timeout(START_STOP_TIMEOUT, async {
             let failed = |error| halt(*code, format!("could not start {}", program.display())).cause(error);

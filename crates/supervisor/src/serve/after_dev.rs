@@ -28,7 +28,11 @@ pub(super) async fn take_over(base: &BaseSettings, database: &Served) -> Result<
     }
     let (locks, name) = (Locks::connect(&of_dev.source.connect).await?, database_name(&of_dev.source.connect));
     if !locks.try_take(Lock::Work).await? {
-        let fault = Fault::acting(DATABASE_IN_USE, Action::Retry, format!("waljet dev is running with {name}"));
+        let fault = Fault::acting(
+            DATABASE_IN_USE,
+            Action::Retry,
+            format!("cannot start while waljet dev is running with {name}"),
+        );
         return Err(fault.hint("stop it with Ctrl-C, or give this process another DATABASE_URL").into());
     }
     // This comes first, so that the installation gets its cleanup even if the process is killed in between.

@@ -25,7 +25,11 @@ impl Serve {
         let own = &base.config.relay;
         let is_same = own.outbox == stored.outbox && own.stream.stream == stored.stream.stream;
         let Some(login) = base.own_nats.as_ref().filter(|_| is_same) else {
-            let fault = halt(SERVE, "waljet serve has other settings for the outbox or for NATS than this command");
+            let fault = halt(
+                SERVE,
+                "cannot start the built-in NATS server for this command: waljet serve has other settings for the \
+                 outbox or for NATS than this command",
+            );
             return Err(fault
                 .hint("repeat the command with the environment variables and the configuration file of that service")
                 .into());
@@ -36,7 +40,12 @@ impl Serve {
         let context = &Context { base, database, request: &ServeRequest::default(), host };
         let prepared = Box::pin(SetUp { context }.attempt()).await?;
         let taken = || {
-            halt(SERVE, "a process of waljet serve has taken over").hint("stop that process, and repeat this command")
+            halt(
+                SERVE,
+                "a process of waljet serve has taken over this database's built-in NATS server, which this \
+                 command needs for itself",
+            )
+            .hint("stop that process, and repeat this command")
         };
         if !database.take_lease(base.store(), &location).await? {
             return Err(taken().into());

@@ -179,7 +179,10 @@ pub(super) async fn confirm_original(base: &BaseSettings, database: &Served) -> 
     let (location, address) = (base.location(), database_name(&base.config.relay.source.connect));
     database.inherit_record().await?;
     if database.record().await?.is_none() {
-        let fault = halt(SERVE, format!("waljet serve has never run with {address}"));
+        let fault = halt(
+            SERVE,
+            format!("cannot confirm this database as the original: waljet serve has never run with {address}"),
+        );
         return Err(fault.hint(hint!("check DATABASE_URL; a new installation needs no flag: {}", StartRelay)).into());
     }
     if base.own_nats.is_some() {
