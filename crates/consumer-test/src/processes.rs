@@ -57,7 +57,9 @@ pub(super) struct Processes {
 impl Processes {
     /// Starts another process. Its output goes to standard error.
     pub(super) fn start(&mut self, command: &[OsString], environment: &Variables) -> Result<ProcessGroup, Fault> {
-        let (program, arguments) = command.split_first().ok_or_else(|| halt(CONSUMER_TEST, "no command was given"))?;
+        let (program, arguments) = command
+            .split_first()
+            .ok_or_else(|| halt(CONSUMER_TEST, "no command was given that starts the consumer to test"))?;
         let mut command = Command::new(program);
         // These variables could point the consumer to another database.
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("PG")) {

@@ -55,7 +55,8 @@ impl NewCredentials {
         serde_json::from_slice(json).ok().filter(|_| is_object).ok_or_else(|| {
             Fault::new(
                 CREDENTIALS,
-                "expected a JSON object with the string \"secret\", the object \"headers\", or both",
+                "invalid credentials for a webhook target: expected a JSON object with the string \"secret\", \
+                 the object \"headers\", or both",
             )
             .hint(r#"for example: {"secret": "whsec_…", "headers": {"Authorization": "Bearer …"}}"#)
         })
@@ -106,7 +107,8 @@ impl Credentials {
         let loses_no_secret = new.secret.is_some() || row.previous_version.is_none();
         Self::of(row, key).or_else(|| loses_no_secret.then(Self::default)).ok_or_else(|| {
             let what = format!(
-                "the credentials of target {:?} were encrypted for another master key or target, and may contain an imported secret",
+                "the credentials of webhook target {:?} were encrypted for another master key or target, and may \
+                 contain an imported secret, which this change would discard",
                 row.name
             );
             Fault::new(MASTER_KEY, what).hint(format!(

@@ -70,8 +70,11 @@ impl PreparedSettings {
     pub fn secret(&self, row: TargetRow) -> Result<String, Fault> {
         let row = row.with(&self.options);
         let credentials = Credentials::of(&row, &self.key).ok_or_else(|| {
-            let what =
-                format!("the credentials of target {:?} were encrypted for another master key or target", row.name);
+            let what = format!(
+                "could not read the webhook signing secret: the credentials of target {:?} were encrypted for \
+                 another master key or target",
+                row.name
+            );
             let name = waljet_fault::shell_operand(&row.name);
             Fault::new(CREDENTIALS, what)
                 .hint(hint!("set them again: {}", command(format!("targets credentials {name}"))))

@@ -70,10 +70,11 @@ impl MasterKey {
                 let what =
                     format!("deliver.master_key has {} bytes, expected at least {MIN_KEY_BYTES}", text.trim().len());
                 Err(Fault::new(SETTINGS, what)
-                    .hint("if no target has its secret yet, create a key: openssl rand -hex 32"))
+                    .hint("if no webhook receiver has its signing secret yet, create a key: openssl rand -hex 32"))
             }
             None => {
-                let fault = Fault::new(SETTINGS, "deliver.master_key_file is not set: requests cannot be signed");
+                let fault =
+                    Fault::new(SETTINGS, "deliver.master_key_file is not set: webhook requests cannot be signed");
                 Err(fault.hint(
                     "run `openssl rand -hex 32 > webhooks.key`, and set master_key_file = \"webhooks.key\" in [deliver]; \
                      or put the key into the variable WALJET_DELIVER__MASTER_KEY",
@@ -87,8 +88,9 @@ impl MasterKey {
     fn read(file: &Path) -> Result<Self, Fault> {
         let fault = |what: &str| {
             let path = waljet_fault::shell_word(&file.to_string_lossy());
-            Fault::new(SETTINGS, format!("deliver.master_key_file: file {file:?} {what}"))
-                .hint(format!("if no target has its secret yet, create a key: openssl rand -hex 32 > {path}"))
+            Fault::new(SETTINGS, format!("deliver.master_key_file: file {file:?} {what}")).hint(format!(
+                "if no webhook receiver has its signing secret yet, create a key: openssl rand -hex 32 > {path}"
+            ))
         };
         let bytes = waljet_tls::read_bytes(file).map_err(|error| fault("cannot be read").cause(error))?;
         let key = waljet_tls::as_text(&bytes).map_or(bytes.as_slice(), |text| text.trim().as_bytes());

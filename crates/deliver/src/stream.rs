@@ -111,7 +111,7 @@ impl EventSource {
             Gap::WentBack => "has lost its newest messages".to_owned(),
             Gap::Expired { from, to } => format!("has lost messages {from} to {to} before the deliverer read them"),
         };
-        Fault::new(GAP, format!("stream {:?} {what}: targets may miss events", self.stream))
+        Fault::new(GAP, format!("stream {:?} {what}: webhook targets may miss events", self.stream))
             .hint(hint!("to accept the loss and continue with the events that the stream has: {}", AcceptWebhookGap))
             .asking_for(AcceptWebhookGap)
     }

@@ -223,7 +223,10 @@ impl<'a> Declarations<'a> {
                 Fault::new(TABLES, "waljet.consumer_declaration has a row that cannot be read").cause(cause)
             })?;
         if snapshot.is_being_restored {
-            let what = format!("the tables of consumers in database {} lack their primary keys", name(self.options));
+            let what = format!(
+                "the tables of consumers in database {} lack their primary keys, so its workers get no events",
+                name(self.options)
+            );
             return Err(Fault::new(RESTORING, what).hint(
                 "if a dump is being restored, wait for it to finish; if the \
                 restore has failed, restore it again into an empty database",

@@ -105,8 +105,11 @@ impl StreamOfJournal {
         let hint =
             format!("set them with nats stream edit {}: {}", shell_word(self.name()), Value::from(later.clone()));
         if !self.options.notes {
-            let what =
-                format!("the settings of stream {:?} were not restored, because nats.notes is false", self.name());
+            let what = format!(
+                "the stream was recreated after a loss, but some of the settings of stream {:?} were not restored, \
+                 because nats.notes is false, which forbids the relay to edit the stream",
+                self.name()
+            );
             return Err(Fault::new(REFILL, what).hint(hint));
         }
         let add = |settings: &mut Value| later.into_iter().for_each(|(name, value)| settings[name] = value);

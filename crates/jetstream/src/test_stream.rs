@@ -147,7 +147,9 @@ impl TestStream {
     /// Asks the server to deliver a message again at once. `subject` is that of its acknowledgement.
     pub async fn deliver_again(&self, subject: &str) -> Result<(), Fault> {
         let sent = self.client.publish(subject.to_owned(), "-NAK".into()).await;
-        sent.map_err(|error| Fault::new(error::DISCONNECTED, "could not ask for another delivery").cause(error))
+        sent.map_err(|error| {
+            Fault::new(error::DISCONNECTED, "could not ask for another delivery of a test event").cause(error)
+        })
     }
 
     /// Reads the progress of the stream's consumers.

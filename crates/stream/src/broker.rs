@@ -202,7 +202,7 @@ impl Broker {
                     STREAM,
                     format!("{found} messages on subject {subject:?}, expected one stream"),
                 )
-                .hint("name it with `.stream(\"OUTBOX\")`, or correct the subject"));
+                .hint("specify the stream to read: name it with `.stream(\"OUTBOX\")`, or correct the subject"));
             };
             broker.stream.clone_from(name);
         }

@@ -166,7 +166,12 @@ impl Delivery {
             Ok(ClaimResult::Done) => Ok(false),
             Ok(ClaimResult::TakenOver) => {
                 self.outcome = Some(DeliveryOutcome::TakenOver);
-                Err(Fault::new(TAKEN_OVER, "another process has become the owner of this consumer").into())
+                Err(Fault::new(
+                    TAKEN_OVER,
+                    "could not claim the event: another process has become the owner of this consumer, and handles \
+                     its events from now on",
+                )
+                .into())
             }
             Err(cause) => {
                 let failure = if cause.is_temporary { FailureKind::Server } else { FailureKind::Event };

@@ -35,7 +35,11 @@ impl Events {
         self.engine = None;
         match ended {
             Ok(ended) => ended.map(|()| None).map_err(Error::from),
-            Err(cause) => Err(Fault::new(DATABASE, "the consumer's task has ended").cause(cause).into()),
+            Err(cause) => {
+                Err(Fault::new(DATABASE, "the consumer's task has ended unexpectedly, so no more events arrive")
+                    .cause(cause)
+                    .into())
+            }
         }
     }
 }

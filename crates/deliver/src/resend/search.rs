@@ -56,8 +56,11 @@ impl EventSearch {
         connect: impl Future<Output = Result<Stream, Fault>> + Send + 'static,
     ) -> Result<Arc<Summary>, Fault> {
         let Some(permit) = SearchPermit::acquire(self.customer.clone()).await else {
-            let message =
-                format!("another search of the stream is under way for target {:?} or its tenant", self.target.name);
+            let message = format!(
+                "could not look up the event: another search of the stream is under way for webhook target {:?} \
+                 or its tenant",
+                self.target.name
+            );
             return Err(Fault::new(STREAM, message).hint("try again"));
         };
         let failed = || Fault::new(STREAM, "could not run the search of the stream").hint("try again");
@@ -96,8 +99,11 @@ impl EventSearch {
             },
             None => format!("among its last attempts and the last {} messages", all.end - searched_from),
         };
-        Err(Fault::new(EVENT, format!("target {:?} has no event {:?} {scope}", self.target.name, self.event_id))
-            .hint("check the id, and the target's types, tenant and age; or resend all events since a time"))
+        Err(Fault::new(
+            EVENT,
+            format!("webhook target {:?} has no event {:?} {scope}", self.target.name, self.event_id),
+        )
+        .hint("check the id, and the target's types, tenant and age; or resend all events since a time"))
     }
 
     pub(super) async fn search_range(

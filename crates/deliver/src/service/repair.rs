@@ -47,7 +47,11 @@ impl WebhookRepair<'_> {
             gap = stream.gap(created.0, lease.head()).await.map_err(stream_fault)?;
         }
         if gap == Some(Gap::Recreated) && !self.is_configured {
-            let what = format!("the deliverer has not read this stream {:?}", self.source.stream);
+            let what = format!(
+                "could not check webhooks for missed events: the deliverer has not read this stream {:?}; it reads \
+                 another one, or the stream was recreated",
+                self.source.stream
+            );
             return Err(Fault::acting(STREAM, Action::Halt, what)
                 .hint("run this command again with the deliverer's configuration, including its deliver.master_key"));
         }

@@ -306,8 +306,10 @@ impl OwnerSession {
         let saved = timeout(FINAL_SAVE_TIMEOUT, saved).await;
         tokio::join!(self.saver.finish(), self.maintenance.finish());
         saved.map_err(|_| {
-            let fault =
-                Fault::new(waljet_postgres::error::SILENT, "stopped before PostgreSQL had saved the last deliveries");
+            let fault = Fault::new(
+                waljet_postgres::error::SILENT,
+                "stopped before PostgreSQL had saved the last deliveries of webhooks",
+            );
             fault.hint("nothing is lost: the next deliverer sends these events again, with the same ids")
         })
     }

@@ -235,8 +235,9 @@ impl WebhookDatabase {
         let Some(name) = self.row_as_owner::<String>("add the targets of the configuration", &sql).await? else {
             return Ok(());
         };
-        let what =
-            format!("target {name:?} is in [[targets]], but a row of waljet.target with its own URL has this name");
+        let what = format!(
+            "webhook target {name:?} is in [[targets]], but a row of waljet.target with its own URL has this name"
+        );
         Err(Fault::new(SETTINGS, what).hint("give the target in the configuration another name"))
     }
 }

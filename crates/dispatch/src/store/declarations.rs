@@ -143,7 +143,10 @@ impl ConsumerTables {
         if !is_used || self.readable_declarations().await?.is_some() {
             return Ok(());
         }
-        let what = format!("role {:?} may not read which consumers have workers", self.session.role());
+        let what = format!(
+            "role {:?} may not read which consumers have workers (table waljet.consumer_declaration)",
+            self.session.role()
+        );
         Err(Fault::new(PRIVILEGE, what).hint(watch_hint(&self.options)))
     }
 

@@ -338,7 +338,8 @@ impl AtomicUnits {
             }
             PublishResponse::BatchEnd { count, sequence, .. } if *count == sent.len && token == last => {
                 if oldest != Some(sent.first) {
-                    let what = "NATS acknowledged two batches out of order";
+                    let what =
+                        "NATS acknowledged two batches out of order, so the relay cannot tell which events are stored";
                     return AtomicOutcome::Failed(Fault::new(error::ACK_ORDER, what));
                 }
                 AtomicOutcome::Stored(Ack { token, sequence: *sequence, duplicate: false })

@@ -420,7 +420,8 @@ impl FastBatches {
         if found.is_some_and(|found| found.position == Some(position) || found.copy == Some(id)) {
             return self.complete_batch(sequence, false);
         }
-        let what = "NATS reported duplicates in a batch, but the earlier copies may not be stored yet";
+        let what = "NATS reported duplicates in a batch, but the earlier copies may not be stored yet, so \
+                    publishing is retried";
         FastOutcome::Failed(Fault::new(error::DUPLICATE_IN_PROCESS, what))
     }
 

@@ -171,7 +171,8 @@ impl Generation {
             }
             PublishResponse::Stored { sequence, duplicate: false } if sequence <= self.base => {
                 let what = format!(
-                    "stream {stream:?} stored a message at sequence {sequence}, but had already reached {}",
+                    "stream {stream:?} stored a message at sequence {sequence}, but had already reached {}: it may \
+                     have lost messages or been recreated",
                     self.base
                 );
                 self.ending = Some(GenerationEnd::known(None, Fault::new(error::ACK_STREAM, what)));
@@ -185,7 +186,10 @@ impl Generation {
             PublishResponse::Stored { .. } => {
                 let fault = Fault::new(
                     error::ACK_ORDER,
-                    format!("received acknowledgement {token}, expected {}", self.in_flight.first_token()),
+                    format!(
+                        "NATS acknowledged events out of order: received acknowledgement {token}, expected {}",
+                        self.in_flight.first_token()
+                    ),
                 );
                 self.ending = Some(GenerationEnd::known(None, fault));
             }

@@ -63,8 +63,10 @@ impl Sink for JetStreamSink {
         if token != generation.in_flight.next_token() || generation.in_flight.len() >= generation.max_in_flight {
             let (due, count) = (generation.in_flight.next_token(), generation.in_flight.len());
             let max_in_flight = generation.max_in_flight;
-            let what =
-                format!("received token {token}, expected {due}, with {count} of {max_in_flight} messages in flight");
+            let what = format!(
+                "internal error while publishing to NATS: received token {token}, expected {due}, with {count} of \
+                 {max_in_flight} messages in flight"
+            );
             return Err(self.fail_generation(Fault::new(error::MISUSE, what)));
         }
         if generation.in_flight.is_empty() {

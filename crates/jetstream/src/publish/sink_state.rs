@@ -133,5 +133,5 @@ impl JetStreamSink {
 
 /// Creates the fault for a call without a generation.
 pub(crate) fn no_generation() -> Fault {
-    Fault::acting(error::MISUSE, Action::Retry, "the publisher was used before the stream was opened")
+    Fault::acting(error::MISUSE, Action::Retry, "internal error: the publisher was used before the stream was opened")
 }

@@ -128,15 +128,16 @@ pub async fn seek_consumer(
     let info = api.state(stream).await?;
     if info.removes_consumed() {
         let what = format!(
-            "stream {stream:?} has {} retention: consumed messages are removed, and deleting a consumer would \
-             remove more",
+            "could not move the consumer, which means deleting and recreating it: stream {stream:?} has {} retention: \
+             consumed messages are removed, and deleting a consumer would remove more",
             info.config.retention
         );
         return Err(Fault::new(CONSUMER_RETENTION, what)
             .hint(hint!("publish the events again instead: {}", command("replay --since TIME"))));
     }
     if before.is_some_and(|before| before.config["durable_name"].as_str().is_none()) {
-        let what = format!("consumer {name:?} is not durable, and could not be created again as it is");
+        let what =
+            format!("consumer {name:?} is not durable, and could not be created again as it is, so it was not moved");
         return Err(Fault::new(CONSUMER_RETENTION, what)
             .hint("have the application that reads from it recreate it with the new start sequence"));
     }

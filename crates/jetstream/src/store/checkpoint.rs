@@ -187,7 +187,7 @@ impl StoredCheckpoint {
 }
 
 fn missing() -> Fault {
-    let what = format!("the bucket {CHECKPOINT_BUCKET:?} does not exist");
+    let what = format!("the bucket {CHECKPOINT_BUCKET:?} does not exist, so the relay cannot store its position");
     Fault::acting(CHECKPOINT_MISSING, Action::Halt, what).hint(Init).asking_for(Init)
 }
 

@@ -214,7 +214,13 @@ impl DeadLetterBucket {
     }
 
     fn taken_over(&self) -> Fault {
-        Fault::new(DEAD_LETTERS_TAKEN, format!("another relay has taken over the dead letters of {:?}", self.prefix))
+        Fault::new(
+            DEAD_LETTERS_TAKEN,
+            format!(
+                "another relay has taken over the dead letters of {:?}, so this one may not store any",
+                self.prefix
+            ),
+        )
     }
 
     /// Returns a sequence of the bucket at which this relay still owned the dead letters, by rewriting its fencing
@@ -336,9 +342,12 @@ fn random() -> String {
 }
 
 fn missing() -> Fault {
-    Fault::new(DEAD_LETTERS_MISSING, format!("the bucket {DEAD_LETTER_BUCKET:?} does not exist"))
-        .hint(Init)
-        .asking_for(Init)
+    Fault::new(
+        DEAD_LETTERS_MISSING,
+        format!("the bucket {DEAD_LETTER_BUCKET:?} does not exist, so dead letters cannot be stored"),
+    )
+    .hint(Init)
+    .asking_for(Init)
 }
 
 impl Counted for DeadLetterBucket {
