@@ -48,7 +48,7 @@ async fn a_paused_relay_finishes_what_it_has_and_loses_nothing() -> Result<()> {
     let reported = act(&rig, "pause", json!({ "by": "anna", "reason": "a test" })).await?;
     ensure!(reported["done"] == true, "{reported}");
     let reason = not_ready(&rig, "relay: paused by anna at 127.0.0.1 since ", LIMIT).await?;
-    ensure!(reason.contains(": a test; ") && reason.contains(" of WAL wait meanwhile"), "{reason}");
+    ensure!(reason.contains(": a test; ") && reason.contains(" of WAL is waiting"), "{reason}");
     wait_for("what is under way to be stored", LIMIT, async || {
         let reported = status(&rig).await?;
         let source = &reported["source"];
@@ -151,7 +151,7 @@ async fn dead_letters_are_retried_and_discarded_over_http_and_their_history_says
         ensure!(parts.iter().all(|part| shown.contains(part)), "{shown}");
     }
     let again = act(&rig, "retry", json!({ "letters": [1, 77] })).await?;
-    ensure!(again["done"] == false && again["letters"][1]["what"] == "is not there", "{again}");
+    ensure!(again["done"] == false && again["letters"][1]["what"] == "does not exist", "{again}");
     Ok(())
 }
 
@@ -227,7 +227,7 @@ async fn the_page_shows_events_flow_and_takes_the_token_to_act() -> Result<()> {
     ensure!(complaints.is_empty(), "the browser complains: {complaints:#?}");
 
     press(&mut browser, Some("another-token-than-that")).await?;
-    shows(&mut browser, "ask-wrong", "The token is not the right one.").await?;
+    shows(&mut browser, "ask-wrong", "The token is incorrect.").await?;
     rig.ready().await?;
     press(&mut browser, Some(TOKEN)).await?;
     shows(&mut browser, "state", "Paused").await?;

@@ -49,7 +49,7 @@ async fn a_partition_that_is_detached_with_unread_rows_is_a_gap() -> Result<()> 
     let detach = |version| format!("{}; ALTER TABLE outbox DETACH PARTITION a", events("a", version, version));
     sql_on(&rig, &detach(4)).await?;
     ensure!(rig.relay()?.wait(LIMIT)?.code() == Some(4), "{}", rig.log());
-    PrintedFault::find(&rig.log(), "poll-rows-changed")?.says(&["public.a"]).hints(&["attach it again"]);
+    PrintedFault::find(&rig.log(), "poll-rows-changed")?.says(&["public.a"]).hints(&["reattach the partition"]);
     sql_on(&rig, "ALTER TABLE outbox ATTACH PARTITION a FOR VALUES IN ('a')").await?;
     rig.start_relay_with(&["run", "--catch-up"])?;
     stored(&rig, 6).await?;

@@ -111,7 +111,10 @@ async fn a_second_relay_waits_names_the_first_and_takes_over_when_it_dies() -> R
 
     rig.start_relay()?;
     let reason = not_ready(&rig, "[slot-active]", LIMIT).await?;
-    assert!(reason.contains(&message) && reason.contains("stands by") && !reason.contains("terminate"), "{reason}");
+    assert!(
+        reason.contains(&message) && reason.contains("waits as a standby") && !reason.contains("terminate"),
+        "{reason}"
+    );
     let terminate = format!("SELECT pg_terminate_backend({pid});");
     assert!(good(&rig).await?.contains(&format!("{message} (waljet)")));
     let url = rig.postgres.url();

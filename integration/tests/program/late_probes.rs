@@ -13,7 +13,7 @@ async fn serve_works_while_its_address_is_taken_and_answers_probes_when_it_is_fr
     rig.start_relay_with(&["serve"])?;
     insert(&rig, 1..=3).await?;
     until_true(&rig, "EXISTS (SELECT FROM waljet.checkpoint WHERE stream_sequence = 3)").await?;
-    ensure!(rig.log().contains("continuing without the page and the probes"), "{}", rig.log());
+    ensure!(rig.log().contains("continuing without the status page and the health probes"), "{}", rig.log());
 
     drop(predecessor);
     rig.ready().await?;

@@ -183,7 +183,7 @@ async fn a_slot_that_is_about_to_lose_its_wal_is_reported_beforehand_and_never_d
     rig.nats.thaw().await?;
     let free = async || Ok::<_, anyhow::Error>(walsender(&client).await.is_err());
     wait_for("the slot to be free", LIMIT, free).await?;
-    found_warning(&rig, "wal_status is extended: it is lost after", "raise max_slot_wal_keep_size").await?;
+    found_warning(&rig, "wal_status is extended: the slot is lost after", "raise max_slot_wal_keep_size").await?;
     ensure!(rig.log().contains("the slot is close to its limit"), "{}", rig.log());
     rig.relay()?.start_again()?;
     rig.settle(LIMIT).await

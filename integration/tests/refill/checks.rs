@@ -93,7 +93,7 @@ async fn check_warns_of_a_message_that_no_longer_fits_and_a_refill_waits_for_the
     waljet_testbed::large_transaction(&rig.postgres.url(), 3, 5000).await?;
     until_journaled(&rig, 3).await?;
     edit_stream(&rig.nats.url(), |config| config.max_message_size = 4000).await?;
-    found_warning(&rig, "takes only 4000 now", "max_msg_size").await?;
+    found_warning(&rig, "now accepts only 4000", "max_msg_size").await?;
     cut_power(&rig.nats, 0.5).await?;
     not_ready(&rig, "does not fit into the stream", LIMIT).await?;
     edit_stream(&rig.nats.url(), |config| config.max_message_size = -1).await?;
@@ -129,7 +129,7 @@ async fn check_and_a_replay_name_all_that_get_the_copies() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn check_warns_of_a_stream_without_room_for_a_refill_and_names_a_limit_that_has_it() -> Result<()> {
-    const WARNING: &str = "a refill adds headers";
+    const WARNING: &str = "(a refill) adds headers";
     let mut rig = newest().await?;
     rig.up().await?;
     insert(&rig, 1..=50).await?;

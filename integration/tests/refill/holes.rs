@@ -90,7 +90,7 @@ async fn a_repair_that_accepts_holes_still_publishes_what_a_lost_slot_has_missed
     rig.relay()?.terminate(LIMIT)?;
     broker(&rig).await?.get_stream(STREAM).await?.delete_message(5).await?;
     rig.nats.restart().await?;
-    until_status_says(&rig, "on purpose: waljet repair --yes --accept-gap").await?;
+    until_status_says(&rig, "on purpose, run: waljet repair --yes --accept-gap").await?;
     lose_slot(&rig).await?;
     repair(&rig, &["--accept-gap"]).await?;
     rig.start_relay()?;
@@ -112,7 +112,11 @@ async fn a_repair_accepts_no_hole_that_its_catch_up_could_repeat_and_names_a_lac
     sql_on(&rig, "UPDATE waljet.checkpoint SET stream_sequence = 8").await?;
     let refused = run_cli(&rig, &["repair", "--yes", "--accept-gap"]).await?;
     ensure!(refused.code == 4 && refused.err.contains("--replace-stream"), "{}{}", refused.out, refused.err);
-    ensure!(refused.out.contains("--max-bytes") && refused.out.contains("if the catch-up refuses"), "{}", refused.out);
+    ensure!(
+        refused.out.contains("--max-bytes") && refused.out.contains("if the catch-up is rejected"),
+        "{}",
+        refused.out
+    );
     assert_eq!(rig.stored().await?, 9);
     Ok(())
 }

@@ -21,7 +21,7 @@ async fn comes_back(rig: &mut Rig, last: u64) -> Result<()> {
     let before = by_sequence(&rig.nats.url()).await?;
     refill_new_stream(rig, last).await?;
     assert_eq!(by_sequence(&rig.nats.url()).await?, before, "{}", rig.log());
-    ensure!(!rig.log().contains("refilled messages have another subject"), "{}", rig.log());
+    ensure!(!rig.log().contains("refilled messages have a different subject"), "{}", rig.log());
     Ok(())
 }
 
@@ -56,7 +56,11 @@ async fn a_new_stream_is_refilled_only_after_the_printed_command() -> Result<()>
     let before = by_sequence(&rig.nats.url()).await?;
     lose_disk(&rig.nats).await?;
     let init = run_cli(&rig, &["init"]).await?;
-    ensure!(init.code == 0 && init.err.contains("to refill it: waljet repair --yes"), "{}", init.err);
+    ensure!(
+        init.code == 0 && init.err.contains("to refill it with the lost events: waljet repair --yes"),
+        "{}",
+        init.err
+    );
     assert_eq!(rig.relay()?.wait(LIMIT)?.code(), Some(4), "{}", rig.log());
     PrintedFault::find(&rig.log(), "refill-refused")?.says(&["the stream is new"]).hints(&["waljet repair --yes"]);
     assert_eq!(rig.stored().await?, 0);

@@ -247,7 +247,7 @@ async fn the_dry_run_names_what_is_in_the_way_deleted_lost_and_repeated_and_no_t
     }
     let printed = dry.err.lines().find_map(|line| line.split_once("are left: waljet ")).context(dry.err.clone())?.1;
     let printed: Vec<&str> = printed.split(' ').collect();
-    fails(&rig, &printed, 4, "slot-active").await?.says(&["in the way: waljet", "pid"]);
+    fails(&rig, &printed, 4, "slot-active").await?.says(&["blocks the repair: waljet", "pid"]);
     stop(&mut rig).await?;
     let timer = "INSERT INTO waljet.timer (id, aggregate_type, aggregate_id, event_type, due_at, payload)
         VALUES (gen_random_uuid(), 'order', '1', 'due', now(), '{}')";

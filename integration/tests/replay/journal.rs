@@ -80,7 +80,7 @@ async fn a_replay_finds_the_slot_and_the_publication_of_the_relay() -> Result<()
     // What a stopped relay has not read is in no journal, but still in the WAL.
     rig.relay()?.terminate(LIMIT)?;
     let log = rig.log();
-    ensure!(log.contains("changing to mode serial") && !log.contains("publishing failed"), "{log}");
+    ensure!(log.contains("switching to serial mode") && !log.contains("publishing failed"), "{log}");
     let noted = wal_end(&rig).await?;
     insert(&rig, 7..=8).await?;
     let (report, of) = replay(&rig, &format!("--from-lsn {noted}")).await?;

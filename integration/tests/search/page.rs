@@ -63,7 +63,7 @@ mod long {
             press(browser, Some(TOKEN)).await?;
             shows(browser, "lookup-result", &rejected).await?;
             submit(browser, "newest-type", "order.paye*").await?;
-            shows(browser, "lookup-result", "What became of itorder.payed! order/7, tenant Łódź").await?;
+            shows(browser, "lookup-result", "Outcomeorder.payed! order/7, tenant Łódź").await?;
             ensure!(browser.run("document.querySelectorAll('#lookup-result tbody tr').length").await? == 1);
             submit(browser, "lookup-id", "oder/7").await?;
             shows(browser, "lookup-result", "search only for its id: 7").await?;
@@ -80,9 +80,9 @@ mod long {
             can_be_read_at_both_widths(browser).await?;
 
             let refused = shop.publish("order/43", "paid", 410).await?;
-            shows(browser, "problems", "it answered with 410").await?;
+            shows(browser, "problems", "it responded with 410").await?;
             shop.repair();
-            repair(browser, ("order/43", &refused), "it answered with 410", "Resume target acme").await?;
+            repair(browser, ("order/43", &refused), "it responded with 410", "Resume target acme").await?;
             repair(browser, ("42", &rejected), "<i>no such customer", "Retry dead letter").await?;
             ensure!(run_cli(rig, &["consumers", "pause", "billing"]).await?.code == 0);
             let paused = shop.publish("order/44", "paid", 0).await?;

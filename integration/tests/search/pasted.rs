@@ -51,7 +51,7 @@ async fn all_commands_take_an_id_in_capitals_and_an_aggregate_with_slashes_with_
         ensure!(said.contains("an aggregate as order/42 or as 42") && !said.contains("rolled back"), "{said}");
     }
     let by_id = run_cli(&rig, &["dead-letters", "show", REFUSED]).await?;
-    ensure!(by_id.code == 2 && by_id.err.contains("give this text to waljet trace"), "{}", by_id.err);
+    ensure!(by_id.code == 2 && by_id.err.contains("pass this value to waljet trace"), "{}", by_id.err);
 
     // Nothing is given up if the id is also that of another type of aggregate.
     let other = r#"INSERT INTO outbox (aggregate_type, aggregate_id, event_type, headers)

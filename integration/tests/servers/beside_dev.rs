@@ -23,7 +23,7 @@ async fn a_command_finds_only_the_process_that_has_its_database() -> Result<()> 
         says(&terminal, &format!("{variables} waljet reset --yes"), 1, &["/tests is not a database of waljet dev"])?;
     }
     let (_, status) = terminal.try_run(&format!("{own} waljet status"))?;
-    ensure!(status.contains("has the database"), "{status}");
+    ensure!(status.contains("uses the database"), "{status}");
     for variables in [of_libpq, format!("DATABASE_URL='host=localhost port={port} user=other dbname=postgres'")] {
         says(&terminal, &format!("{variables} waljet config show"), 0, &["waljet_dev"])?;
     }

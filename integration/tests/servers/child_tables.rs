@@ -128,6 +128,6 @@ mod long {
         not_ready(&rig, "public.child", LIMIT).await?;
         insert(&rig, 4..=4).await?;
         stored(&rig, 4).await?;
-        says(&shell(&rig)?, "waljet status", 0, &["outbox: the slot never shows"]).map(drop)
+        says(&shell(&rig)?, "waljet status", 0, &["outbox: the slot never sends"]).map(drop)
     }
 }

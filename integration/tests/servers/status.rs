@@ -74,7 +74,8 @@ async fn a_dispatcher_that_keeps_its_lease_without_nats_is_a_problem() -> Result
 
     proxy.set(Mode::Stall(Direction::Both))?;
     shop.until(&reports("report ->> 'obstacle' IS NOT NULL")).await?;
-    until_status(&shop.rig, "postgres", |status| mentions(status, "problems", "gets no events to the workers")).await?;
+    until_status(&shop.rig, "postgres", |status| mentions(status, "problems", "cannot send events to the workers"))
+        .await?;
     proxy.set(Mode::Pass)?;
     shop.until(&reports("report ->> 'obstacle' IS NULL")).await?;
     until_status(&shop.rig, "postgres", |status| mentions(status, "problems", "it has no worker")).await.map(drop)

@@ -6,7 +6,7 @@ use waljet_testbed::{Pair, connect, wait_for};
 
 use super::{EVENT, count, database, printed, says, shell};
 
-const WARNING: &str = "takes in each new table";
+const WARNING: &str = "includes every new table";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_command_that_creates_tables_warns_first() -> Result<()> {

@@ -181,6 +181,6 @@ async fn spans_go_over_tls_with_a_secret_that_nothing_prints() -> Result<()> {
     for text in everything {
         ensure!(!text.contains(SECRET), "{text}");
     }
-    ensure!(rig.log().contains("answered with status 401"), "{}", rig.log());
+    ensure!(rig.log().contains("responded with status 401"), "{}", rig.log());
     Ok(())
 }

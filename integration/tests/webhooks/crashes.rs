@@ -102,7 +102,7 @@ async fn a_restored_database_is_a_gap_whether_it_lost_a_deletion_or_events() -> 
     // A relay that runs would end at the first restore, with a gap of its own.
     world.rig.relay()?.terminate(LIMIT)?;
     let kept = keep_database(&world.rig).await?;
-    for (deletes, lost) in [(true, "lacks changes of targets"), (false, "deliveries up to message 0")] {
+    for (deletes, lost) in [(true, "lacks changes to webhook targets"), (false, "deliveries up to message 0")] {
         world.deliverer = world.rig.deliverer(&[], &[])?;
         world.is_owner(&world.deliverer).await?;
         if deletes {

@@ -36,7 +36,7 @@ async fn a_printed_command_works_for_any_name_and_the_log_shows_it_harmlessly() 
         anyhow::Ok(shell.arg(waljet_integration::program()?).output()?)
     };
     let paused = String::from_utf8(run("waljet targets pause -- \"$NAME\"")?.stderr)?;
-    let command = paused.lines().find_map(|line| line.strip_prefix("its events wait until: "));
+    let command = paused.lines().find_map(|line| line.strip_prefix("its events wait until you run: "));
     let resumed = run(command.with_context(|| paused.clone())?)?;
     ensure!(resumed.status.success() && resumed.stdout.starts_with(b"resumed"), "{paused}: {resumed:?}");
     Ok(())

@@ -64,7 +64,7 @@ async fn lost_saves_are_a_gap_only_if_events_are_lost_too_and_a_catch_up_goes_on
         world.applied().await?;
         world.stop()?;
     }
-    world.logs("has lost the last saves, but no event").await?;
+    world.logs("has lost the deliverer's latest progress, but no event").await?;
 
     // What the server has replayed proves nothing about another database in it, such as a restored dump.
     take_database_back(&world.rig, &kept).await?;
@@ -111,7 +111,7 @@ async fn a_catch_up_refills_a_lost_stream_for_the_deliverer_but_leaves_a_lost_de
     world.stop()?;
     take_database_back(&world.rig, &kept).await?;
     world.rig.start_relay_with(&CATCH_UP)?;
-    probe(world.rig.admin_port(), 503, "lacks changes of targets").await.with_context(|| world.rig.log())?;
+    probe(world.rig.admin_port(), 503, "lacks changes to webhook targets").await.with_context(|| world.rig.log())?;
     ensure!(world.rig.get("/overview").await?.body.contains("the deliverer beside the relay"));
     ensure!(run_cli(&world.rig, &["status", "--probe", "live"]).await?.code == 0);
 

@@ -90,7 +90,7 @@ async fn events_that_only_wait_for_their_turn_are_neither_listed_nor_changed() -
 
         fails(&shop.rig, &dead_letters("discard 7 --reason test"), 2, "dead-letter").await?;
         let asked = run_cli(&shop.rig, &dead_letters("discard --all --reason test")).await?.err;
-        ensure!(asked.contains("1 dead letters and 3 events that wait for their next try"), "{asked}");
+        ensure!(asked.contains("1 dead letters and 3 events that wait for their next attempt"), "{asked}");
         shop.run(&dead_letters("discard --all --yes --reason test")).await?;
         shop.until("ARRAY(SELECT number FROM waljet.consumer_event ORDER BY 1) = '{5,6,7,8,9,10}'").await?;
         // The dispatcher looks only at times that it has not passed yet.
@@ -122,7 +122,7 @@ async fn the_lag_includes_the_database_and_an_upgrade_lets_the_watcher_read_it()
         GRANT SELECT (name, declared_at, accepted_gaps, paused_types, resumes)
             ON waljet.consumer_declaration TO watcher";
     sql_on(rig, grants).await?;
-    ensure!(shop.run(&pause).await?.contains("the next one follows"));
+    ensure!(shop.run(&pause).await?.contains("the next one will apply the change"));
     let (listed, _) = report(rig, "watcher", "consumers").await?;
     let causes: Vec<_> = listed[0]["causes"].as_array().into_iter().flatten().map(|found| &found["cause"]).collect();
     assert_eq!(causes, ["no dispatcher", "paused", "dead letters", "retrying"]);
@@ -146,7 +146,7 @@ async fn a_pause_that_cannot_work_is_refused_or_reported() -> Result<()> {
         resumed,
         json!({ "name": "billing", "type": "order.paid", "paused_types": ["*.lost", "*"], "confirmed": false })
     );
-    ensure!(said.contains("the whole consumer is paused; to end that: waljet consumers resume billing\n"), "{said}");
+    ensure!(said.contains("the whole consumer is paused; to resume it: waljet consumers resume billing\n"), "{said}");
     shop.until("(SELECT resumed_type = 'order.paid' AND resumes = 1 FROM waljet.consumer_declaration)").await?;
     assert_eq!(change("resume billing").await?.0["paused_types"], json!([]));
 

@@ -143,7 +143,7 @@ async fn the_printed_commands_fill_a_gap_and_repeat_no_event_of_the_stream() -> 
     // Those who name the run first are told the same replay.
     let run = commands[0].split(' ').nth(4).unwrap_or_default();
     let later = run_cli(&shop.rig, &["consumers", "accept-gap", "billing", "--replay", run]).await?.err;
-    ensure!(later.contains(&format!("come later: waljet {}", commands[0])), "{later}");
+    ensure!(later.contains(&format!("are published later: waljet {}", commands[0])), "{later}");
     for command in commands {
         shop.run(&command.split(' ').collect::<Vec<_>>()).await?;
     }

@@ -89,7 +89,7 @@ async fn a_rewind_says_which_types_it_does_not_reach_and_reaches_them_with_a_fla
     ensure!(said.contains("events of order.paid from before") && said.contains("--before-declaration"), "{said}");
     assert_eq!(audit.work().await?.numbers, [2]);
     let said = audit.asking(shop.run(&[&rewind[..], &["--before-declaration"]].concat())).await?;
-    ensure!(!said.contains("do not come"), "{said}");
+    ensure!(!said.contains("are not delivered"), "{said}");
     assert_eq!((audit.work().await?.numbers, audit.work().await?.numbers), (vec![1], vec![2]));
     Ok(())
 }

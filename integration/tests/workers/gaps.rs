@@ -259,7 +259,7 @@ mod long {
                 .await?;
             let (said, _) = advice(&shop).await?;
             ensure!(
-                !said.contains("misses no event") && said.contains("unknown whether the consumer has had"),
+                !said.contains("misses no event") && said.contains("unknown whether the consumer has received"),
                 "{said}"
             );
             let (_, rest_of_line) = said.lines().find_map(|line| line.split_once(", run waljet ")).unwrap_or_default();

@@ -137,7 +137,7 @@ async fn returned_tasks_and_a_handler_that_is_down_are_problems_before_any_event
     let mut worker = Puppet::new(&shop, "billing", json!({ "types": ["order.*"] })).await?;
     shop.publish("created", "generate_series(1, 12)", 1).await?;
     for (outcome, problem, metric, end) in [
-        ("returned", "return their tasks: no entry", "waljet_dispatch_tasks_returned", "} 1"),
+        ("returned", "return their tasks unprocessed: no entry", "waljet_dispatch_tasks_returned", "} 1"),
         ("failed", "order.* is down", "waljet_dispatch_handler_state", "state=\"down\"} 1"),
     ] {
         let answer = async {

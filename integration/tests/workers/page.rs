@@ -114,7 +114,7 @@ async fn the_page_of_a_dispatcher_shows_what_each_handler_has_done() -> Result<(
     worker.answer(&task, "rejected").await?;
     let look = async {
         let browser = &mut browser(&shop, "").await?;
-        shows(browser, "consumer-note", "The page of the dispatcher has").await?;
+        shows(browser, "consumer-note", "The dispatcher’s status page shows").await?;
         browser.open(&format!("http://127.0.0.1:{}/", shop.port.port())).await?;
         shows(browser, "handler-table", "working21").await?;
         holds(browser, "/working21[0-9.m]+s/.test(document.getElementById('handler-table').textContent)").await?;

@@ -153,7 +153,7 @@ async fn after_a_drop_the_next_backfill_gives_exactly_the_unprocessed_events() -
     let (shop, mut old) = after_a_withdrawal().await?;
     let listed = old.asking(run(&shop, "consumers")).await?;
     ensure!(listed.contains(DROP.trim_end_matches(" --yes")), "{listed}");
-    ensure!(old.asking(run(&shop, DROP)).await?.contains("a later backfill gives the unprocessed events"));
+    ensure!(old.asking(run(&shop, DROP)).await?.contains("a later backfill delivers the unprocessed events"));
     old.asking(run(&shop, "wait")).await?;
     old.stop().await?;
     sql_on(&shop.rig, DECLARE).await?;

@@ -112,7 +112,7 @@ async fn a_consumer_on_the_wrong_stream_is_a_problem_and_the_printed_command_mov
 
     let second = dispatcher_with(&shop.rig, "off", &SHIPPING)?;
     ensure!(unnamed.asking(first_cause(&shop, "tracking", "unnamed stream")).await?.contains("SHIPPING"));
-    wait_for("its log", LIMIT, async || second.log().contains("saw it first")).await?;
+    wait_for("its log", LIMIT, async || second.log().contains("the dispatcher that first served it")).await?;
 
     let refused = Puppet::of_stream(&shop, "tracking", "SHIPPING", handler()).await.err().context("two streams")?;
     let refused = refused.downcast::<tokio_postgres::Error>()?;

@@ -25,7 +25,7 @@ async fn commands_at_a_standby(mut rig: Rig, pair: Pair) -> Result<()> {
     })
     .await?;
     rig.set("postgres.url", &standby.url())?;
-    fails(&rig, &["init"], 1, "postgres-standby").await?.hints(&["connect to the primary"]);
+    fails(&rig, &["init"], 1, "postgres-standby").await?.hints(&["connect ", "to the primary"]);
     // Otherwise the primary's next report, which comes within the wait, would complete the slot.
     copy.batch_execute("SELECT pg_wal_replay_pause()").await?;
     let reported = fails(&rig, &["slot", "create"], 1, "postgres-standby").await?;

@@ -58,7 +58,7 @@ async fn only_an_answer_of_the_walsenders_server_proves_a_savepoint() -> Result<
             "ALTER ROLE relay CONNECTION LIMIT -1; REVOKE EXECUTE ON FUNCTION pg_xact_status FROM PUBLIC",
             Some("did not say"),
         ),
-        (other_server, Some("another server")),
+        (other_server, Some("a different server")),
     ] {
         let before = relays.fallbacks();
         sql_on(&relays.rig, change).await?;

@@ -39,7 +39,7 @@ async fn an_event_that_the_stream_has_refused_does_not_count_as_lost() -> Result
     write(&rig, 4..=4).await?;
     run_for_a_moment(&mut rig).await?;
     let log = rig.log();
-    ensure!(log.contains("no event has to be stored again") && !log.contains("the stream is refilled"), "{log}");
+    ensure!(log.contains("no event has to be restored") && !log.contains("the stream is refilled"), "{log}");
     has_published(&rig, 1..=4).await
 }
 

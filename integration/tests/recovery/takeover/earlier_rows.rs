@@ -82,7 +82,7 @@ async fn a_superuser_records_the_rows_for_a_relay_whose_checkpoint_is_in_nats() 
     done(&rig, &["init", "--grant-to", "relay"]).await?;
     rig.set("postgres.url", &crate::workers::url(&rig, "relay"))?;
     sql_on(&rig, "REVOKE ALL ON waljet.earlier_rows FROM relay").await?;
-    sql_on(&rig, &remedy(&rig, "a catch-up with this role would fail").await?).await?;
+    sql_on(&rig, &remedy(&rig, "with this role, recovering events from the table").await?).await?;
     run_for_a_moment(&mut rig).await?;
     lose_slot(&rig).await?;
     write(&rig, 1..=3).await?;
@@ -97,7 +97,7 @@ async fn a_refused_backfill_keeps_the_record_and_init_says_if_it_makes_none() ->
     write(&rig, 1..=3).await?;
     run_for_a_moment(&mut rig).await?;
     lose_slot(&rig).await?;
-    ensure!(done(&rig, &["init", "--slot", "other"]).await?.contains("the present rows are not recorded"));
+    ensure!(done(&rig, &["init", "--slot", "other"]).await?.contains("the existing rows are not recorded"));
     expire(&rig).await?;
     fails(&rig, &["init", "--backfill"], 4, "catch-up-blind").await?;
     until_true(&rig, "SELECT sum(cardinality(hashes)) = 20 FROM waljet.earlier_rows").await

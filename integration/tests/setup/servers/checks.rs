@@ -78,7 +78,7 @@ async fn tables_of_init_are_good() -> Result<()> {
 }
 
 /// What `check` says of rows that move to another partition, and of what a publication sends besides inserts.
-const MOVES: &str = "a row that an UPDATE moves to another partition comes as a new one";
+const MOVES: &str = "a row that an UPDATE moves to another partition arrives as a new insert";
 const BESIDES: &str = "also publishes";
 
 /// A table in which a row moves to another partition when its event is handled.
@@ -133,7 +133,7 @@ async fn a_publication_that_keeps_people_from_changing_rows_is_named() -> Result
     ensure!(!good(&rig).await?.contains(MOVES));
     sql_on(&rig, "ALTER PUBLICATION waljet SET (publish = 'insert, delete')").await?;
     ensure!(sql_on(&rig, "DELETE FROM outbox").await.is_err(), "PostgreSQL lets rows go that it cannot tell");
-    follow_hint(&rig, "public.outbox has no primary key: PostgreSQL refuses every DELETE of its rows").await?;
+    follow_hint(&rig, "public.outbox has no primary key: PostgreSQL rejects every DELETE of its rows").await?;
     sql_on(&rig, "DELETE FROM outbox").await?;
     ensure!(!good(&rig).await?.contains(BESIDES));
 

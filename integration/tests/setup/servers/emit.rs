@@ -91,7 +91,7 @@ async fn older_ones_are_replaced_by_the_next_init_of_their_owner() -> Result<()>
     let owner = rig.postgres.url();
     rig.set("postgres.url", &owner.replace("postgres@", "other@"))?;
     let out = init(&rig).await?;
-    ensure!(out.contains("in an older form: let their owner run waljet init"), "{out}");
+    ensure!(out.contains("in an older form: have their owner run waljet init"), "{out}");
 
     rig.set("postgres.url", &owner)?;
     let out = init(&rig).await?;

@@ -35,7 +35,7 @@ async fn dumps_of_the_nats_command_are_read() -> Result<()> {
     finds(&rig, &["--against", "dump"], &[("changed", 3)]).await?;
     write(&rig, "dump", format!("\u{feff}{got:#}"))?;
     prints(&rig, "verify --against dump", 2, "jq -c").await?;
-    prints(&rig, "verify --against .", 2, "is a folder").await.map(drop)
+    prints(&rig, "verify --against .", 2, "is a directory").await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
