@@ -176,7 +176,7 @@ async fn clean(
     if checkpoint.confirmed.history != open.history() {
         return Err(Fault::new(
             waljet_postgres::error::UNAVAILABLE,
-            "cannot clean up the outbox: the checkpoint belongs to another cluster or timeline",
+            "cannot tell which rows are published: the checkpoint belongs to another cluster or timeline",
         ));
     }
     if checkpoint.stream.is_none() || checkpoint.gap.is_some() || views.holes().is_some() {

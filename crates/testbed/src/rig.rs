@@ -147,7 +147,7 @@ impl Rig {
     ///
     /// `status` gives each server 3 s, which a busy machine can exceed. It is repeated only if it reports that timeout.
     pub async fn waljet_with(&self, env: &[(&str, &str)], args: &[&str]) -> Result<Output> {
-        let has_timed_out = |printed: &[u8]| String::from_utf8_lossy(printed).contains("no answer within 3 s");
+        let has_timed_out = |printed: &[u8]| String::from_utf8_lossy(printed).contains("no response within 3 s");
         for _ in 1..STATUS_ATTEMPTS {
             let output = self.run_once(env, args).await?;
             if !args.contains(&"status") || !(has_timed_out(&output.stdout) || has_timed_out(&output.stderr)) {

@@ -23,7 +23,7 @@
 //! | [`RunningJobs`] | whether the [long jobs](long_jobs) of former owners still run |
 //!
 //! Only [`Tasks`] and [`DeclarationState`] get mutable access to the [`KeyedScheduler`], because only they may remove an event
-//! from it. The other components get at most its [`Schedule`](waljet_engine::rules::SchedulerView), a restricted view with
+//! from it. The other components get at most its [`SchedulerView`](waljet_engine::rules::SchedulerView), a restricted view with
 //! which they cannot lose or repeat an event.
 //!
 //! # Why an event waits
@@ -42,7 +42,7 @@
 //! | a handler has returned, and the shelved events of its backfill are not yet back in their lanes | the shelf of [`DeclarationState`] |
 //! | it is a retried dead letter that later events have passed, and another event of its aggregate is running | [`KeyedScheduler::is_aggregate_busy`] |
 //! | it belongs to a long job of a former owner | [`RunningJobs::reserve_events`] |
-//! | it has failed, or its handler has asked for a later try | the engine's retry rules, behind [`KeyedScheduler::failed`] |
+//! | it has failed, or its handler has asked for a later try | the engine's retry rules, behind [`KeyedScheduler::record_failure`] |
 //! | it is in the database and not loaded yet, or has to be stored before a slow handler gets it | [`Prefetch::review`] |
 //! | no running worker has its type, or an operator has paused it | [`Scheduler::requeue`] |
 //! | its handler has a limit, a pause, an open circuit breaker or transaction conflicts | [`admission`], which has a table of these |

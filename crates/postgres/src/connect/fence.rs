@@ -1,4 +1,4 @@
-//! A fence that stops a process from continuing with a database that may have lost commits. The database's incarnation
+//! Fencing that stops a process from continuing with a database that may have lost commits. The database's incarnation
 //! serves as an epoch: sessions with any other incarnation are rejected.
 //!
 //! A failover or a restore ends all sessions, so it is enough to check each new session before its first use. A
