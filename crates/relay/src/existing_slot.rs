@@ -113,7 +113,7 @@ fn no_publication(relay: &RelayOptions, found: &ExistingSlot) -> Fault {
         format!("if one of the publications {:?} has your outbox, set outbox.table to that table; ", found.unrelated)
     };
     Fault::new(PUBLICATION_MISSING, what).hint(hint!(
-        "{other_table}if another program needs the slot, choose another name; otherwise {}",
+        "{other_table}if another program needs the slot, choose another slot name; otherwise {}",
         recreate_slot_hint()
     ))
 }

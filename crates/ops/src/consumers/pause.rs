@@ -166,7 +166,8 @@ fn not_confirmed(PauseRequest { name, patience, .. }: PauseRequest<'_>, knows_pa
         halt(NOT_CONFIRMED, what).hint("repeat the command; the dispatcher's log shows what it is waiting for")
     } else {
         let what = format!("{dispatcher} is still waiting for its stream, or is too old to support pauses");
-        let hint = "check the dispatcher's log; from waljet 0.3.0 on, it applies the change before it sends any event";
+        let hint = "the pause or resume is saved; a dispatcher of waljet 0.3.0 or later applies it before it sends any \
+                    event, so upgrade an older one, or check its log for the stream that it is waiting for";
         halt(NOT_CONFIRMED, what).hint(hint)
     }
 }

@@ -102,7 +102,9 @@ impl Consumers {
                 None => new.bounds.first - 1,
             };
             if let Some(what) = since.and_then(|since| beyond_the_stream(since, sequence >= new.bounds.last)) {
-                return Err(halt(CONSUMER, what).hint("to begin after the stream's last event: --since 0s").into());
+                return Err(halt(CONSUMER, what)
+                    .hint("specify a past time; to skip all stored events: --since 0s")
+                    .into());
             }
             if let Some(lock) = lock {
                 let (created, stored_at) = (new.bounds.created.unwrap_or(Timestamp(0)), new.stored_at(sequence).await?);

@@ -161,7 +161,8 @@ async fn apply(control: &ControlConnection, from: &State, what: &str) -> Result<
 }
 
 fn not_the_owner(what: &str, owner: &str) -> Fault {
-    let message = format!("could not create {what} as role {owner}, the owner of schema waljet");
+    let message =
+        format!("could not create {what} as role {owner}, the owner of schema waljet: this role cannot act as it");
     Fault::new(PRIVILEGE, message).hint(format!("repeat the command as role {owner}, or as a member of it"))
 }
 

@@ -143,7 +143,9 @@ async fn refuse_other_databases(config: &Config) -> Result<(), Fault> {
         if let Some(consumer) = other.consumer_of(stream).await? {
             let name = database_name(database);
             let what = format!("nothing was changed: consumer {consumer:?} in {name} reads stream {stream:?}");
-            let hint = format!("a reset changes only {own}; take the other database out of dispatch.databases");
+            let hint = format!(
+                "a reset clears only {own}, so that consumer would lose its position; remove {name} from dispatch.databases"
+            );
             return Err(halt(NOT_OF_DEV, what).hint(hint));
         }
     }
