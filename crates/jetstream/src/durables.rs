@@ -1,4 +1,7 @@
 //! Reads the durable consumers of a stream, and recreates them on the stream that replaces it.
+//!
+//! When NATS loses a stream, it also loses the stream's consumers. So the relay keeps a backup of their settings and
+//! ack floors (`record`), and a repair restores them or tells the operator what to do (`report`).
 
 mod record;
 mod report;
@@ -28,7 +31,7 @@ pub struct ConsumerAdmin {
     stream: String,
 }
 
-/// The durable consumers that a stream has now.
+/// The current durable consumers of a stream.
 #[derive(Debug)]
 pub struct ConsumerListing {
     /// The consumers that responded.

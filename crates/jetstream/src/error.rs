@@ -1,4 +1,7 @@
 //! The error codes of this crate, and the mapping from JetStream's error codes to them.
+//!
+//! A code's constructor sets the relay's default reaction: `retry` tries again, `halt` stops the relay, and
+//! `dead_letter` sets the event aside.
 
 use waljet_fault::hint::command;
 use waljet_fault::{Code, Fault, Hint, Remedy, hint, shell_word};

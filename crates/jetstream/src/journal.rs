@@ -1,8 +1,10 @@
 //! Implements [`JournaledStream`]: the stream operations that the journal and a refill need.
 //!
-//! The journal records which event is stored at which sequence. If NATS loses messages, a refill publishes the same
-//! events again at their original sequences. A sequence whose event cannot be restored is skipped with a *filler*: an
-//! empty placeholder message that is deleted immediately.
+//! The journal, kept in PostgreSQL, records which event is stored at which sequence. If NATS loses messages, a refill
+//! publishes the same events again at their original sequences. A sequence whose event cannot be restored is skipped
+//! with a *filler*: an empty placeholder message that is deleted immediately.
+//!
+//! Readers learn about refills from *notes*, which the relay writes into the stream's metadata or description.
 
 use std::ops::{ControlFlow, RangeInclusive};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,20 +30,21 @@ use crate::setup::provision::planned;
 use crate::{Client, JetStreamSink, error, subject};
 
 /// The maximum number of fillers in the stream at any time.
-const FILLERS: u64 = 64;
+const MAX_FILLERS: u64 = 64;
 
 /// For how many microseconds a message may remain unsynced, and so be lost in a power failure. NATS syncs every two
 /// minutes.
-const UNSYNCED: i64 = 300_000_000;
+const MAX_UNSYNCED_MICROS: i64 = 300_000_000;
 /// NATS detects a damaged block file only when it opens it. One message is read per this many bytes, which touches
-/// every file, up to `PROBES` messages. Only a small stream has smaller files, each of which holds a quarter of the
+/// every file, up to `MAX_PROBES` messages. Only a small stream has smaller files, each of which holds a quarter of the
 /// stream.
 const BYTES_BETWEEN_PROBES: u64 = 1 << 20;
-const PROBES: usize = 256;
+const MAX_PROBES: usize = 256;
 
-/// A stream that is accessed over the connection of its sink.
+/// The stream that a journal describes, usually accessed over the connection of the sink (the relay's publisher).
 #[derive(Debug)]
 pub struct StreamOfJournal {
+    /// The current connection; `None` while the sink is disconnected.
     api: watch::Receiver<Option<JetStreamApi>>,
     options: StreamOptions,
     /// How many requests for the stream's state have failed.
@@ -93,17 +96,17 @@ impl StreamOfJournal {
     ///
     /// The user may not update the stream, `nats.notes` forbids it, or a request failed.
     pub async fn finish_settings(&self, lost: &Map<String, Value>) -> Result<(), Fault> {
-        let mut later = edits::after_refill(lost);
+        let mut deferred = edits::after_refill(lost);
         if !self.options.notes {
             // The service may have created the new stream with all of them.
             let (_, present) = self.api()?.state_and_settings(self.name()).await?;
-            later.retain(|name, value| present[name] != *value);
+            deferred.retain(|name, value| present[name] != *value);
         }
-        if later.is_empty() {
+        if deferred.is_empty() {
             return Ok(());
         }
         let hint =
-            format!("set them with nats stream edit {}: {}", shell_word(self.name()), Value::from(later.clone()));
+            format!("set them with nats stream edit {}: {}", shell_word(self.name()), Value::from(deferred.clone()));
         if !self.options.notes {
             let what = format!(
                 "the stream was recreated after a loss, but some of the settings of stream {:?} were not restored, \
@@ -112,7 +115,7 @@ impl StreamOfJournal {
             );
             return Err(Fault::new(REFILL, what).hint(hint));
         }
-        let add = |settings: &mut Value| later.into_iter().for_each(|(name, value)| settings[name] = value);
+        let add = |settings: &mut Value| deferred.into_iter().for_each(|(name, value)| settings[name] = value);
         let edited = self.api()?.on_new_connection().await.edit(self.name(), add).await;
         edited.map_err(|error| error.fault("restore the stream's previous settings", self.name()).hint(hint))
     }
@@ -232,7 +235,9 @@ impl JournaledStream for StreamOfJournal {
             let StreamInfo { state, config, .. } = api.state(self.name()).await?;
             // A replicated stream is not probed: that would delay a leader change, and one power failure does not hit
             // several servers.
-            let probes = if config.num_replicas > 1 || state.messages == 0 { 0 } else { PROBES };
+            let probes = if config.num_replicas > 1 || state.messages == 0 { 0 } else { MAX_PROBES };
+            // One probe per `BYTES_BETWEEN_PROBES`, and at least 8 in a small stream. They go from the newest message
+            // backwards, until a message is old enough to have been synced.
             let step = (state.messages / (state.bytes / BYTES_BETWEEN_PROBES).max(8)).max(1) as usize;
             let mut newest = None;
             for sequence in (state.first_seq..=state.last_seq).rev().step_by(step).chain([state.first_seq]).take(probes)
@@ -245,7 +250,7 @@ impl JournaledStream for StreamOfJournal {
                 let Some(found) = found else { continue };
                 let written_at = headers::parse_commit_time(&found.time).unwrap_or_default();
                 // A refill may have stored the newest message long after the power failure.
-                if written_at.0 < *newest.get_or_insert(Message::from(found).position.stored_at) - UNSYNCED {
+                if written_at.0 < *newest.get_or_insert(Message::from(found).position.stored_at) - MAX_UNSYNCED_MICROS {
                     break;
                 }
             }
@@ -302,6 +307,7 @@ impl JournaledStream for StreamOfJournal {
                         .collect());
                 }
             }
+            // Without a complete list, scan the headers: each jump in the sequences is a deleted range.
             let (first, last) = (first.max(info.state.first_seq), info.state.last_seq);
             let mut next = first;
             let mut take = |head: ScannedMessage| {
@@ -394,8 +400,8 @@ impl JournaledStream for StreamOfJournal {
     fn leave_empty(&self, range: RangeInclusive<u64>) -> Call<'_, ()> {
         Box::pin(async move {
             let (api, subject) = (self.api()?, filler_subject(&self.options));
-            for first in range.clone().step_by(FILLERS as usize) {
-                let sequences: Vec<u64> = (first..=*range.end().min(&(first + FILLERS - 1))).collect();
+            for first in range.clone().step_by(MAX_FILLERS as usize) {
+                let sequences: Vec<u64> = (first..=*range.end().min(&(first + MAX_FILLERS - 1))).collect();
                 for sequence in &sequences {
                     let stored = api.publish_filler(self.name(), &subject, *sequence).await;
                     stored.map_err(self.failed("skip the sequence of an event that cannot be restored"))?;
@@ -413,7 +419,7 @@ impl JournaledStream for StreamOfJournal {
             if last == 0 || !self.is_filler(&api, last).await? {
                 return Ok(());
             }
-            for sequence in last.saturating_sub(FILLERS) + 1..=last {
+            for sequence in last.saturating_sub(MAX_FILLERS) + 1..=last {
                 fillers.extend(self.is_filler(&api, sequence).await?.then_some(sequence));
             }
             self.delete_fillers(&api, &fillers).await
@@ -472,6 +478,7 @@ async fn skip_sequences(
 ) -> Result<(), ApiError> {
     let (name, planned) = (&options.stream, planned(&api, &options));
     api.purge(name, "", Some(*unused.end())).await?;
+    // Provoke that rejection: make the stream full, publish to it, and then restore its settings.
     api.edit(name, |settings| (settings["max_bytes"], settings["discard"]) = (1.into(), "new".into())).await?;
     let _refused = api.publish_filler(name, &filler_subject(&options), *unused.start()).await;
     api.edit(name, |settings| ["max_bytes", "discard"].into_iter().for_each(|key| settings[key] = planned[key].clone()))

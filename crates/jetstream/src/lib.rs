@@ -13,7 +13,9 @@
 //! Order is protected by fencing: messages carry `Nats-Expected-Last-Sequence`, so NATS rejects any message that
 //! follows a lost one. The `publish` module lists the modes that use fencing, and what the other modes do instead.
 //!
-//! [`test_stream`] is used only by `waljet test-consumer`.
+//! The other modules: `setup` creates and checks the stream, `store` keeps the checkpoint and dead letters in key-value
+//! buckets, and `journal` and `durables` help to restore a lost stream and its consumers. [`test_stream`] is used only
+//! by `waljet test-consumer`.
 
 #![forbid(unsafe_code)]
 

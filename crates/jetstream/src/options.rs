@@ -1,4 +1,4 @@
-//! The options of the sink: the NATS connection, the stream, and the publisher.
+//! The options of the sink, which publishes the relay's events: the NATS connection, the stream, and the publisher.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -224,11 +224,11 @@ pub struct StreamOptions {
     pub row_headers: bool,
     /// Whether transactions are stored as a whole ([`ModeChoice::Atomic`]). The stream must allow it.
     pub atomic: bool,
-    /// Whether waljet may write notes into the stream's configuration. A service that declares the stream at each start
-    /// fails if the configuration was changed.
+    /// Whether waljet may write notes for its readers into the stream's metadata or description. A service that
+    /// declares the stream at each start fails if the configuration was changed.
     pub notes: bool,
-    /// Whether the relay is configured to keep a journal of the stream. If `notes` is off, the stream itself does not
-    /// show this.
+    /// Whether the relay is configured to keep a journal: a record of the event at each sequence, from which it can
+    /// restore lost messages. If `notes` is off, the stream itself does not show this.
     pub has_journal: bool,
 }
 
@@ -279,7 +279,7 @@ impl PublisherOptions {
     }
 }
 
-/// What identifies the message of an event.
+/// How the sink recognizes an event among the stored messages, so that it does not publish the event again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Matching {
     /// Id and commit LSN: two rows with the same id are two events.
@@ -316,7 +316,7 @@ impl Default for PublisherOptions {
     }
 }
 
-/// The configured publisher mode.
+/// The configured publisher mode. The `publish` module describes how each mode keeps events in order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ModeChoice {
     /// Fast if server and stream support batches. Otherwise lanes if the stream also stores other subjects. Otherwise

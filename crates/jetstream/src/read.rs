@@ -1,4 +1,8 @@
-//! Reads the content of a stream: its last events, those past a position, and the sequence of a single event.
+//! Reads the content of a stream, for the relay and for commands.
+//!
+//! Before the relay resumes publishing, `tail` finds its last event, and `readback` finds the unconfirmed events that
+//! are already stored. `find` and `seek` serve `waljet seek`. An *archive* rebuilds from PostgreSQL the messages that
+//! NATS has evicted.
 
 pub(crate) mod bulk;
 pub(crate) mod durable;

@@ -1,4 +1,4 @@
-//! Creates and checks what the relay needs in the server.
+//! Creates and checks the relay's stream in NATS, for `waljet init`, `waljet check` and `waljet repair`.
 
 pub(crate) mod check;
 pub(crate) mod copiers;

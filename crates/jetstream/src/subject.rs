@@ -1,4 +1,4 @@
-//! The subjects that match a filter (NATS manual, "Subject-Based Messaging").
+//! Helpers for NATS subject filters: wildcard matching, and a subject for probing permissions.
 
 pub(crate) use waljet_event::filter::{covers, overlap};
 

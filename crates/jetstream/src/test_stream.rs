@@ -116,7 +116,7 @@ impl TestStream {
         &self.address
     }
 
-    /// Returns the URL of a port of this machine that leads to the server, with user and password or the token.
+    /// Returns the URL of a local proxy on `port` that forwards to the server, with user and password or the token.
     #[must_use]
     pub fn url_at(&self, port: u16) -> String {
         format!("nats://{}127.0.0.1:{port}", self.user)

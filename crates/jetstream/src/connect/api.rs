@@ -39,8 +39,11 @@ pub(crate) fn nanos(value: i64) -> Duration {
 #[derive(Clone, Debug)]
 pub(crate) struct JetStreamApi {
     client: Client,
+    /// Disconnects and permission violations, which end a request early. `None` on a client that others opened.
     events: Option<watch::Receiver<ConnectionEvents>>,
+    /// The options and discovered servers for opening another connection. `None` if this client opens none.
     origin: Option<Arc<(NatsOptions, Vec<String>)>>,
+    /// The subject prefix of the API, such as `$JS.API`.
     prefix: String,
     timeout: Duration,
 }
@@ -56,7 +59,8 @@ pub(crate) struct StreamInfo {
 }
 
 impl StreamInfo {
-    /// Returns the note in the stream's settings that says that a relay can refill the stream after a data loss.
+    /// Returns the note in the stream's settings that says that a relay can refill the stream: after a data loss, it
+    /// republishes the lost events at their original sequences.
     pub(crate) fn note(&self) -> Option<RefillNote> {
         RefillNote::find(&self.config.metadata, &self.config.description)
     }
@@ -67,8 +71,8 @@ impl StreamInfo {
         self.note().and_then(|note| note.history).unwrap_or_else(|| self.created.clone())
     }
 
-    /// Returns whether the stream only ever removes its oldest messages. The journal requires this, because a refill
-    /// would bring back messages that were removed from the middle.
+    /// Returns whether the stream only ever removes its oldest messages. The journal (the relay's record of the event
+    /// at each sequence) requires this, because a refill would bring back messages that were removed from the middle.
     pub(crate) fn allows_journal(&self) -> bool {
         !self.removes_consumed() && self.config.max_msgs_per_subject <= 0
     }
@@ -116,7 +120,7 @@ pub(crate) struct StreamConfig {
     pub(crate) description: String,
 }
 
-/// The content of a stream.
+/// The `state` of a stream: its sequences and sizes.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct StreamCounters {
@@ -257,7 +261,7 @@ impl JetStreamApi {
         self.command(&format!("STREAM.DELETE.{stream}"), Bytes::new()).await
     }
 
-    /// Removes all messages below `filter`, or only those up to a sequence.
+    /// Removes all messages that match `filter`, or only those up to and including the sequence `up_to`.
     pub(crate) async fn purge(&self, stream: &str, filter: &str, up_to: Option<u64>) -> Result<(), ApiError> {
         let query = json!({ "filter": filter, "seq": up_to.map_or(0, |last| last + 1) });
         self.command(&format!("STREAM.PURGE.{stream}"), query.to_string().into()).await

@@ -60,12 +60,13 @@ impl From<Refused> for ApiError {
     }
 }
 
+/// Converts a failure of the `waljet-stream` reader, by the type of its cause. `Silence` is a request that timed out.
 fn reader_fault(cause: Box<dyn Error + Send + Sync>) -> Fault {
     if let Some(Silence(subject)) = cause.downcast_ref() {
         return timeout_fault(subject, DEFAULT_CONNECT_TIMEOUT);
     }
     match cause.downcast::<Fault>().map_err(|cause| cause.downcast::<RequestError>()) {
-        Ok(of_archive) => *of_archive,
+        Ok(archive_fault) => *archive_fault,
         Err(Ok(error)) => request_fault(*error, "JetStream", DEFAULT_CONNECT_TIMEOUT),
         Err(Err(cause)) if cause.is::<serde_json::Error>() => unreadable(cause),
         Err(Err(cause)) => Fault::new(error::DISCONNECTED, "no response").cause(cause),

@@ -107,7 +107,7 @@ impl ApiConnection {
             let (sender, events) = watch::channel(ConnectionEvents::default());
             let (mut connect, explainer) = settings(options, &servers)?;
             connect = connect.event_callback(move |event| {
-                note(&sender, &event);
+                record_event(&sender, &event);
                 async {}
             });
             if reconnect == Reconnect::Once {
@@ -119,6 +119,7 @@ impl ApiConnection {
             if distrusts_greeting {
                 connect = connect.ignore_discovered_servers();
             }
+            // The servers are tried in turn, each with its own timeout.
             let limit = options.connect_timeout * (servers.len().max(1) as u32) + Duration::from_millis(500);
             let connected =
                 tokio::time::timeout(limit, connect.connect(servers)).await.map_err(|_| timeout_fault(options))?;
@@ -149,7 +150,7 @@ impl ApiConnection {
 }
 
 /// Records a disconnect or a permission violation.
-fn note(sender: &watch::Sender<ConnectionEvents>, event: &Event) {
+fn record_event(sender: &watch::Sender<ConnectionEvents>, event: &Event) {
     match event {
         Event::Disconnected | Event::Closed => sender.send_modify(|events| events.lost = true),
         Event::ServerError(ServerError::Other(text)) => {
@@ -202,13 +203,14 @@ fn settings(options: &NatsOptions, servers: &[ServerAddr]) -> Result<(ConnectOpt
     Credentials::read(options, servers)?.into_auth(b"")?;
     let verified = Arc::new(AtomicBool::new(false));
     let PreparedTls { config, explainer } = tls_session(options, Arc::clone(&verified))?;
-    let (of_client, first_servers) = (options.clone(), servers.to_vec());
+    let (login_options, first_servers) = (options.clone(), servers.to_vec());
     let connect = ConnectOptions::with_auth_callback(move |nonce| {
         if !verified.swap(false, Ordering::Relaxed) {
-            encryption::warn_of_plain_text(&of_client, &first_servers);
+            encryption::warn_of_plain_text(&login_options, &first_servers);
         }
         // The addresses are read again, too: they may be in a file, and contain the login.
-        let credentials = addresses(&of_client, &[]).and_then(|servers| Credentials::read(&of_client, &servers));
+        let credentials =
+            addresses(&login_options, &[]).and_then(|servers| Credentials::read(&login_options, &servers));
         let auth = credentials.and_then(|credentials| credentials.into_auth(&nonce));
         ready(auth.map_err(|fault| AuthError::new(fault.summary())))
     });
@@ -262,7 +264,8 @@ pub(crate) fn tls_session(options: &NatsOptions, verified: Arc<AtomicBool>) -> R
 
 /// Converts an error of a connection attempt.
 fn fault(options: &NatsOptions, explainer: &FailureExplainer, error: ConnectError) -> Fault {
-    // The library starts no handshake if the greeting offers no TLS. Our own connection does, and gets this error.
+    // async-nats starts no handshake if the server's `INFO` offers no TLS. Explain that like the error that the raw
+    // connection gets in this case.
     let plain_text = rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType);
     let offers_no_tls = error.kind() == ConnectErrorKind::Tls && source_contains(&error, "does not offer it");
     let reason: &(dyn Error + 'static) = if offers_no_tls { &plain_text } else { &error };

@@ -88,11 +88,11 @@ impl Credentials {
 /// Parses a `.creds` file, which has the JWT and the seed between marker lines.
 fn parse_creds_file(text: &str) -> Option<Credentials> {
     let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
-    let mut behind = |mark: &str| {
+    let mut line_after = |mark: &str| {
         lines.by_ref().find(|line| line.starts_with("---") && line.contains("BEGIN") && line.contains(mark))?;
         lines.next().map(str::to_owned)
     };
-    Some(Credentials::Jwt { jwt: behind("JWT")?, seed: behind("SEED")? })
+    Some(Credentials::Jwt { jwt: line_after("JWT")?, seed: line_after("SEED")? })
 }
 
 /// Decodes the percent encoding in a server address.

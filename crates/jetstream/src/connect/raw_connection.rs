@@ -1,4 +1,5 @@
-//! A raw NATS protocol connection, over which the sink publishes events and receives their acknowledgements.
+//! A raw NATS protocol connection, over which the sink (the relay's publisher) sends events and receives their
+//! acknowledgements.
 //!
 //! No background task or queue sits between the sink and the socket. A published message is serialized straight into
 //! the [`WriteBuffer`], so the sink knows exactly what was written, and what was lost with a connection. The sink
@@ -89,6 +90,7 @@ pub(crate) struct RawConnection {
     server: String,
     /// The server's name in its cluster.
     pub(crate) server_name: String,
+    /// The read buffer: received bytes that are not parsed yet.
     input: BytesMut,
     output: WriteBuffer,
     /// Whether written bytes may still be in the buffer of the TLS session.
@@ -102,6 +104,7 @@ pub(crate) struct RawConnection {
     ping_interval: Duration,
     /// When the server last sent anything.
     last_received: Instant,
+    /// When the last ping was sent.
     pinged: Instant,
     pings_outstanding: u32,
     /// The last error that the server sent, which may explain why it closed the connection.
@@ -181,6 +184,7 @@ impl RawConnection {
         let OutgoingMessage { subject, reply, added, headers, payload } = *message;
         let size = payload.map_or(0, Bytes::len);
         let output = &mut self.output;
+        // The size of the header block; 0 for a message without headers.
         let block =
             if added.len() + headers.len() == 0 { 0 } else { BEGIN.len() + added.len() + headers.len() + END.len() };
         output.text(if block == 0 { "PUB " } else { "HPUB " });

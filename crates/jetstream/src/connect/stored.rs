@@ -1,4 +1,7 @@
 //! Parses what the relay needs from a stored message: its sequence, and the headers that identify its event.
+//!
+//! Besides ordinary events, a stream may hold *copies* (old events that `waljet replay` has published again), retried
+//! dead letters, and messages of other publishers.
 
 use memchr::memmem;
 use waljet_event::{Position, Timestamp, headers, kept_copy_key};
@@ -15,7 +18,8 @@ pub(crate) struct StoredHeaders {
     pub(crate) sequence: u64,
     /// The event's WAL position, if waljet published the message.
     pub(crate) position: Option<Position>,
-    /// Whether the message has a position that cannot be used, for example because another relay version wrote it.
+    /// Whether the message has a position that does not give its order in the stream: the position cannot be parsed,
+    /// for example because another relay version wrote it, or the message is a retried dead letter.
     pub(crate) unreadable: bool,
     /// The event's commit time, if the message has that header.
     pub(crate) commit_time: Option<Timestamp>,
@@ -42,6 +46,7 @@ impl StoredHeaders {
     pub(crate) fn new<'a>(sequence: u64, header: impl Fn(&str) -> Option<&'a str>) -> Self {
         let own_id = || header(headers::MSG_ID).map(|sent| IdDigest::of(&headers::decoded(sent)));
         if let Some(run) = header(headers::REPLAY) {
+            // A copy that keeps the id of its original is identified by that id together with the name of the replay.
             let kept_id = header(headers::MSG_ID).filter(|id| header(headers::REPLAY_ID) == Some(*id));
             let copy = kept_id.map(|id| IdDigest::of(&kept_copy_key(&headers::decoded(id), run))).or_else(own_id);
             return Self { sequence, copy, ..Self::default() };
@@ -88,7 +93,7 @@ pub(crate) struct MessageHead {
     pub(crate) subject: String,
     /// When the message was first stored, in RFC 3339 format. A refill preserves this time.
     pub(crate) time: String,
-    /// The header block in the form of NATS.
+    /// The raw header block, in wire format.
     pub(crate) headers: Vec<u8>,
 }
 

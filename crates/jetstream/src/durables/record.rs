@@ -93,8 +93,8 @@ impl RecordedConsumer {
         matches!(&*self.deliver_policy(), "all" | "by_start_sequence" | "by_start_time")
     }
 
-    /// Returns whether this consumer has already reached the position of its predecessor, `lost`. This is never assumed
-    /// for a deliver policy such as `new`, which may have skipped messages.
+    /// Returns whether this consumer has already reached the position of `lost`, its predecessor on the lost stream.
+    /// This is never assumed for a deliver policy such as `new`, which may have skipped messages.
     #[must_use]
     pub fn continues(&self, lost: &Self) -> bool {
         self.can_be_reset() && self.ack_floor >= lost.ack_floor

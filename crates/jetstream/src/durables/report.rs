@@ -1,4 +1,4 @@
-//! What the operator is told about a durable consumer of a lost stream.
+//! Tells the operator whether a repair can restore a durable consumer of a lost stream, and what to do if it cannot.
 
 use serde::Serialize;
 use serde_json::Value;

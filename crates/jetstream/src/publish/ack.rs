@@ -4,6 +4,8 @@
 //! <inbox>.<generation>.<token>                                     in chain, lanes and serial mode
 //! <inbox>.<generation>.<batch id>.<flow>.fail.<n>.<op>.$FI         in fast mode
 //! ```
+//!
+//! A generation is one publishing session, and a token is the number of a message within it.
 
 use serde::Deserialize;
 use waljet_stream::response::ErrorDetails;

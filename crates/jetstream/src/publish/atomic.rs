@@ -12,7 +12,8 @@
 //! A *unit* is a group of messages that are stored together. A unit of one message needs no batch, because it cannot be
 //! stored partially. If the relay is the only publisher, units are pipelined with fencing: the first message of each
 //! unit carries the expected last sequence, so the server rejects every unit after a failed one. With other publishers,
-//! only one unit is in flight at a time.
+//! only one unit is in flight at a time. A *token* is the number of a message within its *generation*, a publishing
+//! session that lasts until the first failure.
 //!
 //! The server rejects a batch that contains a known id. That happens if the batch is already stored, but also if
 //! another event has the same id. So the relay reads the stream back before it resends a batch. If the stream does not
@@ -126,7 +127,9 @@ impl AtomicModeState {
 /// A stored unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct StoredUnit {
+    /// The position of the unit's last event.
     last: Position,
+    /// Whether the unit is an entire transaction.
     whole: bool,
 }
 
@@ -158,10 +161,12 @@ pub(crate) enum AtomicOutcome {
 #[derive(Debug)]
 pub(crate) struct AtomicUnits {
     options: AtomicOptions,
+    /// The units that are not sent yet, oldest first.
     waiting: VecDeque<AtomicUnit>,
     unacked: VecDeque<SentUnit>,
     /// The token of the next message.
     next: u64,
+    /// How many units were sent. It numbers the batch ids.
     begun: u64,
     /// The stream's last sequence, if all sent messages are stored.
     expected: u64,
@@ -171,6 +176,7 @@ pub(crate) struct AtomicUnits {
     rejected: Option<Position>,
     /// The maximum size of a batch that the server reported when it rejected one.
     too_large: Option<usize>,
+    /// The last stored unit, until the sink takes it for its counters.
     stored: Option<StoredUnit>,
 }
 
@@ -179,7 +185,9 @@ pub(crate) struct AtomicUnits {
 struct AtomicUnit {
     /// How many of its messages were not sent. Their tokens follow those of the unit before.
     unsent: usize,
+    /// Whether its last message has been added, so that it can be sent.
     complete: bool,
+    /// Whether it is an entire transaction.
     whole: bool,
     /// Whether it is sent message by message.
     singly: bool,
@@ -196,6 +204,7 @@ struct SentUnit {
     stored: StoredUnit,
     /// Whether it is one message of a unit that is sent message by message.
     singly: bool,
+    /// When its acknowledgement timeout began.
     at: Instant,
 }
 
@@ -226,6 +235,7 @@ impl AtomicUnits {
         !self.options.shared
     }
 
+    /// Adds a message to the last waiting unit, or begins a new unit with it.
     pub(crate) fn push(&mut self, message: &OutboundMessage, placement: Placement) {
         if placement.first || self.waiting.back().is_none_or(|unit| unit.complete) {
             let singly = self.options.singly == Some(message.position);
@@ -246,14 +256,15 @@ impl AtomicUnits {
     ) {
         while let Some(unit) = self.waiting.front_mut().filter(|unit| unit.complete) {
             let batches = self.unacked.iter().filter(|sent| sent.len > 1).count();
-            // A single message may be a duplicate, which gets no sequence.
-            let alone = self.unacked.back().is_some_and(|sent| sent.singly);
-            let free = match (self.options.shared || unit.singly || alone, unit.unsent) {
+            // A message that was sent singly may be a duplicate, which gets no sequence. So the next expected sequence
+            // is unknown until it is acknowledged.
+            let follows_single = self.unacked.back().is_some_and(|sent| sent.singly);
+            let may_send = match (self.options.shared || unit.singly || follows_single, unit.unsent) {
                 (true, _) => self.unacked.is_empty(),
                 (false, 1) => true,
                 (false, _) => batches < MAX_BATCHES_IN_FLIGHT,
             };
-            if !free {
+            if !may_send {
                 break;
             }
             let len = if unit.singly { 1 } else { unit.unsent };
@@ -324,7 +335,7 @@ impl AtomicUnits {
         now: Instant,
     ) -> AtomicOutcome {
         let oldest = self.unacked.front().map(|sent| sent.first);
-        let may_repeat = self.follows_duplicate && self.unacked.len() == 1;
+        let may_skip_read_back = self.follows_duplicate && self.unacked.len() == 1;
         let Some(sent) = self.unacked.iter_mut().find(|sent| (sent.first..sent.first + sent.len).contains(&token))
         else {
             return AtomicOutcome::Unbatched;
@@ -352,7 +363,7 @@ impl AtomicUnits {
                 )
                 .hint("upgrade all nats-servers of the cluster to 2.12.1 or newer, or set publisher.mode to auto"),
             ),
-            PublishResponse::Error { err_code: DUPLICATE, .. } if may_repeat && token == last => {
+            PublishResponse::Error { err_code: DUPLICATE, .. } if may_skip_read_back && token == last => {
                 self.repeat_singly();
                 AtomicOutcome::Continue
             }
@@ -362,6 +373,7 @@ impl AtomicUnits {
             }
             PublishResponse::Error { err_code: TOO_LARGE, description } => {
                 let len = usize::try_from(sent.len).unwrap_or(MAX_BATCH_LEN);
+                // The last number in the description is the server's limit. Without a usable one, halve the size.
                 let limit = description.rsplit(|c: char| !c.is_ascii_digit()).find_map(|digits| digits.parse().ok());
                 self.too_large = Some(limit.filter(|max_batch| *max_batch < len).unwrap_or(len / 2));
                 AtomicOutcome::Unbatched
@@ -379,7 +391,7 @@ impl AtomicUnits {
         self.waiting.push_front(AtomicUnit { unsent, complete: true, whole: false, singly: true });
     }
 
-    /// Removes stored units.
+    /// Removes the units that are acknowledged up to `token`, and restarts the timeout of the next one.
     pub(crate) fn acknowledged(&mut self, token: u64, now: Instant) {
         while self.unacked.front().is_some_and(|sent| sent.first + sent.len <= token + 1) {
             self.stored = self.unacked.pop_front().map(|sent| sent.stored);

@@ -13,10 +13,12 @@
 //! A response with the known creation time verifies all acknowledgements that arrived before the request was sent. An
 //! account has only one stream of a given name at a time, and no two have the same creation time. So that same stream
 //! has stored everything that was acknowledged since the generation began.
+//! (A generation is one publishing session, which lasts until the first failure.)
 //!
-//! With fencing (`chain` mode, and batches on a stream without other publishers), a recreated stream rejects the
-//! relay's messages, unless other publishers have advanced it to exactly the expected sequence. That takes time, so
-//! only the first acknowledgement after a pause waits for a check.
+//! With fencing (each message or batch carries the expected last sequence: in `chain` mode, and with batches on a
+//! stream without other publishers), a recreated stream rejects the relay's messages, unless other publishers have
+//! advanced it to exactly the expected sequence. That takes time, so only the first acknowledgement after a pause waits
+//! for a check.
 //!
 //! Behind a leaf node or in a cluster, the stream's server can lose messages while the relay's connection stays open.
 //! Without fencing, nothing would reject the next message. So if the server had time to restart between two checks, and
@@ -75,7 +77,7 @@ pub(crate) struct BarrierOptions {
 #[derive(Debug)]
 pub(crate) struct StreamCheckBarrier {
     options: BarrierOptions,
-    /// The token of the next message to send, in modes without batches.
+    /// The token (number within the generation) of the next message to send, in modes without batches.
     pub(crate) next_out: u64,
     /// Since when nothing is in flight.
     idle_since: Instant,
@@ -83,9 +85,11 @@ pub(crate) struct StreamCheckBarrier {
     holds_messages: bool,
     /// Whether the next acknowledgement waits for a check.
     holds_next_ack: bool,
+    /// The acknowledgements that were not returned yet, oldest first.
     held: VecDeque<Ack>,
     /// How many acknowledgements at the front of `held` are verified.
     verified: usize,
+    /// How many requests were sent. The reply subject has this number, which identifies outdated responses.
     checks: u64,
     request: Option<PendingCheck>,
     requested_at: Instant,
@@ -278,10 +282,11 @@ impl StreamCheckBarrier {
             self.compare_with_known(&info, &request, found.map(|found| found.position.or(found.late)))?;
             CheckOutcome::Now(info)
         } else {
-            let doubt = !fenced
+            // The server had time to restart, and the stream's end has changed: the last event may be lost.
+            let may_have_lost_event = !fenced
                 && self.last_message_changed(message)
                 && request.at.duration_since(self.passed_at) >= RESTART_THRESHOLD;
-            if !doubt
+            if !may_have_lost_event
                 && now.duration_since(self.read_at) < CHECK_INTERVAL
                 && self.find_created.find(&message.payload).is_some()
             {
@@ -291,7 +296,9 @@ impl StreamCheckBarrier {
                     Box::new(self.parse_response(message, "read the state of the stream", parse)?);
                 self.compare_with_known(&info, &request, None)?;
                 self.read_at = now;
-                if let Some(StoredEvent { sequence, .. }) = request.event.filter(|_| doubt && !self.options.copies) {
+                if let Some(StoredEvent { sequence, .. }) =
+                    request.event.filter(|_| may_have_lost_event && !self.options.copies)
+                {
                     self.checks += 1;
                     self.request = Some(PendingCheck { at: now, info: Some(info), ..request });
                     return Ok(CheckOutcome::Read { sequence, reply: format!("{}{CHECK_SUFFIX}", self.checks) });

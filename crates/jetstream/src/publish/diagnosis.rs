@@ -1,4 +1,7 @@
 //! Diagnoses why an acknowledgement did not arrive, by inspecting the stream's state.
+//!
+//! This runs after a publish has timed out or found no responders. It turns that into a specific fault with a hint,
+//! such as a missing, sealed or leaderless stream.
 
 use std::fmt;
 use std::future::Future;

@@ -1,4 +1,5 @@
-//! Ends a generation after a failure: determines the cause, and closes the connections if they cannot be reused.
+//! Ends a generation (one publishing session) after a failure: determines the cause, records what the next generation
+//! needs to know, and closes the connections if they cannot be reused.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Faults that require new connections: requests may be stuck in the client or bytes in the socket, or a denied
 /// subscription would not be reported again.
-const FRESH_CONNECTION: [Code; 6] = [
+const NEEDS_RECONNECT: [Code; 6] = [
     error::DISCONNECTED,
     error::TIMEOUT,
     error::ACK_TIMEOUT,
@@ -55,7 +56,8 @@ impl JetStreamSink {
         Rejection { token, fault }
     }
 
-    /// Diagnoses the cause if the generation ended because an acknowledgement is missing.
+    /// Diagnoses the cause if the generation ended because an acknowledgement is missing. Returns it with the token
+    /// (number) of the affected message, if that is known.
     async fn diagnose_missing_ack(&mut self) -> Option<(Option<u64>, Fault)> {
         let api = self.api(DIAGNOSIS_TIMEOUT)?;
         let generation = self.generation.as_mut()?;
@@ -69,10 +71,12 @@ impl JetStreamSink {
         Some((token, diagnosis.result().await))
     }
 
-    /// Discards the generation, and closes the connections if `fault` makes them unreliable.
+    /// Reports the failure to the mode chooser, atomic mode and the path size check. Then discards the generation, and
+    /// closes the connections if `fault` makes them unreliable.
     pub(crate) fn end_generation(&mut self, fault: &Fault) {
         self.doubt = fault.code == error::DUPLICATE_IN_PROCESS;
         if let Some(generation) = self.generation.as_ref().filter(|generation| generation.mode == PublisherMode::Fast) {
+            // Tokens begin at 0, so the first unacknowledged one is the number of acknowledged messages.
             self.modes.batches_ended(fault.code, generation.in_flight.first_token(), Instant::now());
         }
         if let Some(units) = self.generation.as_ref().and_then(|generation| generation.units.as_ref()) {
@@ -86,7 +90,7 @@ impl JetStreamSink {
             }
         }
         self.discard_generation();
-        if FRESH_CONNECTION.contains(&fault.code) {
+        if NEEDS_RECONNECT.contains(&fault.code) {
             self.disconnect();
         }
     }

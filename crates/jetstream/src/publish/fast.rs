@@ -1,4 +1,4 @@
-//! Fast mode: JetStream fast-ingest batches, which end at the first gap (ADR-50, nats-server 2.14).
+//! Fast mode: JetStream fast-ingest batches, which end at the first lost message (ADR-50, nats-server 2.14).
 //!
 //! ```text
 //! send ─► queue ─► batch: n = 1 … len, the last one commits ─► its end: { seq, count } ─► next batch
@@ -13,6 +13,9 @@
 //! length of a batch is fixed when it begins, and its messages are sent as fast as the connection accepts them
 //! (backpressure). Every batch ends with a commit, so no batch stays open while idle, and a single message costs one
 //! round trip.
+//!
+//! A *token* is the number of a message within its *generation*, a publishing session that lasts until the first
+//! failure.
 //!
 //! # Fencing
 //!
@@ -146,6 +149,7 @@ pub(crate) struct FastBatches {
     options: FastBatchOptions,
     /// The token of the first message of the next batch.
     next: u64,
+    /// How many batches were begun, which is also the number of the latest one.
     begun: u64,
     batch: Option<FastBatch>,
     /// Whether another publisher was detected and has not been reported to the sink yet.
@@ -174,11 +178,13 @@ struct FastBatch {
     count: u64,
     /// The stream's last sequence before the batch, as far as it is known.
     base: u64,
+    /// The subject of its last message, to which progress requests are sent.
     subject: Subject,
     /// The position and id of its last message.
     last: (Position, IdDigest),
     /// The time of its start, or of its last progress.
     at: Instant,
+    /// When its progress was last requested.
     requested_at: Option<Instant>,
     /// The last sequence of the batch, while the message at that sequence is being fetched for verification.
     verifying: Option<u64>,
@@ -304,6 +310,7 @@ impl FastBatches {
         }
     }
 
+    /// Begins a batch with as many queued messages as it may have, if there are any.
     fn begin(&mut self, messages: &InFlightMessages, base: u64, now: Instant) {
         let mut len = self.waiting(messages).min(self.max_batch_len()) as u64;
         if self.options.shared && self.verification == Verification::Impossible {
@@ -359,6 +366,7 @@ impl FastBatches {
         if number < self.begun || self.batch.is_none() {
             return FastOutcome::Continue;
         }
+        // Progress reports are no acknowledgements if the batch may still be lost or have to be verified.
         let only_end_counts = self.options.replicated || self.options.shared && self.verification != Verification::None;
         let Some(batch) = self.batch.as_mut().filter(|batch| number == self.begun && n <= batch.len) else {
             return FastOutcome::Other(None, PublishResponse::Unknown);
@@ -399,12 +407,12 @@ impl FastBatches {
         let Some(batch) = &mut self.batch else { return FastOutcome::Continue };
         // Each new message gets one sequence. A duplicate that is alone in its batch is acknowledged only after it was
         // stored.
-        let ours = batch.base + batch.len;
-        let counted = !self.options.shared && sequence == ours;
-        if !self.options.shared && sequence > ours {
+        let expected_end = batch.base + batch.len;
+        let has_expected_end = !self.options.shared && sequence == expected_end;
+        if !self.options.shared && sequence > expected_end {
             (self.other_publisher, self.options.shared) = (true, true);
         }
-        if self.options.replicated && batch.len > 1 && !counted {
+        if self.options.replicated && batch.len > 1 && !has_expected_end {
             (batch.verifying, batch.at) = (Some(sequence), now);
             return if sequence == 0 { self.verify_end(None) } else { FastOutcome::VerifyEnd(sequence) };
         }
@@ -425,6 +433,7 @@ impl FastBatches {
         FastOutcome::Failed(Fault::new(error::DUPLICATE_IN_PROCESS, what))
     }
 
+    /// Returns the acknowledgement for the whole batch. A `sequence` of 0 means that no message was newly stored.
     fn complete_batch(&mut self, sequence: u64, duplicate: bool) -> FastOutcome {
         let Some(batch) = self.batch.take() else { return FastOutcome::Continue };
         // The server does not report duplicates in a batch. But duplicates use no sequence, and other publishers can

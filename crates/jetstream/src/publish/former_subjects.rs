@@ -1,9 +1,9 @@
 //! Finds events that an earlier process stored but did not confirm, in case the relay's subjects have changed since.
 //!
-//! The checkpoint does not record the subjects. If the checkpoint's last event is stored under a subject that the relay
-//! no longer uses, the subjects have certainly changed, and the rest of the stream is read. Otherwise, on a stream with
-//! other subjects, some of them may have changed. Then only the messages near the relay's last event are read, because
-//! that is where a crash leaves unconfirmed events.
+//! The checkpoint (the relay's saved progress) does not record the subjects. If the checkpoint's last event is stored
+//! under a subject that the relay no longer uses, the subjects have certainly changed, and the rest of the stream is
+//! read. Otherwise, on a stream with other subjects, some of them may have changed. Then only the messages near the
+//! relay's last event (the tail) are read, because that is where a crash leaves unconfirmed events.
 
 use waljet_event::{Position, SubjectSpace};
 use waljet_fault::Fault;
@@ -18,8 +18,8 @@ use crate::read::readback::{MAX_REORDERING, read_any_subject};
 use crate::read::tail::{Tail, search};
 
 impl JetStreamSink {
-    /// Returns the digests of the events at or after `from` that are stored under former subjects. Only the first
-    /// generation reads them from the stream.
+    /// Returns the digests of the events at or after `from` that are stored under former subjects. Only the first call
+    /// reads them from the stream. `seen` is the stream's state according to the checkpoint.
     pub(super) async fn former_events(
         &mut self,
         api: &JetStreamApi,
@@ -37,6 +37,7 @@ impl JetStreamSink {
     }
 }
 
+/// Reads the events at or after `from` under all subjects, if the relay's subjects may have changed.
 async fn read(
     api: &JetStreamApi,
     StreamOptions { stream, subject_space: space, .. }: &StreamOptions,
@@ -45,16 +46,18 @@ async fn read(
     from: &Position,
 ) -> Result<Vec<(IdDigest, Position)>, Fault> {
     let Some(event) = seen.event else { return Ok(Vec::new()) };
-    let named = api.head(stream, event.sequence).await.map_err(|error| error.fault("read back the stream", stream))?;
+    let checkpoint_message =
+        api.head(stream, event.sequence).await.map_err(|error| error.fault("read back the stream", stream))?;
     let subjects = SubjectSpace::from(stored_subjects(space, info.config.subject_transform.as_ref()));
     let last = info.state.last_seq;
-    let end = if named.is_some_and(|named| !subjects.covers(&named.subject)) {
+    let end = if checkpoint_message.is_some_and(|head| !subjects.covers(&head.subject)) {
         last
     } else if last > seen.last_sequence && (tail.other_publisher || has_foreign_subjects(info, space)) {
         last.min(seen.last_sequence.max(tail.sequence) + search::LIMIT)
     } else {
         return Ok(Vec::new());
     };
+    // Start before the checkpoint's sequence, because events may be stored out of order.
     let start = seen.last_sequence.saturating_sub(MAX_REORDERING as u64).max(info.state.first_seq).max(1);
     read_any_subject(api, (stream, info), start..=end, from).await
 }

@@ -1,7 +1,8 @@
 //! A *generation* is one publishing session: it begins when the stream is opened, and ends at the first failure.
 //!
-//! It tracks the messages in flight, matches responses to them, and records why it ended. Each generation has its own
-//! reply subjects, so late responses to an earlier generation are never mistaken for acknowledgements.
+//! It tracks the messages in flight by *token* (their number within the generation), matches responses to them, and
+//! records why it ended. Each generation has its own reply subjects, so late responses to an earlier generation are
+//! never mistaken for acknowledgements.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +40,7 @@ pub(crate) struct Generation {
     pub(crate) mode: PublisherMode,
     /// The batches in fast mode.
     pub(crate) batches: Option<FastBatches>,
-    /// The units in atomic mode.
+    /// The units (groups of messages that are stored together) in atomic mode.
     pub(crate) units: Option<AtomicUnits>,
     /// Verifies acknowledgements if there are other publishers. `None` when publishing the copies of a replay.
     pub(crate) verifier: Option<Verifier>,
@@ -217,6 +218,8 @@ impl Generation {
         match outcome {
             FastOutcome::Continue => {}
             FastOutcome::Stored(ack) => {
+                // On a shared stream, a duplicate among several messages may mean that an event was dropped, because
+                // another publisher has used its id.
                 let is_verified = self.verifier.is_some() && !batches.is_fenced();
                 if !(is_verified && ack.duplicate && ack.token > self.in_flight.first_token()) {
                     return self.acknowledged(ack);
@@ -300,7 +303,7 @@ impl Generation {
     fn acknowledged(&mut self, ack: Ack) -> ResponseOutcome {
         // Chain mode is always fenced, so the stream check needs no last event.
         if self.mode != PublisherMode::Chain {
-            self.remember(ack);
+            self.record_last_event(ack);
         }
         self.verify(ack);
         let count = self.in_flight.acknowledge_through(ack.token);
@@ -339,7 +342,7 @@ impl Generation {
 
     /// Records the last acknowledged event for the stream check, unless its message is too large to fetch: the server
     /// sends it as Base64, and servers on the way may reject a response above `max_payload`.
-    fn remember(&mut self, ack: Ack) {
+    fn record_last_event(&mut self, ack: Ack) {
         if !ack.duplicate
             && ack.sequence > self.last_sequence
             && let Some(PendingMessage { message, .. }) = self.in_flight.get(ack.token)
@@ -351,7 +354,7 @@ impl Generation {
 
     /// Handles an acknowledgement in `lanes` mode: removes one message, even if earlier ones are still in flight.
     fn acknowledged_out_of_order(&mut self, ack: Ack) -> ResponseOutcome {
-        self.remember(ack);
+        self.record_last_event(ack);
         self.verify(ack);
         if !self.in_flight.acknowledge(ack.token) {
             self.ending = Some(GenerationEnd::known(None, unexpected("a message was acknowledged twice")));

@@ -1,4 +1,5 @@
-//! The unacknowledged messages of a generation, indexed by token. A token is a message's number within its generation.
+//! The unacknowledged messages of a generation (one publishing session), indexed by token. A token is a message's
+//! number within its generation.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,6 +22,7 @@ pub(crate) struct InFlightMessages {
     messages: VecDeque<Option<PendingMessage>>,
     /// The token of the front message.
     first: u64,
+    /// How many entries of `messages` are not `None`.
     count: usize,
 }
 
@@ -80,7 +82,7 @@ impl InFlightMessages {
         (before - self.count) as u64
     }
 
-    /// Removes one message, also if earlier ones are unacknowledged. Returns whether it was in flight.
+    /// Removes one message, even if earlier ones are unacknowledged. Returns whether it was in flight.
     pub(crate) fn acknowledge(&mut self, token: u64) -> bool {
         let found = self.index(token).and_then(|index| self.messages.get_mut(index)).and_then(Option::take).is_some();
         self.count -= usize::from(found);

@@ -1,4 +1,4 @@
-//! The size limits of server and stream.
+//! Reads the message size limits of the server (`max_payload`) and of the stream (`max_msg_size`).
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ impl SizeLimits {
 }
 
 impl SizeLimits {
-    /// Lowers the limits to the size that reaches the stream, if that is smaller.
+    /// Lowers `max_payload` to `limit`, the largest size that passes the servers on the way to the stream.
     pub(crate) fn lowered_to(self, limit: Option<usize>) -> Self {
         Self { max_payload: limit.map_or(self.max_payload, |limit| limit.min(self.max_payload)), ..self }
     }

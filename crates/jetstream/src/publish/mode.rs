@@ -1,7 +1,10 @@
-//! Chooses the publisher mode of the next generation.
+//! Chooses the publisher mode of the next generation (a publishing session that lasts until the first failure).
 //!
 //! `auto` prefers `fast` mode, then `chain`. It falls back to a slower mode after repeated batch or fencing failures,
 //! or when it detects another publisher, and tries the faster mode again after a cooldown.
+//!
+//! In a *fencing failure*, NATS rejects a message because the stream is not at the expected last sequence. A *replay*
+//! is another process that publishes copies of old events to the stream.
 
 use std::time::Duration;
 
@@ -38,17 +41,17 @@ const UNCLEAR: [Code; 4] = [error::BATCH, error::DUPLICATE_IN_PROCESS, error::UN
 pub(crate) struct ModeChooser {
     choice: ModeChoice,
     /// The number of consecutive generations that ended in a fencing failure without storing anything.
-    fences: u32,
+    fencing_failures: u32,
     /// Whether automatic mode has changed from chain to serial.
     fallen_back: bool,
     /// The number of acknowledgements in serial mode without messages of others in between.
-    clean: u32,
+    clean_acks: u32,
     /// Until when chain mode is not used, because another publisher was seen.
-    quiet_until: Option<Instant>,
+    chain_paused_until: Option<Instant>,
     /// The number of batch generations in a row that failed for no clear reason and stored nothing.
     unclear: u32,
     /// When automatic mode stopped using batches.
-    slow_since: Option<Instant>,
+    batches_failed_at: Option<Instant>,
     stream: StreamTraits,
     /// The mode without batches, if the stream is declared as shared. Chain mode is never used then.
     pub(crate) shared_fallback: Option<PublisherMode>,
@@ -69,12 +72,12 @@ impl ModeChooser {
     pub(crate) fn new(choice: ModeChoice) -> Self {
         Self {
             choice,
-            fences: 0,
+            fencing_failures: 0,
             fallen_back: false,
-            clean: 0,
-            quiet_until: None,
+            clean_acks: 0,
+            chain_paused_until: None,
             unclear: 0,
-            slow_since: None,
+            batches_failed_at: None,
             stream: StreamTraits::default(),
             shared_fallback: None,
             replays: watch::channel(false).1,
@@ -92,16 +95,16 @@ impl ModeChooser {
             ModeChoice::Lanes => PublisherMode::Lanes,
             ModeChoice::Serial => PublisherMode::Serial,
             ModeChoice::Auto if self.batches_work(now) => {
-                self.slow_since = None;
+                self.batches_failed_at = None;
                 PublisherMode::Fast
             }
             ModeChoice::Auto if stream.shared => self.shared_fallback.unwrap_or(PublisherMode::Lanes),
             ModeChoice::Auto => {
                 self.follow_replays(now);
-                if self.is_clean(now) {
+                if self.is_sole_publisher(now) {
                     self.fallen_back = false;
-                    self.clean = 0;
-                    self.fences = 0;
+                    self.clean_acks = 0;
+                    self.fencing_failures = 0;
                 }
                 if self.fallen_back { PublisherMode::Serial } else { PublisherMode::Chain }
             }
@@ -110,13 +113,13 @@ impl ModeChooser {
 
     /// Records a fencing failure after `stored` messages. Repeated failures without progress imply another publisher.
     pub(crate) fn note_fencing_failure(&mut self, stored: u64) {
-        self.fences = if stored == 0 { self.fences + 1 } else { 1 };
-        if self.fences >= FENCES_BEFORE_SERIAL {
+        self.fencing_failures = if stored == 0 { self.fencing_failures + 1 } else { 1 };
+        if self.fencing_failures >= FENCES_BEFORE_SERIAL {
             self.fall_back();
         }
     }
 
-    /// Notes how a batch generation ended, and its number of acknowledgements.
+    /// Notes how a generation in fast mode ended. After repeated unclear failures, `auto` avoids batches for a while.
     pub(crate) fn batches_ended(&mut self, code: Code, acknowledged: u64, now: Instant) {
         if acknowledged > 0 {
             self.unclear = 0;
@@ -126,18 +129,18 @@ impl ModeChooser {
         }
         if self.unclear >= UNCLEAR_BEFORE_FALLBACK || code == error::STREAM_NO_BATCHES {
             self.unclear = 0;
-            self.slow_since = Some(now);
+            self.batches_failed_at = Some(now);
         }
     }
 
     /// Notes that another publisher wrote to the stream.
     pub(crate) fn note_other_publisher(&mut self, now: Instant) {
-        self.wait_until(now + COOLDOWN_PERIOD);
+        self.avoid_chain_until(now + COOLDOWN_PERIOD);
     }
 
     /// Notes that the last message of the stream is a copy that a replay published.
     pub(crate) fn note_replay_copies(&mut self, now: Instant) {
-        self.wait_until(now + REPLAY_COOLDOWN_PERIOD);
+        self.avoid_chain_until(now + REPLAY_COOLDOWN_PERIOD);
     }
 
     /// Returns whether a replay has run since the last call, and notes its copies.
@@ -158,14 +161,15 @@ impl ModeChooser {
         mode == PublisherMode::Chain && self.choice == ModeChoice::Auto && *self.replays.borrow()
     }
 
-    fn wait_until(&mut self, time: Instant) {
-        self.quiet_until = self.quiet_until.max(Some(time));
+    /// Falls back from `chain` to `serial` mode, at least until `time`.
+    fn avoid_chain_until(&mut self, time: Instant) {
+        self.chain_paused_until = self.chain_paused_until.max(Some(time));
         self.fall_back();
     }
 
     /// Notes an acknowledgement in serial mode without messages of others before it.
     pub(crate) fn clean_ack(&mut self) {
-        self.clean = self.clean.saturating_add(1);
+        self.clean_acks = self.clean_acks.saturating_add(1);
     }
 
     /// Returns a faster mode than `current_mode`, if `auto` should switch to it now.
@@ -176,25 +180,29 @@ impl ModeChooser {
         if current_mode != PublisherMode::Fast && self.batches_work(now) {
             return Some(PublisherMode::Fast);
         }
-        let chain =
-            current_mode == PublisherMode::Serial && self.fallen_back && !self.stream.shared && self.is_clean(now);
+        let chain = current_mode == PublisherMode::Serial
+            && self.fallen_back
+            && !self.stream.shared
+            && self.is_sole_publisher(now);
         chain.then_some(PublisherMode::Chain)
     }
 
+    /// Returns whether the stream accepts batches, and they have not failed recently.
     fn batches_work(&self, now: Instant) -> bool {
-        let slow = self.slow_since.is_some_and(|since| now.saturating_duration_since(since) < COOLDOWN_PERIOD);
+        let slow = self.batches_failed_at.is_some_and(|since| now.saturating_duration_since(since) < COOLDOWN_PERIOD);
         self.stream.batches && !slow
     }
 
-    fn is_clean(&self, now: Instant) -> bool {
-        let quiet = self.quiet_until.is_none_or(|until| now >= until);
-        quiet && self.clean >= CLEAN_BEFORE_CHAIN && !*self.replays.borrow()
+    /// Returns whether the relay appears to be the only publisher again, so that `chain` mode can be used.
+    fn is_sole_publisher(&self, now: Instant) -> bool {
+        let quiet = self.chain_paused_until.is_none_or(|until| now >= until);
+        quiet && self.clean_acks >= CLEAN_BEFORE_CHAIN && !*self.replays.borrow()
     }
 
     fn fall_back(&mut self) {
         self.fallen_back = true;
-        self.clean = 0;
-        self.fences = 0;
+        self.clean_acks = 0;
+        self.fencing_failures = 0;
     }
 }
 

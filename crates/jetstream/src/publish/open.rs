@@ -1,5 +1,11 @@
-//! Opens a generation: it connects, reads the state of the stream and the events that it already contains, and chooses
-//! the mode.
+//! Opens a generation: a publishing session that lasts until the first failure. The steps are:
+//!
+//! 1. Connect, and subscribe to the generation's reply subjects.
+//! 2. Read the stream's state and its *tail* (the relay's last event), and check that it has lost no messages.
+//! 3. *Read back* which of the unconfirmed events are already stored, so that the relay skips them.
+//! 4. Choose the publisher mode.
+//!
+//! A replay (`waljet replay`) uses the same steps to publish *copies* of old events.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +41,7 @@ use crate::read::tail::Tail;
 const LEADER_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl JetStreamSink {
-    /// Opens a generation.
+    /// Opens a generation that resumes at the WAL position `from`. `seen` is the stream's last known state.
     pub(crate) async fn open_generation(
         &mut self,
         from: &Position,
@@ -69,6 +75,7 @@ impl JetStreamSink {
             first: if tail.sequence >= self.history_end { self.history_end } else { 0 },
             compares_subjects: self.publisher.shared && info.config.subject_transform.is_none(),
         };
+        // Later read-backs need not search the messages that predate the relay's takeover of the stream.
         self.history_end = tail.history.as_ref().map_or(scope.first, |history| history.first);
         let (mut stored, mut read_back) = match self.publisher.matching {
             matching @ (Matching::Position | Matching::Id) => {
@@ -79,7 +86,7 @@ impl JetStreamSink {
             Matching::AllCopies => read_copies(&api, stream, subject_space, &info, 0).await?,
         };
         let shared = copies || self.publisher.shared || has_foreign_subjects(&info, subject_space);
-        let verified = SharedStream {
+        let shared_stream = SharedStream {
             api: api.clone(),
             name: stream.clone(),
             info: info.clone(),
@@ -101,14 +108,14 @@ impl JetStreamSink {
         stored.ids.extend(self.recognized.iter().map(|(id, _)| *id));
         let mode = self.choose_mode(&info, shared)?;
         let id = inbox.rsplit('.').next().unwrap_or_default();
-        let others = shared || tail.copies || self.watch.borrow().foreign_publisher;
+        let has_others = shared || tail.copies || self.watch.borrow().foreign_publisher;
         let removes_at_once = info.removes_consumed() || info.config.max_msgs_per_subject > 0;
         let batches = (mode == PublisherMode::Fast).then(|| {
             FastBatches::new(FastBatchOptions {
                 id: id.to_owned(),
                 window: self.publisher.window,
                 replicated: info.config.num_replicas > 1,
-                shared: others,
+                shared: has_others,
                 duplicate_window: nanos(info.config.duplicate_window),
             })
             .verified_by(match copies {
@@ -118,7 +125,7 @@ impl JetStreamSink {
             })
         });
         let units = (mode == PublisherMode::Atomic).then(|| {
-            let options = atomic::AtomicOptions { id: id.to_owned(), shared: others, singly: self.atomic.singly() };
+            let options = atomic::AtomicOptions { id: id.to_owned(), shared: has_others, singly: self.atomic.singly() };
             AtomicUnits::new(options, info.state.last_seq)
         });
         let base = info.state.last_seq;
@@ -128,8 +135,8 @@ impl JetStreamSink {
             mode,
             batches,
             units,
-            verifier: (!copies).then(|| Verifier::new(verified, self.publisher.window, Instant::now())),
-            has_other_publishers: others,
+            verifier: (!copies).then(|| Verifier::new(shared_stream, self.publisher.window, Instant::now())),
+            has_other_publishers: has_others,
             base,
             expected: base,
             limits: SizeLimits::of(max_payload, &info),
@@ -148,7 +155,12 @@ impl JetStreamSink {
             last_sequence: base,
             tail: tail.event(),
             stored,
-            read_back: ReadBack { took: began.elapsed(), has_other_publishers: others, removes_at_once, ..read_back },
+            read_back: ReadBack {
+                took: began.elapsed(),
+                has_other_publishers: has_others,
+                removes_at_once,
+                ..read_back
+            },
             max_in_flight,
             max_batch: if mode == PublisherMode::Atomic { self.atomic.max_batch } else { 1 },
         })
@@ -231,10 +243,12 @@ impl JetStreamSink {
         self.known_servers = servers.iter().filter(|url| !is_listed(url)).cloned().collect();
     }
 
+    /// Returns an API client with the request timeout `limit`; `None` while disconnected.
     pub(crate) fn api(&self, limit: Duration) -> Option<JetStreamApi> {
         self.connection.as_ref().map(|connection| JetStreamApi::new(connection, &self.nats, limit))
     }
 
+    /// Closes both connections, and remembers the servers that the cluster has advertised.
     pub(crate) fn disconnect(&mut self) {
         // By now, all servers that existed at the start may have been replaced.
         if let Some(raw_connection) = self.raw_connection.take() {
@@ -262,7 +276,7 @@ impl JetStreamSink {
         let (mut info, mut tail) = tail::info_and_tail_since(api, name, space, known).await?;
         if let Some(seen) = seen {
             for pause in StreamMark::PAUSES {
-                // Only a stream with replicas gets a new leader.
+                // A new leader may briefly report an older state, so read again. Only a stream with replicas gets one.
                 if info.config.num_replicas < 2 || !seen.is_ahead_of(&info.created, info.state.last_seq) {
                     break;
                 }
@@ -290,7 +304,7 @@ impl JetStreamSink {
         seen.check(&StreamSample { now, found, has_removed: front_removed(info) })
     }
 
-    /// Chooses the mode.
+    /// Chooses the publisher mode. Fails if the configured mode needs batches that the stream does not accept.
     fn choose_mode(&mut self, info: &StreamInfo, shared: bool) -> Result<PublisherMode, Fault> {
         let version = self.watch.borrow().server_version.clone().unwrap_or_default();
         let unsupported = fast::unsupported(&version, info, &self.stream.stream);

@@ -14,7 +14,8 @@ use crate::connect::api::JetStreamApi;
 use crate::connect::api_error::ApiError;
 use crate::error;
 
-/// After this many generations in a row that stored nothing and began with the same message, the relay checks the size.
+/// After this many generations (publishing sessions) in a row that stored nothing and began with the same message, the
+/// relay checks the size.
 const LOSSES_BEFORE_PROBE: u32 = 3;
 /// No server has a lower limit than this.
 const MIN_LIMIT: usize = 1024;
@@ -62,6 +63,7 @@ impl PathLimit {
         let suspect = self.lost.is_some_and(|(_, times)| times >= LOSSES_BEFORE_PROBE) && self.largest > MIN_LIMIT;
         let size = match self.limit {
             Some(_) if self.limit(Instant::now()).is_some() => return,
+            // The known limit has expired: probe with the size that was lost before.
             Some((limit, _)) => limit + 1,
             None if suspect => self.largest,
             None => return,
@@ -81,14 +83,15 @@ impl PathLimit {
 /// Returns whether a request of this size is lost while later ones get a response.
 async fn is_lost(api: &JetStreamApi, stream: &str, size: usize) -> bool {
     let got_response = |result: Result<(), ApiError>| matches!(result, Ok(()) | Err(ApiError::Broker { .. }));
-    let later = async {
+    let small_probes = async {
         while !got_response(api.probe_with_size(stream, 0).await) {
             sleep(PROBE_INTERVAL).await;
         }
         sleep(RESPONSE_GRACE_PERIOD).await;
     };
-    let large = async {
+    let large_probe = async {
         let result = api.probe_with_size(stream, size).await;
+        // A timeout is no response, so leave the decision to the small probes.
         if matches!(result, Err(ApiError::Other(fault)) if fault.code == error::TIMEOUT) {
             std::future::pending::<()>().await;
         }
@@ -97,8 +100,8 @@ async fn is_lost(api: &JetStreamApi, stream: &str, size: usize) -> bool {
         tokio::select! {
             biased;
             // Any response counts, and also the error that nobody receives the subject: then nothing was lost.
-            () = large => false,
-            () = later => true,
+            () = large_probe => false,
+            () = small_probes => true,
         }
     };
     timeout(RECONNECT_TIMEOUT, lost).await.unwrap_or(false)

@@ -1,4 +1,8 @@
-//! Hands messages to the raw connection, individually or in batches, and adds the fencing header in `chain` mode.
+//! Hands messages to the raw connection, individually or in batches. In `chain` mode, it adds the fencing header
+//! (`Nats-Expected-Last-Sequence`).
+//!
+//! Each message belongs to the current *generation* (a publishing session), in which its *token* is its number. The
+//! *barrier* can hold messages back until a check shows that the stream was not replaced.
 
 use std::sync::Arc;
 
@@ -108,7 +112,7 @@ impl JetStreamSink {
         });
     }
 
-    /// Asks for the progress of the batch.
+    /// Asks the server how many messages of the current `fast` batch it has received.
     pub(crate) fn request_progress(&mut self) {
         let (Some(raw_connection), Some(generation)) = (&mut self.raw_connection, &mut self.generation) else { return };
         let request = generation.batches.as_mut().and_then(|batches| batches.progress_request(Instant::now()));

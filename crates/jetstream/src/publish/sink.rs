@@ -1,8 +1,9 @@
 //! Implements the pipeline's [`Sink`] trait for JetStream, including the event loop that waits for acknowledgements.
 //!
-//! `open` starts a generation by reading the end of the stream. An acknowledgement then passes three stages before the
-//! pipeline gets it: the generation matches it to a message, the verifier checks it if the stream has other publishers,
-//! and the barrier holds it until the stream is known not to have been replaced.
+//! `open` starts a *generation*, a publishing session that lasts until the first failure. `send` numbers its messages
+//! with *tokens*. An acknowledgement passes three stages before the pipeline gets it: the generation matches it to a
+//! message, the verifier checks it if the stream has other publishers, and the barrier holds it until the stream is
+//! known not to have been replaced.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -117,6 +118,8 @@ impl Sink for JetStreamSink {
 }
 
 impl JetStreamSink {
+    /// The event loop: sends queued messages and handles responses, until an acknowledgement has passed all stages or
+    /// the generation ends.
     async fn next_ack(&mut self) -> Result<Ack, Rejection> {
         self.yield_to_replay();
         loop {
@@ -227,17 +230,20 @@ impl JetStreamSink {
         }
     }
 
-    /// Checks an acknowledgement for signs of another publisher, and updates the snapshot.
+    /// Checks an acknowledgement for signs of another publisher, and updates the status snapshot. `before` is the last
+    /// acknowledged sequence before it.
     fn record_ack(&mut self, ack: &Ack, before: u64) {
         let Some(generation) = &mut self.generation else { return };
         let other_publisher = match (&mut generation.batches, generation.mode) {
             (Some(batches), _) => batches.take_other_publisher(),
             (None, PublisherMode::Serial) if !ack.duplicate => {
+                // A jump in the sequences shows another publisher, unless a replay explains it.
                 !self.modes.follow_replays(Instant::now()) && ack.sequence != before + 1
             }
             (None, _) => false,
         };
         let stored = generation.units.as_mut().and_then(AtomicUnits::take_stored);
+        // Delete markers of the server also use up sequences.
         if other_publisher && !self.markers {
             self.note_other_publisher();
         } else if generation.mode == PublisherMode::Serial && !ack.duplicate {

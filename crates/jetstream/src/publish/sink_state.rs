@@ -1,4 +1,7 @@
-//! The state of the sink: its connections, the current generation, and what carries over between generations.
+//! The state of the sink, the relay's publisher: its connections, the current *generation* (a publishing session that
+//! lasts until the first failure), and what carries over between generations.
+//!
+//! Each generation begins with a *read-back*, which finds the unconfirmed events that the stream already has.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -36,7 +39,7 @@ pub struct JetStreamSink {
     pub(crate) publisher: PublisherOptions,
     /// The connection for requests.
     pub(crate) connection: Option<ApiConnection>,
-    /// Shares the connection for requests with the journal.
+    /// Shares the connection for requests with the journal, which records the event at each sequence.
     pub(crate) shared_api: watch::Sender<Option<JetStreamApi>>,
     /// The connection for events and their responses.
     pub(crate) raw_connection: Option<RawConnection>,
@@ -44,7 +47,7 @@ pub struct JetStreamSink {
     pub(crate) added: String,
     /// The addresses that the cluster has announced, beside the configured ones.
     pub(crate) known_servers: Vec<String>,
-    /// Where the first generation began, for events that are identified by their id.
+    /// The WAL position at which the first generation began, for events that are identified by their id.
     pub(crate) first_from: Option<Position>,
     /// The stream's last sequence when the first generation began.
     pub(crate) first_sequence: Option<u64>,
@@ -75,6 +78,7 @@ pub struct JetStreamSink {
     pub(crate) modes: ModeChooser,
     /// The information that atomic mode keeps between generations.
     pub(crate) atomic: atomic::AtomicModeState,
+    /// Publishes the status snapshot.
     pub(crate) watch: watch::Sender<SinkWatch>,
 }
 

@@ -1,4 +1,5 @@
-//! The state of the sink, as operators see it.
+//! The status snapshot of the sink (the relay's publisher), for operators. A *generation* is one publishing session,
+//! which lasts until the first failure.
 
 use serde::Serialize;
 use waljet_pipeline::PublisherMode;

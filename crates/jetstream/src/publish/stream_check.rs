@@ -1,5 +1,6 @@
-//! Connects the sink to its [`StreamCheckBarrier`]: sets up the barrier for a generation, sends its checks, and applies
-//! their results.
+//! Connects the sink to its [`StreamCheckBarrier`], which holds back messages and acknowledgements until a
+//! `STREAM.INFO` request (a *check*) shows that the stream was not replaced. This module sets up the barrier for each
+//! generation (publishing session), sends its checks, and applies their results.
 
 use std::time::Duration;
 
@@ -21,7 +22,8 @@ use crate::publish::sink_state::{JetStreamSink, no_generation};
 const SIZE_PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl JetStreamSink {
-    /// Checks that the opened stream accepts events, and sets up the barrier for the new generation.
+    /// Completes the opening of a generation: checks that the stream accepts events, adjusts the generation's limits
+    /// and fencing to the stream's settings, and sets up the barrier.
     pub(crate) async fn start_barrier(&mut self, mut opened: Opened) -> Result<Opened, Fault> {
         let (stream, space) = (&self.stream.stream, &self.stream.subject_space);
         let api = self.api(self.nats.connect_timeout).ok_or_else(no_generation)?;
@@ -80,6 +82,7 @@ impl JetStreamSink {
             Ok(CheckOutcome::Same) => {}
             Ok(CheckOutcome::Read { sequence, reply }) => self.request_message(sequence, &reply),
             Ok(CheckOutcome::Now(info)) => {
+                // Update the snapshot without waking its readers.
                 self.watch.send_if_modified(|watch| {
                     watch.update_from(&info);
                     false

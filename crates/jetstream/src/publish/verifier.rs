@@ -9,7 +9,8 @@
 //!                        a foreign message can fill its sequence
 //! ```
 //!
-//! Later messages are sent meanwhile. Their acknowledgements wait here, so that all stay in order.
+//! Later messages are sent meanwhile. Their acknowledgements wait here, so that all stay in order. A message's
+//! *position* is the WAL position in its headers, which only a relay sets.
 //!
 //! Reading every header costs a quarter of the throughput on a backlog. Other publishers do not reuse a UUID by chance,
 //! so a long run of events with UUIDs is only spot-checked: it must use exactly one sequence per event, begin with its
@@ -54,7 +55,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 pub(crate) struct SharedStream {
     pub(crate) api: JetStreamApi,
     pub(crate) name: String,
-    /// The stream at the start of the generation.
+    /// The stream's state at the start of the generation (the publishing session).
     pub(crate) info: StreamInfo,
     /// The subjects that the relay publishes to.
     pub(crate) space: SubjectSpace,
@@ -97,11 +98,13 @@ impl fmt::Debug for RunningVerification {
 pub(crate) struct Verifier {
     stream: Arc<SharedStream>,
     /// The number of waiting events that starts a verification early, because they occupy too much of the window.
-    enough: usize,
+    early_start_threshold: usize,
+    /// The acknowledgements in order, each with what remains to be verified; `None` once it is verified.
     held: VecDeque<(Ack, Option<Unverified>)>,
     /// The number and the payload bytes of the events in batches whose verification has not begun.
     waiting: (usize, usize),
     running: Option<RunningVerification>,
+    /// The earliest time for the next verification of a short run.
     next_start: Instant,
 }
 
@@ -109,7 +112,7 @@ impl Verifier {
     pub(crate) fn new(stream: SharedStream, window: usize, now: Instant) -> Self {
         Self {
             stream: Arc::new(stream),
-            enough: (window / 4).min(LONG_RUN),
+            early_start_threshold: (window / 4).min(LONG_RUN),
             held: VecDeque::new(),
             waiting: (0, 0),
             running: None,
@@ -155,7 +158,7 @@ impl Verifier {
     pub(crate) async fn verify(&mut self) -> Result<Option<RecognizedDuplicate>, Rejection> {
         if self.running.is_none() {
             let may_wait = matches!(self.held.front(), Some((_, Some(Unverified::Batch { .. }))))
-                && self.waiting.0 < self.enough
+                && self.waiting.0 < self.early_start_threshold
                 && self.waiting.1 < LONG_RUN_BYTES;
             if may_wait && Instant::now() < self.next_start {
                 tokio::time::sleep_until(self.next_start).await;
@@ -194,6 +197,7 @@ impl Verifier {
             }
             (last, count) = (*ack, count + 1);
         }
+        // Whether the run has used exactly one sequence per event.
         let is_gapless = last.sequence == base + first_len + (last.token - first.token);
         let is_long = all.len() >= LONG_RUN || payload_bytes(&all) >= LONG_RUN_BYTES;
         let may_probe =
@@ -250,6 +254,7 @@ impl SharedStream {
         let mut expected = events.iter().peekable();
         let mut take = |stored: &StoredHeaders| {
             let position = stored.position.or(stored.late);
+            // A message from neither a relay nor a replay shows another publisher on the relay's subjects.
             self.reads_all.fetch_or(position.is_none() && stored.copy.is_none(), Relaxed);
             expected.next_if(|event| position == Some(event.position));
             ControlFlow::Continue(())

@@ -76,6 +76,7 @@ pub async fn read_in_bulk(
     result
 }
 
+/// Sends pull requests of `batch` messages to `subject`, until the range ends or anything irregular happens.
 async fn pull(
     nats: &NatsOptions,
     (subject, inbox): (&str, &str),
@@ -90,35 +91,35 @@ async fn pull(
     let body = Bytes::from(body.to_string());
     let request = OutgoingMessage { subject, reply: (inbox, ""), payload: Some(&body), ..OutgoingMessage::default() };
     raw_connection.publish(&request);
-    let (mut delivered, mut of_request) = (0, 0);
+    let (mut delivered, mut received_in_request) = (0, 0);
     loop {
-        let then = raw_connection.consume(|message: &ConsumedMessage<'_>| {
+        let next_step = raw_connection.consume(|message: &ConsumedMessage<'_>| {
             let Some(DeliveryMetadata { position, number, pending }) = DeliveryMetadata::parse(message.reply) else {
                 // A status ends the request. Newer servers send one even after a complete batch.
-                return match of_request {
+                return match received_in_request {
                     0 if message.headers.starts_with(b"NATS/1.0 409 Batch Completed") => NextStep::Continue,
                     0 => NextStep::Stop,
                     _ => NextStep::Request,
                 };
             };
             let sequence = position.sequence;
-            (delivered, of_request) = (delivered + 1, of_request + 1);
+            (delivered, received_in_request) = (delivered + 1, received_in_request + 1);
             let stored_at = Some(Timestamp(position.stored_at));
             let ConsumedMessage { subject, headers, payload, .. } = *message;
             // Such a consumer does not repeat a lost message, so each delivery must have the next number.
             let is_taken = number == delivered
                 && range.contains(&sequence)
                 && on_message(&StreamMessage { sequence, stored_at, subject: Some(subject), headers, payload });
-            match of_request {
+            match received_in_request {
                 _ if !is_taken || sequence == *range.end() || pending == 0 => NextStep::Stop,
-                _ if of_request == batch => NextStep::Request,
+                _ if received_in_request == batch => NextStep::Request,
                 _ => NextStep::Continue,
             }
         });
-        match then? {
+        match next_step? {
             Some(NextStep::Continue) => {}
             Some(NextStep::Request) => {
-                of_request = 0;
+                received_in_request = 0;
                 raw_connection.publish(&request);
             }
             Some(NextStep::Stop) => return Ok(()),

@@ -95,7 +95,7 @@ pub async fn durable_consumers(
     let listed =
         api.consumers::<ConsumerInfo>(stream).await.map_err(|error| error.fault("list the consumers", stream))?;
     // Durable consumers read only from NATS, so the archive is irrelevant here.
-    let times = open_stream(client, nats, (stream, ">"), None, 0).await?;
+    let reader = open_stream(client, nats, (stream, ">"), None, 0).await?;
     let age = |time: Timestamp| (now.0 - time.0).max(0) as f64 / 1e6;
     let (mut consumers, mut lookups) = (Vec::new(), 0);
     for info in listed.into_iter().filter(|info| !info.config.durable_name.is_empty()) {
@@ -105,19 +105,19 @@ pub async fn durable_consumers(
         lookups += usize::from(waiting > 0);
         if waiting > 0 && lookups <= MAX_LOOKUPS {
             for subject in &subjects {
-                next.extend(times.next(subject, position + 1).await?);
+                next.extend(reader.next(subject, position + 1).await?);
             }
         }
         let oldest = next.into_iter().min();
         let active = info.delivered.last_active.as_ref().unwrap_or(&info.created);
-        let is_asked = info.num_waiting > 0 || info.push_bound;
+        let has_client = info.num_waiting > 0 || info.push_bound;
         consumers.push(DurableConsumer {
             subjects,
             position,
             delivered: info.delivered.stream_seq,
             waiting,
             lag_seconds: oldest.map_or(0.0, |(_, stored)| age(stored)),
-            idle_seconds: parse_commit_time(active).filter(|_| !is_asked).map(age),
+            idle_seconds: parse_commit_time(active).filter(|_| !has_client).map(age),
             stuck_on: oldest.and_then(|(sequence, _)| info.stuck_on(sequence)),
             name: info.config.durable_name,
         });
@@ -152,13 +152,13 @@ impl<C> ConsumerInfo<C> {
 impl ConsumerInfo {
     /// Returns the consumer's creation time and name, if its start position may be before `sequence`.
     pub(crate) fn asking_before(self, sequence: u64) -> Option<(Timestamp, String)> {
-        let has_asked = match &*self.config.deliver_policy {
+        let may_start_before = match &*self.config.deliver_policy {
             "new" | "last" => false,
             // The readers of waljet are ephemeral, and know what to do about a missing beginning.
             "by_start_sequence" => !self.config.durable_name.is_empty() && self.config.opt_start_seq < sequence,
             _ => true,
         };
-        has_asked.then_some((parse_commit_time(&self.created)?, self.name))
+        may_start_before.then_some((parse_commit_time(&self.created)?, self.name))
     }
 
     /// Returns its position and its name, if it is durable and messages wait for it.

@@ -1,4 +1,4 @@
-//! Lists the streams that an account has already.
+//! Lists the existing streams of an account, with the properties that decide whether the relay can publish to them.
 
 use futures_util::future::BoxFuture;
 use waljet_event::{Timestamp, headers};
@@ -18,7 +18,7 @@ pub struct ExistingStream {
     pub subjects: Vec<String>,
     /// Whether the mode `fast` works with it.
     pub takes_batches: bool,
-    /// Whether its settings have a note of waljet.
+    /// Whether its settings have waljet's note that a relay can restore lost messages.
     pub has_note: bool,
     /// Whether it removes consumed messages, as `workqueue` and `interest` retention do.
     pub removes_consumed: bool,
@@ -36,6 +36,7 @@ pub fn existing_streams(nats: &NatsOptions) -> BoxFuture<'_, Result<Vec<Existing
         let (mut streams, mut refusal) = (Vec::new(), None);
         for name in api.streams().await.map_err(|error| error.fault("look for streams", ">"))? {
             match api.state(&name).await {
+                // Buckets use subjects such as `$KV.…`, and mirrors have none.
                 Ok(info) if info.config.subjects.iter().all(|filter| filter.starts_with('$')) => {}
                 Ok(info) => streams.push(ExistingStream {
                     takes_batches: fast::unsupported(&api.server().version, &info, &name).is_none(),
@@ -49,6 +50,7 @@ pub fn existing_streams(nats: &NatsOptions) -> BoxFuture<'_, Result<Vec<Existing
                 Err(fault) => refusal = Some(fault),
             }
         }
+        // Report an error only if no stream could be read.
         refusal.filter(|_| streams.is_empty()).map_or(Ok(streams), Err)
     })
 }

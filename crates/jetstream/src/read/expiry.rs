@@ -38,6 +38,7 @@ pub async fn expiry(client: &Client, nats: &NatsOptions, stream: &str) -> Result
     let api = JetStreamApi::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
     let info @ StreamInfo { config, state, .. } = &api.state(stream).await?;
     let lost_front = state.first_seq > config.first_seq.max(1);
+    // A limit matters only if it is set, and the stream has removed its oldest messages.
     let limit = |limit: i64| u64::try_from(limit).ok().filter(|limit| lost_front && *limit > 0);
     // A stream that is below its limits lost its first messages for another reason.
     let sequences = (state.last_seq + 1).saturating_sub(state.first_seq);

@@ -1,4 +1,8 @@
-//! Finds the sequence for a position in the database's history, a commit time or an event id.
+//! Finds the stream sequence for a WAL position, a commit time or an event id, as `waljet seek` does.
+//!
+//! Events are stored in commit order, apart from a bounded reordering. So positions and times are found by binary
+//! search, followed by a scan of the messages nearby. A *history* is a PostgreSQL cluster and timeline: LSNs are
+//! comparable only within one, and a stream may hold several.
 
 use std::ops::Range;
 
@@ -44,11 +48,11 @@ pub struct SeekResult {
     pub first_commit: Option<Lsn>,
     /// Whether events that the stream no longer has may be at or past the searched position, too.
     pub may_lack_earlier: bool,
-    /// Whether the searched LSN is higher than that of each event.
+    /// Whether the searched LSN is higher than that of every event.
     pub is_beyond_stream: bool,
 }
 
-/// Finds the first event at or past a position. It may be cancelled.
+/// Finds the first event at or past a position. Cancel safe.
 ///
 /// # Errors
 ///
@@ -56,6 +60,7 @@ pub struct SeekResult {
 pub fn find_commit(stream: &Stream, target: SeekTarget) -> BoxFuture<'_, Result<SeekResult, Fault>> {
     Box::pin(async move {
         let (all, first) = (stream.bounds.sequences(), first_event(stream, stream.bounds.first).await?);
+        // `is_after_lost` means that the events that the stream has removed do not matter for this target.
         let (found, is_after_lost) = match target {
             SeekTarget::Lsn(bound) => {
                 let is_first = first.is_some_and(|first| bound == Bound::Position(first.position));
@@ -82,7 +87,7 @@ pub async fn find_event(stream: &Stream, id: &str) -> Result<SeekResult, Fault> 
     let wanted: Vec<_> = pasted::spellings(&headers::decoded(id)).iter().map(|one| IdDigest::of(one)).collect();
     let mut records = stream.records(stream.bounds.sequences(), Detail::Ids);
     while let Some(message) = records.next_message().await? {
-        let StoredHeaders { id, sequence, position, late, commit_time, .. } = described(&message);
+        let StoredHeaders { id, sequence, position, late, commit_time, .. } = headers_of(&message);
         if id.is_some_and(|id| wanted.contains(&id)) {
             records.close().await;
             return Ok(SeekResult { sequence, position: position.or(late), commit_time, ..at_end(stream) });
@@ -98,7 +103,7 @@ pub async fn find_event(stream: &Stream, id: &str) -> Result<SeekResult, Fault> 
 async fn locate(stream: &Stream, bound: Bound, mut next: Option<EventSample>) -> Result<SeekResult, Fault> {
     let (mut locator, mut results, mut is_beyond_stream) = (Locator::new(bound), Vec::new(), true);
     while let Some(first) = next {
-        let (last, history) = (last_of(stream, first).await?, first.position.history);
+        let (last, history) = (last_in_history(stream, first).await?, first.position.history);
         let is_before = |event: EventSample| event.position.history != history || bound.is_after(&event.position);
         let mut observe = |event: EventSample| {
             if event.position.history == history {
@@ -118,12 +123,13 @@ async fn locate(stream: &Stream, bound: Bound, mut next: Option<EventSample>) ->
     }
 }
 
+/// Reads the first event at or after the sequence `from`.
 async fn first_event(stream: &Stream, from: u64) -> Result<Option<EventSample>, Fault> {
     read(stream, from..stream.bounds.last + 1, &mut |_| false).await
 }
 
 /// Finds the last event that has the history of `first`.
-async fn last_of(stream: &Stream, first: EventSample) -> Result<EventSample, Fault> {
+async fn last_in_history(stream: &Stream, first: EventSample) -> Result<EventSample, Fault> {
     let (is_own, end) = (|event: EventSample| event.position.history == first.position.history, stream.bounds.last + 1);
     let low = stream.last_where(first.sequence + 1..end, &|message| sample(message).is_some_and(is_own)).await?;
     let mut last = first;
@@ -179,7 +185,7 @@ async fn read(
 /// Returns the position and commit time of a message that is stored in commit order. Replay copies and retried dead
 /// letters are not.
 fn sample(message: &Message) -> Option<EventSample> {
-    let StoredHeaders { sequence, position, commit_time, .. } = described(message);
+    let StoredHeaders { sequence, position, commit_time, .. } = headers_of(message);
     Some(EventSample {
         sequence,
         position: position?,
@@ -187,7 +193,7 @@ fn sample(message: &Message) -> Option<EventSample> {
     })
 }
 
-fn described(message: &Message) -> StoredHeaders {
+fn headers_of(message: &Message) -> StoredHeaders {
     StoredHeaders::new(message.position.sequence, |name| message.headers.get(name))
 }
 

@@ -1,5 +1,6 @@
 //! The read-back: before the sink resumes publishing at a WAL position, it reads the ids of the later events that the
 //! stream already has. The relay skips those events, so deduplication does not depend on JetStream's duplicate window.
+//! The *tail* is the relay's last event in the stream.
 //!
 //! An exponential search backwards from the tail, followed by a binary search, finds where to start reading:
 //!
@@ -87,6 +88,7 @@ pub(crate) async fn read_back_within(
             |message: &stored::StoredHeaders| message.position.map_or(by_position, |found| !from.at_or_before(&found));
         let (low, mut reach) =
             (scan.find_lower_bound(first..=tail.sequence.max(first), before).await?, MAX_REORDERING as u64);
+        // Widen the range until it includes a full window of earlier events, or no events can precede it.
         loop {
             start = low.saturating_sub(reach).max(first);
             collected.collect_range(&mut scan, start..=tail.marked, scope).await?;
@@ -100,6 +102,7 @@ pub(crate) async fn read_back_within(
             (collected, reach) = (empty(), reach.saturating_mul(4));
         }
     } else if let Some(history) = &tail.history {
+        // The relay has no event in the stream yet, but a former publisher may have sent the same ids.
         let digest = |(id, with_subject): &_| (if scope.compares_subjects { *with_subject } else { *id }, false);
         collected.without_position.extend(history.ids.iter().map(digest));
     } else {
@@ -138,7 +141,7 @@ async fn complete_since(api: &JetStreamApi, stream: &str, info: &StreamInfo) -> 
     Ok(first.map(|first| Timestamp(Message::from(first).position.stored_at)))
 }
 
-/// Reads which copies of replays are stored after a sequence.
+/// Reads which copies (old events that a replay has published again) are stored after a sequence.
 ///
 /// # Errors
 ///

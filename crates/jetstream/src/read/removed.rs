@@ -1,4 +1,5 @@
-//! Finds out whether messages that a read-back needs were removed from the stream.
+//! Finds out whether the stream has removed messages that a read-back needs. A read-back collects the stored events
+//! from `from`, the WAL position where publishing resumes, so that the relay does not publish them again.
 //!
 //! ```text
 //!   removed   kept, before `from`   kept, past `from`
@@ -24,7 +25,7 @@ use crate::read::readback::IdCollector;
 use crate::read::scan::HeaderScan;
 
 /// The server lists removed sequences in one response, so this is the largest range that is requested.
-const LISTED: u64 = 100_000;
+const MAX_LISTED: u64 = 100_000;
 
 impl IdCollector {
     /// Returns whether an event past the position where publishing resumes may have been stored and removed.
@@ -40,10 +41,10 @@ impl IdCollector {
         if self.before.is_none() && front_removed(info) {
             return Ok(Some(self.first.map_or(Missing::Everything, Missing::Before)));
         }
-        let behind = self.before.unwrap_or(0);
+        let last_event_before = self.before.unwrap_or(0);
         let between = match info.state.num_deleted {
             0 => false,
-            1..=LISTED => last_removed(api, stream).await? > behind,
+            1..=MAX_LISTED => last_removed(api, stream).await? > last_event_before,
             // Too many deletions to list. Only the stream's own retention policy removes that many individual messages.
             _ => info.removes_consumed() || info.config.max_msgs_per_subject > 0,
         };
@@ -77,7 +78,7 @@ pub fn read_retained_range<'a>(
         let info = api.state(stream).await?;
         let removed = match info.state.num_deleted {
             0 => 0,
-            1..=LISTED => last_removed(&api, stream).await?,
+            1..=MAX_LISTED => last_removed(&api, stream).await?,
             _ => info.state.last_seq,
         };
         let first = info.state.first_seq.max(removed + 1);

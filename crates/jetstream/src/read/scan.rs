@@ -20,7 +20,7 @@ use crate::connect::stored::{MessageHead, StoredHeaders};
 /// The number of messages in one request. With headers of the maximum size, they take 64 MiB.
 const BATCH: u64 = 1024;
 
-/// The first step of a search from the end of the stream: one window, which is enough if a relay was killed.
+/// The first step of a search from the end of the stream, in sequences. It usually suffices if a relay was killed.
 const FIRST_STEP: u64 = 1024;
 /// The factor by which each further step is longer.
 const STEP_FACTOR: u64 = 8;
@@ -73,6 +73,7 @@ pub(crate) struct HeaderScan<'a> {
     info: &'a StreamInfo,
     /// Filters for the subjects under which the stream stores the messages.
     filters: Vec<String>,
+    /// The maximum number of concurrent requests to the leader.
     at_once: u64,
     messages: u64,
     last_logged: Instant,
@@ -81,7 +82,7 @@ pub(crate) struct HeaderScan<'a> {
 }
 
 impl<'a> HeaderScan<'a> {
-    /// Creates a reader for the messages of `stream` below `space`.
+    /// Creates a reader for the messages of `stream` that were published to the subjects of `space`.
     pub(crate) fn new(api: &'a JetStreamApi, stream: &'a str, space: &SubjectSpace, info: &'a StreamInfo) -> Self {
         let filters = stored_subjects(space, info.config.subject_transform.as_ref());
         let size = info.state.bytes / info.state.messages.max(1);
@@ -224,6 +225,7 @@ impl<'a> HeaderScan<'a> {
         Ok(())
     }
 
+    /// Reads a range without a consumer, by requesting each message from the leader.
     async fn read_singly(&mut self, range: RangeInclusive<u64>, on_message: &mut OnHeaders<'_>) -> Result<(), Fault> {
         let (mut sequence, end) = range.into_inner();
         let mut at_once = 1;
@@ -234,9 +236,9 @@ impl<'a> HeaderScan<'a> {
                 return Ok(());
             }
             // More messages may follow directly, so several are requested at once as long as all exist.
-            let behind = after..(after + at_once).min(end + 1);
-            sequence = behind.end;
-            let found = behind.map(|sequence| self.api.message_below(self.stream, &self.filters, sequence));
+            let following = after..(after + at_once).min(end + 1);
+            sequence = following.end;
+            let found = following.map(|sequence| self.api.message_below(self.stream, &self.filters, sequence));
             let found = try_join_all(found).await.map_err(|e| self.failed(e))?;
             at_once = if found.iter().all(Option::is_some) { (at_once * 2).min(self.at_once) } else { 1 };
             for message in found.into_iter().flatten() {

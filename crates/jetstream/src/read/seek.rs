@@ -1,4 +1,5 @@
-//! Moves a durable consumer to a sequence (`waljet seek`), and lists the stored events that a catch-up must skip.
+//! Moves a durable consumer to a sequence (`waljet seek`). Also lists the stored events, which a catch-up must skip
+//! when it publishes the missing events from the outbox table.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;

@@ -1,7 +1,11 @@
 //! Finds the *tail* of a stream: the last event that this relay published to it.
 //!
-//! A message is the relay's if it has a position and is stored under one of the relay's subjects, or if the checkpoint
-//! names it. Events on other subjects are those of other relays, and their positions mean nothing to this one.
+//! A message is the relay's if it has a WAL position in its headers and is stored under one of the relay's subjects, or
+//! if the checkpoint (the relay's saved progress) names it. Events on other subjects are those of other relays, and
+//! their positions mean nothing to this one.
+//!
+//! The search tries the stream's last message, then the last message of each of the relay's subject filters, and
+//! finally scans backwards.
 
 pub(crate) mod search;
 
@@ -59,7 +63,7 @@ impl Tail {
     }
 }
 
-/// Reads the tail of `stream` below `subject_space`, with the API prefix or domain of `nats`.
+/// Reads the tail of `stream` among the subjects of `subject_space`, with the API prefix or domain of `nats`.
 pub fn read_tail<'a>(
     client: &'a Client,
     nats: &'a NatsOptions,
@@ -72,7 +76,7 @@ pub fn read_tail<'a>(
     })
 }
 
-/// Reads the information that identifies a stream.
+/// Reads the stream's *mark*: its name, creation time, last sequence and last event, which later reveal a data loss.
 pub fn read_stream_mark<'a>(
     client: &'a Client,
     nats: &'a NatsOptions,
@@ -102,6 +106,7 @@ pub fn event_at<'a>(
     })
 }
 
+/// Returns `None` if there is no message at `sequence`, and `Some(None)` if the message has no position.
 pub(crate) async fn read_event(
     api: &JetStreamApi,
     stream: &str,
@@ -213,7 +218,7 @@ async fn locate(
         let stored = last.stored_headers();
         let event = stored.position.or(stored.late).map(|position| StoredEvent { sequence: last.seq, position });
         let may_be_ours = subjects.covers(&last.subject) || event.is_some() && event == known;
-        if let Some(tail) = ours(&stored).filter(|_| may_be_ours) {
+        if let Some(tail) = as_tail(&stored).filter(|_| may_be_ours) {
             return Ok(tail);
         }
         copies = stored.copy.is_some();
@@ -236,7 +241,7 @@ async fn locate(
             }
         }
     }
-    let tail = match newest.as_ref().and_then(ours) {
+    let tail = match newest.as_ref().and_then(as_tail) {
         Some(tail) => tail,
         None => {
             let last = newest.map_or(state.last_seq, |newest| newest.sequence);
@@ -247,7 +252,7 @@ async fn locate(
 }
 
 /// Returns the tail for a message, if it is from a relay.
-fn ours(stored: &StoredHeaders) -> Option<Tail> {
+fn as_tail(stored: &StoredHeaders) -> Option<Tail> {
     let sequence = stored.sequence;
     stored.position.map(|position| Tail { position: Some(position), sequence, marked: sequence, ..Tail::default() })
 }

@@ -320,7 +320,7 @@ fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
     checks
 }
 
-/// Says what the failure of one server does to the stream.
+/// Checks the stream's replication: whether it has a leader, and what the failure of one server would do.
 fn replicas(info: &StreamInfo, options: &StreamOptions) -> Check {
     let (name, stream, count) = ("stream replicas", &options.stream, info.config.num_replicas);
     let ClusterInfo { name: cluster, leader, replicas, .. } = info.cluster.clone().unwrap_or_default();
@@ -338,6 +338,7 @@ fn replicas(info: &StreamInfo, options: &StreamOptions) -> Check {
         return Check::good(name, format!("{count}, led by {leader}"));
     }
     let raise = format!("nats stream edit {} --replicas=3", shell_word(stream));
+    // With a journal in PostgreSQL, the relay can refill the stream: it republishes the events that NATS has lost.
     let can_refill = info.allows_journal() && if options.notes { info.note().is_some() } else { options.has_journal };
     let loss = if can_refill {
         "after a power failure, the relay has to publish the lost events again"

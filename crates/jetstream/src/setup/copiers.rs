@@ -1,5 +1,5 @@
-//! Finds the downstream copies of a stream: sources, mirrors and republish rules. A replay or a refill can cause
-//! duplicates there.
+//! Finds the downstream copies of a stream: sources, mirrors and republish rules. A replay (publishing old events
+//! again) or a refill (restoring lost events at their original sequences) can cause duplicates there.
 
 use std::fmt;
 

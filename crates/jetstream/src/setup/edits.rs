@@ -1,5 +1,6 @@
-//! Tracks manual edits to a stream: settings that differ from what `waljet init` would choose. The journal stores them,
-//! so that a replacement for a lost stream gets the same settings.
+//! Tracks manual edits to a stream: settings that differ from what `waljet init` would choose. The relay's journal in
+//! PostgreSQL stores them, so that a replacement for a lost stream gets the same settings. Some are applied only after
+//! the *refill*, in which the relay republishes the lost events at their original sequences.
 //!
 //! Each edit has the form `"max_age": {"planned": 0, "actual": 3600000000000}`. If waljet's configuration has changed
 //! the planned value since, the configuration is the more recent decision, and it wins.
@@ -15,13 +16,15 @@ const NEVER: [&str; 7] = ["storage", "persist_mode", "first_seq", "mirror", "sea
 /// Settings that are restored only after a refill: they would keep it from skipping sequences, or use up its sequences.
 const AFTER_REFILL: [&str; 3] = ["deny_purge", "deny_delete", "sources"];
 
-/// Compares the settings of a stream with the planned ones.
+/// Returns the edits: the settings of a stream that differ from the planned ones.
 pub(crate) fn of(mut actual: Value, planned: &Value) -> Map<String, Value> {
+    // waljet's own notes and the server's metadata are no edits.
     RefillNote::set(None, &mut actual, true);
     note_copies(&Copies::new(), &mut actual, true);
     if let Some(metadata) = actual.get_mut("metadata").and_then(Value::as_object_mut) {
         metadata.retain(|name, _| !name.starts_with("_nats."));
     }
+    // A setting that is not planned counts as edited unless it has one of these default values.
     let defaults = [json!(false), json!(0), json!(-1), json!(""), json!("none"), json!({})];
     let is_edited = |(name, value): &(&String, &Value)| {
         !NEVER.contains(&name.as_str()) && planned.get(name).map_or(!defaults.contains(value), |plan| plan != *value)
@@ -49,6 +52,7 @@ pub(crate) fn apply(edits: &Map<String, Value>, planned: &Value) -> Value {
             settings[name] = edit["actual"].clone();
         }
     }
+    // Edited subjects are kept only if they still cover all of the relay's.
     if !subjects(planned).all(|ours| subjects(&settings).any(|filter| covers(filter, ours))) {
         settings["subjects"] = planned["subjects"].clone();
     }

@@ -1,4 +1,8 @@
-//! Creates the stream if it does not exist.
+//! The NATS part of `waljet init`: plans the stream's settings, and creates the stream if it does not exist.
+//!
+//! A relay with a *journal* (its record of the event at each sequence) can *refill* a lost stream with the same events.
+//! A *note* in the stream's settings tells readers so. A stream that replaces a lost one inherits its settings from the
+//! journal.
 
 use std::time::Duration;
 
@@ -45,7 +49,7 @@ pub struct StreamSettings {
     pub max_age: u64,
     /// In bytes; -1 means without limit.
     pub max_bytes: i64,
-    /// In messages, without limit.
+    /// Always -1, which means without limit.
     pub max_msgs: i64,
     /// In bytes; -1 means up to the server's `max_payload`.
     pub max_msg_size: i64,
@@ -258,6 +262,7 @@ async fn refused(api: &JetStreamApi, options: &StreamOptions, err_code: u64, des
     let mut message =
         format!("could not create stream {name:?}: NATS responded with {description:?} (error {err_code})");
     let (code, hint) = match err_code {
+        // The subjects overlap with those of another stream.
         10065 => {
             let others = api.streams_in(&options.subject_space).await.unwrap_or_default().join(", ");
             message = format!(
@@ -277,6 +282,7 @@ async fn refused(api: &JetStreamApi, options: &StreamOptions, err_code: u64, des
                 hint!("{replicas} replicas need as many JetStream servers in one cluster: set nats.replicas lower"),
             )
         }
+        // A limit of the account or the server.
         10002 | 10023 | 10026 | 10027 | 10028 | 10047 | 10113 | 10122 => (
             error::RESOURCES,
             "raise the account's or the server's JetStream limits, or set nats.max_bytes; nats account info shows them"

@@ -1,4 +1,5 @@
-//! Checks the stream settings that the dispatcher and the webhook deliverer depend on.
+//! Checks the stream settings that waljet's own readers depend on: the dispatcher, which feeds workers, and the
+//! deliverer, which sends webhooks.
 //!
 //! Both treat every missing sequence as a lost event, so the stream must not skip sequences by design.
 

@@ -42,6 +42,7 @@ pub fn check_capacity_for_refill<'a>(
     })
 }
 
+/// Warns if the stream forbids the purges or deletions with which a refill skips sequences.
 fn denied(config: &StreamConfig, stream: &str) -> Option<Check> {
     let settings = match (config.deny_purge, config.deny_delete) {
         (true, true) => "deny_purge and deny_delete",
@@ -57,6 +58,7 @@ fn denied(config: &StreamConfig, stream: &str) -> Option<Check> {
     Some(Check::warning(NAME, what, hint))
 }
 
+/// Warns if the stream's messages would exceed `max_bytes` with the headers that a refill adds.
 fn lacks_capacity(StreamInfo { config, state, .. }: &StreamInfo, stream: &str) -> Option<Check> {
     let needed = state.bytes + state.messages * ADDED;
     let limit = u64::try_from(config.max_bytes).ok().filter(|limit| (1..needed).contains(limit))?;
@@ -70,6 +72,7 @@ fn lacks_capacity(StreamInfo { config, state, .. }: &StreamInfo, stream: &str) -
     Some(Check::warning(NAME, what, hint))
 }
 
+/// Reports what a replay or a refill means for a destination that copies the stream's messages.
 fn copied_again(copier: &Copier, stream: &str) -> Check {
     match copier {
         Copier::Source(other) => {

@@ -85,6 +85,7 @@ impl Bucket {
         Ok(InitResult { what, outcome: InitOutcome::Created, warning: None })
     }
 
+    /// Returns the client and its API, and connects first if necessary.
     async fn api(&self) -> Result<(Client, JetStreamApi), Fault> {
         let mut client = self.client.lock().await;
         let client = match &*client {
@@ -127,7 +128,7 @@ impl Bucket {
     }
 
     /// Compare-and-swap: writes a key if its revision is `expected`, which is 0 for a new key. Returns `false` on a
-    /// mismatch.
+    /// mismatch. With `None`, the write is unconditional.
     pub(crate) async fn put(&self, key: &str, expected: Option<u64>, value: Bytes) -> Result<bool, Fault> {
         Ok(self.replace(key, expected, value).await?.is_some())
     }
@@ -212,6 +213,7 @@ impl Bucket {
             Err(Refused::Answered(..)) => {}
             Err(refused) => return Err(read::read_fault(refused, &stream)),
         }
+        // Read whatever the consumer has not delivered from the leader, one key at a time.
         while let Some((sequence, subject, value)) = api.next_value(&stream, &subject, from).await.map_err(failed)? {
             each(BucketEntry { key: key(&subject), sequence, value: value.into() });
             from = sequence + 1;

@@ -1,4 +1,7 @@
 //! Stores the checkpoint as a key in a JetStream bucket, for roles that are not allowed to write to the database.
+//!
+//! The checkpoint records the WAL position up to which all events are in the stream, and the stream's state at that
+//! time. Its key is `<stream>.<slot>`, and each write is a compare-and-swap on the key's revision.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -110,6 +113,7 @@ impl CheckpointBucket {
         self.bucket.disconnect_on_error(result).await
     }
 
+    /// Writes the checkpoint, unless `replace` keeps the stored one. Retries after a concurrent write.
     async fn replace<F: Future<Output = Result<(), Fault>>>(
         &self,
         checkpoint: &Checkpoint,

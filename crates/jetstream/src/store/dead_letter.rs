@@ -1,5 +1,8 @@
 //! Stores dead letters in a JetStream key-value bucket, for roles that may not write to the database, and for standbys.
 //!
+//! A dead letter is an event that the relay could not publish. It is *open* until it is *settled*: an operator decides
+//! to retry or discard it, and the relay carries out that decision. The keys are:
+//!
 //! ```text
 //! <stream>.<slot>.<number>.letter              the data for lists; written last, so that a dead letter is stored
 //!                                              completely or not at all
@@ -45,10 +48,10 @@ use crate::store::bucket::{Bucket, BucketEntry};
 pub const DEAD_LETTER_BUCKET: &str = "waljet_dead_letters";
 
 /// The maximum size of one part of an event.
-const PART: usize = 512 * 1024;
+const MAX_PART_BYTES: usize = 512 * 1024;
 
 /// The length of the random strings that name an event version and a relay's fencing token.
-const NAME: usize = 12;
+const RANDOM_LEN: usize = 12;
 
 /// The maximum number of requests at the same time.
 const AT_ONCE: usize = 256;
@@ -57,9 +60,9 @@ const AT_ONCE: usize = 256;
 const ATTEMPTS: usize = 8;
 
 /// How often storing a new dead letter is retried if others write to the bucket.
-const APPENDS: usize = 64;
+const APPEND_ATTEMPTS: usize = 64;
 
-/// Who must learn of a change of a dead letter.
+/// Whether the relay must be notified of a change to a dead letter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Notify {
     No,
@@ -70,6 +73,7 @@ enum Notify {
 #[derive(Debug)]
 pub struct DeadLetterBucket {
     bucket: Bucket,
+    /// `<stream>.<slot>`, with which all keys begin.
     prefix: String,
     /// The random fencing token of this relay process.
     token: String,
@@ -139,16 +143,18 @@ impl DeadLetterBucket {
         Err(Fault::new(error::UNEXPECTED_RESPONSE, what))
     }
 
+    /// Reads the record of a dead letter, with the revision of its key.
     async fn record(&self, number: u64) -> Result<Option<(u64, StoredDeadLetter)>, Fault> {
         let value = self.bucket.get(&self.key(number, "letter")).await?;
         Ok(value.and_then(|value| Some((value.sequence, serde_json::from_slice(&value.value).ok()?))))
     }
 
-    /// Makes the relay read a dead letter again.
+    /// Creates the `ask` key, which makes the relay read a dead letter again.
     async fn notify_relay(&self, number: u64) -> Result<(), Fault> {
         self.bucket.put(&self.key(number, "ask"), None, Bytes::from_static(b"?")).await.map(drop)
     }
 
+    /// Writes the record if its key still has the revision `expected`. Returns `false` otherwise.
     async fn write(&self, number: u64, expected: u64, record: &StoredDeadLetter) -> Result<bool, Fault> {
         let body = record.to_json(self.bucket.max_value_size().await?);
         self.bucket.put(&self.key(number, "letter"), Some(expected), body).await
@@ -186,7 +192,7 @@ impl DeadLetterBucket {
     /// Stores an event in parts. Nobody else writes to these keys, and no dead letter uses them yet.
     async fn put_event(&self, number: u64, dead_letter: &DeadLetter) -> Result<Parts, Fault> {
         let version = random();
-        let size = PART.min(self.bucket.max_value_size().await?);
+        let size = MAX_PART_BYTES.min(self.bucket.max_value_size().await?);
         let mut parts = 0;
         for part in join(&dead_letter.event, size) {
             self.bucket.put(&self.key(number, &format!("part.{version}.{parts}")), None, part).await?;
@@ -236,7 +242,7 @@ impl DeadLetterBucket {
     /// write.
     async fn append(&self, number: u64, record: &StoredDeadLetter, mut at: u64) -> Result<u64, Fault> {
         let body = record.to_json(self.bucket.max_value_size().await?);
-        for _ in 0..APPENDS {
+        for _ in 0..APPEND_ATTEMPTS {
             if let Some(sequence) = self.bucket.append(&self.key(number, "letter"), at, body.clone()).await? {
                 return Ok(sequence);
             }
@@ -326,8 +332,8 @@ impl DeadLetterBucket {
         let prepared = try_join_all(prepared).await?;
         let mut stored = Vec::with_capacity(dead_letters.len());
         let mut at = self.confirm_owner().await?;
-        for (number, record, there) in prepared {
-            if !there {
+        for (number, record, is_stored) in prepared {
+            if !is_stored {
                 at = self.append(number, &record, at).await?;
             }
             stored.push(record.open_letter(number));
@@ -338,7 +344,7 @@ impl DeadLetterBucket {
 }
 
 fn random() -> String {
-    std::iter::repeat_with(fastrand::alphanumeric).take(NAME).collect()
+    std::iter::repeat_with(fastrand::alphanumeric).take(RANDOM_LEN).collect()
 }
 
 fn missing() -> Fault {
@@ -379,6 +385,7 @@ impl DeadLetters for DeadLetterBucket {
             let event = (identity.unwrap_or((Lsn::ZERO, 0, Timestamp(0))), id);
             record.open.then(|| Box::new((record.open_letter(number), event)))
         };
+        // Take ownership, which fences off any earlier relay.
         self.set_shared("relay", |_| self.token.clone()).await?;
         let (open, _) = self.bucket.disconnect_on_error(self.records(pick).await).await?;
         *self.last.lock().await = None;

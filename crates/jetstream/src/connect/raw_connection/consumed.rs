@@ -1,6 +1,6 @@
 //! Receives the messages of a JetStream consumer on a raw connection, including their reply subjects and headers.
 //!
-//! A [`InboxMessage`](super::InboxMessage) omits both, because publish acknowledgements do not need them. The messages
+//! An [`InboxMessage`](super::InboxMessage) omits both, because publish acknowledgements do not need them. The messages
 //! here are borrowed from the read buffer, so reading allocates nothing.
 
 use std::future::poll_fn;
@@ -63,11 +63,13 @@ fn parse(input: &[u8]) -> Option<(ConsumedMessage<'_>, usize)> {
     let (line, body) = input.split_at(memchr(b'\n', input)? + 1);
     let mut words = line.trim_ascii_end().split(|byte| *byte == b' ').filter(|word| !word.is_empty());
     let verb = words.next().filter(|verb| matches!(*verb, b"MSG" | b"HMSG"))?;
+    // The line ends with the sizes: `<subject> <sid> [<reply>] [<header bytes>] <total bytes>`.
     let mut size = || std::str::from_utf8(words.next_back()?).ok()?.parse::<usize>().ok();
     let total = size()?;
-    let of_headers = if verb == b"HMSG" { size()? } else { 0 };
+    let header_len = if verb == b"HMSG" { size()? } else { 0 };
+    // The message is complete only with the CRLF after its payload.
     body.get(total.checked_add(1)?)?;
-    let (headers, payload) = body.get(..total)?.split_at_checked(of_headers)?;
+    let (headers, payload) = body.get(..total)?.split_at_checked(header_len)?;
     let (subject, reply) = (words.next()?, words.nth(1).unwrap_or_default());
     Some((ConsumedMessage { subject, reply, headers, payload }, line.len() + total + 2))
 }

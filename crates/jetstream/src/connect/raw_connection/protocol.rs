@@ -92,6 +92,7 @@ fn message(input: &mut BytesMut, begin: usize, has_headers: bool) -> Result<Opti
     words.next();
     let subject = words.next().ok_or_else(malformed)?;
     let subscription = words.next().and_then(|word| word.parse().ok()).ok_or_else(malformed)?;
+    // The sizes are the last words, because the reply subject before them is optional.
     let mut sizes = words.rev();
     let mut size = || sizes.next().and_then(|word| word.parse::<usize>().ok()).ok_or_else(malformed);
     let total = size()?;
@@ -100,6 +101,7 @@ fn message(input: &mut BytesMut, begin: usize, has_headers: bool) -> Result<Opti
     if input.len() < end.saturating_add(2) {
         return Ok(None);
     }
+    // Keep the subject as a range of the buffer, so that it can be sliced without a copy.
     let at = subject.as_ptr() as usize - text.as_ptr() as usize;
     let subject = at..at + subject.len();
     let all = input.split_to(end + 2).freeze();

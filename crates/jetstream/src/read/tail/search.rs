@@ -1,4 +1,4 @@
-//! Searches backwards for the relay's last event, among the messages of other publishers on its subjects.
+//! Searches backwards for the relay's last event (the *tail*), among the messages of other publishers on its subjects.
 //!
 //! A stream that a relay takes over from another publisher has no event from the relay, but may have millions of
 //! messages. So the search stops after [`LIMIT`] messages, unless it is known that the relay has published further
@@ -111,15 +111,17 @@ pub(super) async fn search(
 ) -> Result<Tail, Fault> {
     let source = (stream.to_owned(), info.created.clone(), space.clone());
     let mut last_result = LAST_RESULT.lock().await;
-    let earlier = match last_result.clone().filter(|earlier| known.is_none() && earlier.source == source) {
-        Some(earlier) => earlier.is_valid(api, info).await?.then_some(earlier),
+    let cached = match last_result.clone().filter(|cached| known.is_none() && cached.source == source) {
+        Some(cached) => cached.is_valid(api, info).await?.then_some(cached),
         None => None,
     };
-    let first = earlier.as_ref().map_or(0, |earlier| earlier.newest.sequence + 1).max(info.state.first_seq).max(1);
+    let first = cached.as_ref().map_or(0, |cached| cached.newest.sequence + 1).max(info.state.first_seq).max(1);
     // With several filters, the server also sends the messages on other subjects.
-    let server_filters = stored_subjects(space, info.config.subject_transform.as_ref()).len() == 1;
+    let is_filtered_by_server = stored_subjects(space, info.config.subject_transform.as_ref()).len() == 1;
     let (mut scan, mut found) = (HeaderScan::new(api, stream, space, info), TailSearch::default());
     let (mut end, mut step, mut budget, mut steps) = (last + 1, FIRST_STEP, LIMIT, 0);
+    // Each step reads `low..end`. Down to `floor`, where relay events are known to exist, the steps grow without limit.
+    // Below it, they are charged to `budget`, including the `excess` that a consumer may deliver beyond a step.
     while end > first && found.tail.position.is_none() {
         let floor = if found.has_relay_message { first } else { known.map_or(end, |known| known.sequence) };
         let low = if floor < end {
@@ -127,31 +129,33 @@ pub(super) async fn search(
         } else {
             let excess = match steps {
                 0 => FIRST_STEP,
-                _ if server_filters => found.messages.min(PREFETCH),
+                _ if is_filtered_by_server => found.messages.min(PREFETCH),
                 _ => PREFETCH,
             };
             let length = if steps == 0 { FIRST_STEP } else { budget.saturating_sub(excess) };
             if length < FIRST_STEP || steps == MAX_STEPS {
                 break;
             }
-            (budget, steps) = (budget.saturating_sub(excess + if server_filters { 0 } else { length }), steps + 1);
+            (budget, steps) =
+                (budget.saturating_sub(excess + if is_filtered_by_server { 0 } else { length }), steps + 1);
             end.saturating_sub(length)
         };
         let (low, before) = (low.max(first), scan.messages());
         found.read(&mut scan, low, end - 1).await?;
-        if server_filters && floor >= end {
+        if is_filtered_by_server && floor >= end {
             budget = budget.saturating_sub(scan.messages() - before);
         }
         (end, step) = (low, step.saturating_mul(STEP_FACTOR));
     }
     let TailSearch { mut tail, has_relay_message, newest, oldest_time, mut ids, .. } = found;
     if tail.position.is_none() && !has_relay_message {
-        tail.history = match (earlier.filter(|_| end <= first), newest) {
-            (earlier, None) => earlier,
-            (Some(earlier), Some(newest)) => {
+        // No relay has published here. Cache the foreign ids, merged with the cached ones if the two ranges adjoin.
+        tail.history = match (cached.filter(|_| end <= first), newest) {
+            (cached, None) => cached,
+            (Some(cached), Some(newest)) => {
                 // A relay that waits for its first event must not collect ids without limit.
-                ids.extend(earlier.ids.iter().take((2 * LIMIT as usize).saturating_sub(ids.len())));
-                let (first, unread_before) = (earlier.first, earlier.unread_before);
+                ids.extend(cached.ids.iter().take((2 * LIMIT as usize).saturating_sub(ids.len())));
+                let (first, unread_before) = (cached.first, cached.unread_before);
                 Some(Arc::new(ForeignHistory { source, first, newest, unread_before, ids }))
             }
             (None, Some(newest)) => {

@@ -1,4 +1,5 @@
-//! Reports the mode that the relay will use on a stream, and whether the stream supports it.
+//! The part of `waljet check` that reports which publisher mode the relay will use on a stream, and whether the stream
+//! supports it. The `publish` module describes the modes.
 
 use waljet_fault::{Check, Code, Fault};
 
@@ -53,6 +54,7 @@ pub(super) fn check(server: &str, info: &StreamInfo, options: &StreamOptions, pu
     }
 }
 
+/// Reports what `auto` will choose. `no_batches` is the reason and the hint if the stream does not support `fast`.
 fn auto(no_batches: Option<(String, String)>, other_subjects: Option<String>, publisher: PublisherOptions) -> Check {
     let Some((why, hint)) = no_batches else {
         return Check::good(NAME, "auto is fast: batches that NATS keeps in order");

@@ -1,4 +1,5 @@
-//! The actions of an operator on dead letters, while the relay may be running.
+//! What `waljet dead-letters` does in the JetStream bucket: it lists, edits, retries and discards dead letters (events
+//! that the relay could not publish). The relay may be running meanwhile, so each change is a compare-and-swap.
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;

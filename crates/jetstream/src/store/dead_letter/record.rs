@@ -1,4 +1,5 @@
-//! The data of a dead letter in the bucket: a record for lists, and the event in separate keys.
+//! The stored form of a dead letter (an event that the relay could not publish) in the JetStream bucket: a JSON record
+//! for listings, and the event itself as a binary block, which is split over separate keys.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -13,12 +14,14 @@ const SHOWN: usize = 1024;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct StoredDeadLetter {
     pub(super) state: DeadLetterState,
-    /// Whether it is not settled yet.
+    /// Whether it is still unresolved: the relay has neither published it nor carried out a discard.
     pub(super) open: bool,
     pub(super) reason: String,
     pub(super) error: String,
     pub(super) attempts: u32,
+    /// When it became a dead letter.
     pub(super) at: i64,
+    /// When it was last changed.
     pub(super) last_at: i64,
     pub(super) position: String,
     pub(super) commit_time: i64,
@@ -34,7 +37,9 @@ pub(super) struct StoredDeadLetter {
     pub(super) size: usize,
     pub(super) event: Parts,
     pub(super) subject: Option<String>,
+    /// The stream's last sequence before the event was sent; `None` if it was not sent, or was rejected.
     pub(super) sent_after: Option<u64>,
+    /// The stream sequence at which a retry has stored it.
     pub(super) sequence: Option<u64>,
     pub(super) history: Vec<HistoryEntry>,
 }
@@ -162,7 +167,7 @@ impl StoredDeadLetter {
         }
     }
 
-    /// Stores the result of a dead letter. `false` if that was done before.
+    /// Applies the outcome of a retry or a discard. Returns `false` if this failed retry was already recorded.
     pub(super) fn settle(&mut self, outcome: &DeadLetterOutcome, now: Timestamp) -> bool {
         if matches!(outcome, DeadLetterOutcome::Refused { .. }) && (self.sent_after.is_none() || !self.open) {
             return false;
@@ -172,6 +177,7 @@ impl StoredDeadLetter {
             DeadLetterOutcome::Stored(sequence) => {
                 (self.state, self.open, self.sequence) = (DeadLetterState::Stored, false, *sequence);
             }
+            // Close it only if the operator's decision is still to discard it.
             DeadLetterOutcome::Discarded => self.open &= self.state != DeadLetterState::Discarded,
             DeadLetterOutcome::Refused { code, error } => {
                 // A dead letter that an operator has discarded meanwhile stays discarded.
