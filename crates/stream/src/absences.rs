@@ -1,5 +1,8 @@
-//! Why sequences of a stream are empty, according to the relay's journal. NATS itself cannot tell a deliberate deletion
-//! from data loss.
+//! Why sequences of a stream are empty, according to the journal: the relay's record in PostgreSQL of the event at each
+//! sequence. NATS itself cannot tell a deliberate deletion from data loss.
+//!
+//! A reader needs the cause to decide whether to skip an empty sequence, or to wait for a *refill*, in which the relay
+//! restores lost events at their original sequences.
 
 use std::fmt::Debug;
 use std::future::ready;
@@ -32,7 +35,7 @@ pub struct Absences {
     pub deleted: Vec<RangeInclusive<u64>>,
     /// Holes: messages that NATS has lost. They are restored if an operator repairs the stream.
     pub holes: Vec<RangeInclusive<u64>>,
-    /// Sequences that held only the copies of replays.
+    /// Sequences that held only copies (old events that a replay published again), which are never restored.
     pub copies: Copies,
 }
 

@@ -1,5 +1,7 @@
 //! The archive: a fallback source for messages that NATS has evicted. It rebuilds the event at any retained sequence
-//! from the journal and the outbox table in PostgreSQL.
+//! from PostgreSQL: from the outbox table, and from the *journal*, the relay's record of the event at each sequence.
+//!
+//! The *store* is the part of the stream that NATS still holds. The *floor* is the first retained sequence.
 //!
 //! ```text
 //!  1 ········ floor ───────────────── first of the store ─────── end of the journal ─────── last of the store
@@ -75,7 +77,7 @@ pub struct Extent {
 /// The contents of an archive for a run of consecutive sequences.
 #[derive(Clone, Debug, Default)]
 pub struct Excerpt {
-    /// The messages in order, in the form in which a refill would store them. Deleted messages are never included.
+    /// The messages in order, in the form in which the relay would restore them. Deleted messages are never included.
     pub messages: Vec<Message>,
     /// Ranges that have no message for a reason not listed in the [`Extent`], usually because the outbox rows were
     /// deleted.

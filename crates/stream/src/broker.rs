@@ -1,4 +1,14 @@
 //! [`Broker`], a handle to one stream: reads the stream's state and individual messages, from NATS or from the archive.
+//!
+//! Its `inspect` methods take the snapshots (`Seen`) with which a reader detects a *gap*: messages that the stream
+//! lost before they were read. The other terms:
+//!
+//! - The *store* is the part of the stream that NATS holds.
+//! - The *journal* is the relay's record in PostgreSQL of the event at each sequence.
+//! - The *archive* rebuilds evicted messages from the journal and the outbox, down to the *floor*, its first sequence.
+//! - A *refill* restores lost messages at their original sequences. A *filler* briefly occupies a sequence that it
+//!   cannot restore. Readers wait for a refill if the stream has a `RefillNote`.
+//! - *Copies* are old events that a replay has published again.
 
 mod bounds;
 mod evicted;
@@ -51,6 +61,7 @@ pub struct Broker {
     pub subjects: Vec<String>,
     /// The replays whose copies the reader wants. If a refill omits the copies of other replays, that is no gap.
     replays: Vec<String>,
+    /// Evicted messages up to this sequence are read without their outbox rows.
     pub(crate) only_ids_to: u64,
     progress: Arc<Mutex<ReadProgress>>,
     /// Why readers are currently blocked. Each reader keeps its own entry alive for as long as it is blocked.
@@ -64,6 +75,7 @@ pub struct Broker {
     known_evicted: Range<u64>,
 }
 
+/// The fields of a `STREAM.INFO` response that readers use.
 #[derive(Debug, Deserialize)]
 struct Info {
     created: String,
@@ -145,6 +157,7 @@ impl Info {
         self.created == earlier.created && (has_same_end || now.last_seq > then.last_seq)
     }
 
+    /// Implements `Broker::has_lost_only_older`.
     fn has_lost_only_older(&self, since: i64, now: i64) -> bool {
         let Self { created, config, state } = self;
         let expired_before = now - config.max_age / 1000;
@@ -314,6 +327,7 @@ impl Broker {
         reason
     }
 
+    /// Reads the stream's information with its refill note, and updates `can_be_refilled`.
     async fn info(&self) -> Result<Info, Refused> {
         let mut response = self.store.info(&self.stream, json!({})).await;
         if self.awaits_refill && matches!(response, Err(Refused::NotFound)) {
@@ -424,6 +438,7 @@ impl Broker {
         Ok(Seen { first: self.beginning(&info).await?, ..seen })
     }
 
+    /// Reads the stream's information, and identifies both its last message and the one at `position`.
     async fn read_snapshot(&self, position: StreamPosition) -> Result<(Info, Seen), Refused> {
         let info = self.refilled_info(position).await?;
         let mut seen = self.describe(&info, position).await?;
@@ -453,15 +468,18 @@ impl Broker {
         if last >= position.sequence.max(note.until) {
             return Ok(());
         }
+        // The refill is still running if the newest message is one that it stored, or if there is none.
         let is_awaited = self.message_or_filler(last, Part::Headers).await?.is_none_or(|newest| {
             is_refilled(&newest) || last < position.sequence && may_be_older_than(&newest, position.stored_at)
         });
         if is_awaited { Err(Refused::NotRefilled(position.sequence.max(note.until))) } else { Ok(()) }
     }
 
+    /// Builds the basic snapshot from `info`, and looks up the message at `position` in the store.
     async fn describe(&self, info: &Info, position: StreamPosition) -> Result<Seen, Refused> {
         self.check_transform(&info.config).map_err(|fault| Refused::failed(fault.summary()))?;
         let last = StreamPosition::new(info.state.last_seq, micros(&info.state.last_ts));
+        // A reader at the end of the stream needs no request for its own message.
         let message = if position.fingerprint != 0 && position.is_same_message(last) {
             Some(position)
         } else {
@@ -521,6 +539,7 @@ impl Broker {
         let has_examined_evicted = self.progress().has_nothing_between(read, info.first());
         let (first, deleted) = Box::pin(self.before_store(&info, checked)).await?;
         if self.has_archive() && first.max(read.saturating_add(1)) < info.first() && !has_examined_evicted {
+            // Evicted messages that the reader has not examined yet may be for it.
             seen.unread = Some(read + 1);
         }
         removed.extend(deleted.into_iter().chain(self.progress().empty_after(checked)));

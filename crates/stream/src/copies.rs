@@ -1,8 +1,9 @@
-//! Records which sequences held only the copies of replays. A refill does not restore copies, so it leaves these
-//! sequences empty.
+//! Records which sequences held only *copies*: old events that a replay has published again. A refill, which restores
+//! lost events at their original sequences, does not restore copies. So readers must expect these sequences to be
+//! empty.
 //!
-//! The journal has the complete list. For readers without access to the journal, the newest ranges are also written
-//! into a note in the stream's settings, such as `fix1:11-20,25-25 fix2:40-90`.
+//! The relay's journal in PostgreSQL has the complete list. For readers without access to it, the newest ranges are
+//! also written into a note in the stream's settings, such as `fix1:11-20,25-25 fix2:40-90`.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -43,7 +44,7 @@ pub(crate) fn noted(metadata: &Value, description: &str) -> Copies {
     let range =
         |text: &str| text.split_once('-').and_then(|(first, last)| Some(first.parse().ok()?..=last.parse().ok()?));
     let note = note::find(NAME, metadata, description).unwrap_or_default();
-    // Stored format 9 has no names.
+    // The older form (stored format 9) is a JSON list of ranges, without the names of replays.
     if let Ok(pairs) = serde_json::from_str::<Vec<(u64, u64)>>(note) {
         return Copies::from([(String::new(), pairs.into_iter().map(|(first, last)| first..=last).collect())]);
     }

@@ -1,4 +1,6 @@
 //! Reads a stream through an ephemeral pull consumer without acknowledgements, which does not affect the stream.
+//!
+//! Such a consumer never redelivers, so the cursor checks each consumer sequence, and fails if a message was lost.
 
 use std::error::Error;
 use std::fmt;
@@ -68,6 +70,7 @@ pub struct Cursor {
     max_bytes: u64,
     /// How many messages of the last request may still come.
     left: u64,
+    /// How many messages have arrived, which must equal the consumer sequence of the last one.
     delivered: u64,
     pending: u64,
     /// The client's connection count when the cursor was opened, to detect a reconnect.
@@ -141,6 +144,7 @@ impl Cursor {
         self.next_wanted(Some(last)).await
     }
 
+    /// Returns the next message that matches the filters, and sends pull requests as needed.
     pub(crate) async fn next_wanted(&mut self, last: Option<u64>) -> Result<Option<Message>, Refused> {
         let mut skipped = 0;
         loop {
@@ -159,6 +163,7 @@ impl Cursor {
                 PullResponse::Status(status, text) => match text.as_str() {
                     // This status refers to a request whose messages have all arrived.
                     COMPLETED => {}
+                    // Even the first message did not fit, so ask again with a higher limit.
                     TOO_LARGE if self.left == self.batch => (self.max_bytes, self.left) = (2 * self.max_bytes, 0),
                     TOO_LARGE => self.left = 0,
                     text => return Err(Refused::failed(format!("the consumer ended with {status} {text}"))),
@@ -180,6 +185,7 @@ impl Cursor {
         }
     }
 
+    /// Waits for the next response to the pull request. Fails after a reconnect or a timeout.
     async fn response(&mut self) -> Result<PullResponse, Refused> {
         if let Some(Some(response)) = self.inbox.responses.next().now_or_never() {
             return Ok(response);

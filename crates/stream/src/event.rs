@@ -87,22 +87,24 @@ impl Event {
         self.header(headers::EVENT_TYPE)
     }
 
-    /// Returns the type by which workers and targets select the event, such as `order.created`.
+    /// Returns the type by which workers and webhook targets select the event, such as `order.created`.
     #[must_use]
     pub fn full_type(&self) -> Cow<'_, str> {
         if let Some(whole) = self.header(headers::WHOLE_TYPE) {
             return whole;
         }
         let (Some(of), Some(what)) = (self.aggregate_type(), self.event_type()) else {
+            // Fall back to the subject without its first token.
             return self.subject.split_once('.').map_or(&*self.subject, |(_, rest)| rest).into();
         };
+        // The event type may already begin with the aggregate type.
         let is_prefix = |(first, rest): (&str, &str)| first.eq_ignore_ascii_case(&of) && rest.starts_with('.');
         if what.split_at_checked(of.len()).is_some_and(is_prefix) { what } else { [&*of, ".", &*what].concat().into() }
     }
 
-    /// Returns the tenant, by which targets and commands select the event, too.
+    /// Returns the tenant, by which webhook targets and commands can select the event.
     ///
-    /// If the outbox table has a tenant column, only the column counts, also if it is NULL: anybody may have written a
+    /// If the outbox table has a tenant column, only the column counts, even if it is NULL: anybody may have written a
     /// row's headers. Without such a column, the tenant is the header `Tenant-Id`.
     #[must_use]
     pub fn tenant_id(&self) -> Option<Cow<'_, str>> {

@@ -1,5 +1,8 @@
 //! Tails a stream into a bounded channel for a consumer or the webhook deliverer. The channel provides backpressure,
 //! and failures are retried with exponential backoff.
+//!
+//! Before each round of reading, it checks that the stream was not replaced or rolled back. If it was, the last item in
+//! the channel is a gap: a report that events may be missing.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::{Duration, Instant};
@@ -20,11 +23,13 @@ use crate::{Broker, Cursor, Message, Refused, StreamPosition};
 const CHANNEL_BYTES: usize = 2 << 20;
 /// The minimum and maximum backoff between two attempts to read.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
-/// The maximum backoff while a refill may resolve the failure at any moment.
+/// The maximum backoff while a refill (the relay restoring lost messages) may resolve the failure at any moment.
 const MAX_REFILL_BACKOFF: Duration = Duration::from_secs(1);
 
+/// The state of the task that fills the channel.
 struct Follower<T, F> {
     reader: OrderedReader,
+    /// When the stream was created, in microseconds since 2000.
     created: i64,
     /// The last message that is known to have been read.
     last: StreamPosition,
@@ -105,6 +110,7 @@ impl<T: Send, F: Fn(Message) -> T + Send + Sync> Follower<T, F> {
                 () = self.messages.closed(), if may_wait => break,
             };
             let after = self.reader.after;
+            // Report the empty ranges that the reader has now passed to the gap detection.
             while let Some(empty) = self.empty.pop_if(|(first, _)| *first < after) {
                 self.reader.broker.progress().pass_over([empty]);
             }
@@ -129,7 +135,7 @@ impl<T: Send, F: Fn(Message) -> T + Send + Sync> Follower<T, F> {
         Ok(Break(()))
     }
 
-    /// Sends a gap and breaks if the stream was replaced or rolled back.
+    /// Sends a gap and breaks if the stream was replaced or rolled back. Otherwise it refreshes `empty`.
     async fn check(&mut self) -> Result<ControlFlow<()>, Refused> {
         let OrderedReader { broker, after, .. } = &self.reader;
         let gap = match broker.inspect(self.last).await {
@@ -138,8 +144,8 @@ impl<T: Send, F: Fn(Message) -> T + Send + Sync> Follower<T, F> {
             Err(refused) => return Err(refused),
         };
         let Some(gap) = gap else {
-            // Only a server restart leaves holes that a repair can fill, and every restart leads here. A store with an
-            // archive is only a cache, which is replaced instead.
+            // Only a server restart leaves holes (lost messages) that a repair can fill, and every restart leads here.
+            // With an archive, NATS is only a cache, which is replaced instead.
             if broker.can_be_refilled() && !broker.has_archive() {
                 self.empty = Box::pin(broker.empty_after(self.last.sequence.max(*after))).await?;
             }
@@ -150,10 +156,12 @@ impl<T: Send, F: Fn(Message) -> T + Send + Sync> Follower<T, F> {
         Ok(Break(()))
     }
 
+    /// Sends a message once the channel has room for it. Breaks if the receiver was dropped.
     async fn send(&mut self, message: Message) -> ControlFlow<()> {
         let position = message.position;
-        let may_wait = CHANNEL_BYTES / (1 + message.size());
-        let free = self.messages.max_capacity().saturating_sub(may_wait).max(1);
+        // Enforce `CHANNEL_BYTES`: wait for so many free slots that only `max_queued` messages remain in the channel.
+        let max_queued = CHANNEL_BYTES / (1 + message.size());
+        let free = self.messages.max_capacity().saturating_sub(max_queued).max(1);
         let Some(permit) = self.messages.reserve_many(free).await.ok().and_then(|mut permits| permits.next()) else {
             return Break(());
         };

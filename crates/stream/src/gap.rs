@@ -51,6 +51,7 @@ pub fn same_stream(created: i64, position: Position, seen: &Seen) -> Result<(), 
     if seen.created != created && !has_message {
         return Err(Gap::Recreated);
     }
+    // A position without a time cannot show that the stream has a different message there.
     let is_other = position.stored_at != 0 && seen.message.is_some() && !has_message;
     if seen.last.sequence < position.sequence || is_other { Err(Gap::WentBack) } else { Ok(()) }
 }
@@ -82,6 +83,7 @@ fn join(a: Option<(u64, u64)>, b: Option<(u64, u64)>) -> Option<(u64, u64)> {
 /// here, is harmless if the stream still has all of its messages afterwards: they must have had other subjects.
 #[derive(Debug)]
 pub struct GapDetector {
+    /// The sequence up to which everything was read.
     read: u64,
     /// The holes since the last check, each as the sequences of the messages before and after it.
     holes: Vec<(u64, u64)>,
@@ -150,6 +152,7 @@ impl GapDetector {
     /// Messages are gone that may not have been read.
     pub fn check(&mut self, read: u64, seen: &Seen) -> Result<Option<Position>, Gap> {
         self.check_holes(read, seen)?;
+        // The reader has moved on since, or has more to read. Its next message will show what it has skipped.
         if self.read > read || seen.unread.is_some_and(|last| last > read) {
             return Ok(None);
         }

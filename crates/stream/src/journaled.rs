@@ -1,8 +1,8 @@
 //! Tracks the last position of a reader that remains valid after the database is restored from a backup.
 //!
-//! A reader can be up to a second ahead of the journal. A stream that is refilled from a restored database has the same
-//! events up to the end of the journal, but later events may get different sequences. A position beyond the end of the
-//! journal is then meaningless.
+//! The *journal* is the relay's record in PostgreSQL of the event at each sequence, and a reader can be up to a second
+//! ahead of it. A stream that is rebuilt from a restored database has the same events up to the end of the journal, but
+//! later events may get different sequences. A position beyond the end of the journal is then meaningless.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -27,7 +27,7 @@ const MAX_WAITING: usize = 256;
 pub struct JournalEnd {
     /// The last sequence that the journal has recorded.
     pub sequence: u64,
-    /// Whether the stream is in the built-in store of `waljet serve`, which each start fills from the journal.
+    /// Whether the stream is in the built-in NATS server of `waljet serve`, which each start fills from the journal.
     pub is_built_in: bool,
 }
 
@@ -57,6 +57,7 @@ impl JournalEnd {
 #[derive(Debug)]
 pub struct Journaled {
     position: StreamPosition,
+    /// The positions that the reader has reached and the journal does not cover yet, oldest first.
     waiting: VecDeque<StreamPosition>,
     /// The journal end at which positions have been waiting, and since when.
     stall: Option<(u64, Duration)>,
@@ -97,6 +98,8 @@ impl Journaled {
         self.position = self.waiting.drain(..covered).next_back().unwrap_or(self.position);
     }
 
+    /// Returns the last sequence to advance to: the journal's end, or no limit once the journal has stalled for
+    /// `STALL_TIMEOUT` with an external NATS server.
     fn limit(&mut self, JournalEnd { sequence, is_built_in }: JournalEnd, now: Duration) -> u64 {
         let has_to_wait = self.waiting.back().is_some_and(|last| last.sequence > sequence);
         self.stall = self.stall.filter(|(at, _)| *at == sequence).or(has_to_wait.then_some((sequence, now)));

@@ -1,4 +1,7 @@
 //! A stored message, and its position in the stream.
+//!
+//! A position must stay valid across a *refill*, in which the relay restores lost events at their original sequences.
+//! A refill changes the storage time, so a position also has a fingerprint of its event.
 
 use bytes::Bytes;
 use waljet_event::Timestamp;
@@ -49,8 +52,9 @@ impl StreamPosition {
 
 /// Computes FNV-1a. Databases store the result, so it must never change. It is positive, and not 0.
 ///
-/// A catch-up gives an event another position, so it has another fingerprint even if it gets its old sequence by
-/// chance. The timeline is left out: after a failover, a slot sends the same event with the new one.
+/// A catch-up (publishing from the outbox table) gives an event another WAL position, so it has another fingerprint
+/// even if it gets its old sequence by chance. The timeline is left out: after a failover, a slot sends the same event
+/// with the new one.
 fn fingerprint(sequence: u64, id: &str, position: &str) -> i64 {
     let lsn_and_ordinal = position.splitn(3, ':').last().unwrap_or_default();
     let bytes = sequence.to_le_bytes().into_iter().chain(id.bytes()).chain(lsn_and_ordinal.bytes());

@@ -1,8 +1,9 @@
-//! Reads and writes waljet's named notes in a stream's `metadata`. Servers before 2.10 have no metadata, so the notes
-//! go into the `description` there.
+//! Reads and writes *notes*: named texts that the relay keeps in a stream's `metadata` for its readers. Servers before
+//! 2.10 have no metadata, so a note goes into the `description` there, as `[name: text]`.
 
 use serde_json::{Value, json};
 
+/// Returns the text of a note, from either place.
 pub(crate) fn find<'a>(name: &str, metadata: &'a Value, description: &'a str) -> Option<&'a str> {
     let in_description = || description.split_once(&format!("[{name}: "))?.1.split_once(']').map(|(text, _)| text);
     metadata[name].as_str().or_else(in_description)
@@ -10,6 +11,7 @@ pub(crate) fn find<'a>(name: &str, metadata: &'a Value, description: &'a str) ->
 
 /// Writes a note into the settings of a stream, or removes it. All other settings stay.
 pub(crate) fn set(name: &str, text: Option<String>, settings: &mut Value, has_metadata: bool) {
+    // First remove the old note from both places.
     let description = settings["description"].as_str().unwrap_or_default();
     let (before, rest) = description.split_once(&format!("[{name}: ")).unwrap_or((description, "]"));
     let mut description = format!("{before}{}", rest.split_once(']').map_or("", |(_, after)| after));

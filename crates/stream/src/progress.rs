@@ -1,4 +1,5 @@
-//! Progress that the task reading a stream shares with the gap detection, which runs concurrently.
+//! Progress that the task reading a stream shares with the gap detection, which concurrently checks that no message
+//! was lost before it was read.
 
 /// What one reader has seen and skipped. The stream's current state may no longer show it.
 #[derive(Debug, Default)]
@@ -13,6 +14,7 @@ pub(crate) struct ReadProgress {
 }
 
 impl ReadProgress {
+    /// Records inclusive ranges that were empty when the reader passed them.
     pub(crate) fn pass_over(&mut self, empty: impl IntoIterator<Item = (u64, u64)>) {
         self.empty.extend(empty);
     }

@@ -1,4 +1,4 @@
-//! A read-ahead cache for evicted messages that are requested one at a time.
+//! A read-ahead cache for messages that NATS has evicted, and that are requested from PostgreSQL one at a time.
 //!
 //! A webhook target that has been down fetches each of its waiting events separately. One query per event would limit
 //! it to a few hundred events per second. So the cache detects a series of nearby requests, and at most doubles the
@@ -59,6 +59,7 @@ impl ReadAhead {
             self.drop_messages();
         }
         let (count, bytes) = (messages.len() as u64, messages.iter().map(Message::size).sum::<usize>() as u64);
+        // Aim for `QUERY_BYTES`, but at most double the length.
         let next_length = (count * QUERY_BYTES / bytes.max(1)).min(2 * count).min(MAX_SEQUENCES);
         self.queries.push_front((sequence, next_length));
         self.queries.truncate(TRACKED_QUERIES);

@@ -2,6 +2,10 @@
 //!
 //! [`Stream`] performs single lookups. [`Pages`] tails the stream, retries after failures, and detects gaps.
 //! [`Records`] reads any range, and returns errors instead of retrying.
+//!
+//! A *gap* means that events may be missing: the stream was replaced, or removed messages before they were read. A
+//! *hole* is a message that NATS has lost, and that the relay can restore (*refill*) from its *journal*, a record in
+//! PostgreSQL of the event at each sequence. The *archive* rebuilds evicted messages from that journal.
 
 mod range;
 mod search;
@@ -36,7 +40,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of polls at a hole after which the reader logs a warning.
 const POLLS_UNTIL_WARNING: u64 = 6;
 
-/// How many microseconds the clock of the database may be ahead of the broker's.
+/// How many microseconds the clock of the database may be ahead of the NATS server's.
 const CLOCKS_MAY_DIFFER: i64 = 3_600_000_000;
 
 /// Converts a read error into a command's fault. The second argument is the stream's name.
@@ -77,6 +81,7 @@ impl Stream {
         Self::inspecting(Broker::archived(archive, subjects.into().filters().to_vec())).await
     }
 
+    /// Wraps a broker, after reading its stream's creation time.
     pub(crate) async fn inspecting(broker: Broker) -> Result<Self, Fault> {
         let created = broker.inspect(Position::default()).await.map_err(state_fault)?.created;
         Ok(Self::of(broker, created))
@@ -164,6 +169,7 @@ impl Stream {
         Ok(parts.find_map(|part| known.first_awaited(part)))
     }
 
+    /// Advances the high watermark `furthest`.
     fn note_read(&self, position: Position) {
         let mut furthest = self.furthest.lock().unwrap_or_else(PoisonError::into_inner);
         *furthest = furthest.max(known(position));
@@ -184,6 +190,7 @@ impl Stream {
         (self.explain)(refused, self.name())
     }
 
+    /// Reads the message at a sequence, including its payload.
     async fn whole(&self, sequence: u64) -> Result<Option<Message>, Fault> {
         self.broker.message(sequence, Part::Whole).await.map_err(|refused| refused.fault("read a message"))
     }
@@ -250,13 +257,16 @@ pub struct Page {
 #[derive(Debug)]
 pub struct Pages {
     stream: Stream,
+    /// The maximum number of events per page.
     messages: mpsc::Receiver<Result<(Position, Event), Gap>>,
     size: usize,
     detector: GapDetector,
     last: Position,
+    /// How long nothing may arrive before the stream is checked for gaps.
     idle: Duration,
     /// A page that arrived together with a gap of expired messages. It is returned by the next call.
     after_gap: Option<Page>,
+    /// The last sequence that was reported as expired.
     expired_to: u64,
 }
 
@@ -278,7 +288,7 @@ impl Pages {
         let (start, after, size) = (self.last, self.last.sequence, self.size);
         loop {
             let mut arrived = Vec::new();
-            // If the time is over, nothing has arrived.
+            // After a timeout, `arrived` stays empty.
             let _ = timeout(self.idle, self.messages.recv_many(&mut arrived, size)).await;
             let mut events: Vec<_> = arrived.into_iter().collect::<Result<_, _>>()?;
             // Drop events that were in flight when their expiry was reported.
@@ -291,6 +301,7 @@ impl Pages {
                 self.last = *position;
             }
             let mut removed = None;
+            // Check the stream if it is idle, or if sequences were skipped.
             if events.is_empty() || self.last.sequence - after > events.len() as u64 {
                 let seen = self.poll_state().await?;
                 let checked = self.advance(&seen);
@@ -303,6 +314,7 @@ impl Pages {
                 if let Some(missed) = missed
                     && Box::pin(self.wait_for_restore(missed, &seen)).await?
                 {
+                    // A missed message is back, so read this page again.
                     *self = self.stream.pages(start, self.messages.max_capacity() / self.size, self.idle).await;
                     continue;
                 }
@@ -328,13 +340,13 @@ impl Pages {
 
     /// Polls until the stream's state can be read, and checks that the stream was not replaced.
     async fn poll_state(&self) -> Result<Seen, Gap> {
-        let (broker, mut obstacle) = (&self.stream.broker, None);
+        let (broker, mut block_reason) = (&self.stream.broker, None);
         let seen = loop {
             match Box::pin(broker.inspect_ahead(known(self.last), self.detector.checked(), self.detector.read())).await
             {
                 Ok(seen) => break seen,
                 Err(Refused::NotFound) => return Err(Gap::Recreated),
-                Err(refused) => drop(obstacle.replace(broker.report(state_fault(refused).summary()))),
+                Err(refused) => drop(block_reason.replace(broker.report(state_fault(refused).summary()))),
             }
             sleep(POLL_INTERVAL).await;
         };
@@ -351,9 +363,10 @@ impl Pages {
     /// Waits until a missed message in `from..=to` is restored (`true`), or until none of them can be restored
     /// (`false`).
     async fn wait_for_restore(&self, (from, to): (u64, u64), seen: &Seen) -> Result<bool, Gap> {
+        // Only a range of one sequence is certainly empty; a longer one may merely contain deletions.
         let singles = seen.removed.iter().copied().filter(|(first, last)| first == last && (from..=to).contains(first));
         let mut empty: Vec<_> = [(from, seen.first - 1)].into_iter().chain(singles).collect();
-        let (broker, mut obstacle, mut waited) = (&self.stream.broker, None, 0_u64);
+        let (broker, mut block_reason, mut waited) = (&self.stream.broker, None, 0_u64);
         loop {
             let fault = match self.stream.first_awaited((from, to), &empty).await {
                 Ok(None) => return Ok(false),
@@ -376,7 +389,7 @@ impl Pages {
                     "waiting for the relay to restore a message that is missing from the stream"
                 );
             }
-            obstacle.replace(broker.report(fault.summary()));
+            block_reason.replace(broker.report(fault.summary()));
             sleep(POLL_INTERVAL).await;
         }
     }

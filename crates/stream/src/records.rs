@@ -1,8 +1,9 @@
 //! The state machine that reads a stream in order, shared by consumers, webhook targets and CLI commands.
 //!
-//! It reads in rounds: first the evicted messages from the archive, then as far as one JetStream consumer gets, and
-//! then some messages directly from the leader. NATS skips evicted messages silently. So with an archive, the reader
-//! subscribes to all subjects, and a jump in the sequences shows that it has fallen behind the store again.
+//! It reads in rounds: first the evicted messages from the archive (which rebuilds them from PostgreSQL), then as far
+//! as one JetStream consumer gets, and then some messages directly from the leader. NATS skips evicted messages
+//! silently. So with an archive, the reader subscribes to all subjects, and a jump in the sequences shows that it has
+//! fallen behind the store (the messages still in NATS) again.
 
 use std::collections::VecDeque;
 
@@ -19,7 +20,7 @@ pub(crate) const BATCH_BYTES: u64 = 2 << 20;
 const SINGLY: u64 = 500;
 /// Replaces `SINGLY` after a request to create a consumer has timed out, because each further attempt would take
 /// seconds.
-const SINGLY_AFTER_SILENCE: u64 = 50_000;
+const SINGLY_AFTER_TIMEOUT: u64 = 50_000;
 
 /// What a stream has at its next sequences.
 #[derive(Clone, Debug)]
@@ -53,7 +54,7 @@ pub enum Absence {
     RowsGone,
 }
 
-/// The result of one step of a [`OrderedReader`].
+/// The result of one step of an [`OrderedReader`].
 pub(crate) enum ReadStep {
     Record(Record),
     /// No record, although the reader's position may have advanced.
@@ -66,6 +67,7 @@ pub(crate) enum ReadStep {
     RoundEnded,
 }
 
+/// Where the next step reads.
 #[derive(Debug)]
 enum ReadSource {
     Undecided,
@@ -75,7 +77,7 @@ enum ReadSource {
     Leader(u64),
 }
 
-/// How a [`OrderedReader`] reads.
+/// How an [`OrderedReader`] reads.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReadPlan {
     /// The last sequence; `None` to wait for new messages.
@@ -159,6 +161,7 @@ impl OrderedReader {
         self.plan.last.unwrap_or(u64::MAX)
     }
 
+    /// Chooses the source: the archive if the next message is evicted, otherwise a consumer, or else the leader.
     async fn begin_round(&mut self) -> Result<ReadStep, Refused> {
         let from = self.after + 1;
         if let Some(evicted) = self.broker.evicted_after(self.after).await? {
@@ -181,7 +184,7 @@ impl OrderedReader {
             }
             Err(Refused::Answered(..)) => self.source = ReadSource::Leader(SINGLY),
             // A user who only looks for events need not have the permission for consumers.
-            Err(_) if self.plan.last.is_some() => self.source = ReadSource::Leader(SINGLY_AFTER_SILENCE),
+            Err(_) if self.plan.last.is_some() => self.source = ReadSource::Leader(SINGLY_AFTER_TIMEOUT),
             Err(refused) => return Err(refused),
         }
         Ok(ReadStep::Nothing)
@@ -201,6 +204,7 @@ impl OrderedReader {
         Ok(first.map_or((from.max(end), true), |message| (message.position.sequence, false)))
     }
 
+    /// Queues the archive's next excerpt in `ready`, with its absent ranges.
     async fn read_archive(&mut self, mut evicted: EvictedReader) -> Result<ReadStep, Refused> {
         if self.after < evicted.reached() {
             (self.after, self.source) = (evicted.reached(), ReadSource::Archive(evicted));
@@ -231,6 +235,7 @@ impl OrderedReader {
         Ok(ReadStep::Nothing)
     }
 
+    /// Takes the next message from the consumer. `Interrupted` or an error means that the leader must be asked.
     async fn consume(&mut self) -> Result<ReadStep, Refused> {
         // The consumer's replica may be behind, so only the leader says that a range has no more messages.
         let is_of_use = |cursor: &&mut Cursor| self.plan.last.is_none() || cursor.pending() > 0;
@@ -251,14 +256,16 @@ impl OrderedReader {
         Ok(ReadStep::Nothing)
     }
 
+    /// Requests up to `left` messages from the leader, and queues them in `ready`. The round ends if it gets none.
     async fn ask_leader(&mut self, left: u64) -> Result<ReadStep, Refused> {
         let count = left.min(self.plan.at_once).min(self.last() - self.after);
         let responses = try_join_all((1..=count).map(|n| self.broker.first(self.after + n, self.plan.detail.part())));
         let mut found: Vec<Message> = responses.await?.into_iter().map_while(|response| response).collect();
         // The requests for empty sequences have all found the next message.
         found.dedup_by(|next, before| next.position.sequence <= before.position.sequence);
-        let are_next = found.last().is_some_and(|last| last.position.sequence == self.after + found.len() as u64);
-        if count > 0 && (are_next || !self.is_next_evicted().await?) {
+        let are_consecutive =
+            found.last().is_some_and(|last| last.position.sequence == self.after + found.len() as u64);
+        if count > 0 && (are_consecutive || !self.is_next_evicted().await?) {
             if !found.is_empty() {
                 self.ready.extend(found.into_iter().map(Record::Message));
                 self.source = ReadSource::Leader(left - count);
@@ -274,6 +281,7 @@ impl OrderedReader {
         Ok(self.broker.evicted_after(self.after).await?.is_some())
     }
 
+    /// Advances past a record, and returns it unless it is unwanted or beyond the range.
     fn pass(&mut self, record: Record) -> ReadStep {
         self.after = record.last().min(self.last());
         match record {
@@ -284,8 +292,8 @@ impl OrderedReader {
         }
     }
 
-    /// Returns whether to return `message`. Fillers are skipped like deleted messages. The subject is empty if only the
-    /// id was read.
+    /// Returns whether to return `message`. Fillers (placeholders for events that cannot be restored) are skipped like
+    /// deleted messages. The subject is empty if only the id was read.
     fn wants(&self, message: &Message) -> bool {
         let has_filter = |filters: &Vec<String>| filters.iter().any(|filter| covers(filter, &message.subject));
         !message.is_filler() && (message.subject.is_empty() || self.filters.as_ref().is_none_or(has_filter))

@@ -1,8 +1,10 @@
 //! The note in a stream's settings that tells readers that the stream can be refilled.
 //!
-//! In a *refill*, a relay with a journal republishes lost messages at their original sequences. `waljet init` records
-//! in the stream's settings that there is such a relay, so that a reader with any database knows that it can wait for
-//! the refill.
+//! In a *refill*, a relay republishes lost messages at their original sequences, from its *journal*: a record in
+//! PostgreSQL of the event at each sequence. `waljet init` notes in the stream's settings that there is such a relay,
+//! so that a reader with any database knows that it can wait for the refill.
+//!
+//! The note's text is `on`, or `continues <history> <until>` for a stream that replaces a lost one.
 
 use serde_json::Value;
 use waljet_event::headers::{COMMIT_TIME, FIRST_STORED, parse_commit_time};

@@ -1,4 +1,4 @@
-//! Why a request to NATS has failed.
+//! [`Refused`], the error type of all requests to NATS in this crate, and its conversion into a fault for operators.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -48,6 +48,7 @@ impl Refused {
         Self::Failed(cause.into())
     }
 
+    /// Wraps a failure of the archive, which reads evicted messages from PostgreSQL.
     pub(crate) fn of_archive(fault: Fault) -> Self {
         let what = format!("could not read retained events from PostgreSQL: {}", fault.summary());
         Self::failed(Fault::acting(fault.code, fault.action, what).with_advice(fault.advice))

@@ -1,4 +1,6 @@
-//! Requests to the JetStream API, and single messages.
+//! [`Requests`], a minimal client for the JetStream API. It sends JSON requests, and reads single messages from a
+//! stream's leader. It also carries the optional sources in PostgreSQL that its readers use: the journal (the relay's
+//! record of the event at each sequence) and the archive of evicted messages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,6 +84,7 @@ impl<C> Requests<C> {
     pub fn is_remote(&self) -> bool {
         let server = self.connection.server();
         let is_own_domain = server.domain.is_some_and(|domain| self.prefix == format!("$JS.{domain}.API"));
+        // JetStream is elsewhere if this server has none, or if the prefix names another domain or account.
         !server.has_jetstream || (self.prefix != "$JS.API" && !is_own_domain)
     }
 

@@ -19,8 +19,8 @@ pub enum Part {
 /// How much of each message a reader needs. It may get more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Detail {
-    /// Only the sequence, and the headers with the event id, WAL position and commit time. An archive reads no outbox
-    /// rows for these, so it returns all events, with empty subjects.
+    /// Only the sequence, and the headers with the event id, WAL position and commit time. An archive (the evicted
+    /// events in PostgreSQL) reads no outbox rows for these, so it returns all events, with empty subjects.
     Ids,
     /// All but the payload.
     Headers,

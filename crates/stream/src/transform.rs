@@ -4,7 +4,7 @@ use serde_json::Value;
 use waljet_event::SubjectSpace;
 use waljet_event::filter::{covers, of_destination};
 
-/// Returns filters for all subjects under which a stream stores the messages that were published below `space`.
+/// Returns filters for all subjects under which a stream stores the messages that were published to `space`.
 #[must_use]
 pub fn stored_subjects(space: impl Into<SubjectSpace>, transform: Option<&Value>) -> Vec<String> {
     let space = space.into();

@@ -1,4 +1,7 @@
 //! A snapshot of where a stream begins and ends, for CLI commands.
+//!
+//! The *store* is the part of the stream that NATS holds. With an *archive*, which rebuilds evicted messages from the
+//! relay's journal in PostgreSQL, the stream begins earlier than the store.
 
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
@@ -42,6 +45,7 @@ impl Bounds {
 }
 
 impl Broker {
+    /// Opens a stream in NATS for a command, without affecting it, and reads its bounds as `measure` does.
     pub(crate) async fn observe(
         requests: &Requests<()>,
         name: &str,
@@ -62,6 +66,7 @@ impl Broker {
         Ok((broker, bounds))
     }
 
+    /// Opens the stream of an archive, without NATS. It stores `subjects`, of which the reader wants `space`.
     pub(crate) async fn observe_archive(
         archive: &Arc<dyn Archive>,
         subjects: &SubjectSpace,
@@ -84,6 +89,7 @@ impl Broker {
         self.bounds(self.info().await?, after).await
     }
 
+    /// Computes the bounds from `info` and the archive, and caches which sequences are evicted.
     async fn bounds(&mut self, info: Info, after: u64) -> Result<Bounds, Refused> {
         let (mut first, mut removed) = (info.first(), info.state.num_deleted);
         if after < first - 1
@@ -91,6 +97,7 @@ impl Broker {
         {
             let Absences { floor, deleted, copies, .. } = extent.absences;
             let count = |range: &RangeInclusive<u64>| range.end() + 1 - range.start();
+            // The archive lists the copies of replays as deleted, but they do not count as removed events.
             removed = deleted.iter().map(count).sum::<u64>().saturating_sub(copies.values().flatten().map(count).sum());
             first = floor.clamp(1, first);
         }

@@ -1,5 +1,9 @@
 //! Reads the messages that NATS has evicted from the [`Archive`].
 //!
+//! The archive rebuilds them from the outbox rows and the journal (the relay's record of the event at each sequence),
+//! one *excerpt* (a run of sequences) per query. The *store* is the part of the stream that NATS still holds, and the
+//! *floor* is the archive's first retained sequence.
+//!
 //! Eviction can happen between any two requests. To avoid that race, the reader requests a message first, and the
 //! store's first sequence afterwards. If the missing message is not below that sequence, it was not evicted.
 
@@ -27,6 +31,7 @@ const GROWTH: u64 = 4;
 pub(crate) struct EvictedReader {
     archive: Arc<dyn Archive>,
     unread: Range<u64>,
+    /// How many sequences the next excerpt of whole messages covers.
     length: u64,
 }
 
@@ -53,6 +58,7 @@ impl EvictedReader {
         }
         if detail == Detail::Whole {
             let (length, bytes) = (excerpt.last + 1 - first, excerpt.messages.iter().map(Message::size).sum::<usize>());
+            // Aim for `EXCERPT_BYTES`, assuming that the next messages are as large as these.
             self.length = (length * EXCERPT_BYTES / (1 + bytes as u64)).clamp(1, length * GROWTH);
         }
         self.unread.start = excerpt.last + 1;
@@ -159,10 +165,10 @@ impl Broker {
         if seen.message.is_none() && position.sequence > 0 {
             // Timestamps in the journal differ slightly from those in NATS, so only a fingerprint can show that this is
             // a different event.
-            let counts = |found: &StreamPosition| {
+            let is_conclusive = |found: &StreamPosition| {
                 found.sequence == position.sequence && (position.fingerprint != 0 || found.is_same_message(position))
             };
-            seen.message = self.evicted_position(position.sequence).await?.filter(counts);
+            seen.message = self.evicted_position(position.sequence).await?.filter(is_conclusive);
         }
         Ok(())
     }

@@ -1,5 +1,8 @@
-//! Finds the empty sequences ahead of a reader, and filters out those that held only replay copies that it does not
-//! want.
+//! Finds the empty sequences ahead of a reader, which may mean that it has missed events.
+//!
+//! Sequences that held only unwanted *copies* (old events that a replay published again) do not count. The relay lists
+//! those in its *journal* in PostgreSQL, and in a note in the stream's settings. The *store* is the part of the stream
+//! that NATS holds; older messages may be in the archive.
 
 use std::ops::RangeInclusive;
 
@@ -10,7 +13,7 @@ use crate::absences::{around, outside, within};
 use crate::{Absences, Copies, Extent, Part, Refused, Selection, copies};
 
 /// The server lists removed sequences in one response, which must stay below `max_payload`.
-const LISTED: u64 = 50_000;
+const MAX_LISTED: u64 = 50_000;
 /// How many headers are requested at once.
 const BATCH: u64 = 1000;
 
@@ -46,7 +49,7 @@ impl Broker {
         if info.state.num_deleted == 0 || from > to {
             return Ok(Vec::new());
         }
-        if info.state.num_deleted > LISTED {
+        if info.state.num_deleted > MAX_LISTED {
             return Ok(Vec::from_iter(self.lacks_any(info, (from, to)).await?.then_some((from, to))));
         }
         let details = self.store.info(&self.stream, json!({ "deleted_details": true })).await?;
@@ -102,6 +105,7 @@ impl Broker {
             Err(Refused::Answered(..)) => 0,
             Err(refused) => return Err(refused),
         };
+        // The range has `to - from + 1` sequences. If the present messages are fewer, lost copies may explain the rest.
         if explained <= to - from {
             for ranges in self.unwanted_copies(info).await.values() {
                 explained += self.count_lost(ranges, (from, to)).await?;
@@ -132,16 +136,18 @@ impl Broker {
         self.unwanted(info, self.ask_journal(info).await.ok().flatten().unwrap_or_default().copies)
     }
 
+    /// Returns the copies in the stream's note and in the journal, without those of the replays that the reader wants.
     fn unwanted(&self, info: &Info, in_journal: Copies) -> Copies {
         let mut all = copies::noted(&info.config.metadata, &info.config.description);
         all.extend(in_journal);
+        // Copies of an unknown replay (an empty name) may be wanted by any reader that wants some replay.
         all.retain(
             |replay, _| if replay.is_empty() { self.replays.is_empty() } else { !self.replays.contains(replay) },
         );
         all
     }
 
-    /// Returns what the journal says, if a relay can refill the stream.
+    /// Returns why sequences are empty according to the journal, if a relay can restore this stream's lost messages.
     pub(crate) async fn absences(&self) -> Result<Option<Absences>, Refused> {
         let info = self.info().await?;
         if info.note().is_some() && info.config.max_msgs_per_subject <= 0 {

@@ -11,13 +11,13 @@ const FIRST_STEP: u64 = 1024;
 const STEP_FACTOR: u64 = 8;
 
 impl Broker {
-    /// Returns a position that precedes all messages stored after `position.stored_at`. In a merged stream, some
-    /// earlier messages may follow it too.
+    /// Returns a position that precedes all messages stored after `position.stored_at`. In a merged stream (one with
+    /// several sources), some earlier messages may follow it too.
     pub async fn position_at(&self, position: StreamPosition) -> Result<StreamPosition, Refused> {
         let info = self.refilled_info(StreamPosition::default()).await?;
         let low = StreamPosition::new(self.beginning(&info).await? - 1, position.stored_at);
-        // A refilled message has the time of its origin. In a merged stream, it can follow new events of another
-        // origin, which a search by that time would skip.
+        // A refilled message (one that the relay restored after a loss) has its original time. In a merged stream, it
+        // can follow new events of another source, which a search by that time would skip.
         let is_before = |message: &Message| {
             message.position.stored_at <= position.stored_at && !(info.is_merged() && is_refilled(message))
         };

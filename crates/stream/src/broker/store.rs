@@ -1,5 +1,8 @@
 //! Abstracts the *store*, the part of a stream that NATS holds, so that readers also work without NATS and in
 //! simulations.
+//!
+//! There are three implementations: plain requests for consumers, a read-only one for CLI commands, and an empty one
+//! for a reader that has only the archive (the events in PostgreSQL).
 
 #![allow(clippy::disallowed_methods, reason = "this is the reader of the archive")]
 
@@ -84,6 +87,7 @@ impl StreamStore for ReadOnlyStore {
 
     fn first<'a>(&'a self, selection: Selection<'a>) -> StoreFuture<'a, Option<Message>> {
         Box::pin(async move {
+            // Behind a leaf node, prefer a consumer: the leader's response could be too large for the connection.
             let needs_no_consumer = self.is_queue || self.was_small && selection.part == Part::Headers;
             // The user may lack the permission for consumers, so a failure also leads to the leader.
             if !needs_no_consumer

@@ -48,15 +48,16 @@ impl EventKey {
     #[must_use]
     pub fn halves(key: &str) -> Option<(String, String)> {
         let key = Self::cut_off(key).unwrap_or(key);
-        // An encoded type may contain a slash, and has a question mark only at its ends.
+        // A type that is an encoded word (`=?…?=`) may contain a slash, so look for the end of that word first.
         let end_of_word = key.find("?=/").map(|at| at + "?=".len()).filter(|end| headers::is_word(&key[..*end]));
         let slash = end_of_word.or_else(|| key.find('/'))?;
-        // The key encodes the values of headers, which are encoded already.
+        // Decode twice: the key encodes header values, which were encoded already.
         let decoded = |half| headers::decoded_start(&headers::decoded_start(half)).into_owned();
         Some((decoded(&key[..slash]), decoded(&key[slash + 1..])))
     }
 }
 
+/// Returns the key unchanged if it fits, and otherwise its beginning with a hash of the whole key.
 fn shortened(ascii: &str) -> Arc<str> {
     let Some(beginning) = EventKey::cut_off(ascii) else { return ascii.into() };
     // This is FNV-1a. If two keys have the same hash, their events only wait for each other.

@@ -1,4 +1,5 @@
-//! The format in which a waiting event or a dead letter is stored in a database.
+//! The format in which a waiting event or a dead letter is stored in a database: its *head* (id, subject and headers)
+//! as JSON in one column, and its payload separately.
 
 use std::borrow::Cow;
 

@@ -1,8 +1,8 @@
 //! Decides whether an event that a catch-up published from the outbox table predates a webhook target, or a consumer's
 //! subscription to an event type.
 //!
-//! Such an event carries the position and commit time of the catch-up. Only the headers derived from its row show when
-//! it was written.
+//! A catch-up publishes the rows that are missing from the stream. Such an event carries the position and commit time
+//! of the catch-up, so only the headers derived from its row show when it was written.
 
 use waljet_event::{Position, headers};
 
@@ -40,6 +40,7 @@ impl WrittenRow {
     pub fn may_be_committed_since(self, time: i64, oldest_running: Option<i64>) -> bool {
         let has_ended = self.transaction.zip(oldest_running).is_some_and(|(own, running)| own < running)
             || self.found_at.is_some_and(|found| found < time);
+        // A row that was written earlier may have been committed later, if its transaction was still open.
         self.at >= time || !has_ended && self.at.saturating_add(MAX_TRANSACTION_MICROS) >= time
     }
 }

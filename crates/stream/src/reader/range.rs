@@ -27,7 +27,7 @@ const LEADER_CATCH_UP_DELAY: Duration = Duration::from_secs(2);
 pub struct Records {
     stream: Stream,
     reader: OrderedReader,
-    /// Where the last round ended.
+    /// The sequence at which the reader's last round ended. If a round makes no progress, tailing pauses.
     round_end: u64,
     /// Whether the stream may have been replaced since it was last checked.
     is_in_doubt: bool,
@@ -104,6 +104,7 @@ impl Records {
         self.reader.close().await;
     }
 
+    /// Steps the reader until it returns a record, or the range ends.
     async fn read_on(&mut self) -> Result<Option<Record>, Refused> {
         let is_endless = self.reader.plan.last.is_none();
         while self.reader.after < self.reader.last() {
@@ -111,7 +112,7 @@ impl Records {
                 Box::pin(self.follow_reset()).await?;
             }
             let (from, first) = (self.reader.after + 1, self.stream.bounds.first);
-            // With an archive, the reader itself finds out where the kept events begin.
+            // With an archive (the evicted events in PostgreSQL), the reader itself finds the first retained event.
             if from < first && !self.reader.broker.has_archive() {
                 self.reader.after = self.reader.last().min(first - 1);
                 return Ok(Some(Record::Absent(Absent { from, to: self.reader.after, reason: Absence::Expired })));

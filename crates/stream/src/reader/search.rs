@@ -1,5 +1,8 @@
 //! Opens a stream for a CLI command, and finds messages in it: by sequence, by time, or by binary search with any
 //! predicate.
+//!
+//! The *archive* rebuilds the messages that NATS has evicted, from the outbox rows and the *journal* (the relay's
+//! record in PostgreSQL of the event at each sequence). The *store* is the part of the stream that NATS still holds.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -135,8 +138,8 @@ impl Stream {
         Ok(found.map(|message| Timestamp(message.position.stored_at)))
     }
 
-    /// Like [`gap`](Self::gap), but based on the [`bounds`](Self::bounds). It also reports messages that a refill will
-    /// restore.
+    /// Like [`gap`](Self::gap), but based on the [`bounds`](Self::bounds). It also reports lost messages that the relay
+    /// will restore.
     pub async fn gap_in_bounds(&self, created: Timestamp, position: StreamPosition) -> Result<Option<Gap>, Fault> {
         let Bounds { created: Some(history), first, last, last_at, has_store, first_in_store, .. } = self.bounds else {
             return Ok(None);
