@@ -23,6 +23,7 @@ impl FailureExplainer {
     #[must_use]
     pub fn explain(&self, host: &str, error: &(dyn Error + 'static)) -> Option<Fault> {
         let all = chain(error);
+        // The rustls error is either in the chain itself, or wrapped in an `io::Error`.
         let tls = all.iter().find_map(|error| {
             let inner = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
             error.downcast_ref().or_else(|| inner?.downcast_ref::<rustls::Error>())
@@ -33,8 +34,9 @@ impl FailureExplainer {
                 let (message, hint) = self.reason(host, error);
                 Some(Fault::new(code, message).hint(hint))
             }
-            // The server may only have stopped, so this is retried.
-            None if self.asked.load(Ordering::Relaxed) && all.iter().any(|error| is_end(*error)) => {
+            // The server asked for a client certificate and then closed the connection. It may only have stopped, so
+            // this is retried.
+            None if self.asked.load(Ordering::Relaxed) && all.iter().any(|error| is_closed_by_peer(*error)) => {
                 let (message, hint) = self.refusal(host);
                 Some(Fault::acting(code, Action::Retry, message).hint(hint))
             }
@@ -152,7 +154,7 @@ fn chain<'a>(error: &'a (dyn Error + 'static)) -> Vec<&'a (dyn Error + 'static)>
 }
 
 /// Returns whether an error says that the other side closed the connection.
-fn is_end(error: &(dyn Error + 'static)) -> bool {
+fn is_closed_by_peer(error: &(dyn Error + 'static)) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
 
     let kind = error.downcast_ref::<io::Error>().map(io::Error::kind);

@@ -1,10 +1,10 @@
 //! TLS for the connections to PostgreSQL and NATS: trusted certificate authorities, client certificates, and
 //! explanations of handshake failures.
 //!
-//! This is a separate crate because the source must not depend on the sink, the pipeline must depend on neither sockets
-//! nor TLS, and both connections must follow the same rules. [`TlsSettings`] contains the settings,
-//! [`TlsSettings::prepare`] reads the files, and [`FailureExplainer::explain`] converts a failure into a fault with a
-//! hint.
+//! This is a separate crate because both connections must follow the same rules, while the PostgreSQL crate must not
+//! depend on the NATS crate, and the pipeline between them must depend on neither sockets nor TLS. [`TlsSettings`]
+//! contains the settings, [`TlsSettings::prepare`] reads the files, and [`FailureExplainer::explain`] converts a
+//! failure into a fault with a hint.
 
 #![forbid(unsafe_code)]
 
@@ -76,8 +76,10 @@ pub struct PreparedTls {
 #[derive(Clone, Debug)]
 pub struct FailureExplainer {
     names: &'static SettingNames,
+    /// The paths of the CA file and the client certificate, for messages.
     authorities: Option<String>,
     certificate: Option<String>,
+    /// Whether the server has asked for a client certificate.
     asked: Arc<AtomicBool>,
 }
 
@@ -116,17 +118,18 @@ impl TlsSettings<'_> {
         Ok(PreparedTls { config, explainer })
     }
 
+    /// Loads the client's certificate chain and its private key.
     fn identity(&self, certificate: &Path, key: &Path) -> Result<CertifiedKey, Fault> {
-        let (certificates, (of_certificate, of_key)) = (self.certificates(certificate)?, self.names.identity);
+        let (certificates, (certificate_setting, key_setting)) = (self.certificates(certificate)?, self.names.identity);
         let unread = || {
             let what = format!("could not read a private key from {}", key.display());
-            self.fault(what).hint(format!("{of_key} must name a PEM file with an unencrypted key"))
+            self.fault(what).hint(format!("{key_setting} must name a PEM file with an unencrypted key"))
         };
         let pem = read_lines(key).map_err(|error| unread().cause(error))?;
         let der = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|error| unread().cause(error))?;
         CertifiedKey::from_der(certificates, der, &ring::default_provider()).map_err(|error| {
             let what = format!("could not use certificate {} with key {}", certificate.display(), key.display());
-            self.fault(what).hint(format!("{of_certificate} and {of_key} must belong together")).cause(error)
+            self.fault(what).hint(format!("{certificate_setting} and {key_setting} must belong together")).cause(error)
         })
     }
 

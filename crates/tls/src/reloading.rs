@@ -53,7 +53,9 @@ struct ReloadingFiles {
     provider: Arc<CryptoProvider>,
     /// Verifies the signatures of handshakes, which do not depend on a file.
     signatures: Verifier,
+    /// Set when the server asks for a client certificate.
     asked: Arc<AtomicBool>,
+    /// Whether the last server certificate was accepted.
     verified: Arc<AtomicBool>,
 }
 

@@ -71,6 +71,7 @@ pub fn as_text(bytes: &[u8]) -> io::Result<&str> {
 ///
 /// It is UTF-16.
 pub fn without_mark(bytes: &[u8]) -> io::Result<&[u8]> {
+    // UTF-16 begins with its own byte-order mark, or has a zero byte in its first ASCII character.
     if matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [_, 0, ..] | [0, _, ..]) {
         return Err(invalid("it is UTF-16, as PowerShell and Notepad may write it: save it as UTF-8"));
     }

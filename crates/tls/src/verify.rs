@@ -1,4 +1,5 @@
-//! Verifies a server's certificate.
+//! Verifies a server's certificate, at the three levels that libpq also has: not at all, its chain of trust, or its
+//! chain and its host name.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};

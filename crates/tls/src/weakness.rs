@@ -14,7 +14,7 @@ static RECORDED: Mutex<BTreeSet<Weakness>> = Mutex::new(BTreeSet::new());
 pub struct Weakness {
     /// The kind of server: `postgres` or `nats`.
     pub end: &'static str,
-    /// What is lacking. It must have no text from a server, which could then make the list grow without limit.
+    /// What is lacking. It must contain no text from a server, which could otherwise make the set grow without limit.
     pub message: String,
     /// How to get the protection.
     pub hint: &'static str,
