@@ -26,6 +26,7 @@ impl Address {
 
     /// Returns the address as written in the options, without defaulting the database name to the role name.
     pub(crate) fn as_written(options: &Conninfo) -> Self {
+        // As in libpq, a single port applies to all hosts.
         let ports = options.get("port").unwrap_or_default().split(',').cycle();
         let server = |(host, port): (&str, &str)| {
             let host = if LOCAL_HOSTS.contains(&host) { "localhost" } else { host };

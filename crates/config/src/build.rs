@@ -1,4 +1,7 @@
 //! Builds the typed options of each component from the validated configuration values.
+//!
+//! This is the last step of loading, after `resolve` has parsed each key and `check` has validated their combinations.
+//! So nothing here can fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,14 +33,15 @@ use super::{Config, LogConfig, check, deliver, libpq, otlp, templates};
 pub(super) fn build(values: &Effective) -> Config {
     let route = check::route(values).expect("the templates were checked");
     let (mut headers, deliver) = (build_headers(values), deliver::build(values));
-    // This header decides which customer receives the event. It must come from the column, because a service may copy a
-    // row's headers from an untrusted request.
+    // This header decides which customer receives a webhook. It must always come from the column, because a service may
+    // copy a row's headers from an untrusted request. (`Unclaimed` would let such a header win.)
     if deliver.is_used() && headers.tenant_id == FromColumn::Unclaimed {
         headers.tenant_id = FromColumn::Always;
     }
     let outbox = build_outbox(values, &route, &headers);
     let assumed = assumed(values);
     let tracing = build_tracing(values);
+    // Warn about unusable OpenTelemetry variables only if tracing is on, or if they would have turned it on.
     let matters = |ignored: &&Ignored| tracing.is_some() || ignored.path == opentelemetry::ENDPOINT;
     let ignored = values.ignored.iter().filter(matters).map(|ignored| ignored.why.clone()).collect();
     let mut relay = RelayOptions {
@@ -73,6 +77,7 @@ pub(super) fn build(values: &Effective) -> Config {
                 _ => ModeChoice::Auto,
             },
             shared: values.bool("publisher.shared"),
+            // If the aggregate id is the event id, each event has its own key, which orders nothing.
             has_keys: outbox.tables.iter().all(|table| table.columns.aggregate_id != table.columns.id),
             window: values.size("window.max_events"),
             ack_timeout: values.duration("publisher.ack_timeout"),
@@ -155,6 +160,7 @@ pub(super) fn build(values: &Effective) -> Config {
         },
         drain_timeout: values.duration("shutdown.drain_timeout"),
     };
+    // The journal (the relay's record of published events) is kept only if it can be used to restore the stream.
     relay.stream.has_journal = relay.why_no_refill().is_none();
     Config {
         dispatch: crate::dispatch::build(values, &relay),
@@ -179,7 +185,7 @@ pub(super) fn build(values: &Effective) -> Config {
 
 /// Returns, for each table, the optional columns that are named only by its preset and may therefore not exist.
 fn assumed(values: &Effective) -> Vec<Vec<String>> {
-    let of_preset = |path: String| match values.entry(&path)? {
+    let preset_column = |path: String| match values.entry(&path)? {
         ResolvedKey { origin: ValueOrigin::Preset(_), value: Some(ConfigValue::Text(column)), .. } => {
             Some(column.clone())
         }
@@ -187,12 +193,12 @@ fn assumed(values: &Effective) -> Vec<Vec<String>> {
     };
     let names = ["headers", "tenant_id", "schema_version", "sequence", "xid", "created_at"];
     let columns = |(section, _): (String, TableName)| {
-        names.iter().filter_map(|name| of_preset(format!("{section}.columns.{name}"))).collect()
+        names.iter().filter_map(|name| preset_column(format!("{section}.columns.{name}"))).collect()
     };
     check::tables(values).into_iter().map(columns).collect()
 }
 
-/// Builds `[postgres]`.
+/// Builds `[postgres]`, with the columns that each table must have, and the `assumed` ones that it may lack.
 fn build_source(values: &Effective, outbox: &OutboxOptions, assumed: &[Vec<String>], route: &Route) -> SourceOptions {
     let connect = libpq::connect(values).expect("the connection options were checked");
     let table = |(table, assumed): (&OutboxTable, &Vec<String>)| {
@@ -201,9 +207,9 @@ fn build_source(values: &Effective, outbox: &OutboxOptions, assumed: &[Vec<Strin
         let optional = optional.map(String::as_str).filter(|name| constant(name).is_none());
         let (presumed, named): (Vec<&str>, Vec<&str>) =
             optional.partition(|name| assumed.iter().any(|one| one == name));
-        let of_subject = route.template_of(&table.to_string()).columns();
+        let subject_columns = route.template_of(&table.to_string()).columns();
         let mut all: Vec<String> = Vec::new();
-        for name in columns.required().chain(named).chain(of_subject) {
+        for name in columns.required().chain(named).chain(subject_columns) {
             if !all.iter().any(|known| known == name) {
                 all.push(name.to_owned());
             }
@@ -279,20 +285,22 @@ const NO_PAYLOAD: &str = "={}";
 /// Builds `[outbox]` and `[[outbox.tables]]`; the presets have filled in the columns.
 fn build_outbox(values: &Effective, route: &Route, headers: &HeaderOptions) -> OutboxOptions {
     let extensions = headers.cloud_events.iter().flat_map(|options| &options.extensions);
-    let of_headers: Vec<&str> = headers.columns.iter().chain(extensions).map(|(column, _)| column.as_str()).collect();
+    let header_columns: Vec<&str> =
+        headers.columns.iter().chain(extensions).map(|(column, _)| column.as_str()).collect();
+    // The additional columns that routing and headers read from a table.
     let further = |table: &str| {
-        let all: BTreeSet<&str> = route.columns_of(table).into_iter().chain(of_headers.iter().copied()).collect();
+        let all: BTreeSet<&str> = route.columns_of(table).into_iter().chain(header_columns.iter().copied()).collect();
         all.into_iter().map(str::to_owned).collect::<Vec<_>>()
     };
     let (tables, message_prefix) = (check::tables(values), values.text_if("outbox.message_prefix"));
-    let of_header_templates: BTreeSet<&str> =
+    let header_template_columns: BTreeSet<&str> =
         headers.templates.iter().flat_map(|header| header.value.columns()).collect();
     // Header templates apply to all tables and messages, of which only some may have a column.
     let is_only_source = tables.len() == 1 && message_prefix.is_none();
     let table = |(prefix, TableName { schema, name }): (String, TableName)| {
         let body = templates::body(values, &prefix);
         let mut in_templates: BTreeSet<&str> = body.iter().flat_map(|body| body.columns()).collect();
-        in_templates.extend(of_header_templates.iter().filter(|_| is_only_source));
+        in_templates.extend(header_template_columns.iter().filter(|_| is_only_source));
         let text = |column: &str| column_names(&values.text(&format!("{prefix}.columns.{column}"))).0;
         let text_if = |column: &str| Some(column_names(&values.text_if(&format!("{prefix}.columns.{column}"))?).0);
         let earlier = |key: &&str| Some(column_names(&values.text_if(&format!("{prefix}.columns.{key}"))?).1);
@@ -312,7 +320,7 @@ fn build_outbox(values: &Effective, route: &Route, headers: &HeaderOptions) -> O
             xid: text_if("xid"),
             created_at: text_if("created_at"),
             further: further(&format!("{schema}.{name}")),
-            optional_in_templates: of_header_templates.difference(&in_templates).map(ToString::to_string).collect(),
+            optional_in_templates: header_template_columns.difference(&in_templates).map(ToString::to_string).collect(),
             in_templates: in_templates.into_iter().map(str::to_owned).collect(),
             earlier: COLUMN_KEYS.iter().filter_map(earlier).flatten().chain(renamed).collect(),
         };
@@ -320,9 +328,10 @@ fn build_outbox(values: &Effective, route: &Route, headers: &HeaderOptions) -> O
         let id_prefix = values.plain(&format!("{prefix}.id_prefix"));
         OutboxTable { schema, name, columns, json_only, id_prefix, body }
     };
+    // The additional JSON members that are read from a logical message, in place of columns.
     let members = |prefix: &String| {
         let is_further = |name: &&&str| Columns::waljet().required().all(|field| field != **name);
-        let of_templates = of_header_templates.iter().filter(is_further).map(ToString::to_string);
+        let of_templates = header_template_columns.iter().filter(is_further).map(ToString::to_string);
         further(&format!("message:{prefix}")).into_iter().chain(of_templates).collect::<BTreeSet<_>>()
     };
     OutboxOptions {

@@ -1,4 +1,7 @@
 //! Validates combinations of keys, and values that have their own syntax, such as URLs and templates.
+//!
+//! This runs after `resolve` has parsed each key on its own. Every function adds its errors (faults) to one list, so
+//! that the user sees all of them at once.
 
 mod bounds;
 mod filter_tree;
@@ -29,6 +32,7 @@ pub(crate) fn check(values: &Effective, faults: &mut Vec<Fault>) {
     let before = faults.len();
     postgres(values, faults);
     let mut invalid = values.faulty.iter().chain(&values.misspelt);
+    // Building the connection options would only repeat an error that is already reported.
     if faults.len() == before && !invalid.any(|path| path.starts_with("postgres.")) {
         faults.extend(libpq::connect(values).err());
     }
@@ -97,9 +101,12 @@ pub(crate) fn tables(effective: &Effective) -> Vec<(String, TableName)> {
 
 /// Checks that the database is fully specified, either as a URL or in separate keys.
 fn postgres(values: &Effective, faults: &mut Vec<Fault>) {
-    let of_libpq = |part: &str| values.entry(part).is_some_and(|entry| matches!(entry.origin, ValueOrigin::Libpq(_)));
+    let is_from_pg_variable =
+        |part: &str| values.entry(part).is_some_and(|entry| matches!(entry.origin, ValueOrigin::Libpq(_)));
     let parts: Vec<&str> = libpq::parts().filter(|part| values.is_set(part)).collect();
-    let conflicts = |part: &&&str| !of_libpq(part) && (**part != "postgres.user" || !libpq::replaces_user(values));
+    // A URL conflicts with the separate keys, except those from `PG*` variables and a user that overrides the URL's.
+    let conflicts =
+        |part: &&&str| !is_from_pg_variable(part) && (**part != "postgres.user" || !libpq::replaces_user(values));
     match (values.is_set("postgres.url"), parts.iter().find(conflicts)) {
         (true, Some(part)) => faults.push(values.conflict("postgres.url", part)),
         (true, None) => {}
@@ -193,6 +200,7 @@ fn outbox(values: &Effective, faults: &mut Vec<Fault>) {
             );
         }
     }
+    // With several sources of events, a column that one table lacks is no error.
     if tables.len() != 1 || messages.is_some() {
         return;
     }

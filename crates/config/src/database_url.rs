@@ -37,7 +37,7 @@ impl DatabaseUrl {
     ///
     /// The URL is for a database other than PostgreSQL.
     pub fn of_project(url: &str, has_user: bool) -> Result<Self, Fault> {
-        // The configuration adds the variables of libpq by itself.
+        // Supply a default only if the `PG*` variable is unset: the configuration applies those variables later.
         let default = |option: &str, others: &Conninfo| match option {
             "user" if exported("PGUSER").is_none() && !has_user => local_user(),
             "host" if exported("PGHOST").is_none() && others.get("hostaddr").is_none() => {

@@ -1,4 +1,7 @@
 //! Validates the webhook settings in `[deliver]` and `[[targets]]`, and builds the deliverer's options from them.
+//!
+//! The *deliverer* sends events as webhooks to *targets* (HTTP endpoints). A target is either configured in
+//! `[[targets]]`, or is a row of the table `waljet.target`. Rows are less trusted, so they get less network access.
 
 use std::collections::HashSet;
 use std::path::PathBuf;
@@ -81,6 +84,7 @@ pub(super) fn check(values: &Effective) -> Vec<Fault> {
     faults
 }
 
+/// Builds the deliverer's settings from validated values.
 pub(super) fn build(values: &Effective) -> Deliver {
     // `halt` is treated as `park` here, because it would let one customer stop deliveries to all others.
     let passes = values.is("dead_letter.order", "pass");
@@ -136,6 +140,7 @@ fn target(values: &Effective, number: usize) -> ConfiguredTarget {
     ConfiguredTarget { name: values.text(&path("name")), options, access: target_access(values, &path) }
 }
 
+/// Returns the network permissions of the targets that are rows of `waljet.target`.
 fn row_access(values: &Effective) -> NetworkAccess {
     NetworkAccess {
         allow_networks: networks(values, "deliver.allow_networks"),

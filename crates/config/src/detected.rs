@@ -58,6 +58,7 @@ pub fn read_back(text: &str) -> Result<Config, Vec<Fault>> {
     let mut given = file::read("the detected configuration", text).map_err(|fault| vec![fault])?;
     given.extend(environment::read(&std::env::vars_os().collect::<Vec<_>>()).0);
     given.retain(|given| MESSAGE_SECTIONS.iter().any(|section| given.path.starts_with(section)));
+    // Validation requires a database, so add a placeholder.
     let raw = RawValue::Text("postgres://nobody@nowhere.invalid/none".to_owned());
     given.push(GivenValue { path: "postgres.url".to_owned(), raw, origin: ValueOrigin::Database });
     let mut faults = Vec::new();

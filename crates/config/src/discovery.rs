@@ -1,4 +1,8 @@
 //! Finds the running `waljet dev` or `waljet serve` in the working directory whose settings a command should use.
+//!
+//! Such a process writes a settings file (see `running`). A command adopts those settings if it uses the same
+//! configuration file and the same database. `given` holds the command's own raw values, and `kept` says which rules of
+//! release 0.4.0 still choose the servers.
 
 use std::path::Path;
 
@@ -38,8 +42,10 @@ fn is_parent_process(process: &Settings) -> bool {
     exported(NATS_URL).is_some_and(|url| url == process.nats_url)
 }
 
+/// Returns whether the command's settings refer to the database of `process`.
 fn has_database(process: &Settings, given: &[GivenValue], kept: LegacyServerRules) -> bool {
     let has_key = |keys: &[&str], one: &GivenValue| keys.contains(&one.path.as_str());
+    // Origins above `Dev` are environment variables and flags.
     let is_own_variable =
         |one: &GivenValue| one.origin > ValueOrigin::Dev && (has_key(&SERVER_KEYS, one) || has_key(&PART_KEYS, one));
     let (has_own_variable, project_url) = (given.iter().any(is_own_variable), exported(DATABASE_URL));
@@ -51,6 +57,7 @@ fn has_database(process: &Settings, given: &[GivenValue], kept: LegacyServerRule
     // The application's URL may reach the same database through a pooler, or may be for another kind of database.
     let has_same_url = !has_own_variable && project_url.is_some() && project_url == process.database_url;
     let Some(named) = named else { return has_same_url };
+    // The command sees the same `PG*` variables that `waljet dev` ignored in favour of its `.env` file.
     let is_passed_over = !has_own_variable && project_url.is_none() && process.passed_over.as_ref() == Some(&named);
     named.fits(&of_process) || has_same_url && named.name == of_process.name || is_passed_over
 }
@@ -66,6 +73,7 @@ fn named_database(process: ProcessCommand, given: &[GivenValue], kept: LegacySer
     if kept.database { Some(address(given, kept)) } else { combine(given, kept, &mut Vec::new()).named_database() }
 }
 
+/// Returns the database that `process` uses.
 fn database_of(process: &Settings, given: &[GivenValue]) -> Address {
     process.database.clone().unwrap_or_else(|| {
         // Release 0.4.0 does not record its database, so derive it from its values, the file, or libpq's variables.

@@ -1,4 +1,5 @@
-//! `[dispatch]`: the settings of `waljet dispatch`.
+//! Builds the options of the dispatcher (`waljet dispatch`), which reads the stream and hands events to workers. They
+//! come from `[dispatch]`, and default to the relay's database, stream and subjects.
 
 use waljet_dispatch::DispatcherOptions;
 use waljet_relay::RelayOptions;
@@ -23,6 +24,7 @@ pub(crate) fn build(values: &Effective, relay: &RelayOptions) -> Dispatch {
     let names_databases = !databases.is_empty();
     let options = DispatcherOptions {
         databases: or_default(databases, &[relay.source.connect.direct()]),
+        // If the relay keeps a journal of published events, it tells the dispatcher whether a lost one will come back.
         journal: relay.why_no_refill().is_none().then(|| relay.source.connect.clone()),
         has_notes: relay.stream.notes,
         archive: waljet_relay::journal::archive(relay),

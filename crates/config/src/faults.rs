@@ -31,6 +31,7 @@ impl Effective {
         })
     }
 
+    /// Returns the error for two keys that exclude each other.
     pub(super) fn conflict(&self, one: &str, other: &str) -> Fault {
         halt(
             CONFIG_CONFLICT,
@@ -39,10 +40,12 @@ impl Effective {
         .hint("remove one of them")
     }
 
+    /// Returns the error for a key that conflicts with other settings, for the reason `what`.
     pub(super) fn conflict_because(&self, path: &str, what: &str) -> Fault {
         halt(CONFIG_CONFLICT, format!("{}: {what}", self.key_with_origin(path)))
     }
 
+    /// Returns an error if `path` is set but `other`, which it requires, is not.
     pub(super) fn needs(&self, path: &str, other: &str) -> Option<Fault> {
         let lacking = self.is_set(path) && !self.is_set(other) && !self.misspelt.contains(other);
         lacking.then(|| {

@@ -13,7 +13,7 @@ use super::resolve::{Effective, resolve};
 use super::servers::{self, LegacyServerRules};
 use super::{libpq, sanitize};
 
-/// Returns the effective value of each key.
+/// Returns the effective value of each key. `kept` says which rules of release 0.4.0 still choose the servers.
 pub(crate) fn combine(mut given: Vec<GivenValue>, kept: LegacyServerRules, faults: &mut Vec<Fault>) -> Effective {
     match servers::database(&given, kept) {
         Ok(url) => given.extend(url),

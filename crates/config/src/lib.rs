@@ -87,7 +87,8 @@ pub struct Inputs {
     pub settings: Option<Settings>,
     /// Which servers are chosen by the rules of release 0.4.0.
     pub kept: LegacyServerRules,
-    /// Set if the database belongs to a `waljet serve` whose built-in NATS server this command cannot reach.
+    /// The settings that `waljet serve` has stored in the database, if this command cannot reach its built-in NATS
+    /// server.
     pub stored: Option<StoredSettings>,
 }
 
@@ -177,7 +178,8 @@ pub fn load(inputs: &Inputs) -> Result<Config, Vec<Fault>> {
     Ok(config)
 }
 
-/// Reads the file and the environment. Returns one value for each key, and all faults that concern a single key.
+/// Reads the file, the environment, the flags, and the settings of a matching `waljet dev` or `waljet serve`. Returns
+/// one value for each key, and all faults that concern a single key.
 pub fn read(inputs: &Inputs) -> (Effective, Vec<Fault>) {
     let mut faults = Vec::new();
     let running = if inputs.settings.is_none() { Settings::running() } else { Vec::new() };

@@ -92,6 +92,7 @@ pub(super) fn fill(effective: &mut Effective, variables: &[(OsString, OsString)]
     let names_passfile = effective.is_set("postgres.passfile") || url.get("passfile").is_some();
     for LibpqOption { path, name, variable } in &OPTIONS {
         let given = variables.iter().find(|(found, value)| found == variable && !value.is_empty());
+        // A configured password file takes precedence over `PGPASSWORD`.
         let is_unset = !effective.is_set(path) && url.get(name).is_none() && (*name != "password" || !names_passfile);
         let (Some((_, value)), true, Some(key)) = (given, is_unset, Key::find(path)) else { continue };
         let mut text = as_option(name, &value.to_string_lossy()).to_owned();
@@ -128,12 +129,14 @@ fn as_option<'a>(name: &str, value: &'a str) -> &'a str {
 /// Applies the TLS requirements of `DATABASE_URL` if another setting points to the same server, so that TLS is not
 /// downgraded by accident. Only an explicit value in waljet's own settings can lower the requirements.
 pub(super) fn keep_tls_of_database_url(effective: &mut Effective) {
+    // `project` has the options of the application's `DATABASE_URL`, and `used` those that are in effect.
     let (Some(mut project), Ok(own_url), Ok(used)) = (of_database_url(), url(effective), options(effective)) else {
         return;
     };
     if Address::of(&project).servers != Address::of(&used).servers {
         return;
     }
+    // In libpq, `sslrootcert=system` implies `verify-full`.
     if project.get("sslrootcert") == Some("system") && used.get("sslrootcert") != Some("system") {
         project.set("sslmode", "verify-full");
     }
@@ -178,6 +181,7 @@ pub(crate) fn connect(effective: &Effective) -> Result<ConnectOptions, Fault> {
     let mut options = ConnectOptions::new(&conninfo).map_err(|fault| redact_url_error(effective, fault))?;
     options.password_file = effective.file("postgres.password");
     let has_fixed_password = effective.is_set("postgres.password") && options.password_file.is_none();
+    // Rereading the URL from its file would undo a password or a user that another key has set.
     options.conninfo_file =
         effective.renewable_file("postgres.url").filter(|_| !has_fixed_password && !replaces_user(effective));
     options.connect_timeout = effective.duration_if("postgres.connect_timeout").unwrap_or(options.connect_timeout);
@@ -221,6 +225,7 @@ fn with_variables(text: &str, variable: &dyn Fn(&str) -> Option<String>) -> Resu
     ConnectOptions::new(&conninfo).map_err(|fault| without_password(text, "the URL of the database", fault))
 }
 
+/// Fills in those of `options` that `conninfo` lacks, from libpq's environment variables.
 fn add_variables(conninfo: &mut Conninfo, options: &[LibpqOption], variable: &dyn Fn(&str) -> Option<String>) {
     let names_passfile = conninfo.get("passfile").is_some();
     for LibpqOption { name, variable: known, .. } in options {

@@ -1,4 +1,7 @@
 //! Picks and parses the effective value of each key. The precedence is: flag, environment, file, preset, default.
+//!
+//! The input is the list of *given* values, as each source wrote them. A *preset* is a known layout of the outbox
+//! table, which supplies column names. Errors (faults) are collected, so that the user sees all of them at once.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -95,7 +98,7 @@ impl Effective {
         self.entry(path).and_then(|entry| entry.value.as_ref())
     }
 
-    /// Returns the value of a key as plain text, secret or not.
+    /// Returns the value of a key as plain text, even if it is a secret. `None` if it was read from a secret file.
     pub(super) fn plain(&self, path: &str) -> Option<String> {
         let entry = self.entry(path)?;
         match entry.value.as_ref().filter(|_| entry.secret_file.is_none())? {
@@ -121,12 +124,13 @@ impl Effective {
 
     /// Returns whether the user has chosen a value for a key in waljet's own configuration, even an invalid one.
     pub fn is_given(&self, path: &str) -> bool {
+        // Origins above `Dev` are environment variables and flags.
         let is_chosen =
             |entry: &ResolvedKey| matches!(entry.origin, ValueOrigin::File { .. }) || entry.origin > ValueOrigin::Dev;
         self.faulty.contains(path) || self.entry(path).is_some_and(is_chosen)
     }
 
-    /// Returns whether a value was given for a key, even an invalid one.
+    /// Returns whether a key has a value from any source, including its default, or was given an invalid one.
     pub fn is_set(&self, path: &str) -> bool {
         self.faulty.contains(path) || self.value(path).is_some()
     }
@@ -249,6 +253,7 @@ fn choose(key: &Key, path: &str, given: &GivenByPath<'_>, read: ReadFile<'_>) ->
         let value = parse(key, &path, &top.raw, &origin)?;
         return Ok(Some(ResolvedKey { path, value: Some(value), origin, secret_file: None }));
     }
+    // The winner is the `_file` variant of the key, so read the value from that file.
     let Some(ConfigValue::Text(file)) = ConfigValue::parse(ValueKind::Path, &top.raw) else {
         let found = top.raw.shown(ValueKind::Path);
         return Err(halt(CONFIG_VALUE, format!("{} ({origin}): expected the path of a file, found {found}", top.path)));

@@ -128,6 +128,7 @@ impl Settings {
     }
 }
 
+/// Parses a settings file, unless its process has ended and so no longer holds the lock.
 fn read_if_locked(file: File) -> Option<Settings> {
     let is_locked = matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock));
     is_locked.then(|| serde_json::from_reader(io::BufReader::new(file)).ok())?

@@ -97,6 +97,8 @@ impl Effective {
 pub(crate) fn database(others: &[GivenValue], kept: LegacyServerRules) -> Result<Option<GivenValue>, Fault> {
     let is_given = |path: &str| others.iter().any(|given| given.path == path);
     let has_pghost = exported("PGHOST").is_some();
+    // `PGHOST` wins under the rules of release 0.4.0, or if a port or database name is set that a URL would conflict
+    // with.
     let is_hidden = has_pghost && (kept.database || PART_KEYS.into_iter().any(is_given));
     let Some(url) = exported(DATABASE_URL).filter(|_| !is_hidden && !SERVER_KEYS.into_iter().any(is_given)) else {
         return Ok(None);

@@ -43,7 +43,7 @@ const STORED: [&str; 24] = [
 /// The keys that list consumer databases. Their values contain passwords, so only the fact that they are set is stored.
 const WITHHELD: [&str; 2] = ["dispatch.databases", "consumers.databases"];
 
-/// **Stored data**: the settings of a process with the built-in NATS server, without its secrets.
+/// The settings of a process with the built-in NATS server, without its secrets. Their JSON is a stored format.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub struct StoredSettings {
@@ -102,6 +102,7 @@ impl StoredSettings {
     }
 }
 
+/// Returns the key at `path`, if its value may be stored in the database.
 fn stored_key(path: &str) -> Option<&'static Key> {
     let key = Key::find(path)?;
     let is_listed = STORED.contains(&key.path) || STORED.contains(&key.path.split('.').next()?);

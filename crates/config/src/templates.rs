@@ -1,4 +1,5 @@
-//! Parses and checks the templates for bodies and headers.
+//! Parses and checks the templates that build a message's body and headers from the columns of an outbox row:
+//! `outbox.body`, `headers.text` and `headers.json`.
 
 use waljet_event::headers::{AGGREGATE_ID, AGGREGATE_TYPE, CONTENT_TYPE, EVENT_TYPE, SCHEMA_VERSION, TENANT_ID};
 use waljet_fault::Fault;

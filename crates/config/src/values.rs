@@ -44,6 +44,7 @@ impl Effective {
         self.text_if(path).map(PathBuf::from)
     }
 
+    /// Returns a secret for the NATS client. If it comes from a file, the client rereads that file for each login.
     pub(super) fn secret(&self, path: &str) -> Option<Secret> {
         self.file(path).map(Secret::in_file).or_else(|| Some(self.loaded_secret(path)?.expose().into()))
     }
@@ -80,6 +81,7 @@ impl Effective {
         self.renewable_file(path).map(Token::InFile).or_else(|| self.loaded_secret(path).map(Token::Fixed))
     }
 
+    /// Returns when a header is filled from its column. The only text that such a key accepts is `"auto"`.
     pub(super) fn header(&self, path: &str) -> FromColumn {
         match self.value(path) {
             Some(ConfigValue::Bool(true)) => FromColumn::Always,

@@ -1,11 +1,12 @@
-//! The settings that do not work with `postgres.source = "poll"`.
+//! Rejects the settings that do not work with `postgres.source = "poll"`, in which the relay queries the outbox table
+//! instead of reading a replication slot.
 
 use waljet_fault::Fault;
 use waljet_pipeline::constant;
 
 use super::{Effective, order, tables};
 
-/// The columns that a poller needs, with their definitions.
+/// The columns that polling needs: the key in `outbox.columns`, a suggested column name, and its SQL definition.
 const COLUMNS: [(&str, &str, &str); 2] = [
     ("xid", "xid", "xid8 NOT NULL DEFAULT pg_current_xact_id()"),
     ("sequence", "seq", "bigint GENERATED ALWAYS AS IDENTITY"),

@@ -49,6 +49,7 @@ const PUBLIC_OPTIONS: [&str; 33] = [
 pub struct Printable {
     /// The text with [`HIDDEN`] instead of all that may be a secret.
     pub shown: String,
+    /// The texts that were replaced.
     hidden: Vec<String>,
     /// Whether a secret has started among the options. Nothing marks where it ends.
     in_secret: bool,
@@ -102,6 +103,7 @@ impl Printable {
                 this.shown = format!("{scheme}://");
                 this.address(Scheme::named(scheme.strip_prefix("jdbc:").unwrap_or(scheme)), rest);
             }
+            // A connection string of `key=value` pairs, unless it looks like a login with `=` in its password.
             _ if text.contains('=')
                 && (!text.contains('@') || first.is_some_and(|name| visibility(name) != OptionVisibility::Unknown)) =>
             {
@@ -290,6 +292,7 @@ pub(crate) fn has_ambiguous_comma(urls: &[String]) -> bool {
 /// Returns whether one of the URLs of a list was split at a comma of its password.
 pub fn has_split_url(urls: &[String]) -> bool {
     urls.chunk_by(|_, next| !has_scheme(next)).any(|urls| {
+        // The first item has a scheme but no `@`, and a later item looks like the end of its login.
         let is_rest = |url: &String| url.split_once('@').is_some_and(|(rest, _)| !rest.contains(':'));
         let begins = has_scheme(&urls[0]) && !urls[0].contains('@');
         let location = urls[0].split_once("://").map_or("", |(_, location)| location);
