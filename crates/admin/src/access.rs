@@ -114,6 +114,7 @@ pub(super) fn check_same_origin(headers: &HeaderMap) -> Result<(), Rejection> {
 }
 
 /// Checks the bearer token. The comparison takes constant time, so timing does not reveal a partly correct token.
+/// `key` is the name of the token's setting, for error messages.
 pub(super) fn check_token(headers: &HeaderMap, token: &Token, key: &str) -> Result<(), Rejection> {
     let rejection = |what: &str| Rejection::new(StatusCode::UNAUTHORIZED, halt(ADMIN_TOKEN, what));
     let given = headers.get(header::AUTHORIZATION).map(|value| value.as_bytes());

@@ -91,6 +91,7 @@ async fn list(State(process): ProcessState, head: Parts) -> Result<Response, Rej
     .await
 }
 
+/// Shows one dead letter, with its values.
 async fn show_dead_letter(
     State(process): ProcessState,
     Path(number): Path<String>,
@@ -123,6 +124,7 @@ async fn handle_action(
     })
 }
 
+/// Authorizes and validates the request, and runs `action` on the target or consumer that it names, or on the relay.
 async fn perform(
     process: &RunningProcess,
     action: &str,
@@ -163,6 +165,7 @@ async fn perform(
         pattern: pattern.as_deref(),
         patience: CONFIRMATION_TIMEOUT,
     });
+    // Pause and resume return from here. Only retry and discard go on to select dead letters.
     let decision = match (action, target, types) {
         ("pause", Some(name), _) => return respond_with_timeout(TargetOperations::new(config).pause(name)).await,
         ("resume", Some(name), _) => return respond_with_timeout(TargetOperations::new(config).resume(name)).await,
@@ -196,10 +199,12 @@ impl ActionRequest {
         Self { consumer, database, target, ..Self::default() }
     }
 
+    /// Returns the consumers of all databases, or only those of `database` if it is given.
     fn consumers(&self, config: &Config) -> Consumers {
         self.database.iter().fold(Consumers::new(config, None), |all, database| all.only(database))
     }
 
+    /// Opens the dead letters of the selected consumer or target, or else those of the relay.
     async fn dead_letters<'a>(&self, config: &'a Config) -> Result<DeadLetters<'a>, Failure> {
         let consumers = self.consumers(config);
         let owner = match (&self.consumer, &self.target) {

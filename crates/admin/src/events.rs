@@ -75,6 +75,7 @@ async fn waiting_timers(State(process): State<Arc<RunningProcess>>, head: Parts)
         .await
 }
 
+/// Rejects an invalid event type pattern.
 fn check_type(pattern: Option<&str>) -> Result<(), Rejection> {
     let Some(pattern) = pattern else { return Ok(()) };
     match check_pattern(pattern) {
@@ -83,6 +84,7 @@ fn check_type(pattern: Option<&str>) -> Result<(), Rejection> {
     }
 }
 
+/// Parses the query parameter `name` as a stream sequence, which must fit into a `bigint`.
 fn sequence(uri: &Uri, name: &str) -> Result<Option<u64>, Rejection> {
     let parse = |text: String| {
         let sequence = text.parse::<i64>().ok().and_then(|number| number.try_into().ok());
@@ -91,6 +93,7 @@ fn sequence(uri: &Uri, name: &str) -> Result<Option<u64>, Rejection> {
     parameter(uri, name).map(parse).transpose()
 }
 
+/// Runs a search once a permit is free. The wait counts against the timeout.
 async fn run_search<R: Serialize>(search: Operation<'_, R>) -> Result<Response, Rejection> {
     respond_with_timeout(async {
         // The semaphore is never closed, so acquiring it cannot fail.

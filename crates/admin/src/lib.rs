@@ -46,16 +46,16 @@ pub struct Admin {
 }
 
 impl Admin {
-    /// Starts the endpoint at the address configured for the `main` component. It also reports on the `others`. Returns
-    /// `None` if the endpoint is off.
+    /// Starts the endpoint at the address configured for the `main` component. It also reports on `others`, the other
+    /// components in this process. Returns `None` if the endpoint is off.
     ///
     /// # Errors
     ///
     /// The address is in use, or does not belong to this machine.
     pub fn start(config: &Arc<Config>, main: MainPart, others: CompanionHandles) -> Result<Option<Self>, Fault> {
-        let of_relay = config.admin_listen.clone().map(|address| Listen { address, is_default: false });
+        let relay_listen = config.admin_listen.clone().map(|address| Listen { address, is_default: false });
         let (key, listen) = match main {
-            MainPart::Relay(_) => ("admin.listen", &of_relay),
+            MainPart::Relay(_) => ("admin.listen", &relay_listen),
             MainPart::Dispatcher(_) => ("dispatch.listen", &config.dispatch.listen),
             MainPart::Deliverer(_) => ("deliver.listen", &config.deliver.listen),
         };
@@ -93,6 +93,7 @@ impl Admin {
         self.address
     }
 
+    /// Serves `listener` on a new thread. `listen` is the configured address, and `process` is called on that thread.
     fn serve(
         listener: TcpListener,
         listen: &str,
@@ -100,14 +101,14 @@ impl Admin {
     ) -> io::Result<Self> {
         let address = listener.local_addr()?;
         // On a loopback address, the `Host` header is checked against this name to prevent DNS rebinding.
-        let only_name =
+        let allowed_host =
             address.ip().is_loopback().then(|| listen.rsplit_once(':').map_or(listen, |(name, _)| name).into());
         listener.set_nonblocking(true)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let ((stop, stopped), (ending, ended)) = (oneshot::channel(), mpsc::sync_channel(0));
         let serving = async move {
             let listener = LimitedListener::new(tokio::net::TcpListener::from_std(listener)?, CONNECTION_TTL);
-            let router = routes::router(process(), only_name);
+            let router = routes::router(process(), allowed_host);
             let server = axum::serve(listener, router.into_make_service_with_connect_info::<Remote>());
             server.with_graceful_shutdown(async { drop(stopped.await) }).await
         };

@@ -137,6 +137,7 @@ pub(super) struct LimitedStream {
     /// The number of consecutive line breaks just received. It stays at 2, which marks the end of the headers.
     line_ends: u8,
     accepted: Instant,
+    /// The timer for the deadline that currently applies.
     end: Pin<Box<Sleep>>,
     /// A deadline set by [`Remote::keep_open`], which overrides all other deadlines.
     extended_deadline: Arc<OnceLock<Instant>>,
@@ -161,6 +162,7 @@ impl LimitedStream {
         }
     }
 
+    /// Moves the timer if the connection was evicted or extended, and returns whether the deadline has passed.
     fn is_expired(&mut self, cx: &mut Context<'_>) -> bool {
         self.eviction.take_if(|eviction| Pin::new(eviction).poll(cx).is_ready());
         let eviction_deadline =

@@ -23,9 +23,9 @@ const STOPPED_TOO: &str = "stopped=ok";
 const TEXT: &str = "text/plain; charset=utf-8";
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4";
 
-/// Routes all paths. With a name, the header `Host` must have that name or a loopback name, except for `/livez`.
-pub(crate) fn router(process: RunningProcess, only_name: Option<Arc<str>>) -> Router {
-    let of_targets = process.deliverer().map(|deliverer| targets::routes(&process.config, deliverer));
+/// Routes all paths. With `allowed_host`, the `Host` header must be that name or a loopback name, except for `/livez`.
+pub(crate) fn router(process: RunningProcess, allowed_host: Option<Arc<str>>) -> Router {
+    let target_routes = process.deliverer().map(|deliverer| targets::routes(&process.config, deliverer));
     let invocation = process.config.relay.invocation.clone();
     Router::new()
         .route("/readyz", get(readyz))
@@ -35,8 +35,8 @@ pub(crate) fn router(process: RunningProcess, only_name: Option<Arc<str>>) -> Ro
         .merge(page::routes())
         .merge(actions::routes())
         .merge(events::routes())
-        .merge(of_targets.unwrap_or_default())
-        .layer(middleware::from_fn_with_state(only_name, access::require_known_host))
+        .merge(target_routes.unwrap_or_default())
+        .layer(middleware::from_fn_with_state(allowed_host, access::require_known_host))
         .route("/livez", get(livez))
         .layer(middleware::from_fn_with_state(invocation, print_hints))
         .layer(middleware::map_response(add_security_headers))

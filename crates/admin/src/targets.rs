@@ -42,6 +42,7 @@ const MAX_CONCURRENT_READS: usize = 12;
 /// connections must stay free for health probes.
 const MAX_CONCURRENT_ACTIONS: usize = 40;
 
+/// The state that all `/targets` requests share.
 struct Routes {
     config: Arc<Config>,
     deliverer: DelivererHandle,
@@ -58,6 +59,7 @@ pub(crate) fn routes<S>(config: &Arc<Config>, deliverer: &DelivererHandle) -> Ro
         .with_state(Arc::new(routes))
 }
 
+/// Handles one request: checks the token, parses the request, waits for a permit, and runs it with a timeout.
 async fn serve(
     State(routes): State<Arc<Routes>>,
     ConnectInfo(remote): ConnectInfo<Remote>,
@@ -115,6 +117,7 @@ impl Routes {
     }
 }
 
+/// Converts an operation's result to a JSON response, or its first fault to an error status.
 fn respond(result: Result<OperationOutcome<impl Serialize>, Failure>) -> Result<Response, Rejection> {
     let fault = match result {
         Ok(outcome) => return Ok(http_response(StatusCode::OK, JSON, json_text(&outcome.report))),

@@ -45,6 +45,7 @@ impl RequestLimiter {
 
     /// Waits for a permit. Returns `None` if the customer's queue is full or the wait times out.
     pub(super) async fn acquire(&self, customer: Customer) -> Option<RequestPermit<'_>> {
+        // The reference count is the number of this customer's running and waiting requests.
         let own =
             Some(self.customer_semaphore(customer)).filter(|own| Arc::strong_count(own) <= MAX_QUEUED_PER_CUSTOMER)?;
         let both = async {
@@ -56,6 +57,7 @@ impl RequestLimiter {
         timeout(PERMIT_TIMEOUT, both).await.ok()?
     }
 
+    /// Returns the customer's semaphore, creating it if needed, and forgets those that no request uses.
     fn customer_semaphore(&self, customer: Customer) -> Arc<Semaphore> {
         let mut all = self.by_customer.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|_, own| own.strong_count() > 0);

@@ -26,6 +26,7 @@ const ROUTES: [(&str, Method); 7] = [
     ("discard", Method::POST),
 ];
 
+/// A parsed request about the webhook target `name`.
 #[derive(Debug)]
 pub(super) struct TargetRequest {
     pub(super) name: String,
@@ -34,6 +35,7 @@ pub(super) struct TargetRequest {
     pub(super) verb: Verb,
 }
 
+/// The operation that a request asks for.
 #[derive(Debug)]
 pub(super) enum Verb {
     State,
