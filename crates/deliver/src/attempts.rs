@@ -1,5 +1,6 @@
-//! The log of delivery attempts, kept in its own JetStream stream. Nothing waits for the log, and losing it affects no
-//! delivery. With the built-in NATS server, [the database](TargetStore::attempts) stores the attempts instead.
+//! The log of delivery attempts (requests to *targets*, the webhook endpoints), kept in its own JetStream stream.
+//! Nothing waits for the log, and losing it affects no delivery. With the built-in NATS server,
+//! [the database](TargetStore::attempts) stores the attempts instead.
 //!
 //! A message is a JSON array of one target's attempts, because one message per attempt would cost as much as the
 //! request. NATS keeps 100 messages per subject. To retain 1,000 attempts for both quiet and busy targets, a target's
@@ -45,15 +46,15 @@ pub const KEPT_ATTEMPTS: usize = 1000;
 pub const ATTEMPTS_AGE: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The first token of the stream's subjects.
 pub const ATTEMPTS_PREFIX: &str = "_WALJET_ATTEMPTS";
-const MESSAGES_OF_A_SUBJECT: i64 = 100;
+const MESSAGES_PER_SUBJECT: i64 = 100;
 const GROUP_SIZE: usize = 11;
 /// The typical size in bytes of an attempt's JSON, without a response body.
 const USUAL_JSON: usize = 224;
 /// The stream's initial `max_bytes`. It is doubled before the attempts of one target would displace those of another.
 const INITIAL_STREAM_BYTES: i64 = 256 << 20;
 const MAX_STREAM_BYTES: i64 = 4 << 30;
-/// The stream's `max_bytes` if it holds only save markers. NATS reserves that space, which a temporary directory may
-/// not have.
+/// The stream's `max_bytes` if it holds only save markers (the deliverer's notes of how far it has saved). NATS
+/// reserves that space, which a temporary directory may not have.
 const MARKS_BYTES: i64 = 256 << 10;
 /// With this many bytes buffered, attempts are published early. With four times as many, a new attempt replaces an old
 /// one.
@@ -133,7 +134,8 @@ impl Unpublished {
 pub struct AttemptLog {
     context: Context,
     installation: String,
-    first_bytes: i64,
+    /// The `max_bytes` with which the stream is created.
+    initial_max_bytes: i64,
     /// For each target, the offset of its next attempt within the current group.
     offsets: HashMap<TargetId, usize>,
 }
@@ -143,14 +145,14 @@ impl AttemptLog {
         Self {
             context: source.context.clone(),
             installation: installation.to_owned(),
-            first_bytes: INITIAL_STREAM_BYTES,
+            initial_max_bytes: INITIAL_STREAM_BYTES,
             offsets: HashMap::new(),
         }
     }
 
     /// Makes the log create only a small stream for save markers, because the attempts go to the database.
     pub(crate) fn only_for_marks(self) -> Self {
-        Self { first_bytes: MARKS_BYTES, ..self }
+        Self { initial_max_bytes: MARKS_BYTES, ..self }
     }
 
     /// Reads the last attempts of a target, the oldest one first.
@@ -180,14 +182,14 @@ impl AttemptLog {
         let config = Config {
             name: ATTEMPTS_STREAM.to_owned(),
             subjects: vec![format!("{ATTEMPTS_PREFIX}.>")],
-            max_messages_per_subject: MESSAGES_OF_A_SUBJECT,
+            max_messages_per_subject: MESSAGES_PER_SUBJECT,
             max_age: ATTEMPTS_AGE,
-            max_bytes: self.first_bytes,
+            max_bytes: self.initial_max_bytes,
             ..Config::default()
         };
         let stream = self.context.get_or_create_stream(config).await.map_err(|error| failed("create").cause(error))?;
         let (config, used) = (&stream.cached_info().config, stream.cached_info().state.bytes.cast_signed());
-        // Any other limit was set by an operator, and is left alone.
+        // Only a power of two in this range can come from the doubling. Any other limit is an operator's, and stays.
         let is_ours =
             (INITIAL_STREAM_BYTES..MAX_STREAM_BYTES).contains(&config.max_bytes) && config.max_bytes.count_ones() == 1;
         if is_ours && used > config.max_bytes / 2 {
@@ -197,6 +199,7 @@ impl AttemptLog {
         Ok(())
     }
 
+    /// Publishes the attempts without waiting for acknowledgements. Errors are ignored.
     pub(crate) async fn publish(&mut self, attempts: Unpublished) {
         let client = self.context.client();
         for (target, attempts) in attempts.by_target {
@@ -226,7 +229,7 @@ fn messages(offset: &mut usize, count: usize) -> Vec<(usize, Range<usize>)> {
 /// Reads the messages of a subject with their sequences. The loop is bounded even if new messages keep arriving.
 async fn read(stream: &Stream, subject: String) -> Result<Vec<(u64, bytes::Bytes)>, Fault> {
     let (mut messages, mut next) = (Vec::new(), 1);
-    while next <= stream.cached_info().state.last_sequence || messages.len() < MESSAGES_OF_A_SUBJECT as usize {
+    while next <= stream.cached_info().state.last_sequence || messages.len() < MESSAGES_PER_SUBJECT as usize {
         let message = match stream.get_first_raw_message_by_subject(&subject, next).await {
             Ok(message) => message,
             Err(error) if error.kind() == RawMessageErrorKind::NoMessageFound => break,
@@ -272,7 +275,7 @@ mod tests {
                 }
                 count += new;
             }
-            let kept = subjects.iter().flat_map(|all| all.iter().rev().take(MESSAGES_OF_A_SUBJECT as usize));
+            let kept = subjects.iter().flat_map(|all| all.iter().rev().take(MESSAGES_PER_SUBJECT as usize));
             let last = kept.cloned().flatten().filter(|number| *number >= count - KEPT_ATTEMPTS);
             assert_eq!(last.count(), KEPT_ATTEMPTS, "seed {seed}");
         }

@@ -1,5 +1,5 @@
-//! The credentials that a customer supplies: headers for the endpoint, and a signing secret imported from another
-//! sender.
+//! The credentials that a customer supplies for a target (a webhook endpoint): custom headers, and a signing secret
+//! imported from another sender. Without an imported secret, the secret is derived from the master key.
 //!
 //! They are stored in the target's row, encrypted with the master key and bound to the target's id. So someone who can
 //! write the table can neither read them nor move them to another target.
@@ -74,10 +74,10 @@ pub struct CredentialStatus {
     pub outdated: bool,
 }
 
-/// The new values of a target's row.
+/// The new values of the `credentials` and `secret_version` columns of a target's row.
 #[derive(Debug)]
 pub(crate) struct SealedCredentials {
-    /// `None` if there are none.
+    /// The encrypted credentials; `None` if there are none.
     pub(crate) text: Option<String>,
     pub(crate) secret_version: i32,
 }
@@ -96,6 +96,7 @@ pub(crate) struct Credentials {
 impl Credentials {
     /// Decrypts the credentials in a row. Returns `None` if they belong to another target or master key.
     pub(crate) fn of(row: &TargetRow, key: &MasterKey) -> Option<Self> {
+        // A target from the configuration file (`configured`) has no stored credentials.
         let Some(sealed) = row.credentials.as_deref().filter(|_| !row.configured) else { return Some(Self::default()) };
         serde_json::from_slice(&key.open(row.id, sealed)?).ok()
     }
@@ -103,7 +104,7 @@ impl Credentials {
     /// Returns the credentials to which a change is applied. Credentials that cannot be decrypted are replaced, unless
     /// they may contain an imported secret and the change has none: the receiver would reject the derived secret.
     pub(crate) fn to_change(row: &TargetRow, key: &MasterKey, new: &NewCredentials) -> Result<Self, Fault> {
-        // An import changes the version of the secret.
+        // An import changes the version of the secret, so a row without a previous version has no imported secret.
         let loses_no_secret = new.secret.is_some() || row.previous_version.is_none();
         Self::of(row, key).or_else(|| loses_no_secret.then(Self::default)).ok_or_else(|| {
             let what = format!(
@@ -127,10 +128,12 @@ impl Credentials {
         self.headers.iter().map(|(name, value)| header(name, value).ok()).collect()
     }
 
+    /// Returns the imported secret of this version. Imported secrets apply only to HMAC signatures.
     fn imported(&self, row: &TargetRow, version: i32) -> Option<&[u8]> {
         self.secrets.get(&version).filter(|_| row.options.signature == Signature::Hmac).map(Vec::as_slice)
     }
 
+    /// Returns the signer for a version of the secret: the imported one if there is one, or else the derived one.
     pub(crate) fn signer(&self, row: &TargetRow, key: &MasterKey, version: i32) -> Signer {
         match self.imported(row, version) {
             Some(secret) => Signer::new(Signature::Hmac, secret),
@@ -193,10 +196,12 @@ fn secret_text(secret: &[u8]) -> String {
     format!("whsec_{}", BASE64_STANDARD.encode(secret))
 }
 
+/// Returns the scheme, host and port of the target's URL.
 fn origin(row: &TargetRow) -> Option<String> {
     Some(Url::parse(without_blanks(row.options.url.as_deref()?)).ok()?.origin().ascii_serialization())
 }
 
+/// Decodes and validates a secret that is to be imported.
 fn secret(text: &str, signature: Signature) -> Result<Vec<u8>, &'static str> {
     if signature != Signature::Hmac {
         return Err("expected signature = 'hmac' in the target's row, because only an HMAC secret can be imported");
@@ -227,6 +232,7 @@ fn check_headers(headers: &BTreeMap<String, String>) -> Result<(), String> {
     Ok(())
 }
 
+/// Validates one custom header, and marks its value as sensitive.
 fn header(name: &str, value: &str) -> Result<(HeaderName, HeaderValue), &'static str> {
     let name = check_header(name)?;
     if OPERATORS_HEADERS.contains(&name.as_str()) || name.as_str().starts_with("waljet-") {

@@ -1,4 +1,4 @@
-//! Builds, signs and sends the requests to one target, and describes each result as an attempt.
+//! Builds, signs and sends the requests to one target (a webhook endpoint), and describes each result as an `Attempt`.
 
 use std::fmt;
 use std::sync::Arc;
@@ -37,6 +37,7 @@ pub struct Endpoint {
     /// Kept only to redact them from responses.
     imported_secrets: Box<[String]>,
     signer: Signer,
+    /// The signer from before the last rotation of the secret, and until when it also signs.
     previous: Option<Box<(Signer, Time)>>,
     has_warned_of_clock: AtomicBool,
 }
@@ -83,6 +84,7 @@ impl Endpoint {
         self.send(&message, AttemptParams { number: 1, traceparent: None, is_test: true }).await.0
     }
 
+    /// Sends one request. Returns the entry for the log of attempts, and the failure unless the event was accepted.
     pub(crate) async fn send(
         &self,
         message: &WebhookMessage,
@@ -148,6 +150,7 @@ impl Endpoint {
         self.client.request(uri, replaced(always.into_iter().chain(message.headers(traceparent)), custom), body)
     }
 
+    /// Returns the start of a response body, with the URL's path, custom header values and imported secrets masked.
     fn without_secrets(&self, body: &[u8]) -> Option<Box<str>> {
         let path = self.address.iter().filter_map(Uri::path_and_query).map(|path| path.as_str().as_bytes());
         let values = self.headers.iter().chain([&self.client.headers]).flat_map(HeaderMap::values);

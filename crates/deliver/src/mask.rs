@@ -11,6 +11,7 @@ const SHORTEST_PART: usize = 6;
 pub(crate) const BODY_PREFIX_BYTES: usize = KEPT + RUN;
 
 /// Returns the beginning of a body as text, with secrets replaced by `***`.
+/// It marks each byte that belongs to a secret, and then replaces each marked span.
 pub(crate) fn masked<'a>(body: &[u8], secrets: impl Iterator<Item = &'a [u8]>) -> Box<str> {
     let mut is_secret = vec![false; body.len()];
     let mut runs = Vec::new();
@@ -42,6 +43,7 @@ pub(crate) fn masked<'a>(body: &[u8], secrets: impl Iterator<Item = &'a [u8]>) -
     text.into()
 }
 
+/// Packs a run of 8 bytes into an integer, so that runs are cheap to sort and compare.
 fn number(run: &[u8]) -> Option<u64> {
     run.try_into().ok().map(u64::from_ne_bytes)
 }

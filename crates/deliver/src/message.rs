@@ -1,5 +1,5 @@
-//! The body and headers of a webhook that come from its event. They are built once for all targets, so the bytes that
-//! are signed are the bytes that are sent.
+//! The body and headers of a webhook that come from its event. They are built once for all targets (endpoints), so the
+//! bytes that are signed are the bytes that are sent.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -48,9 +48,11 @@ pub(crate) struct WebhookMessage {
     aggregate_id: Option<HeaderValue>,
     tenant_id: Option<HeaderValue>,
     schema_version: Option<HeaderValue>,
+    /// The JSON body with type, timestamp and payload. `payload` is the body of a target that wants it raw.
     envelope: Bytes,
     payload: Bytes,
     payload_type: HeaderValue,
+    /// The gauge that counts this message, and the size to subtract when the message is dropped.
     memory: (MemoryGauge, usize),
 }
 
@@ -68,10 +70,11 @@ impl WebhookMessage {
         let header = |name| HeaderValue::from_str(&event.header(name)?).ok();
         let (traceparent, tracestate) = (header("traceparent"), header("tracestate"));
         let payload_type = header(headers::CONTENT_TYPE).unwrap_or(HeaderValue::from_static(found_type));
-        let of_headers: usize =
+        let header_bytes: usize =
             traceparent.iter().chain(&tracestate).chain([&payload_type]).map(HeaderValue::len).sum();
-        let of_body = envelope.len() + if found_type == JSON { 0 } else { payload.len() };
-        let size = OVERHEAD + id.len() + of_headers + of_body;
+        // A JSON payload is a slice of the envelope, and needs no memory of its own.
+        let body_bytes = envelope.len() + if found_type == JSON { 0 } else { payload.len() };
+        let size = OVERHEAD + id.len() + header_bytes + body_bytes;
         memory.0.fetch_add(size, Ordering::Relaxed);
         Self {
             summary: Arc::new(Summary {

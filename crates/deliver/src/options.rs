@@ -1,4 +1,4 @@
-//! The settings of the deliverer, and of each target.
+//! The settings of the deliverer (the webhook sender), and of each target (a webhook endpoint).
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -40,9 +40,9 @@ pub struct DelivererOptions {
 }
 
 impl DelivererOptions {
-    /// Returns how long a paused target may hold back the cleanup before its events are copied to the database. The
-    /// cleanup needs a recent checkpoint that all readers have passed, so the copying cannot wait until the events
-    /// expire.
+    /// Returns how long a paused target may hold back the relay's cleanup of old events, before the target's events are
+    /// copied to the database. The cleanup needs a recent checkpoint that all readers have passed, so the copying
+    /// cannot wait until the events expire.
     pub(crate) fn copy_after(&self) -> Option<Duration> {
         self.keep_events.map(|keep| (keep / 2).min(Duration::from_secs(3600)))
     }

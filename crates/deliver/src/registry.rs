@@ -1,5 +1,5 @@
-//! The in-memory registry of targets, built from their rows and the configuration. It routes each event to the targets
-//! that subscribe to it.
+//! The in-memory registry of targets (webhook endpoints), built from their rows and the configuration. It routes each
+//! event to the targets that subscribe to it.
 
 mod audience;
 mod filter;
@@ -36,29 +36,36 @@ pub struct PreparedSettings {
     /// The settings.
     pub options: DelivererOptions,
     key: MasterKey,
-    of_rows: Arc<Client>,
-    of_configured: HashMap<String, Arc<Client>>,
+    /// The HTTP client that all targets from the `waljet.target` table share.
+    table_client: Arc<Client>,
+    /// The HTTP client of each target from `[[targets]]` (a `configured` target), by name.
+    configured_clients: HashMap<String, Arc<Client>>,
 }
 
 impl PreparedSettings {
     /// Reads the files.
     pub fn new(options: DelivererOptions) -> Result<Self, Fault> {
         let key = MasterKey::of(options.master_key.as_ref())?;
-        let (mut of_configured, mut tls) = (HashMap::new(), TlsCache::default());
+        let (mut configured_clients, mut tls) = (HashMap::new(), TlsCache::default());
         for target in &options.targets {
             let named =
                 |fault: Fault| Fault { message: format!("target {:?}: {}", target.name, fault.message), ..fault };
             let client = Client::sharing(&target.access, Resolver::SYSTEM, &mut tls).map_err(named)?;
-            of_configured.insert(target.name.clone(), Arc::new(client));
+            configured_clients.insert(target.name.clone(), Arc::new(client));
         }
-        Ok(Self { key, of_rows: Arc::new(Client::new(&options.access, Resolver::SYSTEM)?), of_configured, options })
+        Ok(Self {
+            key,
+            table_client: Arc::new(Client::new(&options.access, Resolver::SYSTEM)?),
+            configured_clients,
+            options,
+        })
     }
 
     /// Prepares the requests to a target. The headers and networks of the configuration are only used with the URL of
     /// the configuration.
     #[must_use]
     pub fn endpoint(&self, row: TargetRow) -> Endpoint {
-        let client = self.of_configured.get(&row.name).filter(|_| row.configured).unwrap_or(&self.of_rows);
+        let client = self.configured_clients.get(&row.name).filter(|_| row.configured).unwrap_or(&self.table_client);
         Endpoint::new(row.with(&self.options), &self.key, client.clone())
     }
 
@@ -102,10 +109,11 @@ impl PreparedSettings {
         self.key.fingerprint()
     }
 
+    /// Derives a target's scheduling settings. The caps on concurrency and rate apply only to targets from the table.
     fn policy(&self, TargetRow { name, options, configured, paused, .. }: &TargetRow) -> Policy {
         let (max_concurrency, max_rate) =
             if *configured { (u32::MAX, None) } else { (self.options.max_concurrency, self.options.max_rate) };
-        let client = self.of_configured.get(name).filter(|_| *configured).unwrap_or(&self.of_rows);
+        let client = self.configured_clients.get(name).filter(|_| *configured).unwrap_or(&self.table_client);
         // Omit the versions if there are none, so that the stored digests stay valid.
         let mut conditions = vec![json!(options.events), json!(options.tenant_id), json!(self.options.replays)];
         conditions.extend(options.schema_versions.iter().map(|versions| json!(versions)));
@@ -126,21 +134,23 @@ impl PreparedSettings {
     }
 }
 
+/// All targets, indexed by id and by tenant.
 #[derive(Debug)]
 pub(crate) struct Registry {
     pub(crate) prepared: Arc<PreparedSettings>,
     by_id: HashMap<TargetId, Arc<Endpoint>>,
     by_tenant: HashMap<String, Audience>,
     of_all_tenants: Audience,
+    /// The size of the audiences' caches, which are cleared when it exceeds `REMEMBERED_BYTES`.
     remembered_bytes: usize,
     /// Whether it was logged that a replay is ignored.
-    has_ignored: bool,
+    has_logged_replay: bool,
 }
 
 impl Registry {
     pub(crate) fn new(prepared: Arc<PreparedSettings>) -> Self {
         let (by_id, by_tenant, of_all_tenants) = Default::default();
-        Self { prepared, by_id, by_tenant, of_all_tenants, remembered_bytes: 0, has_ignored: false }
+        Self { prepared, by_id, by_tenant, of_all_tenants, remembered_bytes: 0, has_logged_replay: false }
     }
 
     pub(crate) fn get(&self, id: TargetId) -> Option<&Arc<Endpoint>> {
@@ -151,7 +161,7 @@ impl Registry {
         self.by_id.values().map(|endpoint| &endpoint.row)
     }
 
-    /// Adds or replaces a target.
+    /// Adds or replaces a target, and returns its scheduling settings.
     pub(crate) fn set(&mut self, row: TargetRow) -> Policy {
         self.remove(row.id);
         let endpoint = Arc::new(self.prepared.endpoint(row));
@@ -181,7 +191,7 @@ impl Registry {
         if let Some(run) =
             replay.as_deref().filter(|run| !self.prepared.options.replays.iter().any(|accepted| accepted == run))
         {
-            if !std::mem::replace(&mut self.has_ignored, true) {
+            if !std::mem::replace(&mut self.has_logged_replay, true) {
                 let hint = hint!(
                     "to deliver them, add the run to deliver.replays, and then use {}",
                     command("targets resend")
@@ -190,6 +200,7 @@ impl Registry {
             }
             return Vec::new();
         }
+        // Marker messages from the relay are never delivered.
         if event.header(headers::MARKER_REASON).is_some() {
             return Vec::new();
         }

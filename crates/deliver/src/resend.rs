@@ -1,4 +1,4 @@
-//! Finds one event by its id, so that a target gets it again.
+//! Finds one event by its id, so that a target (a webhook endpoint) gets it again.
 //!
 //! The stream has no index of ids. So the target's unfinished events and its last attempts are checked first, and then
 //! the stream is scanned backwards for a limited time.
@@ -59,6 +59,7 @@ impl EventResend<'_> {
             Some(found) => found,
             None => search.search_on_own_thread(connect).await?,
         };
+        // A dead letter is retried. Any other event is queued for a resend.
         if targets.decide_dead(self.target, Some(self.event_id), (Decision::Retry, self.entry)).await? == 0 {
             targets.resend_one(self.target, &found).await?;
         }

@@ -1,5 +1,5 @@
-//! The scheduling logic of the deliverer: which event is sent to which target, and when. It consists of state machines
-//! without I/O and without a clock (sans-I/O).
+//! The scheduling logic of the deliverer: which event is sent to which target (webhook endpoint), and when. It consists
+//! of state machines without I/O and without a clock (sans-I/O).
 //!
 //! ```text
 //! stream ── on_page, on_scan_page ──► backlog ──► lanes ── start ──► request ── result ──► circuit breaker, lanes

@@ -1,5 +1,8 @@
-//! The deliverer's main loop: it stands by until it gets the lease, and then delivers until it is stopped or loses the
-//! lease.
+//! The main loop of the deliverer (the webhook sender): it stands by until it gets the lease, and then delivers as the
+//! *owner* until it is stopped or loses the lease.
+//!
+//! Each takeover first checks for a *gap*: the stream has lost unread events, or the database was restored. The saved
+//! *head* is the last stream position read, and the *journal* is the relay's index of published events in PostgreSQL.
 
 mod attempt_lines;
 mod attempt_table;
@@ -95,7 +98,7 @@ impl Deliverer {
             let begun = tokio::select! {
                 biased;
                 _ = stop.wait_for(|stop| *stop) => return Ok(()),
-                begun = Box::pin(self.begin(&database, &mut takeover)) => begun,
+                begun = Box::pin(self.take_over_lease(&database, &mut takeover)) => begun,
             };
             takeover.has_started |= begun.is_ok();
             let state = match begun {
@@ -122,7 +125,7 @@ impl Deliverer {
                 Ok(None) => DelivererState::Standby,
                 Err(fault) => self.wait_or_fail(fault, &takeover)?,
             };
-            self.watch_standby(&state, &mut takeover);
+            self.expire_accept_gap(&state, &mut takeover);
             if state.is_news_after(logged.as_ref()) {
                 state.log();
             }
@@ -144,7 +147,7 @@ impl Deliverer {
 
     /// Ends the effect of `--accept-gap` once another process keeps the lease. Otherwise, a standby would accept a gap
     /// weeks later, of which the operator knew nothing.
-    fn watch_standby(&mut self, state: &DelivererState, takeover: &mut TakeoverState) {
+    fn expire_accept_gap(&mut self, state: &DelivererState, takeover: &mut TakeoverState) {
         takeover.standby_since =
             (*state == DelivererState::Standby).then(|| takeover.standby_since.unwrap_or_else(Instant::now));
         if self.on_gap == OnGap::Accept && takeover.standby_since.is_some_and(|since| since.elapsed() > 2 * LEASE) {
@@ -153,8 +156,9 @@ impl Deliverer {
         }
     }
 
-    /// Takes over, unless another process delivers.
-    async fn begin(
+    /// Takes the lease, checks for a restore and for gaps, and loads the saved state. Returns `None` if another process
+    /// has the lease.
+    async fn take_over_lease(
         &mut self,
         database: &WebhookDatabase,
         takeover: &mut TakeoverState,
@@ -169,6 +173,7 @@ impl Deliverer {
             let (mut marks, saved) = (SaveMarkerStore::new(&self.source, &lease), lease.progress());
             let mark = marks.take_over(saved).await;
             let is_repaired = mark.is_some_and(|mark| mark.repaired_to.is_some());
+            // A restore that an earlier try has found still counts, unless it was repaired or an owner has saved since.
             let known = takeover.restore.filter(|(_, then)| *then == saved && !is_repaired).map(|(restore, _)| restore);
             let found = Restore::find(mark, &lease, &stream, database).await?.or(known);
             takeover.restore = found.filter(|found| matches!(found, Restore::Event(_))).map(|lost| (lost, saved));
@@ -183,6 +188,7 @@ impl Deliverer {
         };
         let session = session.await;
         if session.is_ok() {
+            // `--accept-gap` applies to one takeover only.
             self.on_gap = OnGap::Stop;
             takeover.short_since = None;
             info!(owner = self.owner, sequence = lease.head().sequence, "delivering");

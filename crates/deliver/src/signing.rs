@@ -1,4 +1,4 @@
-//! Signatures as Standard Webhooks defines them, and the secrets for them.
+//! Signatures as Standard Webhooks defines them, and the secret of each target (webhook endpoint).
 //!
 //! ```text
 //! secret    = HMAC-SHA256(master key, "hmac" or "ed25519" + ":" + version + ":" + name of the target)

@@ -1,4 +1,5 @@
-//! Reads the stream: one main reader for all targets that keep up, and catch-up scans for the targets that are behind.
+//! Reads the stream page by page: one main reader for all targets (webhook endpoints) that keep up, and catch-up scans
+//! for the targets that are behind. A reader fails with a `Gap` if events may be missing from the stream.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,7 +53,7 @@ impl EventSource {
         }
     }
 
-    /// Lets readers ask the relay's journal why a sequence has no message.
+    /// Lets readers ask the relay's journal (its index of published events) why a sequence has no message.
     #[must_use]
     pub fn with_journal(self, journal: Option<Arc<dyn waljet_stream::Journal>>) -> Self {
         Self { requests: self.requests.with_journal(journal), ..self }
@@ -98,6 +99,7 @@ impl EventSource {
             |error| Fault::new(STREAM, format!("could not read the limits of stream {:?}", self.stream)).cause(error);
         let stream = self.context.get_stream(&self.stream).await.map_err(failed)?;
         let jetstream::stream::Info { config, state, .. } = stream.cached_info();
+        // Nearly full means 90 % of a limit. A limit that is not positive is no limit.
         let is_near = |used: u64, limit: i64| limit > 0 && used >= limit.unsigned_abs() / 10 * 9;
         let is_full = is_near(state.bytes, config.max_bytes) || is_near(state.messages, config.max_messages);
         let removes_old = is_full && config.discard == jetstream::stream::DiscardPolicy::Old;
@@ -105,6 +107,7 @@ impl EventSource {
         Ok(oldest.or(Some(config.max_age).filter(|age| !age.is_zero())))
     }
 
+    /// Describes a gap as a fault that an operator has to accept.
     pub(crate) fn gap_fault(&self, gap: Gap) -> Fault {
         let what = match gap {
             Gap::Recreated => "was deleted, or is not the one that the deliverer has read".to_owned(),
@@ -166,6 +169,8 @@ struct Scan {
 impl Scans {
     /// Returns the page on which the message after a sequence is.
     pub(crate) async fn page(&mut self, stream: &Stream, after: u64) -> Result<Arc<Page>, Gap> {
+        // Reuse the closest open scan that is at or shortly before `after`. Otherwise open one, and close the least
+        // recently used scans beyond the limit.
         let near = self
             .0
             .iter()

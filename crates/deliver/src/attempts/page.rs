@@ -35,6 +35,7 @@ impl AttemptQuery {
                 && self.event.as_deref().is_none_or(|id| attempt.is_of(id))
         });
         let attempts: Vec<_> = wanted.by_ref().take(self.limit).collect();
+        // There is a next page only if another attempt matches.
         AttemptPage { cursor: wanted.next().and(attempts.last()).map(Cursor::of), attempts }
     }
 }

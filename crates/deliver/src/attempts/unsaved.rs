@@ -1,5 +1,5 @@
-//! A bounded buffer of the attempts that wait to be written to the database. Memory and write cost are limited under
-//! any load.
+//! A bounded buffer of the webhook attempts that wait to be written to the database, grouped by target (endpoint).
+//! Memory and write cost are limited under any load, by dropping a target's oldest attempts.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -40,6 +40,7 @@ struct AttemptBuffer {
 }
 
 impl Unsaved {
+    /// Adds an attempt. If its target's ring or the whole buffer is full, it replaces the target's oldest one.
     pub(crate) fn push(&mut self, logged: Logged) {
         let queue = if logged.attempt.reason.is_some() { &mut self.failures } else { &mut self.successes };
         let own = queue.by_target.entry(logged.target).or_insert_with(|| VecDeque::with_capacity(1));
@@ -51,6 +52,7 @@ impl Unsaved {
     /// Removes and returns the next batch, failures first. For each ring, it has at most `RING` attempts, oldest first.
     pub(crate) fn take(&mut self) -> Vec<Logged> {
         let mut batch = Vec::new();
+        // Takes all attempts of one target at a time, starting at `next` and wrapping around.
         for AttemptBuffer { by_target, count, next } in [&mut self.failures, &mut self.successes] {
             while batch.len() < BATCH
                 && let Some(target) = by_target.range(*next..).chain(&*by_target).map(|(target, _)| *target).next()

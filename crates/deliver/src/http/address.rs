@@ -37,6 +37,7 @@ static NOT_PUBLIC: LazyLock<Vec<IpNet>> = LazyLock::new(|| {
     networks.iter().map(|network| network.parse().expect("the table has only networks")).collect()
 });
 
+/// Returns whether `address` is public or in one of the `allowed` networks.
 pub(super) fn is_allowed(address: IpAddr, allowed: &[IpNet]) -> bool {
     let address = address.to_canonical();
     allowed.iter().any(|network| network.contains(&address)) || is_public(address)

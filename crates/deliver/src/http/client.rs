@@ -56,11 +56,11 @@ impl Client {
     pub(crate) fn sharing<'a>(
         access: &'a NetworkAccess,
         resolver: Resolver,
-        known: &mut TlsCache<'a>,
+        tls_cache: &mut TlsCache<'a>,
     ) -> Result<Self, Fault> {
         let identity = access.identity.as_ref().map(|(certificate, key)| (certificate.as_path(), key.as_path()));
         let authorities = access.authorities.as_deref();
-        let tls = match known.0.entry((authorities, identity)) {
+        let tls = match tls_cache.0.entry((authorities, identity)) {
             Entry::Occupied(entry) => entry.get().clone(),
             Entry::Vacant(entry) => {
                 let session = TlsSettings { verify: Verify::Name, authorities, identity, names: &NAMES };
@@ -102,6 +102,7 @@ impl Client {
         self.send_with(None, request).await
     }
 
+    /// Sends a request. The connection is taken from `pool` and returned to it, if there is a pool.
     async fn send_with(&self, pool: Option<&Pool>, request: HttpRequest<'_>) -> HttpResponse {
         let deadline = Instant::now() + self.access.timeout;
         let Some(origin) = request.uri.scheme().cloned().zip(request.uri.authority().cloned()) else {
@@ -136,8 +137,8 @@ pub(crate) fn replaced<'a>(
     headers: impl Iterator<Item = Header<'a>>,
     by: &'a HeaderMap,
 ) -> impl Iterator<Item = Header<'a>> {
-    let further = by.iter().map(|(name, value)| (name.as_str(), value.as_bytes()));
-    headers.filter(|(name, _)| by.is_empty() || !by.contains_key(*name)).chain(further)
+    let overrides = by.iter().map(|(name, value)| (name.as_str(), value.as_bytes()));
+    headers.filter(|(name, _)| by.is_empty() || !by.contains_key(*name)).chain(overrides)
 }
 
 /// Returns the response, and how long the connection can be reused.
@@ -165,6 +166,7 @@ async fn exchange(
     (response, if is_written { keep_alive } else { Duration::ZERO })
 }
 
+/// Returns the value of a configured header, from the configuration or from its file.
 fn header_value(name: &HeaderName, source: &HeaderSource) -> Result<HeaderValue, Fault> {
     let mut value = match source {
         HeaderSource::Value(value) => value.clone(),

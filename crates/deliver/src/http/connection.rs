@@ -29,6 +29,7 @@ pub(super) struct HttpConnection {
 }
 
 impl HttpConnection {
+    /// Wraps a socket after its handshake. `certificates` is the size of the server's certificates in bytes.
     pub(super) fn new(mut socket: impl Socket + 'static, certificates: usize) -> Self {
         let (read, mut reservation) = socket.metered().begin_next_response();
         reservation.shrink_to(read);
@@ -60,6 +61,7 @@ impl Drop for HttpConnection {
     }
 }
 
+/// A plain or TLS stream on top of a `Metered` socket.
 pub(super) trait Socket: AsyncRead + AsyncWrite + Debug + Send + Unpin {
     fn metered(&mut self) -> &mut Metered;
 }
@@ -84,6 +86,7 @@ pub(super) struct Metered {
     pub(super) read: Arc<AtomicUsize>,
     /// The range of `read` that the current handshake or response may use.
     allowed: Range<usize>,
+    /// Memory from the shared TLS budget. A read that goes beyond the usual size waits for it.
     reservation: TlsReservation,
 }
 
@@ -92,7 +95,8 @@ impl Metered {
         Self { socket, read: Arc::default(), allowed: 0..LARGEST, reservation: TlsReservation::new(&FOR_CERTIFICATES) }
     }
 
-    /// Ends a handshake or a response. Returns its size and its memory reservation.
+    /// Ends a handshake or a response, and resets the limit for the next response. Returns the size and the memory
+    /// reservation of what has ended.
     fn begin_next_response(&mut self) -> (usize, TlsReservation) {
         let read = self.read.load(Relaxed);
         let before = replace(&mut self.allowed, read..read + MAX_RESPONSE_BYTES);

@@ -29,7 +29,7 @@ use super::wire::Head;
 use crate::options::NetworkAccess;
 use crate::rules::FailureReason;
 
-/// The time for connecting and TLS: a host that is down must not keep a permit until the request's deadline.
+/// The time for connecting and TLS: a host that is down must not occupy a request slot until the request's deadline.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay after which the next address is tried in parallel (Happy Eyeballs, RFC 8305).
 const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(250);
@@ -50,8 +50,10 @@ pub(super) struct Connector {
     /// The DNS timeout. The rest of the deadline belongs to the endpoint, so that a slow resolver never looks like a
     /// slow endpoint.
     lookup_timeout: Duration,
+    /// The networks that are allowed in addition to public addresses.
     allowed: Vec<IpNet>,
     proxy: Option<Proxy>,
+    /// Whether the proxy alone decides which addresses are allowed.
     trusts_proxy: bool,
     tls: Tls,
 }
@@ -68,6 +70,7 @@ impl Connector {
         }
     }
 
+    /// Resolves and checks the host, connects directly or through the proxy, and does the TLS handshake for HTTPS.
     pub(super) async fn connect(&self, (scheme, authority): &UrlOrigin) -> Result<HttpConnection, HttpResponse> {
         let is_plain = *scheme == Scheme::HTTP;
         let (host, port) = (authority.host(), authority.port_u16().unwrap_or(if is_plain { 80 } else { 443 }));
@@ -82,7 +85,7 @@ impl Connector {
                 HttpResponse::explained(FailureReason::Proxy, "the name of the proxy could not be resolved")
             })?
         } else {
-            self.only_allowed(host).await?
+            self.allowed_addresses(host).await?
         };
         let connecting = async {
             let socket = first_connection(&addresses, next_port).await;
@@ -92,11 +95,12 @@ impl Connector {
             };
             if is_plain { Ok(HttpConnection::new(socket, 0)) } else { self.handshake(host, socket).await }
         };
-        let late = if self.proxy.is_some() { FailureReason::Proxy } else { FailureReason::ConnectTimeout };
-        let connected = timeout(CONNECT_TIMEOUT, connecting).await.unwrap_or_else(|_| Err(late.into()));
+        let timeout_reason = if self.proxy.is_some() { FailureReason::Proxy } else { FailureReason::ConnectTimeout };
+        let connected = timeout(CONNECT_TIMEOUT, connecting).await.unwrap_or_else(|_| Err(timeout_reason.into()));
         connected.inspect_err(|_| self.names.invalidate(next_host))
     }
 
+    /// Resolves `host` within `limit`, unless it is an IP address already.
     async fn addresses(&self, host: &str, limit: Duration) -> Result<Vec<IpAddr>, Unresolved> {
         match without_brackets(host).parse() {
             Ok(address) => Ok(vec![address]),
@@ -104,7 +108,8 @@ impl Connector {
         }
     }
 
-    async fn only_allowed(&self, host: &str) -> Result<Vec<IpAddr>, HttpResponse> {
+    /// Resolves `host`, and returns those of its addresses that are allowed. Fails if there are none.
+    async fn allowed_addresses(&self, host: &str) -> Result<Vec<IpAddr>, HttpResponse> {
         let mut addresses = self.addresses(host, self.lookup_timeout).await.map_err(|why| match why {
             Unresolved::Unknown => FailureReason::Dns.into(),
             Unresolved::Slow => {
@@ -175,6 +180,7 @@ fn interleave_families(addresses: &[IpAddr]) -> Vec<IpAddr> {
     round_robin.into_iter().map(|(_, address)| *address).collect()
 }
 
+/// Asks the proxy at the other end of `socket` for a `CONNECT` tunnel to `to` (host and port).
 async fn tunnel(socket: io::Result<Metered>, to: &str, login: Option<&HeaderValue>) -> Result<Metered, HttpResponse> {
     let login = login.and_then(|login| login.to_str().ok()).map(|login| format!("Proxy-Authorization: {login}\r\n"));
     let request = format!("CONNECT {to} HTTP/1.1\r\nHost: {to}\r\n{}\r\n", login.unwrap_or_default());

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout};
 
-/// The system's resolver cannot be cancelled, and each lookup keeps a thread.
+/// Limits concurrent lookups. The system's resolver cannot be cancelled, and each lookup keeps a thread.
 static LOOKUPS: Semaphore = Semaphore::const_new(256);
 /// If a lookup takes this long, the previous addresses are used, unless they expired more than `MAX_STALE_AGE` ago.
 const STALE_FALLBACK_DELAY: Duration = Duration::from_millis(500);
@@ -38,8 +38,9 @@ impl Resolver {
 /// Why a name has no addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Unresolved {
+    /// The lookup has failed.
     Unknown,
-    /// The lookup continues, and the next request gets its result.
+    /// The lookup has timed out. It continues, and the next request gets its result.
     Slow,
 }
 
@@ -71,14 +72,14 @@ impl NameCache {
     /// Returns the addresses of a name, waiting at most `limit`. Failures are not cached.
     pub(super) async fn addresses(&self, name: &str, limit: Duration) -> Result<Arc<[IpAddr]>, Unresolved> {
         let now = Instant::now();
-        let earlier = match self.known(name) {
+        let stale = match self.known(name) {
             Some(known) if now < known.valid_until => return Ok(known.list),
             known => known.filter(|known| now < known.valid_until + MAX_STALE_AGE),
         };
-        let limit = if earlier.is_some() { limit.min(STALE_FALLBACK_DELAY) } else { limit };
+        let limit = if stale.is_some() { limit.min(STALE_FALLBACK_DELAY) } else { limit };
         match timeout(limit, self.lookup(name).changed()).await {
             Ok(_) => self.known(name).ok_or(Unresolved::Unknown),
-            Err(_) => earlier.ok_or(Unresolved::Slow),
+            Err(_) => stale.ok_or(Unresolved::Slow),
         }
         .map(|addresses| addresses.list)
     }
@@ -94,13 +95,14 @@ impl NameCache {
         self.entries().get(name)?.addresses.clone()
     }
 
-    /// Begins a lookup, unless one is under way.
+    /// Begins a lookup, unless one is under way. The returned channel closes when the lookup ends.
     fn lookup(&self, name: &str) -> watch::Receiver<()> {
         let mut entries = self.entries();
         if entries.len() >= MAX_NAMES && !entries.contains_key(name) {
             entries.clear();
         }
         let lookup = &mut entries.entry(name.to_owned()).or_default().lookup;
+        // A closed channel belongs to a lookup that has ended.
         lookup.take_if(|lookup| lookup.has_changed().is_err());
         let begin = || {
             let (running, ended) = watch::channel(());
@@ -110,6 +112,7 @@ impl NameCache {
         lookup.get_or_insert_with(begin).clone()
     }
 
+    /// Looks a name up and caches the result. Dropping `_running` then wakes the waiting requests.
     async fn resolve(self, name: String, _running: watch::Sender<()>) {
         let _permit = LOOKUPS.acquire().await;
         let (Resolver { resolve, valid }, asked) = (self.resolver, name.clone());

@@ -19,6 +19,7 @@ pub(crate) fn max_requests() -> usize {
         let raised = current.map(|current| current.max(maximum.unwrap_or(WITHOUT_HARD_LIMIT)));
         let is_raised = setrlimit(Resource::Nofile, Rlimit { current: raised, maximum }).is_ok();
         let files = if is_raised { raised } else { current }.unwrap_or(u64::MAX).min(1 << 20);
+        // Reserve the other files (at most half of all), and leave half of the rest for idle connections.
         ((files - OTHER_FILES.min(files / 2)) / 2).max(1) as usize
     });
     *MAX_REQUESTS

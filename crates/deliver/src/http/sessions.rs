@@ -26,6 +26,7 @@ enum CachedSession {
 
 #[derive(Default)]
 struct Host {
+    /// The key exchange group that the server chose last time.
     group: Option<NamedGroup>,
     /// The host's sessions with their sizes, newest last.
     sessions: VecDeque<(CachedSession, usize)>,
@@ -43,7 +44,7 @@ struct Hosts {
     bytes: usize,
 }
 
-/// Clones share the sessions.
+/// The TLS sessions of all hosts. Clones share the sessions.
 #[derive(Clone, Default)]
 pub(super) struct Sessions(Arc<Mutex<Hosts>>);
 
@@ -87,11 +88,14 @@ impl Sessions {
 #[derive(Debug)]
 struct ConnectionSessionStore {
     sessions: Sessions,
+    /// The bytes that the connection has read.
     read: Arc<AtomicUsize>,
+    /// The estimated size of the session that the connection resumed; 0 if there is none.
     resumed: AtomicUsize,
 }
 
 impl ConnectionSessionStore {
+    /// Caches a session, unless it is unusually large. Only TLS 1.3 tickets are kept several to a host.
     fn keep(&self, name: &ServerName<'_>, session: CachedSession) {
         let bytes = self.read.load(Relaxed).max(self.resumed.load(Relaxed));
         // Resuming a larger session would give a connection its certificates without a memory reservation.
@@ -100,8 +104,8 @@ impl ConnectionSessionStore {
         }
         self.sessions.change(name, |host, has_capacity| {
             let is_one_of_several = has_capacity && matches!(session, CachedSession::Tls13(_));
-            let others = if is_one_of_several { MAX_SESSIONS_PER_HOST - 1 } else { 0 };
-            host.sessions.drain(..host.sessions.len().saturating_sub(others));
+            let older_to_keep = if is_one_of_several { MAX_SESSIONS_PER_HOST - 1 } else { 0 };
+            host.sessions.drain(..host.sessions.len().saturating_sub(older_to_keep));
             host.sessions.push_back((session, bytes));
         });
     }

@@ -25,8 +25,11 @@ pub(super) static FOR_RESPONSES: Semaphore = Semaphore::const_new(BUDGET_BYTES);
 
 /// The memory reservation of one handshake or one response.
 pub(super) struct TlsReservation {
+    /// The budget from which the memory is reserved.
     from: &'static Semaphore,
+    /// The acquisition in progress.
     asked: Option<BoxFuture<'static, Option<SemaphorePermit<'static>>>>,
+    /// The reserved memory, as one permit per byte.
     given: Option<SemaphorePermit<'static>>,
 }
 

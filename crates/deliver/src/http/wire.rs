@@ -102,6 +102,7 @@ impl Head {
         let (mut line, mut current) = (Vec::with_capacity(128), None::<Self>);
         for _ in 0..HEAD_LINES {
             if let Err(error) = read_line(socket, &mut line).await {
+                // If the connection closes within the headers of the final response, its status still counts.
                 let is_cut = |head: &Self| head.is_final() && error.kind() == ErrorKind::UnexpectedEof;
                 let cut = current.filter(is_cut).map(|head| Self { framing: Framing::Unknown, ..head });
                 return cut.ok_or(error);
@@ -117,6 +118,7 @@ impl Head {
         Err(ErrorKind::InvalidData.into())
     }
 
+    /// Parses a status line into a head that has no headers yet.
     fn begin(status_line: &str) -> Option<Self> {
         let mut words = status_line.trim_start_matches('\u{feff}').split_ascii_whitespace();
         let (_, version) = words.next()?.split_once('/').filter(|(name, _)| name.eq_ignore_ascii_case("HTTP"))?;
@@ -166,6 +168,7 @@ impl Head {
         } else if is("keep-alive")
             && let Some(seconds) = items.find_map(|item| item.strip_prefix("timeout=")?.parse().ok())
         {
+            // Stay a fifth below the server's idle timeout.
             self.keep_alive = self.keep_alive.min(Duration::from_secs(seconds) / 5 * 4);
         } else if is("date") {
             self.date = Some(value.to_owned());
@@ -177,6 +180,7 @@ impl Head {
         self
     }
 
+    /// Settles the framing after the last header, and forbids reuse unless the end of the body is certain.
     fn complete(mut self) -> Self {
         let has_no_body = matches!(self.status, 101 | 204 | 304);
         let is_end_certain = match self.framing {
@@ -231,6 +235,7 @@ async fn read_chunks(socket: &mut (impl AsyncBufRead + Unpin), beginning: &mut V
     Ok(())
 }
 
+/// Consumes `left` bytes, and appends them to `kept` until that has `BODY_PREFIX_BYTES`.
 async fn read_bytes(socket: &mut (impl AsyncBufRead + Unpin), mut left: u64, kept: &mut Vec<u8>) -> io::Result<()> {
     while left > 0 {
         let arrived = fill(socket).await?;

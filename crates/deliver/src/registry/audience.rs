@@ -1,4 +1,5 @@
-//! The targets of one tenant (or the targets for all tenants), with a cache of which ones match each event type.
+//! An *audience*: the webhook targets of one tenant (or the targets for all tenants), with a cache of which ones match
+//! each event type.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,6 +12,7 @@ const FEW_PATTERNS: usize = 8;
 #[derive(Debug, Default)]
 pub(super) struct Audience {
     endpoints: Vec<Arc<Endpoint>>,
+    /// The sum of the targets' `weight`s, which estimates the cost of matching one type.
     patterns: usize,
     /// The matching targets by event type. Each type is compared with the patterns once, so thousands of patterns do
     /// not slow down every event.
@@ -51,13 +53,14 @@ impl Audience {
         }
         let found: Vec<_> = wanting.cloned().collect();
         found.iter().for_each(each);
+        // An estimate of the entry's memory, with the map's overhead.
         let bytes = 4 * size_of_val(&found) + event_type.len() + size_of_val(&*found);
         self.by_type.insert(event_type.into(), found);
         bytes
     }
 }
 
-/// A long pattern counts as several.
+/// Returns the number of a target's patterns, at least 1. A long pattern counts as several.
 fn weight(endpoint: &Endpoint) -> usize {
     endpoint.row.options.events.iter().map(|pattern| 1 + pattern.len() / 32).sum::<usize>().max(1)
 }

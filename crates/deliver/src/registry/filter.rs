@@ -1,5 +1,5 @@
-//! Decides whether an event matches a target: by tenant, type, schema version, and the time at which the target was
-//! created.
+//! Decides whether an event matches a target (a webhook endpoint): by tenant, type, schema version, and the time at
+//! which the target was created.
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
@@ -56,6 +56,7 @@ impl TargetRow {
     pub(super) fn wants_type(&self, event_type: &str) -> bool {
         let ends = ends(event_type);
         self.options.events.iter().any(|pattern| {
+            // `ends` is owned only if the type was shortened. That form is for patterns with two or more wildcards.
             let is_cut = matches!(ends, Cow::Owned(_)) && pattern.matches('*').nth(1).is_some();
             waljet_pipeline::matches_pattern(pattern, if is_cut { &ends } else { event_type })
         })
@@ -69,8 +70,8 @@ impl TargetRow {
     /// Returns whether an event was committed after the target's row was inserted, or may have been.
     pub(super) fn precedes(&self, commit: &Commit<'_>) -> bool {
         match commit.written {
-            // An event that a catch-up published from the outbox table has the position and time of the catch-up. Its
-            // row says when it was really written.
+            // An event that a catch-up (the repair of a gap) published from the outbox table has the position and time
+            // of the catch-up. Its row says when it was really written.
             Some(row) => row.may_be_committed_since(self.created_at.0, self.created_xmin),
             // An event is older only if both LSN and time say so. A clock can be set back, and a restored database has
             // lower LSNs.
@@ -86,6 +87,7 @@ pub(super) struct Commit<'a> {
     lsn: Option<u64>,
     /// Parsed only if the LSN does not decide.
     time: OnceCell<Time>,
+    /// When the outbox row was written, if the message says so.
     written: Option<WrittenRow>,
 }
 

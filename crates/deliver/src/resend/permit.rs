@@ -1,5 +1,5 @@
-//! Admission control for searches of the stream: one search per customer, each with a time budget. Waiting does not use
-//! up the budget.
+//! Admission control for the stream searches that find an event to resend: one search per customer, each with a time
+//! budget. Waiting does not use up the budget.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -28,6 +28,7 @@ pub(super) enum Customer {
 }
 
 impl Customer {
+    /// Returns the customer's semaphore, creating it if needed, and forgets those that no search uses.
     fn semaphore(self) -> Arc<Semaphore> {
         let mut all = BY_CUSTOMER.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|_, own| own.strong_count() > 0);

@@ -1,4 +1,5 @@
-//! Searches the stream backwards for the event with a given id.
+//! Searches the stream backwards for the event with a given id, so that it can be resent to a target (a webhook
+//! endpoint). The search reads ranges of growing size, newest first, until its time budget is used up.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -77,9 +78,11 @@ impl EventSearch {
         result.await.map_err(|_| failed())?
     }
 
+    /// Searches range by range from the end of the stream. If nothing is found, the error says what was searched.
     async fn search_backwards(self, stream: &Stream, mut permit: SearchPermit) -> Result<Arc<Summary>, Fault> {
         let all = stream.sequences().await.map_err(stream_fault)?;
         let (mut searched_from, mut step) = (all.end, STEPS.0);
+        // `None` means that the time is up, and `Some(Ok(None))` that the whole stream was searched in vain.
         let searched = loop {
             if searched_from <= all.start {
                 break Some(Ok(None));
@@ -106,6 +109,7 @@ impl EventSearch {
         .hint("check the id, and the target's types, tenant and age; or resend all events since a time"))
     }
 
+    /// Reads `sequences` forwards, and returns the first matching event. Expired messages are skipped.
     pub(super) async fn search_range(
         &self,
         stream: &Stream,

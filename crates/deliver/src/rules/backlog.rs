@@ -1,8 +1,8 @@
-//! A target's backlog: the events that it has not started on. The first ones are read ahead into memory, and the rest
-//! is only a position in the stream.
+//! The backlog of a target (a webhook endpoint): the events that it has not started on. The first ones are read ahead
+//! into memory, and the rest is only a position in the stream.
 //!
-//! A target that is behind gets its events from catch-up scans of the stream. Each page of a scan needs three calls, in
-//! this order:
+//! The *main reader* follows the stream for all targets, and the *head* is the last sequence that it has read. A target
+//! that is behind it gets its events from catch-up scans. Each page of a scan needs three calls, in this order:
 //!
 //! 1. [`Backlog::begin_page`] decides whether the page continues where the target stopped buffering events, or stopped
 //!    counting them. It comes first, because the other two calls move these positions.
@@ -89,8 +89,11 @@ pub(super) struct Visit {
 /// The first events in memory, and the position of the others.
 #[derive(Debug)]
 pub(super) struct Backlog<B> {
+    /// Events that have just left the backlog, and have no row yet. The saved position stays before them.
     pub(super) tail: Tail,
+    /// The events that were read ahead, in stream order.
     pub(super) ahead: VecDeque<Arrival<B>>,
+    /// Where the remaining events begin; `None` if the target keeps up with the main reader.
     pub(super) behind: Option<Behind>,
 }
 
@@ -125,7 +128,8 @@ impl<B> Backlog<B> {
         self.ahead.iter_mut().for_each(|arrival| arrival.body = None);
     }
 
-    /// Selects and counts the events again, at least those after a sequence.
+    /// Drops the events in memory, and moves the position back to `after` or earlier, so that scans select and count
+    /// the events up to `head` again.
     pub(super) fn rewind(&mut self, after: Sequence, head: Sequence) {
         self.tail.clear();
         self.keep_only(0);
@@ -165,6 +169,7 @@ impl<B> Backlog<B> {
         if !visit.takes || sequence <= behind.after {
             return false;
         }
+        // The position moves to just before this event, where it stays if the event does not fit.
         (behind.after, behind.since) = (sequence - 1, Some(stored_at));
         visit.takes = self.ahead.len() < capacity;
         behind.events = behind.events.saturating_sub(visit.takes.into());
@@ -180,6 +185,7 @@ impl<B> Backlog<B> {
         if visit.takes {
             behind.after = to;
         }
+        // At the head, the target has caught up. Events that are still counted then were never found.
         self.behind.take_if(|behind| behind.after >= head).map_or(0, |behind| behind.events)
     }
 }

@@ -1,4 +1,5 @@
-//! The circuit breaker of a target. It decides whether the target is up, rejects every event, or is down.
+//! The circuit breaker of a target (a webhook endpoint). It decides whether the target is up, is down, or *refuses*
+//! every event (with a 4xx status that is about the event).
 //!
 //! One failure is not enough to tell: a deployment can return 404 for all events, and one payload can cause a 500. Only
 //! other events show who is at fault. If they are delivered, the failed event is at fault. If nothing is delivered, the
@@ -40,6 +41,7 @@ pub(super) struct FailedTry {
     pub(super) failure: RequestFailure,
     pub(super) cause: FailureCause,
     pub(super) sequence: Sequence,
+    /// Whether this was the event's first attempt.
     pub(super) is_first: bool,
     /// Whether other events were delivered since this event's last attempt.
     pub(super) others_arrive: bool,
@@ -81,13 +83,15 @@ struct FailureStreak {
     /// The failures since the last refusal, and how many of them were first attempts.
     failures: u32,
     first_attempts: u32,
+    /// The number of refusals that suggest a fault of the target, and the event that was refused last.
     refusals: u32,
     last_refused: Option<Sequence>,
+    /// When the next probe is due.
     probe_at: Time,
 }
 
 impl CircuitBreaker {
-    /// Continues from what the last owner has saved.
+    /// Rebuilds the failure streak, which is not saved, from the counters that the previous deliverer has saved.
     pub(super) fn restored(mut self) -> Self {
         if !self.has_refused() {
             (self.streak.failures, self.streak.first_attempts) = (self.failures_in_a_row, self.failures_in_a_row);
@@ -95,7 +99,7 @@ impl CircuitBreaker {
         self
     }
 
-    /// Returns the state to save. The next owner also waits until the next probe is due.
+    /// Returns the state to save. The next deliverer also waits until the next probe is due.
     pub(super) fn to_save(mut self) -> Self {
         if !self.takes_untried() {
             self.wait_until(self.streak.probe_at);
@@ -115,16 +119,18 @@ impl CircuitBreaker {
         }
     }
 
+    /// Returns whether the last failure was a refusal.
     fn has_refused(&self) -> bool {
         self.last_reason.is_some_and(|reason| RequestFailure { status: self.last_status, ..reason.into() }.is_refusal())
     }
 
     /// Returns whether an untried event need not wait for a probe. Retries alone do not prove that the target is down.
     pub(super) fn takes_untried(&self) -> bool {
-        self.streak.first_attempts < self.tolerance()
+        self.streak.first_attempts < self.down_threshold()
     }
 
-    fn tolerance(&self) -> u32 {
+    /// Returns how many failures in a row open the breaker.
+    fn down_threshold(&self) -> u32 {
         (DOWN_AFTER + self.intermittent).min(MAX_DOWN_THRESHOLD)
     }
 
@@ -137,9 +143,11 @@ impl CircuitBreaker {
         self.failures_in_a_row > 1 && self.last_reason.is_some_and(FailureReason::is_slow)
     }
 
+    /// Records a success, and closes the breaker.
     pub(super) fn succeeded(&mut self, now: Time) {
         self.delivered += 1;
         self.last_success_at = Some(now);
+        // Failures that ended before the breaker opened were intermittent. Successes slowly lower that count again.
         let between = if self.is_unhealthy() { 0 } else { self.streak.failures };
         let forgotten = self.delivered.is_multiple_of(FORGET_AFTER).into();
         self.intermittent = (self.intermittent + between).saturating_sub(forgotten).min(MAX_DOWN_THRESHOLD);
@@ -181,6 +189,7 @@ impl CircuitBreaker {
         // One event that is rejected repeatedly says nothing about the others. Nor does an event that others have
         // overtaken.
         let is_another = self.streak.last_refused != Some(sequence) && !others_arrive;
+        // The streak is not saved, so a breaker that was restored as `Refusing` must be kept at the threshold.
         let known = if self.condition() == CircuitState::Refusing { REFUSING_AFTER } else { 0 };
         let refusals = self.streak.refusals.saturating_add(is_another.into()).max(known);
         if refusals < REFUSING_AFTER {
@@ -196,6 +205,8 @@ impl CircuitBreaker {
         self.failing_since = None;
     }
 
+    /// Counts a failure that is not a refusal, and opens the breaker at the threshold. An outage reaches the threshold
+    /// at once. Failures that are due to the rate do not count while the breaker is closed.
     fn count_failure(&mut self, FailedTry { failure, cause, is_first, others_arrive, .. }: FailedTry) {
         let (was_unhealthy, streak) = (self.is_unhealthy(), &mut self.streak);
         if cause == FailureCause::Outage {
@@ -206,7 +217,8 @@ impl CircuitBreaker {
             self.intermittent += u32::from(others_arrive);
         }
         let count = self.failures_in_a_row.saturating_add(1);
-        let is_down = was_unhealthy || self.streak.failures >= self.tolerance();
+        let is_down = was_unhealthy || self.streak.failures >= self.down_threshold();
+        // `failures_in_a_row` also encodes the state: the breaker is open from `DOWN_AFTER` on.
         self.failures_in_a_row = if is_down { count.max(DOWN_AFTER) } else { count.min(DOWN_AFTER - 1) };
     }
 

@@ -1,4 +1,4 @@
-//! An adaptive concurrency limit for one target, with slow start and multiplicative decrease.
+//! An adaptive concurrency limit for one target (a webhook endpoint), with slow start and multiplicative decrease.
 //!
 //! The limit starts at one, so that an endpoint that comes back is not flooded. An endpoint with few workers queues
 //! requests, and a request that times out in that queue is still processed, so its event arrives twice. Therefore the
@@ -26,11 +26,14 @@ pub(super) struct LatencySample {
 
 #[derive(Debug)]
 pub(super) struct ConcurrencyLimiter {
+    /// The current limit of requests in flight.
     allowed: u32,
     /// The baseline latency, of a request that does not queue behind others.
     base_latency: Duration,
-    /// The number of consecutive slow responses that did not queue behind others.
+    /// The number of consecutive responses that did not queue while the limit was fully used. It lets the limit grow
+    /// for an endpoint that is merely slow.
     streak: u32,
+    /// The factor by which `streak` must exceed the limit for that growth.
     growth_slowdown: u32,
 }
 
@@ -47,10 +50,12 @@ impl ConcurrencyLimiter {
         SECOND_REQUEST_DELAY.max(2 * self.base_latency)
     }
 
+    /// Raises or lowers the limit by one, according to a response's latency.
     pub(super) fn on_response(&mut self, LatencySample { latency, before, after }: LatencySample, policy: &Policy) {
         if before == 0 || latency < self.base_latency {
             self.base_latency = latency;
         }
+        // A request has queued if it took over 1.5 times the baseline. `is_used` means that the limit was reached.
         let (has_waited, is_used) = (latency > self.base_latency * 3 / 2, after + 1 >= self.allowed);
         self.streak = if has_waited { 0 } else { self.streak.saturating_add(is_used.into()) };
         // While the limit grows, the newest request waits twice as long as the one that has just ended.
@@ -68,7 +73,8 @@ impl ConcurrencyLimiter {
         (self.allowed, self.streak) = (self.allowed.div_ceil(2), 0);
     }
 
-    /// A request has timed out behind others. Returns how long the endpoint is probably still busy with them.
+    /// Slows future growth after a request has timed out behind `before` others. Returns how long the endpoint is
+    /// probably still busy with them.
     pub(super) fn overflowed(&mut self, before: u32, policy: &Policy) -> Duration {
         self.growth_slowdown = (self.growth_slowdown * GROWTH_SLOWDOWN.0).min(GROWTH_SLOWDOWN.1);
         (self.base_latency * before).min(policy.timeout)

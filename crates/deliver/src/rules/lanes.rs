@@ -1,7 +1,8 @@
-//! The unfinished events of a target, in one lane (a FIFO queue) for each aggregate.
+//! The unfinished events of a target (a webhook endpoint), in one lane (a FIFO queue) for each aggregate. The *key* of
+//! an event is its aggregate's type and id.
 //!
-//! All of these events are in memory, most without their bodies. The rows in the database are a copy for the next
-//! process.
+//! All of these events are in memory, most without their bodies. Their rows in `waljet.target_event` are a copy for the
+//! next process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -59,6 +60,7 @@ impl EventRecord {
     }
 }
 
+/// An event in a lane.
 #[derive(Debug)]
 pub(super) struct LaneEntry<B> {
     /// A hash of the aggregate. After a collision, the events of two aggregates merely wait for each other
@@ -66,6 +68,7 @@ pub(super) struct LaneEntry<B> {
     key: u64,
     pub(super) stored_at: Time,
     pub(super) stage: Stage,
+    /// When the event is retried, if its stage is `Retry`.
     due: Time,
     pub(super) retry_state: RetryState,
     pub(super) body: Option<B>,
@@ -100,9 +103,11 @@ pub(super) struct Lanes<B> {
     by_key: BTreeSet<(u64, Sequence)>,
     /// A superset of the waiting events that can be sent. The flag says whether the event has failed before.
     ready: BTreeSet<(bool, Sequence)>,
+    /// The events in backoff, by the time at which they are due.
     retries: BTreeSet<(Time, Sequence)>,
     /// Events whose rows are outdated.
     changed: BTreeSet<Sequence>,
+    /// The number of parked entries.
     parked: usize,
 }
 
@@ -259,7 +264,7 @@ impl<B> Lanes<B> {
         entry.is_some_and(|entry| entry.stage == Stage::Waiting && self.is_first(entry.key, sequence))
     }
 
-    /// Returns the next event after a sequence that is the first of its aggregate, whether it is due or not.
+    /// Returns the first event after `after` that is at the front of its lane, whether it is due or not.
     pub(super) fn next_key(&self, after: Sequence) -> Option<Sequence> {
         let mut later =
             self.entries.range(after + 1..).filter(|(_, entry)| matches!(entry.stage, Stage::Waiting | Stage::Retry));
@@ -282,6 +287,7 @@ impl<B> Lanes<B> {
         self.mark_ready(sequence);
     }
 
+    /// Changes an event's stage, takes it out of `ready` and `retries`, and marks its row as outdated.
     pub(super) fn set_stage(&mut self, sequence: Sequence, stage: Stage) -> Option<&mut LaneEntry<B>> {
         let entry = self.entries.get_mut(&sequence)?;
         if std::mem::replace(&mut entry.stage, stage) == Stage::Retry {
@@ -310,6 +316,7 @@ impl<B> Lanes<B> {
         }
     }
 
+    /// Parks an event and the later events of its lane, which drops their bodies.
     fn park(&mut self, key: u64, sequence: Sequence) {
         let last = if self.ordering == Ordering::None { sequence } else { Sequence::MAX };
         for (_, waiting) in self.by_key.range((key, sequence)..=(key, last)) {
@@ -338,6 +345,7 @@ impl<B> Lanes<B> {
         }
     }
 
+    /// Takes an event out of its lane, so that the next one becomes ready. Its entry stays.
     fn remove_from_lane(&mut self, key: u64, sequence: Sequence) {
         self.by_key.remove(&(key, sequence));
         let next = self.lane(key).next().filter(|_| self.ordering == Ordering::Aggregate);
@@ -350,7 +358,7 @@ impl<B> Lanes<B> {
         self.ready.extend(self.entries.get(&sequence).map(|entry| (entry.has_failed(), sequence)));
     }
 
-    /// Collects the rows to write and those to delete.
+    /// Collects the rows to write and those to delete. Events in `tail` get no row yet, and stay marked as changed.
     pub(super) fn take_changes(
         &mut self,
         (target, tail): (TargetId, &Tail),

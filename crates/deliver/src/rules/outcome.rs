@@ -1,4 +1,4 @@
-//! The results of a request, the reasons for failures, and the notices that are logged about targets.
+//! The results of a request, the reasons for failures, and the notices that are logged about targets (endpoints).
 
 use std::fmt;
 use std::time::Duration;
@@ -42,7 +42,7 @@ impl RequestFailure {
         self.status == Some(429)
     }
 
-    /// Returns whether the endpoint says that it has the event already, if the request was a repeat.
+    /// Returns whether the status is 409. For a resent event, it means that the endpoint has the event already.
     pub(super) fn is_conflict(&self) -> bool {
         self.status == Some(409)
     }

@@ -1,5 +1,5 @@
-//! Fair admission of requests across targets, with a bulkhead for slow targets. Each request needs a permit, and a
-//! large request also needs memory for its body. Targets are served in FIFO order.
+//! Fair admission of requests across targets (webhook endpoints), with a bulkhead for slow targets. Each request needs
+//! a permit, and a large request also needs memory for its body. Targets are served in FIFO order.
 //!
 //! Slow targets together get at most half of the permits and of the memory. Among many busy targets, each gets an equal
 //! share of the permits, or more if it has a long backlog in memory.
@@ -56,12 +56,15 @@ pub(super) struct Permit {
 #[derive(Debug)]
 pub(super) struct Permits {
     max_permits: usize,
+    /// The permits in use, by `Class`.
     used: [usize; 3],
+    /// The memory of the large requests in flight.
     bytes: usize,
     /// When the next slow request may start. Slow requests are spread evenly over [`SLOW_LATENCY_THRESHOLD`], which
     /// costs no throughput. If they started together, their permits would be freed together, and a target that is fast
     /// again would wait for the whole wave.
     slow_at: Time,
+    /// The waiting targets with their entry numbers, by `Class` and then by whether the request is large.
     queues: [[VecDeque<(u64, TargetId)>; 2]; 3],
     /// Entries are numbered across all queues, so the lowest number shows which target has waited longest.
     last_number: u64,
@@ -86,11 +89,11 @@ impl Permits {
     fn has_permit(&self, class: Class) -> bool {
         let used: usize = self.used.iter().sum();
         // The last eighth is kept for targets that would otherwise get nothing.
-        let is_left = used < self.max_permits - self.max_permits / 8;
+        let has_unreserved = used < self.max_permits - self.max_permits / 8;
         match class {
             Class::First => used < self.max_permits,
-            Class::Slow => is_left && self.used[class as usize] < self.max_permits.div_ceil(2),
-            Class::Further => is_left,
+            Class::Slow => has_unreserved && self.used[class as usize] < self.max_permits.div_ceil(2),
+            Class::Further => has_unreserved,
         }
     }
 
@@ -136,6 +139,7 @@ impl Permits {
         self.waiting(queue).pop_front().map(|(_, target)| (target, queue.class))
     }
 
+    /// Counts a request as in flight. A slow request also delays the next slow one.
     pub(super) fn occupy(&mut self, permit: Permit, now: Time) {
         if permit.class == Class::Slow {
             self.slow_at = self.slow_at.max(now.before(EARLY_START_WINDOW))

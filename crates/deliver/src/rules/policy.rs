@@ -1,4 +1,5 @@
-//! The settings that the rules depend on.
+//! The settings that the scheduling of webhooks depends on: `Policy` for one target (endpoint), and `DeliveryLimits`
+//! for all of them.
 
 use std::time::Duration;
 
@@ -37,6 +38,7 @@ impl Statuses {
         self.0.get(word).is_some_and(|word| word & bit != 0)
     }
 
+    /// Returns the word index and bit mask of a status. A status below 400 wraps to an index that is out of range.
     fn position(status: u16) -> (usize, u64) {
         let number = usize::from(status.wrapping_sub(400));
         (number / 64, 1 << (number % 64))

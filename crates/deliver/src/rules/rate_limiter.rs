@@ -1,4 +1,4 @@
-//! An adaptive rate limiter, for a target that signals backpressure with status 429 or 503.
+//! An adaptive rate limiter, for a target (a webhook endpoint) that signals backpressure with status 429 or 503.
 //!
 //! ```text
 //!  ✓ ✓ ✓ ✓ ✓ ✗   ✗     ✗         ✓   ✓   ✓  ✓  ✓  ✓ ✓ ✓ ✓ ✗   ✓   ✓   ✓
@@ -85,6 +85,7 @@ struct Overload {
 pub(super) struct AdaptiveRateLimiter {
     /// The time between two requests; zero for no limit.
     interval: Duration,
+    /// When the next request may start.
     next_at: Time,
     last_start: RequestStart,
     overload: Option<Overload>,
@@ -93,11 +94,12 @@ pub(super) struct AdaptiveRateLimiter {
     /// The number of responses since the last overload, and the number after which the rate begins to rise.
     accepted: u32,
     calm: u32,
+    /// The event of the last rejection, and its time.
     last_rejected: Option<(Sequence, Time)>,
     /// The confidence that 503 means overload. It rises when waiting ends an overload, and falls when another event
     /// does.
     credit: u8,
-    /// Rises when an overload begins at a lower rate than the one before.
+    /// Counts the slowdowns that did not help: it rises when an overload begins at a lower rate than the one before.
     futile: u8,
     ignores_503_until: Time,
 }
@@ -143,6 +145,7 @@ impl AdaptiveRateLimiter {
         self.overload.is_some_and(|overload| overload.rounds % 2 == 1)
     }
 
+    /// Numbers a request that starts now, and schedules the next one.
     pub(super) fn start(&mut self, now: Time) -> RequestStart {
         self.last_start = RequestStart { number: self.last_start.number + 1, at: now };
         let pause = if self.is_overloaded() { self.interval.max(RESPONSE_WAIT_PERIOD) } else { self.interval };
@@ -150,6 +153,7 @@ impl AdaptiveRateLimiter {
         self.last_start
     }
 
+    /// Handles a 429 or 503, and returns its likely cause. If that is the rate, begins or continues an overload.
     pub(super) fn on_rejected(&mut self, rejection: Rejection, now: Time, limits: &DeliveryLimits) -> FailureCause {
         let Rejection { failure, start, sequence, overtaken } = rejection;
         let is_stated = failure.is_throttled();
@@ -157,6 +161,7 @@ impl AdaptiveRateLimiter {
         let before = self.last_rejected.replace((sequence, now));
         let has_others = before.is_some_and(|(other, at)| other != sequence && now.since(at) < REJECTION_WINDOW);
         let may_be_rate = (has_others || is_limited || self.is_overloaded()) && now >= self.ignores_503_until;
+        // A lone 503 is no evidence of a rate limit. Nor is an event that keeps failing while others are delivered.
         if !is_stated && !may_be_rate || overtaken >= if is_stated || is_limited { MAX_OVERTAKEN } else { 1 } {
             return FailureCause::Other;
         }
@@ -172,6 +177,7 @@ impl AdaptiveRateLimiter {
             return FailureCause::Outage;
         }
         (overload.rounds, overload.after) = (overload.rounds + 1, self.last_start.number);
+        // The backoff doubles every second round, since rounds alternate between a rejected and an untried event.
         let pause = self.interval.max(INITIAL_BACKOFF).saturating_mul(2_u32.saturating_pow((overload.rounds - 1) / 2));
         // The untried event follows immediately. If it is accepted, waiting was not the reason.
         self.next_at = if is_stated || overload.rounds % 2 == 1 { now + pause.min(max_backoff) } else { now };
@@ -194,12 +200,14 @@ impl AdaptiveRateLimiter {
             self.next_at = start.at + self.interval;
         } else if !self.interval.is_zero() && !self.is_overloaded() {
             // The steps grow, so that a limit that was removed does not slow the target for long.
+            // Each response after the first `calm` ones shortens the interval by 0.02 % more, up to 10 %.
             let faster = self.interval - self.interval * self.accepted.saturating_sub(self.calm).min(500) / 5000;
             self.interval = if faster < INTERVALS.0 { Duration::ZERO } else { faster };
         }
         self.accepted = self.accepted.saturating_add(1);
     }
 
+    /// Lengthens the interval after an overload that lasted from `began` to `ended`.
     fn slow_down(&mut self, began: Time, ended: Time) {
         let (accepted, waited) = (std::mem::take(&mut self.accepted), ended.since(began));
         let previous = self.previous.replace((ended, self.interval));

@@ -1,7 +1,8 @@
-//! Queues for *repeats*: events that are resent to a target that has finished them before.
+//! Queues for *repeats*: events that are resent to a target (a webhook endpoint) that has finished them before.
 //!
 //! No new event may wait for a repeat, because many receivers reject an id that they already know, or fail on it. So
-//! repeats have their own backlog and lanes, and a lower priority than the target's other events:
+//! repeats have their own backlog (events not started yet) and lanes (per-aggregate queues), and a lower priority than
+//! the target's other events. The head is the last sequence that the deliverer has read:
 //!
 //! ```text
 //! stream     finished | to be repeated          | not finished yet | not read yet
@@ -22,7 +23,7 @@ use super::{Sequence, Time};
 /// After this many failures in a row, repeats are sent singly, with growing pauses.
 const PAUSE_AFTER: u32 = 5;
 /// For each request that may be in flight, this many repeats are in lanes, so that several aggregates are among them.
-const FOR_EACH_REQUEST: usize = 8;
+const LANE_EVENTS_PER_REQUEST: usize = 8;
 
 /// The `behind` column: the stream position of a target's events that have no row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,7 +39,9 @@ pub(crate) struct BacklogPosition {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Resend {
     repeats: Behind,
+    /// The last sequence to repeat.
     until: Sequence,
+    /// The backlog of the events that are not repeats.
     others: Option<Behind>,
 }
 
@@ -88,7 +91,7 @@ impl<B> Repeats<B> {
         self.lanes.restore(record, AfterDeadLetter::Pass);
     }
 
-    /// Adds the events after one sequence and up to another. A resend that is under way continues, too.
+    /// Adds the events in `after + 1..=until`. A resend that is under way continues, too.
     pub(super) fn add_range(&mut self, after: Sequence, until: Sequence) {
         if after < until {
             self.until = until;
@@ -108,10 +111,12 @@ impl<B> Repeats<B> {
         self.failures_in_a_row > 0
     }
 
-    /// Returns whether the next event of the backlog can move to its lane.
+    /// Returns whether the next event of the backlog can move to its lane. `requests` is the concurrency limit.
     pub(super) fn can_admit(&self, requests: u32, limits: &DeliveryLimits) -> bool {
         let (all, failed) = (self.lanes.len(), self.lanes.parked());
-        !self.backlog.ahead.is_empty() && all < limits.window && all - failed < FOR_EACH_REQUEST * requests as usize
+        !self.backlog.ahead.is_empty()
+            && all < limits.window
+            && all - failed < LANE_EVENTS_PER_REQUEST * requests as usize
     }
 
     /// Returns when the next repeat in a lane is due.

@@ -1,7 +1,8 @@
-//! The retry policy for one event: its exponential backoff, and when it becomes a dead letter.
+//! The retry policy for one event of a target (a webhook endpoint): its exponential backoff, and when it becomes a dead
+//! letter.
 //!
-//! The backoff triples after each [refusal](RequestFailure::is_refusal). After other failures, it initially triples
-//! only if other events were delivered in between.
+//! The backoff triples after each [refusal](RequestFailure::is_refusal), a 4xx status that is about the event. After
+//! other failures, it initially triples only if other events were delivered in between.
 
 use std::time::Duration;
 
@@ -77,10 +78,12 @@ impl RetryState {
         self.last_failure().is_some_and(|failure| failure.is_refusal())
     }
 
+    /// Returns whether the last attempt got 429 or 503.
     pub(super) fn was_rejected(&self) -> bool {
         self.last_failure().is_some_and(|failure| failure.may_be_overload())
     }
 
+    /// Returns whether the target, which has now accepted `delivered` events, has accepted any since the last attempt.
     pub(super) fn others_have_arrived(&self, delivered: u64) -> bool {
         self.delivered_then.is_some_and(|then| then < delivered)
     }
@@ -94,11 +97,12 @@ impl RetryState {
     pub(super) fn record_failure(
         &mut self,
         failure: RequestFailure,
-        circumstances: FailureContext,
+        context: FailureContext,
         limits: &DeliveryLimits,
     ) -> bool {
-        let FailureContext { attribution, delivered, up_since, now } = circumstances;
+        let FailureContext { attribution, delivered, up_since, now } = context;
         let (others_arrive, is_refusal) = (self.others_have_arrived(delivered), failure.is_refusal());
+        // `counted` counts one kind of failure, so it restarts when the kind changes.
         if is_refusal != self.was_refused() {
             self.counted = 0;
         }
@@ -110,6 +114,7 @@ impl RetryState {
             return false;
         }
         self.failing_ms += previous.map_or(0, |at| now.since(at.max(up_since)).as_millis() as u64);
+        // A failure counts if other events got through meanwhile, or if it is the first refusal.
         self.counted = self.counted.saturating_add((others_arrive || is_refusal && self.counted == 0).into());
         // Without a refusal or another event, nothing shows that the target is up.
         let is_too_long = Duration::from_millis(self.failing_ms) >= limits.retry_for && (is_refusal || others_arrive);

@@ -1,5 +1,5 @@
-//! The scheduler for all targets: it decides which request starts next. `readers` feeds it events, `saving` persists
-//! its state for the next process, and `crashes` isolates an event that crashed the previous process.
+//! The scheduler for all targets (webhook endpoints): it decides which request starts next. `readers` feeds it events,
+//! `saving` persists its state for the next process, and `crashes` isolates an event that crashed the previous process.
 
 mod crashes;
 mod readers;
@@ -54,13 +54,16 @@ struct Slot<B> {
     target: TargetState<B>,
     /// The target's entry in a permit queue, while it has a request that could start.
     queue_entry: Option<QueueEntry>,
+    /// The time of the target's entry in `timers`.
     timer: Option<Time>,
+    /// What the target needs from the stream.
     demand: Demand,
+    /// Whether the next save must write the target.
     is_changed: bool,
 }
 
 impl<B: Clone> Scheduler<B> {
-    /// Begins without targets. The main reader continues after `head`.
+    /// Begins without targets. The main reader, which follows the stream for all targets, continues after `head`.
     pub(crate) fn new(limits: DeliveryLimits, head: Sequence, handover: Handover, seed: u64) -> Self {
         let random = fastrand::Rng::with_seed(seed);
         Self {
@@ -84,7 +87,7 @@ impl<B: Clone> Scheduler<B> {
         }
     }
 
-    /// Sets the time for the next calls.
+    /// Sets the time for the next calls, and requeues the targets whose timers are due.
     pub(crate) fn advance(&mut self, now: Time) {
         self.shared.now = now;
         while let Some((_, id)) = self.timers.first().copied().filter(|(at, _)| *at <= now) {
@@ -167,6 +170,7 @@ impl<B: Clone> Scheduler<B> {
         }
     }
 
+    /// Starts a request of the target that has waited longest, unless a crash suspect is being sent alone.
     fn next_queued_request(&mut self) -> Option<ScheduledRequest<B>> {
         while self.crashes.alone_until(self.shared.now).is_none() {
             let (id, class) = self.permits.dequeue_next(self.shared.now)?;
@@ -218,6 +222,7 @@ impl<B: Clone> Scheduler<B> {
         shared.in_lanes = shared.in_lanes + target.lanes.len() - in_lanes;
         shared.parked = shared.parked + target.lanes.parked() - parked;
 
+        // The target now waits in a permit queue if it could start a request, and otherwise perhaps for a timer.
         let (queue, wake) = match target.next_start(shared) {
             Some((at, queue)) if at <= shared.now => (Some(queue), None),
             Some((at, _)) => (None, Some(at)),

@@ -1,5 +1,5 @@
-//! An optimization that avoids rows for short requests. The *tail* is the last events that a target has taken from its
-//! backlog.
+//! An optimization that avoids rows for short requests. The *tail* is the last events that a target (a webhook
+//! endpoint) has taken from its backlog. A *save* is the periodic write of the deliverer's state to the database.
 //!
 //! Most requests finish before the second save. A row for each would be inserted by one save and deleted by the next,
 //! which would be most of a busy deliverer's database load. So the saved position stays before these events, and after
@@ -52,7 +52,7 @@ impl Tail {
     }
 
     /// Begins a save. An event goes without a row for only one save, so that operators see a slow request, and a crash
-    /// makes it a suspect.
+    /// makes it a suspect for having caused the crash.
     pub(super) fn begin_save(&mut self) {
         self.cut_after(self.spared_to);
         self.spared_to = self.events.back().map_or(0, |(event, _)| *event);

@@ -1,6 +1,10 @@
-//! The scheduling state of one target: which of its events is sent next, and when. `read_ahead` buffers its events,
-//! `results` handles the results of requests, `pause` moves events to the database during a long pause, and `resending`
-//! schedules repeats.
+//! The scheduling state of one target (a webhook endpoint): which of its events is sent next, and when.
+//!
+//! An event is *admitted* from the backlog (events not started yet) to its lane (the FIFO queue of its aggregate), and
+//! is sent from there. It is *parked*, without its body, if it has failed or waits behind a failed event.
+//!
+//! `read_ahead` buffers the events, `results` handles the results of requests, `pause` moves events to the database
+//! during a long pause, and `resending` schedules *repeats* (events that are sent again on request).
 
 mod pause;
 mod read_ahead;
@@ -69,7 +73,9 @@ pub(crate) struct ScheduledRequest<B> {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TargetRecord {
     pub(crate) target: TargetId,
+    /// Where the backlog begins in the stream.
     pub(super) behind: Option<BacklogPosition>,
+    /// The hash of the conditions with which the backlog was selected.
     pub(super) filter: i64,
     pub(super) expired: u64,
     /// Whether the target accepts no more events, because too many have failed, or because it
@@ -194,9 +200,11 @@ impl<B: Clone> TargetState<B> {
     /// Returns whether the target has reached its limit of parked events.
     pub(super) fn is_blocked(&self, shared: &SharedState) -> bool {
         let limit = shared.limits.failed_events;
+        // Once all targets together have twice the limit, each may have only 1 % of it.
         self.lanes.parked() >= if shared.parked >= 2 * limit { limit.div_ceil(100) } else { limit }
     }
 
+    /// Returns whether the backlog has a next event, and the lanes have capacity for it.
     fn can_admit(&self, shared: &SharedState) -> bool {
         let Some(next) = self.backlog.ahead.front().filter(|_| !self.is_blocked(shared)) else { return false };
         let DeliveryLimits { window, failed_events, .. } = shared.limits;
@@ -219,6 +227,7 @@ impl<B: Clone> TargetState<B> {
             return true;
         }
         let position = arrival.summary.position();
+        // The tail is the latest events that need no row yet. An event that needs one ends the tail.
         if self.lanes.add(arrival) {
             self.backlog.tail.push(position);
         } else {
@@ -259,6 +268,7 @@ impl<B: Clone> TargetState<B> {
         if self.in_flight < self.concurrency_limit(shared) {
             return Some(due);
         }
+        // At the limit, a lone request that hangs still gets a second one beside it after a while.
         let may_add = self.in_flight == 1 && self.health.failures_in_a_row == 0;
         may_add.then(|| due.max(self.rate_limiter.last_start() + self.concurrency.second_request_after()))
     }
@@ -312,6 +322,7 @@ impl<B: Clone> TargetState<B> {
         can_start.then(|| self.begin_request(sequence, class, shared.now))?
     }
 
+    /// Marks an event as being sent, counts it against the rate and the concurrency, and builds its request.
     fn begin_request(&mut self, sequence: Sequence, class: Class, now: Time) -> Option<ScheduledRequest<B>> {
         let is_repeat = self.repeats.lanes.contains(sequence);
         let lanes = if is_repeat { &mut self.repeats.lanes } else { &mut self.lanes };
@@ -391,6 +402,7 @@ impl<B: Clone> TargetState<B> {
         self.repeats.lanes.release_if(|_| true);
     }
 
+    /// Applies new settings. A new filter makes the target select its events again, up to `head`, the last one read.
     pub(super) fn set_policy(&mut self, policy: Policy, head: Sequence) {
         let before = std::mem::replace(&mut self.policy, policy);
         self.lanes.set_ordering(policy.ordering);
@@ -409,6 +421,7 @@ impl<B: Clone> TargetState<B> {
         }
     }
 
+    /// Counts and reports events that were removed from the stream before they were delivered.
     pub(super) fn expire(&mut self, events: u64, shared: &mut SharedState) {
         if events > 0 {
             self.expired += events;

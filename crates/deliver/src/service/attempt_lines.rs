@@ -1,5 +1,5 @@
-//! Rate-limited log lines about delivery attempts. An outage of many targets must not fill the disk, and one target
-//! must not crowd out the others.
+//! Rate-limited log lines about delivery attempts. An outage of many targets (webhook endpoints) must not fill the
+//! disk, and one target must not crowd out the others.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -45,6 +45,7 @@ impl AttemptLines {
         }
     }
 
+    /// Counts a line against both limits. Returns false, and counts nothing, if either is reached.
     fn has_capacity(&mut self, target: TargetId) -> bool {
         let of_target = self.by_target.entry(target).or_default();
         let has_capacity = self.written < LINES && *of_target < LINES_OF_A_TARGET;

@@ -30,7 +30,8 @@ pub(super) struct AttemptTable {
 #[derive(Default)]
 struct WriterState {
     unsaved: Mutex<Unsaved>,
-    has_lost_target: AtomicBool,
+    /// Set when a webhook target was removed, so that the task deletes its attempts.
+    has_removed_target: AtomicBool,
     stop: Notify,
 }
 
@@ -49,7 +50,7 @@ impl AttemptTable {
 
     /// Removes the attempts of the targets that no longer exist.
     pub(super) fn forget_removed(&self) {
-        self.shared.has_lost_target.store(true, Ordering::Relaxed);
+        self.shared.has_removed_target.store(true, Ordering::Relaxed);
     }
 
     /// Writes the last attempts, if that is possible soon.
@@ -65,6 +66,7 @@ impl WriterState {
     }
 }
 
+/// The task: writes one batch per interval, and deletes attempts older than `keep`. On a stop, it writes the rest.
 async fn write(database: WebhookDatabase, shared: Arc<WriterState>, keep: Duration) {
     let (mut has_rows, mut clean_up_at) = (true, Instant::now());
     let (mut is_stopping, mut has_failed) = (false, false);
@@ -80,7 +82,7 @@ async fn write(database: WebhookDatabase, shared: Arc<WriterState>, keep: Durati
                 database.keep_attempts(batch).await?;
                 has_failed = false;
             }
-            if has_rows && (shared.has_lost_target.swap(false, Ordering::Relaxed) || Instant::now() >= clean_up_at) {
+            if has_rows && (shared.has_removed_target.swap(false, Ordering::Relaxed) || Instant::now() >= clean_up_at) {
                 clean_up_at = Instant::now() + keep.min(CLEANUP_INTERVAL);
                 has_rows = database.forget_attempts(keep).await?;
             }

@@ -1,5 +1,8 @@
-//! Tracks the last stream position that the relay's journal covers. It polls in its own task, so that no save and no
-//! event waits for it.
+//! Tracks the last stream position that the relay's journal (its index of published events in PostgreSQL) covers. Only
+//! up to there do events keep their sequences after a restore.
+//!
+//! Each save of the deliverer's state reports its *head*, the last position read. A separate task then polls the
+//! journal, so that no save and no event waits for it.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! The owner's background tasks, for which no delivery waits: logging attempts, copying waiting events to the database,
-//! and maintaining the tables.
+//! The background tasks of the active deliverer, for which no delivery waits: logging attempts, copying waiting events
+//! to the database, and maintaining the tables.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,13 +27,17 @@ const BYTES_AT_ONCE: usize = 4 << 20;
 
 /// The handle of the background tasks, which end when the handle is dropped.
 pub(super) struct Maintenance {
+    /// The attempts that wait to be published to NATS.
     attempts: Unpublished,
+    /// The writer of `waljet.target_attempt`, if that table can be used.
     table: Option<AttemptTable>,
     lines: AttemptLines,
     settings: watch::Receiver<Arc<PreparedSettings>>,
     publish_at: Instant,
     to_log: mpsc::Sender<Unpublished>,
+    /// Wakes the `maintain` task.
     wake: Arc<Notify>,
+    /// Wakes the task that copies failed events.
     copy: Arc<Notify>,
     tasks: JoinSet<()>,
 }
@@ -59,7 +63,7 @@ impl Maintenance {
         Self { attempts, table, lines, settings, publish_at: now, to_log, wake, copy, tasks }
     }
 
-    /// Adds an attempt to both logs.
+    /// Writes an attempt to the process log, and queues it for the log of attempts in the database or in NATS.
     pub(super) fn record(&mut self, target: &TargetRow, logged: Logged) {
         let settings = self.settings.borrow();
         if logged.attempt.reason.is_some() || settings.options.log_successes {
@@ -86,6 +90,7 @@ impl Maintenance {
         self.wake.notify_one();
     }
 
+    /// Hands the buffered attempts to the publishing task, if they are due and the task has capacity.
     pub(super) fn publish_attempts(&mut self, now: Instant) {
         self.lines.advance(now);
         if (now >= self.publish_at || self.attempts.is_large())
@@ -109,6 +114,7 @@ impl Maintenance {
     }
 }
 
+/// Publishes batches of attempts, and now and then creates or enlarges their stream.
 async fn write_log(mut log: AttemptLog, mut attempts: mpsc::Receiver<Unpublished>) {
     let (mut check_at, mut has_failed) = (Instant::now(), false);
     let mut next = Some(Unpublished::default());
@@ -122,6 +128,7 @@ async fn write_log(mut log: AttemptLog, mut attempts: mpsc::Receiver<Unpublished
     }
 }
 
+/// Periodically adds missing rows for the targets in the configuration, and deletes old discarded events.
 async fn maintain(sender: Arc<Sender>, settings: watch::Receiver<Arc<PreparedSettings>>, wake: Arc<Notify>) {
     let (database, mut has_failed) = (&sender.database, false);
     loop {

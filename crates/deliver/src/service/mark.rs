@@ -1,4 +1,5 @@
-//! The save marker: a message in NATS that records how far the owner has saved.
+//! The save marker: a message in NATS that records how far the owner (the deliverer with the lease) has saved its
+//! progress in the database.
 //!
 //! A restore rolls back all tables together, so the tables cannot reveal a [restore](super::restore). The marker is
 //! outside the database, and survives.
@@ -70,7 +71,7 @@ impl SaveMarkerStore {
         Some(mark)
     }
 
-    /// Notes the changes to targets that the database has reported.
+    /// Keeps the newest of the reported changes to webhook targets, for the next marker.
     pub(super) fn changed(&mut self, changes: &[TargetChange]) {
         self.last_change = self.last_change.max(changes.iter().map(TargetChange::id).max());
     }
@@ -83,6 +84,7 @@ impl SaveMarkerStore {
         {
             (self.written, self.next) = (Some((mark, sent)), None);
         }
+        // This save becomes a later marker if it is news, or if the last marker needs a refresh.
         if self.written.is_none_or(|(mark, at)| mark.progress != progress || sent >= at + REFRESH_INTERVAL) {
             let mark = self.mark(progress);
             self.next.get_or_insert((mark, sent));

@@ -1,5 +1,6 @@
 //! The webhook part of `waljet repair`: finds the gaps at which a deliverer would stop, and moves its stored position
-//! past them without sending a webhook.
+//! past them without sending a webhook. A *gap* means that the stream has lost unread events, or that the database was
+//! restored. A *catch-up*, in which the relay republishes missing events from the outbox, closes some gaps.
 
 use tokio::time::{Instant, sleep};
 use waljet_fault::Remedy::CatchUp;
@@ -41,7 +42,8 @@ impl WebhookRepair<'_> {
         let Some(lease) = lease else { return Ok(Vec::new()) };
         let Some(created) = lease.stream_created else { return Ok(Vec::new()) };
         let stream = self.source.open().await?.waiting_at_holes(self.replays);
-        // A deliverer goes back to the end of the journal by itself.
+        // A deliverer goes back to the end of the journal (the relay's index of published events) by itself. So there
+        // is a gap only if the stream continues neither there nor at the head, the last position read.
         let mut gap = stream.gap(created.0, lease.journaled().unwrap_or(lease.head())).await.map_err(stream_fault)?;
         if gap.is_some() {
             gap = stream.gap(created.0, lease.head()).await.map_err(stream_fault)?;
@@ -86,6 +88,7 @@ impl WebhookRepair<'_> {
                 None => return Box::pin(self.gaps()).await?.into_iter().next().map_or(Ok(()), Err),
             }
         };
+        // The steps of a deliverer's start, followed by a save marker in NATS that records the repair.
         let moved = async {
             let mut marks = SaveMarkerStore::new(&self.source, &lease);
             let mark = marks.take_over(lease.progress()).await;

@@ -1,7 +1,8 @@
 //! Distinguishes a restore of the database from a failover that has lost only the deliverer's own last saves.
 //!
-//! In both cases, the database is behind the [save marker](super::mark). After a restore, it also lacks what the
-//! service had committed: events, or changes to targets. Deleted targets and replaced secrets are then back in use.
+//! It runs when a deliverer takes the lease. In both cases, the database is behind the [save marker](super::mark), the
+//! copy of the deliverer's progress in NATS. After a restore, it also lacks what the service had committed: events, or
+//! changes to targets (webhook endpoints). Deleted targets and replaced secrets are then back in use.
 
 use tokio::time::timeout;
 use tracing::warn;
@@ -24,7 +25,7 @@ const SEARCHED: usize = 100;
 pub(super) enum Restore {
     /// Changes to targets that the deliverer had applied, and perhaps more.
     Targets,
-    /// The deliveries between two sequences, whose events the database cannot prove to have.
+    /// The deliveries after sequence `has` and up to `had`, whose events the database cannot prove to have.
     Deliveries { has: u64, had: u64 },
     /// An event that is in the stream and was not read yet.
     Event(Position),
@@ -56,11 +57,12 @@ impl Restore {
                 "the database has lost the deliverer's latest progress, but no event; these messages are sent again, with the same ids"
             );
         }
+        // Events up to the last position read, or up to the last repair, are accounted for.
         let known_to = saved.head.max(mark.and_then(|mark| mark.repaired_to).unwrap_or(0));
         Ok(timeout(NATS_TIMEOUT, lost_event(stream, database, known_to)).await.ok().flatten().map(Self::Event))
     }
 
-    /// Describes the restore as a gap.
+    /// Describes the restore as a gap (possible data loss), which an operator has to accept.
     pub(super) fn fault(self) -> Fault {
         let what = match self {
             Self::Targets => "it lacks changes to webhook targets that the deliverer had applied".to_owned(),
@@ -104,6 +106,7 @@ async fn has_events(after: u64, up_to: u64, stream: &Stream, database: &WebhookD
             result => result,
         };
     }
+    // No event was found. That is proof only if the whole range was searched.
     Ok(sequences.next().is_none())
 }
 

@@ -1,5 +1,7 @@
-//! Saves the scheduler's state periodically, which also renews the lease. It tells the session whether the lease still
-//! allows sending, and up to when the changes to targets are known.
+//! Saves the scheduler's state to the database periodically, which also renews the deliverer's lease. Between saves, it
+//! polls for changes to targets (webhook endpoints). One statement runs at a time, and is retried until it succeeds.
+//!
+//! It tells the session whether the lease still allows sending, and up to when the changes to targets are known.
 
 use std::time::Duration;
 
@@ -39,6 +41,7 @@ type Exchange = (Instant, Statement, Result<Option<NewChanges>, Fault>);
 pub(super) enum SaverReply {
     Done {
         changes: Vec<TargetChange>,
+        /// Whether the save has written failed events, which now need a copy in the database.
         has_failures: bool,
     },
     /// The statement has failed, and is being retried.
@@ -49,17 +52,20 @@ pub(super) enum SaverReply {
 pub(super) struct Saver {
     database: WebhookDatabase,
     lease: DeliveryLease,
+    /// The number of the last successful save.
     saves: u64,
     progress: SavedProgress,
     marks: SaveMarkerStore,
     /// When the last successful save was sent.
     renewed: Option<Instant>,
+    /// When the last save was begun.
     begun: Instant,
     /// Set at the start, and while more changes wait than were read.
     is_urgent: bool,
     /// All changes that were committed before this time have been read.
     known_until: Option<Instant>,
     poll_at: Instant,
+    /// Since when the polls have seen a change that is still being committed.
     committing_since: Option<Instant>,
     under_way: Option<BoxFuture<'static, Exchange>>,
     /// Why the last statement has failed.
@@ -119,6 +125,7 @@ impl Saver {
         self.saves + 1
     }
 
+    /// Sends a save. If it is empty and no renewal is due, only checks for changes.
     pub(super) fn begin_save(&mut self, mut save: Save) {
         // A mere renewal keeps its number, so the statement of an idle owner stays the same.
         if self.saves > 0 && save.is_empty() && save.head.sequence == self.progress.head {
@@ -168,6 +175,7 @@ impl Saver {
                 return SaverReply::Failed;
             }
         };
+        // A full page means that more changes are waiting.
         self.is_urgent = changes.len() == PAGE;
         self.marks.changed(&changes);
         let Statement::Save(save) = statement else {
@@ -182,6 +190,7 @@ impl Saver {
         SaverReply::Done { changes, has_failures: save.changes.events.iter().any(EventRecord::needs_copy) }
     }
 
+    /// Advances `known_until`, unless more changes wait, or one is being committed and the wait has not timed out.
     fn on_polled(&mut self, sent: Instant) {
         self.poll_at = Instant::now() + POLL_INTERVAL;
         if !self.is_urgent && self.committing_since.is_none_or(|since| sent >= since + COMMIT_WAIT_TIMEOUT) {

@@ -1,4 +1,5 @@
-//! Sends one request that the scheduler has started, and rereads its event first if the body is not in memory.
+//! Sends one request that the scheduler has started to its target (a webhook endpoint). If the body is not in memory,
+//! it first rereads the event from the stream, or from its copy in the database.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -36,6 +37,7 @@ impl Sender {
         Self { stream, database, memory: MemoryGauge::default(), observer, unreadable: Mutex::default() }
     }
 
+    /// Returns the state to report if an event could not be read recently.
     pub(super) fn recent_fault(&self) -> Option<DelivererState> {
         let unreadable = self.unreadable.lock().unwrap_or_else(PoisonError::into_inner);
         unreadable.as_ref().filter(|(_, at)| at.elapsed() < FAULT_REPORT_PERIOD).map(|(state, _)| state.clone())
@@ -66,17 +68,17 @@ impl Sender {
             },
         };
         let parent = message.traceparent.as_ref().and_then(|parent| parent.to_str().ok());
-        let own = parent.and_then(|parent| self.observer.trace(parent));
+        let own_traceparent = parent.and_then(|parent| self.observer.trace(parent));
         let params = AttemptParams {
             number: request.attempt,
-            traceparent: own.as_ref().and_then(|own| own.parse().ok()),
+            traceparent: own_traceparent.as_ref().and_then(|own_traceparent| own_traceparent.parse().ok()),
             is_test: false,
         };
         let (attempt, failure) = endpoint.send(&message, params).await;
         self.observer.ended(&EndedRequest {
             target: &endpoint.row,
             attempt: &attempt,
-            trace: parent.zip(own.as_deref()),
+            trace: parent.zip(own_traceparent.as_deref()),
         });
         let logged = Logged { target: request.target, key: Arc::clone(&message.summary.key), attempt };
         (request, failure.map_or(RequestOutcome::Delivered, RequestOutcome::Failed), Some((logged, endpoint)))

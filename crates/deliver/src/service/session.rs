@@ -1,5 +1,7 @@
-//! The owner's event loop: a single task that feeds pages, responses and timers to the scheduler, and carries out its
-//! decisions.
+//! The event loop of the owner (the deliverer with the lease): a single task that feeds pages of the stream, responses
+//! and timers to the scheduler, starts the requests that it chooses, and periodically saves its state to the database.
+//!
+//! The loop ends on a stop, on the loss of the lease, or at a gap (the stream has lost unread events).
 
 mod pages;
 mod targets;
@@ -52,14 +54,18 @@ pub(super) struct OwnerSession {
     registry: Registry,
     /// One moment on both the database's clock and this process's monotonic clock.
     clock: (Time, Instant),
+    /// The last stream position that was passed to the scheduler.
     head: Position,
+    /// Tracks how much of the stream the relay's journal (its index of published events) covers.
     journal: JournalWatch,
+    /// No deliverer has read anything up to this sequence.
     began_after: Sequence,
     pending: PendingPages,
     scanner: Scanner,
     sender: Arc<Sender>,
     requests: JoinSet<Finished>,
     saver: Saver,
+    /// The latest deliveries, which wait to be saved to `waljet.target_recent`.
     recent: Recent,
     /// The applied changes to targets, whose rows the next save deletes.
     applied: Vec<i64>,
@@ -123,6 +129,7 @@ impl OwnerSession {
         Ok(session)
     }
 
+    /// Runs the loop. Unless the lease is lost, it then drains the requests and saves once more.
     pub(super) async fn run(mut self, deliverer: &mut Deliverer) -> Result<SessionEnd, Fault> {
         let mut pages = follow(&self.sender.stream, self.head).await;
         let (mut stop, mut timer) = (deliverer.stop.clone(), pin!(sleep_until(Instant::now())));
@@ -134,8 +141,8 @@ impl OwnerSession {
                 self.follow_settings(&mut deliverer.settings);
             }
             self.start_due_work(now);
-            let of_rules = self.scheduler.wake_at().map(|at| self.clock.1 + at.since(self.clock.0));
-            let times = [of_rules, self.saver.due(), self.poll_at()];
+            let scheduler_wake = self.scheduler.wake_at().map(|at| self.clock.1 + at.since(self.clock.0));
+            let times = [scheduler_wake, self.saver.due(), self.poll_at()];
             let wake = times.into_iter().flatten().fold(self.reported.1, Instant::min);
             if wake < timer.deadline() || timer.is_elapsed() {
                 timer.as_mut().reset(wake);
@@ -208,6 +215,7 @@ impl OwnerSession {
         }
     }
 
+    /// Logs the scheduler's notices, and remembers for the next save whether events were lost.
     fn take_notices(&mut self) {
         let notices = self.scheduler.take_notices();
         self.has_loss |= notices.iter().any(|(_, notice)| matches!(notice, Notice::Expired(_) | Notice::MaybeExpired));
@@ -248,6 +256,7 @@ impl OwnerSession {
         true
     }
 
+    /// Reports the state to the observer, and does the periodic housekeeping.
     fn report(&mut self, deliverer: &Deliverer, now: Instant) {
         let state = match &self.saver.fault {
             Some(fault) => fault.into(),

@@ -1,4 +1,7 @@
-//! Decides where a new owner begins in the stream, and which gaps it may pass.
+//! Decides where a deliverer that has just taken the lease begins in the stream, and which gaps it may pass.
+//!
+//! A *gap* means that events may be missing. The *head* is the last position that a deliverer has read and saved. The
+//! *journal* is the relay's index of published events, from which it restores lost messages at their old sequences.
 
 use std::time::Duration;
 
@@ -15,8 +18,8 @@ use crate::stream::{EventSource, stream_fault};
 /// The first start reads from this long before the oldest target, since the clocks of the two servers may differ.
 const CLOCK_SKEW_WINDOW: Duration = Duration::from_secs(3600);
 
-/// How long to wait while a new built-in store of `waljet serve` ends before the saved head. The last messages may
-/// never be restored, because they may be copies from a replay.
+/// How long to wait while the built-in NATS server of `waljet serve` is refilled, and its stream ends before the saved
+/// head. The last messages may never be restored, because they may be copies from a replay.
 const REFILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What happens if the stream has lost events that were not read, or the database was restored.
@@ -54,6 +57,7 @@ impl StartupPolicy<'_> {
         self.company == ColocatedComponents::RelayThatCatchesUp && !matches!(restore, Restore::Targets)
     }
 
+    /// Fails with the restore as a gap, unless a catch-up follows or the operator has accepted it.
     pub(super) fn pass_restore(&self, restore: Restore) -> Result<(), Fault> {
         let consequence = "rotations of secrets and deletions of targets may be undone";
         self.pass(restore.fault(), self.catch_up_follows(restore), consequence)
@@ -79,6 +83,7 @@ impl StartupPolicy<'_> {
     }
 
     /// Rewinds to the last position that the relay's journal covered, if the stream differs only after that position.
+    /// `short_since` remembers, across calls, since when the head could not be checked.
     pub(super) async fn return_to_journal(
         &self,
         stream: &Stream,
@@ -116,6 +121,7 @@ impl StartupPolicy<'_> {
         database: &WebhookDatabase,
         lease: &mut DeliveryLease,
     ) -> Result<(), Fault> {
+        // The time from which to read: before the oldest target at the first start, or that of the head after a gap.
         let since = match lease.stream_created {
             None => lease.first_target_at.unwrap_or(lease.now).before(CLOCK_SKEW_WINDOW),
             Some(created) => {

@@ -1,5 +1,5 @@
-//! Stores the last attempts of each target in `waljet.target_attempt`, as ring buffers. This is for the built-in NATS
-//! server, whose data ends with its process.
+//! Stores the last attempts of each target (webhook endpoint) in `waljet.target_attempt`, in one ring buffer for
+//! successes and one for failures. This is for the built-in NATS server, whose data ends with its process.
 
 use std::time::Duration;
 
@@ -42,6 +42,7 @@ impl WebhookDatabase {
         };
         let rows = json(&batch.into_iter().enumerate().map(row).collect::<Vec<_>>());
         let changing = format!("number, key, response, {MEMBERS}");
+        // `ring` finds each buffer's last number. New rows continue from it, and `place` wraps around at `RING`.
         let sql = format!(
             "WITH new AS (SELECT * FROM json_populate_recordset(NULL::waljet.target_attempt, {rows})),
             ring AS MATERIALIZED (

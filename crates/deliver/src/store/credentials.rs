@@ -1,4 +1,4 @@
-//! Stores a customer's encrypted credentials in the target's row.
+//! Stores a customer's encrypted credentials in the row of the target (webhook endpoint), with optimistic locking.
 
 use waljet_fault::Fault;
 use waljet_postgres::sql::quote_literal;

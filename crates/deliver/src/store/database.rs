@@ -27,7 +27,7 @@ impl WebhookDatabase {
         Self(Arc::new(SqlSession::for_webhooks(options)))
     }
 
-    /// Like [`new`](Self::new), but uses the common connection of the process, if there is one.
+    /// Like [`new`](Self::new), but uses the connection that the components of this process share, if there is one.
     pub(crate) fn sharing(options: &ConnectOptions) -> Self {
         Self(Arc::new(SqlSession::for_webhooks(options).sharing()))
     }

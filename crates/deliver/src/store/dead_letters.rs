@@ -1,5 +1,5 @@
-//! The SQL for the dead letters and other waiting events of targets: copying their messages into the database, and
-//! reading and editing them.
+//! The SQL for the dead letters and other waiting events of targets (webhook endpoints): copying their messages into
+//! the database, and reading and editing them. A copy consists of the `head` (id, subject and headers) and the payload.
 
 use std::time::Duration;
 
@@ -19,6 +19,7 @@ use super::rows::{PAGE, TargetRow};
 use super::targets::TargetStore;
 use crate::rules::{FailureReason, Sequence, TargetId, Time};
 
+/// The condition for a row that still needs a copy.
 const LACKS_COPY: &str = "head IS NULL AND state <> 'discarded'";
 
 /// The events that may wait for longer than the stream keeps them.
@@ -54,6 +55,7 @@ impl TargetEventRow {
     /// Converts the row to the form of a consumer's event, so that the same commands work on both.
     fn into_event(self) -> WaitingEvent {
         let without_copy = || self.head_of_columns().to_bytes();
+        // The column has one JSON entry per line, which become the items of an array.
         let history = String::from_utf8_lossy(&decoded(&self.history)).trim_end().replace('\n', ",");
         let unsettled = if self.reason.is_some() { DeadLetterState::Retry } else { DeadLetterState::Parked };
         WaitingEvent {
@@ -156,7 +158,8 @@ impl WebhookDatabase {
         let condition = match which {
             // This fits the index `target_event_failed`.
             CopyCandidates::Failed => "reason IS NOT NULL".to_owned(),
-            // After a restore, a copy from beyond the end of the journal would be sent before all earlier events.
+            // Copy only up to the end of the journal (the relay's index of published events). After a restore, a copy
+            // from beyond it would be sent before all earlier events.
             CopyCandidates::For(time) => format!(
                 "changed_at < now() - interval '{} s' AND target NOT IN ({FULL_TARGETS}) AND sequence BETWEEN 1 AND
                 (SELECT coalesce((to_jsonb(d) #>> '{{journaled,sequence}}')::bigint, d.head) FROM waljet.delivery d)",
@@ -184,6 +187,7 @@ impl WebhookDatabase {
         self.run("copy a waiting event", &sql).await.map(drop)
     }
 
+    /// Reads the copy of an event, if it has one.
     pub(crate) async fn copy(&self, target: TargetId, sequence: Sequence) -> Result<Option<Event>, Fault> {
         let sql = format!(
             "SELECT json_build_array(encode(head, 'base64'), encode(payload, 'base64')) FROM waljet.target_event
@@ -193,6 +197,7 @@ impl WebhookDatabase {
         Ok(found.and_then(|(head, payload)| StoredHead::parse_event(&decoded(&head), decoded(&payload)).ok()))
     }
 
+    /// Deletes the rows of events that were discarded more than `keep` ago.
     pub(crate) async fn forget_discarded(&self, keep: Duration) -> Result<(), Fault> {
         let sql = format!(
             "DELETE FROM waljet.target_event WHERE state = 'discarded' AND changed_at < now() - interval '{} s'",

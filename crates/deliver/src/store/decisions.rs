@@ -1,4 +1,5 @@
-//! Retries and discards dead letters. The deliverer acts within a second, or at its next start.
+//! Retries and discards the dead letters of targets (webhook endpoints). Each decision updates the event's row and adds
+//! a row to `waljet.target_change`, on which the deliverer acts within a second, or at its next start.
 
 use waljet_event::pasted;
 use waljet_fault::Fault;
@@ -61,6 +62,7 @@ impl TargetStore {
                 SELECT json_build_array((SELECT count(*) FROM page), max(sequence)) FROM decided",
                 assignments(decision, entry)
             );
+            // The result is the size of the page and its last decided sequence, which is null if a row was locked.
             match self.0.rows::<(u64, Option<Sequence>)>(&context, &sql).await?.pop() {
                 Some((decided, Some(last))) => (count, after) = (count + decided, last),
                 Some((1.., None)) => lock_wait.wait(&context).await?,
@@ -78,7 +80,8 @@ fn assignments(decision: Decision, entry: &HistoryEntry) -> String {
     format!("{change}, {}", noted(entry))
 }
 
-/// The history is stored as bytes, since the encoding of the database may lack characters.
+/// Returns the assignments that append `entry` to the history. It is stored as bytes, since the encoding of the
+/// database may lack characters.
 pub(super) fn noted(entry: &HistoryEntry) -> String {
     format!("changed_at = now(), history = history || {}", bytea(format!("{}\n", entry.to_json()).as_bytes()))
 }

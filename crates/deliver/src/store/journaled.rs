@@ -1,5 +1,5 @@
-//! Lets the deliverer rewind to the end of the relay's journal, after a restore has republished the later events at
-//! other sequences.
+//! Lets the deliverer rewind to the end of the relay's journal (its index of published events in PostgreSQL), after a
+//! restore has republished the later events at other sequences.
 //!
 //! The deliverer reads those events again. Events that had failed or were discarded keep their rows, which are then
 //! *displaced*: the rows get sequences before all others, and their targets recognize the events by id.
@@ -19,10 +19,11 @@ use crate::rules::{Sequence, TargetId, Time};
 /// replaced have even lower sequences, and are not matched by id, because other events may reuse their ids.
 const DISPLACED: Sequence = -(1 << 61);
 
-/// The column `journaled` of `waljet.delivery`.
+/// The column `journaled` of `waljet.delivery`: the last stream position that the journal covered at a save.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct JournaledHead {
+    /// The last sequence that the deliverer had read at that save.
     head: u64,
     sequence: u64,
     stored_at: i64,
@@ -41,7 +42,7 @@ impl JournaledHead {
     }
 }
 
-/// Returns the statements that displace the rows after a position, if a condition holds for `waljet.delivery`.
+/// Returns the statements that displace the rows after a position, if `is_mine` (this process has the lease) holds.
 ///
 /// Pending instructions are deleted, because their sequences now belong to other events. A retry or a discard has
 /// already changed its row, and an event to resend is sent again anyway.
@@ -70,6 +71,7 @@ impl WebhookDatabase {
     /// Returns whether the journal shows that the events up to a sequence have expired, and were stored before a time.
     pub(crate) async fn expired_are_older(&self, stream: &str, last: u64, time: Time) -> Result<bool, Fault> {
         let context = "read the floor of the journal";
+        // The floor is the journal's low watermark: the messages below it have expired.
         // A slot that is not used any more may have left a journal, too.
         let sql = format!(
             "SELECT 'true' FROM waljet.journal WHERE stream = {}

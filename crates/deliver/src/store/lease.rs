@@ -1,6 +1,9 @@
 //! Leader election for deliverers, with a lease in `waljet.delivery`. One process delivers, and the others stand by.
 //! Each takeover writes a new random token, which acts as a fencing token: the database ignores the writes of a former
 //! owner.
+//!
+//! The same row has the *head*, the last stream position that was read, and the last position that the *journal* (the
+//! relay's index of published events) covered. A *gap* means that the stream has lost unread events.
 
 use std::time::Duration;
 
@@ -58,6 +61,7 @@ pub(crate) struct DeliveryLease {
     pub(crate) object_ids: (u32, u32),
     /// The fencing token of this owner.
     token: String,
+    /// Whether the previous owner did not release its lease.
     crashed: bool,
     /// The database's time at the takeover. All owners count by its clock.
     pub(crate) now: Time,
@@ -71,7 +75,9 @@ pub(crate) struct DeliveryLease {
     head_fingerprint: Option<i64>,
     /// `None` if the tables are older than version 9.
     journaled: Option<JournaledHead>,
+    /// The highest number of an applied change to a target; `None` if the tables are older than version 3.
     applied: Option<i64>,
+    /// Read only to tell whether the column exists.
     key_fingerprint: Option<IgnoredAny>,
     /// When the oldest target was created.
     pub(crate) first_target_at: Option<Time>,
@@ -169,6 +175,7 @@ impl DeliveryLease {
 
     /// Gives up a lease under which nothing was sent.
     pub(crate) async fn give_up(&self, database: &WebhookDatabase) -> Result<(), Fault> {
+        // After a crash, `owner` stays set, so that the next takeover still sees the crash.
         let ended = if self.crashed { "lease_until = '-infinity'" } else { RELEASE };
         database
             .run("give up the lease", &format!("UPDATE waljet.delivery SET {ended} WHERE {}", self.is_mine()))

@@ -1,4 +1,5 @@
-//! Records that targets have lost events. `waljet status` reports the loss as a problem until an operator accepts it.
+//! Records that targets (webhook endpoints) have lost events, because the stream removed them before their delivery.
+//! `waljet status` reports the loss as a problem until an operator accepts it.
 //!
 //! The deliverer does not stop for these losses, because one erased message must not block all targets. The record is a
 //! note in the `given_up` column, like those about gaps, and has a fixed id until it is accepted.

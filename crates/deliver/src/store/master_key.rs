@@ -1,4 +1,5 @@
-//! Detects a changed master key, by storing its fingerprint. With another key, receivers would reject every signature.
+//! Detects a change of the master key, from which the signing secrets of all targets (webhook endpoints) are derived,
+//! by storing its fingerprint. With another key, receivers would reject every signature.
 
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint};

@@ -1,5 +1,5 @@
-//! Queries for delivery progress: the totals of all targets, and each target's progress with given events. A successful
-//! delivery leaves no row, so it is derived from the positions.
+//! Queries for delivery progress: the totals of all targets (webhook endpoints), and each target's progress with given
+//! events. A successful delivery leaves no row, so it is derived from the target's position in the stream.
 
 use std::collections::HashMap;
 
@@ -48,7 +48,7 @@ struct ProgressRow {
     due: Option<Time>,
     reason: Option<FailureReason>,
     status: Option<u16>,
-    /// The id and the copied head of the event that this one waits for.
+    /// The id and the copied head (subject and headers) of the event that this one waits for.
     behind: Option<(String, Option<String>)>,
 }
 
@@ -116,9 +116,9 @@ impl TargetStore {
         let ids: Vec<_> = events.iter().map(|(event, _)| short(event.original_id())).collect();
         let id_list = array_literal(ids.iter().map(|id| Some(&**id)));
         let parks = options.limits.after_dead_letter == AfterDeadLetter::Park;
-        // One statement, so that rows and positions come from the same snapshot. Repeats wait only for repeats, and
-        // other events only for other events. If the table is too old to have `is_repeat`, that name resolves to the
-        // column of `older`.
+        // One statement, so that rows and positions come from the same snapshot. Repeats (resent events) wait only for
+        // repeats, and other events only for other events. If the table is too old to have `is_repeat`, that name
+        // resolves to the column of `older`.
         let query = format!(
             "SELECT t.id AS target, coalesce(found.rows, '[]') AS rows,
                 least(coalesce(d.head, 0), (coalesce(s.behind #> '{{resend,others}}', s.behind) ->> 'after')::bigint,
@@ -140,7 +140,8 @@ impl TargetStore {
         );
         let saved = self.0.select::<Saved>("look for the events", &query).await?;
         let mut saved: HashMap<i64, Saved> = saved.into_iter().map(|saved| (saved.target, saved)).collect();
-        let judge = |target: TargetRow, status| {
+        // An event with a row is unfinished. Without one, it is done if the target's position has passed it.
+        let report_target = |target: TargetRow, status| {
             let (saved, target) = (saved.remove(&target.id).unwrap_or_default(), target.with(options));
             let progress = events.iter().zip(&ids).map(|(&(event, position), id)| {
                 if let Some(row) = saved.row(id, position) {
@@ -155,7 +156,7 @@ impl TargetStore {
             let progress = progress.collect();
             each(target, status, progress);
         };
-        self.each(judge).await
+        self.each(report_target).await
     }
 }
 

@@ -1,5 +1,5 @@
-//! Buffers the last deliveries of each target for `waljet.target_recent`, a ring buffer that a service can show to its
-//! customers. The write cost is limited under any load.
+//! Buffers the last deliveries of each target (webhook endpoint) for `waljet.target_recent`, a ring buffer that a
+//! service can show to its customers. The deliverer's periodic save writes a limited number of them, under any load.
 
 use std::collections::BTreeMap;
 
@@ -18,6 +18,7 @@ const UNSAVED: usize = 20_000;
 #[derive(Debug, Serialize)]
 pub(crate) struct Delivered {
     target: TargetId,
+    /// The index in the target's ring buffer.
     place: u64,
     event_id: Box<str>,
     event_type: Box<str>,
@@ -49,6 +50,7 @@ impl Recent {
         (0..KEPT).for_each(|place| drop(self.unsaved.remove(&(target, place))));
     }
 
+    /// Removes and returns the rows for the next save.
     pub(crate) fn take(&mut self) -> Vec<Delivered> {
         let round_robin = self.unsaved.range(self.next..).chain(self.unsaved.range(..self.next));
         let places: Vec<_> = round_robin.take(IN_A_SAVE).map(|(place, _)| *place).collect();

@@ -1,4 +1,5 @@
-//! Asks the deliverer to send events again. It acts within a second, or at its next start.
+//! Asks the deliverer to send events to a target (a webhook endpoint) again, through a row in `waljet.target_change`.
+//! It acts within a second, or at its next start.
 
 use waljet_fault::Fault;
 

@@ -1,4 +1,5 @@
-//! The rows that the owner reads: all targets and unfinished events at startup, and afterwards the changes to targets.
+//! The rows that the owner (the deliverer with the lease) reads: all targets (webhook endpoints) and unfinished events
+//! at startup, and afterwards the changes to targets.
 
 use std::sync::Arc;
 
@@ -58,13 +59,16 @@ pub struct TargetRow {
     /// The encrypted credentials. Older tables lack this column.
     #[serde(default)]
     pub(crate) credentials: Option<String>,
+    /// The version of the secret before the last rotation, and the time of that rotation.
     pub(crate) previous_version: Option<i32>,
     pub(crate) rotated_at: Option<Time>,
     /// When the row was inserted.
     pub created_at: Time,
+    /// The WAL position at the row's insertion. With `created_at` and `created_xmin`, it tells which events are older.
     #[serde(rename = "created_position")]
     pub(crate) created_lsn: u64,
     pub(crate) created_xmin: Option<i64>,
+    /// A new target's events are looked for after this stream sequence.
     pub(crate) start_after: Sequence,
 }
 
@@ -160,13 +164,14 @@ impl WebhookDatabase {
         lease: &DeliveryLease,
         (target, sequence): (TargetId, Sequence),
     ) -> Result<Vec<EventRecord>, Fault> {
-        // Without the column, any crash may be a repeated one.
-        let newer = if lease.has_version_3() { "failing_ms, suspect, bytes" } else { "state = 'sending' AS suspect" };
-        let newest = if lease.has_version_5() { ", is_repeat" } else { "" };
+        // Tables before version 3 lack `suspect`, so every event that was being sent counts as a crash suspect.
+        let version_3_columns =
+            if lease.has_version_3() { "failing_ms, suspect, bytes" } else { "state = 'sending' AS suspect" };
+        let version_5_columns = if lease.has_version_5() { ", is_repeat" } else { "" };
         let query = format!(
             "SELECT target, sequence, stored_at, state, due, counted, delivered_then, crashes, reason, status,
                 CASE WHEN reason IS NULL THEN 0 ELSE attempts END AS attempts,
-                was_dead, key, '' AS event_id, '' AS event_type, {newer}{newest}
+                was_dead, key, '' AS event_id, '' AS event_type, {version_3_columns}{version_5_columns}
             FROM waljet.target_event WHERE state <> 'discarded' AND (target, sequence) > ({target}, {sequence})
             ORDER BY target, sequence LIMIT {PAGE}"
         );
@@ -197,6 +202,7 @@ impl WebhookDatabase {
         Ok(NewChanges { changes, is_committing: results.first() == Some(&false) })
     }
 
+    /// Reads a page of changes, except those in `applied`, each with its target's current row.
     pub(super) async fn changes(&self, applied: &[i64]) -> Result<Vec<TargetChange>, Fault> {
         let query = format!(
             "SELECT c.*, c.xmin::text::bigint AS xid,
@@ -209,7 +215,7 @@ impl WebhookDatabase {
         if changes.iter().all(|change| change.current.is_some()) {
             return Ok(changes);
         }
-        // A target that is only hidden must not lose its events.
+        // A missing target may only be hidden by row-level security, and must then not lose its events.
         self.check_policies_again().await;
         read().await
     }

@@ -1,4 +1,8 @@
-//! The save: one fenced statement that stores the position and all changed rows, and renews the lease.
+//! The *save*: one statement with which the deliverer periodically stores its stream position and all changed rows, and
+//! renews its lease.
+//!
+//! The statement is fenced. Its first step, `mine`, updates `waljet.delivery` only if this process is still the owner
+//! (has the lease), and the steps that write the other tables join `mine`.
 
 use serde::Serialize;
 use waljet_fault::Fault;
@@ -17,12 +21,14 @@ const ROW_BYTES: usize = 512;
 /// A table, and how its rows are written.
 struct UpsertTable {
     name: &'static str,
+    /// The target of `ON CONFLICT`.
     conflict: &'static str,
     /// The columns that are set only on insert (`fixed`), and those that are also updated (`changing`).
     fixed: &'static str,
     changing: &'static str,
     /// Further updated columns, which exist from schema version 3 and from version 5.
     newer: (&'static str, &'static str),
+    /// Further assignments for an update.
     also: &'static str,
 }
 
@@ -63,7 +69,7 @@ impl UpsertTable {
         let changing = [*changing, of_version_3, if lease.has_version_5() { newer.1 } else { "" }].concat();
         let mut excluded = changing.replace(", ", ", excluded.");
         if *name == EVENT.name {
-            // See `store_copy`.
+            // A row with a copy must keep at least one attempt; see `store_copy`.
             let at_least_one = "greatest(excluded.attempts, (target_event.payload IS NOT NULL)::integer)";
             excluded = excluded.replace("excluded.attempts", at_least_one);
         }
@@ -92,8 +98,9 @@ pub(crate) struct Save {
     pub(crate) before: u64,
     /// 1 for the first save of an owner.
     pub(crate) number: u64,
+    /// The last stream position that was read.
     pub(crate) head: Position,
-    /// The last head that the journal covers.
+    /// The last `head` that the relay's journal (its index of published events) covers.
     pub(crate) journaled: Position,
     pub(crate) changes: UnsavedChanges,
     pub(crate) recent: Vec<Delivered>,
@@ -105,6 +112,7 @@ pub(crate) struct Save {
 }
 
 impl Save {
+    /// Returns whether the save has nothing to write besides the position and the lease.
     pub(crate) fn is_empty(&self) -> bool {
         self.changes.targets.is_empty()
             && self.changes.removed.is_empty()
@@ -142,6 +150,7 @@ impl Save {
         }
     }
 
+    /// Builds the SQL. It returns no row if it is fenced off, and otherwise whether changes to targets are waiting.
     fn statement(&self, lease: &DeliveryLease) -> String {
         let Self { before, number, head, journaled, .. } = self;
         let applied = self.applied.iter().max().filter(|_| lease.has_version_3());
@@ -166,7 +175,7 @@ impl Save {
         sql + " SELECT to_json(EXISTS (SELECT FROM waljet.target_change)) FROM mine"
     }
 
-    /// Each step joins `mine`, which has no row if the lease is lost.
+    /// Returns the steps that delete rows and pause targets. Each joins `mine`, which has no row if the lease is lost.
     fn other_steps(&self) -> Vec<String> {
         let (UnsavedChanges { finished, removed, paused, .. }, mut steps) = (&self.changes, Vec::new());
         let applied = numbers(self.applied.iter().copied());

@@ -1,5 +1,5 @@
-//! The operations with which operators read and change targets. The deliverer applies a change within a second, or at
-//! its next start.
+//! The operations with which operators read and change targets (webhook endpoints). The deliverer applies a change
+//! within a second, or at its next start.
 
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -158,6 +158,7 @@ impl TargetStore {
         &self.0
     }
 
+    /// Reads the targets that match an SQL condition, each with its status.
     pub(super) async fn read(&self, condition: &str) -> Result<Vec<(TargetRow, TargetStatus)>, Fault> {
         let sql = format!(
             "SELECT json_build_array(t, (SELECT s FROM waljet.target_status s WHERE s.name = t.name)) \

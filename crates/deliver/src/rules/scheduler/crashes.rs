@@ -1,8 +1,8 @@
 //! Poison message detection: finds an event that crashes the process, without blaming any other event.
 //!
-//! Requests normally do not wait for a save, so a crash repeats the requests since the last save. But an event that
-//! crashes the process would then never be saved as being sent. So for a moment after a crash, each request is saved
-//! before it is sent.
+//! The deliverer saves its state to the database periodically. Requests normally do not wait for a save, so a crash
+//! repeats the requests since the last save. But an event that crashes the process would then never be saved as being
+//! sent. So for a moment after a crash, each request is saved before it is sent.
 //!
 //! An event that was being sent during a crash is a *suspect*. Most crashes have another cause, so the first crash
 //! changes nothing else. After the next crash, one suspect is sent alone and the others at different times, so that
@@ -28,7 +28,7 @@ const ISOLATION_PERIOD: Duration = Duration::from_secs(3);
 /// The average interval between the other suspects, and the maximum time for all of them.
 const SUSPECT_SPREAD: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));
 
-/// How the last owner has ended.
+/// How the last owner (the deliverer that held the lease) has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Handover {
     /// The owner released its lease, or there was no owner.
@@ -53,20 +53,20 @@ pub(super) struct Crashes {
     /// The suspect that is sent first, and until when it is alone.
     first: Option<Interruption>,
     alone_until: Time,
-    /// When the first request was started that was not alone.
-    careful_since: Option<Time>,
+    /// When `SAVE_BEFORE_SEND_PERIOD` began: at the first request after the crash that was not for a suspect.
+    save_first_since: Option<Time>,
 }
 
 impl Crashes {
     pub(super) fn new(handover: Handover) -> Self {
-        Self { handover, interruptions: Vec::new(), first: None, alone_until: Time::default(), careful_since: None }
+        Self { handover, interruptions: Vec::new(), first: None, alone_until: Time::default(), save_first_since: None }
     }
 
     /// Returns whether a request has to wait for a save.
     pub(super) fn needs_save<B>(&mut self, request: &ScheduledRequest<B>, now: Time) -> bool {
         request.is_suspect
             || self.handover == Handover::Crash
-                && now.since(*self.careful_since.get_or_insert(now)) < SAVE_BEFORE_SEND_PERIOD
+                && now.since(*self.save_first_since.get_or_insert(now)) < SAVE_BEFORE_SEND_PERIOD
     }
 
     /// Returns until when no request may start.
@@ -80,13 +80,15 @@ impl Crashes {
 }
 
 impl<B: Clone> Scheduler<B> {
-    /// Decides about the events that were being sent, once all rows are restored.
+    /// Decides about the events that were being sent, once all rows are restored. Each becomes a dead letter, is sent
+    /// first and alone, is delayed by a random time, or is simply sent again.
     pub(crate) fn restored(&mut self) {
         let mut all = take(&mut self.crashes.interruptions);
         let (is_crash, was_alone) = (self.crashes.handover == Handover::Crash, all.len() == 1);
         let is_repeated = |retry_state: &RetryState| is_crash && (retry_state.suspect || retry_state.crashes > 0);
         let repeated = all.iter().filter(|event| is_repeated(&event.retry_state)).count();
         let spread = SUSPECT_SPREAD.0.saturating_mul(repeated as u32).min(SUSPECT_SPREAD.1);
+        // The events with the most crashes come first, and ties are in random order.
         self.shared.random.shuffle(&mut all);
         all.sort_by_key(|event| std::cmp::Reverse(event.retry_state.crashes));
         for event @ Interruption { target: id, sequence, retry_state } in all.iter().copied() {

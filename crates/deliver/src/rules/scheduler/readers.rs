@@ -1,8 +1,8 @@
 //! Decides which reader reads which part of the stream, and applies backpressure to the readers.
 //!
-//! The main reader serves all targets that keep up. A target whose buffer is full falls behind, and delays no other.
-//! When it has capacity again, a catch-up scan reads the stream for it, page by page. A page serves every target whose
-//! position is on it, so targets that are close together share their scans.
+//! The main reader serves all targets (webhook endpoints) that keep up. A target whose buffer is full falls behind, and
+//! delays no other. When it has capacity again, a catch-up scan reads the stream for it, page by page. A page serves
+//! every target whose position is on it, so targets that are close together share their scans.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -56,6 +56,7 @@ impl Demand {
 pub(super) struct ReaderState {
     /// The main reader has read everything up to this sequence.
     pub(super) head: Sequence,
+    /// When the main reader last delivered a page, and when a scan was last considered.
     read_at: Time,
     scanned_at: Time,
     /// The events in memory of the targets that could use more from the main reader, and from scans.
@@ -64,7 +65,9 @@ pub(super) struct ReaderState {
     /// The number of targets with [`Demand::More`], and with [`Demand::Enough`].
     more: usize,
     enough: usize,
+    /// The targets that are behind the main reader.
     behind: BTreeSet<TargetId>,
+    /// The targets that need a scan, each with the sequence after which it must begin.
     scans: BTreeMap<TargetId, Sequence>,
     /// The target that is being scanned for, and for how many more pages.
     current: (TargetId, u32),
@@ -75,6 +78,7 @@ impl ReaderState {
         Self { head, ..Self::default() }
     }
 
+    /// Returns the total of buffered events to which a target with this demand contributes.
     fn sum_for(&mut self, demand: Demand) -> Option<&mut usize> {
         match demand {
             Demand::More => Some(&mut self.from_main),
@@ -179,6 +183,7 @@ impl<B: Clone> Scheduler<B> {
         }
         current.1 -= 1;
         let after = *scans.get(&current.0)?;
+        // Begin at the earliest nearby position, so that the page serves those targets too.
         scans.values().copied().filter(|other| (after - MAX_SHARED_SCAN_DISTANCE..=after).contains(other)).min()
     }
 
@@ -201,15 +206,15 @@ impl<B: Clone> Scheduler<B> {
         self.end_visits(visits, to);
     }
 
-    /// A scan has found that the stream has no messages up to this sequence any more.
+    /// Moves the targets that are behind past `to`, after a scan has found that all messages up to there have expired.
     pub(crate) fn expired(&mut self, to: Sequence) {
         let to = to.min(self.readers.head);
         self.removed(Sequence::MIN, to);
         self.end_visits(self.visits(Sequence::MIN, to), to);
     }
 
-    /// A scan has found that messages after one sequence and up to another are gone. Events that were counted are
-    /// reported when their target has caught up: only then is their number known.
+    /// Handles a scan's finding that messages in `after + 1..=to` are gone. Events that were counted are reported when
+    /// their target has caught up: only then is their number known.
     pub(crate) fn removed(&mut self, after: Sequence, to: Sequence) {
         for id in self.visits(after, to).into_keys() {
             self.update(id, |target, shared| {
@@ -220,6 +225,7 @@ impl<B: Clone> Scheduler<B> {
         }
     }
 
+    /// Begins a scan page for each target that is behind and can use it.
     fn visits(&self, after: Sequence, to: Sequence) -> BTreeMap<TargetId, Visits> {
         let visit = |id: &TargetId| Some((*id, self.targets.get(id)?.target.begin_page(after, to)?));
         self.readers.behind.iter().filter_map(visit).collect()

@@ -1,4 +1,5 @@
-//! Collects the scheduler's changes for the next save, and restores its state from the database after a takeover.
+//! Collects the scheduler's changes for the next *save* (the periodic write of its state to the database), and restores
+//! that state when this process takes over from the last owner, the deliverer that held the lease.
 
 use std::mem::take;
 
@@ -17,6 +18,7 @@ const LARGE_SAVE: usize = 4000;
 pub(crate) struct UnsavedChanges {
     pub(crate) targets: Vec<TargetRecord>,
     pub(crate) events: Vec<EventRecord>,
+    /// The events whose rows are deleted.
     pub(crate) finished: Vec<(TargetId, Sequence)>,
     pub(crate) removed: Vec<TargetId>,
     /// Targets that the rules have paused, and whose rows do not say so yet.
@@ -27,6 +29,7 @@ pub(crate) struct UnsavedChanges {
 pub(super) struct Saving<B> {
     /// How many events had rows at the last save.
     rows: usize,
+    /// The targets (webhook endpoints) that have changed, and those that were removed, since the last save.
     pub(super) changed: Vec<TargetId>,
     pub(super) removed: Vec<TargetId>,
     /// The requests that wait for the next save, and those that wait for the save in progress.
@@ -88,11 +91,12 @@ impl<B: Clone> Scheduler<B> {
     /// Begins a save. It has to succeed before the next one begins.
     pub(crate) fn take_changes(&mut self) -> UnsavedChanges {
         let mut changes = UnsavedChanges { removed: take(&mut self.saving.removed), ..UnsavedChanges::default() };
-        // After a crash, the rows have to show whether a suspect is alone.
+        // After a crash, the rows have to show whether a suspect (an event that was in flight then) is alone.
         let needs_all_rows = !self.saving.unsaved.is_empty() || self.has_suspects();
         for id in take(&mut self.saving.changed) {
             let Some(slot) = self.targets.get_mut(&id).filter(|slot| slot.is_changed) else { continue };
             let target = &mut slot.target;
+            // The tail is the events that are spared a row for now. Clearing it gives each of them one.
             if needs_all_rows {
                 target.backlog.tail.clear();
             }

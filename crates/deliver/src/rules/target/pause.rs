@@ -1,8 +1,8 @@
-//! Keeps a long pause of one target from blocking the cleanup. The target's position would otherwise keep the events of
-//! all other targets in the stream and in the outbox.
+//! Keeps a long pause of one target (a webhook endpoint) from blocking the relay's cleanup of old events. The target's
+//! position would otherwise keep the events of all other targets in the stream and in the outbox.
 //!
-//! So the target's events are parked in the database, and its position follows the main reader again. The rows then get
-//! copies of the messages. The cleanup waits for each row until it has its copy.
+//! So the target's events are *parked*: each gets a row in the database, and the position moves on with the stream. The
+//! rows then get copies of the messages. The cleanup waits for each row until it has its copy.
 
 use super::{SharedState, TargetState};
 use crate::rules::Time;
@@ -23,6 +23,7 @@ impl<B: Clone> TargetState<B> {
     /// fill the rest permanently.
     fn can_park(&self, shared: &SharedState) -> bool {
         let limit = shared.limits.failed_events;
+        // A target with less than a tenth of the limit may raise the total to one and a half times the limit.
         shared.parked + 1 < if self.lanes.parked() < limit / 10 { limit + limit / 2 } else { limit }
     }
 
@@ -43,11 +44,13 @@ impl<B: Clone> TargetState<B> {
         Some(if at > shared.now { at } else { shared.now + shared.limits.first_pause })
     }
 
+    /// During a long pause, moves the buffered events from the backlog to their lanes, as parked events.
     pub(in crate::rules) fn park_in_pause(&mut self, shared: &SharedState) {
         while self.parks_all(shared)
             && let Some(arrival) = self.backlog.ahead.pop_front()
         {
             self.backlog.tail.clear();
+            // A displaced event already has a row, from before a restore changed its sequence.
             if !self.displaced.remove(&arrival.summary.event_id) {
                 self.lanes.add_parked(arrival);
             }

@@ -1,5 +1,8 @@
-//! Buffers events from the stream in a target's two backlogs (new events and repeats), within the memory limits. A full
-//! buffer is the target's backpressure: it falls behind the main reader.
+//! Buffers events from the stream in the two backlogs of a target (a webhook endpoint), within the memory limits. One
+//! backlog has new events, and the other has repeats (resent events).
+//!
+//! A full buffer is the target's backpressure: it falls behind the main reader, which follows the stream for all
+//! targets, and later gets its events from scans, page by page.
 
 use std::time::Duration;
 
@@ -60,7 +63,8 @@ impl<B: Clone> TargetState<B> {
         })
     }
 
-    /// Adds an event to those of the backlog that are in memory.
+    /// Buffers an event. Its body is kept only if the target is responsive, and `memory`, the size of all bodies in
+    /// memory, is below the limit.
     pub(in crate::rules) fn push(&mut self, arrival: &Arrival<B>, memory: usize, shared: &SharedState) {
         let is_soon = self.has_recent_success(shared.now) || self.backlog.ahead.is_empty();
         let hangs =

@@ -1,4 +1,5 @@
-//! Decides when a target gets a [repeat](crate::rules::repeats) (a resent event), and handles the result.
+//! Decides when a target (a webhook endpoint) gets a [repeat](crate::rules::repeats) (a resent event), and handles the
+//! result. Repeats have their own backlog and lanes (per-aggregate queues), so that no new event waits for them.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ impl<B: Clone> TargetState<B> {
         if self.repeats.lanes.contains(sequence) { &mut self.repeats.lanes } else { &mut self.lanes }
     }
 
-    /// Sends the finished events after a sequence again.
+    /// Sends the finished events after a sequence again. `head` is the last sequence that the deliverer has read.
     pub(in crate::rules) fn resend(&mut self, after: Sequence, head: Sequence) {
         self.repeats.add_range(after, self.reached(head));
     }
@@ -35,6 +36,7 @@ impl<B: Clone> TargetState<B> {
         self.backlog.position().map_or(head, |behind| behind.after)
     }
 
+    /// Adds a repeat to a lane, unless the event is in one already.
     fn add_repeat(&mut self, arrival: Arrival<B>, shared: &SharedState) {
         let (sequence, key) = (arrival.summary.sequence, &arrival.summary.key);
         if self.lanes.contains(sequence) || self.repeats.lanes.contains(sequence) {
@@ -58,6 +60,7 @@ impl<B: Clone> TargetState<B> {
         self.repeats.can_admit(self.concurrency.allowed(), &shared.limits) && !self.is_blocked(shared)
     }
 
+    /// Chooses the next repeat to send, and moves repeats from their backlog to the lanes until one is ready.
     pub(super) fn next_repeat(&mut self, shared: &SharedState) -> Option<Sequence> {
         self.next_repeat_at(shared).filter(|at| *at <= shared.now)?;
         let among = if self.rate_limiter.is_overloaded() { ReadyFilter::All } else { self.repeats.preferred() };
@@ -132,9 +135,9 @@ impl<B: Clone> TargetState<B> {
         // An operator may have discarded it meanwhile.
         let Some(entry) = self.repeats.lanes.get_mut(sequence) else { return };
         entry.bytes = request.bytes;
-        let circumstances =
+        let context =
             FailureContext { attribution, delivered: self.health.delivered, up_since: self.up_since, now: *now };
-        let is_dead = entry.retry_state.record_failure(failure, circumstances, limits);
+        let is_dead = entry.retry_state.record_failure(failure, context, limits);
         // The rate limiter decides when a rejected repeat is sent again.
         let pause =
             if cause == FailureCause::Rate { Duration::ZERO } else { entry.retry_state.backoff(limits, random) };

@@ -1,5 +1,5 @@
-//! Handles the result of a request: retries or dead-letters the event, and updates the target's circuit breaker and
-//! limits.
+//! Handles the result of a request to a target (a webhook endpoint): retries or dead-letters the event, and updates the
+//! target's circuit breaker and limits. A *refusal* is a 4xx status about the event, and a *repeat* is a resent event.
 
 use std::time::Duration;
 
@@ -24,7 +24,8 @@ impl<B: Clone> TargetState<B> {
         let sequence = request.sequence;
         self.latency = shared.now.since(request.start.at);
         self.in_flight = self.in_flight.saturating_sub(1);
-        // Later events may now wait for one that has failed, and their rows show that.
+        // The tail (the latest events, which have no rows yet) must not contain a finished event. After a failure it is
+        // emptied: later events may now wait for the failed one, and their rows must show that.
         self.backlog.tail.cut_after(if outcome == RequestOutcome::Delivered { sequence } else { Sequence::MAX });
         match outcome {
             RequestOutcome::Delivered => self.on_delivered(request, shared),
@@ -38,6 +39,7 @@ impl<B: Clone> TargetState<B> {
             RequestOutcome::Unwanted => self.lanes_of(sequence).remove(sequence),
             RequestOutcome::Expired => {
                 self.lanes_of(sequence).remove(sequence);
+                // A repeat was finished before, so it does not count as lost.
                 self.expire((!request.is_repeat).into(), shared);
             }
         }
@@ -65,6 +67,7 @@ impl<B: Clone> TargetState<B> {
         self.concurrency.on_response(sample, &self.policy);
     }
 
+    /// Decides whether the target or the event is at fault, and then updates the event and the circuit breaker.
     fn on_failed(&mut self, request: &ScheduledRequest<B>, failure: RequestFailure, shared: &mut SharedState) {
         let sequence = request.sequence;
         // An operator may have discarded it meanwhile.
@@ -159,6 +162,7 @@ impl<B: Clone> TargetState<B> {
         }
     }
 
+    /// Pauses the target on the deliverer's own decision, and frees its buffers.
     pub(super) fn pause(&mut self, cause: PauseCause, shared: &mut SharedState) {
         if !self.is_paused() {
             self.health.pause_cause = Some(cause);
@@ -167,6 +171,7 @@ impl<B: Clone> TargetState<B> {
         }
     }
 
+    /// Records a failure in the breaker, reports a change of state, and plans the next probe while the breaker is open.
     fn update_circuit_breaker(&mut self, failed: FailedTry, shared: &mut SharedState) {
         let before = self.health.condition();
         if let Some(cause) = self.health.record_failure(failed, shared.now, &shared.limits) {

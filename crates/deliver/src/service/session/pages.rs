@@ -1,5 +1,6 @@
-//! Passes pages from the main reader and from catch-up scans to the scheduler. A page of the main reader is buffered
-//! until all changes to targets that were committed before it are known.
+//! Passes pages of the stream to the scheduler. The *main reader* follows the stream for all targets (webhook
+//! endpoints), and *scans* reread it for those that are behind. A page of the main reader is buffered until all changes
+//! to targets that were committed before it are known.
 
 use std::cell::LazyCell;
 use std::collections::VecDeque;
@@ -35,6 +36,7 @@ impl PendingPages {
         self.pages.push_back((page, Instant::now()));
     }
 
+    /// Removes the first page if it is empty, or if `is_known` says that the changes up to its arrival are known.
     fn pop_if(&mut self, is_known: impl Fn(Instant) -> bool) -> Option<Page> {
         self.pages.front().filter(|(page, at)| page.events.is_empty() || is_known(*at))?;
         let (page, _) = self.pages.pop_front()?;
@@ -77,6 +79,7 @@ impl Scanner {
 }
 
 impl OwnerSession {
+    /// Returns whether the main reader's next page may be accepted now.
     pub(super) fn takes_page(&self) -> bool {
         let has_capacity = self.pending.events < MAX_PENDING.0
             && self.pending.bytes < MAX_PENDING.1
@@ -101,6 +104,7 @@ impl OwnerSession {
         }
     }
 
+    /// Returns when to poll for changes to targets; `None` if no page waits, or no poll can start.
     pub(super) fn poll_at(&self) -> Option<Instant> {
         self.pending.pages.front().and(self.saver.poll_at())
     }
@@ -136,6 +140,7 @@ impl OwnerSession {
     }
 }
 
+/// Pairs each event of a page with the targets that want it. Its request body is built only on demand.
 fn matched<'a>(
     page: &'a Page,
     registry: &mut Registry,

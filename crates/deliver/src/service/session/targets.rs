@@ -1,4 +1,5 @@
-//! Keeps the targets in memory in sync with the database and the configuration.
+//! Keeps the targets (webhook endpoints) in memory in sync with the database and the configuration: loads them at a
+//! takeover, and then applies changes.
 
 use std::sync::Arc;
 
@@ -15,6 +16,7 @@ use crate::store::{DeliveryLease, TargetChange, TargetRow, WebhookDatabase};
 impl OwnerSession {
     /// Reads all targets and their events, page by page. This may take longer than a lease.
     pub(super) async fn restore(&mut self, database: &WebhookDatabase, lease: &DeliveryLease) -> Result<(), Fault> {
+        // Keyset pagination: `after` stays `None` after an empty page, which ends the loop.
         let mut after = Some(-1);
         while let Some(id) = after.take() {
             self.advance();
@@ -36,6 +38,7 @@ impl OwnerSession {
             }
             lease.renew(database).await?;
         }
+        // Displaced events have rows from before a restore changed their sequences, and are recognized by id.
         for (target, event_id) in database.displaced().await? {
             self.scheduler.restore_displaced(target, event_id);
         }
@@ -49,6 +52,7 @@ impl OwnerSession {
         self.scheduler.set_target(id, self.registry.set(row), start_after);
     }
 
+    /// Applies a row of `waljet.target_change`: updates or removes the target, and carries out any instruction.
     pub(super) fn apply(&mut self, mut change: TargetChange) {
         let event = change.take_event();
         let (id, instruction) = (change.target, change.instruction());
@@ -78,6 +82,7 @@ impl OwnerSession {
         let before = std::mem::replace(&mut self.registry, Registry::new(settings.borrow_and_update().clone()));
         for row in before.rows() {
             self.set_target(row.clone());
+            // A new URL gets a fresh start, without the failures of the old one.
             if !row.paused && self.registry.get(row.id).is_some_and(|now| now.row.options.url != row.options.url) {
                 self.scheduler.instruct(row.id, Instruction::Resume);
             }
