@@ -1,5 +1,6 @@
 //! The SQL statements that the engine runs in the consumer's database. Each function runs in a transaction that its
-//! caller opens and commits.
+//! caller opens and commits. Most are methods of `OwnerToken`, the fencing token of the *owner*: the one process that
+//! currently runs the consumer.
 //!
 //! `waljet consumers` and `waljet dead-letters --consumer` use the same tables and the same lock.
 

@@ -1,5 +1,9 @@
-//! Runs the owner's database jobs one at a time on a dedicated connection. While the database is unavailable, a job is
-//! retried indefinitely with exponential backoff.
+//! Runs the database jobs of an owner (the one process that runs a consumer) one at a time on a dedicated connection.
+//! While the database is unavailable, a job is retried indefinitely with exponential backoff.
+//!
+//! A job that writes as the owner first checks the owner's fencing token, in the same transaction. The jobs mention the
+//! *journal* (the relay's index of published events), a *refill* (a rebuild of the stream from it), and *tickets*
+//! (fencing tokens for the tasks of workers).
 
 use std::collections::HashSet;
 use std::fmt;
@@ -68,7 +72,7 @@ pub enum DbJob {
         consumer: i32,
         /// The subjects that this process reads.
         subjects: Vec<String>,
-        /// Which open transactions of the last owner are ended.
+        /// Which open transactions of the previous owner are terminated.
         abandoned: Abandoned,
     },
     /// Read what is finished after this position, and which keys have stored events.
@@ -144,7 +148,7 @@ pub enum DbJob {
         owned: OwnerToken,
         /// The workers and their handlers.
         status: OwnerStatus,
-        /// The id of the gap at which the consumer has stopped.
+        /// The id of the gap (a possible loss of events) at which the consumer has stopped.
         gap: Option<String>,
     },
 }
@@ -170,7 +174,7 @@ pub enum DbReply {
     Loaded(Vec<Loaded<Event>>),
     /// One page of keys whose first event is due.
     Due(DuePage),
-    /// A part of the inventory.
+    /// One page of the full scan of the stored keys.
     Inventory(InventoryPage),
     /// The JSON that the previous owner handed over, and its age.
     Handover(Option<(String, Duration)>),
@@ -208,6 +212,7 @@ pub struct DbWriter {
     pool: Arc<dyn Pool>,
     /// The name of the consumer, for the log.
     consumer: Arc<str>,
+    /// `None` before the first job, during a job, and after a failure.
     connection: Arc<Mutex<Option<Box<dyn Connection>>>>,
     failure_log: Arc<Mutex<Repeats>>,
 }
@@ -272,6 +277,7 @@ impl DbWriter {
         }
     }
 
+    /// Runs a job once, with a timeout. It connects first if necessary, unless only the owner may run the job.
     async fn perform_once(&self, job: &DbJob) -> Result<DbReply, SqlError> {
         let performed = async {
             // After a failure, or if this future is dropped, the connection is closed. That ends its transaction.
@@ -353,8 +359,8 @@ impl DbJob {
         }
     }
 
-    /// Returns whether the job needs no transaction and no fencing. Reads by a former owner are harmless, because none
-    /// of its claims succeeds.
+    /// Returns whether the job needs no transaction and no fencing. Reads by a former owner are harmless, because it
+    /// cannot commit any event.
     fn only_reads(&self) -> bool {
         let is_load = matches!(self, Self::Command(_, StorageCommand::Load { .. }));
         is_load
@@ -365,6 +371,7 @@ impl DbJob {
     }
 }
 
+/// Runs a job in a transaction, after the fencing check. A storage command that meets a locked row returns `Locked`.
 async fn in_transaction(tx: &mut dyn Connection, job: &DbJob) -> Result<DbReply, SqlError> {
     let is_owner = match job.owned() {
         Some(owned) => owned.lock(tx, BEGIN).await?,
@@ -386,6 +393,7 @@ async fn in_transaction(tx: &mut dyn Connection, job: &DbJob) -> Result<DbReply,
     tx.rows("COMMIT", &[]).await.map(|_| reply)
 }
 
+/// Runs the statements of a job.
 async fn perform(tx: &mut dyn Connection, job: &DbJob) -> Result<DbReply, SqlError> {
     let done = |()| DbReply::Done;
     match job {

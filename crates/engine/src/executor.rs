@@ -1,4 +1,5 @@
-//! The interface to whatever runs an owner's events: the handlers of this process, or remote workers.
+//! The interface to whatever runs the events of an owner (the one process that runs a consumer): the handlers of this
+//! process, or remote workers. The owner's event loop calls it.
 
 use waljet_stream::Event;
 
@@ -54,7 +55,7 @@ pub trait Executor: Send {
     }
 
     /// Returns whether the relay of a built-in NATS server may be stopping too. The owner then waits for the relay's
-    /// journal.
+    /// journal (its index of published events) before it stores its last position.
     fn may_stop_with_relay(&self) -> bool {
         true
     }

@@ -1,5 +1,9 @@
 //! The lifecycle of a consumer process: stand by, take over, verify that the stream continues at the stored position,
 //! and then run a session as the owner.
+//!
+//! If the stream does not continue there, that is a *gap*: events may be missing, and the consumer stops until an
+//! operator accepts the gap's id. The *journal* is the relay's index of published events. The built-in NATS server of
+//! `waljet serve` *evicts* old events, and can restore them from the journal, down to the journal's *floor*.
 
 use std::collections::HashSet;
 use std::future::Future;
@@ -61,7 +65,8 @@ impl ConsumerService {
         self.keeper.clone().perform(job).await
     }
 
-    /// Waits until the consumer has no owner, and takes over.
+    /// Waits until the consumer has no owner, and takes over. With `may_add`, a consumer that does not exist is
+    /// created. `on_other_owner` is called at each poll that finds another owner.
     pub async fn stand_by(
         &self,
         mut may_add: bool,
@@ -113,6 +118,7 @@ impl ConsumerService {
             self.perform(DbJob::ReleaseCleanUp).await?;
             return self.store_first_position().await;
         }
+        // The lock needs an open transaction, so it is held on a second connection.
         let holder = self.keeper.second();
         self.block_cleanup(&holder).await?;
         self.store_first_position().await?;
@@ -121,6 +127,7 @@ impl ConsumerService {
         Ok(())
     }
 
+    /// Waits until no cleanup round is running, and blocks the next one with a transaction on `holder`.
     async fn block_cleanup(&self, holder: &DbWriter) -> Result<(), Fault> {
         let mut is_logged = false;
         while let DbReply::Locked(_) = holder.clone().perform(DbJob::HoldCleanUp(self.broker.stream.clone())).await? {
@@ -132,6 +139,7 @@ impl ConsumerService {
         Ok(())
     }
 
+    /// Inserts the consumer at its start position, once the journal has reached that position.
     async fn store_first_position(&self) -> Result<(), Fault> {
         let seen = self.retry_until_response(|| self.broker.inspect_for_new_reader()).await?;
         let beginning = Position::new(seen.first - 1, 0);
@@ -249,7 +257,8 @@ impl ConsumerService {
         }
     }
 
-    /// Checks that the stream continues at the position, and reads what is finished. `None` if there is another owner.
+    /// Checks that the stream continues at the position, or that the gap was accepted. Then reads what is finished, and
+    /// builds the scheduler. `None` if there is another owner.
     pub async fn open(&self, mut takeover: Takeover) -> Result<Option<(Takeover, KeyedScheduler<Event>)>, Halt> {
         if takeover.stream != self.broker.stream {
             let name = &self.name;
@@ -305,7 +314,8 @@ impl ConsumerService {
         Ok(Some((takeover, KeyedScheduler::new(opened, self.limits))))
     }
 
-    /// Adds the fingerprints that an older binary or a command has not stored.
+    /// Adds the message fingerprints that an older binary or a command has not stored: to the position, and to the
+    /// marks (the finished events after it). `None` if there is another owner.
     async fn identify(
         &self,
         takeover: Takeover,
@@ -316,14 +326,15 @@ impl ConsumerService {
         let position = seen.message.filter(|message| message.is_same_message(stored)).unwrap_or(stored);
         let mut done = Vec::new();
         let lacks_fingerprint = |mark: &&Position| mark.fingerprint == 0 && mark.sequence > position.sequence;
-        let mut bare: Vec<_> =
+        let mut marks_without_fingerprint: Vec<_> =
             opened.done.iter().filter(lacks_fingerprint).filter(|_| owned.has_fingerprints).collect();
         // Evicted messages are read in pages.
-        bare.sort_unstable_by_key(|mark| mark.sequence);
+        marks_without_fingerprint.sort_unstable_by_key(|mark| mark.sequence);
         let known_by_id: HashSet<_> = opened.done_ids.values().collect();
-        for mark in bare {
+        for mark in marks_without_fingerprint {
             let message = self.retry_until_response(|| self.broker.message(mark.sequence, Part::Headers)).await?;
             let Some(message) = message else { continue };
+            // A refilled (republished) message has a slightly different time, which counts unless the id is known.
             if message.position.is_same_message(*mark) || !known_by_id.contains(mark) && is_refill_of(*mark, &message) {
                 done.push(Position { fingerprint: message.position.fingerprint, ..*mark });
             }

@@ -1,4 +1,7 @@
 //! The messages between a worker and the dispatcher, as `docs/reference/worker-protocol.md` describes them.
+//!
+//! A worker sends a `WorkerRequest`, and gets a `DispatcherResponse` with new *tasks*: events for one of its handlers.
+//! It reports each task's outcome in a later request.
 
 #![allow(missing_docs, reason = "that page describes each member")]
 
@@ -58,6 +61,7 @@ pub struct WorkerRequest<'a> {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fair: bool,
     pub handlers: Vec<HandlerSpec>,
+    /// The ids of the tasks that the worker still has.
     #[serde(default)]
     pub working: Vec<String>,
     #[serde(default)]

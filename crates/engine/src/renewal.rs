@@ -1,4 +1,5 @@
-//! Renews the leases of many idle owners with one statement.
+//! Renews the leases of many idle owners with one statement. An *owner* is this process in its role of running one
+//! consumer, and it normally renews its lease with a heartbeat of its own.
 //!
 //! Each heartbeat wakes a PostgreSQL backend for a whole transaction. With a thousand consumers, heartbeats alone would
 //! keep the database busy. An owner whose lease is renewed here skips most of its heartbeats.
@@ -59,6 +60,7 @@ impl Owners {
         }
     }
 
+    /// Returns the owners that still exist, and forgets the others.
     fn current(&self) -> Vec<Arc<Ownership>> {
         let mut owners = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         owners.retain(|owner| owner.strong_count() > 0);

@@ -1,4 +1,5 @@
-//! The scheduling and retry logic of a consumer, as state machines without I/O and without a clock (sans-I/O).
+//! The scheduling and retry logic of a consumer, as state machines without I/O and without a clock (sans-I/O). They run
+//! in the *owner*, the one process that currently runs the consumer.
 //!
 //! ```text
 //! stream ── accept ──► KeyedScheduler ── start ──► handler ── success, failure ──► KeyedScheduler

@@ -1,4 +1,5 @@
-//! The configuration and the connections that the engine's caller supplies for one consumer.
+//! The configuration and the connections that the engine's caller supplies for one consumer. Of the processes that have
+//! the same consumer, one at a time is its *owner*, and reads the stream.
 
 use std::future::pending;
 
@@ -25,15 +26,15 @@ pub struct ConsumerService {
     /// Set if workers declared the consumer before any process read the stream for it. Its events then count from that
     /// declaration.
     pub origin: Option<DeclarationOrigin>,
-    /// Which open transactions of the last owner a new one ends.
+    /// Which open transactions of the previous owner this process terminates when it takes over.
     pub abandoned: Abandoned,
     /// Runs of `waljet replay` whose copies are processed.
     pub replays: Vec<String>,
-    /// The gaps that were accepted.
+    /// The ids of the gaps (possible losses of events) that an operator has accepted.
     pub accepted: Vec<String>,
     /// The function that supplies the hints for errors.
     pub hints: Hints,
-    /// The connection to the database.
+    /// Runs the owner's database jobs, such as heartbeats, on a dedicated connection.
     pub keeper: DbWriter,
     /// The connection to the NATS stream.
     pub broker: Broker,
@@ -59,7 +60,7 @@ pub enum StartPosition {
     At(i64),
 }
 
-/// Waits until the service wants to stop.
+/// Waits until the service wants to stop. If the sender is dropped instead, it waits forever.
 pub async fn stopped(stop: &mut watch::Receiver<bool>) {
     if stop.wait_for(|stop| *stop).await.is_err() {
         pending::<()>().await;

@@ -1,4 +1,5 @@
-//! The owner's event loop, from the first message to the end of the ownership.
+//! The event loop of the owner (the one process that runs a consumer), from the first message to the end of the
+//! ownership.
 //!
 //! The loop connects four things: the stream reader, the [`KeyedScheduler`], the [`Executor`], and the database. It
 //! applies backpressure: while the scheduler or the executor is full, it takes no message from the reader's bounded
@@ -12,7 +13,8 @@
 //!
 //! 1. The scheduler has finished everything up to a position.
 //! 2. An inspection of the stream shows that nothing is missing up to there.
-//! 3. The relay's journal, if this database has one, has reached the position (`journaled`). No event waits for this.
+//! 3. The relay's journal (its index of published events), if this database has one, has reached the position
+//!    (`journaled`). No event waits for this.
 //! 4. A heartbeat writes it to the database (`last_heartbeat`). The next owner begins there.
 
 mod due_scan;
@@ -96,7 +98,9 @@ struct BlockedJob {
 pub(crate) struct OwnerSession<O> {
     scheduler: KeyedScheduler<Event>,
     executor: O,
+    /// How far the stream was read, and up to where it was checked for missing messages.
     read_state: Reading,
+    /// The messages that wait for that check.
     holes: Holes,
     ownership: Arc<Ownership>,
     messages: mpsc::Receiver<Result<(Position, Event), Gap>>,
@@ -302,6 +306,7 @@ impl<O: Executor> OwnerSession<O> {
     }
 
     /// Starts the next database job, unless one is running.
+    /// The order is: the heartbeat, the journal's end, and then the jobs of the executor and the scheduler in turns.
     fn start_next_job(&mut self, service: &ConsumerService) {
         if self.job.is_some() {
             return;
@@ -320,6 +325,8 @@ impl<O: Executor> OwnerSession<O> {
         self.job = job.map(|job| RunningJob { sent: self.now(), reply: Box::pin(service.keeper.clone().perform(job)) });
     }
 
+    /// Returns whether to send a heartbeat: soon if the position has advanced, rarely while a batched renewal keeps the
+    /// lease fresh, and at once if the lease has expired.
     fn is_heartbeat_due(&self) -> bool {
         let Heartbeat { position, confirmed_at } = self.last_heartbeat;
         let pause = if self.journaled.position().sequence > position.sequence {
@@ -332,6 +339,7 @@ impl<O: Executor> OwnerSession<O> {
         confirmed_at.elapsed() >= pause || !self.ownership.is_lease_valid()
     }
 
+    /// Builds the job that renews the lease and stores the position.
     fn heartbeat(&mut self) -> DbJob {
         let from = self.last_heartbeat.position;
         let to = self.journaled.position();
@@ -347,6 +355,7 @@ impl<O: Executor> OwnerSession<O> {
         self.executor.job(&self.scheduler).inspect(|_| self.has_served_executor = true)
     }
 
+    /// Returns the scheduler's next job: a blocked command that is due again, a command, or a scan for due events.
     fn storage_job(&mut self) -> Option<DbJob> {
         if self.stopping && !self.has_writes() {
             None
@@ -443,6 +452,7 @@ impl<O: Executor> OwnerSession<O> {
         Ok(())
     }
 
+    /// Handles the response about jumps in the sequence numbers. Fails if events were lost in them.
     fn verify_holes(&mut self, service: &ConsumerService, check: HoleCheck) -> Result<(), OwnershipEnd> {
         let Some(seen) = self.inspection_result(check.seen)? else { return Ok(()) };
         self.read_state.check_holes(check.read, &seen).map_err(OwnershipEnd::Gap)?;

@@ -1,5 +1,8 @@
 //! The SQL that changes which events a consumer's declared types cover: it records dropped types and runs backfills. A
 //! *backfill* delivers events of a type that the consumer passed over before that type was declared.
+//!
+//! The *owner*, the one process that runs the consumer, applies each change. A *cleanup round* is a run of the relay's
+//! removal of old events.
 
 use std::sync::Arc;
 
@@ -42,12 +45,13 @@ pub enum CoverageChange<M> {
     Checked(Vec<(String, Option<SkippedEvents>)>),
     /// The owner must check these types for skipped events again, because older events of these types have arrived.
     CheckAgain(Vec<String>),
-    /// Shelve these rows: they have no handler, and must not block their aggregates. All other rows are unshelved.
+    /// Shelve these rows (give them a separate key): they have no handler, and must not block their aggregates. All
+    /// other rows are unshelved.
     Shelve(BackfilledRows),
 }
 
 impl OwnerToken {
-    /// Returns the keys that have gained or lost rows by [`CoverageChange::Shelve`].
+    /// Applies a change. Returns the keys that have gained or lost rows by [`CoverageChange::Shelve`].
     pub(crate) async fn change_coverage(
         self,
         tx: &mut dyn Connection,
@@ -100,10 +104,12 @@ impl OwnerToken {
         tx.rows(&statement, &[]).await.map(drop)
     }
 
+    /// Returns an SQL condition that selects this consumer's rows in the tables that are keyed by name.
     fn has_own_name(self) -> String {
         format!("name = (SELECT name FROM waljet.consumer WHERE id = {})", self.consumer)
     }
 
+    /// Stamps the dropped types with the current time and the last sequence read, which ends their ranges.
     async fn notice_drops(self, tx: &mut dyn Connection, drops: &[i64], read_to: u64) -> Result<(), SqlError> {
         // The rows of `consumer_done` show how far a former owner got. SKIP LOCKED: a worker that is declaring its
         // types has locked the row.
@@ -125,6 +131,7 @@ impl OwnerToken {
 
     /// Locks the backfills, and checks the conditions of [`CoverageChange::Backfills`].
     async fn may_replace(self, tx: &mut dyn Connection, old: &[Backfill], new: &[Backfill]) -> Result<bool, SqlError> {
+        // A backfill without `to` is only requested. Fewer requests afterwards mean that one is starting.
         let requests = |all: &[Backfill]| all.iter().filter(|backfill| backfill.to.is_none()).count();
         let stream = format!("(SELECT stream FROM waljet.consumer WHERE id = {})", self.consumer);
         let may_start = if requests(new) < requests(old) { is_between_rounds(&stream) } else { "true".to_owned() };

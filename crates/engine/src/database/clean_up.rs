@@ -1,4 +1,5 @@
-//! The advisory lock that keeps the relay's cleanup from removing the events at which a consumer is about to start.
+//! The advisory lock that keeps the relay's cleanup (its periodic removal of old events, in *rounds*) from removing the
+//! events at which a consumer is about to start.
 
 use waljet_schema::journal::clean_up_key;
 

@@ -1,5 +1,7 @@
 //! Decides whether a consumer receives an event. The dispatcher acts on the result, and commands only count or print
 //! it.
+//!
+//! A declared type applies to the events committed since its declaration. A *backfill* delivers its earlier events.
 
 use waljet_event::filter::covers;
 use waljet_event::matches_pattern;
@@ -74,30 +76,33 @@ impl Subscription {
         matching: impl Fn() -> I,
         event: &EventFacts<'_>,
     ) -> EventDisposition<'a> {
-        let counts = matching().any(|own| own.range.counts_from(own.range.since, event));
+        // Whether a declared type applies to the event. If none does, and no requested backfill reaches it either, the
+        // only question is why the consumer does not get it.
+        let is_covered = matching().any(|own| own.range.counts_from(own.range.since, event));
         let dropped = || self.former_types.iter().find(|range| range.covers(event)).map(EventDisposition::Dropped);
-        if !counts && !matching().any(|own| self.is_requested(own, event)) {
+        if !is_covered && !matching().any(|own| self.has_requested_backfill(own, event)) {
             let first = || matching().min_by_key(|own| own.range.since);
             return dropped().or_else(|| first().map(EventDisposition::TooOld)).unwrap_or(EventDisposition::OtherType);
         }
-        let given =
-            if counts { EventDisposition::Wanted } else { EventDisposition::AwaitsBackfill { has_started: false } };
+        // The disposition unless one of the cases below applies. Those after `Ahead` are for events already passed.
+        let default_disposition =
+            if is_covered { EventDisposition::Wanted } else { EventDisposition::AwaitsBackfill { has_started: false } };
         if event.is_ignored {
             EventDisposition::Ignored
         } else if event.place == RelativePosition::Ahead {
-            self.skips.iter().find(|skip| skip.covers(event)).map_or(given, EventDisposition::Skipped)
+            self.skips.iter().find(|skip| skip.covers(event)).map_or(default_disposition, EventDisposition::Skipped)
         } else if matching().flat_map(|own| &own.backfill).any(|backfill| backfill.will_give(event)) {
             EventDisposition::AwaitsBackfill { has_started: true }
         } else if matching().any(|own| own.range.counts_from(own.declared_at(), event)) {
             EventDisposition::Wanted
         } else {
             // A backfill leaves out what a former type has covered.
-            dropped().unwrap_or(given)
+            dropped().unwrap_or(default_disposition)
         }
     }
 
     /// Returns whether a type has a backfill that has not started yet, and reaches back to an event.
-    fn is_requested(&self, own: &TypeState, event: &EventFacts<'_>) -> bool {
+    fn has_requested_backfill(&self, own: &TypeState, event: &EventFacts<'_>) -> bool {
         let request = own.backfill.as_ref().filter(|backfill| backfill.to.is_none());
         request.is_some_and(|request| own.range.counts_from(self.earliest(request.wanted.since), event))
     }

@@ -1,4 +1,5 @@
-//! Finds the stored events that are due for an attempt, using keyset pagination.
+//! Finds the stored events (rows of `waljet.consumer_event`) that are due for an attempt, using keyset pagination. A
+//! *key* is an aggregate, and the *owner* is the one process that runs the consumer.
 //!
 //! A row stays due until its event is done, and a million rows can be queued. So each search resumes where the last one
 //! ended, and the scheduler remembers what was found. An *inventory* is a full scan over all keys. It finds what the
@@ -62,6 +63,7 @@ impl OwnerToken {
         );
         let mut rows = tx.rows(&statements, &[]).await?;
         let now: i64 = rows.pop().ok_or_else(SqlError::unexpected)?.get(0)?;
+        // A full page continues after its last row. Otherwise the search is complete, and restarts shortly before now.
         let next = match rows.get(PAGE - 1) {
             Some(last) => DueCursor { due: last.get(1)?, number: last.get(2)? },
             None => DueCursor { due: now - OVERLAP, number: 0 },
@@ -73,6 +75,7 @@ impl OwnerToken {
     /// Reads the page of the inventory that begins after the key `after`.
     pub(crate) async fn inventory(self, tx: &mut dyn Connection, after: &str) -> Result<InventoryPage, SqlError> {
         tx.rows(&format!("{BY_INDEX}; {IN_ORDER}"), &[]).await?;
+        // For each key: its number of rows, and whether its first row is not blocked.
         let statement = format!(
             "SELECT key, count(*)::text,
                 (min(number) = min(number) FILTER (WHERE NOT {IS_BLOCKED}) IS TRUE)::text

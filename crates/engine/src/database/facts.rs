@@ -1,4 +1,5 @@
-//! The attributes of an event from which its [disposition](super::disposition) is computed.
+//! The attributes of an event from which its [disposition](super::disposition) is computed: whether a consumer receives
+//! it, and if not, why.
 
 use waljet_stream::{Event, WrittenRow};
 
@@ -35,7 +36,8 @@ pub enum RelativePosition {
 pub struct CommitTime {
     /// The time of the commit, or else the time at which the outbox row was written, in microseconds since 2000.
     pub at: i64,
-    /// The outbox row, if the event was published from the table by a catch-up. The commit time is then unknown.
+    /// The outbox row, if a catch-up (the repair of a gap) published the event from the table. The commit time is then
+    /// unknown.
     row: Option<WrittenRow>,
 }
 
@@ -59,6 +61,7 @@ impl CommitTime {
     /// function of that name returned at the time of the declaration.
     pub(super) fn may_be_since(self, declared_at: i64, oldest_transaction: Option<&str>) -> bool {
         let Some(row) = self.row else { return declared_at <= self.at };
+        // The text is "CLUSTER XID". A transaction id is comparable only within the same cluster.
         let oldest = oldest_transaction.and_then(|text| text.split_once(' '));
         let in_own_cluster = oldest.filter(|(cluster, _)| cluster.parse().is_ok_and(|id| Some(id) == row.cluster));
         row.may_be_committed_since(declared_at, in_own_cluster.and_then(|(_, running)| running.parse().ok()))

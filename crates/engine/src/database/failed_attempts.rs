@@ -21,6 +21,7 @@ pub struct StoredTry {
     pub attempt: u32,
     /// When the attempt failed: RFC 3339, UTC.
     pub at: String,
+    /// Constant texts that make the line look like a decision to older binaries.
     by: String,
     did: String,
     /// The error.

@@ -1,5 +1,5 @@
-//! The state that an owner hands over to its successor, such as rate limits and pauses: a snapshot in the `handover`
-//! column, and an append-only log in `waljet.consumer_wait`.
+//! The state that an owner (the one process that runs a consumer) hands over to its successor, such as rate limits and
+//! pauses: a snapshot in `waljet.consumer_dispatch.handover`, and an append-only log in `waljet.consumer_wait`.
 //!
 //! No owner reads the log. The `pass_waits_on` trigger merges it into the column at each takeover.
 //!
@@ -30,6 +30,7 @@ pub struct HandoverChange {
 impl OwnerToken {
     /// Reads the JSON that the last owner has left for its successor, and how old it is.
     pub(crate) async fn handover(self, db: &mut dyn Connection) -> Result<Option<(String, Duration)>, SqlError> {
+        // Tables without the columns for limits have no `handover` column either.
         if !self.has_limits {
             return Ok(None);
         }

@@ -1,5 +1,6 @@
-//! The `waljet.consumer_job` table, which lets long-running tasks outlive their owner: it keeps their tickets (fencing
-//! tokens) valid across a takeover.
+//! The `waljet.consumer_job` table, which lets long-running tasks of workers (*jobs*) outlive their owner, the
+//! dispatcher that runs the consumer. It keeps their tickets (fencing tokens) valid across a takeover. A worker
+//! presents its ticket to `waljet.claim` in order to *claim* its events, which marks them as done.
 
 use std::sync::Arc;
 
@@ -98,6 +99,8 @@ impl OwnerToken {
             "(SELECT waljet.work_subject(d.identity)
             FROM waljet.consumer c JOIN waljet.consumer_declaration d USING (name) WHERE c.id = {consumer})"
         );
+        // Delete the jobs that are revoked or outdated, and end their transactions. A task's transaction is recognized
+        // by its advisory lock on the upper half of `owner_lock` and the task number.
         let statement = format!(
             "DELETE FROM waljet.consumer_job
             WHERE consumer = {consumer} AND (epoch, work_subject) IS DISTINCT FROM ({epoch}, {subject})
@@ -123,6 +126,7 @@ impl OwnerToken {
         self.read_jobs(tx).await.map(Some)
     }
 
+    /// Reads the jobs of this owner's epoch, and whether another session holds the consumer's advisory lock.
     async fn read_jobs(self, tx: &mut dyn Connection) -> Result<JobTable, SqlError> {
         let Self { consumer, epoch, .. } = self;
         let statement = format!(

@@ -1,5 +1,8 @@
 //! The SQL that keeps deduplication working after a restore of the database. A *mark* is a row of
 //! `waljet.consumer_done`, which records that one event after the consumer's position is finished.
+//!
+//! The *journal* is the relay's index of published events. After a restore, events beyond its end are republished at
+//! other sequences, so their marks are found by event id and moved.
 
 use std::collections::BTreeMap;
 
@@ -29,8 +32,8 @@ pub(crate) async fn journal_end(db: &mut dyn Connection, stream: &str) -> Result
     }
 }
 
-/// Reads the lowest sequence that the built-in NATS server of `waljet serve` can restore, if the stream is on that
-/// server.
+/// Reads the journal's floor, the lowest sequence that the built-in NATS server of `waljet serve` can restore, if the
+/// stream is on that server.
 pub(crate) async fn store_floor(db: &mut dyn Connection, stream: &str) -> Result<Option<u64>, SqlError> {
     if !journal_end(db, stream).await?.is_some_and(|end| end.is_built_in) {
         return Ok(None);
@@ -102,6 +105,7 @@ impl OwnerToken {
             format!("({}, {}, {}, {}, {})", from.sequence, from.stored_at, to.sequence, to.stored_at, to.fingerprint)
         }));
         let time = |column| format!("timestamptz '2000-01-01 00:00+00' + m.{column} * interval '1 us'");
+        // A sequence with `ASIDE` added is that of a mark whose event has not arrived again yet.
         // A restored table may have no statistics. A row that a handler has locked must not delay the heartbeat.
         let statements = format!(
             "SET LOCAL enable_nestloop = off;

@@ -1,5 +1,9 @@
 //! The SQL for leader election and fencing: it decides which process owns a consumer, and stores the owner's position.
 //!
+//! A takeover locks the consumer exclusively and increments its *epoch*, which fences off the previous owner. The owner
+//! then renews its lease with heartbeats. Before a handler runs, its transaction *claims* the event, by writing a
+//! *mark* (a row of `waljet.consumer_done`) or deleting the stored event, so that the event takes effect once.
+//!
 //! [`ownership`](crate::ownership) explains the states, and who writes which column.
 
 use std::collections::HashSet;
@@ -21,14 +25,14 @@ use crate::sql::{Connection, Row, SqlError, Transaction, base64};
 /// How long a new owner waits for the previous owner's open transactions before it terminates the old ones.
 const WAIT_FOR_LOCK: &str = "SET LOCAL lock_timeout = '1s'";
 /// The last schema version without the tables and functions for workers.
-const WITHOUT_WORKERS: usize = 2;
+const LAST_VERSION_WITHOUT_WORKERS: usize = 2;
 
 /// How many keys with stored events a new owner reads at once.
 const KEY_FETCH_SIZE: usize = 10_000;
 
 /// An SQL condition: nobody owns the consumer, because the owner has closed its connections or has sent no heartbeat
 /// for longer than the lease ($2).
-const FREE: &str = "(p.seen_at < now() - $2::float8 * interval '1 s'
+const HAS_NO_OWNER: &str = "(p.seen_at < now() - $2::float8 * interval '1 s'
     OR NOT EXISTS (SELECT FROM pg_stat_activity a WHERE a.pid = p.backend))";
 
 /// Terminates the transactions of a process that is frozen or has lost its network. They need not be idle: the process
@@ -64,7 +68,8 @@ pub struct OwnerToken {
     pub(crate) epoch: i64,
     /// Whether the tables have the columns for limits, pauses and `retry_for`, which came with their version 6.
     pub has_limits: bool,
-    /// Whether the tables can store fingerprints, which came with version 10. If not, a refill stops the consumer.
+    /// Whether the tables can store message fingerprints, which came with version 10. If not, a refill (a rebuild of
+    /// the stream by the relay) stops the consumer.
     pub(crate) has_fingerprints: bool,
     /// Whether marks have the hashes of ids, which came with version 12. If not, a restore can repeat effects.
     pub(crate) has_id_hashes: bool,
@@ -117,7 +122,7 @@ pub(crate) async fn prepare(tx: &mut dyn Connection) -> Result<Option<Fault>, Sq
     let state = State::read(CONSUMERS, &found).ok_or_else(SqlError::unexpected)?;
     if state.version == 0 {
         // Only the schema's owner may create the functions for workers, and this process does not need them.
-        let script = state.upgrade().or_else(|| state.script(&CONSUMERS.between(0, WITHOUT_WORKERS)));
+        let script = state.upgrade().or_else(|| state.script(&CONSUMERS.between(0, LAST_VERSION_WITHOUT_WORKERS)));
         tx.rows(&script.ok_or_else(SqlError::unexpected)?, &[]).await?;
     } else if state.is_older() && !upgrade(tx, &state).await? {
         let hint = hint!("to upgrade them, run as the owner of the tables: {}", command("init --consumer"));
@@ -158,7 +163,7 @@ async fn find_consumer_by(
     name: &str,
 ) -> Result<Option<ConsumerListing>, SqlError> {
     let statement = format!(
-        "SELECT c.id::text, {FREE}::text
+        "SELECT c.id::text, {HAS_NO_OWNER}::text
         FROM waljet.consumer c JOIN waljet.consumer_position p ON p.consumer = c.id WHERE c.name = {expression}"
     );
     let row = tx.rows(&statement, &[name.to_owned(), LEASE.as_secs().to_string()]).await?.pop();
@@ -190,6 +195,8 @@ pub(crate) async fn add_consumer(
 }
 
 /// Becomes the owner, unless another process was faster. Waits until no transaction of the last owner is open.
+/// If that takes too long, it terminates those that `abandoned` selects and returns `None`, so that the caller
+/// tries again.
 pub(crate) async fn take_over(
     tx: &mut dyn Connection,
     consumer: i32,
@@ -206,7 +213,8 @@ pub(crate) async fn take_over(
         tx.rows("ROLLBACK TO unlocked", &[]).await?;
         if abandoned == Abandoned::All {
             // Another process may have taken over first, in which case these transactions belong to its workers.
-            let is_free = format!("SELECT '' FROM waljet.consumer_position p WHERE consumer = $1::integer AND {FREE}");
+            let is_free =
+                format!("SELECT '' FROM waljet.consumer_position p WHERE consumer = $1::integer AND {HAS_NO_OWNER}");
             if !tx.rows(&is_free, &[consumer.to_string(), LEASE.as_secs().to_string()]).await?.is_empty() {
                 end_former(tx, consumer).await?;
             }
@@ -225,7 +233,7 @@ pub(crate) async fn take_over(
     let statement = format!(
         "UPDATE waljet.consumer c SET epoch = c.epoch + 1, owner = $1, subjects = decode($3, 'base64')
         FROM waljet.consumer_position p
-        WHERE c.id = {consumer} AND p.consumer = c.id AND {FREE}
+        WHERE c.id = {consumer} AND p.consumer = c.id AND {HAS_NO_OWNER}
         RETURNING c.epoch::text, c.stream, c.stream_created::text, p.done_to::text, p.stored_at::text,
             coalesce({fingerprint}, 0)::text, (SELECT encode(subjects, 'base64') FROM waljet.consumer WHERE id = c.id)"
     );
@@ -396,7 +404,7 @@ impl OwnerToken {
         self.heartbeat(tx, (position, position), &[]).await
     }
 
-    /// Continues at another position, or in another stream of the same name.
+    /// Moves the position to `to`, in the stream that was created at `created`, which may be a new one of that name.
     pub(crate) async fn move_to(self, tx: &mut dyn Connection, created: i64, to: Position) -> Result<(), SqlError> {
         let consumer = self.consumer;
         let sequence = to.sequence;

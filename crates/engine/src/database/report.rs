@@ -1,4 +1,5 @@
-//! The status report in which an owner tells operators about a consumer's handlers, and why events wait.
+//! The status report in which an owner (the dispatcher that runs a consumer) tells operators about the consumer's
+//! handlers, and why events wait.
 
 use serde::{Deserialize, Serialize};
 
@@ -85,7 +86,7 @@ pub struct Failures {
     pub dead_letters: u64,
 }
 
-/// The counters of one handler since this process became the owner. They change constantly, so they are not part of a
+/// The counters of one handler since this process became the owner. They change constantly, so they are not part of an
 /// [`OwnerReport`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct HandlerResults {

@@ -1,5 +1,5 @@
-//! Finds the stored events that came from backfills, and *shelves* them: they get a separate key, so that they do not
-//! block the other events of their aggregates while they have no handler.
+//! Finds the stored events that came from backfills (deliveries of a type's earlier events), and *shelves* them: they
+//! get a separate key, so that they do not block the other events of their aggregates while they have no handler.
 
 use std::sync::Arc;
 
@@ -62,6 +62,7 @@ impl OwnerToken {
         rows: &BackfilledRows,
     ) -> Result<Vec<Arc<str>>, SqlError> {
         let (consumer, is_selected) = (self.consumer, rows.condition());
+        // Only rows whose suffix disagrees with the selection are changed. `$1` is the suffix.
         let statement = format!(
             "WITH moved AS (
                 UPDATE waljet.consumer_event SET key = CASE WHEN {is_selected} THEN key || $1 ELSE replace(key, $1, '') END

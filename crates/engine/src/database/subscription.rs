@@ -1,5 +1,8 @@
-//! A consumer's subscription: everything that decides which events it receives, and the SQL with which owners and
-//! commands read that.
+//! A consumer's subscription: everything that decides which events it receives, and the SQL with which commands and the
+//! owner (the process that runs the consumer) read that.
+//!
+//! A declared type covers the events committed since its declaration, and a *backfill* delivers its earlier events. A
+//! *skip* is an operator's request to discard events unprocessed.
 //!
 //! An event that was processed, skipped or discarded was covered by a declared type, so it needs no record of its own.
 //! The consumer has passed over all other events. Times are microseconds since 2000.
@@ -139,6 +142,7 @@ impl Subscription {
     pub fn skipped_in_backfills(&self, skip: &Skip) -> Vec<TypeRange> {
         let rest = |own: &TypeState| {
             let (backfill, pattern) = (own.backfill.as_ref()?, &own.range.pattern);
+            // A skip applies if one pattern includes the other, and then to the narrower one.
             let mut pairs = [(pattern, &skip.pattern), (&skip.pattern, pattern)].into_iter();
             let (_, narrower) = pairs.find(|(wider, narrower)| matches_pattern(wider, narrower))?;
             Some(TypeRange {
@@ -162,8 +166,8 @@ impl Subscription {
         }
     }
 
-    /// Starts the backfill of a type. The type covers all its events from now on, so no other backfill delivers them
-    /// again.
+    /// Starts the backfill of a type, up to sequence `to`. The type covers all its events from now on, so no other
+    /// backfill delivers them again.
     pub fn start_backfill(&mut self, request: &Backfill, to: u64) {
         let pattern = &request.wanted.pattern;
         let since = self.earliest(request.wanted.since);
@@ -171,6 +175,7 @@ impl Subscription {
         let except = covered.chain(&request.except).cloned().collect();
         let Some(state) = self.types.iter_mut().find(|state| state.range.pattern == *pattern) else { return };
         let range = &mut state.range;
+        // If the range does not grow, there is nothing to search for, and the backfill begins at its end.
         let may_have_events = range.known_after.take().is_some() || since < range.since;
         let counted_since = range.since;
         range.since = range.since.min(since);
@@ -184,6 +189,7 @@ impl Subscription {
         });
     }
 
+    /// Returns the ranges of the declared and of the former types.
     fn ranges(&self) -> impl Iterator<Item = &TypeRange> {
         self.types.iter().map(|state| &state.range).chain(&self.former_types)
     }

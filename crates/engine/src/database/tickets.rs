@@ -1,5 +1,6 @@
-//! Tickets (fencing tokens) for workers. An owner sends a ticket with each task, and the worker passes it to
-//! `waljet.claim` at the start of its transaction. The database rejects the tickets of a former owner.
+//! Tickets (fencing tokens) for workers. The owner (the dispatcher that runs the consumer) sends a ticket with each
+//! task. The worker passes it to `waljet.claim` at the start of its transaction, which *claims* the events: it marks
+//! them as done in that transaction. The database rejects the tickets of a former owner.
 //!
 //! This module issues and invalidates tickets, terminates the transactions of abandoned tasks, and checks which events
 //! workers have committed.
@@ -52,7 +53,8 @@ pub struct FormerSeries {
 }
 
 impl Issuer {
-    /// Takes the locks, and deletes the rows that former owners had to keep.
+    /// Locks a new random number and the first series. Also deletes the rows of `consumer_done` up to `position`, which
+    /// former owners had to keep.
     pub(crate) async fn begin(
         owned: OwnerToken,
         tx: &mut dyn Connection,
@@ -110,6 +112,10 @@ impl Issuer {
     }
 
     /// Returns the ticket for a task, which is the argument of `waljet.claim`.
+    ///
+    /// It is a list of numbers: consumer, epoch, lock, task, timeout in ms, the count of events from the stream
+    /// (negative if they have fingerprints), their sequences, times, fingerprints and id hashes, and the row numbers of
+    /// stored events.
     pub fn ticket(self, task: u64, timeout: Duration, events: &[Work<Event>]) -> String {
         let OwnerToken { consumer, epoch, has_fingerprints, has_id_hashes, .. } = self.owned;
         let limit = (timeout + STATEMENT_TIMEOUT_MARGIN).as_millis();
@@ -198,6 +204,7 @@ impl OwnerToken {
                 streamed.into_iter().filter(|position| marks.contains(&(position.sequence, position.stored_at)));
             committed.extend(marked.map(EventLocation::Stream));
         }
+        // A stored event has committed if its row is gone.
         if !stored.is_empty() {
             let numbers = list(stored.iter());
             committed.extend(stored.into_iter().map(EventLocation::Stored));

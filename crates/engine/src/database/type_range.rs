@@ -1,4 +1,5 @@
-//! Sets of events: the events that a declared type covers, and the events that a backfill delivers.
+//! Sets of events: the events that a consumer's declared type covers, and the events that a backfill delivers. The
+//! *owner* is the process that runs the consumer.
 //!
 //! Times are microseconds since 2000. Other versions read these structures as JSON, so fields may only be added.
 
@@ -67,6 +68,8 @@ impl TypeRange {
 
     /// Returns whether the range includes an event.
     pub fn covers(&self, event: &EventFacts<'_>) -> bool {
+        // A dropped type still covers what was committed before the drop, or was read before the drop was noticed.
+        // `None` sorts before any `Some` in the comparisons.
         let was_read = |(noticed_at, read_to)| event.time.at <= noticed_at && event.sequence <= read_to;
         matches_pattern(&self.pattern, event.kind)
             && self.tenant.as_deref().is_none_or(|own| Some(own) == event.tenant)

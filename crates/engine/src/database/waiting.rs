@@ -1,5 +1,5 @@
 //! The SQL for stored events: events that wait in `waljet.consumer_event` for a retry, a worker or an earlier event,
-//! and dead letters.
+//! and dead letters. The events of one *key* (an aggregate) are processed in the order of their row numbers.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -29,8 +29,9 @@ const RETRY_STATE_COLUMNS: &str = "attempts integer, pause float8, dead boolean,
     own_key text,
     retried_for float8, is_postponed boolean, is_early boolean, was_early_after_outage boolean";
 /// The columns of a [`RetryRecord`] that older tables lack, and the defaults that replace them there.
-const RECORD: &str = "retried_for, is_postponed, is_early, was_early_after_outage";
-const NO_RECORD: &str = "0 AS retried_for, false AS is_postponed, false AS is_early, false AS was_early_after_outage";
+const RECORD_COLUMNS: &str = "retried_for, is_postponed, is_early, was_early_after_outage";
+const DEFAULT_RECORD_COLUMNS: &str =
+    "0 AS retried_for, false AS is_postponed, false AS is_early, false AS was_early_after_outage";
 
 /// The retry state of an event, as a JSON parameter.
 #[derive(Serialize)]
@@ -40,11 +41,14 @@ struct RetryStateJson {
     is_postponed: bool,
     is_early: bool,
     was_early_after_outage: bool,
+    /// The seconds until the next try.
     pause: Option<f64>,
     dead: bool,
+    /// The new lines for the `history` column, in Base64.
     history: String,
+    /// The separate key of a dead letter that later events may pass.
     own_key: Option<String>,
-    /// The reason, for [`REASON`].
+    /// The reason for [`REASON`]: as UTF-8 in Base64, and reduced to ASCII.
     utf8: Option<String>,
     plain: Option<String>,
 }
@@ -128,13 +132,13 @@ impl OwnerToken {
         let mut more_values = String::new();
         if self.has_limits {
             let published_at = "timestamptz '2000-01-01 00:00+00' + stored_at * interval '1 us'";
-            more_columns = format!(", event_type, published_at, {RECORD}");
-            more_values = format!(", decode(event_type, 'base64'), {published_at}, {RECORD}");
+            more_columns = format!(", event_type, published_at, {RECORD_COLUMNS}");
+            more_values = format!(", decode(event_type, 'base64'), {published_at}, {RECORD_COLUMNS}");
         }
         let fingerprint = if self.has_fingerprints { ", fingerprint" } else { "" };
         let id_hash = if self.has_id_hashes { ", id_hash" } else { "" };
-        // An operator may have discarded the last row of a key. Without a `due` time, only an inventory would find the
-        // next event.
+        // An operator may have discarded the last row of a key. Without a `due` time, only the occasional full scan
+        // would find the next event.
         let due = format!(
             "CASE WHEN follows_row AND (SELECT number FROM waljet.consumer_event e
                 WHERE e.consumer = {consumer} AND e.key BETWEEN t.key AND t.key ORDER BY e.key, number LIMIT 1) IS NULL
@@ -188,7 +192,7 @@ impl OwnerToken {
         tried: &RetryUpdate,
     ) -> Result<(), SqlError> {
         let mut more = if self.has_limits {
-            format!(", ({RECORD}) = (t.{})", RECORD.replace(", ", ", t."))
+            format!(", ({RECORD_COLUMNS}) = (t.{})", RECORD_COLUMNS.replace(", ", ", t."))
         } else {
             String::new()
         };
@@ -253,7 +257,7 @@ impl OwnerToken {
         depth: usize,
     ) -> Result<Vec<Loaded<Event>>, SqlError> {
         let consumer = self.consumer;
-        let record = if self.has_limits { RECORD } else { NO_RECORD };
+        let record = if self.has_limits { RECORD_COLUMNS } else { DEFAULT_RECORD_COLUMNS };
         let keys = base64(keys.iter().map(|key| &**key).collect::<Value>().to_string());
         // With "=" instead of BETWEEN, the planner may search the rows in the order of their numbers, through all keys.
         // Each key has at least one row in the result.
@@ -282,6 +286,7 @@ impl OwnerToken {
 fn parse_loaded(rows: &[Row]) -> Result<Loaded<Event>, SqlError> {
     let mut events = Vec::new();
     for row in rows {
+        // Number 0 stands for the NULL of the outer join: the key has no rows.
         let number: i64 = row.get(1)?;
         if number == 0 {
             return Ok(Loaded::Nothing);

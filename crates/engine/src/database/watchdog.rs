@@ -1,5 +1,5 @@
-//! A server-side watchdog that terminates the transactions of a frozen owner, for cases in which its successor lacks
-//! the privilege.
+//! A server-side watchdog that terminates the transactions of a frozen owner (the one process that runs a consumer),
+//! for cases in which its successor lacks the privilege.
 //!
 //! A login role may terminate only its own sessions, and credentials are often rotated with two login roles in one
 //! group. So the owner runs a loop on the server, which terminates the owner's transactions when its lease expires.

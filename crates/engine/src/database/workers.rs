@@ -1,4 +1,5 @@
-//! The SQL about a consumer's workers: reads what they have declared, and stores the owner's status.
+//! The SQL about a consumer's workers: reads what they have declared (their event types and retry limit), and stores
+//! the status of the owner, the dispatcher that runs the consumer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use crate::rules::AttemptCounts;
 use crate::sql::{Connection, SqlError};
 
 /// An SQL condition: the database's clock was set back after type `t` was declared, and this is not yet recorded.
-const IS_AHEAD: &str = "t.name = c.name AND t.since > clock_timestamp() AND t.counts_after IS NULL";
+const IS_DECLARED_IN_FUTURE: &str = "t.name = c.name AND t.since > clock_timestamp() AND t.counts_after IS NULL";
 
 /// An SQL condition: the owner has pending work for which it needs the former types.
 const NEEDS_FORMER_TYPES: &str = r#"d.former_types @> '[{"noticed": null}]'
@@ -27,9 +28,9 @@ pub struct Declaration {
     pub attempts: u32,
     /// What operators have paused.
     pub pauses: OperatorPauses,
-    /// The id of the gap at which the last owner has stopped.
+    /// The id of the gap (a possible loss of events) at which the last owner has stopped.
     pub gap: Option<String>,
-    /// The keys whose rows the owner has just shelved or unshelved.
+    /// The keys whose backfilled rows the owner has just shelved (moved to a separate key) or unshelved.
     pub moved_keys: Vec<Arc<str>>,
 }
 
@@ -90,12 +91,12 @@ impl OwnerToken {
         };
         let with_former_types = if layout.has("consumer_type", &["backfill"]) { NEEDS_FORMER_TYPES } else { "false" };
         let subscription = Subscription::expression(&layout, with_former_types);
-        let is_ahead = if layout.has_streams() { IS_AHEAD } else { "false" };
+        let is_in_future = if layout.has_streams() { IS_DECLARED_IN_FUTURE } else { "false" };
         // The tables may have been upgraded since the takeover, or may be later.
         let (is_same, version) = (self == Self::new(consumer, epoch, &layout), layout.version);
         let statement = format!(
             "PREPARE declaration AS SELECT {subscription}, d.attempts, {pauses}::text, coalesce(s.gap, ''),
-                EXISTS (SELECT FROM waljet.consumer_type t WHERE {is_ahead})::text
+                EXISTS (SELECT FROM waljet.consumer_type t WHERE {is_in_future})::text
             FROM waljet.consumer c JOIN waljet.consumer_declaration d USING (name)
                 JOIN waljet.consumer_position p ON p.consumer = c.id
                 LEFT JOIN waljet.consumer_dispatch s ON s.consumer = c.id
@@ -109,13 +110,14 @@ impl OwnerToken {
     pub(crate) async fn declaration(self, db: &mut dyn Connection) -> Result<Option<Declaration>, SqlError> {
         let consumer = self.consumer;
         let Some(row) = db.rows("EXECUTE declaration", &[]).await?.pop() else { return Ok(None) };
+        // Column 4 says whether the clock was set back.
         if row.get(4)? {
             // Store the position now, because the clock may reach the declared time again before the consumer has read
             // that far.
             let statement = format!(
                 "UPDATE waljet.consumer_type t SET counts_after = p.done_to
                 FROM waljet.consumer c JOIN waljet.consumer_position p ON p.consumer = c.id
-                WHERE c.id = {consumer} AND {IS_AHEAD}"
+                WHERE c.id = {consumer} AND {IS_DECLARED_IN_FUTURE}"
             );
             db.rows(&statement, &[]).await?;
         }

@@ -114,7 +114,7 @@ pub struct KeyedScheduler<M> {
     pub limits: SchedulerLimits,
     window: Window,
     recent: Recent,
-    /// What an earlier owner has finished and this one has not read yet.
+    /// The events that an earlier owner (a process that ran this consumer) has finished, and this one has not read yet.
     done: Marks,
     lanes: HashMap<Arc<str>, Lane<M>>,
     /// The keys that have events in the database.
@@ -130,10 +130,12 @@ pub struct KeyedScheduler<M> {
     queue_order: QueueOrder,
     /// The lanes whose first event is tried again later.
     paused: BTreeSet<(Time, Arc<str>)>,
-    /// The events to store, in order, and the batch that is being stored. A skipped event does not block its key.
+    /// The events to store, in order. A skipped event does not block its key.
     to_store: VecDeque<EventToStore<M>>,
+    /// The batch in flight: each event's sequence, and its key unless the event was skipped.
     storing: Vec<(u64, Option<Arc<str>>)>,
     commands: VecDeque<StorageCommand<M>>,
+    /// Whether the last command was a `Store`, so that another kind comes next.
     has_stored_last: bool,
     /// The approximate number of stored events, including those that are still being written.
     stored_events: usize,
@@ -147,6 +149,7 @@ pub struct KeyedScheduler<M> {
     /// The events in memory, and how many of them are with handlers.
     events: usize,
     running: usize,
+    /// The size of the events in memory.
     bytes: usize,
     succeeded: u64,
     attempts: AttemptCounts,
@@ -290,6 +293,7 @@ impl<M> KeyedScheduler<M> {
         let key = self.key_in_use(key, short_key.as_ref());
         self.events += 1;
         self.bytes += size;
+        // The key has stored events, so the new one is stored behind them.
         if let Some(held) = self.held.get_mut(&key) {
             held.unstored += 1;
             self.stored_events += 1;
@@ -386,13 +390,13 @@ impl<M> KeyedScheduler<M> {
     pub fn record_failure_with(&mut self, retries: Retries, key: &Arc<str>, failed_try: FailedTry, now: Time) -> bool {
         // A hash is random enough for jitter, and a simulation can repeat it.
         let random = BuildHasherDefault::<DefaultHasher>::default().hash_one((key, now)) as u16;
-        let moment = FailureContext { now, succeeded: self.succeeded, random };
+        let context = FailureContext { now, succeeded: self.succeeded, random };
         let Some(lane) = self.make_idle(key) else { return false };
         let Some(item) = lane.events.front_mut() else { return false };
         let attempt = item.tries.record.attempts + 1;
         let location = item.location;
         item.last_tries.get_or_insert_default().add(attempt, now, &failed_try.reason, failed_try.stack.as_deref());
-        let next = item.tries.on_failure(&failed_try, moment, retries);
+        let next = item.tries.on_failure(&failed_try, context, retries);
         item.reason = Some(failed_try.reason);
         match next {
             RetryDecision::Again(pause) => {
@@ -410,6 +414,8 @@ impl<M> KeyedScheduler<M> {
         self.lanes.get_mut(key)?.events.front_mut()
     }
 
+    /// Removes the first `events` events of a lane as finished. Then requeues the lane or, if it is empty, loads the
+    /// key's next stored events.
     fn remove_first(&mut self, key: &Arc<str>, events: usize) {
         self.make_idle(key);
         let Some(lane) = self.lanes.get_mut(key) else { return };

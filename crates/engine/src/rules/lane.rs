@@ -59,8 +59,9 @@ impl Arrived<Event> {
             || event.header(MARKER_REASON).is_some()
     }
 
-    /// Deduplicates a replayed copy by the id of its original event. For workers, a replay only fills a gap. It usually
-    /// covers more than the gap, and the extra events must not be processed twice.
+    /// Deduplicates a replayed copy by the id of its original event. For workers, a replay only fills a gap (events
+    /// that the stream has lost). It usually covers more than the gap, and the extra events must not be processed
+    /// twice.
     #[must_use]
     pub fn with_original_id(mut self) -> Self {
         if !self.ignored && self.message.replay().is_some() {

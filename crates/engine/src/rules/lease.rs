@@ -1,4 +1,5 @@
-//! The owner's local view of its lease, which says whether this process can still assume that it is the owner.
+//! The local view of a consumer's lease, which says whether this process can still assume that it is the *owner*: the
+//! one process that runs the consumer.
 
 use super::Time;
 

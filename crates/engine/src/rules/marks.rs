@@ -1,9 +1,10 @@
-//! Deduplication across takeovers. A *mark* is a row of `waljet.consumer_done`: it records that an earlier owner has
-//! finished or stored an event after the consumer's position.
+//! Deduplication across takeovers. A *mark* is a row of `waljet.consumer_done`: it records that an earlier owner (a
+//! process that ran the consumer) has finished or stored an event after the consumer's position.
 //!
-//! After a restore, the events beyond the end of the relay's journal are republished at other sequences, so a mark also
-//! matches by event id. Advancing the position deletes the marks that it passes. Therefore a mark moves to the new
-//! sequence of its event, and is *set aside* if the position reaches the mark before the event has arrived.
+//! After a restore, the events beyond the end of the relay's journal (its index of published events) are republished at
+//! other sequences, so a mark also matches by event id. Advancing the position deletes the marks that it passes.
+//! Therefore a mark moves to the new sequence of its event, and is *set aside* if the position reaches the mark before
+//! the event has arrived.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -18,7 +19,8 @@ pub(crate) const ASIDE: u64 = 1 << 62;
 /// By how many microseconds the journal's time of a message, which the relay takes, may differ from that of NATS.
 const JOURNAL_TIME_ERROR: u64 = 5_000_000;
 
-/// A hash of an event id, for use in tickets, which contain only numbers. The hash is always negative.
+/// A hash of an event id, for use in tickets (the workers' fencing tokens), which contain only numbers. The hash is
+/// always negative.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct IdHash(pub(crate) i64);
 
@@ -45,6 +47,7 @@ pub(crate) struct Marks {
     /// The marks by sequence. A sequence can have several marks if the stream has reused it.
     by_sequence: HashMap<u64, Vec<Position>>,
     by_id: BTreeMap<IdHash, Position>,
+    /// The moves that the database has yet to make.
     moved: Vec<MovedMark>,
 }
 
@@ -57,7 +60,7 @@ impl Marks {
         marks
     }
 
-    /// Returns whether a message is finished, and forgets its marks.
+    /// Returns whether a message is finished, and forgets its marks. A mark that matches only by id is moved to it.
     pub(crate) fn take(&mut self, message: Position, id: &str) -> bool {
         let here = self.by_sequence.remove(&message.sequence).unwrap_or_default();
         let is_here = here.into_iter().any(|mark| mark.is_same_message(message));
@@ -66,7 +69,7 @@ impl Marks {
         is_here || of_id.is_some()
     }
 
-    /// Returns the marks that have to move before the stored position does.
+    /// Sets aside the marks that `position` would pass, and returns all moves that must be stored before it is.
     pub(crate) fn take_moved(&mut self, position: Position) -> Vec<MovedMark> {
         for mark in self.by_id.values_mut().filter(|mark| mark.sequence <= position.sequence) {
             let from = *mark;

@@ -1,8 +1,9 @@
 //! Detects whether the stream has lost events between a consumer's declaration and the start of its first dispatcher.
 //!
 //! Nobody inspects the stream at the time of the declaration, and a stream does not record when it stored the messages
-//! that it has lost. So a loss counts as a gap unless there is evidence that the messages are older than the
-//! declaration: an older message, the stream's `max_age`, or a relay's checkpoint.
+//! that it has lost. So a loss counts as a gap (the consumer stops, because events may be missing) unless there is
+//! evidence that the messages are older than the declaration: an older message, the stream's `max_age`, or the relay's
+//! checkpoint (its record of how far it had published).
 
 use super::Position;
 use super::gap::Seen;
@@ -23,19 +24,22 @@ impl DeclarationOrigin {
     ///
     /// `is_complete` says whether an older message or the stream's `max_age` shows that nothing was lost since then.
     pub(crate) fn loss(self, seen: &Seen, is_complete: bool) -> Option<(i64, Position)> {
-        // A stream that does not know the time of its last message reports one before 2000.
+        // Nothing newer is lost if the last message is older than the declaration. The range begins at 1, because a
+        // stream that does not know the time of its last message reports one before 2000.
         if is_complete || (1..=self.time).contains(&seen.last.stored_at) {
             return None;
         }
         let (created, sequence) = match self.mark {
-            // A checkpoint has the creation time of the last refilled stream, while readers use that of the first
-            // stream with these sequences.
+            // A checkpoint has the creation time of the last refilled (rebuilt) stream, while readers use that of the
+            // first stream with these sequences.
             Some((created, sequence)) if created > seen.created && sequence <= seen.last.sequence => {
                 (seen.created, sequence)
             }
+            // The checkpoint applies if it is of this stream, or if the stream was replaced after the declaration.
             Some(mark @ (created, _)) if created == seen.created || seen.created > self.time => mark,
             _ => (seen.created, 0),
         };
+        // Events may be missing if the stream is another one, or begins beyond the next sequence.
         (created != seen.created || seen.first > sequence + 1).then_some((created, Position::new(sequence, 0)))
     }
 }

@@ -1,4 +1,5 @@
-//! The run queues of lanes that are ready to start.
+//! The run queues of lanes that are ready to start. A *lane* is the FIFO queue of one aggregate's events, and is
+//! identified by its key.
 //!
 //! Each event type has its own queue, so that a type that cannot start now does not block the others. Within a queue,
 //! tenants are served round-robin, and the lanes of one tenant in the order in which they became ready.
@@ -34,7 +35,7 @@ pub struct QueuePosition {
 #[derive(Debug, Default)]
 pub(super) struct Queues {
     queues: BTreeMap<QueueId, BTreeMap<QueuePosition, Arc<str>>>,
-    /// The lanes of all queues.
+    /// The number of lanes in all queues.
     lanes: usize,
 }
 
@@ -107,6 +108,7 @@ impl Queues {
         served: &Tenant,
     ) -> impl Iterator<Item = TenantLanes<'_>> + use<'_> {
         let lanes = self.queues.get(queue);
+        // Finds the tenant after `tenant`, wrapping around. The iteration ends when the first tenant comes again.
         let search = move |tenant: &Tenant| {
             let end = QueuePosition { tenant: tenant.clone(), turn: u64::MAX };
             TenantLanes::first_in(lanes?.range((Excluded(end), Unbounded)))

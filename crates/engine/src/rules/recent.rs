@@ -3,7 +3,8 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::hash::{BuildHasher, RandomState};
 
-/// The size of the deduplication window, in messages. A new owner rereads this many messages without processing them.
+/// The size of the deduplication window, in messages. A process that takes over a consumer rereads this many messages
+/// without processing them.
 pub const REMEMBERED: u64 = 10_000;
 
 /// 128 bits of a hash with a secret key. It takes a quarter of the memory of an id, and two ids have the same one less

@@ -81,6 +81,7 @@ impl Retries {
         // This many doubling backoffs add up to about `quick_for`. Any further quick backoffs have a constant length.
         let doublings = (quick_for.as_millis() / INITIAL_BACKOFF.as_millis()).ilog2();
         let doubled: Duration = (1..attempts.min(doublings + 1)).map(quick).sum();
+        // The event is still in its quick phase if its earlier backoffs add up to less than `quick_for`.
         if doubled + quick(doublings + 1) * attempts.saturating_sub(doublings + 1) < quick_for {
             return quick(attempts);
         }
@@ -209,6 +210,7 @@ impl RetryRecord {
         !self.is_early && (self.attempts + 1 >= retries.attempts || self.is_out_of_time(retries, is_outage))
     }
 
+    /// Returns whether `retry_for` is used up. That is ignored for an early retry, and during an outage.
     fn is_out_of_time(self, retries: Retries, is_outage: bool) -> bool {
         !self.is_early && !is_outage && retries.retry_for.is_some_and(|limit| self.retried_for >= limit)
     }
@@ -264,11 +266,11 @@ impl RetryState {
     pub(super) fn on_failure(
         &mut self,
         failed_try: &FailedTry,
-        moment: FailureContext,
+        context: FailureContext,
         retries: Retries,
     ) -> RetryDecision {
         let &FailedTry { failure, took, is_outage, is_last, .. } = failed_try;
-        if let Some(pause) = self.uncounted_backoff(failure, moment) {
+        if let Some(pause) = self.uncounted_backoff(failure, context) {
             return RetryDecision::Again(pause);
         }
         let before = self.record;
@@ -289,13 +291,13 @@ impl RetryState {
         let (is_stored, pause) = match (failure, retries.backoff) {
             // Store the event, because a takeover would forget a delay that is only in memory.
             (FailureKind::RetryLater { after, .. }, _) => (true, after.max(INITIAL_BACKOFF)),
-            (_, Some(first)) => (true, moment.backoff(first, self.record.attempts)),
+            (_, Some(first)) => (true, context.backoff(first, self.record.attempts)),
             // The dispatcher's circuit breaker paces the retries. Storing the event lets operators see the handler's
             // error.
             _ if is_outage => (true, INITIAL_BACKOFF),
             _ => {
-                let (is_stored, pause) = self.scheduled_pause(failed_try, moment.now, retries);
-                let pause = if retries.retry_for.is_some() { moment.with_jitter(pause) } else { pause };
+                let (is_stored, pause) = self.scheduled_pause(failed_try, context.now, retries);
+                let pause = if retries.retry_for.is_some() { context.with_jitter(pause) } else { pause };
                 // The last try comes when the time is over.
                 (is_stored, pause.min(time_left.unwrap_or(pause)))
             }
@@ -308,12 +310,12 @@ impl RetryState {
 
     /// Returns the backoff if the failure says nothing about the event, and so does not count. Returns `None` if it
     /// counts.
-    fn uncounted_backoff(&mut self, failure: FailureKind, moment: FailureContext) -> Option<Duration> {
-        let others_succeed = self.succeeded.replace(moment.succeeded).is_some_and(|before| before < moment.succeeded);
+    fn uncounted_backoff(&mut self, failure: FailureKind, context: FailureContext) -> Option<Duration> {
+        let others_succeed = self.succeeded.replace(context.succeeded).is_some_and(|before| before < context.succeeded);
         self.server_failures += u32::from(others_succeed && failure == FailureKind::Server);
         self.uncounted += 1;
         match failure {
-            FailureKind::Conflict => Some(moment.with_jitter(exponential_backoff(
+            FailureKind::Conflict => Some(context.with_jitter(exponential_backoff(
                 INITIAL_CONFLICT_BACKOFF,
                 self.uncounted,
                 MAX_QUICK_BACKOFF,
@@ -357,6 +359,7 @@ impl RetryState {
     }
 }
 
+/// Returns `first`, doubled for each attempt after the first, up to `max`.
 fn exponential_backoff(first: Duration, attempt: u32, max: Duration) -> Duration {
     first.saturating_mul(1 << attempt.saturating_sub(1).min(u32::BITS - 1)).min(max)
 }

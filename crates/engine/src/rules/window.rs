@@ -11,6 +11,7 @@ pub(crate) struct Window {
     done_to: Position,
     /// The sequence of the last message that was read.
     last: u64,
+    /// The messages in stream order, each with whether it is finished.
     read: VecDeque<(Position, bool)>,
 }
 

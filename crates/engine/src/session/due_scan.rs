@@ -1,5 +1,5 @@
-//! Schedules the polling for stored events that are due: an incremental search each second, and an occasional full scan
-//! (an *inventory*).
+//! Schedules the polling for stored events (which wait in the database) that are due: an incremental search each
+//! second, and an occasional full scan (an *inventory*) for what that search misses.
 
 use std::time::Duration;
 
@@ -26,6 +26,7 @@ pub(super) struct DueScan {
 /// How far an inventory has come.
 #[derive(Default)]
 struct Inventory {
+    /// The key after which the next page begins; empty for the first page.
     last_key: String,
     rows: usize,
     took: Duration,

@@ -31,6 +31,7 @@ pub(super) struct HoleCheck {
     took: Duration,
 }
 
+/// The buffered messages, and the check that they wait for.
 pub(super) struct Holes {
     waiting: VecDeque<(Position, Event)>,
     bytes: usize,

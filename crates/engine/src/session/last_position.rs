@@ -1,8 +1,10 @@
-//! Advances the stored position one last time during a graceful shutdown.
+//! Advances the stored position one last time during a graceful shutdown: inspects the stream, waits briefly for the
+//! relay's journal (its index of published events), and sends a last heartbeat.
 //!
-//! The next owner skips finished events by their rows in `waljet.consumer_done`, but only if the stream still has their
-//! messages. If the messages have expired, or their outbox was dropped, an old position looks like a gap, and the
-//! consumer stops although it has missed nothing.
+//! The next owner (the process that takes over the consumer) skips finished events by their rows in
+//! `waljet.consumer_done`, but only if the stream still has their messages. If the messages have expired, or their
+//! outbox was dropped, an old position looks like a gap (lost events), and the consumer stops although it has missed
+//! nothing.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! In-memory timers that retry stored events on time after a short backoff. The [periodic scan](super::due_scan) also
-//! finds these events, but up to a second late.
+//! In-memory timers that retry stored events (which wait in the database) on time after a short backoff. The
+//! [periodic scan](super::due_scan) also finds these events, but up to a second late.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,6 +14,7 @@ use crate::rules::{MAX_QUICK_BACKOFF, RetryUpdate, StorageCommand};
 pub(super) struct QuickRetries {
     /// The backoffs that the database is still recording.
     unwritten: Vec<(Duration, Arc<str>)>,
+    /// The running timers: when each backoff ends, and for which key (aggregate).
     ends: BTreeSet<(Instant, Arc<str>)>,
 }
 

@@ -1,4 +1,5 @@
-//! Lets the scheduler adopt events that a backfill has written directly to the database.
+//! Lets the scheduler adopt events that a backfill (a delivery of a type's earlier events) has written directly to the
+//! database. A *key* is an aggregate, and its *lane* is the queue of its events in memory.
 
 use std::sync::Arc;
 
@@ -10,6 +11,8 @@ impl<M> KeyedScheduler<M> {
     ///
     /// Returns false while an event of the key from the stream is running or paused. Call it again later.
     pub fn adopt(&mut self, key: &Arc<str>) -> bool {
+        // A lane from the stream must go to the database, behind the backfilled events. Otherwise, the key is noted as
+        // having stored events (`held`), and they are loaded.
         match self.lanes.get_mut(key).filter(|lane| !lane.is_loaded()) {
             Some(lane) if lane.state == LaneState::Ready => self.move_to_backlog(key),
             Some(lane) => {

@@ -1,4 +1,5 @@
-//! Fair queueing: the order in which lanes are served, including the lanes that wait in the database.
+//! Fair queueing: the order in which lanes are served, including the lanes that wait in the database. A *lane* is the
+//! FIFO queue of one key (an aggregate). Ready lanes wait in one queue for each event type.
 //!
 //! Each ready lane has a *turn*, its rank in its queue; the lowest is served first. A lane that is spilled to the
 //! database keeps its [`QueuePosition`], so it loses no time, and only its key stays in memory. These keys are the
@@ -11,7 +12,7 @@
 //! in the backlog:                 x x x x x x
 //! ```
 //!
-//! The database does not store the ranks. A new owner loads each due key once, and so finds the key's queue.
+//! The database does not store the ranks. A process that takes over loads each due key once, and so finds its queue.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -30,6 +31,7 @@ const FIRST_NORMAL_RANK: u64 = 1 << 62;
 /// Assigns ranks to lanes, and remembers which tenant each queue served last.
 #[derive(Debug, Default)]
 pub(super) struct QueueOrder {
+    /// The number of ranks issued so far.
     issued: u64,
     /// Whether tenants are served round-robin. Otherwise, all lanes are treated as one tenant's.
     is_by_tenant: bool,
@@ -73,6 +75,7 @@ impl<M> KeyedScheduler<M> {
         if self.queue_order.is_by_tenant
             && let Some((queue, position)) = self.lanes.get(key).and_then(|lane| self.queue_order.position_of(lane))
         {
+            // The next rank serves as a logical clock.
             let now = self.queue_order.last();
             // This visits all queues, so it is done only when it removes at least half of them.
             if self.queue_order.served.len() > 2 * self.waiting.number_of_queues() {

@@ -2,8 +2,9 @@
 //!
 //! The scheduler is *full* if it has too many events or bytes in memory, or if too many messages follow the first
 //! unfinished one (its *window*). A full scheduler reads nothing more. So one aggregate with a failing event, or with
-//! thousands of events, could cause head-of-line blocking for all others. To prevent that, its lane is stored in the
-//! database, and continues from there in the same order. This loses no event, and does not count as an attempt.
+//! thousands of events, could cause head-of-line blocking for all others. To prevent that, its *lane* (the queue of its
+//! events) is stored in the database, and is *loaded* from there in the same order. This loses no event, and does not
+//! count as an attempt.
 //!
 //! | what leaves the memory | when | method |
 //! | --- | --- | --- |
@@ -124,6 +125,7 @@ impl<M> KeyedScheduler<M> {
         let stuck = paused.filter(|(_, lane)| lane.events.front().is_some_and(|first| first.tries.is_stuck()));
         let (mut leaving, from_stream): (Vec<_>, Vec<_>) = stuck.partition(|(_, lane)| lane.is_loaded());
         if self.is_full() {
+            // Choose the lane that holds back the window, or else the largest.
             let oldest = self.holding_back_the_window();
             leaving.extend(from_stream.into_iter().max_by_key(|(_, lane)| (lane.begins_with(oldest), lane.bytes())));
         }

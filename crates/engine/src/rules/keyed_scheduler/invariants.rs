@@ -1,5 +1,8 @@
 //! The invariants that hold between any two calls to the scheduler. Only simulations and fuzzing check them, because
 //! the check visits every event.
+//!
+//! A *lane* is the in-memory queue of one key (an aggregate). A key is *held* while it has events in the database, and
+//! is in the *backlog* while it is queued with its events only there.
 
 use std::collections::HashMap;
 use std::sync::Arc;

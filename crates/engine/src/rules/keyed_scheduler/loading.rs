@@ -1,4 +1,8 @@
 //! Loads stored events from the database back into memory, in batches that fit the memory limit.
+//!
+//! A key (an aggregate) is *held* while it has stored events. It is queued for a load, `next_load` builds the command,
+//! and `on_loaded` turns the result into the key's *lane*, its queue in memory. A key in the *backlog* already has a
+//! rank in a run queue, and is loaded only shortly before it is served.
 
 use std::collections::VecDeque;
 use std::mem::take;
@@ -26,6 +30,7 @@ pub(super) enum LoadReason {
 /// The keys whose events are to be loaded.
 #[derive(Debug, Default)]
 pub(super) struct Loads {
+    /// The keys that continue with their next events, or are prefetched.
     pub(super) needed: VecDeque<(Arc<str>, LoadReason)>,
     /// The keys that the database reported as due. After a takeover, this is the whole backlog, so the separate list
     /// keeps it from delaying `needed`.
@@ -70,14 +75,16 @@ impl<M> KeyedScheduler<M> {
         }
     }
 
-    pub(super) fn load(&mut self, key: &Arc<str>, cause: LoadReason) {
-        let is_prefetch = matches!(cause, LoadReason::Prefetch(..));
+    /// Queues a held key for a load. A key in the backlog is loaded only by a prefetch, and any other key never by one.
+    pub(super) fn load(&mut self, key: &Arc<str>, reason: LoadReason) {
+        let is_prefetch = matches!(reason, LoadReason::Prefetch(..));
         if let Some(held) = self.held.get_mut(key).filter(|held| !held.loading && held.is_in_backlog == is_prefetch) {
             held.loading = true;
-            self.loads.needed.push_back((key.clone(), cause));
+            self.loads.needed.push_back((key.clone(), reason));
         }
     }
 
+    /// Returns the command for the next batch of keys, if any wait and memory is free.
     pub(super) fn next_load(&mut self) -> Option<StorageCommand<M>> {
         if self.loads.is_empty() || !self.can_load() {
             return None;
@@ -111,8 +118,8 @@ impl<M> KeyedScheduler<M> {
         self.has_changed = true;
         let mut requested = take(&mut self.loads.requested).into_iter();
         let before = self.loaded;
-        for (loaded, (key, cause)) in results.into_iter().zip(&mut requested) {
-            self.take_loaded(&key, &cause, loaded);
+        for (loaded, (key, reason)) in results.into_iter().zip(&mut requested) {
+            self.apply_loaded(&key, &reason, loaded);
         }
         for remaining in requested.rev() {
             match remaining {
@@ -125,15 +132,17 @@ impl<M> KeyedScheduler<M> {
         }
     }
 
-    fn take_loaded(&mut self, key: &Arc<str>, cause: &LoadReason, loaded: Loaded<M>) {
+    /// Applies the result for one key: makes a ready lane of its events, or stops holding the key if it has none.
+    fn apply_loaded(&mut self, key: &Arc<str>, reason: &LoadReason, loaded: Loaded<M>) {
         let Some(held) = self.held.get_mut(key) else { return };
         held.loading = false;
+        // The key's events are still being written, so it is not really empty.
         if matches!(loaded, Loaded::Nothing) && held.unstored > 0 {
             // A key in the backlog is requested again when its queue reaches it.
             held.load_again = !held.is_in_backlog;
             return;
         }
-        if let LoadReason::Prefetch(queue, position) = cause {
+        if let LoadReason::Prefetch(queue, position) = reason {
             held.is_in_backlog = false;
             self.waiting.remove(queue, position);
         }
@@ -142,7 +151,7 @@ impl<M> KeyedScheduler<M> {
             Loaded::Blocked => {}
             Loaded::Nothing => drop(self.held.remove(key)),
             Loaded::Events(events) => {
-                let mut lane = Lane::new(match cause {
+                let mut lane = Lane::new(match reason {
                     LoadReason::Prefetch(_, position) => position.turn,
                     LoadReason::Due if events.iter().all(|event| !event.record.is_retry()) => self.queue_order.early(),
                     LoadReason::Due | LoadReason::Next => self.queue_order.last(),

@@ -1,8 +1,8 @@
 //! Implements `on_dead = "pass"`: the later events of an aggregate continue past its dead letter.
 //!
 //! The dead letter is stored under a key of its own. Every statement and every version orders rows by key, so they all
-//! agree that nothing waits for it. If an operator retries the dead letter, it also gets its own lane, which never runs
-//! at the same time as another lane of its aggregate.
+//! agree that nothing waits for it. If an operator retries the dead letter, it also gets its own lane (per-key queue),
+//! which never runs at the same time as another lane of its aggregate.
 
 use std::sync::Arc;
 
@@ -25,8 +25,8 @@ impl<M> KeyedScheduler<M> {
             EventLocation::Stream(at) => format!("{aggregate}{SEPARATOR}{}-{}", at.sequence, at.stored_at).into(),
             EventLocation::Stored(row) => format!("{aggregate}{SEPARATOR}{row}").into(),
         };
-        // The session polls for due events only while a key is held. Without this entry, it would miss an operator's
-        // retry.
+        // The session polls for due events only while a key is held (known to have stored events). Without this entry,
+        // it would miss an operator's retry.
         self.held.entry(own_key.clone()).or_default();
         self.spill_lane_with_key(Some(own_key), key, None);
         self.load_next(key);

@@ -1,4 +1,5 @@
-//! A restricted view of the scheduler, which decides only when an event starts and where it waits until then.
+//! A restricted view of the scheduler, which decides only when an event starts and where it waits until then. Events
+//! wait in *lanes*, one FIFO queue for each key (an aggregate), and a lane can be *spilled* to the database.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -80,7 +81,7 @@ impl<M> SchedulerView<'_, M> {
         }
     }
 
-    /// Sets whether the current or next run of a lane's first event is an early retry.
+    /// Sets whether the current or next run of a lane's first event is an early retry, which uses no attempt.
     pub fn set_early(&mut self, key: &str, is_early: bool) {
         if let Some(first) = self.scheduler.first_mut(key) {
             first.tries.record.is_early = is_early;

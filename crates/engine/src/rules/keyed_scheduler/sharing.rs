@@ -1,5 +1,5 @@
 //! Isolates events after a failure in a shared transaction (a batch or a group), by giving them transactions of their
-//! own.
+//! own (`is_single`). A *lane* is the FIFO queue of one key, which is an aggregate.
 //!
 //! This state is only in memory. An event that loses it, through a takeover or by being stored, may share a transaction
 //! again.

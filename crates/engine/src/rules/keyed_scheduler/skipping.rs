@@ -2,6 +2,9 @@
 //!
 //! Skipped events from the stream leave the scheduler here, and are stored as discarded. The command itself discards
 //! the events that wait in the database, and the scheduler then reloads the affected keys.
+//!
+//! A *lane* is the in-memory queue of one key (an aggregate). A key in the *backlog* is queued while its events stay in
+//! the database.
 
 use std::sync::Arc;
 
@@ -10,7 +13,7 @@ use super::super::{Arrived, EventLocation, EventToStore};
 use super::{KeyedScheduler, MemoryUsage};
 
 impl<M> KeyedScheduler<M> {
-    /// Discards a new event instead of putting it into its lane.
+    /// Discards a new event instead of putting it into its lane. `history` is the line that says who skipped it.
     pub fn skip(&mut self, arrived: Arrived<M>, history: &str) {
         let Arrived { position, key, size, message, .. } = arrived;
         self.events += 1;
@@ -70,6 +73,7 @@ impl<M> KeyedScheduler<M> {
     /// Reloads the keys that had stored events of these types, after the rows were deleted. The keys would otherwise
     /// keep waiting in the queue of the skipped type, with the later events of their aggregates.
     pub fn reload(&mut self, has_type: impl Fn(&str) -> bool) {
+        // First, the keys in the backlog of these types.
         for queue in self.waiting.names().filter(|queue| has_type(&queue.kind)).cloned().collect::<Vec<_>>() {
             let waits = |key: &Arc<str>| self.held.get(key).is_some_and(|held| held.is_in_backlog && !held.loading);
             let backlog = self.waiting.all(&queue).filter(|(_, key)| waits(key));
@@ -79,6 +83,7 @@ impl<M> KeyedScheduler<M> {
                 self.mark_due(&key);
             }
         }
+        // Then the lanes that were loaded from the database: they keep only their running events.
         for key in self.keys_where(|lane| lane.is_loaded() && lane.events.iter().any(|item| has_type(&item.kind))) {
             let running = self.lanes[&key].running();
             if running == 0 {
@@ -105,6 +110,7 @@ impl<M> KeyedScheduler<M> {
 }
 
 impl<M> Lane<M> {
+    /// Returns how many of the lane's events are running.
     fn running(&self) -> usize {
         if let LaneState::Running(events) = self.state { events } else { 0 }
     }

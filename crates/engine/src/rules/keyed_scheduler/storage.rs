@@ -1,4 +1,7 @@
 //! Spills events to the database, so that the consumer's position can advance while they wait for a retry.
+//!
+//! `spill_lane` queues the events of a *lane* (the FIFO queue of one key, an aggregate) for storing, `next_command`
+//! batches them, and `on_stored` lets the position pass them. A key is *held* while it has stored events.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -122,6 +125,7 @@ impl<M> KeyedScheduler<M> {
         can_store.then(|| self.next_store())
     }
 
+    /// Takes the next batch from `to_store`, and remembers it in `storing` until the database confirms it.
     fn next_store(&mut self) -> StorageCommand<M> {
         let mut batch = Vec::new();
         let mut bytes = 0;
@@ -163,6 +167,7 @@ impl<M> KeyedScheduler<M> {
         self.make_idle(key);
         let Some(mut lane) = self.lanes.remove(key) else { return };
         let held = self.held.entry(key.clone()).or_default();
+        // Only the first event has been tried. The loop takes its retry state, and leaves `None` for the others.
         let mut tried = lane.events.front_mut().map(|first| RetryUpdate {
             record: first.tries.record,
             next,
