@@ -1,4 +1,7 @@
 //! Backfills: finds the events in a stream that a consumer has filtered out because their type was not declared yet.
+//!
+//! This file counts them for `waljet consumers backfill`, and builds that command for hints. `scan` reads the stream,
+//! `search` selects the events to deliver, and `skipped` detects when a backfill may be needed.
 
 mod scan;
 mod search;
@@ -31,7 +34,7 @@ pub struct Count {
     pub is_partial: bool,
 }
 
-/// Counts the events of these ranges that neither a type nor a requested backfill covers.
+/// Counts the events in the `wanted` ranges that neither a declared type nor a requested backfill covers.
 pub async fn count(
     stream: &Stream,
     subscription: &Subscription,

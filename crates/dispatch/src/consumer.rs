@@ -1,4 +1,7 @@
 //! The supervisor's state for one declared consumer: its declaration, its running engine, and its last problem.
+//!
+//! An *engine* is the task that serves the consumer, as its *owner* (the one process that dispatches its events) or as
+//! a standby. Workers send their requests to the consumer's *work subject* in NATS.
 
 use std::time::Duration;
 
@@ -25,6 +28,7 @@ const TAKEOVER_GRACE_PERIOD: Duration = Duration::from_secs(5);
 const FORMER_SUBJECTS: usize = 3;
 
 pub(crate) struct SupervisedConsumer {
+    /// The current declaration, which the engine watches.
     pub(crate) declared: watch::Sender<DeclaredConsumer>,
     /// The work subjects that the consumer had before the last restarts of its database.
     pub(crate) former_subjects: Vec<String>,
@@ -33,11 +37,13 @@ pub(crate) struct SupervisedConsumer {
     /// Why the consumer is not served, or why its last engine ended. Shown until another engine works.
     pub(crate) problem: Option<Problem>,
     pub(crate) engine: Option<Engine>,
+    /// The earliest time at which another engine may start.
     pub(crate) next_start: Instant,
     /// The task that waits for a worker's request while there is no engine.
     pub(crate) listener: Option<AbortHandle>,
     /// When a worker last declared the consumer, in seconds since 1970.
     pub(crate) last_declared_at: f64,
+    /// When there was last a sign of a worker, and of an owner in any process.
     workers_seen: Option<Instant>,
     owner_seen: Instant,
     /// Whether a warning was logged that the database is a copy, but the consumer reads a stream of the original.
@@ -47,6 +53,7 @@ pub(crate) struct SupervisedConsumer {
 /// A handle to the task that serves a consumer.
 pub(crate) struct Engine {
     pub(crate) task: AbortHandle,
+    /// Set to `true` to request a graceful stop.
     pub(crate) stop: watch::Sender<bool>,
     pub(crate) role: watch::Receiver<Role>,
     /// When the role was last reported.
@@ -86,6 +93,7 @@ impl SupervisedConsumer {
         if has_owner && workers > 0 {
             self.note_worker_seen();
         }
+        // A stream that this dispatcher leaves to others is an error only if workers wait and no owner appears.
         let is_neglected = self.has_workers() && self.owner_seen.elapsed() > TAKEOVER_GRACE_PERIOD;
         let (source, fault) = match decision {
             StreamDecision::Reads(source) => (Some(source), None),
@@ -102,7 +110,8 @@ impl SupervisedConsumer {
             self.former_subjects.retain(|subject| *subject != declared.subject);
             self.former_subjects.truncate(FORMER_SUBJECTS);
         }
-        // A skip needs no restart, since the running engine applies it. A new engine would repeat the running calls.
+        // The engine reads the accepted gaps (losses of events that an operator has accepted) only at its start.
+        // Skips are in the same list, but the running engine applies them. A new engine would repeat the running calls.
         let has_other_gaps = Skip::gaps_beside(&old.accepted_gaps).ne(Skip::gaps_beside(&declared.accepted_gaps))
             || old.replays != declared.replays;
         // Until an engine is the owner, it looks for its consumer by the name.

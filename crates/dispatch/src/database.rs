@@ -1,4 +1,7 @@
 //! Polls a database for the consumers that workers have declared in it.
+//!
+//! The supervisor calls `Declarations::read` each second. That queries the declarations, writes back any declared types
+//! that a restore has lost, and adds which consumers have an *owner* (the one process that dispatches their events).
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -157,7 +160,7 @@ pub(crate) struct Declarations<'a> {
     /// `None` after an error. The next connection may reach another database, whose version has to be checked.
     session: Option<SqlSession>,
     known_types: KnownTypes,
-    /// The consumers as they were last described, and the version of that description.
+    /// The consumers as they were last described, and the version of that description. An empty version matches none.
     consumers: Vec<ListedConsumer>,
     version: String,
     /// Notified whenever the consumers have changed, and before each reconnect after an error.
@@ -190,6 +193,7 @@ impl<'a> Declarations<'a> {
                 SqlSession::for_consumers(self.options).await.map_err(|fault| self.explain(fault))?
             }
         };
+        // Query again after each repair, until no consumer lacks a type.
         let snapshot = loop {
             let mut snapshot = self.query(&session).await?;
             let Some(consumers) = snapshot.consumers.take() else { break snapshot };
@@ -216,6 +220,7 @@ impl<'a> Declarations<'a> {
         Ok(consumers)
     }
 
+    /// Reads a snapshot. Fails while a dump is being restored.
     async fn query(&self, session: &SqlSession) -> Result<DeclarationSnapshot, Fault> {
         let rows = session.cached("read the declared consumers", &snapshot_query(&self.version)).await;
         let snapshot: DeclarationSnapshot = serde_json::from_str(&rows.map_err(|fault| self.explain(fault))?.concat())
@@ -261,6 +266,7 @@ impl<'a> Declarations<'a> {
         noted.map(drop).map_err(|fault| self.explain(fault))
     }
 
+    /// Writes the `lost` types of a consumer back into the database, and logs a warning.
     async fn restore_types(&self, session: &SqlSession, consumer: &str, Types(lost): &Types) -> Result<(), Fault> {
         let statement = format!(
             "INSERT INTO waljet.consumer_type (name, pattern, since)
@@ -291,6 +297,7 @@ impl<'a> Declarations<'a> {
         Ok(())
     }
 
+    /// Adds a hint to the errors that an operator can fix: a pooler, missing tables or missing privileges.
     fn explain(&self, fault: Fault) -> Fault {
         if fault.code == waljet_postgres::error::POOLER {
             let what = format!("database {} is behind a pooler, expected a direct connection", name(self.options));

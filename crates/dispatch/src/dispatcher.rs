@@ -1,4 +1,5 @@
-//! Serves one consumer: acquires its ownership, and dispatches its events to workers.
+//! Serves one consumer: waits as a standby, becomes its *owner* (the one process that dispatches its events), loads the
+//! previous owner's state, dispatches events to workers, and finally releases the consumer.
 //!
 //! A [`Dispatcher`] runs the engine and acts as its executor: instead of calling handlers, it sends the events to
 //! workers, which can be written in any language. [`transport`] receives the workers' requests from NATS and sends them
@@ -66,9 +67,9 @@ pub(crate) struct DeclaredConsumer {
     pub(crate) original_times: Types,
     /// When the consumer was first declared, in microseconds since 2000.
     pub(crate) declared_at: i64,
-    /// The stream sequences that the checkpoints in the consumer's database had at that time.
+    /// The sequences that the streams had reached at that time, according to the relay checkpoints in this database.
     pub(crate) stream_marks: Vec<StreamMark>,
-    /// The gaps that an operator has accepted.
+    /// The gaps (possible losses of events) that an operator has accepted.
     pub(crate) accepted_gaps: Vec<String>,
     /// The runs of `waljet replay` whose copies the consumer gets.
     pub(crate) replays: Vec<String>,
@@ -80,13 +81,15 @@ pub(crate) struct DeclaredConsumer {
 }
 
 impl DeclaredConsumer {
+    /// Returns where a new consumer starts: shortly before the earliest start time of its types.
     fn start(&self) -> StartPosition {
         let since = self.types.0.values().min().copied().flatten();
         since.map_or(StartPosition::First, |since| StartPosition::At(since.saturating_sub(CLOCK_SKEW)))
     }
 
-    /// Looks up in the relay's journal which sequence the stream had reached at the declaration, if the consumer's own
-    /// database has no relay for that stream. If the lookup fails, the stream alone has to show that nothing is lost.
+    /// Looks up in the relay's journal (its index of published events) which sequence the stream had reached at the
+    /// declaration, if the consumer's own database has no relay for that stream. If the lookup fails, the stream alone
+    /// has to show that nothing is lost.
     async fn learn_marks(&mut self, journal: ConnectOptions, stream: &str) {
         if !self.is_new || self.stream_marks.iter().any(|mark| mark.stream == stream) {
             return;
@@ -97,6 +100,7 @@ impl DeclaredConsumer {
         self.stream_marks.extend(found.into_iter().flatten().flatten().map(mark));
     }
 
+    /// Returns when the consumer was first declared, and which sequence `stream` had reached then, if that is known.
     fn origin(&self, stream: &str) -> DeclarationOrigin {
         // After a restore, a type can count from before the declaration that the database knows.
         if let Some(&time) = self.types.0.values().flatten().min().filter(|since| **since < self.declared_at) {
@@ -167,6 +171,7 @@ pub(crate) struct Dispatcher {
     pub(crate) journal: Option<ConnectOptions>,
     /// The maximum number of events that are moved into the database so that later events can start.
     pub(crate) max_moved_events: usize,
+    /// How many bytes of events are kept in memory. `None` for the default.
     pub(crate) queued_bytes: Option<usize>,
     /// Requests a graceful stop: open tasks finish, and then the consumer is released.
     pub(crate) stop: watch::Receiver<bool>,
@@ -228,9 +233,11 @@ impl Dispatcher {
         role.send_replace(Role::Starting);
         let owned = takeover.owned;
         let db_writer = service.keeper.clone();
+        // Set after a graceful stop: the state to save for the next owner, and the long jobs that still run.
         let mut drained = None;
         let ended = async {
             let Some((takeover, mut lanes)) = service.open(takeover).await? else { return Ok(OwnershipEnd::TakenOver) };
+            // The issuer creates the tickets (fencing tokens) that workers need in order to commit.
             let DbReply::Issuer(issuer) = db_writer.clone().perform(DbJob::Issue(owned, takeover.position)).await?
             else {
                 return Ok(OwnershipEnd::TakenOver);

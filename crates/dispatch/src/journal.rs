@@ -1,5 +1,9 @@
 //! Gives stream readers access to the relay's journal, the record in PostgreSQL of which event has which stream
-//! sequence. Readers use it to tell lost messages from deliberately deleted ones, and to follow a refill of the stream.
+//! sequence. Readers use it to tell lost messages from deliberately deleted ones, and to follow a *refill*, in which
+//! the relay stores lost events in a new stream at their old sequences.
+//!
+//! A *refill note* says which original stream (`history`, its creation time) a stream continues, and up to which
+//! sequence it is refilled. The journal's `Head` is its summary of a stream.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,12 +33,14 @@ struct OutboxDatabase {
     timed_out_at: Mutex<Option<Instant>>,
     /// The relay's stream, if the relay writes no refill notes into that stream's settings.
     without_notes: Option<String>,
+    /// The last note that was looked up.
     known: Mutex<Option<KnownNote>>,
 }
 
 /// A cached refill note for one state of a stream.
 #[derive(Debug)]
 struct KnownNote {
+    /// The stream's creation time.
     created: String,
     /// Whether the stream had not assigned any sequence yet.
     is_unused: bool,
@@ -59,7 +65,8 @@ impl DispatcherOptions {
 impl Journal for OutboxDatabase {
     fn absences<'a>(&'a self, stream: &'a str, history: &'a str) -> BoxFuture<'a, Result<Option<Absences>, Fault>> {
         Box::pin(async move {
-            let head = self.query(Box::pin(async move { self.table().absences(stream, history).await })).await?;
+            let head =
+                self.query(Box::pin(async move { self.journal_table().absences(stream, history).await })).await?;
             Ok(head.map(|Head { floor, deleted, holes, copies, .. }| Absences { floor, deleted, holes, copies }))
         })
     }
@@ -77,12 +84,13 @@ impl Journal for OutboxDatabase {
             {
                 return Some(earlier.note.clone());
             }
-            let response = self.query(Box::pin(async move { self.table().lineage(stream, created).await })).await;
+            let response =
+                self.query(Box::pin(async move { self.journal_table().lineage(stream, created).await })).await;
             let (note, may_change) = match response {
                 Ok(Some(head)) if head.history != created => (note_of_later_stream(head, created, last), true),
                 Ok(_) => (RefillNote::default(), false),
-                // Consumers in other databases continue. They identify the stream by their last message, while it
-                // retains that.
+                // The journal is unreachable, but consumers in other databases have to continue. They identify the
+                // stream by their last message, as long as the stream retains it.
                 Err(_) => {
                     let verified = earlier.filter(|earlier| !earlier.is_unused);
                     (verified.map(|earlier| earlier.note.clone()).unwrap_or_default(), true)
@@ -96,10 +104,11 @@ impl Journal for OutboxDatabase {
 }
 
 impl OutboxDatabase {
-    fn table(&self) -> JournalTable {
+    fn journal_table(&self) -> JournalTable {
         JournalTable::new(self.connect.clone(), "", None)
     }
 
+    /// Runs one query at a time, with a timeout. Fails at once shortly after a timeout.
     async fn query(&self, query_future: BoxFuture<'_, Result<Option<Head>, Fault>>) -> Result<Option<Head>, Fault> {
         let timed_out = || {
             Fault::new(
@@ -119,6 +128,7 @@ impl OutboxDatabase {
 
 /// Returns the refill note for a stream that was created later than the one with which the journal began.
 fn note_of_later_stream(head: Head, created: &str, last: u64) -> RefillNote {
+    // The journal already knows this stream, so its refill has begun.
     if head.created == created {
         RefillNote { until: head.refilled_to.min(head.end), history: Some(head.history) }
     } else if last == 0 && head.end > 0 {

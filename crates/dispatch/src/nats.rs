@@ -42,8 +42,8 @@ impl NatsConnection {
             sleep(RECONNECT_DELAY).await;
         };
         tracker.connected(client.clone());
-        let (limit, max_payload) = watch::channel(read_limit(options, &client).await);
-        tasks.spawn(follow_limit(options.clone(), client.clone(), limit));
+        let (limit, max_payload) = watch::channel(read_max_payload(options, &client).await);
+        tasks.spawn(refresh_max_payload(options.clone(), client.clone(), limit));
         Ok(Self {
             requests: Requests::new(client, &options.js_prefix()).with_journal(journal).with_archive(archive),
             max_payload,
@@ -53,7 +53,7 @@ impl NatsConnection {
 
 /// Refreshes `max_payload` forever. An oversized message closes the connection, so it also refreshes after each
 /// reconnect.
-async fn follow_limit(options: NatsOptions, client: async_nats::Client, limit: watch::Sender<usize>) {
+async fn refresh_max_payload(options: NatsOptions, client: async_nats::Client, limit: watch::Sender<usize>) {
     let connects = || client.statistics().connects.load(std::sync::atomic::Ordering::Relaxed);
     loop {
         let before = connects();
@@ -61,11 +61,11 @@ async fn follow_limit(options: NatsOptions, client: async_nats::Client, limit: w
         while connects() == before && since.elapsed() < MAX_PAYLOAD_TTL {
             sleep(RECONNECT_DELAY).await;
         }
-        limit.send_replace(read_limit(&options, &client).await);
+        limit.send_replace(read_max_payload(&options, &client).await);
     }
 }
 
 /// Reads the account's `max_payload` over a temporary second connection. If that fails, returns the server's limit.
-async fn read_limit(options: &NatsOptions, client: &async_nats::Client) -> usize {
+async fn read_max_payload(options: &NatsOptions, client: &async_nats::Client) -> usize {
     waljet_jetstream::max_payload(options).await.unwrap_or(usize::MAX).min(client.max_payload())
 }

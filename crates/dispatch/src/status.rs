@@ -1,4 +1,6 @@
 //! The status of a dispatcher: one snapshot for the readiness check, the status output and the metrics.
+//!
+//! Several processes can serve a consumer. One of them, the *owner*, delivers its events, and the others are standbys.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -104,7 +106,9 @@ pub struct DispatchStatusTracker {
 
 #[derive(Debug, Default)]
 struct Observations {
+    /// The time of the last liveness heartbeat.
     alive_at: Option<Instant>,
+    /// The NATS client, or why connecting has failed. `None` before the first attempt.
     nats: Option<Result<Client, Problem>>,
     /// The consumers of each database, and why it cannot be read.
     databases: BTreeMap<String, (Vec<ConsumerStatus>, Option<Problem>)>,
@@ -162,7 +166,7 @@ impl DispatchStatusTracker {
         self.give_reason(Stop::AfterWorkerExit);
     }
 
-    /// Sets the reason for stopping, unless one is already set.
+    /// Sets the reason for stopping, unless one is already set. `Stop::Alone` is the initial value.
     fn give_reason(&self, reason: Stop) {
         self.stop_reason.send_modify(|known| *known = if *known == Stop::Alone { reason } else { *known });
     }
@@ -171,6 +175,7 @@ impl DispatchStatusTracker {
         self.stop_reason.subscribe()
     }
 
+    /// Returns whether this process has released all its consumers.
     pub(crate) fn has_released_all(&self) -> bool {
         self.stop_reason.is_closed()
     }
@@ -200,6 +205,7 @@ impl DispatchStatusTracker {
         }
     }
 
+    /// Replaces the status of a database and its consumers.
     pub(crate) fn observe(&self, database: &str, consumers: Vec<ConsumerStatus>, problem: Option<Problem>) {
         self.lock().databases.insert(database.to_owned(), (consumers, problem));
     }

@@ -1,4 +1,7 @@
 //! The queries behind operators' commands: they read and change the consumer tables in a service's database.
+//!
+//! A consumer's *owner* is the one process that dispatches its events. Commands that move a consumer's position fence
+//! that process off, by incrementing the consumer's *epoch*.
 
 mod backlog;
 mod declarations;
@@ -51,7 +54,7 @@ pub struct ConsumerRow {
     pub position: u64,
     /// When the stream stored the message with that sequence, if this is known.
     pub stored_at: Option<Timestamp>,
-    /// Identifies that message after a refill; 0 if it is not known.
+    /// Identifies that message after the relay has refilled a lost stream; 0 if it is not known.
     pub fingerprint: i64,
     /// The host and process id of the current owner.
     pub owner: Option<String>,
@@ -196,6 +199,7 @@ impl ConsumerTables {
         serde_json::from_str(&rows.concat()).map_err(unreadable)
     }
 
+    /// Like `query`, but may return the rows of an earlier call.
     async fn cached<T: Clone + Send + Sync + 'static>(
         &self,
         context: &str,
@@ -249,6 +253,7 @@ fn subjects(row: &Row) -> Result<Vec<String>, tokio_postgres::Error> {
     Ok(String::from_utf8_lossy(row.try_get("subjects")?).split(' ').map(str::to_owned).collect())
 }
 
+/// Adds a hint to a missing privilege or a lock timeout.
 fn with_hint(fault: Fault, role: &str) -> Fault {
     if ServerError::has_sqlstate(&fault, INSUFFICIENT_PRIVILEGE) && fault.remedy != Remedy::Grant {
         with_grant(fault, role)

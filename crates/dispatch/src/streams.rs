@@ -1,4 +1,7 @@
 //! Decides which stream a consumer reads, and whether this dispatcher serves it. These rules do no I/O.
+//!
+//! A consumer reads the stream in which it already has a position, or else the one that its workers specify, or else
+//! this dispatcher's default stream.
 
 use waljet_engine::error::SETTINGS;
 use waljet_fault::hint::command;
@@ -27,6 +30,7 @@ pub(crate) struct StreamSelection {
 }
 
 impl ListedConsumer {
+    /// Decides whether a dispatcher with these options serves the consumer, and from which stream.
     pub(crate) fn decision(&self, options: &DispatcherOptions) -> StreamDecision {
         let name = &self.declared.name;
         let stream = self.read_stream.as_ref().or(self.named_stream.as_ref()).unwrap_or(&options.stream);

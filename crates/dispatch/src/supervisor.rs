@@ -36,23 +36,26 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before a restart after a consumer has stopped again with an error that needs an operator. Accepting the
 /// consumer's gap ends the delay.
 const RESTART_DELAY: Duration = Duration::from_secs(10);
-/// How many consumers without workers get an engine. The engine records where a new consumer starts, and detects gaps.
-const OPEN_WITHOUT_WORKERS: usize = 4;
+/// How many consumers without workers get an engine. The engine records where a new consumer starts, and detects gaps
+/// (events that are missing from the stream).
+const MAX_IDLE_ENGINES: usize = 4;
 
 /// The engines of one database.
 pub(crate) struct Supervisor<'a> {
     options: &'a DispatcherOptions,
     database: &'a ConnectOptions,
+    /// The database's address and name, for logs and the status.
     name: String,
     nats: &'a NatsConnection,
     tracker: &'a DispatchStatusTracker,
+    /// Why the database cannot be read.
     problem: Option<Problem>,
     /// The consumers by identity. A consumer that is removed and declared again has a new identity.
     consumers: BTreeMap<String, SupervisedConsumer>,
     engines: JoinSet<Result<(), Fault>>,
     /// Each listener returns the identity of its consumer when a worker sends a request.
     listeners: JoinSet<String>,
-    /// The engines that own their consumers.
+    /// The engines that own their consumers, whose leases are renewed together.
     owners: Owners,
     /// Tells the engines that a declaration may have changed.
     changes: watch::Sender<()>,
@@ -74,6 +77,7 @@ impl<'a> Supervisor<'a> {
         Self { options, database, name, nats, tracker, problem: None, consumers, engines, listeners, owners, changes }
     }
 
+    /// Supervises until a handover or the shutdown, and then stops the engines and lets their open tasks drain.
     pub(crate) async fn run(mut self, mut shutdown: Shutdown) {
         let renewals = self.owners.clone().renew_leases(Connector(self.database.clone()));
         let mut stop_reason = self.tracker.stop_reason();
@@ -87,6 +91,7 @@ impl<'a> Supervisor<'a> {
         for engine in self.consumers.values().filter_map(|consumer| consumer.engine.as_ref()) {
             engine.stop.send_replace(true);
         }
+        // A handover waits until all receivers of this channel are dropped.
         drop(stop_reason);
         shutdown.draining().await;
         let drained = async { while self.engines.join_next().await.is_some() {} };
@@ -106,7 +111,7 @@ impl<'a> Supervisor<'a> {
             let listed = declarations.read(&self.options.stream).await;
             self.note_problem(listed.as_ref().err());
             match listed {
-                Ok(listed) => self.follow(listed),
+                Ok(listed) => self.reconcile_all(listed),
                 // Abort all engines: a standby would become the owner, and write to partly restored tables.
                 Err(fault) if fault.code == RESTORING => {
                     self.consumers.values_mut().for_each(SupervisedConsumer::abort);
@@ -119,6 +124,7 @@ impl<'a> Supervisor<'a> {
         }
     }
 
+    /// Sets the database's problem, and logs a change.
     fn note_problem(&mut self, fault: Option<&Fault>) {
         let problem = fault.map(Problem::from);
         match &problem {
@@ -158,7 +164,7 @@ impl<'a> Supervisor<'a> {
 
     /// Starts and stops engines. Call it only with freshly read consumers: an engine recreates a consumer that the
     /// database lacks.
-    fn follow(&mut self, listed: Vec<ListedConsumer>) {
+    fn reconcile_all(&mut self, listed: Vec<ListedConsumer>) {
         let mut known = std::mem::take(&mut self.consumers);
         let mut current = BTreeMap::new();
         for listed in listed {
@@ -175,10 +181,10 @@ impl<'a> Supervisor<'a> {
         }
         let mut newest_first: Vec<_> = current.iter_mut().collect();
         newest_first.sort_by(|(_, one), (_, other)| other.last_declared_at.total_cmp(&one.last_declared_at));
-        let mut open_without_workers = 0;
+        let mut idle_engines = 0;
         for (identity, consumer) in newest_first {
-            open_without_workers += usize::from(consumer.source.is_some() && !consumer.has_workers());
-            self.reconcile(identity, consumer, consumer.has_workers() || open_without_workers <= OPEN_WITHOUT_WORKERS);
+            idle_engines += usize::from(consumer.source.is_some() && !consumer.has_workers());
+            self.reconcile(identity, consumer, consumer.has_workers() || idle_engines <= MAX_IDLE_ENGINES);
         }
         self.consumers = current;
     }
@@ -210,6 +216,7 @@ impl<'a> Supervisor<'a> {
         }
     }
 
+    /// Spawns the engine of a consumer.
     fn start(
         &mut self,
         consumer: &SupervisedConsumer,
@@ -255,6 +262,7 @@ impl<'a> Supervisor<'a> {
         }
     }
 
+    /// Handles the end of an engine: logs it, and after an error records the problem and schedules the restart.
     fn ended(&mut self, task: tokio::task::Id, result: Result<(), Fault>) {
         let has_task = |consumer: &&mut SupervisedConsumer| {
             consumer.engine.as_ref().is_some_and(|engine| engine.task.id() == task)

@@ -1,4 +1,4 @@
-//! Scans a range of the stream for the retained events of some types.
+//! Scans a range of the stream for the retained events of some types. Backfills use it to find earlier events.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -28,9 +28,11 @@ const READ_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct Scan {
     pages: Pages,
     patterns: Vec<String>,
+    /// The runs of `waljet replay` whose copies of events the consumer accepts.
     replays: Vec<String>,
     /// The sequences still to scan: the start is the last one read, and the end is the last one wanted.
     positions: Range<u64>,
+    /// The length of the whole range, for progress reports.
     messages: u64,
     /// The last range of messages that had been removed before the scan reached them.
     pub(crate) missed: Option<(u64, u64)>,
@@ -50,6 +52,7 @@ impl Scan {
             None => 0,
         };
         let first = stream.sequences().await?.start;
+        // Go back by the size of the duplicate detection window, but not beyond the stream's first message.
         let after = positions.start.max(by_time).saturating_sub(REMEMBERED).max(first.saturating_sub(1));
         Ok(Self {
             pages: stream.pages(Position::new(after, 0), 2, IDLE_POLL_INTERVAL).await,

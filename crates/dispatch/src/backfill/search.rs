@@ -1,4 +1,8 @@
-//! Selects the events that running backfills have to deliver. It does no I/O, so the simulation can run it.
+//! Selects the events that running backfills have to deliver. A backfill delivers earlier events of a type that the
+//! consumer had filtered out.
+//!
+//! The caller passes in the stream's events in order, and takes the selected ones out in batches. This module does no
+//! I/O, so the simulation can run it.
 
 use std::mem::take;
 use std::ops::Range;
@@ -16,6 +20,7 @@ pub(crate) struct BackfillSearch<M> {
     subscription: Subscription,
     /// Recent event ids, to recognize duplicates.
     recent: Recent,
+    /// The events for the next batch, and their total size.
     found: Vec<Arrived<M>>,
     bytes: usize,
 }
@@ -66,7 +71,8 @@ impl<M> BackfillSearch<M> {
         self.found.len() >= BATCH_EVENTS || self.bytes >= BATCH_BYTES
     }
 
-    /// Returns the events found so far. All events up to `read_to` must have been read.
+    /// Returns the events found so far, and advances the backfills to `read_to`. All events up to that sequence must
+    /// have been read.
     pub(crate) fn take_batch(&mut self, read_to: u64) -> BackfillBatch<M> {
         let old = self.backfills().cloned().collect();
         let backfills = self.subscription.types.iter_mut().flat_map(|own| &mut own.backfill);

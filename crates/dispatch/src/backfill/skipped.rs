@@ -1,6 +1,7 @@
 //! Detects skipped events: those that a release published with a new type before any worker declared that type.
 //!
-//! A handler for a type that has long existed also skips events, but its author expects that.
+//! The check scans the hour before each new declaration for events that the consumer filtered out. It then ignores the
+//! types that also have older events: a handler for a long-existing type skips events too, but its author expects that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -46,6 +47,7 @@ pub(crate) async fn find_skipped(
     Ok(unchecked().map(|range| (range.pattern.clone(), result(range))).collect())
 }
 
+/// Scans the `recent` ranges, and returns when the first filtered-out event of each type was committed.
 async fn first_times(stream: &Stream, subscription: &Subscription, recent: &[TypeRange]) -> Result<FirstTimes, Fault> {
     let mut scan = Scan::open(stream, subscription, recent, 0..stream.last().await?.sequence).await?;
     let mut found = FirstTimes::new();

@@ -1,5 +1,8 @@
-//! A second stream reader for events that the main reader has already passed. It runs the searches of backfills, and
-//! checks whether events of newly declared types were skipped.
+//! A second stream reader for events that the main reader has already passed. It runs the searches of backfills (which
+//! deliver earlier events of a newly declared type), and checks whether events of such types were skipped.
+//!
+//! The event loop calls `run` to start a background read, `next` to await it, and `next_change` for the database change
+//! that results. After that change, it passes the new subscription (which events the consumer gets) to `follow`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +36,9 @@ pub(super) struct EarlierEvents {
     read_task: Option<BoxFuture<'static, Option<Found>>>,
     /// The search whose last batch is on its way into the database.
     paused: Option<Box<(BackfillSearch<Event>, Scan)>>,
+    /// The result of the check for skipped events, by pattern, until it is stored.
     checked: Option<Vec<(String, Option<SkippedEvents>)>>,
+    /// The patterns that have to be marked for another such check.
     to_check_again: Vec<String>,
     /// Whether a database change is in progress, so that the subscription is outdated.
     is_changing: bool,
@@ -41,6 +46,7 @@ pub(super) struct EarlierEvents {
     searching_since: Option<Instant>,
 }
 
+/// The part of the state that the background reads share.
 struct EarlierEventReader {
     consumer: String,
     stream: Stream,
@@ -48,7 +54,9 @@ struct EarlierEventReader {
 
 /// The result of a background read.
 enum Found {
+    /// The next batch of the backfills, and the search state from which to continue.
     Batch(BackfillBatch<Event>, Box<(BackfillSearch<Event>, Scan)>),
+    /// The skipped events, if any, of each checked pattern.
     Skipped(Vec<(String, Option<SkippedEvents>)>),
 }
 
@@ -117,10 +125,10 @@ impl EarlierEvents {
             self.searching_since.get_or_insert_with(Instant::now);
             let paused = self.paused.take().filter(|paused| paused.0.backfills().eq(subscription.backfills()));
             self.read_task =
-                Some(Box::pin(async move { reader.or_pause(reader.search(&subscription, paused).await).await }));
+                Some(Box::pin(async move { reader.ok_or_back_off(reader.search(&subscription, paused).await).await }));
         } else if backfills.all().next().is_none() && subscription.unnoticed_drops().is_empty() {
             self.read_task = Some(Box::pin(async move {
-                reader.or_pause(find_skipped(&reader.stream, &subscription).await.map(Found::Skipped)).await
+                reader.ok_or_back_off(find_skipped(&reader.stream, &subscription).await.map(Found::Skipped)).await
             }));
         }
     }
@@ -136,6 +144,7 @@ impl EarlierEvents {
         self.read_task = None;
         match found? {
             Found::Batch(batch, search) => {
+                // The backfills have advanced, so the search is not stalled.
                 self.searching_since.take_if(|_| batch.old != batch.new);
                 self.paused = Some(search);
                 Some(batch)
@@ -149,10 +158,11 @@ impl EarlierEvents {
 
     /// Returns the database change that the rules want, or else one of this reader's. Afterwards, call
     /// [`EarlierEvents::follow`].
-    pub(super) fn next_change(&mut self, of_rules: Option<CoverageChange<Event>>) -> Option<CoverageChange<Event>> {
-        of_rules.or_else(|| self.own_change()).inspect(|_| self.is_changing = true)
+    pub(super) fn next_change(&mut self, from_rules: Option<CoverageChange<Event>>) -> Option<CoverageChange<Event>> {
+        from_rules.or_else(|| self.own_change()).inspect(|_| self.is_changing = true)
     }
 
+    /// Returns the change that requests another check for skipped events, or else stores and logs the last result.
     fn own_change(&mut self) -> Option<CoverageChange<Event>> {
         if !self.to_check_again.is_empty() {
             return Some(CoverageChange::CheckAgain(std::mem::take(&mut self.to_check_again)));
@@ -172,6 +182,7 @@ impl EarlierEvents {
 }
 
 impl EarlierEventReader {
+    /// Continues the `paused` search, or starts a new one, until a batch is full or `BATCH_INTERVAL` has passed.
     async fn search(
         &self,
         of: &Subscription,
@@ -205,7 +216,8 @@ impl EarlierEventReader {
         Ok(Found::Batch(search.take_batch(scan.read_to()), running))
     }
 
-    async fn or_pause(&self, found: Result<Found, Fault>) -> Option<Found> {
+    /// Returns the result. After an error, logs it, waits for `RETRY_DELAY`, and returns `None`.
+    async fn ok_or_back_off(&self, found: Result<Found, Fault>) -> Option<Found> {
         if let Err(fault) = &found {
             let (consumer, error) = (&self.consumer, fault.summary());
             tracing::warn!(consumer, code = %fault.code, error, "could not read earlier events, retrying");

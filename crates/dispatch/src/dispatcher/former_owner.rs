@@ -1,5 +1,8 @@
-//! Keeps long jobs alive after a dispatcher has released its consumer: it forwards the heartbeats and results of those
-//! jobs to the next owner, through the database.
+//! Keeps long jobs (tasks that may outlive their dispatcher) alive after this process has released its consumer. It
+//! forwards the heartbeats and results of those jobs to the consumer's next owner, through the database.
+//!
+//! Timeouts are counted in *ticks*. A tick is an *echo*, a message to this process itself that has come back through
+//! NATS. So no job times out while NATS is down.
 
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
@@ -11,7 +14,7 @@ use super::remote::TICK_INTERVAL;
 use super::rules::RunningJobs;
 use super::transport::{InboundMessage, WorkerTransport};
 
-/// Reports until all jobs have ended.
+/// Writes the state of the jobs to the database each second, and at once when one ends, until all have ended.
 pub(super) async fn report_jobs(
     mut jobs: RunningJobs,
     mut transport: WorkerTransport,
@@ -39,6 +42,7 @@ pub(super) async fn report_jobs(
                 }
                 // After a NATS outage, all buffered echoes arrive together. They count as one tick.
                 Some(InboundMessage::Echo) if last_tick.elapsed() >= TICK_INTERVAL / 2 => {
+                    // A late echo means that NATS was down, so the workers could not send heartbeats.
                     if std::mem::replace(&mut last_tick, Instant::now()).elapsed() > TICK_INTERVAL * 3 / 2 {
                         jobs.reset_silence_timers();
                     }

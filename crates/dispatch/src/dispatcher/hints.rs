@@ -1,4 +1,5 @@
-//! Hints for the operator of a dispatcher. Workers may be in any language, so a hint names a command or a setting.
+//! Hints for the operator of a dispatcher, mostly for a consumer that has stopped at a gap (a possible loss of events).
+//! Workers may be in any language, so a hint names a command or a setting.
 
 use waljet_engine::database::TypeRange;
 use waljet_engine::error::TYPE_UNSURE;

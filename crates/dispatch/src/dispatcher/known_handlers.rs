@@ -12,6 +12,7 @@ use super::rules::Handlers;
 
 /// How many lists are cached. The replicas of one service all send the same list.
 const REMEMBERED: usize = 64;
+/// The text that precedes the list in a request's JSON.
 const MEMBER: &[u8] = br#""handlers":"#;
 
 /// The most recently parsed lists, each as JSON and in parsed form.

@@ -49,9 +49,11 @@ impl LookaheadScan {
         if let Some(entries) = &mut self.entries {
             entries.recv_many(&mut seen, READ_AHEAD).await;
         }
+        // No scan is running, or it has ended.
         if seen.is_empty() {
             std::future::pending::<()>().await;
         }
+        // Drop the errors, and the messages that no handler would get.
         seen.into_iter().flatten().flatten()
     }
 }

@@ -1,5 +1,11 @@
 //! The engine's executor for remote workers: the I/O layer that connects the dispatch rules with NATS, the clock and
-//! the database.
+//! the database, while this process is the consumer's *owner* (the one process that dispatches its events).
+//!
+//! The engine's loop calls the `Executor` methods: `wait` for requests and timers, `start` to send tasks, `job` for the
+//! next database operation, and `answered` with its result. `lanes` has the events in memory, one queue per aggregate.
+//!
+//! The *handover* is the state that is saved in the database for the next owner. A *watched* task may crash its worker,
+//! so it is listed in the handover before it is sent. A *ticket* is the fencing token of a task.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +36,8 @@ use super::{DeclaredConsumer, Role};
 pub(super) const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of messages processed in one go, so that their responses share one commit check.
 const MAX_MESSAGES_PER_POLL: usize = 256;
-/// A new series of tickets begins when this many rows were kept. Each can pin 8 kB of an index, for two series.
+/// A new series (generation) of tickets begins when this many rows of `waljet.consumer_done` are kept to guard against
+/// old tickets. Each row can pin 8 kB of an index, for two series.
 const ROWS_PER_SERIES: usize = 32;
 /// After this many lost echoes, the owner reports that it cannot reach NATS.
 const MAX_LOST_ECHOES: u32 = 10;
@@ -42,9 +49,11 @@ pub(super) struct RemoteWorkers {
     ownership: Arc<Ownership>,
     broker: Broker,
     lookahead_scan: LookaheadScan,
+    /// The reader for backfills.
     earlier: Box<EarlierEvents>,
     role: watch::Sender<Role>,
     results: ResultLog,
+    /// Limits how often invalid requests are logged.
     refusals: Repeats,
     ticks: Interval,
     last_tick: Instant,
@@ -58,10 +67,12 @@ pub(super) struct RemoteWorkers {
     changes: watch::Receiver<()>,
     /// Signals that the declaration has certainly changed, for example through an operator's command.
     consumer: watch::Receiver<DeclaredConsumer>,
+    /// Whether `consumer` has changed, so that the declaration has to be read at once.
     is_outdated: bool,
     /// The last report, and the status that still has to be written to the database.
     reported: Option<(usize, Vec<String>, OwnerReport)>,
     to_report: Option<OwnerStatus>,
+    /// Set at each tick: it is time to terminate the transactions of abandoned tasks.
     is_sweep_due: bool,
     /// The watched tasks that wait for the next handover write, and those that wait for the write in progress.
     unwritten: Vec<Assignment<Event>>,
@@ -91,6 +102,7 @@ impl RemoteWorkers {
         let mut earlier = Box::new(EarlierEvents::new(service, created));
         earlier.follow(rules.subscription(), Vec::new());
         let lookahead_scan = LookaheadScan::new(broker.clone(), created);
+        // Backdated, so that the first echo counts as a tick.
         let last_tick = ownership.since - TICK_INTERVAL;
         Self {
             rules,
@@ -141,6 +153,7 @@ impl RemoteWorkers {
                     // count.
                     request.concurrency = 0;
                 }
+                // A worker that mentions a task has received it, so a message of that size gets through.
                 request
                     .working
                     .iter()
@@ -197,8 +210,10 @@ impl RemoteWorkers {
         }
     }
 
+    /// Handles an echo: advances the logical clock of the rules, logs what has timed out, and publishes the status.
     fn tick(&mut self, lanes: &mut KeyedScheduler<Event>) {
         self.open_echoes = 0;
+        // A late echo means that NATS was down, so the workers could not send heartbeats.
         if std::mem::replace(&mut self.last_tick, Instant::now()).elapsed() > TICK_INTERVAL * 3 / 2 {
             self.rules.note_nats_recovered();
         }
@@ -224,6 +239,7 @@ impl RemoteWorkers {
         self.publish_status(lanes);
     }
 
+    /// Sends the status to the supervisor, and schedules a database write if it has changed.
     fn publish_status(&mut self, lanes: &KeyedScheduler<Event>) {
         let mut status = OwnerStatus { attempts: lanes.attempts(), ..self.rules.status() };
         status.report.is_search_stalled = self.earlier.is_stalled();
@@ -243,6 +259,7 @@ impl RemoteWorkers {
         }
     }
 
+    /// Sends tasks to their workers, and fails those that are too large for a NATS message.
     fn send_tasks(&mut self, assignments: &[Assignment<Event>]) {
         self.results.sent(assignments);
         for (task, size) in self.transport.send(assignments) {
@@ -270,6 +287,7 @@ impl RemoteWorkers {
         Some(DbJob::HandOver(self.transport.issuer.owned, handover))
     }
 
+    /// Returns the next database job other than a handover write.
     fn other_job(&mut self, lanes: &KeyedScheduler<Event>) -> Option<DbJob> {
         // Sync before the commit check, so that a job is revoked before its failure is stored. Otherwise the next owner
         // would count the failure again.
@@ -287,15 +305,18 @@ impl RemoteWorkers {
         self.to_report.take().map(|status| DbJob::Report { owned: self.transport.issuer.owned, status, gap: None })
     }
 
+    /// Returns the job that terminates the transactions of tasks that are no longer open, if that is due.
     fn sweep_job(&mut self, lanes: &KeyedScheduler<Event>) -> Option<DbJob> {
         let open = std::mem::take(&mut self.is_sweep_due).then(|| self.rules.open_tasks(lanes)).flatten()?;
         Some(DbJob::EndOthers { issuer: self.transport.issuer, open, last: self.rules.last_task() })
     }
 
+    /// Returns the job that begins a new series of tickets, if enough rows are kept.
     fn series_job(&mut self, _: &KeyedScheduler<Event>) -> Option<DbJob> {
         self.rules.series_to_end(ROWS_PER_SERIES).map(|former| DbJob::NextSeries(self.transport.issuer, former))
     }
 
+    /// Returns the job that stores a change for the backfills, or else rereads the declaration if that is due.
     fn declaration_job(&mut self, lanes: &KeyedScheduler<Event>) -> Option<DbJob> {
         let issuer = self.transport.issuer;
         if let Some(change) = self.earlier.next_change(self.rules.next_coverage_change(lanes)) {
@@ -312,6 +333,7 @@ impl RemoteWorkers {
         None
     }
 
+    /// Returns the job that asks the database which events of the ended tasks were committed.
     fn check_job(&mut self, lanes: &KeyedScheduler<Event>) -> Option<DbJob> {
         self.rules.begin_check(lanes).map(|events| DbJob::Check(self.transport.issuer.owned, events))
     }

@@ -24,6 +24,7 @@ impl ResultLog {
         Self { consumer, tasks: BTreeMap::new() }
     }
 
+    /// Remembers the events of these tasks until their responses arrive.
     pub(super) fn sent(&mut self, assignments: &[Assignment<Event>]) {
         if !enabled!(target: TARGET, Level::DEBUG) {
             return;
@@ -45,6 +46,7 @@ impl ResultLog {
     }
 }
 
+/// Formats the log lines for the events of one task.
 fn lines(events: &[(String, u32)], response: &TaskResponse) -> Vec<String> {
     match (events, response) {
         ([], _) | (_, TaskResponse::Returned | TaskResponse::Lost | TaskResponse::Silence) => Vec::new(),

@@ -26,6 +26,10 @@
 //! from it. The other components get at most its [`SchedulerView`](waljet_engine::rules::SchedulerView), a restricted view with
 //! which they cannot lose or repeat an event.
 //!
+//! One process at a time is the consumer's *owner*. It gives events to workers in *tasks*, each with a *ticket* (a
+//! fencing token), and saves a *handover* (its limits and workers) in the database for the next owner. A *tick* is a
+//! step of the logical clock, about one second.
+//!
 //! # Why an event waits
 //!
 //! This list is complete, and is in the order in which an event meets the conditions. The first one that applies is the
@@ -142,6 +146,7 @@ pub(crate) struct Dispatch<M> {
     jobs: RunningJobs,
     job_writer: JobWriter,
     counts: OutcomeCounts,
+    /// Why this owner is stopping, once it is.
     stop: Option<Stop>,
 }
 
@@ -256,6 +261,7 @@ impl<M> Dispatch<M> {
         self.declared.subscription()
     }
 
+    /// Applies the pauses that operators have set. After a `resume` command, retries the failed events at once.
     fn apply_operator_pauses(&mut self, lanes: &mut KeyedScheduler<M>, pauses: OperatorPauses) {
         if self.admissions.paused_types() != pauses.paused_types {
             self.scheduler.reset();
@@ -292,16 +298,16 @@ impl<M> Dispatch<M> {
         self.clock.now = now;
         self.roll_call.handle_request(address, now);
         self.declared.note_worker(&request.options.handlers);
-        let news = self.workers.handle_request(address, &request, self.clock);
-        if news.was_blocked {
+        let changes = self.workers.handle_request(address, &request, self.clock);
+        if changes.was_blocked {
             // Tasks sent to the blocked worker are still in its socket buffer, so this request cannot list them.
             self.tasks.reset_worker_timers(address, self.clock.tick);
         }
-        if news.adds_a_type {
+        if changes.adds_a_type {
             lanes.schedule().wake();
         }
         self.apply_worker_changes(lanes);
-        if news.is_new && request.concurrency > 0 {
+        if changes.is_new && request.concurrency > 0 {
             self.on_new_worker(lanes, address, &request.options.handlers);
         }
 
@@ -322,7 +328,7 @@ impl<M> Dispatch<M> {
                 self.end(worker_response.task, worker_response.response);
             }
         }
-        news.starts_or_stops
+        changes.starts_or_stops
     }
 
     /// Advances the logical clock by one tick: times out silent workers and lost tasks, and detects stalled reading.
@@ -332,6 +338,7 @@ impl<M> Dispatch<M> {
         self.clock = Clock { now, tick: self.clock.tick + 1 };
         let given_up = self.workers.given_up_with_tasks(self.clock.tick);
         for (number, response) in self.tasks.overdue(&self.workers, self.clock.tick) {
+            // Silence does not count against the event if its worker was being shut down.
             let is_excused = response == TaskResponse::Silence
                 && self.tasks.get(number).is_some_and(|task| self.is_told_to_stop(task));
             self.end(number, if is_excused { TaskResponse::Lost } else { response });
@@ -382,6 +389,7 @@ impl<M> Dispatch<M> {
         self.scheduler.reset();
     }
 
+    /// Switches to separate queues for each tenant, unless that has already happened.
     fn tell_tenants_apart(&mut self, lanes: &mut KeyedScheduler<M>) {
         if !lanes.is_by_tenant() {
             lanes.schedule().enable_tenant_fairness();
@@ -429,6 +437,7 @@ impl<M> Dispatch<M> {
         self.tasks.get(number).is_some()
     }
 
+    /// Pauses the handler of a task, and all handlers that share its limit.
     fn pause(&mut self, permit: AdmissionPermit, pause: Duration) {
         let Some(counter) = self.admissions.pause(permit, self.clock.now + pause) else { return };
         self.handover.note_wait(counter);
@@ -510,6 +519,7 @@ impl<M> Dispatch<M> {
             self.admissions.end_probe(permit);
             self.prefetch.request_review();
         }
+        // With these responses, the handler itself works, so they close its circuit breaker like a success.
         let is_no_error = matches!(
             outcome.response(),
             TaskResponse::Failed(FailureKind::RetryLater { .. } | FailureKind::Rejected, _)

@@ -10,8 +10,8 @@ use super::rules::Tick;
 
 /// No server has a lower limit than this.
 const SMALL: usize = 4096;
-/// A message is lost if no worker has mentioned its first task after this many ticks. Workers list tasks every two
-/// ticks.
+/// A message is lost if no worker has mentioned its first task after this many ticks (about a second each). Workers
+/// list tasks every two ticks.
 const LOST_AFTER: Tick = 4;
 /// After this time without a loss, the dispatcher tries larger messages again: an operator may have raised the limit.
 const FORGOTTEN_AFTER: Tick = 600;
@@ -36,12 +36,14 @@ struct MessageLoss {
     size: usize,
     /// How many lost messages were too large because of a single task, and not because of packing.
     unavoidable: u32,
+    /// When the last message was lost.
     last: Tick,
 }
 
 impl SizeLimit {
     /// Returns the size up to which tasks are packed into one message.
     pub(super) fn for_packing(&self, max_payload: usize) -> usize {
+        // After a loss, use a quarter of the lost size, or more if a larger message is known to arrive.
         self.loss.map_or(max_payload, |loss| (loss.size / 4).max(self.arrived).max(SMALL).min(max_payload))
     }
 
@@ -52,6 +54,7 @@ impl SizeLimit {
         self.loss.filter(is_reported).map(|loss| loss.size)
     }
 
+    /// Starts tracking a message, unless its size is known to arrive.
     pub(super) fn sent(&mut self, first_task: u64, size: usize) {
         if size > self.arrived.max(SMALL) {
             self.unconfirmed.insert(first_task, (size, self.tick));

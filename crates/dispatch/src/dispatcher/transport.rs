@@ -1,5 +1,8 @@
-//! The NATS transport between a consumer's owner and its workers: receives and parses requests, and sends tasks and
-//! replies.
+//! The NATS transport between a consumer's owner (the dispatcher that serves it) and its workers: receives and parses
+//! requests, and sends tasks and replies.
+//!
+//! Workers send requests to the consumer's *work subject*, and get tasks at their reply subjects. The second half of
+//! this file translates between the wire protocol and the types of the dispatch rules.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -68,6 +71,7 @@ pub(super) struct RequestNames {
 /// The owner's NATS subscriptions and publishing state. Dropping it unsubscribes.
 pub(super) struct WorkerTransport {
     client: Client,
+    /// Creates the ticket (fencing token) of each task.
     pub(super) issuer: Issuer,
     /// The revision of the protocol that the consumer's tables allow.
     revision: u32,
@@ -159,7 +163,7 @@ impl WorkerTransport {
         try_publish(self.client.publish(format!("{}.{ECHO}", self.signal_prefix), Bytes::new()));
     }
 
-    /// Sends a reply without tasks.
+    /// Sends a reply without tasks. `declare` asks the worker to declare its consumer again.
     pub(super) fn reply(&self, address: &str, declare: bool, error: Option<String>) {
         self.send_reply(
             address,
@@ -238,6 +242,7 @@ impl WorkerTransport {
 /// The tasks of one message.
 #[derive(Default)]
 struct TaskMessage<'a> {
+    /// The number of the first task, which identifies the message.
     first: Option<u64>,
     tasks: Vec<Box<RawValue>>,
     payloads: Vec<&'a [u8]>,
@@ -257,6 +262,7 @@ pub(super) fn read_request(
     task_prefix: &str,
     revision: u32,
 ) -> Result<(RequestNames, WorkerRequest), String> {
+    // Fast path: the list of handlers is in the cache, so only the rest has to be parsed.
     if let Some((rest, handlers)) = known.take_out(body)
         && let Ok(request) = parse(&rest, revision)
         && request.handlers.is_empty()
@@ -278,11 +284,13 @@ fn parse(body: &[u8], revision: u32) -> Result<protocol::WorkerRequest<'_>, Stri
     Ok(request)
 }
 
+/// Converts a request for the rules, and separates this owner's tasks from those of others.
 fn translate(
     mut request: protocol::WorkerRequest<'_>,
     handlers: Handlers,
     task_prefix: &str,
 ) -> (RequestNames, WorkerRequest) {
+    // These take apart a task's id, `PREFIX-NUMBER-LABEL-TOPIC`. `number` accepts only this owner's prefix.
     let number = |task: &str| task.strip_prefix(task_prefix)?.split('-').next()?.parse().ok();
     let part = |task: &str, index| u64::from_str_radix(task.split('-').nth(index)?, 16).ok();
     let id = |task: &str| {
@@ -350,6 +358,7 @@ fn parse_signal(message: &Message) -> Option<InboundMessage> {
     }
 }
 
+/// Returns the metadata of an event as a worker gets it.
 fn event_head(work: &Work<Event>) -> EventHead<'_> {
     let event = &*work.message;
     EventHead {

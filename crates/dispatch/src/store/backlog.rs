@@ -28,7 +28,7 @@ pub struct Backlog {
     pub passed_long_ago: u64,
 }
 
-/// Builds the query for the backlog of consumer `c`.
+/// Builds the query for the backlog of consumer `c`, from the columns that the role may read.
 ///
 /// There can be a million rows. So the conditions are those of the indexes `consumer_event_age` and
 /// `consumer_event_failed`, and only the rows that have failed are read from the table.

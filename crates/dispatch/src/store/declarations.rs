@@ -1,5 +1,7 @@
-//! Reads and changes the declarations of consumers: their types, pauses and accepted gaps, and what their dispatcher
-//! reports about the workers.
+//! Reads and changes the declarations of consumers: their types, pauses and accepted gaps (possible losses of events
+//! that an operator has accepted), and what their *owner* (the dispatcher that serves them) reports about the workers.
+//!
+//! Queries substitute defaults for the columns that older tables lack, or that the role may not read.
 
 use serde::Deserialize;
 use tokio_postgres::Row;

@@ -24,7 +24,8 @@ impl ConsumerTables {
         Ok(self.query("look for a rename", sql, &[&name], |row| row.try_get::<_, String>(0)).await?.concat())
     }
 
-    /// Returns whether a consumer's workers have stored an id in its inbox within the last day.
+    /// Returns whether a consumer's workers have stored an id in its inbox (the table of processed event ids) within
+    /// the last day.
     pub async fn uses_inbox(&self, name: &str) -> Result<bool, Fault> {
         let has_aliases = self.session.version_of(CONSUMERS).await? >= CONSUMERS_WITH_ALIASES;
         let consumer = if has_aliases { "waljet.inbox_name($1)" } else { "$1" };
@@ -39,7 +40,7 @@ impl ConsumerTables {
         Ok(!has_older_inbox && self.session.version_of(CONSUMERS).await? >= CONSUMERS_WITH_ALIASES)
     }
 
-    /// Renames a consumer. Its owner and the open tickets refer to it by id, so they continue.
+    /// Renames a consumer. Its dispatcher and its running tasks refer to it by id, so they continue.
     ///
     /// # Errors
     ///

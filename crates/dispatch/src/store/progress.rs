@@ -59,6 +59,7 @@ impl ConsumerTables {
     }
 }
 
+/// Converts a result row. An event without a stored row is done if the consumer has passed it, and otherwise unread.
 fn progress(row: &Row) -> Result<EventProgress, tokio_postgres::Error> {
     let Some(number) = row.try_get::<_, Option<i64>>("number")? else {
         return Ok(if row.try_get("passed")? { EventProgress::Done } else { EventProgress::Ahead });

@@ -107,8 +107,8 @@ impl TypesAtRewind {
                 &format!("UPDATE waljet.consumer_declaration SET accepted_gaps = {gaps} WHERE name = {name};");
         }
         if self != Self::Undeclared && consumer.layout.has_streams() {
-            // The consumer has already passed these events once without stopping, so it is too late to ask the
-            // operator.
+            // Forget the doubt about whether a restore has lost an earlier declaration. The consumer has already passed
+            // these events once without stopping, so it is too late to ask the operator.
             statements += &format!("{};", set("unsure_until = NULL"));
         }
         if let Self::From(time) = self {

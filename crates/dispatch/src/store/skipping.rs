@@ -1,4 +1,7 @@
 //! The queries behind `waljet consumers skip`, which discards the unprocessed events of a type.
+//!
+//! A skip is stored as a JSON entry in the declaration's `accepted_gaps`, where the dispatcher finds it and applies it
+//! to the stream. The events that already wait in the database are discarded here, page by page.
 
 use waljet_engine::database::Skip;
 use waljet_fault::Fault;
@@ -42,7 +45,8 @@ impl ConsumerTables {
         self.query("record the skip", &sql, &[&consumer.name, &skip.skip_id, &entry], |_| Ok(())).await.map(drop)
     }
 
-    /// Reads the end of the journal of a stream, if this database has one that the role may read.
+    /// Reads the end of a stream's journal (the relay's index of published events), if this database has one that the
+    /// role may read.
     pub async fn journal_end(&self, stream: &str) -> Result<Option<JournalEnd>, Fault> {
         let context = "read the end of the journal";
         if self.query(context, journal::IS_READABLE, &[], |_| Ok(())).await?.is_empty() {
@@ -73,8 +77,7 @@ impl ConsumerTables {
         Ok(count)
     }
 
-    /// Discards the waiting events that a skip covers, except those that a handler has just claimed. Returns their
-    /// number.
+    /// Discards the waiting events that a skip covers, except those that a handler has locked. Returns their number.
     ///
     /// The next event of each aggregate becomes due, since a dispatcher looks only for rows with a time.
     pub async fn discard_skipped(&self, consumer: &ConsumerRow, skip: &Skip) -> Result<u64, Fault> {

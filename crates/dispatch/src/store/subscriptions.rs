@@ -1,4 +1,5 @@
-//! Reads which events consumers get, and changes their types and backfills.
+//! Reads which events consumers get (their *subscriptions*), and changes their types and backfills. A *backfill*
+//! delivers the earlier events of a type that was declared late.
 
 use serde_json::json;
 use tokio_postgres::Row;
@@ -104,7 +105,7 @@ impl ConsumerTables {
                 AND (d.since IS NULL OR d.since < t.since)"
         );
         if !rows.types.is_empty() {
-            sql = taking_back(&name, (&own, &sql), &rows, unread);
+            sql = drop_with_backfilled_events(&name, (&own, &sql), &rows, unread);
         }
         self.session.execute("drop the type", &sql).await.map_err(|fault| with_hint(fault, self.session.role()))
     }
@@ -116,9 +117,9 @@ const INHERIT_ORIGINAL_SINCE: &str = ", original_since = least(t.original_since,
 /// Returns a transaction in which the statement `drop` removes the type in row `own`. A trigger adds that type to the
 /// former types, and the last statement records there which of its events have not taken effect.
 ///
-/// A handler also deletes the row of its event, so an event is either processed or removed, never both. The owner may
-/// have the `unread` events in memory. If there are any, the owner is fenced off, which invalidates its tickets.
-fn taking_back(name: &str, (own, drop): (&str, &str), rows: &BackfilledRows, unread: &[u64]) -> String {
+/// A handler also deletes the row of its event, so an event is either processed or removed, never both. The dispatcher
+/// may have the `unread` events in memory. If there are any, it is fenced off, so that its tasks cannot commit.
+fn drop_with_backfilled_events(name: &str, (own, drop): (&str, &str), rows: &BackfilledRows, unread: &[u64]) -> String {
     let id = format!("(SELECT id FROM waljet.consumer WHERE name = {name})");
     let (is_backfilled, has_unread) = (rows.condition(), !unread.is_empty());
     // Former types have their own entries. Copying them into `cancelled` would double the record with each drop.

@@ -1,7 +1,8 @@
 //! Lists and changes a consumer's dead letters, its events that wait for a retry, and the later events of their
 //! aggregates.
 //!
-//! The table also has events that merely wait to be scheduled. Nothing here lists or changes those.
+//! Their table, `waljet.consumer_event`, also has events that merely wait to be scheduled. Nothing here lists or
+//! changes those.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -196,7 +197,8 @@ fn signed(numbers: &[u64]) -> Vec<i64> {
     numbers.iter().map(|number| number.cast_signed()).collect()
 }
 
-/// The history is stored as bytes, since the encoding of the database may lack characters.
+/// Encodes an entry as a line of an event's history. That is stored as bytes, since the encoding of the database may
+/// lack characters.
 fn line(entry: &HistoryEntry) -> Vec<u8> {
     format!("{}\n", entry.to_json()).into_bytes()
 }

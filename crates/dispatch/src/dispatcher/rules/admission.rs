@@ -13,8 +13,9 @@
 //! | conflicts between its transactions ([`contention`]) | a call ends |
 //! | a takeover, if the handler has limits | all workers have reported their running tasks |
 //!
-//! The first three are part of the limit. With the `per` option, the first four apply to each tenant separately.
-//! Besides, an operator can pause a type: see [`AdmissionController::is_paused`].
+//! The first three are part of the limit. With the `per` option, the first four apply to each tenant separately: a
+//! limit then has one *counter* per tenant, instead of one for all. A handler with an open circuit breaker is *down*.
+//! An operator can also pause a type: see [`AdmissionController::is_paused`].
 //!
 //! A new kind of limit belongs in [`limit`]: in `Limit::opens_at` if the wait ends at a certain time, and in
 //! `Limit::has_capacity` if it ends when another call does.
@@ -55,7 +56,7 @@ pub(super) struct AdmissionController {
     down: BTreeSet<HandlerId>,
     limits: LimitRegistry,
     pub(super) named_quotas: NamedQuotas,
-    /// For each label, the number of running calls that are not open tasks of this owner.
+    /// For each label (a limit and one of its counters), the running calls that are not open tasks of this owner.
     inherited_calls: HashMap<Label, usize>,
     /// The patterns of the types that operators have paused.
     paused_types: Vec<String>,
@@ -76,6 +77,7 @@ pub(super) struct AdmissionPermit {
     #[serde(rename = "is_trial")]
     pub(super) is_probe: bool,
     pub(super) limit: LimitId,
+    /// The counter of that limit: the tenant's, or the one for all tenants.
     counter: CounterId,
     /// The counter that identifies the circuit breaker which the task probes.
     scope: CounterId,
@@ -96,10 +98,13 @@ impl AdmissionPermit {
 #[serde(default)]
 pub(crate) struct SavedAdmission {
     id: u64,
+    /// Whether the limit has a `rate` or `max_running`.
     is_limited: bool,
+    /// The remaining waits of the limit's counters.
     waits: Vec<Wait>,
     /// The hashes that identify the handlers of the limit. If absent, `id` is the only one.
     marks: Option<BTreeSet<u64>>,
+    /// Whether the circuit breaker for all tenants is open, and which tenants have an open one of their own.
     is_down: bool,
     down_tenants: Vec<CounterId>,
 }
@@ -165,10 +170,10 @@ impl AdmissionController {
 
     /// Returns whether a pause, a limit or an open circuit breaker may be the reason why events do not start.
     pub(super) fn is_throttling(&self, now: Time) -> bool {
-        let is_hindered = |admission: &HandlerAdmission| {
+        let is_throttled = |admission: &HandlerAdmission| {
             self.wait_reason(admission, now).is_some_and(|why| why != WaitReason::Conflicts)
         };
-        !self.paused_types.is_empty() || self.all.values().any(is_hindered)
+        !self.paused_types.is_empty() || self.all.values().any(is_throttled)
     }
 
     /// Returns the limit of a handler, if its events wait for `rate` or `max_running`.
@@ -283,6 +288,7 @@ impl AdmissionController {
 
     /// Removes state that no longer blocks anything. Call it at each tick.
     pub(super) fn prune<M>(&mut self, lanes: &KeyedScheduler<M>, now: Time) {
+        // No event runs or waits, so the conflicts are over.
         if lanes.running() == 0 && lanes.ready_lanes() == 0 && lanes.next_resumption().is_none() {
             self.all.values_mut().for_each(HandlerAdmission::end_contention);
         }
@@ -373,9 +379,10 @@ impl AdmissionController {
         // Only the pattern of the last run is known.
         let resumed = if resumes == self.resumes.wrapping_add(1) { resumed_type } else { "*".to_owned() };
         let overlaps = |pattern: &String| patterns_overlap(pattern, &resumed);
-        let is_meant =
+        // A handler without types was inherited and has had no worker yet, so it may match.
+        let is_resumed =
             |admission: &&mut HandlerAdmission| admission.types().is_empty() || admission.types().iter().any(overlaps);
-        self.all.values_mut().filter(is_meant).for_each(HandlerAdmission::resume);
+        self.all.values_mut().filter(is_resumed).for_each(HandlerAdmission::resume);
         self.down = self.find_down();
         self.limits.resume(&resumed);
         self.resumes = resumes;
@@ -544,6 +551,7 @@ impl AdmissionCheck<'_> {
         self.next_opening
     }
 
+    /// Returns whether a call with this counter may start now. Records a rejection, and the time at which it ends.
     fn check(&mut self, counter: CounterId) -> bool {
         let opens_at = self.admission.earliest_start(self.limit, counter, self.attempt, self.now);
         if opens_at > self.now {

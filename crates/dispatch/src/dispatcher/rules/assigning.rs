@@ -1,4 +1,8 @@
 //! Turns events into tasks: the steps of [`Dispatch`] from a ready lane to an [`Assignment`] for one worker.
+//!
+//! A *lane* is the FIFO queue of one aggregate's events, and a *queue* holds the ready lanes of one event type. The
+//! scheduler picks a lane and a worker, and `open_task` counts the new task against the limits. That repeats until
+//! nothing can start.
 
 use std::collections::BTreeSet;
 
@@ -69,7 +73,10 @@ impl<M> Dispatch<M> {
         self.workers.take_recalls()
     }
 
+    /// Runs one scheduling round: opens tasks until no further event can start.
     pub(super) fn assign_ready(&mut self, lanes: &mut KeyedScheduler<M>, bytes: usize) -> Vec<Assignment<M>> {
+        // Wait until the previous owner's workers have reported their tasks, and until backfilled events that were set
+        // aside are back in their lanes.
         if self.roll_call.end(self.clock.now).is_some() || self.declared.shelf.is_restoring() {
             return Vec::new();
         }
@@ -92,6 +99,7 @@ impl<M> Dispatch<M> {
         assignments
     }
 
+    /// Re-sorts the queues that have changed, including those that change as a result.
     fn requeue_outdated_queues(&mut self, lanes: &mut KeyedScheduler<M>) {
         loop {
             let queues = self.scheduler.take_outdated_queues(&mut lanes.schedule());
@@ -123,6 +131,7 @@ impl<M> Dispatch<M> {
         let permit =
             self.admissions.start(&mut lanes.schedule(), &key, handler_id, self.tasks.next_number(), self.clock.now);
         self.scheduler.note_start(handler_id, &self.admissions);
+        // The next owner has to know of this start, or a takeover would exceed the rate.
         if self.admissions.has_slow_rate(handler_id) {
             self.handover.note_slow_start(permit.counter());
         } else if self.admissions.has_burst(handler_id) {

@@ -1,4 +1,5 @@
-//! How many tasks and events have succeeded and failed since this process became the owner.
+//! Counts how many tasks and events have succeeded and failed since this process took over the consumer, and detects
+//! workers that keep returning their tasks unprocessed. Times are in ticks of about one second.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +13,11 @@ use super::tasks::{FailedEvent, TaskOutcome};
 
 /// The maximum number of event types with their own failure counters. Each one is a time series in the metrics.
 const COUNTED_TYPES: usize = 200;
+/// The name under which all further types are counted.
 const OTHER_TYPES: &str = "other";
 /// Workers are reported as returning their tasks unprocessed once they have done nothing else for `RETURNING_AFTER`
 /// ticks. The report ends when no task has come back for `RETURNING_UNTIL` ticks, which is longer than an event's retry
-/// delay and a claim together.
+/// delay and a worker's wait for its claim (the database lock on the event) together.
 const RETURNING_AFTER: Tick = 5;
 const RETURNING_UNTIL: Tick = 25;
 /// How many ticks the status keeps showing that `max_moved_events` was reached. Each finished event brings the count
@@ -33,6 +35,7 @@ pub(super) struct OutcomeCounts {
     pub(super) results: BTreeMap<HandlerId, HandlerResults>,
     /// How many tasks in a row have failed because of a server or a worker.
     unavailable_in_a_row: u32,
+    /// Set if the latest task came back without having run.
     returns: Option<Returns>,
     /// When the database last held `max_moved_events` events.
     move_limit_met: Option<Tick>,
@@ -58,6 +61,7 @@ impl OutcomeCounts {
         self.note_return(response, tick);
     }
 
+    /// Counts a failed event, if its handler has failed or it has become a dead letter.
     pub(super) fn add_failed_event(&mut self, handler_id: HandlerId, event: &FailedEvent) {
         if !event.is_dead && !event.has_handler_failed {
             return;
@@ -95,13 +99,14 @@ impl OutcomeCounts {
     /// Returns the last reason, if the workers return their tasks instead of running them.
     pub(super) fn returning(&self, tick: Tick) -> Option<&str> {
         let returns = self.returns.as_ref()?;
-        (returns.goes_on(tick) && returns.last - returns.first >= RETURNING_AFTER).then_some(&returns.reason)
+        (returns.is_ongoing(tick) && returns.last - returns.first >= RETURNING_AFTER).then_some(&returns.reason)
     }
 
     pub(super) fn has_met_move_limit(&self, tick: Tick) -> bool {
         self.move_limit_met.is_some_and(|at| tick - at <= MOVE_LIMIT_SHOWN)
     }
 
+    /// Extends the sequence of returned tasks, or ends it if this task has run.
     fn note_return(&mut self, response: &TaskResponse, tick: Tick) {
         let reason = match response {
             TaskResponse::Returned => "the task has waited for too long in its worker's queue",
@@ -109,7 +114,8 @@ impl OutcomeCounts {
             TaskResponse::Failed(FailureKind::Worker, reason) => reason,
             _ => return self.returns = None,
         };
-        let first = self.returns.as_ref().filter(|returns| returns.goes_on(tick)).map_or(tick, |returns| returns.first);
+        let first =
+            self.returns.as_ref().filter(|returns| returns.is_ongoing(tick)).map_or(tick, |returns| returns.first);
         // A database that is not in UTF-8 may lack the other characters.
         let plain = |c: char| if c.is_ascii() && !c.is_ascii_control() { c } else { '?' };
         self.returns =
@@ -118,7 +124,8 @@ impl OutcomeCounts {
 }
 
 impl Returns {
-    fn goes_on(&self, tick: Tick) -> bool {
+    /// Returns whether the last return is recent enough for the sequence to continue.
+    fn is_ongoing(&self, tick: Tick) -> bool {
         tick - self.last <= RETURNING_UNTIL
     }
 }

@@ -1,8 +1,9 @@
-//! Detects poison events when a worker crashes together with its dispatcher.
+//! Detects poison events (events that crash their worker) when a worker crashes together with its dispatcher.
 //!
-//! If both run in one container, no process survives to notice the missed heartbeats. The next owner therefore reads
-//! the in-flight tasks from the handover, and counts a crash for each task whose worker does not report back after the
-//! takeover (see [`RollCall`]).
+//! If both run in one container, no process survives to notice the missed heartbeats. The consumer's next owner
+//! therefore reads the in-flight tasks from the *handover* (the state that each owner saves in the database), and
+//! counts a crash for each task whose worker does not report back after the takeover (see [`RollCall`]). An event that
+//! was running during a crash is a *suspect*.
 //!
 //! A killed process has no time to write that list, and writing it before every task would slow down all events. So
 //! only an owner that takes over after such a crash *watches* tasks: it records them in the handover before it sends
@@ -32,6 +33,7 @@ pub(super) struct InFlightEvent {
     worker: u64,
     key: u64,
     event: EventNumber,
+    /// Whether a crash of the worker could be attributed to this event alone.
     is_only_suspect: bool,
 }
 
@@ -39,10 +41,13 @@ pub(super) struct InFlightEvent {
 pub(super) struct Crashes {
     /// The in-flight events that the previous owner recorded. Kept until the roll call is over.
     inherited: Vec<InFlightEvent>,
+    /// Whether the previous owner ended without having been told to stop.
     has_owner_vanished: bool,
     /// Whether the previous owner crashed together with a worker.
     is_watching: bool,
+    /// When each handler got its first task while watching.
     first_tasks: HashMap<HandlerId, Time>,
+    /// Whether a task has started that the handover does not list, and that could also cause a crash.
     has_unwatched_task: bool,
     /// Whether [`Crashes::save`] has changed since [`Crashes::take_change`].
     has_changed: bool,
@@ -96,6 +101,7 @@ impl Crashes {
         let mut saved = self.inherited.clone();
         for (worker, tasks) in by_worker {
             let highest = tasks.iter().map(|task| task.crash_count).max().unwrap_or_default();
+            // A rival is another task that is just as likely to be the cause.
             let has_rival = tasks.iter().filter(|task| task.crash_count == highest).count() > 1
                 || (highest == CrashCount::None && self.has_unwatched_task);
             for task in tasks {

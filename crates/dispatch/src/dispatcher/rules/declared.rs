@@ -3,7 +3,11 @@
 //!
 //! The event types come from the declaration in the database, as does the number of attempts for workers that do not
 //! specify one. Whether tenants are served round-robin comes from the running workers. This is the only component that
-//! lets an event leave the keyed scheduler without taking effect.
+//! lets an event leave the keyed scheduler (`lanes`, the events in memory) without taking effect.
+//!
+//! The declaration is reread periodically, with `begin_refresh` and `finish_refresh`. Each read updates the type
+//! filter, the backfills (which deliver earlier events of a type), the shelf (backfilled events that are set aside
+//! while they have no handler), and the skips (events that an operator discards).
 
 mod backfills;
 mod shelf;

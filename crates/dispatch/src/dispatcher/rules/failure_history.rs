@@ -3,7 +3,9 @@
 //!
 //! A worker is *silent* when it has missed its heartbeats, which usually means that it crashed. A crash counts as an
 //! attempt of the event, except for the event's first crash. It does not count at all if the worker or its dispatcher
-//! had been told to stop.
+//! had been told to stop. An event that was running during a crash is a *suspect*.
+//!
+//! Records are kept per *lane*, the FIFO queue of one aggregate, and describe the lane's first event.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -55,6 +57,7 @@ pub(crate) enum CrashCount {
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Silences {
+    /// The number of crashes during which the event was running.
     all: u8,
     /// The number of crashes in which the event was the only suspect.
     deaths: u8,
@@ -169,6 +172,7 @@ impl FailureHistory {
         (if deserves_another_worker { FailureKind::Worker } else { failure }, reason)
     }
 
+    /// Counts a crash against an event. Returns whether it is a poison event, has used an attempt, or is excused.
     fn note_silence(&mut self, FailureSource { key, is_only_suspect, .. }: FailureSource<'_>) -> (FailureKind, String) {
         let silences = self.suspects.entry(stable_hash(key)).or_default();
         silences.add(is_only_suspect);
@@ -189,6 +193,7 @@ impl FailureHistory {
     /// lane's key.
     pub(super) fn note_crash(&mut self, key: u64, event: EventNumber, is_only_suspect: bool) {
         let silences = self.suspects.entry(key).or_default();
+        // The earlier crashes were those of another event in this lane.
         if silences.crashed_at.replace(event).is_some_and(|earlier| earlier != event) {
             silences.deaths = 0;
         }

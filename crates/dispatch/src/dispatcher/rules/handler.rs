@@ -13,13 +13,14 @@ use super::patterns::PatternIndex;
 /// Identifies a handler across all workers and dispatchers: the hash of its name.
 pub(crate) type HandlerId = u64;
 
-/// Identifies a limit and one of its counters. It is part of a task's id, so that the next dispatcher can count the
-/// task.
+/// Identifies a limit and one of its counters (one per tenant, or one for all). It is part of a task's id, so that the
+/// next dispatcher can count a task that is still running against `max_running`.
 pub(crate) type Label = u64;
 
 /// A handler of a worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct HandlerSpec {
+    /// The event types and patterns that the handler takes.
     pub(crate) types: Vec<String>,
     pub(crate) timeout: Duration,
     /// The maximum number of events in a task.
@@ -33,7 +34,9 @@ pub(crate) struct HandlerSpec {
     pub(crate) limit: Option<String>,
     /// The handler's own retry policy. If `None`, the worker's policy applies.
     pub(crate) retry_policy: Option<RetryPolicy>,
+    /// The handler's `backoff` option, which sets the delay before retries.
     pub(crate) backoff: Option<Duration>,
+    /// Whether a dead letter blocks the later events of its aggregate.
     pub(crate) on_dead: OnDead,
 }
 

@@ -4,9 +4,10 @@
 //! The handover is written just after each change, so a crash can lose the last change. That costs at most one extra
 //! call, or a pause that the handler asks for again. No event depends on the handover.
 //!
-//! With many tenants, their waits would make up most of it. They then go into an append-only log, to which a call adds
-//! only the wait that it changed. The log is compacted when half of it is obsolete, so a call costs the same with any
-//! number of tenants.
+//! A *wait* is the time until a rate limit or a pause allows the next call, for one *counter* (a tenant, or all
+//! tenants). With many tenants, their waits would make up most of the handover. They then go into an append-only log,
+//! to which a call adds only the wait that it changed. The log is compacted when half of it is obsolete, so a call
+//! costs the same with any number of tenants.
 
 use std::collections::BTreeSet;
 use std::mem::take;
@@ -70,6 +71,7 @@ pub(super) struct HandoverWriter {
     /// Whether the log can be used, and how many waits it has.
     has_log: bool,
     logged: usize,
+    /// When the last write began, and the earliest time of the next one.
     written_at: Time,
     not_before: Time,
     /// The workers of the previous dispatcher, for as long as they may still come.
@@ -135,14 +137,16 @@ impl HandoverWriter {
     ) -> HandoverChange {
         let (now, counters) = (clock.now, admissions.counters());
         let uses_log = self.has_log && counters > FEW_COUNTERS;
-        let is_whole = take(&mut self.is_log_outdated) || !uses_log || !(1..=2 * counters).contains(&self.logged);
-        let clears_log = is_whole && (take(&mut self.logged) > 0 || uses_log);
+        // Write all waits, and not only the changed ones, if the log is outdated, unused, empty or half obsolete.
+        let writes_all_waits =
+            take(&mut self.is_log_outdated) || !uses_log || !(1..=2 * counters).contains(&self.logged);
+        let clears_log = writes_all_waits && (take(&mut self.logged) > 0 || uses_log);
         let changed = take(&mut self.changed_waits);
-        let waits = if is_whole { admissions.all_waits(now) } else { admissions.waits_of(changed, now) };
+        let waits = if writes_all_waits { admissions.all_waits(now) } else { admissions.waits_of(changed, now) };
         let (for_log, for_handover) = if uses_log { (waits, Vec::new()) } else { (Vec::new(), waits) };
         self.logged += for_log.len();
 
-        let handover = (take(&mut self.is_outdated) || is_whole).then(|| Handover {
+        let handover = (take(&mut self.is_outdated) || writes_all_waits).then(|| Handover {
             workers: self.known_workers(workers, clock.tick),
             resumes: admissions.resumes(),
             admissions: admissions.save(&for_handover, now),
@@ -162,6 +166,7 @@ impl HandoverWriter {
         }
     }
 
+    /// Returns the address hashes of this owner's workers, and of the previous owner's while they may still return.
     fn known_workers(&mut self, workers: &Workers, tick: Tick) -> BTreeSet<u64> {
         if tick > FORMER_WORKERS_RETURN {
             self.former_workers.clear();

@@ -1,7 +1,9 @@
-//! Tasks that keep running when their owner stops, so that a deployment need not wait for them.
+//! Tasks that keep running when their *owner* (the dispatcher that serves the consumer) stops, so that a deployment
+//! need not wait for them.
 //!
-//! A *long job* is a task with a long timeout. Its events are rows in the database, and its claim deletes them. So it
-//! cannot take effect twice or out of order, whoever the owner is. A mistake in this module can only repeat a call.
+//! A *long job* is a task with a long timeout. Its events are rows in the database, and its *claim* (the statement with
+//! which the worker marks them as done) deletes them. So it cannot take effect twice or out of order, whoever the owner
+//! is. A mistake in this module can only repeat a call.
 //!
 //! 1. An owner that stops records its long jobs in the database, where `waljet.claim` finds their tickets.
 //! 2. It releases the consumer when nothing else runs. It then only [reports](RunningJobs::take_reports) what their
@@ -29,9 +31,11 @@ use super::clock::Tick;
 /// Keeps the table `waljet.consumer_job` up to date.
 #[derive(Debug, Default)]
 pub(super) struct JobWriter {
+    /// The random number that identifies this owner in its tickets.
     owner_lock: i64,
     /// The open tasks of this owner that the table has, or gets with the next change.
     recorded: BTreeSet<u64>,
+    /// What the next sync writes.
     changes: JobChanges,
     /// Whether the next sync must not wait for a tick.
     is_urgent: bool,
@@ -49,6 +53,7 @@ impl JobWriter {
         TicketId { owner_lock: self.owner_lock, task }
     }
 
+    /// Schedules adding a task to the table. `events` are the numbers of its rows.
     pub(super) fn record(&mut self, task: u64, events: Vec<i64>, options: &LongJobOptions) {
         let job = NewJob { ticket: self.ticket(task), events, terms: serde_json::json!(options).to_string() };
         self.changes.added.push(job);
@@ -56,6 +61,7 @@ impl JobWriter {
         self.is_urgent = true;
     }
 
+    /// Schedules removing a job from the table, after which its ticket can no longer be claimed.
     pub(super) fn revoke(&mut self, ticket: TicketId) {
         self.changes.added.retain(|job| job.ticket != ticket);
         self.changes.revoked.push(ticket);
@@ -85,6 +91,7 @@ impl JobWriter {
         Some(take(&mut self.changes))
     }
 
+    /// Applies the table as it is after a sync. `None` means that it is unusable, so nothing is recorded.
     pub(super) fn finish_sync(&mut self, table: Option<&JobTable>) {
         match table {
             Some(table) => self.is_takeover_harmless = !table.has_fenced_transaction,

@@ -27,6 +27,7 @@ impl<T> PatternIndex<T> {
 
     /// Returns the values of the patterns that match a type.
     pub(super) fn matching<'a>(&'a self, kind: &'a str) -> impl Iterator<Item = &'a T> {
+        // Look up each prefix of the type whose length some pattern uses, and the whole type.
         let prefixes = self.lengths.range(..kind.len()).filter_map(|length| kind.get(..*length)).chain([kind]);
         let candidates = prefixes.filter_map(|prefix| self.by_prefix.get(prefix)).flatten();
         candidates.filter(|(pattern, _)| matches_pattern(pattern, kind)).map(|(_, value)| value)

@@ -7,6 +7,9 @@
 //! event is interleaved with them anyway (see [`mix`]).
 //!
 //! This module decides only where an event waits. It gets a [`SchedulerView`], which cannot finish or discard an event.
+//!
+//! A *lane* holds the events of one aggregate in order, and a *queue* the waiting lanes of one event type. `per` and
+//! `fair` are the worker options for per-tenant limits and for round-robin between tenants.
 
 mod lookahead;
 mod mix;
@@ -55,11 +58,12 @@ pub(super) struct Prefetch {
     max_moved_events: usize,
     /// Whether something has happened that needs a review.
     is_review_wanted: bool,
+    /// The earliest time of the next review.
     not_before: Time,
     /// The extra delay, beyond `not_before`, of a review after a load or a store. It doubles while no queue runs low.
     delay: Duration,
     /// When the next review happens even without a request, if there is work for one.
-    at_the_latest: Option<Time>,
+    review_deadline: Option<Time>,
     /// Up to where the stream was read at the last review.
     read_to: u64,
 }
@@ -137,7 +141,7 @@ impl Prefetch {
     }
 
     pub(super) fn next_review(&self) -> Option<Time> {
-        if self.is_review_wanted { Some(self.not_before) } else { self.at_the_latest }
+        if self.is_review_wanted { Some(self.not_before) } else { self.review_deadline }
     }
 
     /// Runs a review if one is due. Returns whether it did.
@@ -160,15 +164,18 @@ impl Prefetch {
             queues.iter().filter_map(|(route, queue)| Some((queue, route.as_ref()?.handler_id))).collect();
         review.visits += queues.len();
 
+        // 1. Make room in memory if an unread event is blocked by the events that are there.
         let demand = review.demand(schedule, &served);
-        if self.finds_event_to_let_pass(schedule, &mut review, &demand) && schedule.is_nearly_full() {
+        if self.finds_event_to_overtake(schedule, &mut review, &demand) && schedule.is_nearly_full() {
             schedule.spill_stream_lanes(now, self.max_moved_events);
         }
+        // 2. Choose the probes of open circuit breakers.
         for handler_id in review.admissions.need_probes().collect::<Vec<_>>() {
             let Some(admission) = review.admissions.get(handler_id) else { continue };
             let candidates = Candidates::new(schedule, admission, &served, now);
             review.visits += candidates.choose_lanes(review.admissions);
         }
+        // 3. Load the events that will start soon.
         for (route, queue) in &queues {
             review.load(schedule, queue, route.as_deref(), queues.len());
         }
@@ -181,13 +188,13 @@ impl Prefetch {
         } else {
             (self.delay * 2).clamp(MIN_REVIEW_INTERVAL, MAX_REVIEW_DELAY)
         };
-        self.at_the_latest = Some(now + MAX_REVIEW_INTERVAL.max(interval * 3));
+        self.review_deadline = Some(now + MAX_REVIEW_INTERVAL.max(interval * 3));
         self.read_to = schedule.last_read();
         true
     }
 
     /// Returns whether an unread event is blocked by the events in memory, and should overtake them.
-    fn finds_event_to_let_pass<M>(
+    fn finds_event_to_overtake<M>(
         &mut self,
         schedule: &SchedulerView<'_, M>,
         review: &mut Review<'_, M>,
@@ -222,7 +229,7 @@ impl Prefetch {
             || admissions.need_probes().next().is_some();
         let after_change = if schedule.take_change() { self.not_before + self.delay } else { Time::MAX };
         self.is_review_wanted |= self.lookahead.has_blocked_event() && has_read_until_full;
-        self.at_the_latest = has_work.then(|| self.at_the_latest.unwrap_or(self.not_before).min(after_change));
+        self.review_deadline = has_work.then(|| self.review_deadline.unwrap_or(self.not_before).min(after_change));
         self.next_review().is_some_and(|at| at <= now)
     }
 }
@@ -248,7 +255,7 @@ struct Demand {
 }
 
 impl<M> Review<'_, M> {
-    /// `served` has the queues with waiting events, and their handlers.
+    /// Finds the handlers that have enough to do. `served` has the queues with waiting events, and their handlers.
     ///
     /// A handler with `per` has enough tenants if one of them waits only for a worker, and most events in memory are
     /// for handlers without `per`. The events ahead are then an ordinary backlog, and not one tenant's backlog.
@@ -318,6 +325,7 @@ impl<M> Review<'_, M> {
         self.runs_low |= missing > 0 && missing * LOW_WATERMARK_DIVISOR >= wanted;
     }
 
+    /// Returns the lanes of a queue that belong in memory: the chosen probes, and those that may start soon.
     fn positions_to_load(
         &mut self,
         schedule: &SchedulerView<'_, M>,

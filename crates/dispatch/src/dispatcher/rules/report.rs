@@ -5,8 +5,8 @@ use waljet_engine::database::{HandlerResults, OwnerReport, OwnerStatus};
 use super::Dispatch;
 use super::clock::{Clock, Tick};
 
-/// By this tick, each running worker has sent a request to a new owner.
-const ALL_HAVE_ASKED: Tick = 4;
+/// By this tick (about a second each), every running worker has sent a request to a dispatcher that has taken over.
+const WORKER_DISCOVERY_TICKS: Tick = 4;
 
 impl<M> Dispatch<M> {
     /// Returns the workers and their results, and why the events of each handler wait.
@@ -18,8 +18,9 @@ impl<M> Dispatch<M> {
         // A declared pattern comes from the database, so it can be stored there again.
         let is_declared = |pattern: &str| declared.has_pattern(pattern);
         let unserved_types: Vec<_> = declared.patterns().filter(|pattern| !is_served(pattern)).cloned().collect();
+        // Just after a takeover, a type may only seem unserved, because its workers have not reported yet.
         let awaits_workers =
-            !unserved_types.is_empty() && (*tick < ALL_HAVE_ASKED || self.roll_call.end(*now).is_some());
+            !unserved_types.is_empty() && (*tick < WORKER_DISCOVERY_TICKS || self.roll_call.end(*now).is_some());
         let results = workers.options().flat_map(|options| options.handlers.iter()).filter_map(|handler| {
             let microseconds = admissions.get(handler.handler_id)?.time_for_event().map(|time| time.as_micros() as u64);
             let results = HandlerResults { microseconds, ..*counts.results.get(&handler.handler_id)? };

@@ -1,4 +1,7 @@
 //! A worker's request as the rules see it. The `transport` module translates it from the wire protocol.
+//!
+//! A request is at once a heartbeat, a poll for tasks, and the response to finished tasks. It can mention the tasks of
+//! other *owners*: dispatchers that served the consumer before this one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,6 +39,7 @@ pub(crate) struct WorkerOptions {
     pub(crate) handlers: Handlers,
     /// How long the worker keeps its tasks without sending a request: its heartbeat timeout.
     pub(crate) max_silence: Duration,
+    /// Whether the worker wants tenants to be served round-robin.
     pub(crate) is_fair: bool,
     /// The worker's retry policy. If `None`, the declaration's number of attempts applies.
     pub(crate) retry_policy: Option<RetryPolicy>,
@@ -68,6 +72,7 @@ pub(crate) struct ListedTask {
     pub(crate) number: Option<u64>,
     /// Set for a task of another owner.
     pub(crate) id: Option<TaskId>,
+    /// The limit that the task counts against, if its handler has `max_running`.
     pub(crate) label: Option<Label>,
     pub(crate) topic: Option<Topic>,
 }
@@ -105,7 +110,7 @@ pub(crate) enum TaskResponse {
     Done,
     /// The task has failed, for this reason.
     Failed(FailureKind, String),
-    /// The worker removed the task from its queue without starting it, so its ticket can no longer be claimed.
+    /// The worker removed the task from its queue without starting it, so the task can no longer commit.
     Returned,
     /// The task did not reach its worker, the response was lost, or a deployment killed the worker. This counts against
     /// neither the event nor the worker.

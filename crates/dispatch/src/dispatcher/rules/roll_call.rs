@@ -1,4 +1,5 @@
-//! A barrier after a takeover: no task starts until the previous owner's workers have reported their running tasks.
+//! A barrier after this dispatcher has taken over a consumer: no task starts until the workers of the previous owner
+//! (the dispatcher before it) have reported their running tasks, or have timed out.
 //!
 //! Otherwise, the first worker that asks could get an event that another one is still working on.
 
@@ -17,13 +18,18 @@ const ROLL_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct RollCall {
     /// The hashes of the addresses that have sent no request yet.
     missing: BTreeSet<u64>,
-    has_names: bool,
+    /// Whether the previous owner recorded any workers.
+    has_former_workers: bool,
     ends_at: Time,
 }
 
 impl RollCall {
     pub(super) fn new(former_workers: BTreeSet<u64>, now: Time) -> Self {
-        Self { has_names: !former_workers.is_empty(), missing: former_workers, ends_at: now + ROLL_CALL_TIMEOUT }
+        Self {
+            has_former_workers: !former_workers.is_empty(),
+            missing: former_workers,
+            ends_at: now + ROLL_CALL_TIMEOUT,
+        }
     }
 
     /// Records a worker's request. It proves that NATS works, so every live worker will send one within a heartbeat.
@@ -41,7 +47,7 @@ impl RollCall {
 
     /// Returns whether all workers survived. An owner that recorded no workers may have crashed with its first one.
     pub(super) fn has_found_all(&self) -> bool {
-        self.has_names && self.missing.is_empty()
+        self.has_former_workers && self.missing.is_empty()
     }
 
     /// Returns the deadline of the roll call, or `None` if it is over.

@@ -1,5 +1,8 @@
 //! Fair scheduling across handlers: decides which of the events that may start goes first.
 //!
+//! A *lane* holds the events of one aggregate in order. A *queue* holds the ready lanes of one event type, either first
+//! attempts or retries. A *pool* is a set of workers with the same options.
+//!
 //! The handler with the fewest running tasks goes first, so a slow handler cannot take the whole capacity of the
 //! workers. A handler gets a task only if [admission control](super::admission) allows it. [`search`] finds the
 //! handler's next lane, [`choice`] a worker, and [`batching`] the events that share the transaction.
@@ -39,9 +42,9 @@ use super::request::{TaskResponse, WorkerAddress};
 use super::tasks::WorkerTask;
 use super::workers::{HandlerOffer, PoolId, Route, Workers};
 
-/// The commit check is deferred while at least `READY_FOR_EACH` lanes are ready per ended task, up to `MAX_UNCHECKED`
-/// tasks.
-const READY_FOR_EACH: usize = 4;
+/// The commit check is deferred while at least `READY_LANES_PER_TASK` lanes are ready per ended task, up to
+/// `MAX_UNCHECKED` tasks.
+const READY_LANES_PER_TASK: usize = 4;
 const MAX_UNCHECKED: usize = 128;
 
 /// The queues with lanes in memory, in the order in which they are served.
@@ -105,6 +108,7 @@ impl Scheduler {
         self.wakeups.call_has_ended(permit.limit);
     }
 
+    /// Records that the prefetcher has run, which may have unblocked any handler.
     pub(super) fn note_review(&mut self) {
         self.wakeups.wake_all();
     }
@@ -207,6 +211,7 @@ impl Scheduler {
 
     /// Records that a handler has started a task, which changes its rank.
     pub(super) fn note_start(&mut self, handler_id: HandlerId, admissions: &AdmissionController) {
+        // Re-sorting is all that is needed.
         self.update_handler(admissions.get(handler_id), |_| {});
     }
 
@@ -234,7 +239,7 @@ impl Scheduler {
         let can_wait =
             |task: &WorkerTask| !task.permit.is_probe && (would_wait(task) || !task.blocks_later_event(lanes));
         workers.are_all_busy()
-            && ended.len() < MAX_UNCHECKED.min(lanes.ready_lanes().div_ceil(READY_FOR_EACH))
+            && ended.len() < MAX_UNCHECKED.min(lanes.ready_lanes().div_ceil(READY_LANES_PER_TASK))
             && ended.iter().all(|(task, response)| *response == TaskResponse::Done && can_wait(task))
     }
 

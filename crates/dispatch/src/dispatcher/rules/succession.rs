@@ -1,4 +1,8 @@
 //! The change of ownership: the steps of [`Dispatch`] for the handover, for long jobs, and for a graceful shutdown.
+//!
+//! The *owner* is the one dispatcher that serves a consumer. It saves its limits and workers in the database as a
+//! *handover* for the next owner, including the *watched* tasks, which may crash their workers. *Long jobs* are tasks
+//! that keep running under the next owner. A shutdown calls `stop`, waits for `is_drained`, and then calls `release`.
 
 use waljet_engine::database::{HandoverChange, JobChanges, JobTable};
 use waljet_engine::protocol::DEFAULT_SILENCE_TIMEOUT;
@@ -48,7 +52,7 @@ impl<M> Dispatch<M> {
         let watched = self.tasks.all_open().filter(|task| task.is_watched && !self.is_told_to_stop(task));
         Handover {
             in_flight: self.crashes.save(watched),
-            is_active: !self.is_deployment(),
+            is_active: !self.is_planned_stop(),
             is_by_tenant: self.declared.is_by_tenant(),
             suspects: self.failure_history.save(),
             ..Handover::default()
@@ -57,10 +61,11 @@ impl<M> Dispatch<M> {
 
     /// Returns whether the worker of a task may be killed at any time, through no fault of its events.
     pub(super) fn is_told_to_stop(&self, task: &WorkerTask) -> bool {
-        self.is_deployment() || self.workers.get(&task.address).is_some_and(|worker| worker.concurrency() == 0)
+        self.is_planned_stop() || self.workers.get(&task.address).is_some_and(|worker| worker.concurrency() == 0)
     }
 
-    fn is_deployment(&self) -> bool {
+    /// Returns whether this owner is stopping on purpose, and not because its worker has crashed.
+    fn is_planned_stop(&self) -> bool {
         matches!(self.stop, Some(Stop::Alone | Stop::WithWorkers))
     }
 
@@ -89,8 +94,9 @@ impl<M> Dispatch<M> {
     /// Ends the ownership after draining. Returns the last handover, and the jobs that this process keeps reporting on.
     pub(crate) fn release(mut self, now: Time) -> (HandoverChange, RunningJobs) {
         let mut handover = self.own_handover();
+        // If no unknown call can be running, the next owner need not wait for the workers to report.
         let knows_all_calls = self.roll_call.end(now).is_none() && !self.workers.have_inherited_tasks();
-        handover.is_drained = knows_all_calls && self.is_deployment() && handover.in_flight.is_empty();
+        handover.is_drained = knows_all_calls && self.is_planned_stop() && handover.in_flight.is_empty();
         self.jobs.keep_reachable();
         for (task, _, options) in self.tasks.long_jobs(&self.workers, self.clock) {
             self.jobs.add(self.job_writer.ticket(task.number), options, task.address.clone());

@@ -5,6 +5,9 @@
 //! token), a string that the worker passes to `waljet.claim` in that transaction. The claim records the events as done,
 //! and fails if one of them is already done or if the ticket's owner has been replaced.
 //!
+//! The *owner* is the dispatcher that serves the consumer, and its *position* is the sequence up to which all events
+//! are finished. A *lane* is the FIFO queue of one aggregate, and a *tick* is about one second.
+//!
 //! ```text
 //!        open           end              begin_check               finish_check
 //! lane ───────► OPEN ─────────► ENDED ───────────────► CHECKING ────────────────► TaskOutcome ──► lane
@@ -59,6 +62,7 @@ pub(super) struct Tasks {
     has_given_up: bool,
     /// The sequences after the stored position for which the ticket of an ended task may still be claimed.
     may_be_claimed_late: BTreeSet<u64>,
+    /// The rows of `waljet.consumer_done` that are kept because of such tickets.
     kept: KeptRows,
 }
 
@@ -90,6 +94,7 @@ pub(super) struct WorkerTask {
     started: Time,
     /// The time from the start to the response, once the task has ended.
     took: Duration,
+    /// When the task was sent.
     sent: Tick,
     /// When the worker last listed the task as unfinished.
     listed: Tick,
@@ -119,8 +124,10 @@ struct LaneRun {
 pub(crate) struct Assignment<M> {
     pub(crate) address: WorkerAddress,
     pub(crate) task: u64,
+    /// The limit that the task counts against, and what it works on. Both become part of its id, for the next owner.
     pub(crate) label: Option<Label>,
     pub(crate) topic: Topic,
+    /// The index of the handler in its worker's list.
     pub(crate) handler: usize,
     pub(crate) timeout: Duration,
     pub(crate) events: Vec<Work<M>>,
@@ -241,6 +248,7 @@ impl Tasks {
         overdue
     }
 
+    /// Marks the task of a silent worker that has the highest crash count as the likely cause, unless there is a tie.
     fn find_only_suspect(&mut self, address: &WorkerAddress) {
         let mut tasks: Vec<_> = self.open.values_mut().filter(|task| task.address == *address).collect();
         let highest = tasks.iter().map(|task| task.crash_count).max();

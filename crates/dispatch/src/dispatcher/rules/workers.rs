@@ -1,5 +1,9 @@
 //! The registry of a consumer's workers: which ones are alive (by heartbeat), what they handle, and whether they have
 //! free capacity.
+//!
+//! Each request of a worker is a heartbeat, and a worker that misses them is *silent*. Workers with the same options
+//! form a *pool*, and a *route* lists the pools that handle an event type. An *inherited* task was sent by a former
+//! *owner*, the dispatcher that served the consumer before this one. Times are in *ticks* of about one second.
 
 mod pool;
 mod pools;
@@ -113,6 +117,7 @@ impl Workers {
                 self.pools.remove(address);
             }
             self.pools.update_status(address, worker.status(clock));
+            // Remember a silent worker only while it has open tasks, or inherited ones that have not timed out.
             !worker.is_away() || worker.has_open_task() || (worker.has_inherited_task() && !worker.is_given_up(tick))
         });
         self.with_inherited_tasks.retain(|address| self.all.contains_key(address));

@@ -36,6 +36,7 @@ pub(crate) enum HalfOpenProbe {
     Repeated,
 }
 
+/// The circuit breaker of one handler, for all tenants or for one.
 #[derive(Debug, Default)]
 pub(crate) struct CircuitBreaker {
     /// The aggregates whose first attempt has failed since the last success.
@@ -50,7 +51,7 @@ pub(crate) struct CircuitBreaker {
     last_call: Time,
     next_probe: Time,
     has_running_probe: bool,
-    /// The lane that was chosen for the next probe.
+    /// The lane (the queue of one aggregate) that was chosen for the next probe.
     pub(crate) candidate: Option<(QueueId, QueuePosition)>,
 }
 
@@ -60,6 +61,7 @@ impl CircuitBreaker {
         Self { probes: Some(QUICK_PROBES), rounds: QUICK_PROBES, last_call: now, ..Self::default() }
     }
 
+    /// Returns whether the breaker has been unused for so long that it can be forgotten.
     pub(crate) fn is_stale(&self, now: Time) -> bool {
         !self.has_running_probe && now.saturating_sub(self.last_call) > FAILURE_TTL
     }
@@ -88,6 +90,8 @@ impl CircuitBreaker {
 
     /// Returns which event the next probe should take, or `None` if the breaker is closed.
     pub(crate) fn wanted(&self) -> Option<HalfOpenProbe> {
+        // The first three probes take the newest, the oldest and a failed event. After that, newest and oldest
+        // alternate with each round through the tenants.
         Some(match (self.probes?, self.rounds) {
             (2, _) => HalfOpenProbe::Repeated,
             (0, _) => HalfOpenProbe::Newest,
@@ -119,6 +123,7 @@ impl CircuitBreaker {
         }
     }
 
+    /// Records that a probe for this tenant starts, and doubles the interval until the next one.
     pub(crate) fn begin_probe(&mut self, tenant: &Tenant, now: Time) {
         self.rounds = self.rounds.wrapping_add((!self.is_ahead(tenant)).into());
         self.last_tenant = Some(tenant.clone());

@@ -15,6 +15,7 @@ pub(crate) struct Contention {
     limit: Option<usize>,
     /// Tasks up to this number started before the last decrease, so their conflicts do not lower the limit again.
     last_old_task: u64,
+    /// The successes since the limit last changed, and since the last conflict.
     since_change: usize,
     since_conflict: usize,
 }
@@ -38,6 +39,7 @@ impl Contention {
         }
     }
 
+    /// Records a success, which may raise or remove the limit.
     pub(crate) fn succeeded(&mut self) {
         let Some(limit) = &mut self.limit else { return };
         self.since_change += 1;

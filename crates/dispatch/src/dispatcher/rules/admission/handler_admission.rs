@@ -1,5 +1,8 @@
 //! The admission state of one handler: its circuit breakers, its adaptive concurrency limit and its scheduling
 //! priority. Rate limits and `max_running` are counted in the handler's [`Limit`].
+//!
+//! Calls are counted on a *counter*: one for all tenants, or one per tenant with the option `per`. While a circuit
+//! breaker is open, the handler is *down*, and gets only *probes*: single calls that test whether it has recovered.
 
 use std::collections::{BTreeMap, HashMap};
 use std::mem::take;
@@ -25,7 +28,9 @@ const AVERAGED_CALLS: u32 = 32;
 /// The scheduling priority of a handler's queue; the lowest goes first. Fields are compared in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Rank {
+    /// The handler's running tasks: the handler with the fewest goes first.
     running: usize,
+    /// The number of the handler's latest task: the handler that has waited longest goes first.
     last_task: u64,
     /// Whether the handler's last task was of the same kind. This makes retries and first attempts alternate.
     repeats_last_kind: bool,
@@ -243,6 +248,7 @@ impl HandlerAdmission {
         ended.iter().flatten().any(CircuitBreaker::is_open)
     }
 
+    /// Updates the average call duration, and counts a success for the adaptive concurrency limit.
     pub(super) fn note_commit(&mut self, time_for_event: Duration) {
         let before = self.time_for_event.unwrap_or(time_for_event);
         self.time_for_event = Some((before * (AVERAGED_CALLS - 1) + time_for_event) / AVERAGED_CALLS);

@@ -2,6 +2,9 @@
 //!
 //! The rate limiter stores the earliest time of the next call, and lets a burst run ahead of that time. This is the
 //! generic cell rate algorithm (GCRA), which behaves like a token bucket.
+//!
+//! A *takeover* is when another dispatcher becomes the consumer's owner. It restores the waits of its predecessor, and
+//! counts the calls that are still running by their *labels*, each the XOR of a limit's id and a counter's id.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -36,6 +39,7 @@ struct Counter {
     paused_until: Time,
 }
 
+/// The state of one limit: its configured quota, and what has been counted against it.
 #[derive(Debug, Default)]
 pub(super) struct Limit {
     id: LimitId,
@@ -57,6 +61,7 @@ impl Limit {
         self.next_start_by_rate(counter).max(paused_until).max(self.closed_until)
     }
 
+    /// Returns the earliest time of the next call by the rate alone, including the allowance for a burst.
     pub(super) fn next_start_by_rate(&self, counter: CounterId) -> Time {
         self.counter(ALL_TENANTS).next_start.max(self.counter(counter).next_start).saturating_sub(self.quota.lead())
     }
@@ -67,6 +72,7 @@ impl Limit {
     pub(super) fn has_capacity(&self, counter: CounterId, inherited_calls: &HashMap<Label, usize>) -> bool {
         let Some(max_running) = self.quota.max_running else { return true };
         let own = match counter {
+            // A per-tenant limit has no maximum for all tenants together.
             ALL_TENANTS if self.quota.is_per_tenant => return true,
             ALL_TENANTS => self.running,
             tenant => self.counter(tenant).running,
@@ -104,6 +110,7 @@ impl Limit {
         self.running
     }
 
+    /// Counts a new call, and postpones the next one by the rate's interval.
     pub(super) fn start(&mut self, counter: CounterId, now: Time) {
         self.running += 1;
         let counter = self.counters.entry(counter).or_default();
@@ -167,6 +174,7 @@ impl Limit {
         self.counters.keys().filter_map(move |id| self.wait(*id, now))
     }
 
+    /// Returns the remaining wait of a counter, or `None` if it has none.
     pub(super) fn wait(&self, id: CounterId, now: Time) -> Option<Wait> {
         let ms = |time: Time| time.saturating_sub(now).as_micros().div_ceil(1000) as u64;
         let Counter { next_start, paused_until, .. } = self.counter(id);

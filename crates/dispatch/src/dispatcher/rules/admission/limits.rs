@@ -16,6 +16,7 @@ use super::limit::{Limit, LimitId};
 use super::named_quotas::{NamedQuotas, mark_of};
 use super::{IDLE_HANDLER_TTL, SavedAdmission};
 
+/// All limits, by their ids.
 #[derive(Debug, Default)]
 pub(super) struct LimitRegistry(BTreeMap<LimitId, LimitEntry>);
 
@@ -63,6 +64,8 @@ impl LimitRegistry {
         // A handler whose patterns have all changed keeps its waits, if it gets some of the same events.
         let orphans: Vec<_> = self.0.iter().filter(|(_, entry)| !entry.has_workers).map(|(id, _)| *id).collect();
         self.0.values_mut().for_each(|entry| entry.has_workers = false);
+        // Each group takes over the unassigned related limit with the most running calls, or else gets a new one. It
+        // also inherits the waits of its other related limits.
         for id in related.iter().flat_map(|(ids, _)| ids) {
             self.0.entry(*id).and_modify(|entry| entry.marks.clear());
         }
@@ -87,6 +90,7 @@ impl LimitRegistry {
         assigned
     }
 
+    /// Returns the limits that have a mark in common with the group.
     fn related_to(&self, group: &HandlerGroup) -> Vec<LimitId> {
         self.0.iter().filter(|(_, entry)| !entry.marks.is_disjoint(&group.marks)).map(|(id, _)| *id).collect()
     }
@@ -103,10 +107,10 @@ impl LimitRegistry {
 
     /// Ends the pauses that may hold back events of a pattern.
     pub(super) fn resume(&mut self, pattern: &str) {
-        let is_meant = |entry: &&mut LimitEntry| {
+        let is_resumed = |entry: &&mut LimitEntry| {
             entry.types.is_empty() || entry.types.iter().any(|own| patterns_overlap(own, pattern))
         };
-        self.0.values_mut().filter(is_meant).for_each(|entry| entry.limit.resume());
+        self.0.values_mut().filter(is_resumed).for_each(|entry| entry.limit.resume());
     }
 
     /// Removes the limits that no longer block anything.
@@ -182,6 +186,7 @@ impl HandlerGroup {
     }
 }
 
+/// Returns whether some event type matches a pattern of both lists.
 fn overlap(these: &[String], those: &[String]) -> bool {
     these.iter().any(|one| those.iter().any(|other| patterns_overlap(one, other)))
 }

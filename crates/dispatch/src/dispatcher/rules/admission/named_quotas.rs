@@ -1,4 +1,4 @@
-//! Remembers the quota that each handler has specified for a shared, named `limit`.
+//! Remembers the quota (`rate`, `burst`, `max_running`) that each handler has specified for a shared, named `limit`.
 //!
 //! Handlers that share a limit can run in different processes, and only one of them needs to specify the quota. That
 //! quota stays in force while its process is down, until a release changes the handler or an operator drops its types.
@@ -16,7 +16,7 @@ pub(crate) struct NamedQuotas(Vec<NamedQuota>);
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct NamedQuota {
-    /// The [mark](mark_of) of the limit's name.
+    /// The [hash](mark_of) of the limit's name.
     limit: u64,
     /// The hashes of the handler's patterns.
     patterns: BTreeSet<u64>,
@@ -42,7 +42,7 @@ impl NamedQuotas {
         self.0.len() < before
     }
 
-    /// Returns the quotas of the limit with these marks.
+    /// Returns the quotas for a limit. `marks` are the hashes that identify it, including that of its name.
     pub(super) fn of(&self, marks: &BTreeSet<u64>) -> impl Iterator<Item = Quota> {
         self.0.iter().filter(|known| marks.contains(&known.limit)).map(|known| known.quota)
     }

@@ -8,6 +8,9 @@
 //! 3. A [`BackfillSearch`](crate::backfill::BackfillSearch) finds the events up to the boundary. Each batch is added to
 //!    the events that wait in the database, in the same transaction that stores the backfill's progress. Older events
 //!    after the boundary wait behind a barrier until the backfill ends, which preserves their order.
+//!
+//! The *owner* is the process that dispatches the consumer's events, and its *position* is the sequence up to which all
+//! events are processed or stored in the database.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,6 +31,7 @@ const POSITION_WAIT_TICKS: Tick = 2;
 const MAX_BARRIER_TICKS: Tick = 30;
 const MAX_BARRIER_EVENTS: usize = 1_000;
 
+/// The progress of a consumer's backfills under this owner.
 #[derive(Debug)]
 pub(crate) struct Backfills<M> {
     subscription: Arc<Subscription>,
@@ -39,8 +43,9 @@ pub(crate) struct Backfills<M> {
     /// type's start time cannot tell, because it precedes the commit of the declaration.
     known_after: BTreeMap<String, u64>,
     /// When the last request was found, and how many events have been delivered since then.
-    began: Tick,
-    given: usize,
+    began_at: Tick,
+    delivered: usize,
+    /// Whether new events no longer wait for the backfills.
     is_barrier_lifted: bool,
     /// Whether events behind a barrier block the reading of the stream. If so, batches do not wait for workers.
     is_urgent: bool,
@@ -50,6 +55,7 @@ pub(crate) struct Backfills<M> {
     last_try: Option<Tick>,
     /// Up to where the stream was read when the declaration arrived.
     read_to: u64,
+    /// The batch that waits to be stored.
     batch: Option<BackfillBatch<M>>,
     /// The keys of backfilled events by stage: being stored, not yet adopted by the keyed scheduler, and adopted.
     storing: Vec<Arc<str>>,
@@ -64,8 +70,8 @@ impl<M> Backfills<M> {
             unfinished: Vec::new(),
             boundaries: BTreeMap::new(),
             known_after: BTreeMap::new(),
-            began: 0,
-            given: 0,
+            began_at: 0,
+            delivered: 0,
             is_barrier_lifted: false,
             is_urgent: false,
             has_blocked_events: false,
@@ -115,12 +121,13 @@ impl<M> Backfills<M> {
         let known = std::mem::take(&mut self.boundaries);
         for backfill in &self.unfinished {
             let pattern = &backfill.wanted.pattern;
+            // `to` is the stored boundary, so this backfill has already started.
             if backfill.to.is_some() {
                 self.known_after.remove(pattern);
                 continue;
             }
             if !known.contains_key(pattern) {
-                (self.began, self.given, self.is_barrier_lifted) = (tick, 0, false);
+                (self.began_at, self.delivered, self.is_barrier_lifted) = (tick, 0, false);
             }
             // Events that `drop-type` removed unprocessed are treated like events that were filtered out.
             let taken_back =
@@ -131,7 +138,7 @@ impl<M> Backfills<M> {
         let is_in_the_way = type_filter.is_barrier_blocking_reads(lanes);
         self.is_urgent = is_in_the_way && self.is_barrier_lifted;
         self.is_barrier_lifted |=
-            is_in_the_way || tick >= self.began + MAX_BARRIER_TICKS || self.given > MAX_BARRIER_EVENTS;
+            is_in_the_way || tick >= self.began_at + MAX_BARRIER_TICKS || self.delivered > MAX_BARRIER_EVENTS;
         self.all().filter_map(|backfill| self.barrier_for(backfill)).collect()
     }
 
@@ -140,6 +147,7 @@ impl<M> Backfills<M> {
         self.to_adopt.extend(keys);
     }
 
+    /// Returns which events after the boundary have to wait for a backfill. `i64::MAX` blocks new events, too.
     fn barrier_for(&self, backfill: &Backfill) -> Option<BackfillBarrier> {
         let pattern = backfill.wanted.pattern.clone();
         let before =
@@ -156,7 +164,7 @@ impl<M> Backfills<M> {
         }
         // A paused type, or an event that fails, would keep the position where it is.
         let is_behind = self.boundaries.values().min().is_some_and(|boundary| lanes.done_to().sequence < *boundary);
-        if is_behind && clock.tick >= self.began + POSITION_WAIT_TICKS {
+        if is_behind && clock.tick >= self.began_at + POSITION_WAIT_TICKS {
             lanes.schedule().spill_stream_lanes(clock.now, usize::MAX);
         }
     }
@@ -177,28 +185,31 @@ impl<M> Backfills<M> {
         if self.waits_for_handler(unserved) { None } else { self.store_batch(lanes) }
     }
 
-    /// Without their handlers, large backfills would only copy the stream into the database. They continue if events or
-    /// other types wait for them.
+    /// Returns whether the search should pause. Without their handlers, large backfills would only copy the stream into
+    /// the database. They continue if events or other types wait for them.
     fn waits_for_handler(&self, unserved: &[String]) -> bool {
         let can_wait = |pattern| unserved.contains(pattern) && self.subscription.sharer_of_backfill(pattern).is_none();
-        self.given > MAX_BARRIER_EVENTS
+        self.delivered > MAX_BARRIER_EVENTS
             && !self.has_blocked_events
             && self.all().all(|one| can_wait(&one.wanted.pattern))
     }
 
+    /// Returns the change that records how far the stream was read when this owner learned of dropped types.
     fn notice_drops(&self) -> Option<CoverageChange<M>> {
         let drops = self.subscription.unnoticed_drops();
         (!drops.is_empty()).then_some(CoverageChange::NoticeDrops { drops, read_to: self.read_to })
     }
 
-    /// Ending a backfill releases the new events, so the keyed scheduler has to know all earlier ones by then.
+    /// Returns the change that removes the completed backfills. That releases the new events, so the keyed scheduler
+    /// has to know all earlier ones by then.
     fn finish(&self) -> Option<CoverageChange<M>> {
         let is_complete = |backfill: &Backfill| backfill.to.is_some() && !backfill.is_searching();
         (self.to_adopt.is_empty() && self.all().any(is_complete))
             .then(|| self.replace_by(self.all().filter(|backfill| !is_complete(backfill))))
     }
 
-    /// The types of one release start together, so that their events keep their order.
+    /// Returns the change that starts the backfills whose boundary the position has reached. The types of one release
+    /// start together, so that their events keep their order.
     fn start(&self, lanes: &KeyedScheduler<M>) -> Option<CoverageChange<M>> {
         let boundary = self.boundaries.values().min().filter(|boundary| lanes.done_to().sequence >= **boundary)?;
         let mut started = Subscription::clone(&self.subscription);
@@ -211,6 +222,7 @@ impl<M> Backfills<M> {
         Some(self.replace_by(started.backfills()))
     }
 
+    /// Returns the change that replaces the current backfills with `new`, and stores no events.
     fn replace_by<'a>(&self, new: impl Iterator<Item = &'a Backfill>) -> CoverageChange<M> {
         CoverageChange::Backfills {
             old: self.all().cloned().collect(),
@@ -219,6 +231,7 @@ impl<M> Backfills<M> {
         }
     }
 
+    /// Returns the change that stores the waiting batch, unless backpressure delays it. Drops an outdated batch.
     fn store_batch(&mut self, lanes: &KeyedScheduler<M>) -> Option<CoverageChange<M>> {
         let is_outdated = self.all().ne(&self.batch.as_ref()?.old);
         self.adopted.retain(|key| !self.is_urgent && lanes.is_working_on(key));
@@ -229,7 +242,7 @@ impl<M> Backfills<M> {
             event.key = lanes.key_in_use(event.key.clone(), event.short_key.as_ref());
             self.storing.push(event.key.clone());
         }
-        self.given += events.len();
+        self.delivered += events.len();
         Some(CoverageChange::Backfills { old, new, events })
     }
 }

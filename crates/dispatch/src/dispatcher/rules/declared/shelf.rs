@@ -1,5 +1,6 @@
 //! Prevents head-of-line blocking by backfilled events whose handler no worker has, for example after a release was
-//! rolled back.
+//! rolled back. (A backfill stores earlier events of a type as rows in the database, ahead of new events in their
+//! *lanes*, the FIFO queues of their aggregates.)
 //!
 //! The rows of these events are *shelved*: they get a different key, which takes them out of their aggregate's lane.
 //! When the handler returns, they get their original keys back, and with them their positions in the lanes. No event
@@ -26,7 +27,8 @@ pub(in super::super) struct Shelf {
     /// The patterns whose rows may currently be shelved.
     shelved: Vec<String>,
     /// The patterns whose rows the database is shelving now.
-    asked: Option<Vec<String>>,
+    being_shelved: Option<Vec<String>>,
+    /// When newly stored rows are shelved next.
     next_sweep: Tick,
 }
 
@@ -46,10 +48,12 @@ impl Shelf {
         workers: &Workers,
         tick: Tick,
     ) {
+        // A type that is already unserved stays so until it has a worker, regardless of the grace period for restarts.
         let is_unserved = |pattern: &String| {
             let kind = Arc::from(pattern.as_str());
             workers.is_unserved(&kind, lanes, tick) || self.unserved.contains(pattern) && workers.route(&kind).is_none()
         };
+        // Only a type that has had a backfill has `original_since`.
         let is_needed =
             subscription.types.iter().any(|own| own.original_since.is_some() && is_unserved(&own.range.pattern));
         self.unserved = subscription.patterns().filter(|pattern| is_needed && is_unserved(pattern)).cloned().collect();
@@ -65,17 +69,18 @@ impl Shelf {
         if self.shelved == self.unserved && (self.shelved.is_empty() || tick < self.next_sweep) {
             return None;
         }
+        // Until the database confirms the change, both the old and the new patterns may have shelved rows.
         self.shelved.retain(|pattern| !self.unserved.contains(pattern));
-        self.shelved.extend_from_slice(self.asked.insert(self.unserved.clone()));
+        self.shelved.extend_from_slice(self.being_shelved.insert(self.unserved.clone()));
         Some(BackfilledRows::of(subscription, &self.unserved))
     }
 
     /// Accepts the keys whose rows were changed. The database changes a limited number of rows per statement, so the
     /// statement is repeated until it changes none.
     pub(super) fn finish<M>(&mut self, lanes: &mut KeyedScheduler<M>, moved_keys: &[Arc<str>], tick: Tick) {
-        let Some(asked) = self.asked.take() else { return };
+        let Some(being_shelved) = self.being_shelved.take() else { return };
         if moved_keys.is_empty() {
-            (self.shelved, self.next_sweep) = (asked, tick + SWEEP_INTERVAL_TICKS);
+            (self.shelved, self.next_sweep) = (being_shelved, tick + SWEEP_INTERVAL_TICKS);
         } else {
             self.next_sweep = tick;
             lanes.reload(|kind| self.shelved.iter().any(|pattern| waljet_event::matches_pattern(pattern, kind)));

@@ -1,4 +1,4 @@
-//! The dispatcher's side of `waljet consumers skip`.
+//! The dispatcher's side of `waljet consumers skip`, which discards the unprocessed events of a type.
 //!
 //! The command adds a [`Skip`] to the declaration, and waits until the dispatcher's report acknowledges its id. From
 //! then on, no event that the skip covers is added to the table of waiting events. The command then discards the
@@ -36,6 +36,7 @@ impl Skips {
                     skip.includes(sequence, &item.kind, item.tenant.as_deref())
                 });
             }
+            // The command has just finished deleting rows, so the copies in memory are outdated.
             if skip.is_finished && !self.all.contains(skip) {
                 self.late.remove(&skip.skip_id);
                 lanes.reload(|kind| matches_pattern(&skip.pattern, kind));
@@ -51,6 +52,7 @@ impl Skips {
         }
     }
 
+    /// Returns the id of the last acknowledged skip, or 0.
     pub(super) fn followed(&self) -> i64 {
         self.followed
     }

@@ -1,4 +1,5 @@
-//! Filters the events of the stream by the consumer's declared types.
+//! Filters the events of the stream by the consumer's declared types (its *subscription*), before they enter their
+//! *lanes*, the FIFO queues of their aggregates.
 //!
 //! A worker can add a type at any time. An event is therefore filtered out only if it matches none of the types that
 //! were read from the database **after** the event. Until then it is *undecided*, and so are the later events of its
@@ -35,7 +36,7 @@ pub(in super::super) struct TypeFilter<M> {
     /// The sequence of the last event that this owner has filtered out, or else the position at which it started.
     passed_to: u64,
     /// How many events were undecided when the current read of the declaration began.
-    asked: usize,
+    decidable: usize,
     /// Whether an event of a declared type is waiting behind an undecided event.
     delays_an_event: bool,
     /// A type for which only an operator can decide whether it covers an undecided event.
@@ -72,7 +73,7 @@ impl<M> TypeFilter<M> {
             barriers,
             held,
             passed_to,
-            asked: 0,
+            decidable: 0,
             delays_an_event: false,
             unsure: None,
         }
@@ -82,6 +83,7 @@ impl<M> TypeFilter<M> {
         &self.subscription
     }
 
+    /// Returns whether the subscription wants an event, and if not, why.
     pub(in super::super) fn classify(&self, event: &EventFacts<'_>) -> EventDisposition<'_> {
         let matching = || self.index.matching(event.kind).map(|index| &self.subscription.types[*index]);
         self.subscription.disposition_among(matching, event)
@@ -131,6 +133,7 @@ impl<M> TypeFilter<M> {
         self.delays_an_event || self.undecided.is_full() || (lanes.is_full() && !self.undecided.events.is_empty())
     }
 
+    /// Accepts a message from the stream. If it is new, it enters its lane or is buffered here.
     pub(in super::super) fn read(
         &mut self,
         lanes: &mut KeyedScheduler<M>,
@@ -146,7 +149,7 @@ impl<M> TypeFilter<M> {
 
     /// Records that a read of the declaration begins. Its result decides only about the events buffered so far.
     pub(super) fn begin_refresh(&mut self) {
-        self.asked = self.undecided.events.len();
+        self.decidable = self.undecided.events.len();
     }
 
     /// Applies the subscription that was read. Returns the patterns that were added too late for a filtered event.
@@ -159,7 +162,7 @@ impl<M> TypeFilter<M> {
         // The initial types are not reported as late: skipping older events is what the `start` option asked for.
         let oldest = subscription.types.iter().map(|own| own.range.since).min();
         let mut late = BTreeSet::new();
-        let Self { undecided, held, asked, .. } =
+        let Self { undecided, held, decidable, .. } =
             std::mem::replace(self, Self::new(subscription, barriers, self.passed_to));
         for (arrived, committed) in held.events {
             self.enqueue_or_buffer(lanes, arrived, committed);
@@ -168,7 +171,8 @@ impl<M> TypeFilter<M> {
             let event = EventFacts::of(&arrived, committed, RelativePosition::Ahead);
             let decision = self.classify(&event);
             let is_unwanted = !matches!(decision, EventDisposition::Wanted | EventDisposition::Skipped(_));
-            if index >= asked || !is_unwanted || self.is_held(&event, decision) {
+            // An event is filtered out only if it was buffered before this read of the declaration began.
+            if index >= decidable || !is_unwanted || self.is_held(&event, decision) {
                 self.enqueue_or_buffer(lanes, arrived, committed);
                 continue;
             }
@@ -189,6 +193,8 @@ impl<M> TypeFilter<M> {
         late
     }
 
+    /// Discards an event that an operator has skipped. Any other enters its lane, unless it or an earlier event of its
+    /// aggregate is undecided or blocked by a backfill.
     fn enqueue_or_buffer(&mut self, lanes: &mut KeyedScheduler<M>, arrived: Arrived<M>, committed: CommitTime) {
         let event = EventFacts::of(&arrived, committed, RelativePosition::Ahead);
         let (is_wanted, is_held) = match self.classify(&event) {
@@ -205,6 +211,7 @@ impl<M> TypeFilter<M> {
         }
     }
 
+    /// Returns whether a backfill's barrier blocks an event.
     fn is_held(&self, event: &EventFacts<'_>, decision: EventDisposition<'_>) -> bool {
         let applies = |barrier: &&BackfillBarrier| {
             barrier.after < event.sequence && matches_pattern(&barrier.pattern, event.kind)

@@ -1,4 +1,8 @@
 //! Tracks the long jobs of former owners: whether they are still running, and which events wait for them.
+//!
+//! A *long job* is a task that keeps running after its dispatcher (the consumer's *owner*) has stopped. The former
+//! owner uses `RunningJobs` to report heartbeats through the database. The next owner uses it to reserve the jobs'
+//! events, and to learn when they end. Times are in *ticks* of about one second.
 
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -23,6 +27,7 @@ const MAX_LOAD_TICKS: Tick = 60;
 pub(in super::super) struct LongJobOptions {
     /// The hash of the address of the job's worker.
     pub(in super::super) worker: u64,
+    /// The number of events in the job.
     pub(in super::super) events: usize,
     #[serde(rename = "pass")]
     pub(in super::super) permit: AdmissionPermit,
@@ -56,9 +61,11 @@ struct LongJob {
     options: LongJobOptions,
     /// The address of the job's worker, if its requests reach this process.
     address: Option<WorkerAddress>,
+    /// When the job's worker last sent a request, whether or not it listed the job.
     last_request: Tick,
     /// The job's last heartbeat: when its worker last listed it, or a former owner reported that.
-    last_sign: Tick,
+    last_heartbeat: Tick,
+    /// The time of the former owner's last report. A change counts as a heartbeat.
     reported_at: i64,
     /// The rows of the lanes that the keyed scheduler has not loaded yet.
     expected: BTreeMap<Arc<str>, Vec<EventLocation>>,
@@ -111,7 +118,7 @@ impl RunningJobs {
             // Tasks sent to a blocked worker are still in its socket buffer, so its first request cannot list them.
             let was_blocked = self.tick - job.last_request > HEARTBEAT;
             if was_blocked || request.working.iter().any(|listed| listed.id == Some(*id)) {
-                job.last_sign = self.tick;
+                job.last_heartbeat = self.tick;
             }
             if let Some((_, outcome)) =
                 request.former_responses.iter().find(|(worker_response, _)| worker_response == id)
@@ -141,8 +148,9 @@ impl RunningJobs {
     pub(crate) fn tick(&mut self) {
         self.tick += 1;
         for job in self.all.values_mut().filter(|job| job.outcome.is_none()) {
-            let is_silent = Duration::from_secs(self.tick - job.last_sign) > job.options.max_silence;
-            if is_silent || job.last_request.saturating_sub(job.last_sign) > HEARTBEAT {
+            let is_silent = Duration::from_secs(self.tick - job.last_heartbeat) > job.options.max_silence;
+            // A worker that sends requests without listing the job has lost it.
+            if is_silent || job.last_request.saturating_sub(job.last_heartbeat) > HEARTBEAT {
                 job.outcome = Some(TaskResponse::Lost.into());
             } else if job.options.ticks_left == 0 {
                 job.outcome = Some(TaskResponse::timed_out(job.options.timeout).into());
@@ -154,7 +162,7 @@ impl RunningJobs {
 
     /// Gives the workers the usual time to connect after a NATS outage.
     pub(crate) fn reset_silence_timers(&mut self) {
-        self.all.values_mut().for_each(|job| job.last_sign = self.tick);
+        self.all.values_mut().for_each(|job| job.last_heartbeat = self.tick);
     }
 }
 
@@ -180,6 +188,7 @@ impl RunningJobs {
                     let run: Vec<_> = schedule.start_run(key, events).iter().map(|work| work.location).collect();
                     held.extend((!run.is_empty()).then(|| (key.clone(), run)));
                 }
+                // Keep waiting only for a lane whose events exist, but are not loaded yet.
                 schedule.first(key).is_none() && schedule.has_events_of(key)
             });
         }
@@ -190,7 +199,7 @@ impl RunningJobs {
     pub(in super::super) fn take_ended(&mut self) -> Vec<EndedJob> {
         let mut ended = Vec::new();
         self.all.retain(|_, job| {
-            let can_wait = !job.expected.is_empty() && self.tick - job.last_sign <= MAX_LOAD_TICKS;
+            let can_wait = !job.expected.is_empty() && self.tick - job.last_heartbeat <= MAX_LOAD_TICKS;
             let is_ready =
                 |outcome: &mut JobOutcome| !(can_wait && matches!(outcome.response, TaskResponse::Failed(..)));
             let Some(outcome) = job.outcome.take_if(is_ready) else { return true };
@@ -241,7 +250,7 @@ impl LongJob {
             options,
             address: None,
             last_request: tick,
-            last_sign: tick,
+            last_heartbeat: tick,
             reported_at: 0,
             expected: BTreeMap::new(),
             held: Vec::new(),
@@ -249,9 +258,10 @@ impl LongJob {
         }
     }
 
+    /// Applies the job's row in the database: a heartbeat that was reported, and the outcome if there is one.
     fn read(&mut self, stored: &StoredJob, tick: Tick) {
         if std::mem::replace(&mut self.reported_at, stored.reported_at) != stored.reported_at {
-            self.last_sign = tick;
+            self.last_heartbeat = tick;
         }
         if let Some(json) = &stored.outcome {
             self.outcome

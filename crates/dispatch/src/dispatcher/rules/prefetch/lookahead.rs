@@ -5,9 +5,10 @@
 //! start: an ordinary backlog is better left in the stream. So a second reader, the *lookahead scan*, runs ahead and
 //! notes a few events of each type and tenant.
 //!
-//! A noted event is *blocked* if its handler could take it soon and has nothing else to do. With `fair` or `per`, it is
-//! enough that its tenant has nothing else. The same must be true of its unread [`Predecessors`]. While any event is
-//! blocked, [`Prefetch`](super::Prefetch) keeps reading, and moves the events ahead of it into the database.
+//! A noted event is *blocked* if its handler could take it soon and has nothing else to do. With `fair` (round-robin
+//! between tenants) or `per` (per-tenant limits), it is enough that its tenant has nothing else. The same must be true
+//! of its unread [`Predecessors`], the earlier events of its aggregate. While any event is blocked,
+//! [`Prefetch`](super::Prefetch) keeps reading, and moves the events ahead of it into the database.
 
 use std::collections::BTreeMap;
 use std::mem::{replace, take};
@@ -20,25 +21,25 @@ use super::super::workers::{WorkerState, Workers};
 use super::predecessors::{Aggregates, Kinds, Predecessors};
 
 /// How many events are noted for a type and tenant.
-const NOTED: usize = 4;
-/// The maximum number of predecessor sets that are kept for events beyond the `NOTED` ones.
-const DROPPED: usize = 16;
+const MAX_NOTED: usize = 4;
+/// The maximum number of predecessor sets that are kept for events beyond the `MAX_NOTED` ones.
+const MAX_DROPPED: usize = 16;
 /// The maximum number of type and tenant pairs that are tracked. Beyond it, further tenants share one entry. Beyond
 /// twice as many, further types are ignored.
 const MAX_TRACKED: usize = 20_000;
-/// Busy workers count as slow if they finish fewer events per tick than both of these limits: in total, and per unit of
-/// concurrency. The events of faster workers are an ordinary backlog, however long it is.
-const SLOW_IN_ALL: u64 = 500;
-const SLOW_FOR_EACH_CALL: u64 = 25;
+/// Busy workers count as slow if they finish fewer events per tick (about a second) than both of these limits: in
+/// total, and per unit of concurrency. The events of faster workers are an ordinary backlog, however long it is.
+const SLOW_TOTAL_RATE: u64 = 500;
+const SLOW_RATE_PER_SLOT: u64 = 25;
 /// Moving events achieves little more than this many per tick, so above it moving does not pay even if a worker is
 /// idle.
-const FAST: u64 = 2_000;
+const MAX_MOVE_RATE: u64 = 2_000;
 /// For how many ticks reading has to stall before the scan starts, unless a limit explains the stall.
-const STALLED_FOR: Tick = 3;
+const STALL_TICKS: Tick = 3;
 /// For how many ticks the scan continues after the stall has ended, since it is usually needed again soon.
-const LINGER: Tick = 10;
+const LINGER_TICKS: Tick = 10;
 /// After this many failures of servers or workers in a row, no event could start anywhere.
-const UNAVAILABLE: u32 = 3;
+const MAX_UNAVAILABLE_IN_A_ROW: u32 = 3;
 
 /// An event that the lookahead scan has seen.
 #[derive(Debug)]
@@ -83,16 +84,17 @@ struct Notes {
 }
 
 impl Notes {
+    /// Notes an event. If that makes too many, removes one that has to wait anyway, or else summarizes the oldest.
     fn add<M>(&mut self, lanes: &KeyedScheduler<M>, new: Note) {
         let kinds = |note: &Note| note.predecessors.unread_kinds(lanes.last_read());
         // An event stands for the earlier ones of its aggregate that wait for the same types.
         self.events.retain(|old| old.sequence > lanes.last_read() && (old.key != new.key || kinds(old) != kinds(&new)));
         self.events.push(new);
-        if self.events.len() <= NOTED {
+        if self.events.len() <= MAX_NOTED {
             return;
         }
         // The newest note always stays, since its aggregate may be free when all others are read.
-        if let Some(has_to_wait) = self.events.iter().take(NOTED).position(|note| lanes.has_events_of(&note.key)) {
+        if let Some(has_to_wait) = self.events.iter().take(MAX_NOTED).position(|note| lanes.has_events_of(&note.key)) {
             self.events.remove(has_to_wait);
             return;
         }
@@ -101,7 +103,7 @@ impl Notes {
         self.dropped.insert(0, (kinds(&oldest), oldest.sequence));
         // The fewer types an event waits for, the more likely it can start.
         self.dropped.sort_by_key(|(kinds, _)| kinds.count_ones());
-        self.dropped.truncate(DROPPED);
+        self.dropped.truncate(MAX_DROPPED);
     }
 
     fn has_unread<M>(&self, lanes: &KeyedScheduler<M>) -> bool {
@@ -196,18 +198,18 @@ impl Lookahead {
         let finished = progress.succeeded - replace(&mut self.succeeded, progress.succeeded);
         let capacity: usize = workers.running().map(WorkerState::concurrency).sum();
         let has_free_capacity = workers.running().any(|worker| worker.free_capacity(clock) > 0);
-        let is_slow =
-            finished < if has_free_capacity { FAST } else { SLOW_IN_ALL.min(SLOW_FOR_EACH_CALL * capacity as u64) };
+        let is_slow = finished
+            < if has_free_capacity { MAX_MOVE_RATE } else { SLOW_TOTAL_RATE.min(SLOW_RATE_PER_SLOT * capacity as u64) };
         let cannot_read = take(&mut self.could_not_read) || self.has_blocked_event;
-        let could_start = capacity > 0 && progress.unavailable_in_a_row < UNAVAILABLE;
+        let could_start = capacity > 0 && progress.unavailable_in_a_row < MAX_UNAVAILABLE_IN_A_ROW;
         let is_stalled = cannot_read && could_start && (is_slow || progress.is_fair);
         let has_reason = progress.is_fair || progress.is_throttled;
 
         self.stalled_for = if is_stalled { self.stalled_for + 1 } else { 0 };
-        self.is_needed = self.stalled_for >= if has_reason { 1 } else { STALLED_FOR };
+        self.is_needed = self.stalled_for >= if has_reason { 1 } else { STALL_TICKS };
         self.has_blocked_event &= self.is_needed;
         if self.is_needed {
-            self.scans_until = clock.tick + LINGER;
+            self.scans_until = clock.tick + LINGER_TICKS;
         }
         self.notes.retain(|_, notes| notes.has_unread(lanes));
         if self.notes.is_empty() {

@@ -4,7 +4,8 @@
 //! interleaved with the others, it gets more as those start. Moving the backlog into the database would then only
 //! change the order in which the same workers do the same work.
 //!
-//! Shares do not count with `fair` or `per`, for a handler that is down, or while a moved backlog waits in the table.
+//! Shares do not count with tenant fairness (`fair`) or per-tenant limits (`per`), for a handler whose circuit breaker
+//! is open, or while a moved backlog waits in the database.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,6 +32,7 @@ struct Series {
     last_number: u64,
 }
 
+/// How the event types are interleaved in the unread events that the lookahead scan (a second reader) has seen.
 #[derive(Debug, Default)]
 pub(super) struct Mix {
     series: BTreeMap<Arc<str>, Series>,
@@ -42,16 +44,18 @@ pub(super) struct Mix {
 impl Mix {
     /// Records the next unread event that the consumer wants.
     pub(super) fn add(&mut self, kind: &Arc<str>, sequence: u64, last_read: u64) {
+        // The main reader has caught up with the scan, so all series are obsolete.
         if self.last_sequence <= last_read {
             *self = Self::default();
         }
         self.last_sequence = sequence;
         self.last_number += 1;
-        let (events, gap) = match self.series.get(kind).filter(|series| series.last_sequence > last_read) {
+        // The distance is from the type's previous unread event, or else from the read position.
+        let (events, distance) = match self.series.get(kind).filter(|series| series.last_sequence > last_read) {
             Some(series) => (series.events, self.last_number - series.last_number),
             None => (0, self.last_number.min(sequence - last_read)),
         };
-        if gap <= MAX_DISTANCE {
+        if distance <= MAX_DISTANCE {
             let events = events.saturating_add(1);
             self.series.insert(kind.clone(), Series { events, last_sequence: sequence, last_number: self.last_number });
         }
@@ -81,8 +85,8 @@ impl Mix {
                 competitors.insert(route.handler_id);
             }
         }
-        let least = work.values().max().map(|max| *max / MAX_WORK_RATIO);
-        competitors.retain(|handler_id| work.get(handler_id).copied() >= least);
+        let min_work = work.values().max().map(|max| *max / MAX_WORK_RATIO);
+        competitors.retain(|handler_id| work.get(handler_id).copied() >= min_work);
         competitors
     }
 }

@@ -1,4 +1,5 @@
-//! Tracks, for each event that the lookahead scan finds, the earlier unread events of the same aggregate.
+//! Tracks, for each event that the lookahead scan (a second reader, ahead of the main one) finds, the earlier events of
+//! the same aggregate that the main reader has not read yet.
 //!
 //! The keyed scheduler does not know these events yet, but the later event cannot start before they are done. Anything
 //! that this bounded cache has evicted counts as absent. That can move events into the database needlessly, but never
@@ -41,6 +42,7 @@ struct LastEvent {
 /// The aggregates that the lookahead scan has seen, by the hashes of their keys.
 #[derive(Debug, Default)]
 pub(super) struct Aggregates {
+    /// The type that each bit of `Kinds` stands for.
     kinds: Vec<Arc<str>>,
     newer: HashMap<u64, LastEvent>,
     older: HashMap<u64, LastEvent>,
@@ -53,6 +55,7 @@ impl Aggregates {
         let predecessors = match self.newer.get(&key).or_else(|| self.older.get(&key)) {
             None => Predecessors::default(),
             Some(last) if last.kind == kind => last.predecessors,
+            // The previous event and its unread predecessors, without the event's own type.
             Some(last) => Predecessors {
                 kinds: (last.predecessors.unread_kinds(last_read) | last.kind) & !kind,
                 last_sequence: last.sequence,
@@ -70,6 +73,7 @@ impl Aggregates {
         self.kinds.iter().enumerate().filter(move |(bit, _)| kinds & (1 << bit) != 0).map(|(_, name)| name)
     }
 
+    /// Returns the bit of a type, and assigns one to a new type. Returns 0 if all 64 are taken.
     fn bit_of(&mut self, kind: &Arc<str>) -> Kinds {
         if self.kinds.len() < Kinds::BITS as usize && !self.kinds.contains(kind) {
             self.kinds.push(kind.clone());

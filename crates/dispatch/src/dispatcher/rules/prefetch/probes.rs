@@ -1,4 +1,8 @@
 //! Chooses the lane for the next half-open probe of a circuit breaker, which tests whether the handler has recovered.
+//!
+//! A *lane* is the FIFO queue of one aggregate's events. The choice is made ahead of time, so that the lane's first
+//! event can be loaded from the database. Probes rotate through the tenants. Within a tenant, the breaker says whether
+//! it wants the newest event, the oldest one, or one that has failed before.
 
 use std::collections::BTreeSet;
 
@@ -33,6 +37,7 @@ impl<'a, M> Candidates<'a, M> {
     pub(super) fn choose_lanes(&self, admissions: &mut AdmissionController) -> usize {
         let tenants: BTreeSet<_> = self.queues.iter().flat_map(|queue| self.schedule.tenants_in(queue)).collect();
         let tenants = Vec::from_iter(tenants);
+        // One breaker for all tenants needs one probe. Otherwise, each tenant with an open breaker needs its own.
         if admissions.get(self.handler_id).is_some_and(HandlerAdmission::is_down) {
             if opens_soon(admissions, self.handler_id, Attempt::Retry, None, self.now) {
                 self.choose(admissions, &tenants);
@@ -57,18 +62,22 @@ impl<'a, M> Candidates<'a, M> {
         };
         let Some(probe) = breaker.wanted() else { return };
         let (chosen, probe_time) = (breaker.candidate.clone(), breaker.next_probe().max(self.now));
+        // The rotation continues after the tenant of the last probe.
         let (behind, ahead) = tenants.split_at(tenants.partition_point(|tenant| !breaker.is_ahead(tenant)));
-        let mut is_open = |tenant: &Tenant| {
+        let mut is_admitted = |tenant: &Tenant| {
             admissions.earliest_start(self.handler_id, Attempt::Retry, Some(tenant), self.now) <= probe_time
         };
         // Keep an earlier choice: its event may take a while to load, and newer events can keep arriving.
         let stays = chosen.is_some_and(|(queue, position)| {
-            self.queues.contains(&&queue) && self.schedule.is_waiting_at(&queue, &position) && is_open(&position.tenant)
+            self.queues.contains(&&queue)
+                && self.schedule.is_waiting_at(&queue, &position)
+                && is_admitted(&position.tenant)
         });
         if stays {
             return;
         }
-        let round_robin: Vec<_> = ahead.iter().chain(behind).filter(|tenant| is_open(tenant)).collect();
+        let round_robin: Vec<_> = ahead.iter().chain(behind).filter(|tenant| is_admitted(tenant)).collect();
+        // If no event of the wanted kind waits, fall back from retries to first attempts, or the other way round.
         let lane = if probe == HalfOpenProbe::Repeated {
             let find = |probe| round_robin.iter().find_map(|tenant| self.find(probe, tenant));
             find(probe).or_else(|| find(HalfOpenProbe::Oldest))

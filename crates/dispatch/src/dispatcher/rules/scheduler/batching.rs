@@ -2,6 +2,8 @@
 //!
 //! A *batch* goes to its handler as a list. In a *group*, the handler is called for one event after the other. Neither
 //! waits to be filled. Both take the next events of the same aggregate first, and then those of other aggregates.
+//!
+//! A *lane* is the FIFO queue of one aggregate, and a *run* is the first events of a lane that go into one task.
 
 use std::sync::Arc;
 
@@ -14,7 +16,7 @@ use super::run_queue::HandlerQueues;
 
 /// The maximum number of queues and lanes searched per event that a task may have. With many types or tenants, a full
 /// search would cost more than it saves.
-const SEARCHED_FOR_EACH: usize = 32;
+const SEARCH_BUDGET_PER_EVENT: usize = 32;
 
 /// A task whose worker and handler are chosen, but not yet its events.
 pub(super) struct Batching<'a> {
@@ -55,23 +57,25 @@ impl Batching<'_> {
         let belongs = |item: &Item<M>| has_type(&item.kind) && has_tenant(&item.tenant);
         let max_lanes = if offer.has_groups { self.share_of_lanes() } else { usize::MAX };
         let only_tenant = (has_one_tenant && schedule.is_by_tenant()).then_some(&own_tenant);
-        let mut searchable = SEARCHED_FOR_EACH * offer.batch;
+        let mut search_budget = SEARCH_BUDGET_PER_EVENT * offer.batch;
 
+        // First the chosen lane, and then other lanes until the task is full or the search budget is spent.
         let mut capacity = BatchCapacity { events: offer.batch, bytes: self.bytes };
         let own_events = capacity.take_events(schedule.events_of(key), belongs).max(1);
         let mut runs = vec![schedule.start_run(key, own_events)];
         for queue in self.handler_queues.open_queues().filter(|queue| has_type(&queue.kind)) {
-            if capacity.events == 0 || runs.len() >= max_lanes || searchable == 0 {
+            if capacity.events == 0 || runs.len() >= max_lanes || search_budget == 0 {
                 break;
             }
-            searchable -= 1;
+            search_budget -= 1;
             let joining: Vec<_> = ready_lanes(schedule, queue, only_tenant)
-                .take(searchable)
-                .inspect(|_| searchable -= 1)
+                .take(search_budget)
+                .inspect(|_| search_budget -= 1)
                 .filter(|key| schedule.first(key).is_some_and(|first| has_tenant(&first.tenant)))
                 .filter(|key| !self.starts_singly(schedule, key) && !workers.still_run(key, route.handler_id))
                 .filter(|key| !schedule.is_aggregate_busy(key))
                 .take(max_lanes - runs.len())
+                // The events of a slow handler have to be stored in the database before they start.
                 .take_while(|key| !route.must_store || schedule.first(key).is_some_and(Item::is_stored))
                 .map(|key| (key.clone(), capacity.take_events(schedule.events_of(key), belongs)))
                 .take_while(|(_, events)| *events > 0)
@@ -81,6 +85,7 @@ impl Batching<'_> {
         runs
     }
 
+    /// Returns whether a lane's first event needs a task of its own, so that a failure can be attributed to it.
     fn starts_singly<M>(&self, schedule: &SchedulerView<'_, M>, key: &str) -> bool {
         self.context.failure_history.has_history(key) || schedule.first(key).is_none_or(|first| first.is_single)
     }

@@ -6,7 +6,7 @@ use super::super::failure_history::{CrashCount, FailureHistory};
 use super::super::request::WorkerAddress;
 use super::super::workers::{AvailableWorker, HandlerOffer, PoolId, Route, WorkerState, Workers};
 
-/// How many ticks a failed event waits for the best worker, although another worker could take it.
+/// How many ticks (about a second each) a failed event waits for the best worker, although another could take it.
 const BEST_WORKER_WAIT_TICKS: Tick = 10;
 
 /// The result of selecting a worker for an event.
@@ -42,16 +42,19 @@ impl WorkerSelector<'_> {
             return WorkerChoice::AllBusy;
         };
         let crash_count = failure_history.crash_count(key);
+        // An event that has never failed can go to any worker.
         let Some(history) = failure_history.note_offered(key, tick) else { return any };
         let waits_for_best = history.waited(tick) < BEST_WORKER_WAIT_TICKS;
         let has_untried = pools()
             .flat_map(|pool| pool.members())
             .any(|address| !history.has_failed_at(address) && workers.get(address).is_some_and(is_trusted));
-        // Keep suspects apart: if a worker crashes with only one suspect, the poison event is identified.
+        // The best worker is one on which the event has not failed. Suspects (events that ran during a worker's crash)
+        // are also kept apart: if a worker crashes with only one suspect, the poison event is identified.
         let is_best = |address: &WorkerAddress, worker: &WorkerState| {
             (!has_untried || !history.has_failed_at(address))
                 && (crash_count == CrashCount::None || !worker.has_suspect(CrashCount::Once))
         };
+        // After the wait, it is enough that no worker gets two repeated suspects.
         let is_fit = |worker: &WorkerState| crash_count < CrashCount::Again || !worker.has_suspect(CrashCount::Again);
         self.least_busy(|available, worker| is_trusted(worker) && is_best(&available.address, worker))
             .or_else(|| self.least_busy(|_, worker| is_trusted(worker) && !waits_for_best && is_fit(worker)))

@@ -1,6 +1,8 @@
 //! The run queue: a priority queue of the handlers whose events wait for the same workers.
 //!
-//! A run queue only maintains the order. It is notified of each change, so finding the next queue needs no search.
+//! Each handler has *queues*: one per event type for first attempts, and one for retries. They hold *lanes*, the FIFO
+//! queues of aggregates. A run queue only maintains the order of the handlers and their queues. It is notified of each
+//! change, so finding the next queue needs no search.
 //!
 //! A queue in which nothing could start is *closed*, and so is a handler that admission control has rejected. The
 //! [`Scheduler`](super::Scheduler) reopens them when that may have changed.

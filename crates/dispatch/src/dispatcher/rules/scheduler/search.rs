@@ -1,4 +1,7 @@
 //! Searches one queue for a lane whose first event can start now, and for a worker to run it.
+//!
+//! A *lane* holds the events of one aggregate in order, and a *queue* the ready lanes of one event type. The search
+//! first asks admission control (rate limits, pauses and circuit breakers), and then tries the admitted lanes in order.
 
 use std::sync::Arc;
 
@@ -61,6 +64,7 @@ pub(super) fn search<M>(
     let selector = WorkerSelector { workers, route, tick: clock.tick, needs_free_capacity, reserved };
     let mut reason = QueueBlockReason::default();
     for key in admitted_lanes(schedule, queue, &mut check) {
+        // Another event of this aggregate is still running, possibly as a task of the previous dispatcher.
         if workers.still_run(key, route.handler_id) || schedule.is_aggregate_busy(key) {
             reason.waits_for_worker = true;
             continue;
@@ -93,7 +97,10 @@ fn admitted_lanes<'a, M>(
     let mut probes: Vec<_> = check.admission().probe_lanes(queue).cloned().collect();
     probes.retain(|position| check.admits_tenant(&position.tenant));
     let probes = probes.into_iter().filter_map(|position| schedule.ready_lane_at(queue, &position));
-    let is_usual = !(check.admission().is_down() && check.admission().breaker_applies_to(Attempt::of(queue)));
-    let usual = is_usual.then(move || schedule.ready_lanes_of(queue, move |tenant| check.admits_regular_call(tenant)));
-    probes.chain(usual.into_iter().flatten())
+    // While the breaker for all tenants blocks this queue, only probes may start.
+    let allows_regular_calls =
+        !(check.admission().is_down() && check.admission().breaker_applies_to(Attempt::of(queue)));
+    let regular = allows_regular_calls
+        .then(move || schedule.ready_lanes_of(queue, move |tenant| check.admits_regular_call(tenant)));
+    probes.chain(regular.into_iter().flatten())
 }

@@ -14,6 +14,7 @@ use super::super::handler::HandlerId;
 pub(super) struct Wakeups {
     /// The handlers to recheck in the next round.
     due: BTreeSet<HandlerId>,
+    /// The handlers to recheck at a given time, earliest first.
     at_a_time: BTreeSet<(Time, HandlerId)>,
     /// The handlers to recheck when a call that counted against their limit ends.
     after_a_call: BTreeSet<(LimitId, HandlerId)>,
@@ -32,6 +33,7 @@ impl Wakeups {
         self.after_a_call.insert((limit, handler_id));
     }
 
+    /// Wakes the handlers that wait for a call with this limit to end.
     pub(super) fn call_has_ended(&mut self, limit: LimitId) {
         let of_limit = (limit, HandlerId::MIN)..=(limit, HandlerId::MAX);
         for (_, handler_id) in self.after_a_call.range(of_limit).copied().collect::<Vec<_>>() {

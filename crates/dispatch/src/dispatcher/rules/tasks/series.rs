@@ -1,8 +1,10 @@
 //! Garbage collection of the rows that [`Tasks::rows_to_keep`] retains in `waljet.consumer_done`.
 //!
-//! These rows are few but far apart, so each one keeps a whole index page in use. They can be deleted once all tickets
-//! from their time are invalid. For that purpose, [tickets are issued in series](waljet_engine::database::Issuer), or
-//! generations. Two series are valid at a time, so that no running task loses its ticket.
+//! Such a row records that an event is done, so that an old *ticket* (a task's fencing token) cannot commit it again
+//! after the consumer's position has passed it. These rows are few but far apart, so each one keeps a whole index page
+//! in use. They can be deleted once all tickets from their time are invalid. For that purpose,
+//! [tickets are issued in series](waljet_engine::database::Issuer), or generations. Two series are valid at a time, so
+//! that no running task loses its ticket.
 
 use waljet_engine::database::FormerSeries;
 use waljet_engine::rules::EventLocation;
@@ -23,6 +25,7 @@ impl Tasks {
     /// Returns the previous series if it can end and the current series has kept at least `least_rows` rows.
     pub(in super::super) fn series_to_end(&self, least_rows: usize) -> Option<FormerSeries> {
         let last_task = self.kept.last_former_task;
+        // An open task of the previous series still needs its ticket, unless all its events are stored in rows.
         let mut events = self.open.range(..=last_task).flat_map(|(_, task)| task.locations());
         if self.kept.present.len() < least_rows || events.any(|event| matches!(event, EventLocation::Stream(_))) {
             return None;

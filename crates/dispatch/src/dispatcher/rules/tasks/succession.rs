@@ -1,4 +1,6 @@
-//! The tasks that an owner leaves to its successor, and those that it takes over.
+//! The tasks that a stopping dispatcher (the consumer's *owner*) leaves to its successor, and those that it takes over.
+//!
+//! Only *long jobs* change owners: tasks with a long timeout, whose events are all stored in the database.
 
 use waljet_engine::rules::{EventLocation, Retries};
 
@@ -10,7 +12,7 @@ use super::super::workers::{LONG_JOB_THRESHOLD, Workers};
 use super::{LaneRun, Tasks, WorkerTask};
 
 impl Tasks {
-    /// Marks all open tasks as watched, so that the handover lists them.
+    /// Marks all open tasks as watched, so that they are saved for the next owner as possible causes of a crash.
     pub(in super::super) fn watch_all(&mut self) {
         self.open.values_mut().for_each(|task| task.is_watched = true);
     }

@@ -102,22 +102,24 @@ impl Pool {
 
     pub(super) fn join(&mut self, address: &WorkerAddress, status: WorkerStatus) {
         self.members.insert(address.clone());
-        self.count(address, status);
+        self.add_to_totals(address, status);
     }
 
     pub(super) fn leave(&mut self, address: &WorkerAddress, status: WorkerStatus) {
         self.members.remove(address);
-        self.discount(address, status);
+        self.remove_from_totals(address, status);
     }
 
+    /// Replaces the status of a member.
     pub(super) fn change(&mut self, address: &WorkerAddress, before: WorkerStatus, now: WorkerStatus) {
         if before != now {
-            self.discount(address, before);
-            self.count(address, now);
+            self.remove_from_totals(address, before);
+            self.add_to_totals(address, now);
         }
     }
 
-    fn count(&mut self, address: &WorkerAddress, status: WorkerStatus) {
+    /// Adds a worker to the sorted set and to the totals.
+    fn add_to_totals(&mut self, address: &WorkerAddress, status: WorkerStatus) {
         self.available_workers.extend(AvailableWorker::of(address, status));
         if !status.is_unhealthy {
             self.healthy += 1;
@@ -125,7 +127,8 @@ impl Pool {
         }
     }
 
-    fn discount(&mut self, address: &WorkerAddress, status: WorkerStatus) {
+    /// Removes a worker from the sorted set and from the totals.
+    fn remove_from_totals(&mut self, address: &WorkerAddress, status: WorkerStatus) {
         if let Some(available) = AvailableWorker::of(address, status) {
             self.available_workers.remove(&available);
         }

@@ -1,4 +1,5 @@
-//! Which [`Pool`] each running worker belongs to, and which pools process a type.
+//! Groups the running workers into [`Pool`]s (workers with identical options), and caches the *route* of each event
+//! type: the pools that have a handler for it.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap};

@@ -1,4 +1,4 @@
-//! Routing: finds the worker pools that have a handler for an event type.
+//! Routing: finds the worker pools (sets of workers with identical options) that have a handler for an event type.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -21,6 +21,7 @@ pub(crate) struct Route {
     /// The pools that have a handler for it, busy or not, and what each offers. There is at least one.
     pub(crate) pools: Arc<[PoolId]>,
     offers: Vec<HandlerOffer>,
+    /// The handler whose limits apply.
     pub(crate) handler_id: HandlerId,
     /// Whether events of the type are stored in the database before they start.
     pub(crate) must_store: bool,
@@ -29,8 +30,10 @@ pub(crate) struct Route {
 /// The handler with which a worker would process a type.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HandlerOffer {
+    /// The index of the handler in its worker's list.
     pub(crate) handler: usize,
     pub(crate) timeout: Duration,
+    /// The maximum number of events in a task, and whether the handler is called once per event.
     pub(crate) batch: usize,
     pub(crate) has_groups: bool,
     /// The handler's or the worker's retry policy. If `None`, the declaration's number of attempts applies.
@@ -40,8 +43,8 @@ pub(crate) struct HandlerOffer {
 }
 
 impl HandlerOffer {
-    /// Returns whether the user has set `attempts`. Each call may then move money, so every failure counts as an
-    /// attempt.
+    /// Returns whether the user has set `attempts` (`u32::MAX` means unset). Calls may then have costly side effects,
+    /// such as payments, so every failure counts as an attempt.
     pub(crate) fn has_fixed_attempts(self) -> bool {
         self.retry_policy.is_some_and(|policy| policy.attempts < u32::MAX)
     }

@@ -1,4 +1,7 @@
 //! The state of one worker: its liveness, its health, and how many more tasks it can take.
+//!
+//! Each request of the worker is a heartbeat. Times are in *ticks* of about one second. A *former owner* is a
+//! dispatcher that served the consumer before this one, and whose tasks the worker may still be running.
 
 use std::time::Duration;
 
@@ -45,7 +48,7 @@ pub(crate) struct WorkerState {
     other_tasks: usize,
     /// The labels of those other tasks that count against `max_running`.
     inherited_calls: Vec<Label>,
-    /// The topics of the tasks that a former owner sent.
+    /// The topics (aggregates or handlers) of the tasks that a former owner sent.
     inherited_topics: Vec<Topic>,
     /// How many tasks the worker's last request listed.
     listed: usize,
@@ -110,6 +113,7 @@ impl WorkerState {
 
     /// Returns the worker's load, in thousandths of its concurrency. `None` if it can take no task.
     fn load(&self, clock: Clock) -> Option<usize> {
+        // A fast worker may have this many tasks queued beyond its concurrency.
         let ahead = (self.speed.at(clock.now).before / QUEUE_AHEAD_DIVISOR).min(MAX_QUEUED_PER_SLOT * self.concurrency);
         let tasks = self.tasks + self.other_tasks;
         let is_present = !self.is_unreachable && clock.tick - self.last_request <= ABSENT_AFTER_TICKS;
