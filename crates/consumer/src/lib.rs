@@ -46,10 +46,10 @@
 //!
 //! # What you can rely on
 //!
-//! - **Once.** The effect and the record that the event was processed are committed in the same transaction. So either
-//!   both exist or none.
-//! - **In order.** Events of one aggregate are processed one after the other. Events of different aggregates are
-//!   processed [at the same time](Consumer::lanes).
+//! - **Once.** The *effect* (what the handler writes) and the *claim* (the record that the event was processed) are
+//!   committed in the same transaction. So either both exist or neither does.
+//! - **In order.** Events of one *aggregate* (the thing that they are about, such as order 42) are processed one after
+//!   the other. Events of different aggregates are processed [at the same time](Consumer::lanes).
 //! - **Nothing is skipped.** If the stream has lost events that were not read, the consumer ends with an error that
 //!   says which ones.
 //! - **One owner.** You can start the service on several machines. One process works, and the others stand by. If its
@@ -61,8 +61,8 @@
 //!
 //! # Many processes
 //!
-//! If one process is not enough, run `waljet init --consumer` and `waljet dispatch`, and name types instead of
-//! subjects:
+//! If one process is not enough, make your processes *workers*, which get their events from a dispatcher. Run
+//! `waljet init --consumer` and `waljet dispatch`, and specify event types instead of subjects:
 //!
 //! ```no_run
 //! # fn example(consumer: waljet_consumer::Consumer<sqlx::PgPool>) {
@@ -70,24 +70,24 @@
 //! # }
 //! ```
 //!
-//! All processes then work at once, with the same handlers and guarantees, and the consumer keeps its position. After a
-//! gap, `waljet consumers accept-gap` continues.
+//! All processes then work at once, with the same handlers and guarantees, and the consumer keeps its position. If it
+//! stops at a *gap* (events that are missing from the stream), `waljet consumers accept-gap` lets it continue.
 //!
 //! A worker can have [several handlers](Consumer::another_handler), each for other types.
 //!
 //! # Batches
 //!
 //! With [`Consumer::run_batches`], a worker gets a slice of the events that are ready, for one claim and one commit.
-//! Write their effects with one statement, too. The slice is never empty, and nobody waits for it to fill. Of an
-//! aggregate, it has consecutive events, in order.
+//! Write their effects with one statement, too. The slice is never empty, and the worker does not wait for it to fill.
+//! If it has several events of one aggregate, they are consecutive and in order.
 //!
 //! If a batch fails, its events come again one by one, and only those failures count as attempts.
 //!
 //! # Groups
 //!
-//! With [`group`](Consumer::group), the handler of `run` stays as it is, but up to so many ready events of one tenant
-//! share a claim and a commit. Each call has its own time limit. If one fails, its event comes again singly, and the
-//! others come in new groups, so a handler that has succeeded can run again.
+//! With [`group`](Consumer::group), the handler of `run` still gets one event per call, but several ready events of one
+//! tenant share a claim and a commit. Each call has its own time limit. If one fails, its event is retried alone, and
+//! the others are retried in new groups, so a handler that has succeeded can run again.
 //!
 //! Use it for a handler that only writes to the database, and takes a few milliseconds. Locks are held until the end
 //! of the group, and its events share `SET LOCAL`, `now()` and deferred constraints.
@@ -134,8 +134,8 @@
 //! Providers forget their keys after a time, often a day. Before you retry an older dead letter, check with the
 //! provider whether the call was made.
 //!
-//! If the provider knows no such keys, write another outbox row in the handler, and let the effect be the only thing
-//! that its consumer does.
+//! If the provider does not support such keys, write another outbox row in the handler, and process it with a separate
+//! consumer that does nothing but call the provider.
 //!
 //! # Your own transactions
 //!
@@ -151,12 +151,12 @@
 //! nothing in the others. To process the copies of one run, name it: [`.replay("emujjsxq")`](Consumer::replay). Each
 //! copy of that run has an effect, even if its original had one.
 //!
-//! If the stream still has the events, `waljet consumers rewind billing --since 10m --yes` lets their effects happen
-//! again. The service can keep running.
+//! If the stream still has the events, `waljet consumers rewind billing --since 10m --yes` makes the consumer process
+//! them again. The service can keep running.
 //!
 //! # When the stream has lost events
 //!
-//! A stream keeps its messages for a limited time. If the consumer stood still for longer, or the stream was deleted or
+//! A stream keeps its messages for a limited time. If the consumer was down for longer, or the stream was deleted or
 //! restored from a backup, events may be missing. Then the consumer ends with one of three codes:
 //! `consumer-events-expired`, `consumer-stream-recreated`, `consumer-stream-went-back`. Publish the missing events
 //! again with `waljet replay`, and then start the consumer with the id from the error:
@@ -170,8 +170,8 @@
 //! The id stands for this one gap, so it does no harm if it stays in the code. The copies are at the end of the stream,
 //! so they are processed **after** later events of their aggregates.
 //!
-//! Messages that were removed behind an older one count, too: by a limit for each subject, a purge of a subject, or one
-//! by one. The stream does not tell their subjects, so the consumer also ends if they were for others.
+//! It is also a gap if messages were removed from the middle of the stream: by a per-subject limit, by a purge of a
+//! subject, or one by one. The stream does not tell their subjects, so the consumer ends even if it did not need them.
 //!
 //! The consumer keeps a position, not the ids of old events. `waljet run --catch-up` fills a recreated or restored
 //! stream with events that the consumer may have processed before. After you accept the gap, these have their effects

@@ -1,11 +1,11 @@
-//! The backtrace of a failed attempt.
+//! Extracts the backtrace from a handler's error, and shortens it so that it can be stored with the failed attempt.
 
 use std::error::Error;
 
 use waljet_engine::rules::MAX_STACK_CHARS;
 
 /// Stands for frames that are left out.
-const GAP: &str = "      ...\n";
+const ELLIPSIS: &str = "      ...\n";
 
 /// Parts of the paths of the standard library and of dependencies.
 const LIBRARIES: [&str; 4] = ["/rustc/", "/rustlib/", "/registry/src/", "/git/checkouts/"];
@@ -27,16 +27,17 @@ fn truncated(backtrace: &str) -> String {
             _ => frames.push(line.to_owned()),
         }
     }
+    // Give the available space to the service's own frames first. Each frame also reserves room for an ellipsis.
     let mut by_rank: Vec<&mut String> = frames.iter_mut().collect();
     by_rank.sort_by_key(|frame| LIBRARIES.iter().any(|path| frame.contains(path)));
-    let mut remaining = MAX_STACK_CHARS - GAP.len();
+    let mut remaining = MAX_STACK_CHARS - ELLIPSIS.len();
     for frame in by_rank {
-        match remaining.checked_sub(frame.len() + GAP.len()) {
+        match remaining.checked_sub(frame.len() + ELLIPSIS.len()) {
             Some(rest) => remaining = rest,
-            None => GAP.clone_into(frame),
+            None => ELLIPSIS.clone_into(frame),
         }
     }
-    frames.dedup_by(|next, frame| next == GAP && frame == GAP);
+    frames.dedup_by(|next, frame| next == ELLIPSIS && frame == ELLIPSIS);
     frames.concat()
 }
 
@@ -50,6 +51,6 @@ mod tests {
         let own = "   2: shop::bill\n             at ./src/main.rs:7:1\n";
         let stack = truncated(&[&library, own, &library].concat());
         assert!(stack.len() <= MAX_STACK_CHARS && stack.starts_with("   1: orm::query"), "{stack}");
-        assert!(stack.ends_with(&[GAP, own, GAP].concat()), "{stack}");
+        assert!(stack.ends_with(&[ELLIPSIS, own, ELLIPSIS].concat()), "{stack}");
     }
 }

@@ -1,4 +1,5 @@
-//! What happens between the claim and the end of a transaction, with either driver.
+//! The bodies of a consumer's transactions, with either driver: what runs between the *claim* (the statement that
+//! records an event as done) and the commit or rollback.
 //!
 //! These are types and not closures, because the compiler cannot prove that an async closure which captures a reference
 //! is `Send`. A service could then not spawn its consumer.

@@ -1,4 +1,7 @@
 //! The timeout and the retry of a claim, and the log messages while claims fail.
+//!
+//! The *claim* is the statement at the start of a handler's transaction that records its events as done. A worker's
+//! claim needs the *ticket* (a fencing token) that the dispatcher sent with the task.
 
 use std::error::Error as StdError;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -20,6 +23,7 @@ const CLAIM_WARNING_DELAY: Duration = Duration::from_secs(5);
 /// The attempts to claim one task. A connection may be broken or lead to a former primary, so a second one is tried.
 pub(super) struct ClaimAttempts {
     deadline: Instant,
+    /// Whether the one retry has been used.
     is_second: bool,
 }
 
@@ -74,6 +78,7 @@ impl ClaimLog {
         Self(Mutex::new(ClaimHealth::Working(now)))
     }
 
+    /// Records a failed claim. Warns once after `CLAIM_WARNING_DELAY`, and again if a standby may be the cause.
     pub(super) fn failed(&self, failed: &Failed, now: Instant) {
         let mut state = self.state();
         if let ClaimHealth::Working(success) = *state {

@@ -6,6 +6,9 @@
 //!    has ended the transaction.
 //! 2. The session's later transactions are read-only until this one ends. The drivers do not notice that a transaction
 //!    has ended, so without this part the handler's next statement would commit by itself.
+//!
+//! This module only chooses the guard and supplies its SQL. The drivers send that around the *claim*, the statement
+//! that records an event as done.
 
 use waljet_engine::sql::{Connection, SqlError};
 
@@ -33,7 +36,7 @@ pub(crate) enum CommitGuard {
 }
 
 impl CommitGuard {
-    /// Finds out whether the connection has a session of its own.
+    /// Chooses the guard by whether the connection has a session of its own, or goes through a pooler.
     pub(super) async fn choose(connection: &mut dyn Connection, own_name: Option<String>) -> Result<Self, SqlError> {
         let rows = connection.rows(STARTUP_SETTINGS, &[]).await?;
         let settings = rows.iter().map(|row| Ok((row.get(0)?, row.get(1)?))).collect::<Result<Vec<_>, SqlError>>()?;
@@ -53,7 +56,7 @@ impl CommitGuard {
         }
     }
 
-    /// Returns what stands between `BEGIN` and the claim.
+    /// Returns the statements between `BEGIN` and the claim.
     pub(super) fn before_claim(self) -> &'static str {
         match self {
             // The setting has to be committed to outlast a rollback. The chained transaction can still write.

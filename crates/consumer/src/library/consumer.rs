@@ -1,4 +1,7 @@
-//! How a consumer is set up.
+//! The builder of a consumer: its settings, and how it starts.
+//!
+//! `Consumer::begin` validates the settings. With subjects, it then spawns the engine, which reads the stream in this
+//! process. With event types, it declares the consumer and spawns a *worker*, which gets its events from a dispatcher.
 
 mod check;
 mod limits;
@@ -64,6 +67,7 @@ pub struct Consumer<P> {
     name: String,
     stream: Option<String>,
     subjects: Vec<String>,
+    /// The event types of a worker. Empty for a consumer that reads the stream itself.
     types: Vec<String>,
     batch: Option<usize>,
     group: Option<usize>,
@@ -73,6 +77,7 @@ pub struct Consumer<P> {
     handler_limits: Box<HandlerLimits>,
     is_fair: bool,
     attempts: Option<u32>,
+    /// The link to the other handlers of the same worker.
     team: Team,
     claims: Arc<ClaimLog>,
     limits: SchedulerLimits,
@@ -83,6 +88,7 @@ pub struct Consumer<P> {
     /// Becomes true when the database knows the consumer and its types. All handlers of a worker share it.
     is_declared: watch::Sender<bool>,
     replays: Vec<String>,
+    /// The ids of the accepted gaps: losses of events after which the consumer continues.
     accepted: Vec<String>,
     stop: Option<BoxFuture<'static, ()>>,
 }
@@ -132,7 +138,7 @@ impl<P: Pool + Clone> Consumer<P> {
 
     /// Sets which events are read, such as `outbox.order.>`. Call it again for more subjects.
     ///
-    /// A subject that is added later counts from the consumer's position on.
+    /// A subject that is added later applies from the consumer's current position on.
     pub fn subject(mut self, subject: impl Into<String>) -> Self {
         self.subjects.push(subject.into());
         self
@@ -147,11 +153,11 @@ impl<P: Pool + Clone> Consumer<P> {
         self
     }
 
-    /// Returns a further handler of this [worker](Self::worker_for), for events of another type.
+    /// Returns an additional handler of this [worker](Self::worker_for), for events of another type.
     ///
     /// It has its own types, [`timeout`](Self::timeout) and limits, such as [`rate`](Self::rate). It begins with its own
     /// `run`, `run_batches`, `call` or `events`. All other settings are those of the first handler, and all handlers
-    /// share its lanes. The worker starts when all have begun, and stops if one is dropped.
+    /// share its concurrency (`lanes`). The worker starts when all have begun, and stops if one is dropped.
     ///
     /// ```no_run
     /// # async fn send_mail(key: &str) -> anyhow::Result<()> { Ok(()) }
@@ -212,8 +218,9 @@ impl<P: Pool + Clone> Consumer<P> {
         self
     }
 
-    /// Sets how many events are processed at the same time, each of another aggregate. 16 unless set. Each needs a
-    /// connection of the pool, and the consumer keeps one more for itself. A batch or a group takes one lane.
+    /// Sets the concurrency: how many events are processed at the same time, each of a different aggregate. The default
+    /// is 16. Each *lane* needs a connection of the pool, and the consumer keeps one more for itself. A batch or a
+    /// group takes one lane.
     pub fn lanes(mut self, lanes: usize) -> Self {
         self.limits.lanes = lanes;
         self
@@ -235,8 +242,9 @@ impl<P: Pool + Clone> Consumer<P> {
         self
     }
 
-    /// Lets this handler of a [worker](Self::worker_for) also get the kept events from before its types were first
-    /// declared. So it does not matter whether a release starts its publishers or its workers first.
+    /// Lets this handler of a [worker](Self::worker_for) also get the events that were published before its types were
+    /// first declared, if the stream still has them. So it does not matter whether a release starts its publishers or
+    /// its workers first.
     ///
     /// It needs the tables and the dispatcher of waljet 0.5.0 or later.
     pub fn start_at_first(mut self) -> Self {
@@ -273,8 +281,8 @@ impl<P: Pool + Clone> Consumer<P> {
         }
     }
 
-    /// Sets how long a failing event is tried with pauses of at most 10 s; 30 s unless set. Then it is tried
-    /// again after pauses that begin with the same time and double.
+    /// Sets how long a failing event is retried quickly, with pauses of at most 10 s. The default is 30 s. After that,
+    /// the pauses begin with this same duration, and double each time.
     pub fn waits_after(mut self, time: Duration) -> Self {
         self.limits.retries.quick_for = time;
         self
@@ -298,7 +306,8 @@ impl<P: Pool + Clone> Consumer<P> {
     }
 
     /// Sets for how long a failing event is tried before it is a dead letter, at most a year. The pauses between its
-    /// attempts are then at most 5 minutes. If [`attempts`](Self::attempts) is set too, the first that ends decides.
+    /// attempts are then at most 5 minutes. If [`attempts`](Self::attempts) is set too, the limit that is reached first
+    /// applies.
     pub fn retry_for(mut self, time: Duration) -> Self {
         self.limits.retries.retry_for = Some(time);
         self
@@ -311,7 +320,8 @@ impl<P: Pool + Clone> Consumer<P> {
         self
     }
 
-    /// Continues after a gap. The error that reports the gap has its id; any other gap still ends the consumer.
+    /// Continues after a gap, that is, although the stream has lost events. The error that reports the gap has its id;
+    /// any other gap still ends the consumer.
     pub fn accept_gap(mut self, id: impl Into<String>) -> Self {
         self.accepted.push(id.into());
         self
@@ -380,11 +390,11 @@ impl<P: Pool + Clone> Consumer<P> {
         self.begin().await
     }
 
-    /// Like [`Self::events`], for a caller that knows what to do with a group.
+    /// Validates the settings, and starts the engine or the worker. Unlike [`Self::events`], it allows groups.
     pub(crate) async fn begin(self) -> Result<Events, Error> {
         self.check()?;
         self.warnings().for_each(|warning| tracing::warn!("{warning}"));
-        // A further handler does not know the worker's lanes. Unused capacity of a queue takes no memory.
+        // An additional handler does not know the worker's lanes. Unused capacity of a queue takes no memory.
         let lanes = if self.team.is_first() { self.limits.lanes } else { MAX_LANES };
         if let Some(pool) = self.pool.capacity().filter(|pool| self.team.is_first() && *pool < lanes) {
             let hint = "each lane needs a connection: make the pool larger, or `.lanes(…)` smaller";
@@ -394,7 +404,7 @@ impl<P: Pool + Clone> Consumer<P> {
         if !self.types.is_empty() {
             return Ok(Events { deliveries: receiver, engine: self.start_worker(deliveries).await? });
         }
-        let stop = listen(self.stop);
+        let stop = stop_flag(self.stop);
         let mut subjects = self.subjects;
         if subjects.is_empty() {
             subjects.push(">".to_owned());
@@ -423,7 +433,8 @@ impl<P: Pool + Clone> Consumer<P> {
         })
     }
 
-    /// Returns the task that runs the worker. There is none for a further handler, or if the service has stopped.
+    /// Declares the consumer, and returns the task that runs the worker. There is none for an additional handler, or if
+    /// the service has stopped.
     async fn start_worker(self, deliveries: mpsc::Sender<Delivery>) -> Result<Option<Engine>, Fault> {
         let timeout_ms = Some((self.timeout.as_millis() as u64).max(1));
         let handler = HandlerSpec {
@@ -436,8 +447,12 @@ impl<P: Pool + Clone> Consumer<P> {
         let member = Member { handler, deliveries, starts_at_first: self.starts_at_first };
         let Some(mut members) = self.team.join(member).await? else { return Ok(None) };
         members.iter_mut().for_each(|member| member.inherit(self.limits.retries));
-        let types_of = |is_meant: &dyn Fn(&Member) -> bool| {
-            members.iter().filter(|member| is_meant(member)).flat_map(|member| member.handler.types.clone()).collect()
+        let types_of = |is_selected: &dyn Fn(&Member) -> bool| {
+            members
+                .iter()
+                .filter(|member| is_selected(member))
+                .flat_map(|member| member.handler.types.clone())
+                .collect()
         };
         let declarer = Declarer {
             pool: Arc::new(self.pool),
@@ -456,7 +471,7 @@ impl<P: Pool + Clone> Consumer<P> {
         let retry_for = self.limits.retries.retry_for;
         let is_fair = self.is_fair;
         let options = WorkerOptions { members, concurrency, has_inbox, max_silence, attempts, retry_for, is_fair };
-        let mut stop = listen(self.stop);
+        let mut stop = stop_flag(self.stop);
         let worker = tokio::select! {
             worker = Worker::declare(self.requests.client().clone(), declarer, options) => worker?,
             () = stopped(&mut stop) => return Ok(None),
@@ -467,7 +482,7 @@ impl<P: Pool + Clone> Consumer<P> {
 }
 
 /// Returns a flag that becomes true when the future completes.
-fn listen(wanted: Option<BoxFuture<'static, ()>>) -> watch::Receiver<bool> {
+fn stop_flag(wanted: Option<BoxFuture<'static, ()>>) -> watch::Receiver<bool> {
     let (stop, stopped) = watch::channel(false);
     if let Some(wanted) = wanted {
         tokio::spawn(async move {

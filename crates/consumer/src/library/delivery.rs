@@ -11,6 +11,9 @@
 //! | the handler runs | | |
 //! | the delivery is dropped | the outcome goes to the engine | the outcome goes to the dispatcher |
 //!
+//! The *owner* is a process that reads the stream itself, the *guard* keeps a handler from committing, and the *inbox*
+//! is the optional table of processed event ids.
+//!
 //! A service that opens its own transactions calls [`Delivery::begin`] instead of the first two steps, and has no
 //! guard. The outcome is sent only on drop, so each delivery reports exactly once, also after a panic or an early
 //! return.
@@ -65,7 +68,7 @@ enum DeliverySource {
     /// This process, as the owner.
     Owner {
         event: Arc<Event>,
-        /// Names the lane that waits for the outcome.
+        /// The key of the event's aggregate, whose later events wait for the outcome.
         key: Arc<str>,
         location: EventLocation,
         ownership: Arc<Ownership>,
@@ -76,6 +79,7 @@ enum DeliverySource {
 }
 
 impl Delivery {
+    /// Creates the delivery of an event that this process has read from the stream.
     pub(crate) fn of_owner(
         work: Work<Event>,
         ownership: Arc<Ownership>,
@@ -90,6 +94,7 @@ impl Delivery {
         Self::new(DeliverySource::Owner { event, key: work.key, location: work.location, ownership, outcomes })
     }
 
+    /// Creates the delivery of a task from a dispatcher.
     pub(crate) fn of_worker(task: Task, answers: mpsc::Sender<WorkerReply>) -> Self {
         Self::new(DeliverySource::Dispatcher { task, answers })
     }
@@ -231,6 +236,7 @@ impl Delivery {
         (call == 0).then(|| self.batch())
     }
 
+    /// Returns the signal that the dispatcher has taken the task away.
     pub(crate) fn revocation(&self) -> Revocation {
         match &self.source {
             DeliverySource::Owner { .. } => Revocation::default(),
@@ -259,8 +265,8 @@ impl Delivery {
 async fn claim_task(tx: &mut dyn Transaction, task: &Task) -> Result<ClaimResult, SqlError> {
     match tx.rows(&task.claim(false), &[]).await {
         Ok(_) => Ok(ClaimResult::New),
-        // Both errors abort the transaction. So even an event that is done cannot be `Claim::Done`, after which the
-        // service would commit.
+        // Both errors abort the transaction. So even an event that is done cannot be `ClaimResult::Done`, after which
+        // the service would commit.
         Err(error) if matches!(error.state.as_deref(), Some(ALREADY_DONE | TICKET_IS_OUTDATED)) => {
             Ok(ClaimResult::TakenOver)
         }

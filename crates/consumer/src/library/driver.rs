@@ -1,4 +1,5 @@
-//! The database drivers, each with its `run` and `call`: the type of the transaction is the driver's own.
+//! The database drivers. Each implements `run`, `run_batches` and `call`, so that a handler gets that driver's own
+//! transaction type.
 
 #[cfg(feature = "sqlx")]
 mod sqlx;

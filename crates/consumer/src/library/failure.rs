@@ -1,4 +1,5 @@
-//! Classifies a handler's errors: does the event or the database cause them?
+//! The errors with which a handler controls retries (`Rejected`, `RetryLater`), and the classification of all other
+//! errors: is the event at fault, which uses up an attempt, or the database?
 
 use std::any::Any;
 use std::error::Error;
@@ -124,6 +125,7 @@ impl Error for Delay {}
 /// Why an attempt had no effect.
 #[derive(Debug)]
 pub(crate) struct Failed {
+    /// What is at fault, which decides how the event is retried.
     pub(super) failure: FailureKind,
     pub(super) reason: String,
     /// The backtrace, if the error has captured one.
@@ -145,8 +147,8 @@ impl Failed {
         Self { has_hung: true, ..Self::new(failure, reason) }
     }
 
-    /// Takes any error. Converting, printing and dropping it runs code of the service, whose panic must not end the
-    /// work on other events.
+    /// Classifies any error. Converting, printing and dropping it runs code of the service, whose panic must not end
+    /// the work on other events.
     pub(super) fn of(error: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         let examined = catch_unwind(AssertUnwindSafe(|| {
             let error = error.into();
@@ -158,7 +160,7 @@ impl Failed {
         examined.unwrap_or_else(Self::panicked)
     }
 
-    /// Takes the value with which a handler has panicked.
+    /// Converts the payload of a handler's panic.
     pub(super) fn panicked(value: Box<dyn Any + Send>) -> Self {
         let text = value.downcast_ref::<String>().map(String::as_str).or_else(|| value.downcast_ref().copied());
         let reason = format!("the handler panicked: {}", text.unwrap_or("its value is no text"));

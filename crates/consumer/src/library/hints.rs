@@ -1,4 +1,5 @@
-//! Advice for the developer of a service that reads the stream itself.
+//! Hints for the developer of a service that reads the stream itself, such as how to continue after a gap (events that
+//! are missing from the stream).
 
 use waljet_engine::hints::Situation;
 use waljet_fault::{Hint, hint};

@@ -1,4 +1,7 @@
-//! A consumer that reads the stream itself: this process is the owner, and gives the events to its own handlers.
+//! A consumer that reads the stream itself, without a dispatcher.
+//!
+//! The process stands by until it becomes the *owner*, the one process that works for the consumer. It then runs the
+//! engine, which gives the events to this process's handlers. If it loses the ownership, it stands by again.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,6 +27,7 @@ pub(crate) async fn run(
     deliveries: mpsc::Sender<Delivery>,
     is_declared: watch::Sender<bool>,
 ) -> Result<(), Fault> {
+    // Only the first attempt may create the consumer. If it is missing later, an operator has removed it.
     let mut may_add = true;
     loop {
         let mut stop = service.stop.clone();
@@ -79,17 +83,18 @@ pub(crate) async fn run(
 struct LocalHandlers {
     deliveries: mpsc::Sender<Delivery>,
     ownership: Arc<Ownership>,
+    /// Tells the running handlers that they should end early.
     stopping: Arc<AtomicBool>,
-    /// Receives the outcome of the first event of each lane (per-key queue).
-    reports: mpsc::Sender<(Arc<str>, DeliveryOutcome)>,
+    /// The channel through which the deliveries report their outcomes, each with the key of its aggregate.
+    outcome_sender: mpsc::Sender<(Arc<str>, DeliveryOutcome)>,
     outcomes: mpsc::Receiver<(Arc<str>, DeliveryOutcome)>,
 }
 
 impl LocalHandlers {
     fn new(deliveries: mpsc::Sender<Delivery>, ownership: Arc<Ownership>, stopping: Arc<AtomicBool>) -> Self {
         // Each event that is processed has one outcome.
-        let (reports, outcomes) = mpsc::channel(deliveries.max_capacity() + 1);
-        Self { deliveries, ownership, stopping, reports, outcomes }
+        let (outcome_sender, outcomes) = mpsc::channel(deliveries.max_capacity() + 1);
+        Self { deliveries, ownership, stopping, outcome_sender, outcomes }
     }
 }
 
@@ -112,7 +117,7 @@ impl Executor for LocalHandlers {
                 let permit = permit.map_err(|_| OwnershipEnd::Stopped)?;
                 if let Some(work) = scheduler.start_next(since.elapsed()) {
                     work.message.follow(&self.stopping);
-                    permit.send(Delivery::of_owner(work, self.ownership.clone(), self.reports.clone()));
+                    permit.send(Delivery::of_owner(work, self.ownership.clone(), self.outcome_sender.clone()));
                 }
             }
             () = sleep_until(since + start.unwrap_or_default()), if start.is_some() && !can_start => {}

@@ -1,4 +1,4 @@
-//! The connection to the NATS server.
+//! The settings for the connection to the NATS server, and the code that connects with them.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -108,6 +108,7 @@ impl Nats {
         self
     }
 
+    /// Connects and logs in.
     pub(crate) async fn connect(self) -> Result<Requests<Client>, Fault> {
         let failed = |cause: Box<dyn StdError + Send + Sync>| {
             Fault::new(BROKER, "could not connect to the NATS server")

@@ -1,4 +1,8 @@
 //! The part of `run` and `call` that all drivers share: timeouts, panics, and the classification of failures.
+//!
+//! For each transaction, a driver calls `prepare`, `admit`, `handle`, then `close` or `diagnose`, and finally `restore`
+//! and `report`. The *claim* is the statement that records an event as done. The *guard* is a cursor that keeps a
+//! handler from committing by itself.
 
 use std::error::Error as StdError;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -128,7 +132,7 @@ impl<P: Pool> Handlers<P> {
                 log(|| self.claims.succeeded(Instant::now()));
                 Ok(is_new)
             }
-            // The inbox has rejected the id.
+            // SQLSTATE class 22 is a data exception: the table of processed ids has rejected the event's id.
             Err(failed) if failed.state.as_ref().is_some_and(|state| state.starts_with("22")) => {
                 Err(Failed { failure: FailureKind::Event, ..failed })
             }
@@ -136,7 +140,7 @@ impl<P: Pool> Handlers<P> {
         }
     }
 
-    /// Has an effect outside the database.
+    /// Runs the `effect` of `call`, which acts outside the database.
     pub(super) async fn call<T, F, E>(&self, effect: &F, delivery: &Delivery) -> Result<T, Failed>
     where
         F: AsyncFn(&Event) -> Result<T, E>,
@@ -253,7 +257,7 @@ impl<P: Pool> Handlers<P> {
         false
     }
 
-    /// Reports the result of an attempt.
+    /// Logs a failed attempt, and reports the outcome. Closes the idle connections if the database has not responded.
     pub(super) fn report(&self, mut delivery: Delivery, ended: Result<TransactionEnd, Failed>) {
         let Err(failed) = ended else { return delivery.done() };
         if failed.has_hung && failed.failure != FailureKind::TimedOut {

@@ -1,7 +1,7 @@
-//! Ends the transaction of a task whose ticket (fencing token) has been revoked.
+//! Cancels the transaction of a task that the dispatcher has revoked, as after a takeover or a failover.
 //!
-//! The server has ended that transaction, but a server that has vanished cannot say so. The handler would wait for it
-//! until its time limit.
+//! Such a task can no longer commit. PostgreSQL normally ends its transaction, but a server that has vanished cannot
+//! report that. Without this module, the handler would wait for it until its time limit.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -32,7 +32,8 @@ impl Revocation {
         }
     }
 
-    /// Returns the result of a transaction, or drops it after the signal. Its connection then has to be closed.
+    /// Runs a transaction to its end, or cancels it `GRACE_PERIOD` after the signal. Its connection then has to be
+    /// closed.
     pub(super) async fn limit<T>(self, transaction: impl Future<Output = T>) -> Result<T, Failed> {
         let Some(signal) = self.0 else { return Ok(transaction.await) };
         let limited = async {

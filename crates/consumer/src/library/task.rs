@@ -1,4 +1,5 @@
-//! A task of a worker: its events, and the statements that claim them.
+//! A task that a worker has received from the dispatcher: its events, and the statements that *claim* them, which
+//! record them as done in the handler's transaction.
 
 use std::sync::Arc;
 
@@ -23,7 +24,7 @@ pub(crate) struct Task {
     new: Vec<usize>,
     /// The index in the reply of the event at which a group has failed.
     pub(crate) failed_event: Option<usize>,
-    /// The consumer's name, if it keeps the ids of its events.
+    /// The consumer's name, if it uses the *inbox*, the table of processed event ids.
     inbox_name: Option<Arc<str>>,
     /// Whether its transaction has come as far as the handler.
     pub(crate) has_reached_handler: bool,
@@ -31,7 +32,7 @@ pub(crate) struct Task {
 }
 
 impl Task {
-    /// Takes a task of a reply, and the payloads of its events from the beginning of `payloads`.
+    /// Converts a task from the dispatcher's reply. Removes the payloads of its events from the front of `payloads`.
     pub(crate) fn new(task: protocol::AssignedTask<'_>, payloads: &mut Bytes, inbox_name: Option<Arc<str>>) -> Self {
         let with_payload = |head: protocol::EventHead<'_>| {
             let payload = payloads.split_to(head.size);
@@ -72,7 +73,8 @@ impl Task {
         format!("SELECT waljet.claim('{}', {has_guard})", self.ticket)
     }
 
-    /// Follows the claim: marks the events in the inbox. Returns whether any is new.
+    /// Adds the events to the inbox, if there is one, and moves those that it did not know to the front. Returns
+    /// whether any is new. Call it after the claim.
     pub(crate) async fn admit(&mut self, tx: &mut dyn Transaction) -> Result<bool, SqlError> {
         if let Some(consumer) = &self.inbox_name {
             let statement = "SELECT waljet.first_time_exact($1, id)::text FROM json_array_elements_text($2::json) id";

@@ -1,4 +1,4 @@
-//! The settings of TLS.
+//! The TLS configuration for the connection to NATS.
 //!
 //! The client library would ask rustls for the crypto provider of the process. That panics in a service that enables
 //! both ring and aws-lc-rs, so the provider is named here.
@@ -32,7 +32,8 @@ pub(crate) fn read_file(file: &Path) -> Result<Vec<u8>, BoxedError> {
     Ok(bytes)
 }
 
-/// Trusts the authorities of a file, or else those of the machine.
+/// Builds a configuration that trusts the authorities in a file, or else those of the machine. `identity` has the
+/// client's certificate and key.
 pub(crate) fn config(
     authorities: Option<&Path>,
     identity: Option<(PathBuf, PathBuf)>,

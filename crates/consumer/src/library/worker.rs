@@ -1,5 +1,9 @@
-//! Runs this crate as a worker of `waljet dispatch`, following `docs/reference/worker-protocol.md`. The dispatcher makes
-//! all scheduling decisions.
+//! Runs this crate as a worker of `waljet dispatch`, following `docs/reference/worker-protocol.md`. The dispatcher
+//! makes all scheduling decisions.
+//!
+//! The worker *declares* its consumer in the database, which returns the NATS subject for its requests. It then sends a
+//! request whenever a task has ended, and at least every two seconds. Each one has the worker's whole state, and serves
+//! as its heartbeat. The replies bring tasks, which wait in a queue until a handler is free.
 
 pub(super) mod declaration;
 mod old_events;
@@ -52,6 +56,7 @@ const DEFAULT_RETRY_PERIOD: Duration = Duration::from_secs(3 * 86_400);
 
 /// How a worker runs its tasks.
 pub(crate) struct WorkerOptions {
+    /// The worker's handlers.
     pub(crate) members: Vec<Member>,
     /// How many tasks run at once; 0 while the worker stops. Each member's queue has this capacity.
     pub(crate) concurrency: usize,
@@ -103,6 +108,7 @@ pub(crate) struct Worker {
     reply_subject: String,
     replies: Subscriber,
     declarer: Declarer,
+    /// Where the requests go.
     subject: String,
     options: WorkerOptions,
     name: String,
@@ -112,11 +118,12 @@ pub(crate) struct Worker {
     queue: VecDeque<(Task, Instant)>,
     /// The tasks that have started, by their ids.
     running: BTreeMap<String, Running>,
+    /// The results for the next request.
     answers: Vec<WorkerReply>,
     /// When the last request was sent.
-    asked: Instant,
+    last_request: Instant,
     /// When the last reply has come; `None` if it has asked to declare again.
-    heard: Option<Instant>,
+    last_reply: Option<Instant>,
     /// Whether the worker has logged that no dispatcher replies.
     is_alone: bool,
     /// The revision of the protocol in the last reply.
@@ -178,8 +185,8 @@ impl Worker {
             queue: VecDeque::new(),
             running: BTreeMap::new(),
             answers: Vec::new(),
-            asked: Instant::now(),
-            heard: Some(Instant::now()),
+            last_request: Instant::now(),
+            last_reply: Some(Instant::now()),
             is_alone: false,
             revision: REVISION_WITH_JOBS,
             has_warned_of_retry_later: false,
@@ -203,8 +210,9 @@ impl Worker {
                 1.. = answers.recv_many(&mut self.answers, max_results) => self.record_results(),
                 _ = heartbeat.tick() => {
                     self.return_older_than(QUEUE_TIMEOUT);
-                    if declaring.is_none() && self.heard.is_none_or(|heard| heard.elapsed() >= REPLY_TIMEOUT) {
-                        let declaration_timeout = if self.heard.is_none() && !has_warned { FIRST_DECLARATION_TIMEOUT } else { CLAIM_TIMEOUT };
+                    // Declare again if the dispatcher has asked for that, or has not replied for a while.
+                    if declaring.is_none() && self.last_reply.is_none_or(|at| at.elapsed() >= REPLY_TIMEOUT) {
+                        let declaration_timeout = if self.last_reply.is_none() && !has_warned { FIRST_DECLARATION_TIMEOUT } else { CLAIM_TIMEOUT };
                         declaring = Some(self.declarer.clone().declare(declaration_timeout).boxed());
                     }
                     self.warn_if_alone();
@@ -215,7 +223,7 @@ impl Worker {
                     match declared {
                         Ok(subject) => {
                             self.subject = subject;
-                            self.heard = self.heard.or_else(|| Some(Instant::now()));
+                            self.last_reply = self.last_reply.or_else(|| Some(Instant::now()));
                             has_warned = false;
                         }
                         Err(error) => {
@@ -235,16 +243,18 @@ impl Worker {
         self.fault.map_or(Ok(()), Err)
     }
 
-    /// Tasks that wait for a vanished server are revoked only after the declaration, which needs a connection.
+    /// Revokes the running tasks if they use all connections while the dispatcher asks for a declaration. They may be
+    /// waiting for a vanished server, and the dispatcher revokes them only after a declaration, which needs a
+    /// connection.
     fn free_full_pool(&self) {
-        if self.heard.is_none() && self.declarer.pool.is_exhausted() {
+        if self.last_reply.is_none() && self.declarer.pool.is_exhausted() {
             self.running.values().for_each(Running::revoke);
         }
     }
 
     /// Logs once that no dispatcher replies, until one has replied again.
     fn warn_if_alone(&mut self) {
-        let is_alone = self.heard.is_some_and(|heard| heard.elapsed() >= REPLY_TIMEOUT);
+        let is_alone = self.last_reply.is_some_and(|at| at.elapsed() >= REPLY_TIMEOUT);
         if !std::mem::replace(&mut self.is_alone, is_alone) && is_alone {
             match &self.declarer.stream {
                 Some(stream) => tracing::warn!(
@@ -256,15 +266,17 @@ impl Worker {
         }
     }
 
+    /// Returns a future that completes when the service stops, or drops one of its handlers.
     fn stop_or_dropped_handler(&self, mut stop: watch::Receiver<bool>) -> BoxFuture<'static, ()> {
         let queues = self.options.members.iter().map(|member| member.deliveries.clone());
         let dropped = queues.map(|queue| async move { queue.closed().await }.boxed());
         select_all(dropped.chain([async move { stopped(&mut stop).await }.boxed()])).map(drop).boxed()
     }
 
+    /// Applies a reply from the dispatcher: checks its revision, revokes or returns tasks, and queues new ones.
     fn receive(&mut self, body: &Bytes) {
         let Some((reply, mut payloads)) = DispatcherResponse::decode(body) else { return };
-        self.heard = (!reply.declare).then(Instant::now);
+        self.last_reply = (!reply.declare).then(Instant::now);
         if let Some(error) = reply.error {
             tracing::error!(code = %SETTINGS, error, "the dispatcher has refused a request");
         }
@@ -299,7 +311,7 @@ impl Worker {
                 tracing::warn!(hint = "use waljet 0.3.0 or later", "this dispatcher counts `RetryLater` as an attempt");
             }
         }
-        // The dispatcher's recall would come after the next of these has started.
+        // Return the queued tasks of a handler that asks for a pause. The dispatcher's recall would come too late.
         if !pausing.is_empty() {
             let (paused, others): (VecDeque<_>, _) =
                 self.queue.drain(..).partition(|(task, _)| pausing.contains(&task.handler));
@@ -308,6 +320,7 @@ impl Worker {
         }
     }
 
+    /// Starts queued tasks up to the concurrency. While stopping, returns them instead.
     fn start_tasks(&mut self, result_sender: &mpsc::Sender<WorkerReply>) {
         if self.options.concurrency == 0 {
             self.running.values().for_each(Running::ask_to_stop);
@@ -331,13 +344,15 @@ impl Worker {
         }
     }
 
+    /// Returns the tasks that have been queued for at least `age` to the dispatcher, with the next request.
     fn return_older_than(&mut self, age: Duration) {
         let old = self.queue.iter().take_while(|(_, since)| since.elapsed() >= age).count();
         self.answers.extend(self.queue.drain(..old).map(returned));
     }
 
+    /// Sends the worker's state and its results to the dispatcher.
     async fn request(&mut self) {
-        let silence = std::mem::replace(&mut self.asked, Instant::now()).elapsed();
+        let silence = std::mem::replace(&mut self.last_request, Instant::now()).elapsed();
         if silence > self.options.max_silence.unwrap_or(DEFAULT_SILENCE_TIMEOUT) {
             let hint = "the process was frozen, or a handler has blocked the runtime; move such code into \
                 `spawn_blocking`, or allow a longer silence with `.max_silence(…)`";
@@ -358,7 +373,7 @@ impl Worker {
         };
         // Texts and numbers have no values that JSON cannot hold.
         let body = serde_json::to_vec(&request).unwrap_or_default().into();
-        // If it is lost, the dispatcher asks the database.
+        // If the request is lost, the dispatcher learns the results from the database.
         let _ = timeout(
             HEARTBEAT_INTERVAL,
             self.client.publish_with_reply(self.subject.clone(), self.reply_subject.clone(), body),

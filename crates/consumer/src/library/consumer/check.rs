@@ -24,18 +24,19 @@ impl<P> Consumer<P> {
     pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
         let name = &self.name;
         let is_unusual = name.contains(char::is_control) || name.starts_with(is_space) || name.ends_with(is_space);
-        let of_name = is_unusual.then(|| {
+        let name_warning = is_unusual.then(|| {
             format!(
                 "the consumer's name {name:?} has a control character, or a space at an end; each other spelling is \
                  another consumer, which gets all events again"
             )
         });
-        let of_type = |pattern: &String| {
+        let type_warning = |pattern: &String| {
             check_pattern(pattern).err().map(|why| format!("the type {pattern:?} {why}; {}", why.hint()))
         };
-        of_name.into_iter().chain(self.types.iter().filter_map(of_type)).chain(self.handler_limits.warning())
+        name_warning.into_iter().chain(self.types.iter().filter_map(type_warning)).chain(self.handler_limits.warning())
     }
 
+    /// Fails at the first setting that is invalid, or that does not fit this kind of consumer.
     pub(super) fn check(&self) -> Result<(), Fault> {
         let has_limits = self.handler_limits.is_any_set() || self.is_fair;
         let Retries { retry_for, backoff, .. } = self.limits.retries;

@@ -15,6 +15,7 @@ pub(super) struct HandlerLimits {
     rate: Option<String>,
     max_running: Option<usize>,
     is_per_tenant: bool,
+    /// The name under which several handlers share a limit.
     name: Option<String>,
     burst: Option<u32>,
     retry_for: Option<Duration>,
@@ -28,6 +29,7 @@ impl HandlerLimits {
         *self != Self::default()
     }
 
+    /// Returns whether a limit is set that counts calls.
     pub(super) fn counts_calls(&self) -> bool {
         self.rate.is_some() || self.max_running.is_some()
     }
@@ -85,7 +87,8 @@ impl<P> Consumer<P> {
 
     /// Allows a burst of this many calls after an idle period. On average, the [`rate`](Self::rate) still holds.
     ///
-    /// This, a rate for a day, [`limit`](Self::limit) and the retries of a handler need the dispatcher of waljet 0.4.0.
+    /// This option, a rate per day, [`limit`](Self::limit) and per-handler retry settings need the dispatcher of
+    /// waljet 0.4.0.
     pub fn burst(mut self, calls: u32) -> Self {
         self.handler_limits.burst = Some(calls);
         self
@@ -99,7 +102,7 @@ impl<P> Consumer<P> {
     }
 
     /// Like [`retry_for`](Self::retry_for), but only for this handler. With this or
-    /// [`handler_attempts`](Self::handler_attempts), neither setting of the worker counts for it.
+    /// [`handler_attempts`](Self::handler_attempts), both retry settings of the worker are ignored for this handler.
     pub fn handler_retry_for(mut self, time: Duration) -> Self {
         self.handler_limits.retry_for = Some(time);
         self
@@ -111,8 +114,8 @@ impl<P> Consumer<P> {
         self
     }
 
-    /// Sets the pause before the first retry, at most 30 days. The pauses double, up to the larger of it and an hour,
-    /// and jitter adds up to a fifth. Only an operator can retry earlier.
+    /// Sets the pause before the first retry, at most 30 days. The pauses double up to an hour, or stay at the first
+    /// pause if that is longer. Jitter adds up to a fifth. Only an operator can retry earlier.
     ///
     /// A [worker](Self::worker_for) needs the dispatcher of waljet 0.5.0 for this and for [`OnDead::Pass`]. With an
     /// older one, it ends with an error.
@@ -127,7 +130,7 @@ impl<P> Consumer<P> {
         self
     }
 
-    /// Sets whether the later events of an aggregate wait behind its dead letter, which they do unless this is set.
+    /// Sets whether the later events of an aggregate wait behind its dead letter. By default, they do.
     ///
     /// With [`OnDead::Pass`], a [`backoff`](Self::backoff) and several attempts, the circuit breaker of a worker's
     /// handler holds back only retries. A consumer without a dispatcher has no circuit breaker.

@@ -1,4 +1,7 @@
-//! Consumers that use sqlx.
+//! `run`, `run_batches` and `call` for consumers that use sqlx.
+//!
+//! Each transaction takes a connection from the pool, *claims* its events (records them as done), runs the handler,
+//! and commits. The parts that do not depend on the driver are in `Handlers`.
 
 use std::error::Error as StdError;
 
@@ -73,7 +76,7 @@ impl Consumer<PgPool> {
         handlers.each(events, |delivery| apply(handlers, handler, Delivery::all_events, delivery)).await
     }
 
-    /// Has an [effect outside the database](crate#effects-outside-the-database) for each event, such as a payment.
+    /// Performs an [effect outside the database](crate#effects-outside-the-database) for each event, such as a payment.
     ///
     /// First `effect` calls the provider, while no transaction is open. Then `store` writes the response, in one
     /// transaction with the record that the event was processed. `effect` runs only after a dry run has shown that this
@@ -113,6 +116,7 @@ impl Consumer<PgPool> {
     }
 }
 
+/// Runs the handler for a delivery in one transaction, unless the task is revoked meanwhile, and reports the outcome.
 async fn apply<T: ?Sized, F, E>(handlers: &Handlers<PgPool>, handler: &F, input: Input<T>, mut delivery: Delivery)
 where
     F: AsyncFn(&mut Transaction<'_, Postgres>, &T) -> Result<(), E>,

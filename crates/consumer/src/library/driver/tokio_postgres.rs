@@ -1,4 +1,7 @@
-//! Consumers that use tokio-postgres.
+//! `run`, `run_batches` and `call` for consumers that use tokio-postgres.
+//!
+//! Each transaction takes a connection from the pool, *claims* its events (records them as done), runs the handler,
+//! and commits. The parts that do not depend on the driver are in `Handlers`.
 
 pub(crate) mod pool;
 
@@ -77,7 +80,7 @@ impl Consumer<Database> {
         handlers.each(events, |delivery| apply(handlers, handler, Delivery::all_events, delivery)).await
     }
 
-    /// Has an [effect outside the database](crate#effects-outside-the-database) for each event, such as a payment.
+    /// Performs an [effect outside the database](crate#effects-outside-the-database) for each event, such as a payment.
     ///
     /// First `effect` calls the provider, while no transaction is open. Then `store` writes the response, in one
     /// transaction with the record that the event was processed. `effect` runs only after a dry run has shown that this
@@ -117,6 +120,7 @@ impl Consumer<Database> {
     }
 }
 
+/// Runs the handler for a delivery, and reports the outcome. A claim that fails may be retried on a second connection.
 async fn apply<T: ?Sized, F, E>(handlers: &Handlers<Database>, handler: &F, input: Input<T>, mut delivery: Delivery)
 where
     F: AsyncFn(&mut Transaction<'_>, &T) -> Result<(), E>,
@@ -153,6 +157,7 @@ where
         Ok(tx) => tx,
         Err(failed) => return Some((delivery, failed)),
     };
+    // The driver has already sent the first `BEGIN`.
     let mut begin = "";
     let (failed, is_reusable) = loop {
         let revocation = delivery.revocation();
@@ -258,7 +263,8 @@ async fn claim(
     claimed.await.inspect_err(|failed| distrust_idle(handlers, failed))
 }
 
-/// If a connection hangs or leads to a former primary, the idle ones most likely do so, too.
+/// Closes the idle connections after a connection failure: if one hangs or leads to a former primary, the idle ones
+/// most likely do so, too.
 fn distrust_idle(handlers: &Handlers<Database>, failed: &Failed) {
     if failed.blames_connection() {
         handlers.pool.close_idle();

@@ -1,4 +1,7 @@
-//! What a worker tells its database: the consumer's name and its types.
+//! Declares a worker's consumer: stores its name and its event types in the database, where the dispatcher finds them.
+//!
+//! The database returns the NATS subject for the worker's requests. A worker declares at its start, and again whenever
+//! the dispatcher asks for that or does not reply.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,8 +39,8 @@ pub(super) struct Declared {
 }
 
 impl Declarer {
-    /// Declares the consumer at the worker's start. It waits for a database that is unavailable, but ends at a mistake
-    /// of setup, so that a deployment shows it.
+    /// Declares the consumer at the worker's start. It waits for a database that is unavailable, but fails at a
+    /// configuration error, so that a deployment shows it.
     pub(super) async fn declare_first(&self) -> Result<Declared, Fault> {
         let mut has_warned = false;
         loop {
@@ -61,11 +64,12 @@ impl Declarer {
         Ok(Declared { is_new: dry_run.is_some_and(|dry_run| dry_run != subject), subject })
     }
 
-    /// Returns the subject for requests.
+    /// Declares the consumer again, and returns the subject for requests.
     pub(super) async fn declare(self, time_limit: Duration) -> Result<String, SqlError> {
         self.add_consumer("COMMIT", time_limit).await
     }
 
+    /// Calls `waljet.add_consumer` in a transaction that ends with the statement `end`. Returns the subject.
     async fn add_consumer(&self, end: &str, time_limit: Duration) -> Result<String, SqlError> {
         let start = if self.only_new { "new" } else { "first" };
         let attempts = self.attempts.min(i32::MAX as u32);

@@ -16,6 +16,7 @@ const MAX_COUNTED_ROWS: u64 = 1_000_000;
 pub(super) async fn warn(declarer: &Declarer) {
     let patterns = &declarer.warned_types;
     let (matching, rows) = count_rows(declarer, patterns).await.unwrap_or_default();
+    // Prefer the matching outbox rows. Otherwise, the stream may have events whose rows are already deleted.
     let amount = match count_stored(declarer).await {
         _ if matching > 0 => {
             format!("{} {matching} old events", if rows < MAX_COUNTED_ROWS { "about" } else { "at least" })

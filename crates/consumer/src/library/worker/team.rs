@@ -1,7 +1,7 @@
 //! How the handlers of one worker find each other.
 //!
 //! Each handler is a [`Consumer`](crate::Consumer) with a future of its own, so its closure keeps its type, and needs
-//! no box. When a further handler begins, it sends its queue to the first one, which runs the worker for all.
+//! no box. When an additional handler begins, it sends its queue to the first one, which runs the worker for all.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ impl Member {
 /// Connects a handler to the other handlers of its worker until it begins.
 pub(crate) struct Team {
     joining: mpsc::Sender<Member>,
-    /// Only the first handler has it.
+    /// Receives the additional handlers. Only the first handler has it.
     joined: Option<mpsc::Receiver<Member>>,
 }
 
@@ -46,7 +46,7 @@ impl Team {
         Self { joining, joined: Some(joined) }
     }
 
-    /// Returns the link for a further handler.
+    /// Returns the link for an additional handler.
     pub(crate) fn invite(&self) -> Self {
         Self { joining: self.joining.clone(), joined: None }
     }
@@ -55,7 +55,7 @@ impl Team {
         self.joined.is_some()
     }
 
-    /// Returns whether there are further handlers.
+    /// Returns whether the worker has more than one handler.
     pub(crate) fn has_others(&self) -> bool {
         self.joining.strong_count() > 1 || self.joined.as_ref().is_none_or(|joined| !joined.is_empty())
     }

@@ -74,7 +74,7 @@ impl Drop for Pooled {
 }
 
 impl Database {
-    /// Names a database by its URL.
+    /// Creates the pool for the database at this URL. It does not connect yet.
     pub fn new<T>(url: &str, tls: T) -> Result<Self, Error>
     where
         T: MakeTlsConnect<Socket> + Clone + Send + Sync + 'static,
@@ -90,8 +90,8 @@ impl Database {
         Ok(Self::with_config(config, tls))
     }
 
-    /// Takes the driver's own settings. Time-outs and an application name that are not set get a value. Of several
-    /// hosts, it uses the one that accepts writes.
+    /// Uses the driver's own configuration. Timeouts and the application name get defaults if they are not set. If
+    /// there are several hosts, it uses the one that accepts writes.
     pub fn with_config<T>(mut config: Config, tls: T) -> Self
     where
         T: MakeTlsConnect<Socket> + Clone + Send + Sync + 'static,
