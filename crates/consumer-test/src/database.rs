@@ -1,4 +1,7 @@
 //! A fault-injecting proxy between the consumer and PostgreSQL, which makes the database fail for this consumer only.
+//!
+//! It injects two faults: an *outage* closes all connections and rejects new ones for a while, and a *failed commit*
+//! closes one connection just before the server would get its `COMMIT`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -75,7 +78,9 @@ struct FaultState {
     outage_ends: Option<Instant>,
     /// Whether the last outage has closed or rejected a connection.
     outage_was_noticed: bool,
+    /// Whether the next commit of an event is made to fail.
     fails_commit: bool,
+    /// How many failures have reached the consumer.
     count: u64,
 }
 
@@ -107,6 +112,7 @@ impl DatabaseFaults {
         self.state().count
     }
 
+    /// Counts the current outage once, however many connections it affects.
     fn count_outage(&self) {
         let mut state = self.state();
         state.count += u64::from(!std::mem::replace(&mut state.outage_was_noticed, true));
@@ -148,6 +154,7 @@ async fn serve(client: TcpStream, (host, port): (String, String), faults: Arc<Da
     Ok(())
 }
 
+/// Copies bytes in both directions, until one side closes the connection or a commit is made to fail.
 async fn forward(client: TcpStream, server: impl AsyncRead + AsyncWrite, faults: &DatabaseFaults) -> io::Result<()> {
     let (mut from_client, mut to_client) = client.into_split();
     let (mut from_server, mut to_server) = tokio::io::split(server);

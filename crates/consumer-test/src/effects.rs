@@ -21,7 +21,7 @@ impl<'a> Effects<'a> {
         Self { test, ids: Vec::new(), progress: test.reporter.begin("test-consumer") }
     }
 
-    /// Reads the effects again, and returns how many events of the test have one.
+    /// Reads the effects again, updates the progress display, and returns how many events of the test have an effect.
     pub(crate) async fn read(&mut self) -> Result<usize, Fault> {
         self.ids = self.test.session.first_column("read the effects", &self.test.request.effects).await?;
         let (given, ids) = (&self.test.events.given, self.ids.iter().collect::<HashSet<_>>());
@@ -55,6 +55,7 @@ impl Differences {
     /// Compares events with effects. Effects of other events, such as those of an earlier test, are ignored.
     pub(crate) fn between(given: &[PublishedEvent], effects: &[String]) -> Self {
         let indexes: HashMap<&str, usize> = given.iter().enumerate().map(|(at, event)| (&*event.id, at)).collect();
+        // The number of effects of each event, and for each key the highest index that has had an effect so far.
         let mut times = vec![0_usize; given.len()];
         let mut latest: HashMap<&str, usize> = HashMap::new();
         let mut found = Self::default();

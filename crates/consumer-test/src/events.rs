@@ -24,9 +24,9 @@ pub struct Kind {
 /// The events of a test, in order.
 #[derive(Debug)]
 pub(crate) struct Events {
-    /// Ids and keys.
+    /// The id and the aggregate of each event, to compare with the consumer's effects.
     pub(crate) given: Vec<PublishedEvent>,
-    /// What is published.
+    /// The NATS message of each event.
     pub(crate) messages: Vec<OutboundMessage>,
 }
 
@@ -37,7 +37,7 @@ impl Events {
     ///
     /// The events cannot be published with this configuration.
     pub(crate) fn new(
-        making: &MessageOptions,
+        message_options: &MessageOptions,
         kind: &Kind,
         count: u32,
         keys: u32,
@@ -61,7 +61,7 @@ impl Events {
         let history = History { system_id: 1, timeline: 1 };
         let position = |at: usize| Position { history, commit_lsn: Lsn(at as u64 + 1), ordinal: 0 };
         let rows = rows.iter().enumerate().map(|(at, row)| (row, position(at), time));
-        let messages = samples(making, rows).map_err(|error| {
+        let messages = samples(message_options, rows).map_err(|error| {
             let what = "the test events cannot be published with this configuration";
             halt(CONSUMER_TEST, what)
                 .cause(error)

@@ -1,4 +1,6 @@
-//! Diagnoses wrong effects: which rule the consumer violates, and how to fix it.
+//! Diagnoses wrong effects (the rows that the consumer wrote for events): which rule the consumer violates, and how to
+//! fix it. It runs at the end of a test, and explains each lost, duplicated or reordered event by the fault that was
+//! injected while the consumer processed it.
 
 use std::collections::{HashMap, HashSet};
 
@@ -21,6 +23,7 @@ pub struct Finding {
     pub events: Vec<String>,
 }
 
+/// Serializes a list as its length.
 fn number<S: Serializer>(events: &[String], serializer: S) -> Result<S::Ok, S::Error> {
     events.len().serialize(serializer)
 }
@@ -79,6 +82,7 @@ const ONE_TRANSACTION_OF_TWO: Rule = Rule {
     ..ONE_TRANSACTION
 };
 
+// The rules for workers, which get their events from a dispatcher instead of reading the stream.
 const WORKER_SKIPS: Rule = Rule {
     what: "lost: the worker reported the event as done, but no effect was committed",
     fix: "let the handler raise its errors, and finish its writes before it returns; check that --effects returns the \

@@ -23,7 +23,7 @@ const SMOOTHING_FACTOR: f64 = 0.2;
 pub(super) struct WorkTime {
     average: Duration,
     /// The time of the last fault, as a fraction of the average.
-    part: f64,
+    phase: f64,
 }
 
 impl WorkTime {
@@ -35,8 +35,8 @@ impl WorkTime {
 
     /// Returns how long after the start of processing the next fault occurs. Each call returns a different moment.
     pub(super) fn next_moment(&mut self) -> Duration {
-        self.part = (self.part + GOLDEN_RATIO).fract();
-        self.average.mul_f64(self.part)
+        self.phase = (self.phase + GOLDEN_RATIO).fract();
+        self.average.mul_f64(self.phase)
     }
 }
 
@@ -77,7 +77,8 @@ pub(super) struct InjectorState {
 }
 
 impl Injector {
-    pub(super) fn new(schedule: FaultSchedule, part: f64, stream: &str, database: Arc<DatabaseFaults>) -> Self {
+    /// `phase` is a random fraction that determines the moment of the first fault within an event's processing time.
+    pub(super) fn new(schedule: FaultSchedule, phase: f64, stream: &str, database: Arc<DatabaseFaults>) -> Self {
         let state = InjectorState {
             schedule,
             stream: stream.to_owned(),
@@ -86,7 +87,7 @@ impl Injector {
             open: HashMap::new(),
             abandoned: Vec::new(),
             injected: HashMap::new(),
-            work: WorkTime { part, ..WorkTime::default() },
+            work: WorkTime { phase, ..WorkTime::default() },
             counts: FaultCounts::default(),
             last: Instant::now(),
             refused: None,
@@ -185,6 +186,7 @@ impl FaultHook for Injector {
         } else {
             state.schedule.acknowledged(&delivery.consumer, delivery.sequence)
         };
+        // Only the first acknowledgement of an event shows how long the work takes.
         if let Some(begun) = state.open.get(delivery).filter(|_| ack != Ack::Pass) {
             let took = begun.elapsed();
             state.work.record(took);

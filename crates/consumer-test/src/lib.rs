@@ -128,6 +128,7 @@ struct Test<'a> {
 }
 
 impl Test<'_> {
+    /// Tests the program as a consumer that reads the stream, or as a worker if it turns out to be one.
     async fn run(&self, shutdown: &mut Shutdown) -> Result<Report, Fault> {
         let report = match until_signal(run::test(self), shutdown).await? {
             RunOutcome::Report(report) => report,

@@ -51,7 +51,7 @@ pub(super) struct Processes {
     running: JoinSet<(ProcessGroup, io::Result<ExitStatus>)>,
     groups: Vec<ProcessGroup>,
     /// How often in a row a process exited on its own, and how many events had been delivered at the last exit.
-    own_ends: (u32, u64),
+    idle_exits: (u32, u64),
 }
 
 impl Processes {
@@ -80,7 +80,8 @@ impl Processes {
         Ok(group)
     }
 
-    /// Waits until a process ends. Waits forever if none is running.
+    /// Waits until a process ends, kills the rest of its group, and returns the group and the exit status. Waits
+    /// forever if none is running.
     ///
     /// # Cancel safety
     ///
@@ -98,9 +99,10 @@ impl Processes {
     }
 
     /// Waits briefly after a process has exited on its own. Fails if that keeps happening without any event.
+    /// `delivered` is the number of events delivered so far, and `how` is the exit status.
     pub(super) async fn pause_after_own_end(&mut self, delivered: u64, how: &str) -> Result<(), Fault> {
-        let times = if self.own_ends.1 == delivered { self.own_ends.0 + 1 } else { 1 };
-        self.own_ends = (times, delivered);
+        let times = if self.idle_exits.1 == delivered { self.idle_exits.0 + 1 } else { 1 };
+        self.idle_exits = (times, delivered);
         if times >= MAX_IDLE_EXITS {
             let what = format!("the consumer exited {times} times without receiving an event: {how}");
             return Err(halt(CONSUMER_TEST, what)

@@ -94,6 +94,7 @@ async fn forward_frames(
     Ok(())
 }
 
+/// Returns what NATS gets instead of a frame from the consumer, or `None` to close the connection.
 fn from_consumer(frame: Frame, hook: &dyn FaultHook) -> Option<Bytes> {
     let Some((subject, payload)) = frame.published() else { return Some(frame.bytes) };
     if let Some(delivery) = MessageDelivery::parse(subject).filter(|_| payload.is_empty() || payload == b"+ACK") {
@@ -119,6 +120,7 @@ fn nak_frame(frame: &Frame, subject: &str) -> Bytes {
     }
 }
 
+/// Shows the messages and tasks from NATS to the hook, and returns what the consumer gets.
 fn from_broker(frame: Frame, hook: &dyn FaultHook) -> Bytes {
     if let Some(delivery) = frame.reply().and_then(MessageDelivery::parse) {
         hook.delivered(&delivery);

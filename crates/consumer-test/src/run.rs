@@ -1,4 +1,8 @@
-//! Runs the consumer, and injects the faults of the schedule.
+//! Runs the consumer under test, and injects the faults of the schedule.
+//!
+//! It starts the consumer behind a proxy, waits until it reads the stream, and publishes the events. Meanwhile it
+//! kills, suspends and restarts the consumer's processes. At the end, it compares the *effects* (the rows that the
+//! consumer wrote) with the events.
 
 mod without_acks;
 
@@ -50,7 +54,8 @@ struct ConsumerRun<'a> {
     injector: Arc<Injector>,
     processes: Processes,
     /// The suspended process, and when it is resumed.
-    sleeper: Option<(ProcessGroup, Instant)>,
+    suspended: Option<(ProcessGroup, Instant)>,
+    /// For how long a process was suspended, for the report.
     stopped: Option<Duration>,
     /// Notified when the second part of the events may be published.
     publish_rest: Arc<Notify>,
@@ -70,7 +75,7 @@ pub(crate) async fn test(test: &Test<'_>) -> Result<RunOutcome, Fault> {
         environment: test.environment(proxy.port),
         injector,
         processes: Processes::default(),
-        sleeper: None,
+        suspended: None,
         stopped: None,
         publish_rest: Arc::new(Notify::new()),
         effects: Effects::new(test),
@@ -93,11 +98,12 @@ pub(crate) async fn test(test: &Test<'_>) -> Result<RunOutcome, Fault> {
 }
 
 impl ConsumerRun<'_> {
+    /// Starts another process of the consumer.
     fn start(&mut self) -> Result<(), Fault> {
         let group = self.processes.start(&self.test.request.command, &self.environment)?;
         let mut state = self.injector.state();
         state.groups.push(group);
-        state.schedule.paused = self.sleeper.is_some();
+        state.schedule.paused = self.suspended.is_some();
         state.last = Instant::now();
         Ok(())
     }
@@ -128,6 +134,7 @@ impl ConsumerRun<'_> {
     async fn until_idle(&mut self) -> Result<u64, Fault> {
         let (stream, messages) = (&self.test.stream, &self.test.events.messages);
         let (injector, publish_rest) = (self.injector.clone(), self.publish_rest.clone());
+        // The second part waits until the suspended process is resumed, so that events are left for the later faults.
         let (first, second) = messages.split_at(injector.state().schedule.first_part().min(messages.len()));
         let mut publishing = pin!(async {
             stream.publish(first).await?;
@@ -138,7 +145,7 @@ impl ConsumerRun<'_> {
         let mut poll = interval(POLL_INTERVAL);
         injector.state().last = Instant::now();
         loop {
-            let wakes = self.sleeper.map(|(_, at)| at);
+            let wakes = self.suspended.map(|(_, at)| at);
             tokio::select! {
                 done = &mut publishing, if !published => {
                     done?;
@@ -157,7 +164,7 @@ impl ConsumerRun<'_> {
         }
     }
 
-    /// Kills the consumer, or stops it and starts another process.
+    /// Kills the consumer, or suspends it and starts another process.
     async fn inject(&mut self, fault: Injection) -> Result<(), Fault> {
         let group = {
             let mut state = self.injector.state();
@@ -173,13 +180,13 @@ impl ConsumerRun<'_> {
         let progress = self.test.stream.progress().await?;
         let pause = if progress.acknowledges { progress.ack_wait + EXTRA_STOP_DURATION } else { LEASE };
         self.stopped = Some(pause);
-        self.sleeper = Some((group, Instant::now() + pause));
+        self.suspended = Some((group, Instant::now() + pause));
         self.start()
     }
 
-    /// Continues the stopped process, while the other one is still running.
+    /// Resumes the suspended process, while the other one is still running, and lets the remaining events be published.
     fn wake(&mut self) {
-        if let Some((group, _)) = self.sleeper.take() {
+        if let Some((group, _)) = self.suspended.take() {
             group.wake();
             self.injector.state().schedule.paused = false;
             self.publish_rest.notify_one();
@@ -188,13 +195,14 @@ impl ConsumerRun<'_> {
 
     /// Starts the consumer again if no other process of it is running.
     async fn ended(&mut self, (group, how): (ProcessGroup, String)) -> Result<(), Fault> {
-        let (own, delivered) = {
+        let (has_exited_itself, delivered) = {
             let mut state = self.injector.state();
             let before = state.groups.len();
             state.groups.retain(|other| *other != group);
+            // The test removes the processes that it kills from the list. So a listed one has exited on its own.
             (before > state.groups.len(), state.counts.delivered)
         };
-        if own {
+        if has_exited_itself {
             self.processes.pause_after_own_end(delivered, &how).await?;
         }
         if self.processes.count() > 0 {
@@ -203,13 +211,13 @@ impl ConsumerRun<'_> {
         // Exiting is a correct reaction to a database outage. End the outage, so that the next process can start.
         self.test.database.faults.end_outage();
         self.injector.state().abandon();
-        self.release().await?;
+        self.redeliver_abandoned().await?;
         self.start()
     }
 
     /// Asks NATS to deliver the messages of ended processes again at once. This saves time, and only happens if
     /// each consumer has one message at a time: then no other message can overtake meanwhile.
-    async fn release(&mut self) -> Result<(), Fault> {
+    async fn redeliver_abandoned(&mut self) -> Result<(), Fault> {
         let abandoned = std::mem::take(&mut self.injector.state().abandoned);
         if abandoned.is_empty() || !self.test.stream.progress().await?.one_at_a_time {
             return Ok(());
@@ -230,12 +238,12 @@ impl ConsumerRun<'_> {
             (state.schedule.done(), state.last)
         };
         let idle_timeout = IDLE_TIMEOUT + progress.ack_wait;
-        let is_done = progress.open == 0 && self.sleeper.is_none();
+        let is_done = progress.open == 0 && self.suspended.is_none();
         if is_done && !published && last.elapsed() >= SETTLE_PERIOD {
             // This is also necessary if no process was stopped.
             self.publish_rest.notify_one();
         }
-        let is_idle = is_done && published || self.sleeper.is_none() && last.elapsed() > idle_timeout;
+        let is_idle = is_done && published || self.suspended.is_none() && last.elapsed() > idle_timeout;
         self.effects.progress.show(acknowledged.min(all), all);
         if !is_idle {
             self.since = Instant::now();

@@ -1,4 +1,7 @@
 //! Decides which fault is injected at which event. It uses no clock, process or connection.
+//!
+//! The faults are shuffled, and spread evenly over the events. Besides, the first acknowledgement of each event is
+//! turned into a redelivery, to test that the consumer recognizes duplicates.
 
 use std::collections::{HashSet, VecDeque};
 
@@ -34,7 +37,7 @@ impl Injection {
 const KILLS: [Injection; 3] = [Injection::KillBeforeAck, Injection::KillAtWork, Injection::KillAfterAck];
 
 /// How many events the next process can work on while the first one is stopped.
-const FOR_SUCCESSOR: usize = 20;
+const EVENTS_DURING_STOP: usize = 20;
 
 /// The decision about an acknowledgement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +69,7 @@ impl FaultSchedule {
         random.shuffle(&mut faults);
         // In the middle, so that there is something left to do for the process that wakes up.
         faults.insert(faults.len() / 2, Injection::Stop);
+        // Each fault gets an equal share of the events, and a random sequence within that share.
         let share = events as f64 / faults.len() as f64;
         let sequence = |at: usize| 1 + ((at as f64 + random.f64()) * share) as u64;
         let due = (0..faults.len()).map(sequence).zip(faults.iter().copied()).collect();
@@ -111,7 +115,7 @@ impl FaultSchedule {
     /// for the later faults.
     pub(crate) fn first_part(&self) -> usize {
         let stop = self.due.iter().find(|(_, fault)| *fault == Injection::Stop);
-        stop.map_or(0, |(from, _)| *from as usize + FOR_SUCCESSOR)
+        stop.map_or(0, |(from, _)| *from as usize + EVENTS_DURING_STOP)
     }
 
     /// How many events were acknowledged.
@@ -119,6 +123,7 @@ impl FaultSchedule {
         self.acknowledged.len() as u64
     }
 
+    /// Removes and returns the next fault, if it is due at this sequence and `fits` accepts it.
     fn take(&mut self, sequence: u64, fits: impl Fn(Injection) -> bool) -> Option<Injection> {
         let &(from, fault) = self.due.front()?;
         if self.paused || sequence < from || !fits(fault) {
@@ -140,7 +145,7 @@ mod tests {
             let (events, kills) = (random.u64(100..1000), random.u32(0..10));
             let mut schedule = FaultSchedule::new(events, kills, &mut random);
             assert_eq!(schedule.due.len(), (3 * kills + 2 * kills.div_ceil(2) + 1) as usize);
-            assert!(schedule.first_part() > FOR_SUCCESSOR);
+            assert!(schedule.first_part() > EVENTS_DURING_STOP);
             let (mut seen, mut twice) = (Vec::new(), 0);
             for sequence in 1..=events {
                 seen.extend(schedule.delivered("c", sequence));

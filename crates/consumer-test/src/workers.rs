@@ -1,7 +1,8 @@
 //! Tests a worker in several replicas, behind a dispatcher.
 //!
 //! The events are published in parts, each with one fault. So every fault occurs while all replicas are working,
-//! however long they take to start.
+//! however long they take to start. At the end, the *effects* (the rows that the handlers wrote) are compared with the
+//! events.
 
 mod dispatcher;
 mod replicas;
@@ -32,7 +33,7 @@ const MIN_STOP_DURATION: Duration = Duration::from_secs(7);
 pub(crate) async fn test(test: &Test<'_>, subject: &str, shutdown: &mut Shutdown) -> Result<Report, Fault> {
     let mut dispatcher = Dispatcher::start(test, subject).await?;
     let report =
-        until_signal(async { WorkerRun::start(test, &mut dispatcher).await?.through_faults().await }, shutdown).await;
+        until_signal(async { WorkerRun::start(test, &mut dispatcher).await?.run_with_faults().await }, shutdown).await;
     if let Err(fault) = dispatcher.remove_consumers().await {
         test.reporter.remark(&format!("warning: the consumer of this test could not be removed: {}", fault.summary()));
     }
@@ -50,6 +51,7 @@ struct WorkerRun<'a> {
     effects: Effects<'a>,
     /// How many events are in the stream.
     published: usize,
+    /// The longest time for which a replica was suspended.
     stopped: Option<Duration>,
 }
 
@@ -79,7 +81,8 @@ impl<'a> WorkerRun<'a> {
         Ok(())
     }
 
-    async fn through_faults(mut self) -> Result<Report, Fault> {
+    /// Publishes the events part by part, injects one fault in each part, and returns the report.
+    async fn run_with_faults(mut self) -> Result<Report, Fault> {
         let messages = &self.test.events.messages;
         let faults = plan(self.test.request.kills, &mut fastrand::Rng::with_seed(self.test.seed));
         // The last part has no fault: it shows that the workers continue.
@@ -104,7 +107,7 @@ impl<'a> WorkerRun<'a> {
     /// Waits until each replica asks for events.
     async fn await_replicas(&mut self) -> Result<(), Fault> {
         let end = Instant::now() + IDLE_TIMEOUT;
-        while !self.replicas.state().all_ask() || self.test.database.faults.is_down() {
+        while !self.replicas.state().are_all_polling() || self.test.database.faults.is_down() {
             if Instant::now() > end {
                 let what = format!("a replica of the worker has not asked for events within {IDLE_TIMEOUT:?}");
                 let hint = "check the worker's output; several replicas must be able to run on this machine at once";

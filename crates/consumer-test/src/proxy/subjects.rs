@@ -1,4 +1,5 @@
-//! Parses JetStream's acknowledgement subjects and API subjects.
+//! Parses JetStream's acknowledgement subjects and API subjects, so that the test's proxy can tell which message a
+//! consumer acknowledges, and which stream it reads.
 
 /// The delivery of a message to a consumer, parsed from the reply subject.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -1,7 +1,8 @@
 //! Tests a consumer that keeps its position in the database and never acknowledges, as `waljet-consumer` does.
 //!
 //! Such a consumer reads far ahead, so the delivered messages do not show what it is working on. The events are
-//! therefore published in parts, and each fault is injected at the first effect of a part.
+//! therefore published in parts, and each fault is injected at the first *effect* of a part: the first row that the
+//! consumer writes for one of its events.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +18,8 @@ const FAST_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl ConsumerRun<'_> {
-    /// Returns how many events were published: all, unless the effects of some did not appear.
+    /// Publishes the events in parts, and injects the faults. Returns how many events were published: all, unless the
+    /// effects of some did not appear.
     pub(super) async fn in_parts(&mut self) -> Result<usize, Fault> {
         let (stream, messages) = (&self.test.stream, &self.test.events.messages);
         let faults = self.injector.state().schedule.take_for_parts();
@@ -42,7 +44,7 @@ impl ConsumerRun<'_> {
             }
             // The part after a suspension is for the new process. Then the old one is resumed, and gets time to do
             // harm.
-            if let (None, Some((_, wakes))) = (fault, self.sleeper) {
+            if let (None, Some((_, wakes))) = (fault, self.suspended) {
                 self.supervise(wakes.saturating_duration_since(Instant::now())).await?;
                 self.supervise(SETTLE_PERIOD).await?;
             }
@@ -59,7 +61,7 @@ impl ConsumerRun<'_> {
         loop {
             self.check_refusal()?;
             let count = self.effects.read().await?;
-            if count > max_count || self.sleeper.is_some() {
+            if count > max_count || self.suspended.is_some() {
                 (max_count, since) = (count, Instant::now());
             }
             if count >= expected || since.elapsed() > IDLE_TIMEOUT {
@@ -86,7 +88,7 @@ impl ConsumerRun<'_> {
                 () = &mut over => break,
             }
         }
-        if self.sleeper.is_some_and(|(_, wakes)| wakes <= Instant::now()) {
+        if self.suspended.is_some_and(|(_, wakes)| wakes <= Instant::now()) {
             self.wake();
         }
         Ok(())

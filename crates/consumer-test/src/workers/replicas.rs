@@ -1,4 +1,6 @@
 //! Tracks what each replica of a worker is doing, and injects faults as its tasks and responses pass through the proxy.
+//!
+//! The test *arms* one fault at a time. It fires at the next replica that gets a task or responds to one.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -75,7 +77,7 @@ pub(super) struct ReplicaStates {
 struct Replica {
     group: Option<ProcessGroup>,
     /// Whether the replica has sent a request since it was started or resumed.
-    asks: bool,
+    is_polling: bool,
     is_killed: bool,
     /// The tasks that it has not responded to, by id, and when it got them.
     open: HashMap<String, (ObservedTask, Instant)>,
@@ -123,13 +125,15 @@ impl ReplicaStates {
         self.replicas[number] = Replica { group: Some(group), ..Replica::default() };
     }
 
+    /// Records that a process has exited, and resets its replica. `None` if it is no replica's.
     pub(super) fn ended(&mut self, group: ProcessGroup) -> Option<ReplicaExit> {
         let replica = self.replicas.iter().position(|replica| replica.group == Some(group))?;
         Some(ReplicaExit { replica, was_killed: std::mem::take(&mut self.replicas[replica]).is_killed })
     }
 
-    pub(super) fn all_ask(&self) -> bool {
-        self.replicas.iter().all(|replica| replica.asks && !replica.is_killed)
+    /// Returns whether each replica is alive, and has asked the dispatcher for tasks.
+    pub(super) fn are_all_polling(&self) -> bool {
+        self.replicas.iter().all(|replica| replica.is_polling && !replica.is_killed)
     }
 
     /// Injects the fault at the next opportunity.
@@ -151,9 +155,10 @@ impl ReplicaStates {
         self.stopped.map(|(_, since)| since)
     }
 
+    /// Resumes the suspended replica, if there is one.
     pub(super) fn wake(&mut self) {
         if let Some((number, _)) = self.stopped.take() {
-            self.replicas[number].asks = false;
+            self.replicas[number].is_polling = false;
             self.replicas[number].group.into_iter().for_each(ProcessGroup::wake);
         }
     }
@@ -218,7 +223,7 @@ impl FaultHook for Observer {
 
     fn requested(&self, _: &str, responses: &[TaskResponse]) -> ProxyAction {
         let mut state = self.replicas.state();
-        state.replicas[self.number].asks = true;
+        state.replicas[self.number].is_polling = true;
         let has_committed = responses.iter().any(TaskResponse::is_done);
         let kill = state
             .take_armed_fault(self.number, |fault| has_committed && fault == WorkerFault::Kill(Moment::BeforeResponse));
