@@ -2,6 +2,9 @@
 //!
 //! A copy, such as a restored dump, contains the timers and webhook targets of the original database. A process that
 //! mistook the copy for its own database would fire those timers, and send webhooks to real customers.
+//!
+//! Processes run the check at startup: `database_status` classifies the database, and `refusal` turns an unusable
+//! status into an error. An installation is one deployment of waljet, with its tables in schema `waljet`.
 
 mod database_status;
 
@@ -42,6 +45,7 @@ pub async fn admit(config: &Config, applicant: Applicant) -> Result<DatabaseStat
 /// As for [`admit`].
 pub async fn admit_run(choice: &mut Choice, reporter: &dyn Reporter) -> Result<DatabaseStatus, Fault> {
     let mut installation = Installation::inspect(&choice.config.relay.source).await?;
+    // `true`: the configuration now names another slot, so the installation is inspected again.
     match Box::pin(follow_slot(choice, &installation, UnnamedSlot::OfOnlyRun, reporter)).await {
         Ok(true) => installation = Installation::inspect(&choice.config.relay.source).await?,
         Ok(false) => {}
@@ -59,7 +63,7 @@ pub async fn admit_run(choice: &mut Choice, reporter: &dyn Reporter) -> Result<D
 /// Returns the [`refusal`] for [`Applicant::Other`]. Connection errors are ignored here: the caller's next step reports
 /// them together with other errors.
 pub async fn objection(config: &Config) -> Option<Fault> {
-    refusal(&read(config, Applicant::Other).await.ok()?, config)
+    refusal(&read_status(config, Applicant::Other).await.ok()?, config)
 }
 
 /// Reads the facts that matter for `applicant`, and derives the status of the database from them.
@@ -76,7 +80,7 @@ pub async fn database_status(
         is_being_restored: installation.is_being_restored,
         ..AdmissionFacts::default()
     };
-    let read = async {
+    let read_facts = async {
         if applicant == Applicant::Dev {
             facts.trace = installation.trace_of_another().await?;
             facts.is_set_up = installation.has_checkpoint().await?;
@@ -88,12 +92,12 @@ pub async fn database_status(
         }
         Ok::<_, Fault>(())
     };
-    match Box::pin(read).await {
+    match Box::pin(read_facts).await {
         // A dispatcher or deliverer role can read only its own tables, and a restore applies the grants last.
         Err(fault) if fault.code == PRIVILEGE && (applicant != Applicant::Serve || facts.is_being_restored) => {
             facts.trace = Some("this role may not read the tables of schema waljet".to_owned());
         }
-        read => read?,
+        result => result?,
     }
     Ok(DatabaseStatus::of(&facts, applicant))
 }
@@ -137,7 +141,7 @@ pub fn warning(database_status: &DatabaseStatus) -> Option<(String, &'static str
 /// Returns the result of `waljet check` about the status of the database, if there is a problem.
 pub(crate) async fn check(config: &Config) -> Option<Check> {
     const NAME: &str = "installation";
-    let database_status = read(config, Applicant::Other).await.ok()?;
+    let database_status = read_status(config, Applicant::Other).await.ok()?;
     let refused = refusal(&database_status, config).map(|fault| Check::fault(NAME, fault));
     refused.or_else(|| warning(&database_status).map(|(what, hint)| Check::warning(NAME, what, hint)))
 }
@@ -169,6 +173,6 @@ async fn admit_to_installation(
     refusal(&database_status, config).map_or(Ok(database_status), Err)
 }
 
-async fn read(config: &Config, applicant: Applicant) -> Result<DatabaseStatus, Fault> {
+async fn read_status(config: &Config, applicant: Applicant) -> Result<DatabaseStatus, Fault> {
     database_status(&Installation::inspect(&config.relay.source).await?, config, applicant).await
 }

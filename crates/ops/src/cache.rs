@@ -51,7 +51,9 @@ pub(crate) enum RefreshSchedule {
 pub(crate) struct CachedSample<T> {
     pub(crate) result: Result<T, Fault>,
     pub(crate) at: Timestamp,
+    /// The same moment as `at`, on the monotonic clock.
     ended: Instant,
+    /// How long after `ended` the sample is served without a new read.
     fresh_for: Duration,
 }
 
@@ -116,6 +118,7 @@ impl<T> CachedSample<T> {
     }
 }
 
+/// Requests a read from the background task, unless the sample is fresh or a read is in progress.
 fn refresh<T>(state: &watch::Sender<CacheState<T>>) {
     state.send_if_modified(|state| {
         let is_fresh = state.last.as_ref().is_some_and(|last| last.age() < last.fresh_for);
@@ -127,6 +130,7 @@ fn refresh<T>(state: &watch::Sender<CacheState<T>>) {
     });
 }
 
+/// The background task: waits for a request or for the schedule, reads, and publishes the sample.
 async fn read_on_request<R: SampleReader>(
     state: watch::Sender<CacheState<R::Value>>,
     schedule: RefreshSchedule,

@@ -1,4 +1,8 @@
 //! `waljet check`: verifies the configuration against PostgreSQL and NATS, and changes nothing.
+//!
+//! It starts with the relay's preflight checks. It then adds those for webhooks, timers, database roles, the dispatcher
+//! and the stream's readers, and asks a running relay whether it is publishing. A fault that merely follows from
+//! another one is left out. A part is a component of waljet: the relay, the dispatcher or the webhook deliverer.
 
 mod deliverer;
 mod dispatcher;
@@ -92,9 +96,9 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
         let duties = Box::pin(roles::Duties::of(config, with)).await;
         let mut preflight = Preflight::make(&config.relay, &SharedControlConnection::default()).await;
         preflight.compare_checkpoint(&config.relay).await;
-        let mut runs = false;
+        let mut is_running = false;
         if config.servers.is_store_elsewhere {
-            runs = served::leader(config).await.is_ok_and(|leader| leader.is_some_and(|leader| leader.runs));
+            is_running = served::leader(config).await.is_ok_and(|leader| leader.is_some_and(|leader| leader.runs));
             preflight.nats = vec![Check::good("server", BUILT_IN)];
         }
         let delivers = config.deliver.is_used() || duties.deliver == Duty::Certain;
@@ -124,8 +128,8 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
         // The first check is the connection check. Any further result shows that the connection works.
         if preflight.postgres.len() > 1 {
             // If the database is a copy, that explains the other faults, so it is listed first.
-            let of_admission = Box::pin(admission::check(config)).await;
-            preflight.postgres.splice(1..1, of_admission);
+            let admission_check = Box::pin(admission::check(config)).await;
+            preflight.postgres.splice(1..1, admission_check);
             let other_tables = Box::pin(OtherTables::find(config)).await.ok().flatten();
             preflight.postgres.extend(other_tables.map(|tables| tables.warning()));
             preflight.postgres.extend(subscribers::check(&source.connect, Some(source)).await.unwrap_or_default());
@@ -134,12 +138,13 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
                 Err(fault) => preflight.postgres.push(Check::warning("slot", fault.summary(), "repeat the command")),
             }
         }
-        let only_reads = Box::pin(roles::name_the_relays_role(&config.relay, &mut preflight.postgres)).await;
+        let is_read_only = Box::pin(roles::name_the_relays_role(&config.relay, &mut preflight.postgres)).await;
         // A read-only role cannot run the dispatcher or the deliverer either.
-        preflight.deliver.retain(|_| !only_reads);
-        let of_dispatcher = if only_reads { Vec::new() } else { dispatcher::check(config, duties.dispatch).await };
-        let has_readers = delivers || !of_dispatcher.is_empty();
-        preflight.postgres.extend(of_dispatcher);
+        preflight.deliver.retain(|_| !is_read_only);
+        let dispatcher_checks =
+            if is_read_only { Vec::new() } else { dispatcher::check(config, duties.dispatch).await };
+        let has_readers = delivers || !dispatcher_checks.is_empty();
+        preflight.postgres.extend(dispatcher_checks);
         if has_readers && !preflight.has_fault() {
             preflight.postgres.extend(dead_letters_of_readers(config).await);
         }
@@ -163,11 +168,11 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
             }
         }
         warn_of_weak_logins(config, &mut preflight);
-        let runs = runs || running_relay::probe(config, "/livez").await.is_ok();
+        let is_running = is_running || running_relay::probe(config, "/livez").await.is_ok();
         let mut results: Vec<_> = preflight.checks().map(|(end, check)| CheckResult::new(end, check)).collect();
         Box::pin(propose_columns(config, &mut results)).await;
-        let summary =
-            preflight.summary(runs, |name| if name == "run" { Hint::from(StartRelay) } else { with.command(name) });
+        let summary = preflight
+            .summary(is_running, |name| if name == "run" { Hint::from(StartRelay) } else { with.command(name) });
         Ok(OperationOutcome::of(Checks { results, summary }).shows_fault(preflight.has_fault()))
     })
 }

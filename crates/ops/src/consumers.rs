@@ -1,4 +1,11 @@
 //! `waljet consumers`: lists and manages the consumers of workers, and those built with the `waljet-consumer` crate.
+//!
+//! A consumer is a named receiver of events. Its position (a stream sequence), its waiting events and its dead letters
+//! are rows in its service's database. Workers also store a declaration there: the event types that they handle. A gap
+//! means that the stream may have lost events that the consumer has not read.
+//!
+//! This file has `list`, `rewind` and `remove`; the other operations are in the submodules. An operation that takes an
+//! `Effect` is a dry run unless that effect is confirmed.
 
 mod backfill;
 pub(crate) mod causes;
@@ -187,6 +194,7 @@ impl Consumers {
             let (tables, consumer) = find(&self.databases, name).await?;
             let name = &*consumer.name.clone();
             let is_declared = tables.declarations().await?.iter().any(|row| row.name == name);
+            // The types that were declared after `since`.
             let mut later = tables.subscription(name, Some(&consumer)).await?.types;
             later.retain(|own| own.range.since > Some(since.0));
             let types = match (is_declared, before_declaration) {
@@ -210,6 +218,7 @@ impl Consumers {
                     service, whose error explains how to continue";
                 return Err(halt(CONSUMER, what).hint(hint).into());
             }
+            // The new position: the last sequence that was stored before `since`.
             let after = stream.last_before(since).await?;
             let expired = (after > 0 && after < stream.bounds.first).then(|| {
                 hint!(

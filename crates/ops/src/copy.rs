@@ -2,6 +2,9 @@
 //!
 //! Run on the original, the command would destroy positions and dead letters. So before it changes anything, it checks
 //! for signs of the original: a process that is using the database, or a stream that is in use.
+//!
+//! It then pauses the copy's consumers, webhook targets and timers, removes the original's positions and unfinished
+//! events, and sets up the relay with a new stream. A gap is the error that events may be missing from the stream.
 
 mod report;
 mod stream;

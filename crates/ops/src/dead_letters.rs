@@ -1,6 +1,9 @@
 //! `waljet dead-letters`: manages events that the relay cannot publish, a consumer cannot process, or a target rejects.
 //!
 //! The operations only record decisions. The running relay, consumer or deliverer acts on them within about a second.
+//!
+//! A dead letter is an event that has failed and is no longer retried. The relay, each consumer and each target (a
+//! webhook endpoint) have their own queue of them. This file opens and lists a queue; see `decide`, `edit` and `show`.
 
 mod decide;
 mod edit;
@@ -125,6 +128,7 @@ impl<'a> DeadLetters<'a> {
                 true if letters.len() < limit => letters.push(self.summary(&record)),
                 wanted => more += usize::from(wanted),
             };
+            // How many records need all their fields: the listed ones, or all if the filter has to test them.
             let complete = if filter == Filter::default() { limit } else { usize::MAX };
             let warning = self.read(&scope, |state| states.contains(&state), complete, each).await?;
             let of_type = check_type(filter.event_type.as_deref().filter(|_| letters.is_empty() && more == 0))?;

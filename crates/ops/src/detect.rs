@@ -3,6 +3,9 @@
 //! This file queries the servers. `plan` makes a first guess, using `columns` and `subjects`. `messages` samples the
 //! streams, `pairing` matches those messages to their rows, and `learn` corrects the guess from the pairs. `setting`
 //! writes the result as TOML, `compare` tests it against the pairs, and `summary` and `preview` report the outcome.
+//!
+//! A "pair" is a message of the user's present relay together with the row that it came from. A "doubt" is a comment in
+//! the generated file that asks the user to check a setting.
 
 mod columns;
 mod compare;
@@ -195,6 +198,7 @@ fn as_comments(steps: &[Hint]) -> Vec<Hint> {
     ["# if you accept these differences:".into()].into_iter().chain(steps.iter().map(comment)).collect()
 }
 
+/// Samples the named tables, or else the only table that looks like an outbox. Fails without an id or a payload column.
 async fn sample(connect: &ConnectOptions, named: &[TableName]) -> Result<Vec<TableSample>, Fault> {
     let names = if named.is_empty() { outbox_tables(connect).await? } else { named.to_vec() };
     if named.is_empty() && names.len() != 1 {

@@ -1,5 +1,7 @@
 //! Mutual exclusion between `waljet dev` and `waljet reset`, using advisory locks that end with their process.
 //!
+//! The diagram shows when each process takes which `Lock`. The parts are the relay, dispatcher and deliverer.
+//!
 //! ```text
 //!  dev    Work ── prepares ── Ready ── the parts run ── sees Stop ── releases all ········· Work ── prepares ── Ready
 //!  reset                                 Reset, Stop ························· Work ── removes ── releases ····· ends

@@ -1,4 +1,5 @@
-//! The durable consumers of the stream, for `waljet consumers` and `waljet check`.
+//! Lists and checks the stream's durable consumers, for `waljet consumers` and `waljet check`. These are NATS's own
+//! consumers, used by programs that read the stream without waljet's workers.
 
 use waljet_config::Config;
 use waljet_event::filter::overlap;

@@ -1,4 +1,8 @@
 //! `waljet init`: checks that everything can be created, then creates what is missing, in an order that skips no row.
+//!
+//! It creates the stream, then the tables and the publication, and only then the replication slot (for a polling relay,
+//! its checkpoint: the record of its progress). Grants and the tables of the other parts (timers, dispatcher, webhook
+//! deliverer) follow. Rows from before the slot are "unsent": only a backfill publishes them.
 
 mod backfill;
 mod changes;
@@ -58,7 +62,7 @@ pub struct InitRequest {
     pub condition: Option<String>,
     /// Existing rows count as sent, so no hint suggests publishing them.
     pub has_sent_rows: bool,
-    /// A relay has run before. If its slot is lost, the relay itself creates a new one during its catch-up.
+    /// A relay has run before. If its slot is lost, the relay creates a new one when it catches up from the table.
     pub keeps_position: bool,
     /// Do not create an index on a polled table, because a migration tool would try to drop it.
     pub without_index: bool,
@@ -173,7 +177,8 @@ async fn record_existing_rows(relay: &RelayOptions, is_new_slot: bool, reporter:
     }
 }
 
-/// Returns whether the slot is new, and the tables with rows that a new slot does not send.
+/// Runs all checks, and then creates what is missing. Returns whether the slot is new, and the tables with rows that a
+/// new slot does not send.
 async fn check_and_create(
     config: &Config,
     request: &InitRequest,
@@ -194,6 +199,7 @@ async fn check_and_create(
     let checked = match (slot_check, checked) {
         // The other faults would be about the wrong publication or table.
         (Err(fault), _) if [PUBLICATION_MISSING, TABLE_MISSING].contains(&fault.code) => Err(fault.into()),
+        // Gaps (events may be missing) do not block the setup of a relay that has run before: it handles them itself.
         (Ok(slot_check), Err(Failure { faults, .. }))
             if request.keeps_position && faults.iter().all(|fault| fault.action == Action::Gap) =>
         {
@@ -278,6 +284,7 @@ pub async fn note_message_limit(relay: &RelayOptions) -> Result<(), Fault> {
     waljet_postgres::note_message_limit(&relay.source, bytes).await
 }
 
+/// Creates the objects for timers, and for the dispatcher and webhooks if they are wanted.
 async fn create_parts(config: &Config, request: &InitRequest, reporter: &dyn StepReporter) -> Result<(), Failure> {
     let (database, roles) = (&config.relay.source.connect, &request.roles);
     if !request.backfill {
@@ -290,12 +297,12 @@ async fn create_parts(config: &Config, request: &InitRequest, reporter: &dyn Ste
     if request.with.deliver || config.deliver.is_used() {
         webhooks(config, roles, reporter).await?;
     }
-    Ok(note_choice(config).await?)
+    Ok(record_server_choice(config).await?)
 }
 
 /// Records that the installation was set up with the current rules for choosing servers. Otherwise it could later look
 /// like one from release 0.4.0: if NATS loses the stream, or if `PGHOST` is another route to the same database.
-async fn note_choice(Config { relay, servers, .. }: &Config) -> Result<(), Fault> {
+async fn record_server_choice(Config { relay, servers, .. }: &Config) -> Result<(), Fault> {
     if has_pghost_beside_url() && !servers.kept.database {
         presence::note(&relay.source.connect, Variable::DatabaseUrl).await?;
     }
@@ -359,6 +366,7 @@ impl InitRequest {
         let table = |(table, name): (&OutboxTable, &TableName)| {
             // A template may also use the optional columns of that table.
             let fields = Columns { in_templates: Vec::new(), ..table.columns.clone() };
+            // `init` can create only a table that has waljet's own columns.
             let ours = !fields.has_whole_type() && fields.required().all(has);
             ProvisionTable { name: name.clone(), form: ours.then_some(form) }
         };

@@ -9,7 +9,7 @@ use serde_json::value::{RawValue, to_raw_value};
 use waljet_fault::plain_output;
 
 /// The maximum nesting depth that is parsed. Each level rereads its text, and uses stack space.
-const LEVELS: usize = 32;
+const MAX_DEPTH: usize = 32;
 
 /// A JSON value whose numbers stay as they were written. A [`serde_json::Value`] rounds them, and so does every report
 /// that passes through one, as with `json!`.
@@ -34,14 +34,15 @@ impl ExactJson {
     /// Returns the JSON form of a report.
     pub fn of(report: &impl Serialize) -> Self {
         // All keys in a report are strings, so serialization cannot fail.
-        to_raw_value(report).map_or(Self::Null, |json| Self::read(&json, LEVELS))
+        to_raw_value(report).map_or(Self::Null, |json| Self::read(&json, MAX_DEPTH))
     }
 
     /// Reads a text of any depth. `None` if it is not JSON.
     pub fn parse(text: &str) -> Option<Self> {
-        serde_json::from_str(text).ok().map(|json| Self::read(json, LEVELS))
+        serde_json::from_str(text).ok().map(|json| Self::read(json, MAX_DEPTH))
     }
 
+    /// Parses `json` down to a depth of `levels`. Anything deeper stays verbatim.
     fn read(json: &RawValue, levels: usize) -> Self {
         let (text, inner) = (json.get(), |json| Self::read(json, levels - 1));
         let taken_apart = match text.bytes().next() {

@@ -7,7 +7,8 @@ use waljet_fault::{Fault, Hint, hint};
 use crate::Effect;
 use crate::problem::{events, explain_read_failure};
 
-/// A number of events, or why it is unknown. An unknown count never blocks a command: the part may be broken already.
+/// A number of events, or why it is unknown; `Err(None)` if no count was attempted. An unknown count never blocks a
+/// command, because the server that it needs may be broken already.
 pub(crate) struct LostEventCount(Result<u64, Option<Hint>>);
 
 impl LostEventCount {

@@ -1,8 +1,8 @@
 //! Generates the least-privilege NATS permissions for a service's users.
 //!
 //! Several services can share an account, so each subject is limited to the service's own stream or keys where NATS
-//! allows that. No permission deletes a stream or changes its settings, and only a refill removes messages, from the
-//! service's own stream.
+//! allows that. No permission deletes a stream or changes its settings. Only retention and a refill (the rebuild of a
+//! stream that has lost events) remove messages, from the service's own stream.
 
 use serde::ser::{Serialize, SerializeStruct, Serializer};
 use waljet_config::Config;

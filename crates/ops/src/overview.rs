@@ -1,7 +1,8 @@
 //! The overview behind the status page: each stage that events pass through, and the problems that need attention.
 //!
-//! It queries PostgreSQL and NATS, not the processes. So it also covers stopped parts, and is the same in every
-//! process.
+//! It queries PostgreSQL and NATS through `StatusCaches`, not the processes. So it also covers stopped parts (such as
+//! the relay, a consumer or the webhook deliverer), and is the same in every process. `rules` turns the state of each
+//! part into problems. A target is a webhook endpoint, and a durable consumer is one of NATS's own.
 
 mod caches;
 mod metrics;
@@ -121,6 +122,7 @@ impl StatusCaches {
         overview
     }
 
+    /// Builds the stages and problems of the timers, the stream, the consumers and the webhooks.
     async fn apart_from_the_relay(&self, config: &Config) -> Overview {
         let (consumers, durable, webhooks, of_timers) =
             tokio::join!(self.consumers.read(), self.durable.read(), self.targets.read(), self.timers.problems());
@@ -199,6 +201,7 @@ impl StatusCaches {
 }
 
 impl Overview {
+    /// Adds a stage with its problems.
     fn add(&mut self, part: SystemPart, name: &str, problems: Vec<Problem>, figures: Figures) {
         self.stages.push(Stage { figures, ..Stage::of(part, name, &problems) });
         self.problems.extend(problems);

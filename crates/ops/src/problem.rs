@@ -95,6 +95,7 @@ impl Problem {
         Self { hint: Some(hint.into()), ..self }
     }
 
+    /// Marks the problem as having events that `waljet dead-letters list` shows with `flag`, and hints at that command.
     pub(crate) fn with_events(self, flag: &str) -> Self {
         Self { has_events: true, ..self.hint(command(format!("dead-letters list {flag}"))) }
     }

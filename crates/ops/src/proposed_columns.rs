@@ -1,4 +1,5 @@
-//! Proposes column settings for a table that does not fit the configuration, like `config detect`. Never applies them.
+//! Proposes column settings for an outbox table that lacks configured columns, using the guesses of `config detect`.
+//! `waljet check` and `waljet init` print the proposal, and never apply it.
 
 use waljet_jetstream::existing_streams;
 use waljet_pipeline::{Columns, constant};
@@ -31,6 +32,7 @@ pub(crate) async fn of_unfit_tables(relay: &RelayOptions) -> Vec<Proposal> {
         let has_subject = settings.iter().any(|setting| setting.key == "outbox.columns.subject");
         settings.retain(|setting| has_subject || setting.key.starts_with("outbox."));
         keep_configured(&mut settings, &table.columns, &found);
+        // The guess is for a single table, so its keys are then moved to this table's section.
         for setting in settings.iter_mut().filter(|setting| setting.key.starts_with("outbox.")) {
             setting.key = setting.key.replacen("outbox", &section(index), 1);
         }

@@ -97,6 +97,7 @@ impl Redaction {
         self.text(payload)
     }
 
+    /// Redacts JSON or free text. `levels` is how many more times JSON inside a JSON string is examined.
     fn within<'a>(&self, text: &'a str, levels: usize) -> Cow<'a, str> {
         let possible = self.names.possible_in(text);
         let has_url = text.contains(urls::AFTER_SCHEME);

@@ -1,6 +1,9 @@
 //! `waljet repair`: diagnoses a damaged installation, and plans the repair steps. Each fault needs a [`Remedy`], and
-//! the flags determine which remedies are allowed. The supervisor crate runs the steps, because one of them needs a
-//! relay.
+//! the flags determine which remedies are allowed. The supervisor crate runs the steps, because one needs a relay.
+//!
+//! A gap means that events may be missing, and a hole is a message that NATS has lost from the middle of the stream.
+//! In a refill, the relay stores lost events again at their old sequences. In a catch-up, it reads the outbox table,
+//! and publishes the events that the stream lacks. Accepting a gap means continuing without its events.
 
 mod diagnosis;
 mod durables;
@@ -154,6 +157,7 @@ impl Losses {
     }
 }
 
+/// Serializes each fault with the flag that its remedy needs.
 fn faults<S: Serializer>(faults: &[Fault], serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_seq(faults.iter().map(|fault| {
         let needs = fault.remedy.repair_flag();
@@ -244,6 +248,7 @@ impl Repair {
         }
     }
 
+    /// Appends a step to the plan.
     fn plan(&mut self, kind: StepKind, what: impl Into<String>) {
         self.steps.push(RepairStep { kind, what: what.into(), done: false });
     }

@@ -1,4 +1,8 @@
 //! `waljet replay`: republishes a range of events as marked copies, while the relay keeps running.
+//!
+//! `prepare` finds and counts the events in the WAL, the outbox table or the journal (the relay's index of published
+//! events). `Replay::dry_run` reports that plan, and `Replay::publish` carries it out. The work is done by
+//! `waljet_relay::replay`; this file builds the report, and explains which events the replay cannot include.
 
 use std::num::NonZeroU32;
 use std::time::{Duration, Instant};
@@ -70,6 +74,7 @@ pub struct ReplayPlan {
     pub copied_to: Vec<Copier>,
     /// The rate limit, in events per second.
     pub rate: Option<NonZeroU32>,
+    /// Set once the replay has published.
     #[serde(flatten)]
     result: Option<PublishCounts>,
 }
@@ -99,6 +104,7 @@ pub struct Replay {
     prepared: PreparedReplay,
     /// Whether the events are selected by id or aggregate.
     names_events: bool,
+    /// Whether any partial replay counts as a failure.
     is_strict: bool,
 }
 
@@ -186,7 +192,8 @@ impl Replay {
             let published = prepared.publish(shutdown, &mut show).await;
             let Published { ended, views, gone } =
                 published.inspect_err(|_: &Failure| reporter.advise(&to_continue))?;
-            // The plan has counted these events, since it has not read their rows, or they were there at that time.
+            // The plan counted events whose rows turned out to be gone: it had not read them, or they were deleted
+            // since.
             let newly_gone = gone.saturating_sub(plan.removed.unwrap_or(0));
             if newly_gone > 0 {
                 (plan.events, plan.removed, plan.rows_removed) = (events.saturating_sub(newly_gone), Some(gone), true);
@@ -194,17 +201,21 @@ impl Replay {
             let omissions = if plan.from == From::Journal { plan.omissions() } else { Vec::new() };
             let omissions = omissions.into_iter().map(|what| hint!("not included: {}", what));
             let (counts, seconds) = (views.events(), began.elapsed().as_secs_f64());
-            let (published, there) = (counts.stored, counts.duplicate + counts.skipped);
-            plan.result =
-                Some(PublishCounts { published, already_published: there, duplicates: counts.duplicate, seconds });
+            let (published, already_there) = (counts.stored, counts.duplicate + counts.skipped);
+            plan.result = Some(PublishCounts {
+                published,
+                already_published: already_there,
+                duplicates: counts.duplicate,
+                seconds,
+            });
             // With new ids, a duplicate is a copy of this very run. With the original ids, the event gets no copy.
             let dropped = if plan.keep_ids { counts.duplicate } else { 0 };
             let done = format!(
                 "run {}: published {} in {seconds:.1} s; {} {} published already",
                 plan.run,
                 counted(published, "event"),
-                there - dropped,
-                if there - dropped == 1 { "was" } else { "were" }
+                already_there - dropped,
+                if already_there - dropped == 1 { "was" } else { "were" }
             );
             let about_dropped = duplicate_window.filter(|_| dropped > 0).map(|window| {
                 hint!(
@@ -278,6 +289,7 @@ impl ReplayPlan {
             || Omitted { relay_at: None, ..self.omitted } != Omitted::default()
     }
 
+    /// Returns whether the exit code reports missing events: any if `is_strict`, and otherwise only if none is left.
     fn fails(&self, is_strict: bool) -> bool {
         if is_strict { self.partial } else { self.events == 0 && self.lacks_events() }
     }
@@ -338,6 +350,7 @@ impl ReplayPlan {
         all
     }
 
+    /// Describes the events whose outbox rows were deleted.
     fn without_rows(&self) -> Hint {
         let events = self.removed.map_or_else(|| "an unknown number of events".into(), |gone| counted(gone, "event"));
         let rows = if self.removed == Some(1) { "row is" } else { "rows are" };
@@ -346,6 +359,7 @@ impl ReplayPlan {
         hint!("{events} whose {rows} gone; a consumer can read what the stream still has: {}", seek)
     }
 
+    /// Returns the hint for events that have expired from the stream and the journal.
     fn for_expired(&self) -> Hint {
         let until = self.omitted.expired_before.unwrap_or_else(waljet_job::now);
         let until = headers::commit_time(until).unwrap_or_default();

@@ -1,4 +1,8 @@
-//! Shows what the cleanup of the outbox tables would remove, or removes it once.
+//! `waljet retention`: shows what the cleanup of the outbox tables would remove, or removes it once.
+//!
+//! A row may go only if the relay's checkpoint (its record of progress) shows that its event is in the stream, and no
+//! reader still needs it. A confirmed run creates due partitions, checks NATS and the readers, expires old events,
+//! removes rows or partitions, and finally trims the journal (the relay's index of published events).
 
 use serde::Serialize;
 use tokio::time::Instant;
@@ -61,7 +65,7 @@ pub fn clean_up_once(relay: &RelayOptions, effect: Effect) -> Operation<'_, Vec<
                 created.push(cleaner.create_partitions(name, relay.retention.partition, relay.polls()).await?);
             }
         }
-        let (dead, mut all, mut remarks) = (dead_letter_ids(relay).await?, Vec::new(), Vec::new());
+        let (dead_letters, mut all, mut remarks) = (dead_letter_ids(relay).await?, Vec::new(), Vec::new());
         let last = checkpoint.stream.as_ref().map_or(0, |mark| mark.last_sequence);
         let checked = async {
             // A dry run may be on another machine than the built-in server.
@@ -88,7 +92,7 @@ pub fn clean_up_once(relay: &RelayOptions, effect: Effect) -> Operation<'_, Vec<
                 None
             };
             for (index, (table, name)) in tables.into_iter().enumerate() {
-                let Some(clean_up) = clean_up(relay, (table, name), &stored, &dead) else {
+                let Some(clean_up) = clean_up(relay, (table, name), &stored, &dead_letters) else {
                     remarks.push(hint!(
                         "{name} has no column with the time of the insert: only a running relay can clean it up"
                     ));
@@ -201,6 +205,7 @@ async fn stored(relay: &RelayOptions, history: History, effect: Effect) -> Resul
         };
         check_history(&checkpoint, server)?;
     }
+    // Fails if the checkpoint has no usable snapshot.
     let mut stored = Snapshots::of(history);
     if stored.add(&checkpoint, Instant::now()) { Ok((checkpoint, stored)) } else { Err(missing()) }
 }

@@ -1,4 +1,4 @@
-//! A dry run of routing: shows which subject each recent event would get, and which stream would store it.
+//! A dry run of routing: shows which subject each of the newest outbox rows would get, and which stream would store it.
 
 use std::collections::HashMap;
 

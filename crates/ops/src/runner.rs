@@ -1,4 +1,4 @@
-//! Finds out which command runs an installation, so that the hints of other commands can name it.
+//! Finds out which command is running (`run`, `serve` or `dev`), so that the hints of other commands can name it.
 
 use std::time::Duration;
 

@@ -1,4 +1,7 @@
 //! Gets the status of a relay that runs in another process, from its admin endpoint or from the database.
+//!
+//! A `waljet serve` with its built-in NATS server (`has_own_broker`) also stores its status in the database. That is
+//! the source for a command that does not run in its directory (`is_store_elsewhere`).
 
 mod client;
 mod response;
@@ -32,6 +35,7 @@ pub(crate) async fn status(config: &Config) -> Result<(RunningRelay, String), St
     stored
 }
 
+/// Requests the status from the admin endpoint. Rejects a relay that uses another database.
 async fn ask(config: &Config) -> Result<(RunningRelay, String), String> {
     let listen = address(config)?;
     let relay = client::status(listen).await?;

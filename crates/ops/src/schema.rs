@@ -1,6 +1,7 @@
 //! `waljet schema`: generates SQL for a service's migration tool: the outbox table, and parts of schema `waljet`.
 //!
-//! The command has no connection, so the script itself reads the version of each part:
+//! A part is a group of objects with its own version: inbox, consumers, webhooks or timers. The command has no
+//! connection, so the script itself reads the version of each part:
 //!
 //! | the database has | the script runs |
 //! | --- | --- |
@@ -19,6 +20,7 @@ use waljet_schema::{LOCK, MARK_OUTBOX, OWN_RELATIONS, Part, private_block, relat
 
 const OUTBOX: &str = include_str!("../../../migrations/0001_outbox.up.sql");
 
+/// The migration that moves the outbox's mark into a table row. The mark tells `waljet serve` which rows are new.
 const MOVE_MARK: &str = include_str!("../../../migrations/0052_outbox_mark_row.up.sql");
 
 /// The first release whose script moves the mark.
@@ -137,6 +139,7 @@ pub fn script(purposes: Purposes, since: Option<&str>) -> Result<String, Failure
     }
     let Purposes { consumer, webhooks, timers, .. } = purposes;
     for (wanted, files) in [(consumer, INBOX), (consumer, CONSUMERS), (webhooks, WEBHOOKS), (timers, TIMERS)] {
+        // The version that the database is known to have; 0 means that the script must handle any.
         let known = since.map_or(Ok(0), |release| version_in(release, files.part))?;
         if wanted && known == 0 {
             text.push_str(&install_or_upgrade(files));
@@ -255,6 +258,7 @@ fn block(part: &Part, early_return: &str, body: &str) -> String {
     )
 }
 
+/// Wraps SQL in a PL/pgSQL condition.
 fn only_if(condition: &str, sql: &str) -> String {
     format!("IF {condition} THEN EXECUTE $sql$\n{sql}$sql$; END IF;\n")
 }

@@ -1,4 +1,5 @@
-//! Finds the stream sequence for an LSN, a time or an event, and lets a durable consumer start there.
+//! `waljet seek`: finds the stream sequence for an LSN, a time or an event, and lets a durable consumer (one of NATS's
+//! own) start there. Moving an existing consumer repeats or skips messages, so that needs confirmation.
 
 use serde::Serialize;
 use waljet_event::{Lsn, Timestamp};
@@ -49,7 +50,7 @@ pub struct SeekPosition {
     pub commit_time: Option<Timestamp>,
     /// How many messages there are from there on.
     pub messages: u64,
-    /// The first sequence that a NATS client gets, if the built-in store has evicted the event.
+    /// The first sequence that a NATS client gets, if the built-in server of `waljet serve` has evicted the event.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub evicted_before: Option<u64>,
     /// The first kept sequence, if events that are gone may have been at or after the LSN or the time, too.

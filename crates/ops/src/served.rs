@@ -1,4 +1,7 @@
 //! Helpers with which other commands detect a `waljet serve` installation, and explain why they cannot reach it.
+//!
+//! `waljet serve` can run a built-in NATS server, which is reachable only from its own machine. Its active process (the
+//! leader) holds a lease in the database, which commands elsewhere can read.
 
 use waljet_config::Config;
 use waljet_fault::hint::command;

@@ -1,7 +1,11 @@
-//! Chooses the servers for a command, and keeps an upgraded installation on the servers that release 0.4.0 chose.
+//! Chooses the PostgreSQL and NATS servers for a command, and keeps an upgraded installation on the servers that
+//! release 0.4.0 chose.
 //!
 //! That release preferred `PGHOST` to `DATABASE_URL`, and most of its commands ignored `NATS_URL`. Where the old and
 //! the new rule differ, only the servers can show which one is in use. An unreachable server is no evidence either way.
+//!
+//! A `Choice` is the command's configuration while this is decided: `preliminary` loads it, `settle` picks the
+//! servers, and `follow` adds the settings that the installation has stored in its database.
 
 mod built_in;
 mod database;
@@ -66,6 +70,7 @@ impl Choice {
     /// The configuration is wrong by both rules.
     pub fn preliminary(mut inputs: Inputs, load: Load<'_>) -> Result<Self, Failure> {
         let config = load(&inputs).or_else(|failure| {
+            // Retry with the rule of 0.4.0 for NATS, for the database, and for both.
             for (database, nats) in [(false, true), (true, false), (true, true)] {
                 inputs.kept = LegacyServerRules { database, nats };
                 let could_help = (!database || has_pghost_beside_url()) && (!nats || exported(NATS_URL).is_some());
@@ -104,6 +109,7 @@ impl Choice {
         exported(NATS_URL).is_some() || waljet_config::read(&self.inputs).0.is_given("nats.url")
     }
 
+    /// Loads the configuration again, with the rules of 0.4.0 for the servers that `kept` selects.
     fn with(&self, kept: LegacyServerRules, load: Load<'_>) -> Result<Self, Failure> {
         let inputs = Inputs { kept, ..self.inputs.clone() };
         Ok(Self { config: load(&inputs)?, inputs })
@@ -125,6 +131,7 @@ impl CandidateServers {
         Ok(format!("{both}; using {earlier}, since it has an installation; {hint} [{TWO_SERVERS}]"))
     }
 
+    /// Returns the fault for when `cause` prevents finding out which server is in use.
     fn undecided(&self, cause: Fault) -> Fault {
         let what = format!("could not find out which server has the installation: {}", self.both);
         Fault::acting(TWO_SERVERS, cause.action, what).hint(self.hint).cause(cause)

@@ -1,4 +1,7 @@
-//! The replication slot: show, create, drop and advance.
+//! `waljet slot`: shows, creates, drops and advances the relay's logical replication slot.
+//!
+//! Dropping or advancing discards unpublished events, so both count them first, and need confirmation. Advancing also
+//! moves the checkpoint (the relay's record of its progress), so that the relay does not report missing events.
 
 use std::time::Duration;
 
@@ -113,7 +116,7 @@ pub fn drop(relay: &RelayOptions, effect: Effect) -> Operation<'_, SlotBefore> {
 /// Advances the slot and the checkpoint, and reports the slot's previous state.
 pub fn advance(relay: &RelayOptions, to: Lsn, effect: Effect) -> Operation<'_, SlotBefore> {
     Box::pin(async move {
-        // Advancing would close the gap of an unfinished backfill, whose remaining rows would never be published.
+        // The remaining rows of an unfinished backfill would never be published after an advance.
         takeover::unfinished_backfill(relay).await.map_or(Ok(()), Err)?;
         let (state, SourceOptions { connect, slot: name, .. }) = (existing(&relay.source).await?, &relay.source);
         let confirmed =
@@ -151,6 +154,7 @@ async fn with_unread(relay: &RelayOptions, state: SlotState, up_to: Option<Lsn>)
     OperationOutcome::of(SlotBefore { state, unread_events: counted.ok() }).remark(remark)
 }
 
+/// Counts the events in the slot that come after the checkpoint.
 async fn count_unread(relay: &RelayOptions, up_to: Option<Lsn>) -> Result<u64, Fault> {
     // With `replay.window`, the slot stays behind the checkpoint, and still has events that are stored.
     let server = Box::pin(identify(&relay.source.connect)).await?;

@@ -1,4 +1,9 @@
 //! `waljet status`: reports what the relay is doing or, if no relay is running, the state of the slot and the stream.
+//!
+//! `relay_status` asks the running relay, or else PostgreSQL and NATS. `status` adds the problems of the timers,
+//! consumers and webhook targets, and checks that the database is no copy (the "admission"). A gap means that events
+//! may be missing, and a hole is a message lost in the middle of the stream. "Given-up" events are those of a gap that
+//! an operator has accepted. The checkpoint is the relay's record of its progress.
 
 mod outbox;
 
@@ -135,7 +140,7 @@ pub struct StreamSummary {
     pub server_version: String,
 }
 
-/// Asks for the state of the relay, and for the problems of all other parts. These do not change the exit code.
+/// Asks for the state of the relay, and for the problems of all other components. These do not change the exit code.
 pub fn status(config: &Config) -> Operation<'_, StatusReport> {
     Box::pin(async move {
         let source = &config.relay.source;
@@ -160,8 +165,8 @@ pub fn status(config: &Config) -> Operation<'_, StatusReport> {
             return Err(objection.unwrap_or_else(served::not_found).into());
         }
         // The faults already say that a server cannot be read.
-        let is_news = |problem: &Problem| relay.faults.is_empty() || problem.condition != Condition::Unknown;
-        relay.report.problems.extend(problems.into_iter().filter(is_news));
+        let is_unreported = |problem: &Problem| relay.faults.is_empty() || problem.condition != Condition::Unknown;
+        relay.report.problems.extend(problems.into_iter().filter(is_unreported));
         if relay.faults.is_empty() {
             relay.report.problems.extend(problems_of_slot(&config.relay).await);
             relay.report.problems.extend(outbox::missing_columns(&config.relay).await);
@@ -333,7 +338,7 @@ pub fn relay_status(config: &Config) -> Operation<'_, StatusReport> {
 
 /// Reports what the database knows when no `waljet serve` process reports its state. The outcome is always a failure.
 async fn without_serve(config: &Config, why: &str) -> OperationOutcome<StatusReport> {
-    let FromServers { answer, mut faults, .. } = ask_servers(&config.relay, kept_state(config)).await;
+    let FromServers { answer, mut faults, .. } = ask_servers(&config.relay, built_in_stream_state(config)).await;
     let stopped = served::without_state(why);
     let mut problems = vec![Problem {
         hint: stopped.advice.clone(),
@@ -350,7 +355,7 @@ async fn without_serve(config: &Config, why: &str) -> OperationOutcome<StatusRep
 }
 
 /// Describes the stream with which the next built-in NATS server begins.
-async fn kept_state(config: &Config) -> Result<StreamSummary, Fault> {
+async fn built_in_stream_state(config: &Config) -> Result<StreamSummary, Fault> {
     let name = config.relay.stream.stream.clone();
     let stream = Streams::new(config).open(&name, ">").await?;
     let last_sequence = stream.bounds.last;
@@ -374,6 +379,7 @@ struct FromServers {
     faults: Vec<Fault>,
 }
 
+/// Reads the slot or the polling checkpoint, together with `stream`. Errors are collected, not returned.
 async fn ask_servers(relay: &RelayOptions, stream: impl Future<Output = Result<StreamSummary, Fault>>) -> FromServers {
     let mut faults = Vec::new();
     if relay.polls() {
@@ -402,6 +408,7 @@ async fn blocking_session(relay: &RelayOptions) -> Option<Problem> {
     Some(Problem { hint, ..Problem::new(SystemPart::Relay, "", Condition::Attention, "waiting", message) })
 }
 
+/// Returns the problem that no relay reads the slot, or that the slot is missing.
 fn unread_slot(relay: &RelayOptions, slot: Option<&SlotState>) -> Option<Problem> {
     let (name, database) = (&relay.source.slot, relay.source.connect.dbname());
     match slot {
@@ -424,16 +431,16 @@ fn gap_problem(fault: Fault) -> Problem {
 /// Requests a health endpoint of the running relay, such as `/livez`, and reports the response body.
 pub fn probe(config: &Config, path: String) -> Operation<'_, String> {
     Box::pin(async move {
-        let (yes, text) = running_relay::probe(config, &path).await.unwrap_or_else(|why| (false, why + "\n"));
-        Ok(OperationOutcome::of(text).shows_fault(!yes))
+        let (is_healthy, text) = running_relay::probe(config, &path).await.unwrap_or_else(|why| (false, why + "\n"));
+        Ok(OperationOutcome::of(text).shows_fault(!is_healthy))
     })
 }
 
 /// Checks the liveness of the process in a container, and reports the response body.
 pub fn probe_container(values: &Effective) -> Operation<'_, String> {
     Box::pin(async move {
-        let (yes, text) = running_relay::probe_container(values).await.unwrap_or_else(|why| (false, why + "\n"));
-        Ok(OperationOutcome::of(text).shows_fault(!yes))
+        let (is_healthy, text) = running_relay::probe_container(values).await.unwrap_or_else(|why| (false, why + "\n"));
+        Ok(OperationOutcome::of(text).shows_fault(!is_healthy))
     })
 }
 

@@ -20,7 +20,9 @@ use waljet_stream::{Archive, Broker, Journal, Requests};
 pub(crate) struct Streams {
     nats: NatsOptions,
     client: OnceCell<Client>,
+    /// Whether the built-in NATS server is out of reach, so that only the archive can be read.
     is_store_elsewhere: bool,
+    /// The relay's index of published events.
     journal: Option<Arc<dyn Journal>>,
     archive: Option<Arc<dyn Archive>>,
     /// The subjects of the archive's messages.
@@ -32,6 +34,7 @@ pub(crate) struct Streams {
 pub(crate) struct DurableConsumers {
     pub(crate) last_sequence: u64,
     pub(crate) consumers: Vec<DurableConsumer>,
+    /// The opened stream, for looking up its bounds and when messages were stored.
     pub(crate) times: Arc<Stream>,
 }
 

@@ -1,4 +1,6 @@
 //! `waljet tail`: follows the stream, and reports events as they arrive.
+//!
+//! It reads without a durable consumer, filters by subject, type and aggregate, and reconnects after a lost connection.
 
 mod fields;
 
@@ -108,8 +110,8 @@ pub fn tail<'a>(
         }
         let mut records = request.subject.as_deref().into_iter().fold(events, Stream::with_subjects).follow(from);
         let mut left_out = Vec::new();
-        let (mut passed, mut is_lost, mut has_warned) = (0, false, false);
-        while request.count.is_none_or(|count| passed < count) {
+        let (mut shown_count, mut is_disconnected, mut has_warned) = (0, false, false);
+        while request.count.is_none_or(|count| shown_count < count) {
             let next = tokio::select! {
                 biased;
                 () = shutdown.draining() => break,
@@ -117,7 +119,7 @@ pub fn tail<'a>(
             };
             let record = match next {
                 Err(fault) if fault.action == Action::Retry => {
-                    if !std::mem::replace(&mut is_lost, true) {
+                    if !std::mem::replace(&mut is_disconnected, true) {
                         reporter.remark(&format!("waiting: {}", fault.summary()));
                     }
                     tokio::select! {
@@ -127,7 +129,7 @@ pub fn tail<'a>(
                 }
                 next => next?,
             };
-            is_lost = false;
+            is_disconnected = false;
             let message = match record {
                 Some(Record::Message(message)) if message.headers.get(headers::MARKER_REASON).is_none() => message,
                 Some(Record::Absent(absent)) => {
@@ -140,7 +142,7 @@ pub fn tail<'a>(
             if request.matches(&fields) {
                 let left_out = std::mem::take(&mut left_out);
                 each(&TailedEvent { left_out, ..TailedEvent::new(&message, fields, request.redaction.as_ref()) })?;
-                passed += 1;
+                shown_count += 1;
             } else if request.lacks_field(&fields) && !std::mem::replace(&mut has_warned, true) {
                 reporter.remark(
                     "skipped messages whose headers and subject do not contain the type or aggregate: set \

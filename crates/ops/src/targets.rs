@@ -1,4 +1,7 @@
 //! `waljet targets`: lists, shows, tests, pauses, resumes and removes webhook targets, and resends their events.
+//!
+//! A target is a webhook endpoint: a row of `waljet.target`, which a service inserts or the configuration creates. The
+//! deliverer is the component that sends the webhooks. Most operations only change rows, on which it then acts.
 
 pub(crate) mod patterns;
 mod settings_page;
@@ -43,6 +46,7 @@ const COUNT_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct TargetOperations<'a> {
     pub(crate) config: &'a Config,
     pub(crate) store: waljet_deliver::TargetStore,
+    /// The connection to the stream, opened on first use.
     pub(crate) source: Arc<OnceCell<EventSource>>,
     pub(crate) viewer: Viewer,
 }
@@ -325,6 +329,7 @@ impl<'a> TargetOperations<'a> {
             let younger = (Time(since.0) < row.created_at)
                 .then(|| format!("the target was created at {}, and gets no older events", row.created_at));
             let Bounds { first, last, last_at, .. } = stream.bounds;
+            // The resend begins at the stream's first message, so earlier ones since that time may have expired.
             let has_expired = after > 0 && after < first && last_at.is_none_or(|at| since <= at);
             let expired = has_expired.then(|| format!("the stream has no messages before sequence {first}"));
             let (messages, mut found) = (last.saturating_sub(after), 0);
@@ -376,6 +381,7 @@ impl<'a> TargetOperations<'a> {
     /// Counts the events of a target after the deliverer's position.
     async fn unread(&self, target: &TargetRow) -> Result<u64, Fault> {
         let (stream, replays) = (&self.config.relay.stream, &self.config.deliver.options.replays);
+        // The sequence up to which the deliverer has read the stream.
         let head = self.store.overview().await?.head.unwrap_or_default();
         let search = Streams::new(self.config).open(&stream.stream, &stream.subject_space).await?;
         let mut count = 0;
@@ -391,6 +397,7 @@ impl<'a> TargetOperations<'a> {
     /// Finds a target. Inserts the row of a configured target if no deliverer has done so yet.
     async fn find(&self, name: &str) -> Result<(TargetRow, TargetStatus), Fault> {
         if let Viewer::Service { tenant, .. } = &self.viewer {
+            // A service sees neither the operator's configured targets nor those of other tenants.
             let is_visible =
                 |row: &TargetRow| !row.configured && (tenant.is_none() || row.options.tenant_id == *tenant);
             let found = self.store.find(name).await?.filter(|(row, _)| is_visible(row));
@@ -420,6 +427,7 @@ impl<'a> TargetOperations<'a> {
         Attempt { event_id, event_type, response, ..*attempt }
     }
 
+    /// Returns the webhook settings with their keys loaded.
     fn prepared(&self) -> Result<Arc<PreparedSettings>, Failure> {
         match &self.viewer {
             Viewer::Operator => prepared(self.config).map(Arc::new),
@@ -427,6 +435,7 @@ impl<'a> TargetOperations<'a> {
         }
     }
 
+    /// Reads the target's log of attempts, oldest first.
     async fn logged(&self, target: &TargetRow) -> Result<Vec<Attempt>, Fault> {
         attempts(self.config, (&self.store, &self.source), target).await
     }

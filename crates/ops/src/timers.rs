@@ -1,4 +1,5 @@
 //! Monitoring of timers: their problems, metrics and checks, and the lookup of a timer for `waljet trace`.
+//! A timer is an event that waits in a table until it is due; the relay then moves it into the outbox.
 //!
 //! Everything is read from the database, so late timers are detected even if the relay hangs, is paused or is down.
 
@@ -97,12 +98,14 @@ impl SampleReader for TimerReader {
             Some(timers) => timers,
             None => Timers::connect(options).await?,
         };
+        // A relay that "yields" leaves the timers to another relay.
         let sample = if timers.are_used().await? && !timers.yields().await? { read(&timers).await? } else { none };
         self.session = Some(timers);
         Ok(sample)
     }
 }
 
+/// Reads the late timers. If they are overdue or unreadable, also finds out what keeps this role from moving them.
 async fn read(timers: &Timers) -> Result<TimerSample, Fault> {
     let late = match timers.late().await {
         Err(fault) if fault.code == PRIVILEGE && timers.has_role_of_relay().await? => None,

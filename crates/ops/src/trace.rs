@@ -96,7 +96,7 @@ pub fn look_up<'a>(
                 let is_ambiguous = results.has_the_id() && id.bytes().all(|byte| byte.is_ascii_digit());
                 let other = is_ambiguous
                     .then(|| hint!("for the aggregates with this id: {}", command(format!("trace --aggregate {id}"))));
-                Box::pin(one(config, id, results))
+                Box::pin(report_one(config, id, results))
                     .await
                     .remarks(other)
                     .map(|trace| SearchResult::Event(Box::new(trace)))
@@ -128,12 +128,12 @@ pub fn trace(config: &Config, TraceRequest { event, patience, content }: TraceRe
         let request = SearchRequest { wanted: Wanted::Id(id), since: None, before: None, limit: 1, patience };
         let results = search::run(config, &request, known, &Silent).await?;
         let content = if content { Box::pin(content::read(config, &results)).await? } else { None };
-        Ok(Box::pin(one(config, &shown_id, results)).await.map(|trace| Trace { content, ..trace }))
+        Ok(Box::pin(report_one(config, &shown_id, results)).await.map(|trace| Trace { content, ..trace }))
     })
 }
 
 /// Names the gaps at which the relay or the deliverer may have given up an event that the stream lacks.
-async fn gaps_of_its_time(config: &Config, finding: &FoundEvent) -> Vec<String> {
+async fn gaps_that_may_cover(config: &Config, finding: &FoundEvent) -> Vec<String> {
     let written = finding.row.as_ref().and_then(|found| found.row.created_at).filter(|_| finding.message.is_none());
     let Some(written) = written else { return Vec::new() };
     let mut gaps = given_up::read_of_relay_and_deliverer(&config.relay.source.connect).await.unwrap_or_default();
@@ -142,7 +142,7 @@ async fn gaps_of_its_time(config: &Config, finding: &FoundEvent) -> Vec<String> 
 }
 
 /// Reports the event that has the wanted id.
-async fn one(config: &Config, id: &str, mut results: Results) -> OperationOutcome<Trace> {
+async fn report_one(config: &Config, id: &str, mut results: Results) -> OperationOutcome<Trace> {
     let redaction = Redaction::of(config);
     warn_of_checkpoint(&mut results);
     let timer = results.take_timer();
@@ -155,10 +155,11 @@ async fn one(config: &Config, id: &str, mut results: Results) -> OperationOutcom
     let mut event = Summary::of(&finding, state, &redaction);
     (event.names.id, event.effects) = (id.to_owned(), followed.effects.into_iter().next().unwrap_or_default());
     let is_refused = timer.as_ref().is_some_and(|timer| timer.refusal.is_some());
+    // In any other state, the command exits with a fault.
     let is_fine =
         matches!(state, EventState::Stored | EventState::Replayed | EventState::Pending | EventState::Scheduled)
             && !is_refused;
-    results.warnings.extend(Box::pin(gaps_of_its_time(config, &finding)).await.into_iter().map(Hint::from));
+    results.warnings.extend(Box::pin(gaps_that_may_cover(config, &finding)).await.into_iter().map(Hint::from));
     let remarks = remarks(&followed.unread, &results.warnings);
     let trace = Trace {
         event,

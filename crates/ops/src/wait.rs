@@ -1,6 +1,7 @@
 //! `waljet wait`: returns once every event committed before the call has been fully processed.
 //!
-//! It polls only what the parts have stored, so it works wherever they run. One *round* follows the path of an event:
+//! It polls only what the relay, the consumers and the webhook targets have stored, so it works wherever they run. One
+//! *round* follows the path of an event:
 //!
 //! 1. The timers that were due at its beginning have become rows of the outbox.
 //! 2. The relay has stored everything that was committed by then. That gives the end of the stream.
@@ -103,6 +104,7 @@ pub fn wait<'a>(
     })
 }
 
+/// The progress of each component that an event passes through.
 struct Parts<'a> {
     relay: RelayProgress<'a>,
     consumers: ConsumerProgress<'a>,
@@ -110,7 +112,7 @@ struct Parts<'a> {
 }
 
 impl Parts<'_> {
-    /// Returns the dead letters, once nothing else is left.
+    /// Repeats rounds until two end at the same sequences. Returns the dead letters, once nothing else is left.
     async fn rounds(&mut self, request: WaitRequest, poller: &mut Poller) -> Result<Vec<Unfinished>, WaitError> {
         let mut before: Option<Ends> = None;
         loop {
@@ -130,11 +132,13 @@ impl Parts<'_> {
         }
     }
 
+    /// Waits for the timers, the relay and the readers in turn. Returns the ends of the streams, and the dead letters.
     async fn round(&mut self, poller: &mut Poller) -> Result<(Ends, Vec<Unfinished>), WaitError> {
         let Self { relay, consumers, targets } = self;
         let began = Instant::now();
         poller.until_finished(async || Box::pin(relay.due_timers(began)).await).await?;
 
+        // The watermark is taken once, at the first successful poll. `end` becomes the stream's last sequence.
         let (mut mark, mut end) = (None, 0);
         let of_relay = async || {
             let mark = match &mut mark {

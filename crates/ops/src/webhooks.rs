@@ -1,4 +1,7 @@
-//! Setup shared by the deliverer and the operations on targets: loads the keys, and opens the stream.
+//! Setup shared by the deliverer (the webhook sender) and the operations on its targets (endpoints): loads the keys,
+//! opens the stream, and reads the log of attempts.
+//!
+//! `is_store_elsewhere` means that the built-in NATS server of `waljet serve` is out of this command's reach.
 
 use futures_util::future::BoxFuture;
 use tokio::sync::OnceCell;

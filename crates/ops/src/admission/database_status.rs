@@ -1,4 +1,7 @@
 //! Decides whether a database belongs to this installation, is a copy, or belongs to another one. Does no I/O.
+//!
+//! `waljet serve` records its name or database address in the database. A copy inherits that record, so another name
+//! or address, or a restore from a dump, is a reason for doubt.
 
 use waljet_postgres::installation::InstallationLocation;
 
@@ -45,6 +48,7 @@ pub(super) struct AdmissionFacts {
     pub(super) is_set_up: bool,
     pub(super) is_declared_copy: bool,
     pub(super) is_being_restored: bool,
+    /// What `waljet serve` has recorded in the database about where it ran, if anything.
     pub(super) place: Option<InstallationLocation>,
     /// Whether no relay has run since PostgreSQL started.
     pub(super) is_unused_since_start: bool,
@@ -53,6 +57,7 @@ pub(super) struct AdmissionFacts {
 }
 
 impl DatabaseStatus {
+    /// Classifies the database. For an applicant, the first matching rule below decides.
     pub(super) fn of(facts: &AdmissionFacts, applicant: Applicant) -> Self {
         // Without a record from `waljet serve`, relay, dispatcher and deliverer rely on their own history checks.
         if facts.is_being_restored && (applicant != Applicant::Other || facts.place.is_some()) {
@@ -93,6 +98,7 @@ impl DatabaseStatus {
 }
 
 impl AdmissionFacts {
+    /// Returns whether the only sign of a copy is that `serve.name` was recorded, but is not configured now.
     fn lacks_only_the_name(&self) -> bool {
         let place = self.place.as_ref().filter(|place| place.is_of_slot && !place.is_restored);
         // An address has a slash before the name of its database.

@@ -1,4 +1,6 @@
 //! The webhook checks of `waljet check`: the master key, the targets, and the retention of the stream.
+//!
+//! The deliverer is the webhook sender, and a target is an endpoint to which it sends.
 
 use std::time::Duration;
 
@@ -12,6 +14,7 @@ use waljet_postgres::{Duty, Holders, check_journal_reader, deliverer_grants};
 
 use crate::webhooks::{missing_headers, source};
 
+/// Runs the webhook checks. `duty` says whether the connected role is known to run the deliverer.
 pub(super) async fn check(config: &Config, duty: Duty) -> Vec<Check> {
     let is_elsewhere = config.servers.is_store_elsewhere;
     let mut checks = vec![match master_key(config).await {
@@ -34,6 +37,7 @@ pub(super) async fn check(config: &Config, duty: Duty) -> Vec<Check> {
 const TARGETS: &str = "targets";
 const RETENTION: &str = "waiting events";
 
+/// Fails if the webhook settings cannot be loaded, or if the database was set up with another master key.
 async fn master_key(config: &Config) -> Result<(), Fault> {
     let prepared = PreparedSettings::new(config.deliver.options.clone())?;
     // If the tables cannot be read, the `targets` check reports that.
@@ -41,6 +45,7 @@ async fn master_key(config: &Config) -> Result<(), Fault> {
     other.map_or(Ok(()), Err)
 }
 
+/// Checks that the role has the deliverer's privileges, and that a deliverer runs if there are targets.
 async fn targets(config: &Config, duty: Duty) -> Result<Check, Fault> {
     let connect = &config.relay.source.connect;
     let (role, holders) = (connect.user(), Holders::of(connect, &deliverer_grants()).await?);
@@ -57,15 +62,18 @@ async fn targets(config: &Config, duty: Duty) -> Result<Check, Fault> {
     Ok(Check::good(TARGETS, format!("{}; {owner}", overview.target_count)))
 }
 
+/// Checks that the stream keeps events for at least as long as a target may fail (`deliver.max_outage`).
 async fn retention(config: &Config) -> Result<Check, Fault> {
     let source = source(config).await?;
     source.check().await?;
-    let Some(kept) = source.keeps_for().await? else { return Ok(Check::good(RETENTION, "the stream has no max_age")) };
+    let Some(retained_for) = source.keeps_for().await? else {
+        return Ok(Check::good(RETENTION, "the stream has no max_age"));
+    };
     let max_outage = config.deliver.options.limits.longest_outage;
-    let (stream, time) = (&config.relay.stream.stream, format_duration(Duration::from_secs(kept.as_secs())));
+    let (stream, time) = (&config.relay.stream.stream, format_duration(Duration::from_secs(retained_for.as_secs())));
     let what =
         format!("stream {stream:?} keeps them for {time}, and a target may fail for {}", format_duration(max_outage));
-    if kept >= max_outage {
+    if retained_for >= max_outage {
         return Ok(Check::good(RETENTION, what));
     }
     let hint = format!(

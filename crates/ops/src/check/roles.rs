@@ -1,4 +1,6 @@
-//! Checks which part a PostgreSQL role runs. Relay, dispatcher and deliverer may share a role, or have one each.
+//! The role checks of `waljet check`: which part (relay, dispatcher or webhook deliverer) a PostgreSQL role runs.
+//!
+//! The parts may share a role, or have one each. A missing privilege is a fault only for a role that needs it.
 
 use waljet_config::Config;
 use waljet_fault::{Check, Code, Fault, Finding, Remedy};
@@ -46,9 +48,9 @@ pub(super) async fn name_the_relays_role(relay: &RelayOptions, checks: &mut Vec<
     let is_refusal =
         |check: &Check| matches!(&check.finding, Finding::Fault(fault) if NOT_GRANTED.contains(&fault.code));
     let Some(first) = checks.iter().position(is_refusal) else { return false };
-    let (connect, of_relay) = (&relay.source.connect, other_role_of_relay(relay).await);
+    let (connect, relay_role) = (&relay.source.connect, other_role_of_relay(relay).await);
     let only_reads = async { SqlSession::connect(connect).await?.holds("read the privileges", ONLY_READS).await };
-    let (purpose, name) = match &of_relay {
+    let (purpose, name) = match &relay_role {
         Some(name) => ("belongs to a dispatcher or a deliverer", format!(" {name:?}")),
         None if only_reads.await.unwrap_or(false) => ("may only read", String::new()),
         None => return false,
@@ -61,18 +63,18 @@ pub(super) async fn name_the_relays_role(relay: &RelayOptions, checks: &mut Vec<
         is_refusal(check) || check.remedy == Remedy::Grant || ADVICE_FOR_A_RELAY.contains(&&*check.name)
     };
     checks.extend(later.into_iter().filter(|check| !is_for_a_relay(check)));
-    of_relay.is_none()
+    relay_role.is_none()
 }
 
 /// Returns the role that can run the relay, if the connected role cannot and is set up for another part.
 async fn other_role_of_relay(relay: &RelayOptions) -> Option<String> {
     let connect = &relay.source.connect;
     let Holders { lacking, others, .. } = Holders::of(connect, &grants_of_relay(relay).ok()?).await.ok()?;
-    let of_relay = lacking.and(others.into_iter().next())?;
+    let relay_role = lacking.and(others.into_iter().next())?;
     for grants in [dispatcher_grants(), deliverer_grants()] {
         let holders = Holders::of(connect, &grants).await.ok()?;
         if holders.is_installed && holders.lacking.is_none() {
-            return Some(of_relay);
+            return Some(relay_role);
         }
     }
     None

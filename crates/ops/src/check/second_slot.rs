@@ -1,4 +1,5 @@
-//! Finds another slot through which a relay publishes the same table to the same stream.
+//! The check of `waljet check` for a second replication slot through which a relay publishes the same table to the
+//! same stream. It reads the checkpoints: the rows in which relays record their slot and their progress.
 
 use waljet_fault::Check;
 use waljet_pipeline::error::DROP_SLOT_WARNING;

@@ -1,4 +1,7 @@
 //! The checks with which a standby `waljet serve` verifies that it could take over as the leader.
+//!
+//! A standby repeats them while it waits, so that a wrong configuration shows before a failover. It ignores gaps
+//! (events that may be missing from the stream).
 
 use std::time::{Duration, Instant};
 
@@ -63,10 +66,12 @@ fn check_servers(config: &Config) -> Call<'_, Result<bool, Fault>> {
     })
 }
 
+/// Returns whether a check was conclusive, and not cut short by a transient fault. A slot in use is expected here.
 fn has_result(check: &Check) -> bool {
     !matches!(&check.finding, Finding::Fault(fault) if fault.action == Action::Retry && fault.code != SLOT_ACTIVE)
 }
 
+/// Returns the fault of a check, if it will not go away without an operator.
 fn lasting_fault(check: Check) -> Option<Fault> {
     let Finding::Fault(fault) = check.finding else { return None };
     // A running relay retries these, because the server's configuration may be corrected.

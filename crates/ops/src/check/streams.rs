@@ -1,4 +1,7 @@
-//! Checks that the dispatcher can read the streams of other services, and that it serves the stream of each consumer.
+//! The stream checks of `waljet check`: the dispatcher (which hands events to workers) must be able to read the streams
+//! of other services, and must serve the stream of each consumer.
+//!
+//! Throughout, `duty` says whether this configuration is known to run the dispatcher.
 
 use futures_util::future::join_all;
 use waljet_config::Config;
@@ -25,6 +28,7 @@ pub(super) async fn of_consumers(config: &Config, duty: Duty) -> Vec<Check> {
     checks
 }
 
+/// Returns a fault for each consumer that has no running dispatcher, and whose stream is not configured here.
 async fn unserved_consumers(options: &DispatcherOptions, database: &ConnectOptions) -> Result<Vec<Fault>, Fault> {
     let tables = connect(database).await?;
     let (rows, declarations) = (tables.consumers().await?, tables.declarations().await?);
@@ -47,6 +51,7 @@ pub(super) async fn of_other_services(config: &Config, duty: Duty) -> Vec<Check>
         return Vec::new();
     }
     let Ok(client) = Box::pin(waljet_jetstream::connect(nats)).await else { return Vec::new() };
+    // If a database is a copy: the creation times of the streams that its original used.
     let originals = join_all(databases.iter().map(original_streams)).await;
     let originals: Vec<Timestamp> = originals.into_iter().flatten().flatten().collect();
     let mut checks = Vec::new();
@@ -80,10 +85,12 @@ pub(super) async fn of_other_services(config: &Config, duty: Duty) -> Vec<Check>
 /// Checks the relay's own stream for workers and webhooks. Other checks report a stream that cannot be reached.
 pub(super) async fn of_own_readers(config: &Config, delivers: bool) -> Vec<Check> {
     /// The maximum number of NATS consumers that the deliverer has at once.
-    const OF_DELIVERER: i64 = 5;
+    const DELIVERER_MAX_CONSUMERS: i64 = 5;
     let (nats, stream) = (&config.relay.nats, &config.relay.stream.stream);
     let Ok(client) = Box::pin(waljet_jetstream::connect(nats)).await else { return Vec::new() };
-    check_for_readers(&client, nats, stream, if delivers { OF_DELIVERER } else { 1 }).await.unwrap_or_default()
+    check_for_readers(&client, nats, stream, if delivers { DELIVERER_MAX_CONSUMERS } else { 1 })
+        .await
+        .unwrap_or_default()
 }
 
 /// Sends the same requests as a dispatcher that reads the stream. Returns the creation time of the stream.

@@ -1,6 +1,9 @@
 //! `waljet consumers backfill`: gives a consumer the earlier events of a type that it skipped for lack of a handler.
 //!
 //! This operation only counts the events and stores a request. The dispatcher delivers them, even if it starts later.
+//!
+//! Workers declare the types that they handle, as names or patterns. An event is "in doubt" if it is older than the
+//! record of dropped types, so that the consumer may have processed it already.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -78,53 +81,57 @@ impl Consumers {
             };
             let name = &*location.name;
             let subscription = subscription_of(&location).await?;
-            let targets = targets(name, pattern, &subscription)?;
+            let patterns = resolve_patterns(name, pattern, &subscription)?;
             // Events in doubt are counted even if they are left out.
             let counted_since =
                 if subscription.recorded_since.is_some() { since } else { subscription.earliest(since) };
-            let wanted: Vec<_> = targets.iter().map(|target| target.range(counted_since)).collect();
+            let wanted: Vec<_> = patterns.iter().map(|one| one.range(counted_since)).collect();
             // A consumer's first types have skipped nothing, and a new environment may have no stream yet.
             let Count { passed_over, in_doubt, is_partial } =
-                if targets.iter().all(|target| target.declared.since <= counted_since) {
+                if patterns.iter().all(|one| one.declared.since <= counted_since) {
                     Count::default()
                 } else {
                     let stream = self.streams.events(self.stream_name(&location), ">").await?;
                     Box::pin(count(&stream, &subscription, &wanted, reporter.begin("reading the stream"))).await?
                 };
-            let given = passed_over + if since.is_some() { in_doubt } else { 0 };
+            let event_count = passed_over + if since.is_some() { in_doubt } else { 0 };
 
             let mut remarks = Vec::from_iter(about_doubt(&subscription, in_doubt, since).map(Hint::from));
             if is_partial {
                 remarks
                     .push("some events of that time, of any type, were deleted; no backfill can deliver them".into());
             }
-            let is_useful = |target: &&BackfillPattern<'_>| !target.is_narrower() || given > 0;
-            let requests: Vec<_> = targets.iter().filter(is_useful).map(|target| target.request(since)).collect();
-            if given > 0 && targets.iter().any(BackfillPattern::is_narrower) {
+            let is_useful = |one: &&BackfillPattern<'_>| !one.is_narrower() || event_count > 0;
+            let requests: Vec<_> = patterns.iter().filter(is_useful).map(|one| one.request(since)).collect();
+            if event_count > 0 && patterns.iter().any(BackfillPattern::is_narrower) {
                 remarks.push(hint!("the backfill adds {pattern:?} to the consumer's declared types"));
             }
             let requested = effect.is_confirmed();
-            if requested && location.tables.request_backfills(name, &requests).await? < requests.len() && given > 0 {
+            if requested
+                && location.tables.request_backfills(name, &requests).await? < requests.len()
+                && event_count > 0
+            {
                 let what = format!("an earlier backfill of {pattern:?} for consumer {name:?} is not finished");
                 return Err(halt(CONSUMER_IN_USE, what)
                     .hint(hint!("wait for it to finish with {}, then repeat the command", command("wait")))
                     .into());
             }
-            if requested && given > 0 {
+            if requested && event_count > 0 {
                 remarks.push(hint!(
                     "the dispatcher sends these events to the workers; to wait for that: {}",
                     command("wait")
                 ));
             }
-            let what = format!("consumer {name:?} would get {} of {pattern:?}", events(given));
+            let what = format!("consumer {name:?} would get {} of {pattern:?}", events(event_count));
             let (name, pattern) = (name.to_owned(), pattern.to_owned());
-            let report = Backfilled { name, pattern, events: given, in_doubt, requested };
+            let report = Backfilled { name, pattern, events: event_count, in_doubt, requested };
             Ok(OperationOutcome::of(report).remarks(remarks).and(effect.confirm(&what)))
         })
     }
 }
 
 impl<'a> BackfillPattern<'a> {
+    /// Returns whether the request covers only some of the types of the declared pattern.
     fn is_narrower(&self) -> bool {
         self.pattern != self.declared.pattern
     }
@@ -136,11 +143,13 @@ impl<'a> BackfillPattern<'a> {
         }
     }
 
+    /// Returns the request to store, with the declared pattern under which it is stored.
     fn request(&self, since: Option<i64>) -> (&'a str, Backfill) {
         (&self.declared.pattern, Backfill { wanted: self.range(since), ..Backfill::default() })
     }
 }
 
+/// Reads which types the consumer gets, and since when. Fails if it has no workers, or if its tables are too old.
 async fn subscription_of(Location { name, tables, consumer, declaration }: &Location) -> Result<Subscription, Fault> {
     let Some(declaration) = declaration else {
         let what =
@@ -157,7 +166,7 @@ async fn subscription_of(Location { name, tables, consumer, declaration }: &Loca
             .hint(hint!("upgrade them as the owner of schema waljet: {}", command("init --consumer"))));
     }
     if declaration.crew.is_none() {
-        // The next dispatcher notices the drops at this position.
+        // No dispatcher is running. The next one will notice the dropped types at the current position.
         let noticed = Some((i64::MAX, consumer.as_ref().map_or(0, |row| row.position)));
         subscription.former_types.iter_mut().for_each(|range| range.noticed = range.noticed.or(noticed));
     }
@@ -165,7 +174,7 @@ async fn subscription_of(Location { name, tables, consumer, declaration }: &Loca
 }
 
 /// Returns `pattern` itself if a declared pattern includes it, and otherwise the declared patterns that it includes.
-fn targets<'a>(
+fn resolve_patterns<'a>(
     name: &str,
     pattern: &'a str,
     subscription: &'a Subscription,
@@ -179,15 +188,16 @@ fn targets<'a>(
         return Ok(vec![BackfillPattern { pattern, declared }]);
     }
     let included = declared().filter(|range| matches_pattern(pattern, &range.pattern));
-    let targets: Vec<_> = included.map(|declared| BackfillPattern { pattern: &declared.pattern, declared }).collect();
-    if targets.is_empty() {
+    let patterns: Vec<_> = included.map(|declared| BackfillPattern { pattern: &declared.pattern, declared }).collect();
+    if patterns.is_empty() {
         let known: Vec<_> = declared().map(|range| &range.pattern).collect();
         let what = format!("consumer {name:?} has no handler for {pattern:?}; it has declared {known:?}");
         return Err(halt(CONSUMER, what).hint("specify one of these types, or start a worker with that handler"));
     }
-    Ok(targets)
+    Ok(patterns)
 }
 
+/// Returns the remark about the events in doubt, if there are any.
 fn about_doubt(subscription: &Subscription, in_doubt: u64, since: Option<i64>) -> Option<String> {
     let recorded_since = commit_time(Timestamp(subscription.recorded_since.filter(|_| in_doubt > 0)?.min(now().0)))?;
     let result = if since.is_some() { "--since includes them" } else { "to include them, add --since TIME" };

@@ -1,4 +1,7 @@
 //! Diagnoses why a consumer's events are waiting. The commands, the status page and the metrics all use these rules.
+//!
+//! `of` derives the causes from a `ConsumerState`, without I/O. First comes what stops the whole consumer, such as a
+//! gap (the stream may have lost events) or a missing dispatcher. Pauses, workers, backfills and failed events follow.
 
 use serde::Serialize;
 use waljet_dispatch::backfill::repair_command;
@@ -139,6 +142,7 @@ fn stop_cause(consumer: &ConsumerState) -> Option<WaitCause> {
     Some(WaitCause::problem(Stuck, cause, what, hint))
 }
 
+/// Returns the cause for a consumer whose configured stream does not exist, or has no dispatcher.
 fn unserved_stream(consumer: &str, stream: &str, is_missing: bool, is_in_copy: bool) -> WaitCause {
     if is_missing {
         let hint = hint!(
@@ -163,6 +167,7 @@ fn unserved_stream(consumer: &str, stream: &str, is_missing: bool, is_in_copy: b
     }
 }
 
+/// Returns the cause for a consumer that names no stream, while two dispatchers would assign it different ones.
 fn unnamed_stream(ConsumerState { name, stream, .. }: &ConsumerState, rival: &str) -> WaitCause {
     let what = format!(
         "its workers name no stream; it reads {stream:?} only because the dispatcher of that stream saw it \
@@ -186,6 +191,7 @@ fn pause(consumer: &str, pattern: &String, workers: &WorkersState) -> WaitCause 
         .of_types(std::slice::from_ref(pattern))
 }
 
+/// Returns the causes that a running dispatcher reports about the workers and their handlers.
 fn of_workers(consumer: &str, workers: &WorkersState) -> Vec<WaitCause> {
     let mut causes = Vec::new();
     if let Some(reason) = &workers.returning {
@@ -211,6 +217,7 @@ fn of_workers(consumer: &str, workers: &WorkersState) -> Vec<WaitCause> {
     causes
 }
 
+/// Returns the cause for a type whose handler came after its first events: a backfill, or the need for one.
 fn of_late_type(consumer: &str, late: &LateType, workers: &WorkersState) -> Option<WaitCause> {
     let pattern = &late.pattern;
     let cause = match &late.backfill {
@@ -259,6 +266,7 @@ fn of_handler(consumer: &str, handler: &HandlerSummary) -> Option<WaitCause> {
     Some(cause.of_types(&handler.types))
 }
 
+/// Returns the causes that concern single events: dead letters, retries and postponed events.
 fn failures(consumer: &ConsumerState) -> impl Iterator<Item = WaitCause> {
     let ConsumerState { dead_letters: dead, behind_dead_letters, failing, postponed, .. } = *consumer;
     let list = list_command(&consumer.name);

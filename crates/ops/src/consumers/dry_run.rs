@@ -1,4 +1,7 @@
 //! Counts the events that a consumer would lose through a command, for the command's dry run.
+//!
+//! Each count scans the consumer's unread messages. Most compare two subscriptions (the types that a consumer gets, and
+//! since when): the current one, and a modified copy.
 
 use waljet_dispatch::{RelativePosition, Subscription};
 use waljet_event::matches_pattern;
@@ -24,19 +27,19 @@ impl Consumers {
             .all(|event, position| !after.disposition_of(event, position, RelativePosition::Ahead).is_for_handler())
             .await?;
         let Some(row) = &at.consumer else { return Ok(in_stream.count()) };
-        let is_meant = |sequence, event: &Event| {
+        let is_selected = |sequence, event: &Event| {
             let matches = |pattern: &str| matches_pattern(pattern, &event.full_type());
             !in_stream.contains(sequence) && matches(pattern) && !after.patterns().any(|other| matches(other))
         };
-        Ok(in_stream.count() + at.tables.count_waiting(row, &is_meant).await?)
+        Ok(in_stream.count() + at.tables.count_waiting(row, &is_selected).await?)
     }
 
     /// Counts the events in the stream that are older than the declaration of their type.
     pub(super) async fn count_before_declaration(&self, at: &Location) -> Result<u64, Fault> {
         let declared = at.subscription().await?;
-        let mut timeless = declared.clone();
-        timeless.types.iter_mut().for_each(|own| own.range.since = None);
-        let mut unread = self.unread(at, &timeless).await?;
+        let mut without_start_times = declared.clone();
+        without_start_times.types.iter_mut().for_each(|own| own.range.since = None);
+        let mut unread = self.unread(at, &without_start_times).await?;
         Ok(unread
             .all(|event, position| !declared.disposition_of(event, position, RelativePosition::Ahead).is_for_handler())
             .await?
@@ -50,15 +53,16 @@ impl Consumers {
         before: &Subscription,
         pattern: &str,
     ) -> Result<Vec<u64>, Fault> {
-        let (mut plain, mut sequences) = (without(before, pattern), Vec::new());
+        let (mut without_backfill, mut sequences) = (without(before, pattern), Vec::new());
         let own = before.types.iter().find(|own| own.range.pattern == pattern && own.original_since.is_some());
         let Some(mut own) = own.cloned() else { return Ok(sequences) };
         (own.range.since, own.backfill) = (own.original_since, None);
-        plain.types.push(own);
+        without_backfill.types.push(own);
         let note = |event: &Event, position| {
-            if !plain.disposition_of(event, position, RelativePosition::Ahead).is_for_handler() {
+            if !without_backfill.disposition_of(event, position, RelativePosition::Ahead).is_for_handler() {
                 sequences.push(position.sequence);
             }
+            // Only the side effect matters, so the scan selects nothing.
             false
         };
         self.unread(at, before).await?.all(note).await?;
@@ -71,6 +75,7 @@ impl Consumers {
         consumer.as_ref().map(|row| &row.stream).or_else(named).unwrap_or(&self.relay.stream.stream)
     }
 
+    /// Opens a scan of the consumer's unread messages, for the subscription `of`.
     pub(super) async fn unread<'a>(
         &'a self,
         at: &'a Location,

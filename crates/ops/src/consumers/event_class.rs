@@ -1,7 +1,8 @@
 //! Groups unread messages into equivalence classes: each consumer either wants all messages of a class, or none.
 //!
-//! A count then evaluates each of possibly a thousand subscriptions once per class, not once per message. Invariant:
-//! every property that a subscription tests must be part of the class.
+//! A subscription says which events a consumer gets. A count of waiting events evaluates each of possibly a thousand
+//! subscriptions once per class, not once per message. Invariant: every property that a subscription tests must be part
+//! of the class.
 
 use std::collections::BTreeSet;
 
@@ -10,17 +11,21 @@ use waljet_event::filter::covers;
 use waljet_event::headers::MARKER_REASON;
 use waljet_stream::{Event, StreamPosition, WrittenRow};
 
+/// The properties of a message that a subscription can test.
 #[derive(Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Class {
     pub(super) event_type: String,
     /// For each subscribed subject filter, whether it matches the message.
     subjects: Vec<bool>,
+    /// The tenant, if a skip mentions it.
     tenant: Option<String>,
+    /// The run of `waljet replay` that published the message, if it is a copy.
     replay: Option<String>,
     is_marker: bool,
     /// The latest of the subscriptions' start times that the message has reached. `after` is the same for sequences.
     since: Option<i64>,
     after: Option<u64>,
+    /// The message's sequence, if it needs a class of its own.
     alone: Option<u64>,
 }
 
@@ -34,6 +39,7 @@ pub(super) struct Classifier<'a> {
 }
 
 impl<'a> Classifier<'a> {
+    /// Registers the subjects, tenants, times and sequences that a subscription tests.
     pub(super) fn add(&mut self, of: &'a Subscription) {
         self.subjects.extend(of.subjects.iter().map(String::as_str));
         self.times.extend(of.backfills().filter_map(|backfill| of.earliest(backfill.wanted.since)));

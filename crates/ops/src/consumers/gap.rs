@@ -1,4 +1,7 @@
 //! `waljet consumers accept-gap`: lets a consumer of workers resume after its stream has lost events (a gap).
+//!
+//! The operator either gives the events up, or names runs of `waljet replay` that publish copies of them. `loss` finds
+//! out what is lost, `advice` derives the cost of each option, and `accept` stores the decision for the dispatcher.
 
 mod advice;
 mod loss;
@@ -63,20 +66,21 @@ pub(super) async fn accept(
     let loss = Box::pin(GapLoss::find(relay, streams, consumer, replays)).await;
     let position = consumer.map_or(0, |consumer| consumer.position);
     let advice = GapAdvice { name, position, finished_ahead, start: loss::start(consumer), loss };
-    let fills = !replays.is_empty();
-    let cost = if fills { advice.cost_with_replay() } else { advice.cost_without_replay() };
+    let has_replays = !replays.is_empty();
+    let cost = if has_replays { advice.cost_with_replay() } else { advice.cost_without_replay() };
     let GapCost { missed, repeated } = cost;
-    let stays_open = fills && advice.cannot_be_filled();
+    let stays_open = has_replays && advice.cannot_be_filled();
 
     let accepted = effect.is_confirmed();
     if accepted {
-        if stays_open || !fills && missed != Some(0) {
+        // If events may stay lost, record that for `waljet status` and `waljet trace`.
+        if stays_open || !has_replays && missed != Some(0) {
             // A replay has a copy of each event that still has its row.
-            given_up::note(tables, name, &gap, missed, advice.lost_rows().filter(|_| !fills)).await?;
+            given_up::note(tables, name, &gap, missed, advice.lost_rows().filter(|_| !has_replays)).await?;
         }
         tables.accept_gap(name, &gap, replays).await?;
     }
-    let remarks = match (fills, accepted) {
+    let remarks = match (has_replays, accepted) {
         (true, _) => advice.check_of(replays),
         (false, false) => match Box::pin(unread_holes(relay, consumer)).await {
             Ok(Some(holes)) => advice.choices_at(&holes),
@@ -85,7 +89,7 @@ pub(super) async fn accept(
         },
         (false, true) => Vec::new(),
     };
-    let how = if fills { "with the copies" } else { "without a replay" };
+    let how = if has_replays { "with the copies" } else { "without a replay" };
     let result = format!("if it continues {how}, consumer {name:?} {}", cost.text());
     let report = GapAcceptance { name: name.to_owned(), gap, replays: replays.to_vec(), missed, repeated, accepted };
     Ok(OperationOutcome::of(report)

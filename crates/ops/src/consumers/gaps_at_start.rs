@@ -1,4 +1,7 @@
 //! Applies the `--accept-gap` flag of a starting process, or of `waljet repair`, to the consumers of workers.
+//!
+//! At a gap (the stream may have lost unread events), the dispatcher stops a consumer, and writes the gap's id into the
+//! consumer's declaration row. Accepting that id lets the consumer continue without the events.
 
 use std::time::Duration;
 
@@ -23,6 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Accepts the gap of each consumer in `database` that stops at one during startup, like `waljet consumers accept-gap`.
 pub async fn accept(database: &ConnectOptions, dispatcher: &DispatchStatusTracker) {
     let name = database_name(database);
+    // The startup window opens when the dispatcher serves this database.
     while dispatcher.status().databases.get(&name) != Some(&true) {
         sleep(POLL_INTERVAL).await;
     }
@@ -44,9 +48,9 @@ pub async fn accept(database: &ConnectOptions, dispatcher: &DispatchStatusTracke
     }
 }
 
-/// Accepts all current gaps. Reuses the connection in `kept`, and drops it after an error.
-async fn accept_gaps(database: &ConnectOptions, kept: &mut Option<ConsumerTables>) -> Result<(), Fault> {
-    let tables = match kept.take() {
+/// Accepts all current gaps. Reuses the connection in `connection`, and drops it after an error.
+async fn accept_gaps(database: &ConnectOptions, connection: &mut Option<ConsumerTables>) -> Result<(), Fault> {
+    let tables = match connection.take() {
         Some(tables) => tables,
         None => connect(database).await?,
     };
@@ -59,7 +63,7 @@ async fn accept_gaps(database: &ConnectOptions, kept: &mut Option<ConsumerTables
             database, gap, "continuing because of --accept-gap; events may be missing, or take effect again"
         );
     }
-    *kept = Some(tables);
+    *connection = Some(tables);
     Ok(())
 }
 
@@ -82,6 +86,7 @@ pub(crate) async fn undecided(tables: &ConsumerTables, streams: &Streams, name: 
     let (created, position) = (row.stream_created.0, row.stream_position());
     let broker = streams.broker(&row.stream, row.subjects.clone()).await?;
     let seen = broker.inspect_to_begin(position).await.map_err(|refused| refused.fault("look for gaps"))?;
+    // A gap at the position itself. Messages that were removed further ahead are a second gap.
     let at_start = can_begin(created, position, &seen).err();
     let created = if at_start.is_some() { seen.created } else { created };
     let last_removed = ahead_of(streams, &row).await?.removed.into_iter().map(|(_, to)| to).max();

@@ -1,4 +1,5 @@
 //! Records the events that a consumer, the relay or the deliverer gave up when an operator accepted a gap.
+//! A gap means that events may be missing from the stream; accepting it means continuing without them.
 //!
 //! `waljet status` and `waljet trace` show these records. For a consumer, the record is a JSON entry in its
 //! `accepted_gaps`. A dispatcher searches that list only for gap ids, so it ignores the JSON entries.
@@ -73,9 +74,11 @@ impl fmt::Display for GivenUp {
 /// The stored form of a [`GivenUp`]. Times are microseconds since 1970.
 #[derive(Serialize, Deserialize)]
 struct Note {
+    /// The id of the gap.
     gave_up: String,
     at: i64,
     events: Option<u64>,
+    /// The first and the last insert time of the lost rows.
     rows: Option<(i64, i64)>,
 }
 

@@ -1,4 +1,7 @@
 //! The state and limits of a consumer's handlers, as reported to operators.
+//!
+//! A handler is a worker's function for some event types. The data comes from the report that the running dispatcher
+//! writes to the consumer's database.
 
 use serde::Serialize;
 use waljet_dispatch::{HandlerReport, OwnerReport, WaitReason};

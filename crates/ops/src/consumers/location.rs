@@ -26,7 +26,9 @@ pub(crate) struct Location {
     /// The current name. The requested name may be an alias, which does not appear in the consumer tables.
     pub(crate) name: String,
     pub(crate) tables: ConsumerTables,
+    /// The row with the consumer's position.
     pub(crate) consumer: Option<ConsumerRow>,
+    /// The row in which workers have declared their event types.
     pub(crate) declaration: Option<DeclarationRow>,
 }
 
@@ -80,7 +82,7 @@ pub(super) async fn locate_unless(
     is_expected: impl Fn(&BTreeSet<String>) -> bool,
 ) -> Result<Result<Location, Fault>, Fault> {
     let mut results: FuturesUnordered<_> = databases.iter().map(|database| search_database(database, name)).collect();
-    let (mut others, mut unread) = (BTreeSet::new(), None);
+    let (mut others, mut first_fault) = (BTreeSet::new(), None);
     while let Some(result) = results.next().await {
         match result {
             Ok(LookupResult::Found(location)) => {
@@ -93,11 +95,11 @@ pub(super) async fn locate_unless(
                 return Ok(Ok(*location));
             }
             Ok(LookupResult::Others(names)) => others.extend(names),
-            Err(fault) => unread = unread.or(Some(fault)),
+            Err(fault) => first_fault = first_fault.or(Some(fault)),
         }
     }
     // The consumer may be in the database that could not be read.
-    let missing = unread.map_or_else(|| Ok(missing(databases, name, &others)), Err)?;
+    let missing = first_fault.map_or_else(|| Ok(missing(databases, name, &others)), Err)?;
     if is_expected(&others) { Ok(Err(missing)) } else { Err(missing) }
 }
 

@@ -1,6 +1,7 @@
 //! Pauses and resumes a consumer of workers, or some of its types.
 //!
-//! The operations only change the consumer's declaration. The dispatcher reads it, and confirms in its status report.
+//! The operations only change the consumer's declaration, the row that lists its event types and pauses. The dispatcher
+//! reads it, and confirms the change in its status report (the row's `crew`), for which the operations wait.
 
 use std::time::Duration;
 
@@ -52,7 +53,7 @@ impl Consumers {
     /// Pauses the events of a consumer or type until they are resumed. Events that are being processed finish.
     pub fn pause<'a>(&'a self, request: PauseRequest<'a>) -> Operation<'a, PauseChange> {
         Box::pin(async move {
-            let (tables, name, paused) = self.pausable(request).await?;
+            let (tables, name, paused) = self.validate_pause(request).await?;
             let request = PauseRequest { name: &name, ..request };
             let (name, pattern) = (request.name, request.pattern());
             if paused.len() >= MAX_PAUSES && pattern != ALL_TYPES {
@@ -70,7 +71,7 @@ impl Consumers {
     /// Ends all pauses within a pattern, including those requested by handlers, and retries its failed events now.
     pub fn resume<'a>(&'a self, request: PauseRequest<'a>) -> Operation<'a, PauseChange> {
         Box::pin(async move {
-            let (tables, name, paused) = self.pausable(request).await?;
+            let (tables, name, paused) = self.validate_pause(request).await?;
             let request = PauseRequest { name: &name, ..request };
             let (name, pattern) = (request.name, request.pattern());
             let (ended, others): (Vec<_>, Vec<_>) = paused.iter().partition(|pause| matches_pattern(pattern, pause));
@@ -85,7 +86,7 @@ impl Consumers {
     }
 
     /// Validates a request. Returns the tables, the consumer's current name, and the currently paused patterns.
-    async fn pausable(&self, request: PauseRequest<'_>) -> Result<(ConsumerTables, String, Vec<String>), Fault> {
+    async fn validate_pause(&self, request: PauseRequest<'_>) -> Result<(ConsumerTables, String, Vec<String>), Fault> {
         let (name, pattern) = (request.name, request.pattern());
         if !(1..=MAX_PATTERN_BYTES).contains(&pattern.len()) {
             let what = format!("the type has {} bytes, expected 1 to {MAX_PATTERN_BYTES}", pattern.len());
@@ -152,11 +153,12 @@ async fn wait_for_confirmation(
     })
 }
 
+/// Returns whether the dispatcher reports the same pauses and the same count of resumes as the declaration has.
 fn is_applied(DeclarationRow { crew, pauses, .. }: &DeclarationRow) -> bool {
     let Some((report, pauses)) = crew.as_ref().and_then(report_of).zip(pauses.as_ref()) else { return false };
     let has_all = |these: &[String], those: &[String]| those.iter().all(|pause| these.contains(pause));
-    let (followed, wanted) = (&report.paused_types, &pauses.types);
-    report.resumes == pauses.resumes && has_all(followed, wanted) && has_all(wanted, followed)
+    let (applied, wanted) = (&report.paused_types, &pauses.types);
+    report.resumes == pauses.resumes && has_all(applied, wanted) && has_all(wanted, applied)
 }
 
 fn not_confirmed(PauseRequest { name, patience, .. }: PauseRequest<'_>, knows_pauses: bool) -> Fault {

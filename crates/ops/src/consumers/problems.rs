@@ -1,4 +1,5 @@
-//! Decides when a consumer needs an operator's attention. Does no I/O.
+//! Decides when a consumer needs an operator's attention: turns its wait causes and its lag into the problems that
+//! `waljet status` and `waljet consumers` show. Does no I/O.
 
 use waljet_event::check_pattern;
 use waljet_fault::hint::command;

@@ -1,5 +1,9 @@
-//! Reads the state of the consumers in a database, and compares their positions with their streams to find lag and
-//! gaps.
+//! Reads the state of the consumers in a database, for `waljet consumers`, the status and the metrics.
+//!
+//! `ConsumerReader` reads each consumer's row (its position in the stream and its waiting events) and its declaration
+//! (the event types of its workers, and the dispatcher's report). It then compares the position with the stream, to
+//! find the lag, or a gap: events that the stream has lost before the consumer read them. A consumer's owner is the
+//! process that currently reads the stream for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -251,6 +255,7 @@ impl ConsumerState {
         // not, it stops at the gap, but still appears as the owner during each retry.
         let is_owner_active = row.owner.is_some() && !self.has_stopped_at_gap;
         let may_have_holes = self.gap.is_none() && !is_owner_active && row.position < stream.bounds.last;
+        // Messages were removed from the middle of the stream, or an event can no longer be read from its outbox row.
         if may_have_holes && Box::pin(removed_after(streams, row)).await? > 0
             || self.gap.is_none() && self.has_stopped_at_gap && stream.lacks_row_after(row.position).await?
         {
@@ -306,6 +311,7 @@ impl ConsumerReader {
         (reports, fault)
     }
 
+    /// Fills `reports` step by step, so that the caller keeps what was read before an error.
     async fn read_into(&mut self, reports: &mut Vec<ConsumerState>) -> Result<(), Fault> {
         let tables = match self.tables.take() {
             Some(tables) => tables,
@@ -329,6 +335,7 @@ impl ConsumerReader {
             reports[index].add_declaration(declaration, has_dispatcher);
         }
         let mut streams: BTreeSet<String> = reports.iter().map(|report| report.stream.clone()).collect();
+        // A consumer without a position or a named stream has an empty stream name.
         streams.remove("");
         if streams.is_empty() {
             return result;
@@ -383,6 +390,7 @@ pub(super) async fn removed_after(streams: &Streams, row: &ConsumerRow) -> Resul
     Ok(ahead_of(streams, row).await?.removed.iter().map(|(first, last)| last - first + 1).sum())
 }
 
+/// Inspects the stream after the consumer's position, for its first message and for removed ranges.
 pub(super) async fn ahead_of(streams: &Streams, row: &ConsumerRow) -> Result<Seen, Fault> {
     let broker = streams.broker(&row.stream, row.subjects.clone()).await?;
     let seen = broker.inspect_ahead(StreamPosition::default(), row.position, u64::MAX).await;

@@ -1,4 +1,4 @@
-//! Gives a consumer another name, and keeps the old one as an alias.
+//! `waljet consumers rename`: gives a consumer another name. The old one stays as an alias, so running workers go on.
 
 use serde::Serialize;
 use waljet_dispatch::store::ConsumerTables;
@@ -74,6 +74,7 @@ pub(super) fn refuse_removal_of_alias(given: &str, present: &str) -> Result<(), 
     Err(halt(CONSUMER, what).hint(hint!("an alias needs no removal; to remove the consumer itself: {}", remove)))
 }
 
+/// Fails if the new name is the old one, is empty or too long, or has control characters or outer white space.
 fn check_form(old: &str, new: &str) -> Result<(), Fault> {
     let expected = if new == old {
         "a name that differs from the old one".to_owned()

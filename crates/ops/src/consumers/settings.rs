@@ -1,4 +1,5 @@
-//! Moves a consumer of workers to another stream, and binds it to a role.
+//! `waljet consumers move` and `bind`: move a consumer of workers to another stream, or restrict its workers to a
+//! database role. A consumer's position is the stream sequence up to which it has read.
 
 use serde::Serialize;
 use waljet_dispatch::store::{ConsumerRow, ConsumerTables, DeclarationRow, NewPosition};
@@ -64,6 +65,7 @@ impl Consumers {
             let (tables, name, consumer) = self.with_settings(name).await?;
             let name = &*name;
             let gets_position = effect.is_confirmed() && consumer.as_ref().is_some_and(|row| row.stream != stream);
+            // Keeps the outbox cleanup from deleting events while the new position is set.
             let lock = if gets_position { Some(tables.lock_cleanup(stream, reporter).await?) } else { None };
             let new = self.streams.open(stream, ">").await.map_err(|fault| {
                 if fault.code == STREAM_MISSING && !self.relay.has_own_broker {
@@ -77,6 +79,7 @@ impl Consumers {
                 let messages = new.bounds.last.saturating_sub(after);
                 Move { name: name.to_owned(), from: from.clone(), to: stream.to_owned(), left_behind, messages, moved }
             };
+            // Without a position in another stream, there is nothing to move: only record the stream's name.
             let Some(consumer) = consumer.as_ref().filter(|row| row.stream != stream) else {
                 if since.is_some() {
                     let what =
@@ -108,6 +111,7 @@ impl Consumers {
             }
             if let Some(lock) = lock {
                 let (created, stored_at) = (new.bounds.created.unwrap_or(Timestamp(0)), new.stored_at(sequence).await?);
+                // The relay's journal (its index of published events) must have reached the new position first.
                 JournalEnd::wait_for(sequence, || tables.journal_end(stream)).await?;
                 lock.during(tables.move_to(consumer, NewPosition { stream, created, sequence, stored_at })).await?;
             }

@@ -2,6 +2,8 @@
 //!
 //! The dispatcher discards the events in the stream as it reaches them. This operation discards the events in the
 //! database, after the dispatcher has confirmed that it will not store any more of them there.
+//!
+//! A stored `Skip` covers the matching events up to the stream's current end, so later events are not affected.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -119,24 +121,26 @@ impl Consumers {
                 pattern: pattern.to_owned(),
                 tenant: tenant.map(str::to_owned),
                 to: unread.rest.end - 1,
+                // The scan below raises this to the latest commit time of a skipped event.
                 committed_by: i64::MIN,
                 history: history_entry(caller, SKIP).to_json() + "\n",
                 is_finished: false,
             };
             let in_stream = unread.all(|event, position| {
-                let is_meant = skip.includes_event(position.sequence, event);
-                if is_meant {
+                let is_selected = skip.includes_event(position.sequence, event);
+                if is_selected {
                     skip.committed_by = skip.committed_by.max(event.commit_time().unwrap_or(position.stored_at));
                 }
-                is_meant
+                is_selected
             });
             let in_stream = in_stream.await?;
             // The dispatcher may have moved some of these into the database since they were counted.
-            let is_meant =
+            let is_selected =
                 |sequence, event: &Event| skip.includes_event(sequence, event) && !in_stream.contains(sequence);
-            let in_database = tables.count_waiting(consumer, &is_meant).await?;
+            let in_database = tables.count_waiting(consumer, &is_selected).await?;
             let events = in_stream.count() + in_database;
             if skipped {
+                // The relay's journal (its index of published events) must have reached the end of the skip first.
                 JournalEnd::wait_for(skip.to, || tables.journal_end(&consumer.stream)).await?;
                 tables.write_skip(consumer, &skip).await?;
                 wait_for_confirmation(tables, name, &skip).await?;

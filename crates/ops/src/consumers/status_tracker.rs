@@ -98,6 +98,7 @@ impl CountDemand {
 struct TrackedDatabase {
     name: String,
     cache: Cache<ConsumerSample>,
+    /// Whether the database is polled continuously, and not only on demand.
     is_watched: bool,
     /// Whether this is the database of `postgres.url`.
     is_own: bool,
@@ -142,14 +143,14 @@ impl ConsumerStatusTracker {
         let started: Vec<_> = self.databases.iter().map(|database| database.cache.read()).collect();
         let mut all = AllConsumers::default();
         for (database, sample) in self.databases.iter().zip(started) {
-            let explain_read_failure = match sample.await {
+            let failure = match sample.await {
                 Ok(ConsumerSample { consumers, fault }) => {
                     all.consumers.extend(consumers);
                     fault.map(|fault| fault.message)
                 }
                 Err(why) => Some(why),
             };
-            all.unread.extend(explain_read_failure.map(|why| hint!("{}: {}", database.name, why)));
+            all.unread.extend(failure.map(|why| hint!("{}: {}", database.name, why)));
         }
         all
     }
@@ -165,14 +166,14 @@ impl ConsumerStatusTracker {
     pub(crate) fn status(&self) -> Option<ConsumersStatus> {
         let watched = self.last_samples(|database, _| database.is_watched);
         (!watched.is_empty()).then(|| ConsumersStatus {
-            consumer_faults: watched.values().filter_map(|snapshot| snapshot.fault.clone()).collect(),
-            consumers: watched.into_values().flat_map(|snapshot| snapshot.consumers).collect(),
+            consumer_faults: watched.values().filter_map(|sample| sample.fault.clone()).collect(),
+            consumers: watched.into_values().flat_map(|sample| sample.consumers).collect(),
         })
     }
 
     pub(crate) fn write_metrics(&self, text: &mut String) {
         let watched =
-            self.last_samples(|database, snapshot| database.is_watched || database.is_own && snapshot.shows_use());
+            self.last_samples(|database, sample| database.is_watched || database.is_own && sample.shows_use());
         if watched.is_empty() {
             return;
         }
@@ -193,7 +194,7 @@ impl ConsumerStatusTracker {
                 }
             }
         }
-        if watched.values().any(|snapshot| !snapshot.consumers.is_empty()) {
+        if watched.values().any(|sample| !sample.consumers.is_empty()) {
             gauges.write(text);
             causes.write(text);
             handlers.write(text);
@@ -207,8 +208,8 @@ impl ConsumerStatusTracker {
         is_wanted: impl Fn(&TrackedDatabase, &ConsumerSample) -> bool,
     ) -> BTreeMap<&str, ConsumerSample> {
         let samples = self.databases.iter().filter_map(|database| {
-            let snapshot = database.cache.last()?.result.as_ref().ok()?.clone();
-            is_wanted(database, &snapshot).then_some((&*database.name, snapshot))
+            let sample = database.cache.last()?.result.as_ref().ok()?.clone();
+            is_wanted(database, &sample).then_some((&*database.name, sample))
         });
         samples.collect()
     }
@@ -221,6 +222,7 @@ impl ConsumerSample {
     }
 }
 
+/// Reads the consumers of one database for its cache.
 struct DatabaseReader {
     reader: reader::ConsumerReader,
     count_demand: CountDemand,
@@ -250,7 +252,7 @@ impl SampleReader for DatabaseReader {
     }
 
     /// Reads of a watched database never back off, so that its metrics stay fresh.
-    fn is_response(&self, snapshot: &ConsumerSample) -> bool {
-        self.is_watched || snapshot.fault.is_none()
+    fn is_response(&self, sample: &ConsumerSample) -> bool {
+        self.is_watched || sample.fault.is_none()
     }
 }

@@ -2,6 +2,8 @@
 //!
 //! The dispatcher reads only a short way ahead, so it does not know these counts. This module reads the message headers
 //! instead, once for all consumers of a stream. A consumer without a backlog causes no request.
+//!
+//! `Counter::count` extends a `TypeIndex` of each stream, counts the waiting events in the database, and adds the two.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -82,6 +84,7 @@ pub(super) struct Counter {
     /// The names and subscriptions of the consumers for which the indexes were built.
     subscriptions: Vec<(String, Subscription)>,
     indexes: HashMap<StreamIdentity, TypeIndex>,
+    /// After a failed scan, consumers with a backlog are not counted until this time.
     backoff_until: Option<Instant>,
     /// The privilege error, if the role may not read the events that only PostgreSQL still has.
     pub(super) refusal: Option<Fault>,
@@ -96,6 +99,7 @@ impl Counter {
         rows: &[ConsumerRow],
         states: &mut [ConsumerState],
     ) {
+        // For each consumer with a backlog: its row, whether it has unread messages, and its state.
         let mut behind = Vec::new();
         for (row, state) in rows.iter().zip(states) {
             let (Some(workers), Some(messages)) = (&mut state.of_workers, state.lag_messages) else { continue };
@@ -124,6 +128,7 @@ impl Counter {
             let Some(unfinished) = found.get(&row.name) else { continue };
             let mut counts = Unprocessed { is_complete: unfinished.is_complete(), ..Unprocessed::none(&workers.types) };
             for (event_type, events) in &unfinished.stored {
+                // An event of an unknown or undeclared type counts only in the total.
                 if event_type.is_empty() || !counts.add(event_type, *events) {
                     counts.events += events;
                 }

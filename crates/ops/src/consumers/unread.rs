@@ -1,4 +1,7 @@
 //! Finds exactly which events are waiting for a consumer in its stream, by a full scan without a timeout.
+//!
+//! Dry runs and `waljet consumers skip` use it. The consumer has read the stream up to its position; a backfill
+//! delivers events from before that position.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -49,14 +52,14 @@ impl<'a> UnreadEvents<'a> {
         self
     }
 
-    /// Reads all messages. Returns the unfinished events that the consumer wants and that `is_meant` selects.
+    /// Reads all messages. Returns the unfinished events that the consumer wants and that `is_selected` selects.
     pub(super) async fn all(
         &mut self,
-        mut is_meant: impl FnMut(&Event, StreamPosition) -> bool + Send,
+        mut is_selected: impl FnMut(&Event, StreamPosition) -> bool + Send,
     ) -> Result<Sequences, Fault> {
         let mut found = Sequences::default();
         while !self.rest.is_empty() {
-            self.step(&mut is_meant).await?.into_iter().for_each(|sequence| found.insert(sequence));
+            self.step(&mut is_selected).await?.into_iter().for_each(|sequence| found.insert(sequence));
         }
         Ok(found)
     }
@@ -64,20 +67,21 @@ impl<'a> UnreadEvents<'a> {
     /// Like [`Self::all`], but reads only the next batch of messages.
     pub(crate) async fn step(
         &mut self,
-        is_meant: &mut (dyn FnMut(&Event, StreamPosition) -> bool + Send),
+        is_selected: &mut (dyn FnMut(&Event, StreamPosition) -> bool + Send),
     ) -> Result<Vec<u64>, Fault> {
-        let (end, done_to) = (self.rest.end.min(self.rest.start + BATCH_SIZE), self.row.map_or(0, |row| row.position));
+        let (end, read_up_to) =
+            (self.rest.end.min(self.rest.start + BATCH_SIZE), self.row.map_or(0, |row| row.position));
         let (mut behind, mut ahead) = (Vec::new(), Vec::new());
         let mut take = |message: Message| {
             let (position, event) = (message.position, Event::new(message, self.stream));
             let location =
-                if position.sequence <= done_to { RelativePosition::Behind } else { RelativePosition::Ahead };
+                if position.sequence <= read_up_to { RelativePosition::Behind } else { RelativePosition::Ahead };
             let found = match (self.subscription.disposition_of(&event, position, location), location) {
                 (EventDisposition::AwaitsBackfill { .. }, RelativePosition::Behind) => &mut behind,
                 (decision, RelativePosition::Ahead) if decision.is_for_handler() => &mut ahead,
                 _ => return,
             };
-            if self.recent.insert(event.original_id()) && is_meant(&event, position) {
+            if self.recent.insert(event.original_id()) && is_selected(&event, position) {
                 found.push(position.sequence);
             }
         };

@@ -1,4 +1,7 @@
 //! The `accept-gap` and `drop-type` operations, which apply only to consumers that workers have declared.
+//!
+//! A declaration is the row with the event types that a consumer's workers handle. The dispatcher that owns the
+//! consumer adds its report (`crew`) to it, and the id of a gap (events may be missing) at which it has stopped.
 
 use std::time::Duration;
 

@@ -1,4 +1,7 @@
 //! Checks and creates the stream of a copy. It never purges or deletes a stream, which might belong to the original.
+//!
+//! A copy is a restored or forked database, which `waljet copy` separates from its original. The original's streams are
+//! recognized by their creation times, which the database has recorded.
 
 use waljet_event::Timestamp;
 use waljet_fault::{Fault, shell_operand};
@@ -59,7 +62,7 @@ fn refused(name: &str, why: &str) -> Fault {
 pub(super) async fn create(relay: &RelayOptions) -> Result<(), Fault> {
     // The usual hint would suggest the original's stream.
     let with_hint = |fault: Fault| if fault.code == STREAM_OVERLAP { fault.hint(OWN_STREAM) } else { fault };
-    // The journal in the copy belongs to the original, so the new stream does not continue it.
+    // The copy's journal (the index of published events) is the original's, so the new stream does not continue it.
     let note = relay.why_no_refill().is_none().then(waljet_jetstream::InheritedSettings::default);
     waljet_jetstream::init(&relay.nats, &relay.stream, note.as_ref()).await.map(drop).map_err(with_hint)
 }

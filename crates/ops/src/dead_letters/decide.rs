@@ -1,4 +1,7 @@
-//! Retries and discards dead letters, and waits for the result.
+//! `waljet dead-letters retry` and `discard`: select dead letters, record the decision, and wait for the result.
+//!
+//! The queue's owner (the relay, a consumer, or the deliverer for a webhook target) carries the decision out. Besides
+//! dead letters, a queue has events that are being retried, and `Parked` ones that wait behind an earlier event.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -95,8 +98,8 @@ impl DeadLetters<'_> {
             let how_to_ask = (is_by_name && none == Some(self.store.none().into())).then_some(HOW_TO_ASK);
             let is_bulk_discard =
                 decision == Decision::Discard && matches!(selection, DeadLetterSelection::Matching(..));
-            let took_more = (is_bulk_discard && not_dead(&found) > 0)
-                .then(|| format!("these were {}; --only-dead keeps those that wait", counted(&found)));
+            let took_more = (is_bulk_discard && count_not_dead(&found) > 0)
+                .then(|| format!("these were {}; --only-dead keeps those that wait", describe_counts(&found)));
             Ok(OperationOutcome::of(decisions).remarks(took_more).remarks(none).remarks(how_to_ask))
         })
     }
@@ -158,6 +161,7 @@ impl DeadLetters<'_> {
                 self.read(&Scope::Open, can_change, usize::MAX, each).await?;
                 let is_failure =
                     |(_, record): &(u64, Option<DeadLetterRecord>)| record.iter().any(|of| has_failed(of.letter.state));
+                // Parked events are selected only if nothing has failed.
                 if found.iter().any(is_failure) {
                     found.retain(is_failure);
                 }
@@ -168,15 +172,16 @@ impl DeadLetters<'_> {
                         check_one_aggregate(filter, &found)?;
                     }
                     let verb = if decision == Decision::Retry { "retried" } else { "discarded" };
-                    let takes_more = decision == Decision::Discard && not_dead(&found) > 0;
+                    let takes_more = decision == Decision::Discard && count_not_dead(&found) > 0;
                     let flags = if takes_more { "--only-dead to keep those that wait, or --yes" } else { "--yes" };
-                    effect.confirm_with(flags, &format!("{} would be {verb}", counted(&found)))?;
+                    effect.confirm_with(flags, &format!("{} would be {verb}", describe_counts(&found)))?;
                 }
                 Ok(found)
             }
         }
     }
 
+    /// Reads the dead letters with these numbers, omitting those that do not exist.
     pub(super) async fn numbered(&self, numbers: &[u64]) -> Result<BTreeMap<u64, DeadLetterRecord>, Fault> {
         let mut found = BTreeMap::new();
         let each = |record: DeadLetterRecord| drop(found.insert(record.number, record));
@@ -257,8 +262,8 @@ fn check_one_aggregate(filter: &Filter, found: &[(u64, Option<DeadLetterRecord>)
 }
 
 /// Describes how many of the selected entries are dead letters, and how many are other events.
-fn counted(selected: &[(u64, Option<DeadLetterRecord>)]) -> String {
-    let others = not_dead(selected);
+fn describe_counts(selected: &[(u64, Option<DeadLetterRecord>)]) -> String {
+    let others = count_not_dead(selected);
     let dead = selected.len() - others;
     match others {
         0 => format!("{dead} dead letters"),
@@ -266,7 +271,8 @@ fn counted(selected: &[(u64, Option<DeadLetterRecord>)]) -> String {
     }
 }
 
-fn not_dead(selected: &[(u64, Option<DeadLetterRecord>)]) -> usize {
+/// Counts the selected entries that are not in the state `Dead`.
+fn count_not_dead(selected: &[(u64, Option<DeadLetterRecord>)]) -> usize {
     let records = selected.iter().filter_map(|(_, record)| record.as_ref());
     records.filter(|record| record.letter.state != DeadLetterState::Dead).count()
 }

@@ -91,6 +91,7 @@ impl DeadLetters<'_> {
         Err(Failure::usage([fault]))
     }
 
+    /// Reads and validates the new payload. Returns `None` to keep the payload, and `Some(None)` to set it to NULL.
     async fn new_payload(
         &self,
         number: u64,

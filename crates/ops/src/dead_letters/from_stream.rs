@@ -1,7 +1,8 @@
-//! Fills in missing fields of a webhook target's waiting events from the stream, if the database has no copy of them.
+//! Reads dead letters for the `waljet dead-letters` commands, and fills in missing fields from the stream.
 //!
-//! An event that only waits gets its copy after a while, and only with `retention.stream`. Until then, its row has no
-//! tenant and no headers, and its id may be cut off. The stream has all of that.
+//! That is needed only for a webhook target (an endpoint). An event that waits for it without having failed is copied
+//! into the database after a while, and only with `retention.stream`. Until then, its row has no head (subject and
+//! headers), and so no tenant, and its id may be cut off. The stream has all of that.
 
 use std::time::Duration;
 

@@ -104,11 +104,12 @@ impl DeadLetters<'_> {
                     .map_err(|error| halt(DEAD_LETTER, format!("could not write {file:?}")).cause(error))?;
                 saved = Some(format!("{} written to {}", human_bytes(payload.len() as u64), file.display()));
             }
-            let would = match (&self.store, record.letter.state) {
+            // For a dead letter of the relay: the subject that a retry would publish to, or why it would fail again.
+            let retry_preview = match (&self.store, record.letter.state) {
                 (DeadLetterBackend::Relay(_), DeadLetterState::Dead) => Some(self.preview(&record).await?),
                 _ => None,
             };
-            let hint = would.as_ref().map(|would| self.hint(&record, would.as_ref().err()));
+            let hint = retry_preview.as_ref().map(|retry_preview| self.hint(&record, retry_preview.as_ref().err()));
             let mut columns = record.letter.event.further_columns();
             for (name, value) in &mut columns {
                 let is_hidden = !values || self.redaction.hides(name);
@@ -128,8 +129,11 @@ impl DeadLetters<'_> {
                 summary: self.summary(&record),
                 headers: record.letter.event.headers.as_deref().map(|column| self.headers(column, values)),
                 payload: payload.filter(|_| values).map(|payload| self.redaction.payload(&payload)),
-                would_be_refused: would.as_ref().and_then(|would| would.as_ref().err()).map(ToString::to_string),
-                would_go_to: would.and_then(Result::ok),
+                would_be_refused: retry_preview
+                    .as_ref()
+                    .and_then(|retry_preview| retry_preview.as_ref().err())
+                    .map(ToString::to_string),
+                would_go_to: retry_preview.and_then(Result::ok),
                 subject: record.letter.subject,
                 history: self.history(record.history, values),
             };
@@ -208,6 +212,7 @@ impl DeadLetters<'_> {
         }
     }
 
+    /// Redacts the old and new values that edits have recorded in the history.
     fn history(&self, mut history: Vec<HistoryEntry>, shows_values: bool) -> Vec<HistoryEntry> {
         for FieldChange { field, before, after } in history.iter_mut().flat_map(|entry| &mut entry.changes) {
             let column = field.strip_prefix(COLUMN_FIELD).unwrap_or(field);

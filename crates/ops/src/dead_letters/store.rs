@@ -1,4 +1,5 @@
-//! One interface to the dead letters of the relay, of a consumer and of a target.
+//! One interface to the dead letters (events that are no longer retried) of the relay, of a consumer and of a webhook
+//! target, so that the `waljet dead-letters` commands work the same for all three.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -147,6 +148,7 @@ impl DeadLetterBackend {
         format!("there are none{whose}")
     }
 
+    /// Returns the fault for a number that this queue does not have.
     pub(super) fn missing(&self, number: u64) -> Fault {
         let others = if matches!(self, Self::Relay(_)) {
             "; for a consumer or a webhook target, add --consumer NAME or --target NAME"

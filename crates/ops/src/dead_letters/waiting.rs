@@ -1,5 +1,5 @@
-//! Converts the waiting events of a consumer or target to the relay's dead-letter format, so that the same commands
-//! work for all three.
+//! Converts the waiting events of a consumer or webhook target to the relay's dead-letter format, so that the same
+//! commands work for all three. Such an event is a database row, whose "head" column has the subject and the headers.
 
 use std::borrow::Cow;
 
@@ -47,6 +47,7 @@ fn other_headers(event: &Event) -> Value {
     others.map(|(name, value)| (name, headers::decoded(value))).collect()
 }
 
+/// Converts a waiting event to a dead-letter record, with `code` as its reason.
 pub(crate) fn record(waiting: WaitingEvent, code: Code) -> DeadLetterRecord {
     let stored = head_of(&waiting).with_payload(Bytes::new());
     let field = |value: Option<Cow<'_, str>>| value.map(|text| Bytes::from(text.into_owned()));

@@ -1,4 +1,6 @@
 //! Guesses which column of a table holds which field of an event, from column names, types and sampled values.
+//!
+//! This is the first guess of `waljet config detect`. A "doubt" becomes a comment in the generated configuration.
 
 use std::collections::HashSet;
 
@@ -11,6 +13,7 @@ use super::names::{self, has_type, is_filled, is_one_of, named, texts};
 use super::setting::Setting;
 use super::values;
 
+// Space-separated lists of PostgreSQL type names.
 const DOCUMENTS: &str = "jsonb json bytea text xml";
 pub(super) const KEYS: &str = "uuid text int8 int4 int2 numeric";
 pub(super) const TIMES: &str = "timestamptz timestamp";
@@ -219,6 +222,7 @@ fn types(table: &TableSample, subject: Option<&SampledColumn>, essentials: Essen
     [aggregate_type, column(Some(of_event))]
 }
 
+/// Chooses the column of the aggregate id, which is the ordering key.
 fn key<'a>(columns: &'a [SampledColumn], essentials: Essentials<'_>) -> Option<&'a SampledColumn> {
     let keys = named(columns, names::AGGREGATE_ID).filter(|of| has_type(of, KEYS) || of.type_name == "bytea");
     // A column that the service never fills comes last.
@@ -241,6 +245,7 @@ fn headers(found: Option<&SampledColumn>, id: Option<&SampledColumn>) -> ColumnC
     }
 }
 
+/// Returns why the relay would reject these headers. A `Nats-Msg-Id` that equals the row's id is allowed.
 fn header_refusal(text: &str, id: Option<&str>) -> Option<String> {
     let mut json = values::content(text);
     if let Ok(Value::Object(mut members)) = serde_json::from_slice(&json) {

@@ -1,4 +1,7 @@
-//! Renders the paired rows with the relay's real mapping, and compares the result with the messages in the stream.
+//! The last step of `waljet config detect`: tests the detected configuration against the user's present relay.
+//!
+//! A pair is a message of that relay (`old`) with the row that it came from. This module renders each such row with
+//! waljet's real mapping (`new`), and lists how the stream, the subject, the headers and the body would differ.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -76,7 +79,9 @@ pub enum MessagePart {
 /// The differences of one message.
 #[derive(Default)]
 struct Diff {
+    /// Each difference as its part, name and reason.
     found: BTreeSet<(MessagePart, String, String)>,
+    /// Whether some bytes differ although their JSON or time may be equivalent.
     is_reformatted: bool,
 }
 
@@ -181,6 +186,7 @@ impl Diff {
         }
     }
 
+    /// Compares two JSON values recursively, and records each difference under its path.
     fn value(&mut self, path: &str, old: &Value, new: &Value) {
         match (old, new) {
             (Value::Object(old), Value::Object(new)) => {

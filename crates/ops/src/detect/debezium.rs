@@ -1,6 +1,6 @@
-//! Recognizes the formats of Debezium's outbox event router from its messages alone.
+//! Recognizes the formats of Debezium's outbox event router from its messages alone, for `waljet config detect`.
 //!
-//! Debezium users often delete each row in the transaction that inserts it, which leaves no rows to pair. But the
+//! Debezium users often delete each row in the transaction that inserts it, so messages cannot be paired with rows. The
 //! router's formats are known, so each row can be reconstructed from its message, and then used like a real row.
 
 use std::collections::BTreeSet;
@@ -18,22 +18,22 @@ use super::values::{document, instant, json, normalized};
 
 const DEFAULT_PREFIX: &str = "outbox.event.";
 /// The usual limit for the time from an insert to its message, in microseconds.
-const MAX_DELAY: i64 = 60_000_000;
+const MAX_DELAY_MICROS: i64 = 60_000_000;
 
 /// Returns the router's messages with the rows that they imply. The first table must have the column by which the
 /// router routes by default.
 pub(super) fn recognize<'a>(guess: &ConfigPlan<'_>, samples: &'a [StreamSample<'a>]) -> Option<Pairs<'a>> {
     let (table, known) = (guess.tables.first()?, guess.stream_of_subject_column());
     let route = table.sample.columns.iter().find(|column| normalized(&column.name) == "aggregatetype")?;
-    let of_router = |sample: &'a StreamSample<'a>| {
+    let router_messages = |sample: &'a StreamSample<'a>| {
         (sample.stream, Vec::from_iter(sample.messages.iter().filter(|message| is_of_router(message))))
     };
     let samples = samples.iter().filter(|sample| known.is_none_or(|known| known.name == sample.stream.name));
-    let (stream, messages) = samples.rev().map(of_router).max_by_key(|(_, messages)| messages.len())?;
+    let (stream, messages) = samples.rev().map(router_messages).max_by_key(|(_, messages)| messages.len())?;
     let (first, last) = (messages.first()?, messages.last()?);
     // Rows from the same period would have been paired, so these messages belong to another service.
     let created = column_texts(table.sample, &table.columns.created_at.name);
-    if created.filter_map(instant).any(|at| (first.time.0 - MAX_DELAY..=last.time.0).contains(&at.0)) {
+    if created.filter_map(instant).any(|at| (first.time.0 - MAX_DELAY_MICROS..=last.time.0).contains(&at.0)) {
         return None;
     }
     let mut subjects: BTreeSet<&str> = messages.iter().map(|message| message.subject.as_str()).collect();
@@ -41,6 +41,7 @@ pub(super) fn recognize<'a>(guess: &ConfigPlan<'_>, samples: &'a [StreamSample<'
         // One subject does not show which of its tokens varies, but the wildcard in the stream's filter does.
         subjects.extend(stream.subjects.iter().map(String::as_str).find(|filter| covers(filter, &first.subject)));
     }
+    // For each message, the value of the routing column, as its subject shows it.
     let routed: Vec<_> = messages.iter().map(|message| routed_value(&message.subject, &subjects)).collect();
     let value = |column: &SampledColumn, (message, routed): (&&RecentMessage, &String)| {
         // Further headers are named after their columns, often with a prefix as in `eventType`.
@@ -72,6 +73,7 @@ pub(super) fn expansion_warning(pairs: &[Pairs<'_>]) -> Option<String> {
     })
 }
 
+/// Returns whether a message has the router's `id` header, and one more sign of Debezium.
 fn is_of_router(message: &RecentMessage) -> bool {
     message.header("id").is_some_and(|id| {
         document(id).is_some()

@@ -1,6 +1,8 @@
-//! Infers templates for the subject, body, headers and id of the current relay's messages from row/message pairs.
+//! Infers templates for the subject, body, headers and id of the user's present relay, for `waljet config detect`.
 //!
-//! Anything that cannot be inferred is approximated. The later comparison reports the remaining differences.
+//! The input is pairs: messages of that relay, each with the row that it came from. For each table, a `Learner` finds
+//! the columns and the fixed text that reproduce them, and writes the result into the plan (the future configuration).
+//! What cannot be inferred is approximated, or gets a "doubt": a comment that asks the user to check the setting.
 
 mod document;
 mod sources;
@@ -31,7 +33,7 @@ const MAX_PREFIX_LENGTH: usize = 63;
 /// Adjusts `plan` so that it reproduces the messages in `pairs`, which has one entry per table. Returns warnings.
 pub(super) fn apply(plan: &mut ConfigPlan<'_>, pairs: &[Pairs<'_>], redaction: &Redaction) -> Vec<String> {
     let (mut headers, mut warnings) = (Vec::<Header>::new(), Vec::new());
-    let (mut spaces, mut subjects) = (Vec::new(), Vec::new());
+    let (mut template_filters, mut subjects) = (Vec::new(), Vec::new());
     for (index, (table, pairs)) in plan.tables.iter_mut().zip(pairs).enumerate() {
         if !pairs.messages.is_empty() {
             let sources = SourceColumns::new(pairs, table.sample, &table.columns, redaction);
@@ -40,7 +42,7 @@ pub(super) fn apply(plan: &mut ConfigPlan<'_>, pairs: &[Pairs<'_>], redaction: &
                 Learner { table: &mut *table, sources: &sources, messages: &messages, findings: Vec::new() };
             // A template for the stored subjects would have the stream transform them twice.
             match plan.stream.is_none_or(|stream| !stream.transforms_subjects).then(|| learner.subject()) {
-                Some(SubjectRange::Below(space)) => spaces.push(space),
+                Some(SubjectRange::Below(space)) => template_filters.push(space),
                 Some(SubjectRange::Values(values)) => subjects.extend(values),
                 None => {}
             }
@@ -60,7 +62,8 @@ pub(super) fn apply(plan: &mut ConfigPlan<'_>, pairs: &[Pairs<'_>], redaction: &
     }
     plan.headers = headers;
     let uses_default = plan.uses_default_subject();
-    plan.filters = plan.stream.and_then(|stream| subjects::filters_within(stream, &spaces, &subjects, uses_default));
+    plan.filters =
+        plan.stream.and_then(|stream| subjects::filters_within(stream, &template_filters, &subjects, uses_default));
     warnings
 }
 
@@ -75,8 +78,10 @@ enum SubjectRange {
 /// Learns from the pairs of one table.
 struct Learner<'a, 'plan> {
     table: &'a mut TablePlan<'plan>,
+    /// The columns that a template may use, with their values in each pair.
     sources: &'a SourceColumns<'a>,
     messages: &'a [&'a RecentMessage],
+    /// What remains uncertain about each template that was kept.
     findings: Vec<TemplateFindings>,
 }
 
@@ -86,21 +91,24 @@ impl<'a, 'plan> Learner<'a, 'plan> {
         self.table.sample.columns.iter().find(|column| column.name == source.name())
     }
 
+    /// Extracts one value from each message that has it, together with the index of its pair.
     fn observe(&self, value: impl Fn(&'a RecentMessage) -> Option<&'a str>) -> Vec<(usize, &'a str)> {
         self.messages.iter().enumerate().filter_map(|(pair, message)| Some((pair, value(message)?))).collect()
     }
 
+    /// Accepts a template: records its findings, and returns it with their doubts.
     fn keep(&mut self, text: String, findings: TemplateFindings) -> Learned {
         let doubts = findings.doubts();
         self.findings.push(findings);
         Learned { text, doubts }
     }
 
+    /// Learns the subject column or the subject template. Returns the subjects that it can produce.
     fn subject(&mut self) -> SubjectRange {
         let (observed, mut findings) = (self.observe(|message| Some(&message.subject)), TemplateFindings::default());
         let mut seen: Vec<_> = observed.iter().map(|(_, subject)| (*subject).to_owned()).collect();
         let Some(text) = Text::learn(self.sources, ("subject", "the subject"), false, &observed, &mut findings) else {
-            return self.closest_subject(seen, &observed);
+            return self.approximate_subject(seen, &observed);
         };
         self.table.columns.subject = text.whole().and_then(|source| self.sampled(source));
         if self.table.columns.subject.is_some() {
@@ -123,6 +131,7 @@ impl<'a, 'plan> Learner<'a, 'plan> {
             name if name == event_type => "{event_type}".to_owned(),
             name => format!("{{column.{name}}}"),
         });
+        // Only the fixed tokens before the first placeholder give a filter. Without any, list the subjects instead.
         let range = match template.split_once('{').map(|(fixed, _)| fixed.rsplit_once('.')) {
             None => SubjectRange::Below(template.clone()),
             Some(Some((tokens, _))) => SubjectRange::Below(format!("{tokens}.>")),
@@ -140,7 +149,7 @@ impl<'a, 'plan> Learner<'a, 'plan> {
     }
 
     /// Approximates subjects that the relay computes. Keeps their common prefix, so that they still match the stream.
-    fn closest_subject(&mut self, seen: Vec<String>, observed: &Observed<'_>) -> SubjectRange {
+    fn approximate_subject(&mut self, seen: Vec<String>, observed: &Observed<'_>) -> SubjectRange {
         let is_common = |prefix: &&str| seen.iter().all(|subject| subject.starts_with(prefix));
         let end = self.sources.publish_date_at(&seen[0]).unwrap_or(seen[0].len());
         let prefixes = seen[0][..end].match_indices('.').map(|(at, _)| &seen[0][..=at]);
@@ -158,6 +167,7 @@ impl<'a, 'plan> Learner<'a, 'plan> {
         range.unwrap_or(SubjectRange::Values(seen))
     }
 
+    /// Learns the id column and its prefix, if the `Nats-Msg-Id` of the messages has that form.
     fn id(&mut self, is_first_table: bool) {
         let (observed, mut findings) = (self.observe(|message| message.header(MSG_ID)), TemplateFindings::default());
         let Some(text) = Text::learn(self.sources, ("id", "the id"), false, &observed, &mut findings) else { return };
@@ -175,6 +185,7 @@ impl<'a, 'plan> Learner<'a, 'plan> {
             Some(self.keep(prefix.to_owned(), findings)).filter(|_| !prefix.is_empty() || !is_first_table);
     }
 
+    /// Finds the column that is the whole body. Failing that, learns a template if at least half the bodies are JSON.
     fn body(&mut self) {
         let is_body = |source: &&SourceColumn<'_>| {
             let mut bodies = self.messages.iter().enumerate();
@@ -233,6 +244,7 @@ impl<'a, 'plan> Learner<'a, 'plan> {
         sent
     }
 
+    /// Chooses the headers column, and learns a template for each other header.
     fn headers(&mut self) -> Vec<Header> {
         let column = self.headers_column();
         let mut names: Vec<&str> = Vec::new();
@@ -245,6 +257,7 @@ impl<'a, 'plan> Learner<'a, 'plan> {
         names.into_iter().filter_map(|name| self.header(name, column)).collect()
     }
 
+    /// Learns the template of one header. Returns `None` if it needs none, or if none is reliable.
     fn header(&mut self, name: &str, headers_column: Option<&SourceColumn<'_>>) -> Option<Header> {
         let mut observed = self.observe(|message| message.header(name));
         let is_always_sent = observed.len() == self.messages.len();
@@ -278,11 +291,13 @@ impl<'a, 'plan> Learner<'a, 'plan> {
                 _ => (HeaderKind::TextTemplate, text.template()),
             }
         };
+        // A template would also replace the value in rows that have this header in their own headers column.
         let overrides_rows = observed.len() < count && kind != HeaderKind::ContentType;
         let is_sound = name != AGGREGATE_ID && !overrides_rows && (is_always_sent || !findings.columns.is_empty());
         is_sound.then(|| Header { name: name.to_owned(), kind, value: self.keep(template, findings) })
     }
 
+    /// Returns whether an accepted template uses this column.
     fn is_used(&self, column: &str) -> bool {
         self.findings.iter().flat_map(|findings| &findings.columns).any(|used| used == column)
     }

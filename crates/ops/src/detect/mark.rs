@@ -1,4 +1,7 @@
-//! Finds the column in which a poller marks the rows that it has sent.
+//! Finds the "sent mark": the column in which a poller (the user's present relay) marks the rows that it has sent.
+//!
+//! `waljet config detect` and `waljet init --backfill` derive from it an SQL condition for the rows that are still
+//! unsent. The guess uses column names, types, defaults and sampled values.
 
 use std::collections::BTreeSet;
 
@@ -32,15 +35,15 @@ pub(crate) fn find(columns: &[SampledColumn]) -> Option<SentMark> {
     let status = named(columns, names::STATUS).find(|column| has_type(column, "text int2 int4 int8 bool"));
     let has_values = |column: &SampledColumn| texts(column).next().is_some();
     let has_other_mark = status.into_iter().flat_map(texts).any(|value| !is_one_of(value, WAITING))
-        || named(columns, names::SENT).any(|column| has_values(column) && unset(column).is_some());
+        || named(columns, names::SENT).any(|column| has_values(column) && unset_condition(column).is_some());
     // A poller that has a status or a flag may leave the time empty.
     let is_kept = |column: &&SampledColumn| !has_other_mark || has_values(column);
     // `enqueued_at` is the time of the insert, unless some rows lack it, or another column has that time.
     let has_creation_time = named(columns, names::CREATED_AT).any(|column| !is_one_of(&column.name, names::ENQUEUED));
     let is_mark = |column: &&SampledColumn| !is_filled(column) || has_creation_time && status.is_none();
     let candidates = named(columns, names::SENT).chain(named(columns, names::ENQUEUED).filter(is_mark));
-    let direct = candidates.filter(is_kept).find_map(|column| Some((column, Some(unset(column)?))));
-    let (column, unsent) = direct.or_else(|| status.map(|status| (status, waiting(status))))?;
+    let direct = candidates.filter(is_kept).find_map(|column| Some((column, Some(unset_condition(column)?))));
+    let (column, unsent) = direct.or_else(|| status.map(|status| (status, waiting_condition(status))))?;
     let status = status.map(|status| status.name.clone()).filter(|name| *name != column.name);
     Some(SentMark { column: column.name.clone(), unsent, status })
 }
@@ -55,7 +58,8 @@ pub(crate) fn due_times(columns: &[SampledColumn]) -> impl Iterator<Item = &Samp
     named(columns, names::DUE_AT).filter(|column| has_type(column, TIMES))
 }
 
-fn unset(column: &SampledColumn) -> Option<String> {
+/// Returns the SQL condition for a flag or timestamp that is not set yet. `None` if new rows have a value already.
+fn unset_condition(column: &SampledColumn) -> Option<String> {
     let name = &column.sql_name;
     match column.type_name.as_str() {
         "bool" => Some(format!("{name} IS NOT TRUE")),
@@ -67,7 +71,8 @@ fn unset(column: &SampledColumn) -> Option<String> {
     }
 }
 
-fn waiting(status: &SampledColumn) -> Option<String> {
+/// Returns the SQL condition for the status values of unsent rows, if the sample or the default reveals them.
+fn waiting_condition(status: &SampledColumn) -> Option<String> {
     let (name, values) = (&status.sql_name, texts(status).collect::<BTreeSet<_>>());
     let literals = |words| values.iter().filter(move |value| is_one_of(value, words)).map(|value| quote_literal(value));
     let condition = if literals(names::SENT).next().is_some() {

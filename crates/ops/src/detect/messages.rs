@@ -1,4 +1,5 @@
-//! Samples the newest messages of the streams that may belong to the outbox.
+//! Samples the newest messages of the streams that may belong to the outbox, so that `waljet config detect` can match
+//! them to rows. `guess` is its first guess at the configuration.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -54,6 +55,7 @@ pub(super) async fn read<'a>(
     if filled == 0 {
         return samples;
     }
+    // Share the total among the streams that have messages.
     let count = (TOTAL_MESSAGES / filled.min(MAX_STREAMS)).min(STREAM_MESSAGES) as u64;
     let subjects: BTreeSet<_> = guess.tables.iter().filter_map(|table| table.columns.subject).flat_map(texts).collect();
     let (sampler, mut bytes) = (StreamSampler::connect(nats).await, 0);

@@ -1,4 +1,6 @@
-//! Common names of outbox columns. Each list starts with the most likely name, in lower case and without punctuation.
+//! Common names of outbox columns, from which `waljet config detect` guesses what a column holds.
+//!
+//! Each list is separated by spaces, and starts with the most likely name, in lower case and without punctuation.
 
 use waljet_postgres::{SampledColumn, TableSample};
 

@@ -1,4 +1,8 @@
-//! The steps for migrating from the current relay, and warnings about events that could be lost or sent early.
+//! The last part of the output of `waljet config detect`: the steps for migrating from the user's present relay, and
+//! warnings about events that could be lost or sent early.
+//!
+//! That relay either reads a replication slot, which waljet can take over, or is a poller. A poller leaves unsent rows,
+//! which its "sent mark" (a column such as `published_at`) identifies, and `waljet init --backfill` publishes.
 
 use waljet_config::detected::table_text;
 use waljet_fault::hint::command;

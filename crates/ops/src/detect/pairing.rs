@@ -1,8 +1,12 @@
-//! Matches the stream's messages to the rows from which the current relay produced them (record linkage).
+//! Matches the stream's messages to the rows from which the user's present relay produced them (record linkage).
+//! `waljet config detect` then learns the configuration from these pairs.
 //!
 //! A message belongs to a row if it contains the row's id or payload. That alone is not always proof: other publishers
 //! also count from 1, many rows have the payload `{}`, and consumers copy events into messages of their own. So such a
 //! match usually needs a second column, and of several messages for a row only those with the most evidence are kept.
+//!
+//! The steps: index the rows by digests of their values, choose the best row for each message, drop the weak matches,
+//! and drop the copies.
 
 mod contents;
 
@@ -64,8 +68,10 @@ struct Match {
     /// The indexes of the message, and of the table and its row.
     message: usize,
     row: (usize, usize),
+    /// The weighted sum of the matching values. It ranks the rows for a message, and the messages for a row.
     score: usize,
     strength: Strength,
+    /// Whether the message has the row's id anywhere, and whether it has it in an id header.
     has_id: bool,
     has_id_header: bool,
     /// Whether the row is not marked as unsent, and its id or a payload with some content matches.
@@ -119,12 +125,14 @@ impl<'a> Candidates<'a> {
         Some(Self(own).pair_all(guess, rows)).filter(|own| own.stream.is_some()).unwrap_or(pairing)
     }
 
+    /// Chooses the best row for each message, and keeps the matches that are credible and are not copies.
     fn pair_all(&self, guess: &ConfigPlan<'_>, rows: &[TableSample]) -> Pairing<'a> {
         let tables = &guess.tables;
         let indexes: Vec<_> = tables.iter().zip(rows).map(|(table, rows)| RowIndex::new(table, rows)).collect();
         let (mut matches, mut taken) = (Vec::new(), HashMap::new());
         for (message, (_, stored, contents)) in self.0.iter().enumerate().rev() {
             let found = indexes.iter().enumerate().flat_map(|(table, index)| index.matches(table, message, contents));
+            // On equal scores, prefer a row not yet matched on this subject, then the one closest in time.
             let best = found.max_by_key(|found| {
                 let created = indexes[found.row.0].rows[found.row.1].created;
                 let delay = created.map(|created| Reverse(stored.time.0.abs_diff(created.0)));
@@ -224,6 +232,7 @@ struct RowDigests {
     ids: Vec<(u64, bool)>,
     /// Each column that may be the payload, and whether its value is too long to match by chance.
     payloads: Vec<(u64, bool)>,
+    /// The members of the payload, in case the relay has merged them with its own.
     members: Vec<u64>,
     /// The other columns, each with its letters and digits.
     others: Vec<(u64, String)>,

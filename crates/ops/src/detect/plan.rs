@@ -1,4 +1,7 @@
-//! The planned configuration (columns, subjects, bodies and headers), and the first guess at it. Does no I/O.
+//! The configuration that `waljet config detect` plans (columns, subjects, bodies and headers). Does no I/O.
+//!
+//! `ConfigPlan::guess` makes the first guess from the tables and the streams' settings. The `learn` module corrects it
+//! from real messages, and `settings` converts it to keys and values. A "doubt" is a comment for the user to check.
 
 use serde_json::Value;
 use waljet_config::detected::table_text;
@@ -79,6 +82,7 @@ impl<'a> ConfigPlan<'a> {
         Self { default_subject: template(&tables, streams), tables, stream, filters, headers: usual_headers(samples) }
     }
 
+    /// Converts the plan to the keys and values of the configuration file.
     pub(super) fn settings(&self) -> Vec<Setting> {
         let mut all = Vec::new();
         for (index, table) in self.tables.iter().enumerate() {
@@ -174,9 +178,10 @@ impl Learned {
 
 /// Returns the section of the table with this index.
 pub(crate) fn section(index: usize) -> String {
-    index.checked_sub(1).map_or_else(|| "outbox".to_owned(), |further| format!("outbox.tables.{further}"))
+    index.checked_sub(1).map_or_else(|| "outbox".to_owned(), |extra_index| format!("outbox.tables.{extra_index}"))
 }
 
+/// Guesses `route.subject` for tables without a subject column.
 fn template(tables: &[TablePlan<'_>], streams: &[ExistingStream]) -> Setting {
     let is_of_debezium = |table: &TableSample| {
         let mut types = named(&table.columns, "aggregatetype").flat_map(texts);
@@ -221,6 +226,7 @@ fn usual_headers(tables: &[TableSample]) -> Vec<Header> {
     all
 }
 
+/// Returns whether a table has all the columns of a preset, such as `debezium`.
 fn has_preset(table: &TableSample, preset: &str) -> bool {
     let preset = Columns::preset(preset);
     preset.required().chain(preset.sequence.as_deref()).all(|name| table.columns.iter().any(|found| found.name == name))

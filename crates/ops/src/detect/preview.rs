@@ -1,4 +1,5 @@
-//! Previews the messages that the relay would publish for the sampled rows.
+//! Previews, for `waljet config detect`, the messages that the relay would publish for the sampled rows with the
+//! detected configuration. A poller is the user's present relay, if it queries the table.
 
 use serde::Serialize;
 use waljet_config::Config;

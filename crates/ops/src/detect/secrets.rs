@@ -1,4 +1,6 @@
-//! Decides which texts of the stream's messages may appear in the configuration or the report.
+//! Decides which texts of the stream's messages `waljet config detect` may copy into its configuration or its report.
+//!
+//! Secrets and per-request values must stay out. Besides `dead_letter.redact`, the rules are heuristics.
 
 use super::values::{instant, normalized};
 use crate::Redaction;
@@ -11,6 +13,7 @@ const ONE_OFF_NAMES: &str = "trace spanid baggage datadog newrelic correlation c
 /// Returns whether the value of a header or a JSON member is a secret, or belongs to one request.
 pub(super) fn is_secret_name(redaction: &Redaction, name: &str) -> bool {
     let normalized = normalized(name);
+    // Ask the redaction about a dummy value, to test the name alone.
     redaction.header(name, "value") == HIDDEN
         || ONE_OFF_NAMES.split(' ').any(|part| normalized.contains(part))
         || normalized.ends_with("auth")
@@ -47,6 +50,7 @@ fn looks_generated(text: &str) -> bool {
         || text.split(|c: char| !c.is_ascii_hexdigit() && c != '-').any(is_uuid)
 }
 
+/// Guesses whether a word is random: it has many digits, is hex, often switches case or digits, or lacks vowels.
 fn is_generated_word(word: &str) -> bool {
     let changes =
         |class: fn(&u8) -> bool| word.as_bytes().windows(2).filter(|two| class(&two[0]) != class(&two[1])).count();

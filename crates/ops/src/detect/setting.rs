@@ -1,4 +1,5 @@
-//! The detected settings, and their serialization as TOML.
+//! The settings that `waljet config detect` has found, and their serialization as TOML. A setting can have "doubts":
+//! things for the user to check, which become comments.
 
 use serde::Serialize;
 use serde_json::Value;
@@ -74,6 +75,7 @@ fn literal(value: &Value) -> String {
     }
 }
 
+/// Formats a doubt as a TOML comment, with line wrapping.
 fn comment(doubt: &str) -> String {
     let (mut text, mut line_begin) = ("# Check:".to_owned(), 0);
     for word in plain_text(doubt).split(' ') {

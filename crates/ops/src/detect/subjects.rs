@@ -1,4 +1,7 @@
-//! Decides which column is the whole subject, and which stream stores the events.
+//! Guesses, for `waljet config detect`, which column is the whole subject, and which stream stores the events.
+//!
+//! It compares the sampled column values with the streams' subject filters, and derives `route.subjects`: the filters
+//! within which the relay may publish. A "doubt" becomes a comment in the generated configuration.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -113,6 +116,7 @@ fn column<'a>(table: &'a TableSample, streams: &[ExistingStream]) -> Option<&'a 
     let is_stored = |value: &&str| streams.iter().any(|stream| filter_in(stream, value).is_some());
     let evidence = |column: &'a SampledColumn| {
         let (has_name, stored) = (is_one_of(&column.name, names::SUBJECT), texts(column).filter(is_stored).count());
+        // A column named like a subject needs one stored value. Any other needs them in most of its rows.
         (stored > if has_name { 0 } else { table.rows() / 2 }).then_some((Reverse((stored, has_name)), column))
     };
     let best = table.columns.iter().filter(fits).filter_map(evidence).min_by_key(|(rank, _)| *rank);

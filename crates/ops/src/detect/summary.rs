@@ -1,4 +1,8 @@
-//! Summarizes whether consumers would get the same messages from waljet, and how well the sample supports that.
+//! Begins the report of `waljet config detect`: whether consumers would get the same messages after a switch as from
+//! the user's present relay, and how well the sample supports that.
+//!
+//! A pair is a message of that relay with the row that it came from. Without pairs, the summary says why, and outlines
+//! one message of each relay instead.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -54,10 +58,12 @@ impl Evidence<'_> {
         Ok((comparison, lines))
     }
 
+    /// Returns the sampled messages of the stream that the plan has chosen.
     fn sample(&self) -> Option<&StreamSample<'_>> {
         self.samples.iter().find(|sample| self.plan.stream.is_some_and(|stream| stream.name == sample.stream.name))
     }
 
+    /// Formats the comparison, with warnings about what the pairs do not cover.
     fn compared(&self, comparison: &MessageComparison, stream: &str, unpaired: &[&RecentMessage]) -> Vec<String> {
         let MessageComparison { read, compared, identical, differences, uncovered_event_types, reformatted, .. } =
             comparison;
@@ -154,6 +160,7 @@ impl Evidence<'_> {
         uncovered.into_iter().take(MAX_LISTED).collect()
     }
 
+    /// Explains why nothing was compared. `read` is the number of sampled messages.
     fn not_compared(&self, read: usize) -> Result<Vec<String>, Fault> {
         let unread = self.sample().into_iter().chain(self.samples.iter().filter(|_| read == 0));
         let mut unread = unread.filter_map(|sample| Some((&sample.stream.name, sample.failure.as_ref()?)));
@@ -230,6 +237,7 @@ impl Evidence<'_> {
         lines
     }
 
+    /// Warns about columns that look like headers, but that the plan does not use.
     fn ignored_headers_columns(&self) -> Vec<String> {
         let mut lines = Vec::new();
         for table in &self.plan.tables {

@@ -1,4 +1,4 @@
-//! Reads and compares the values of columns and messages.
+//! Parses the values of columns and messages for `waljet config detect`, and compares them regardless of notation.
 
 use std::collections::BTreeMap;
 
@@ -40,6 +40,7 @@ pub(super) fn document(text: &str) -> Option<Value> {
 pub(super) fn members(json: &str) -> Option<Vec<(String, &str)>> {
     let members: BTreeMap<String, &RawValue> = serde_json::from_str(json).ok()?;
     let mut members: Vec<_> = members.into_iter().map(|(name, value)| (name, value.get())).collect();
+    // The values borrow from `json`, so their addresses give the original order.
     members.sort_by_key(|(_, value)| value.as_ptr());
     Some(members)
 }

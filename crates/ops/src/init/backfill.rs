@@ -1,4 +1,8 @@
 //! `waljet init --backfill`: publishes the rows that a table contained before its slot was created.
+//!
+//! A backfill is a catch-up: a short-lived relay reads the outbox table, and publishes the events that the stream
+//! lacks. It also creates the slot that continues from there. With `--where`, the rows that the condition excludes are
+//! recorded first, so that no later repair publishes them.
 
 use std::sync::Arc;
 
@@ -42,7 +46,7 @@ pub fn backfill<'a>(
             check_no_slot(relay).await?;
             return Box::pin(publish(relay, (request, Compare::All), shutdown, reporter)).await;
         };
-        let compare = choose_matching(relay, condition, reporter).await?;
+        let compare = exclude_unmatched_rows(relay, condition, reporter).await?;
         let mut ended = Box::pin(publish(relay, (request, compare), shutdown, reporter)).await;
         match &mut ended {
             Ok(Exit::Done) => {
@@ -71,6 +75,7 @@ pub(super) async fn has_finished_slot(relay: &RelayOptions) -> Result<bool, Faul
     }
 }
 
+/// Fails if the slot exists already, unless an unfinished backfill or catch-up has left it.
 async fn check_no_slot(relay: &RelayOptions) -> Result<(), Fault> {
     if has_finished_slot(relay).await? {
         let what = format!(
@@ -88,7 +93,12 @@ async fn check_no_slot(relay: &RelayOptions) -> Result<(), Fault> {
     Ok(())
 }
 
-async fn choose_matching(relay: &RelayOptions, condition: &str, reporter: &dyn Reporter) -> Result<Compare, Fault> {
+/// Records the rows that `condition` excludes, and chooses how the others are compared with the stream.
+async fn exclude_unmatched_rows(
+    relay: &RelayOptions,
+    condition: &str,
+    reporter: &dyn Reporter,
+) -> Result<Compare, Fault> {
     let excluded = takeover::record_excluded(relay, condition).await?;
     reporter.remark(&format!("--where excludes {}, which will never be published", counted(excluded.rows, "row")));
     if excluded.rows > 0 {
@@ -105,6 +115,7 @@ async fn choose_matching(relay: &RelayOptions, condition: &str, reporter: &dyn R
     Ok(Compare::ChosenAfterExpiry)
 }
 
+/// Prepares and runs the catch-up, and reports its result.
 async fn publish(
     relay: &RelayOptions,
     (request, compare): (&InitRequest, Compare),
@@ -112,7 +123,7 @@ async fn publish(
     reporter: &dyn StepReporter,
 ) -> Result<Exit, Failure> {
     let (process, in_doubt) = (ProcessState::default(), relay.in_doubt);
-    let terms =
+    let recovery_options =
         RecoveryOptions { compare, in_doubt, accepts_move: relay.polls(), is_attended: true, ..Policy::Any.into() };
     let stopped = || {
         let again = backfill_command(request.condition.as_deref());
@@ -121,7 +132,7 @@ async fn publish(
     };
     let new_slot = NewSlot { failover: request.failover(), wait: request.create_wait() };
     let prepared = tokio::select! {
-        prepared = catch_up::prepare(relay, new_slot, terms, &process) => prepared?,
+        prepared = catch_up::prepare(relay, new_slot, recovery_options, &process) => prepared?,
         () = shutdown.draining() => return Ok(stopped()),
     };
     let Some(prepared) = prepared else {

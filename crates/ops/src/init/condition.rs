@@ -1,4 +1,5 @@
-//! Checks the condition of `--backfill --where` before anything is changed.
+//! Checks the SQL condition of `waljet init --backfill --where`, which selects the existing rows to publish, before
+//! anything is changed. The condition must be valid for each table, and no relay may have started yet.
 
 use waljet_config::error::{CONFIG_CONFLICT, CONFIG_VALUE};
 use waljet_fault::Remedy::StartRelay;
@@ -31,6 +32,7 @@ pub(super) async fn check(relay: &RelayOptions, condition: Option<&str>) -> Resu
         return Err(Failure::usage([halt(CONFIG_CONFLICT, what)
             .hint("check that outbox.table is not empty, and set checkpoint.store = \"postgres\"")]));
     }
+    // Fails if something, such as another unfinished backfill, blocks this one.
     block_reason(source, shared, Some(condition)).await?.map_or(Ok(()), Err)?;
     if unfinished(source, shared).await?.is_none() {
         check_no_relay(relay, condition).await?;

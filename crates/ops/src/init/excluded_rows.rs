@@ -1,4 +1,5 @@
-//! Warns if the condition of `--backfill --where` excludes rows that a poller has yet to send.
+//! Warns if the condition of `waljet init --backfill --where` excludes rows that a poller (the user's previous relay)
+//! has yet to send.
 //!
 //! A poller's own condition usually leaves out the rows that wait for a retry. The poller would come back to those
 //! rows, but a backfill applies its condition only once.
@@ -25,6 +26,7 @@ pub(super) async fn warn_of_unsent(relay: &RelayOptions, condition: &str, report
     }
 }
 
+/// Counts the excluded rows that look unsent, judging by the poller's sent mark (such as `published_at`) or due times.
 async fn warning(relay: &RelayOptions, table: &TableName, condition: &str) -> Result<Option<Hint>, Fault> {
     let mut sample = TableSample::without_rows(&relay.source.connect, table).await?;
     sample.read_rows(&relay.source.connect).await?;

@@ -1,4 +1,8 @@
 //! Handles the rows that are already in the outbox when `waljet serve` starts for the first time.
+//!
+//! Rows inserted since the migration created the outbox are published by a backfill. Older rows stay "unsent":
+//! warnings mention them until the user deletes them, or publishes them with `waljet init --backfill`.
+//! `has_own_broker` means that the stream is in the built-in NATS server of `waljet serve`.
 
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, Hint, hint};

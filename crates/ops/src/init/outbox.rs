@@ -1,4 +1,8 @@
-//! Creates the relay's objects in PostgreSQL and NATS.
+//! The core of `waljet init`: checks and creates the relay's objects in PostgreSQL and NATS.
+//!
+//! `create` makes the stream and any buckets, then the tables, the publication and the slot, and then the grants. If
+//! the journal (the relay's index of published events) describes a lost stream, the new stream is marked as its
+//! successor, so that a refill can store the lost events again at their old sequences.
 
 use futures_util::future::OptionFuture;
 use waljet_fault::Remedy::CatchUp;
@@ -72,6 +76,7 @@ pub(super) async fn create(
     InitRequest { roles, without_stream, .. }: &InitRequest,
     reporter: &dyn StepReporter,
 ) -> Result<bool, Failure> {
+    // Reports a step, and returns whether its object is new.
     let report = |done: &waljet_jetstream::InitResult| {
         let is_new = done.outcome == waljet_jetstream::InitOutcome::Created;
         reporter.step(if is_new { InitStep::Created(&done.what) } else { InitStep::Exists(&done.what) });
@@ -126,6 +131,7 @@ pub(super) async fn create(
     }
     roles.grant(relay, options, reporter).await?;
     let owner = options.connect.user();
+    // A polling relay misses a row that is deleted before it is read, so the owner gives up that privilege.
     if relay.polls() && roles.grant_to.as_ref().is_some_and(|role| role != owner) {
         for table in &new_tables {
             if waljet_postgres::give_up_deleting(&relay.source, table).await? {

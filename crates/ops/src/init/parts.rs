@@ -1,4 +1,5 @@
-//! Installs the parts of schema `waljet` that do not depend on the outbox: the tables for consumers and for webhooks.
+//! The steps of `waljet init` that do not depend on the outbox: the tables and grants for consumers and for webhooks.
+//! Each exists twice: as a function that runs it, and as one that returns its SQL.
 
 use waljet_config::Config;
 use waljet_deliver::TargetStore;
@@ -16,7 +17,7 @@ use waljet_schema::{OWN_RELATIONS, private_statement};
 use super::roles::{Roles, grant_missing, service, statements};
 use super::{InitStep, StepReporter};
 
-/// The parts that run in the process of the relay.
+/// The optional components that run in the process of the relay.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Parts {
     /// The dispatcher, for workers in the relay's database.
@@ -119,6 +120,7 @@ fn webhook_grantees(roles: &Roles) -> Vec<Grantee<'_>> {
     named.into_iter().flatten().collect()
 }
 
+/// Lets a role read the journal (the relay's index of published events), if that can be granted.
 async fn let_read_journal(database: &ConnectOptions, role: &str, reporter: &dyn StepReporter) -> Result<(), Fault> {
     for grant in journal_grants(database).await? {
         grant_if_allowed(database, role, grant, "follow the journal", reporter).await?;

@@ -1,4 +1,5 @@
-//! The relay's steps of `init`, without output and without grants. `waljet copy` runs them last.
+//! Sets up only the relay (stream, tables, publication and slot) as `waljet init` does, but without output and without
+//! grants. `waljet copy` ends with this, after it has dropped the slot that came with the copied database.
 
 use waljet_job::{Failure, Silent};
 use waljet_postgres::error::SLOT_INVALIDATED;

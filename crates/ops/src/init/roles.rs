@@ -1,4 +1,4 @@
-//! Grants privileges to the roles of the relay and of the application.
+//! The grants of `waljet init`: applies or prints the privileges of the relay's role and of the application's role.
 
 use waljet_fault::{Fault, Finding, hint};
 use waljet_postgres::sql::quote_ident;

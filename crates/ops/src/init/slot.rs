@@ -1,4 +1,7 @@
-//! The steps of `init` for a slot that exists already.
+//! The steps of `waljet init` for a replication slot that exists already, such as one taken over from another relay.
+//!
+//! `check` runs before anything is created, and `finish` afterwards. A slot cannot decode WAL from before its
+//! publication existed, so one without events is moved past that WAL.
 
 use waljet_config::{Config, ProcessCommand};
 use waljet_fault::Remedy::StartRelay;
@@ -19,6 +22,7 @@ pub(super) struct Checked {
 
 /// Rejects a table or a publication with which the slot would lose its unread events.
 pub(super) async fn check(config: &Config, request: &InitRequest) -> Result<Checked, Fault> {
+    // Set if no table is configured, and tables other than the default one look like an outbox.
     let others = OtherTables::find(config).await?;
     if let Some(others) = &others {
         others.protect_slot().await?;
@@ -39,7 +43,7 @@ pub(super) async fn check(config: &Config, request: &InitRequest) -> Result<Chec
 pub(super) async fn finish(relay: &RelayOptions, checked: &Checked, reporter: &dyn StepReporter) {
     warn_of(checked.other_tables.as_deref(), reporter);
     let slot = &relay.source.slot;
-    let left = |why: &str| {
+    let warn_not_moved = |why: &str| {
         reporter.warn(&hint!(
             "slot {slot:?} is older than its publication, and was not moved ({why}); {}",
             recreate_slot_hint()
@@ -49,8 +53,8 @@ pub(super) async fn finish(relay: &RelayOptions, checked: &Checked, reporter: &d
         SlotDecision::Warn(warning) => reporter.warn(warning),
         SlotDecision::Skip => match skip_wal_without_events(&relay.source).await {
             Ok(true) => reporter.remark(&format!("slot {slot:?} had no events, and now begins after its publication")),
-            Ok(false) => left("the outbox received its first row in the meantime"),
-            Err(fault) => left(&fault.summary()),
+            Ok(false) => warn_not_moved("the outbox received its first row in the meantime"),
+            Err(fault) => warn_not_moved(&fault.summary()),
         },
         SlotDecision::Ready | SlotDecision::Use(_) | SlotDecision::Refuse(_) => {}
     }

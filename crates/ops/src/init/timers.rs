@@ -1,4 +1,5 @@
-//! Installs the timer tables, and grants the privileges for them.
+//! The timer step of `waljet init`: installs the tables for delayed events, and grants the privileges for them. The
+//! producer (the service) sets timers; the relay is their "mover", which moves each due one into the outbox.
 //!
 //! A relay works without timers. If the role may not create or grant them, `init` reports that and continues.
 

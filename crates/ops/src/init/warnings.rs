@@ -1,6 +1,7 @@
 //! The warnings of `init`: which rows will not be published, and what prevents the relay from starting.
 //!
-//! The `unsent` arguments list the tables that already had rows, and are `Some` only if the slot or checkpoint is new.
+//! The `unsent` arguments list the tables that already had rows. They are `Some` only if the slot is new, or for a
+//! polling relay its checkpoint (the record of its progress). A gap means that events may be missing from the stream.
 
 use waljet_fault::hint::command;
 use waljet_fault::{Check, Fault, Finding, Hint, hint};
@@ -80,6 +81,7 @@ pub(super) async fn warn_of_unread_slot(relay: &RelayOptions, reporter: &dyn Rep
     }
 }
 
+/// Returns the warnings for a relay that reads a slot: a missing `--failover`, or events that a new slot does not have.
 pub(super) async fn of_slot(
     relay: &RelayOptions,
     options: &ProvisionOptions,
@@ -118,6 +120,7 @@ pub(super) async fn of_slot(
     Ok(unsent.into_iter().map(warn).collect())
 }
 
+/// Returns the warnings for a polling relay: what prevents its start, and the rows that it will not publish.
 pub(super) async fn of_polling(
     relay: &RelayOptions,
     options: &ProvisionOptions,
@@ -141,7 +144,7 @@ pub(super) async fn of_polling(
     Ok(faults.chain(unsent).chain(is_stream_used.then(|| of_used_stream(relay))).collect())
 }
 
-/// This is only a warning: the database may have moved, and two databases of one server can share a stream.
+/// Warns that the stream has events already. This is no error: the database may have moved, or may share the stream.
 fn of_used_stream(relay: &RelayOptions) -> Hint {
     let stream = &relay.stream.stream;
     hint!("stream {stream:?} already has events; if they are another database's, {}", own_stream())

@@ -1,4 +1,5 @@
-//! One cache per part, each of which reads the part's state from PostgreSQL or NATS.
+//! The caches behind the status page, the status and the metrics: one each for the relay, NATS's durable consumers,
+//! waljet's consumers, the webhook targets and the timers. Each reads its state from PostgreSQL or NATS.
 
 use std::sync::Arc;
 
@@ -66,12 +67,16 @@ pub(crate) async fn durable_consumers(config: &Config) -> Result<DurableConsumer
 /// The relay's state, as far as the overview needs it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RelaySample {
+    /// Why the relay is not publishing.
     pub(super) not_ready: Option<String>,
     pub(super) hint: Option<Hint>,
+    /// The number of events that the relay has finished with.
     pub(super) settled: Option<u64>,
     pub(super) lag_seconds: Option<f64>,
     pub(super) dead_letters: u64,
+    /// The number of events that wait behind a dead letter.
     pub(super) parked: u64,
+    /// Messages that NATS has lost from the middle of the stream.
     pub(super) holes: Option<Holes>,
 }
 

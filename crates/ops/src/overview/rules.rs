@@ -1,4 +1,7 @@
-//! Health rules: decide when a part needs attention, and which hint to give. Does no I/O.
+//! The health rules of the status page and of `waljet status`: each `of_*` function turns the state of one component
+//! into problems, with a hint for the operator. Does no I/O.
+//!
+//! The deliverer sends webhooks to targets (endpoints). A durable consumer is one of NATS's own consumers.
 
 use std::time::Duration;
 
@@ -30,6 +33,7 @@ const ABANDONED_AFTER_SECONDS: f64 = 5.0;
 /// The event of a target is late after this many seconds, even if no request has failed.
 const WEBHOOK_LATE_SECONDS: f64 = 15.0;
 
+/// Returns the problem for a component whose state could not be read.
 pub(super) fn unread(part: SystemPart, name: &str, why: &Hint) -> Problem {
     Problem::new(part, name, Unknown, "not seen", hint!("cannot be read from here: {}", why))
 }
@@ -120,6 +124,7 @@ pub(super) fn of_webhooks(config: &Config, webhooks: &Webhooks, unread_since: Op
     of_deliverer.chain(of_targets).chain(overflows).chain(of_types).chain(more_of_types).chain(cut).collect()
 }
 
+/// Returns the problem for a target with more waiting events than the database may keep copies of.
 fn of_overflow(name: &str, count: u64) -> Problem {
     let what = format!(
         "it has {} beyond the limit for copies in the database; these expire with the retention",
@@ -165,6 +170,7 @@ fn late_webhook(stored_at: Timestamp) -> Option<String> {
     late_after(WEBHOOK_LATE_SECONDS, (now().0 - stored_at.0) as f64 / 1e6)
 }
 
+/// Returns the most important problem of a target, if it has any.
 pub(crate) fn of_target(target: &TargetStatus) -> Option<Problem> {
     let name = shell_operand(&target.name);
     let problem =

@@ -1,6 +1,8 @@
 //! Redacts named values in text that is not JSON: an error message, an HTML page, or truncated JSON.
 //!
-//! Such a value has no reliable delimiter, so this module recognizes the common formats. The tests list them.
+//! Such a value has no reliable delimiter. So `without_values` scans for the names of `dead_letter.redact`, and tries
+//! the common formats after each: a PostgreSQL key, an XML element, an assignment, a sentence. The tests list them.
+//! Each `after_*` function skips a value, and returns the text after it.
 
 use super::HIDDEN;
 use super::names::SecretNames;
@@ -41,6 +43,7 @@ pub(super) fn mentions(text: &str, names: &SecretNames) -> bool {
 
 /// Replaces the value of each of these names.
 pub(super) fn without_values(text: &str, names: &SecretNames) -> String {
+    // `copied` is how much of `text` has been written to `shown`, and `at` is the scan position.
     let (mut shown, mut copied, mut at) = (String::new(), 0, 0);
     let (lowercase, mut has_name) = (text.to_ascii_lowercase(), false);
     while at < text.len() {

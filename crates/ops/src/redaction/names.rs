@@ -4,10 +4,10 @@
 //! `X-Auth-Token`. So names are compared by their words.
 
 /// A name that ends in one of these words is metadata about a secret, like `token_count` or `password_changed_at`.
-const FACTS: [&str; 8] = ["at", "count", "in", "length", "limit", "type", "usage", "version"];
+const METADATA_WORDS: [&str; 8] = ["at", "count", "in", "length", "limit", "type", "usage", "version"];
 
 /// The minimum length for matching the end of a word, as in `PGPASSWORD`. Shorter names would match too many words.
-const DISTINCT: usize = 5;
+const MIN_SUFFIX_LENGTH: usize = 5;
 
 /// The names of `dead_letter.redact`.
 #[derive(Clone, Debug, Default)]
@@ -58,12 +58,13 @@ impl SecretNames {
         }
         let words = Words::of(name);
         let is_number = !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_digit());
-        let is_fact = FACTS.contains(&words.last());
+        let is_fact = METADATA_WORDS.contains(&words.last());
+        // A listed name must be whole words of `name`, or their plural. A long one may also be the end of a word.
         self.0.iter().map(|listed| listed.joined.as_str()).filter(|listed| !listed.is_empty()).any(|listed| {
             words.joined.match_indices(listed).any(|(start, _)| {
                 let end = start + listed.len();
                 let is_plural = !is_number && words.joined[end..].starts_with('s') && words.has_border(end + 1);
-                (words.has_border(start) || listed.len() >= DISTINCT)
+                (words.has_border(start) || listed.len() >= MIN_SUFFIX_LENGTH)
                     && (words.has_border(end) || is_plural)
                     && (!is_fact || end == words.joined.len())
             })
@@ -98,6 +99,7 @@ impl Words {
         words
     }
 
+    /// Returns whether a word begins at this offset of `joined`, or the name ends there.
     fn has_border(&self, at: usize) -> bool {
         at == self.joined.len() || self.starts.binary_search(&at).is_ok()
     }
@@ -107,6 +109,7 @@ impl Words {
     }
 }
 
+/// Returns the letters and digits of a text, in lower case.
 fn joined(text: &str) -> String {
     text.chars()
         .filter(|character| character.is_alphanumeric())

@@ -1,4 +1,10 @@
-//! Finds out what keeps the relay from continuing, and plans the steps. It changes nothing.
+//! The first half of `waljet repair`: finds out what keeps the relay from continuing, and plans the steps. It changes
+//! nothing.
+//!
+//! `diagnose` looks for lost objects and gaps (events may be missing), checks that the database is no copy, examines
+//! the stream for holes (messages lost in its middle), and plans a relay run. That run refills the stream (stores lost
+//! events at their old sequences, from the journal: the index of published events) or catches up (publishes the rows
+//! that the stream lacks). `stored` is the relay's checkpoint, its record of how far it has published.
 
 use waljet_config::Config;
 use waljet_fault::Remedy::{AcceptGap, CatchUp, ConfirmOriginal, Other};
@@ -38,7 +44,7 @@ pub fn diagnose(config: &Config, request: RepairRequest) -> Job<'_, Repair> {
     Box::pin(async move {
         let (relay, mut repair) = (&config.relay, Repair::default());
         takeover::unfinished_backfill(relay).await.map_or(Ok(()), Err)?;
-        // The checks report a store that is missing.
+        // The checks below report a missing checkpoint table or bucket.
         let stored = checkpoint::load(relay).await.or_else(|fault| match fault.action {
             Action::Retry => Err(fault),
             _ => Ok(None),
@@ -46,14 +52,15 @@ pub fn diagnose(config: &Config, request: RepairRequest) -> Job<'_, Repair> {
         let damage = Box::pin(damage(relay, stored.as_ref())).await?;
         Box::pin(names::check(relay, stored.as_ref(), &damage)).await?;
         let running = running_relay(config).await?;
-        repair.ask_for_original(config, stored.as_ref(), running.is_some()).await?;
+        repair.check_is_original(config, stored.as_ref(), running.is_some()).await?;
         // A running relay repairs a changed publication by itself.
-        let is_news =
+        let is_relevant =
             |fault: &Fault| fault.code != OTHER_CLUSTER && (running.is_none() || fault.code != PUBLICATION_CHANGED);
-        repair.found.extend(damage.into_iter().filter(is_news));
+        repair.found.extend(damage.into_iter().filter(is_relevant));
         if repair.found.iter().any(|fault| fault.code == PUBLICATION_MISSING) {
             repair.plan(StepKind::CreatePublication, format!("create publication {:?}", relay.source.publication));
         }
+        // Whether the checkpoint is too old to show that nothing is missing, as after a crash.
         let mut is_unproven = false;
         if repair.found.is_empty() && running.is_none() && !relay.has_own_broker {
             match gap::unconfirmed(relay, stored.as_ref()).await? {
@@ -62,8 +69,9 @@ pub fn diagnose(config: &Config, request: RepairRequest) -> Job<'_, Repair> {
                 Unconfirmed::Gap(fault) => repair.found.push(fault),
             }
         }
+        // Any damage other than a loss in the stream needs a catch-up from the outbox table.
         let needs_table = repair.found.iter().any(|fault| !is_loss_of_stream(fault));
-        // The built-in server gets a new store at each start.
+        // The built-in server starts empty every time, so its stream needs no repair.
         if !relay.has_own_broker {
             let stored_to = stored.and_then(|stored| stored.stream).map_or(0, |mark| mark.last_sequence);
             Box::pin(repair.examine_stream(config, request, needs_table.then_some(stored_to))).await?;
@@ -131,12 +139,14 @@ async fn has_timers(relay: &RelayOptions) -> Result<bool, Fault> {
     Timers::connect(&options).await?.are_used().await
 }
 
+/// Returns whether a fault only means that the stream has lost events, which a refill repairs.
 fn is_loss_of_stream(fault: &Fault) -> bool {
     fault.code == STREAM_MISSING || CatchUps::is_closed_by_refill(std::slice::from_ref(fault))
 }
 
 impl Repair {
-    async fn ask_for_original(
+    /// Adds a fault if the database may be a copy, or is in another cluster than the checkpoint.
+    async fn check_is_original(
         &mut self,
         config: &Config,
         stored: Option<&Checkpoint>,
@@ -214,12 +224,13 @@ impl Repair {
         if !self.awaits_refill {
             return Ok(());
         }
-        let mut kept = if is_new { 0 } else { Streams::new(config).end(name).await? };
+        // The last sequence that needs no restoring.
+        let mut intact_to = if is_new { 0 } else { Streams::new(config).end(name).await? };
         match journal::how_to_restore(relay).await? {
             Restore::Refill => {}
             Restore::Republish { after } => {
                 // Other publishers may have used the sequences of the lost events.
-                kept = kept.min(after);
+                intact_to = intact_to.min(after);
                 self.name_moved_readers(config, is_new).await;
             }
             Restore::Undecidable(fault) => {
@@ -228,7 +239,7 @@ impl Repair {
                 return Ok(());
             }
         }
-        match journal::without_rows(relay, kept).await? {
+        match journal::without_rows(relay, intact_to).await? {
             Some(0) => {}
             Some(count) => self.losses.push_certain(hint!(
                 "{} without a row in the outbox; a reader that has not passed them stops",
@@ -272,6 +283,7 @@ impl Repair {
         }
     }
 
+    /// Adds a possible loss if a recreated stream would be too small for the refill.
     async fn warn_of_low_capacity(&mut self, relay: &RelayOptions) -> Result<(), Fault> {
         let check = waljet_jetstream::check_capacity_for_refill(&relay.nats, &relay.stream.stream).await?;
         if let Some(Check { finding: Finding::Warning { message, .. }, advice: Some(raise), .. }) = check {
@@ -283,6 +295,7 @@ impl Repair {
         Ok(())
     }
 
+    /// Estimates, for a dry run, how many rows the catch-up would publish.
     async fn count_missing(&mut self, relay: &RelayOptions, needs_table: bool) {
         let stream = if relay.has_own_broker || self.steps.iter().any(|step| step.kind == StepKind::CreateStream) {
             StreamFound::Replaced
@@ -297,6 +310,7 @@ impl Repair {
         }
     }
 
+    /// Plans the relay run. `needs_table` says whether it reads the outbox table, and so misses deleted rows.
     fn plan_catch_up(&mut self, relay: &RelayOptions, needs_table: bool) {
         let lacks_slot = self.found.iter().any(|fault| [SLOT_MISSING, SLOT_INVALIDATED].contains(&fault.code));
         let parts = [

@@ -1,4 +1,8 @@
-//! Reports on durable consumers in a repair: first predicted from the relay's record, then verified against NATS.
+//! Reports what `waljet repair` does to NATS's durable consumers, which are lost when a stream is recreated.
+//!
+//! The relay keeps a record of their settings and positions, and restores them after a refill (storing the lost events
+//! at their old sequences, from the journal: its index of published events). This file predicts the result from that
+//! record before the repair, and verifies it against NATS afterwards.
 
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, Hint, hint};
@@ -64,6 +68,7 @@ impl Repair {
         }
     }
 
+    /// Reports for each recorded consumer whether NATS has it at its recorded position again.
     async fn compare_with_record(&mut self, relay: &RelayOptions) -> Result<(), Fault> {
         let (stream, stored) = (&relay.stream.stream, durables::recorded_if_any(relay).await?);
         // A journal that had to start again has discarded the record.
@@ -72,6 +77,7 @@ impl Repair {
         let record = self.consumer_record.take().or(stored).filter(|record| !record.consumers.is_empty());
         let Some(ConsumerRecord { stream_created, mut consumers, .. }) = record else { return Ok(()) };
         let state = waljet_relay::takeover::stream_state(relay).await?;
+        // It is still the recorded stream, so no consumer was lost.
         if !was_planned && state.created == stream_created {
             return Ok(());
         }
@@ -104,6 +110,7 @@ impl Repair {
         Ok(())
     }
 
+    /// Adds consumers that cannot be restored to the losses.
     fn lose_consumers(&mut self, which: &Hint) {
         self.loses_consumers = true;
         self.losses.all.push(hint!(

@@ -1,4 +1,5 @@
-//! Detects a forgotten `--slot` or `--publication` flag. The object would look lost, and a repair would create another.
+//! Detects a `--slot` or `--publication` flag that was forgotten in `waljet repair`. The object would look lost, and
+//! the repair would create another. The checkpoints, in which relays record their progress, show the names in use.
 
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint};

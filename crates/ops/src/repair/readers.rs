@@ -1,4 +1,8 @@
-//! Applies the decisions of a repair to consumers and webhooks, whether or not their processes run.
+//! The last phase of `waljet repair`: lets consumers and webhooks continue, whether or not their processes run.
+//!
+//! Each of these readers stops at a gap (the stream may have lost events that it has not read). This file finds the
+//! gaps, reports them, and accepts those that the flags allow. It waits for a pending refill, in which the relay
+//! stores lost events again, because that may close the gaps.
 
 use waljet_config::Config;
 use waljet_deliver::{OnGap, WebhookRepair};
@@ -47,6 +51,7 @@ pub fn repair_readers<'a>(config: &'a Config, request: RepairRequest, repair: &'
 }
 
 impl Repair {
+    /// Reports the gaps of one database's consumers, and accepts them if the request allows it or nothing is lost.
     async fn continue_consumers(
         &mut self,
         config: &Config,
@@ -104,6 +109,7 @@ impl Repair {
         Ok(())
     }
 
+    /// Reports the gaps of the webhook deliverer, and lets it continue if the request allows all their remedies.
     async fn continue_webhooks(&mut self, config: &Config, request: RepairRequest) -> Result<(), Fault> {
         let webhooks = WebhookRepair {
             database: &config.relay.source.connect,

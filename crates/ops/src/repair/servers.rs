@@ -1,4 +1,5 @@
-//! The repair steps that need no relay, and the lock that gives a repair exclusive access.
+//! The steps of `waljet repair` that need no relay (deleting and creating the stream, replacing the slot), and the lock
+//! that gives a repair exclusive access. `LEASE` is the time for which a process keeps its role without renewing it.
 
 use std::time::Duration;
 

@@ -18,11 +18,13 @@ use waljet_relay::readers::CleanupBlocker;
 use crate::PartStatus;
 use crate::consumers::ConsumerState;
 
+/// A relay's status. It serializes to the JSON that the relay has sent, plus any added members.
 #[derive(Debug, Deserialize)]
 pub struct RunningRelay {
     pub ready: bool,
     #[serde(flatten)]
     pub details: RelayDetails,
+    /// The complete JSON object, including unknown fields.
     #[serde(skip)]
     whole: Map<String, Value>,
 }

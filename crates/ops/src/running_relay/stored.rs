@@ -1,4 +1,5 @@
-//! Reads the status that the leader of `waljet serve` has stored with its lease.
+//! Reads a relay's status from the database, for commands that cannot reach its admin endpoint. The active process (the
+//! leader) of `waljet serve` stores it with its lease: the row that it renews to show that it is alive.
 
 use std::time::Duration;
 

@@ -1,4 +1,7 @@
 //! Loads the stored settings of a `waljet serve` with built-in NATS, for a command that runs outside its directory.
+//!
+//! That process stores its settings in the database, under the name of its slot. If the user names no slot, and the
+//! default one has no relay, the only such installation is used.
 
 use waljet_config::{Inputs, StoredSettings};
 use waljet_fault::Fault;
@@ -31,6 +34,7 @@ pub(super) async fn settings(choice: &Choice, installation: &Installation) -> Re
     found.first().map(|only| adopt(only, &choice.inputs)).transpose()
 }
 
+/// Reloads the configuration with the stored settings and the slot of this installation.
 fn adopt(found: &BuiltIn, inputs: &Inputs) -> Result<Choice, Fault> {
     let unusable = |why: String| {
         halt(SERVE, format!("the settings of waljet serve cannot be used with yours: {why}"))

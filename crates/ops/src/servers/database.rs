@@ -1,4 +1,7 @@
-//! Chooses between the databases of `DATABASE_URL` and of `PGHOST`.
+//! Chooses between the databases of `DATABASE_URL` and of `PGHOST`, when a command starts with both variables set.
+//!
+//! Release 0.4.0 preferred `PGHOST`; later ones prefer `DATABASE_URL`. If the old rule leads to an existing
+//! installation, the command keeps using that one, and warns.
 
 use waljet_config::database_url::DATABASE_URL;
 use waljet_config::{Config, LegacyServerRules, has_pghost_beside_url};
@@ -12,7 +15,7 @@ use super::{CandidateServers, Choice, Load, ServerAccess};
 const HINT: &str =
     "for the database of DATABASE_URL, unset PGHOST; or set WALJET_POSTGRES__URL to the one that you mean";
 
-/// Changes the choice if necessary, and returns the warning about it.
+/// Sets the database in `choice` (the command's configuration), and returns a warning if it is that of the old rule.
 pub(super) async fn settle(
     choice: &mut Choice,
     access: ServerAccess,
@@ -36,6 +39,7 @@ pub(super) async fn settle(
     let candidates = CandidateServers { both, earlier: old_login.describe(), hint: HINT };
     let warning = match compare(old, new).await.map_err(|fault| candidates.undecided(fault))? {
         Earlier::Unused => None,
+        // It is the same database, so even a command that deletes something may go ahead.
         Earlier::OtherLogin => Some(candidates.keep(ServerAccess::Writes)?),
         Earlier::OtherDatabase => Some(candidates.keep(access)?),
     };
@@ -53,6 +57,7 @@ enum Earlier {
     OtherDatabase,
 }
 
+/// Looks for an installation with the `old` settings, and finds out whether the `new` ones lead to the same one.
 async fn compare(old: &Config, new: Option<&Config>) -> Result<Earlier, Fault> {
     let on_same_server = new.filter(|new| new.servers.database.servers == old.servers.database.servers);
     let found = match (installation(old, old).await, on_same_server) {

@@ -1,4 +1,8 @@
 //! Completes the configuration of a command with what its database says about the installation, in one session.
+//!
+//! `waljet serve` stores its settings, its slot and its source (WAL or polling) in the database. Before a command runs,
+//! `Choice::follow` adopts as much of that as the command needs. If the settings cannot be read, the names to redact
+//! are unknown, so all values of events are hidden.
 
 use std::time::Duration;
 
@@ -51,24 +55,28 @@ impl Choice {
             // The server that the user names may be the built-in one.
             let needs =
                 if names_nats && matches!(needs, OfServe::Store(_) | OfServe::Check) { OfServe::Source } else { needs };
-            let is_wanted = needs != OfServe::Source;
-            let depends = matches!(needs, OfServe::Settings | OfServe::Tables) || is_wanted && !names_nats;
+            let wants_settings = needs != OfServe::Source;
+            let depends_on_settings =
+                matches!(needs, OfServe::Settings | OfServe::Tables) || wants_settings && !names_nats;
             let installation =
-                match inspect(&self.config, if depends { REQUIRED_LOGIN_TIMEOUT } else { LOGIN_TIMEOUT }).await {
+                match inspect(&self.config, if depends_on_settings { REQUIRED_LOGIN_TIMEOUT } else { LOGIN_TIMEOUT })
+                    .await
+                {
                     Ok(installation) => installation,
                     Err(fault) if needs == OfServe::Settings && !names_nats && fault.action == Action::Retry => {
                         return Err(fault.into());
                     }
                     // The next login may work. These commands keep their NATS server: `waljet run` may use the default
                     // one, and they are needed while its database is down.
-                    Err(fault) if is_wanted && needs != OfServe::Check && fault.action == Action::Retry => {
+                    Err(fault) if wants_settings && needs != OfServe::Check && fault.action == Action::Retry => {
                         self.hide_values(&fault, reporter);
                         return Ok(false);
                     }
                     Err(_) => return Ok(false),
                 };
             let stored =
-                if is_wanted || !names_nats { built_in::settings(self, &installation).await } else { Ok(None) };
+                if wants_settings || !names_nats { built_in::settings(self, &installation).await } else { Ok(None) };
+            // The slot of an installation with built-in NATS, unless another relay has taken over from it.
             let built_in_slot = match &stored {
                 Ok(Some(Choice { config, .. })) if !names_nats => {
                     let may_keep_default = matches!(needs, OfServe::Source | OfServe::Check | OfServe::Store(_));
@@ -88,8 +96,8 @@ impl Choice {
                 reporter.warn(&hint!("{message}; {}", hint.unwrap_or_default()));
             }
             let followed = slot::follow(self, &installation, unnamed, reporter).await;
-            let place = slot::follow_serve(self, &installation).await;
-            if let Some(fault) = followed.as_ref().err().or(place.as_ref().err()) {
+            let location = slot::follow_serve(self, &installation).await;
+            if let Some(fault) = followed.as_ref().err().or(location.as_ref().err()) {
                 reporter.warn(&hint!(
                     "the relay may have another slot or source than this command: {}",
                     explain_read_failure(fault)
@@ -98,7 +106,10 @@ impl Choice {
             if built_in_slot.is_some_and(|slot| slot == self.config.relay.source.slot) {
                 self.forget_default_nats();
             }
-            Ok(place.ok().flatten().is_some_and(|place| place.is_of_slot || self.config.servers.is_store_elsewhere))
+            Ok(location
+                .ok()
+                .flatten()
+                .is_some_and(|location| location.is_of_slot || self.config.servers.is_store_elsewhere))
         })
     }
 
@@ -125,6 +136,8 @@ impl Choice {
         self.config.dispatch.options.nats.servers.clear();
     }
 
+    /// Warns that the stored settings are unknown, and hides all event values unless the user has set the names to
+    /// hide.
     fn hide_values(&mut self, fault: &Fault, reporter: &dyn Reporter) {
         // The command's own list would replace the stored one anyway.
         self.config.redacts_all = !waljet_config::read(&self.inputs).0.is_given("dead_letter.redact");

@@ -1,4 +1,5 @@
-//! Chooses between the server of `NATS_URL` and the default one on this machine.
+//! Chooses between the server of `NATS_URL` and the default one on this machine, when a command starts. Release 0.4.0
+//! mostly ignored `NATS_URL`, so an upgraded installation may have its stream on the default server.
 //!
 //! Most machines have no default server, so an unreachable one must not block every command. The database is queried
 //! first, then the server of `NATS_URL`, and the default server only if the stream could still be there.
@@ -26,7 +27,7 @@ enum StreamRecord {
     Unknown,
 }
 
-/// Changes the choice if necessary, and returns the warning about it.
+/// Sets the NATS server in `choice` (the command's configuration), and returns any warning about that.
 pub(super) async fn settle(
     choice: &mut Choice,
     access: ServerAccess,
@@ -57,6 +58,7 @@ pub(super) async fn settle(
     }
 }
 
+/// Returns whether the installation's stream is on the default server, rather than on the `named` one of `NATS_URL`.
 async fn is_on_default_server(
     record: StreamRecord,
     default: &RelayOptions,
@@ -104,6 +106,7 @@ async fn record(relay: &RelayOptions) -> Result<Option<StreamRecord>, Fault> {
     }
 }
 
+/// Reads the stream's creation time and last event from the relay's server. `None` if it has no such stream.
 async fn stream(relay: &RelayOptions) -> Result<Option<StreamMark>, Fault> {
     let client = Box::pin(waljet_jetstream::connect(&relay.nats)).await?;
     match waljet_jetstream::read_stream_mark(&client, &relay.nats, &relay.stream).await {

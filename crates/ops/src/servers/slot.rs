@@ -1,4 +1,7 @@
 //! Lets a command read the outbox as the relay of its database does: with its slot and its publication, or by polling.
+//!
+//! If no slot is configured, and the default one does not exist, the checkpoints (the rows in which relays record their
+//! progress) show which slot is in use. The functions here then change the `Choice`, the command's configuration.
 
 use waljet_config::Config;
 use waljet_fault::{Action, Fault, Hint, hint};
@@ -11,8 +14,8 @@ use waljet_relay::CheckpointStore;
 
 use super::Choice;
 
-/// The checkpoint of `waljet dev`, whose stream ends with its process.
-const OF_DEV: &str = "waljet_dev";
+/// The name of the checkpoint of `waljet dev`, whose stream ends with its process.
+const DEV_CHECKPOINT: &str = "waljet_dev";
 
 /// Which slot a command uses if none is configured, and the default slot is not set up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -48,7 +51,7 @@ impl OtherSlots {
             return Ok(None);
         }
         let Relays { own, mut others } = relays(installation, config).await?;
-        others.retain(|other| !other.has_other_tables && other.slot != OF_DEV);
+        others.retain(|other| !other.has_other_tables && other.slot != DEV_CHECKPOINT);
         // Before a relay's first start, or without the right to read checkpoints, a slot may be that of another program.
         let names = if others.is_empty() { slots } else { others.iter().map(|other| other.slot.clone()).collect() };
         let only = others.pop().filter(|_| others.is_empty());
@@ -110,7 +113,8 @@ async fn continues_run(config: &Config, relay: &RelayRecord) -> Result<bool, Fau
     Ok(relay.is_established
         && relay.polls() == config.relay.polls()
         && (relay.polls() || fingerprint(source).await.or_else(unfit)? == relay.publication)
-        && !unless_denied(Installation::inspect(source).await?.location().await)?.is_some_and(|place| place.is_of_slot))
+        && !unless_denied(Installation::inspect(source).await?.location().await)?
+            .is_some_and(|location| location.is_of_slot))
 }
 
 /// Adopts the source that `waljet serve` chose, and returns its record. `None` if it has never used the database.
@@ -118,8 +122,8 @@ pub(super) async fn follow_serve(
     choice: &mut Choice,
     installation: &Installation,
 ) -> Result<Option<InstallationLocation>, Fault> {
-    let Some(place) = unless_denied(installation.location().await)? else { return Ok(None) };
-    follow_polling(choice, installation).await.map(|()| Some(place))
+    let Some(location) = unless_denied(installation.location().await)? else { return Ok(None) };
+    follow_polling(choice, installation).await.map(|()| Some(location))
 }
 
 async fn relays(installation: &Installation, Config { relay, .. }: &Config) -> Result<Relays, Fault> {

@@ -1,4 +1,5 @@
-//! Detects that the default table may not be the outbox that the user means.
+//! Detects that the default table may not be the outbox that the user means: no table is configured, but others look
+//! like an outbox. `waljet check` and `waljet init` warn about that, and `init` stops if a slot would lose events.
 
 use waljet_config::Config;
 use waljet_fault::hint::command;

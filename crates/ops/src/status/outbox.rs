@@ -1,4 +1,5 @@
-//! Problems of the outbox that the relay's readiness does not show. Other problems report a server that is unreachable.
+//! The problems of the outbox that `waljet status` lists besides the relay's readiness: missing columns, a failed
+//! cleanup, and dead letters. A failed read is ignored here, because an unreachable server is reported elsewhere.
 
 use tokio::time::timeout;
 use waljet_fault::Fault;
@@ -31,6 +32,7 @@ pub(super) fn failed_clean_up(FaultSummary { code, message, hint, .. }: FaultSum
 
 /// Reads the dead letters from their store, for when no relay responds.
 pub(super) async fn open_dead_letters(relay: &RelayOptions) -> Vec<Problem> {
+    // Parked events wait behind a dead letter. Released ones were retried by an operator, and are not published yet.
     let (mut dead, mut parked, mut released) = (0, 0, 0);
     let count = |record: DeadLetterRecord| match record.letter.state {
         DeadLetterState::Dead => dead += 1,

@@ -1,4 +1,6 @@
 //! Derives an event's id, type and aggregate from the message headers, or from the subject and its template.
+//!
+//! `waljet tail` and `waljet trace` need this, because the headers for these fields are optional.
 
 use percent_encoding::percent_decode_str;
 use waljet_event::headers;
@@ -45,6 +47,7 @@ impl Templates {
 
     /// Reads what a message says about its event.
     pub(super) fn read(&self, message: &Message) -> Fields {
+        // With `""` as the field, only the header counts.
         let of = |name: &str, field: &str| {
             message
                 .headers

@@ -1,4 +1,4 @@
-//! Reports a target with a type pattern that matches no event. Such a target has no backlog, so it looks healthy.
+//! Reports a webhook target with a type pattern that matches no event. It has no backlog, so it looks healthy.
 
 use waljet_deliver::TargetRow;
 

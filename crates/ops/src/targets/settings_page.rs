@@ -1,4 +1,5 @@
-//! What a customer's settings page needs besides SQL: credentials, the log of attempts, resends and discards.
+//! The operations with which a service builds a webhook settings page for its customers: credentials, the log of
+//! attempts, resends and discards. The rest is done with SQL. A target is one customer's webhook endpoint.
 
 use serde::Serialize;
 use waljet_deliver::error::{EVENT, TABLES};
@@ -80,6 +81,7 @@ impl From<Attempt> for AttemptReport {
     fn from(attempt: Attempt) -> Self {
         let Attempt { at, event_id, event_type, attempt, status, reason, latency_ms, response, .. } = attempt;
         let explanation = reason.map(|reason| reason.explain(status));
+        // Milliseconds to seconds, rounded to a microsecond.
         let latency_seconds = (latency_ms * 1e3).round() / 1e6;
         Self { at, event_id, event_type, attempt, status, reason, explanation, latency_seconds, response }
     }

@@ -1,4 +1,7 @@
-//! Tracks the state of the webhook targets for the status and the overview.
+//! Caches the state of the webhook targets (endpoints) and of the deliverer (which sends to them), read from
+//! PostgreSQL.
+//!
+//! One sample serves two reports: `WebhooksStatus` in a relay's status, and `Webhooks` on the overview page.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,6 +45,7 @@ pub struct WebhooksStatus {
 /// The member `webhooks` of the overview: the deliverer, and the targets that need attention most.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Webhooks {
+    /// The process of the active deliverer.
     pub(crate) owner: Option<String>,
     pub(crate) target_count: u64,
     pub(crate) targets: Vec<TargetReport>,
@@ -107,7 +111,7 @@ impl TargetStatusTracker {
         }
         self.cache.refresh();
         let last = self.cache.last().filter(|last| last.age() < MAX_SAMPLE_AGE)?;
-        Some(last.result.as_ref().map_or_else(WebhooksStatus::unread, |snapshot| snapshot.status.clone()))
+        Some(last.result.as_ref().map_or_else(WebhooksStatus::unread, |sample| sample.status.clone()))
     }
 
     /// Returns the current state, or why it is unavailable. `None` if webhooks are not in use.
@@ -118,8 +122,8 @@ impl TargetStatusTracker {
     /// Lists the targets that match a text. It finds none after a fault, which [`read`](Self::read) reports.
     pub(crate) async fn search(&self, text: &str) -> Vec<TargetReport> {
         let last = self.cache.last();
-        let Some(Ok(snapshot)) = last.as_ref().map(|last| &last.result) else { return Vec::new() };
-        timeout(SEARCH_TIMEOUT, snapshot.reader.list(text)).await.ok().and_then(Result::ok).unwrap_or_default()
+        let Some(Ok(sample)) = last.as_ref().map(|last| &last.result) else { return Vec::new() };
+        timeout(SEARCH_TIMEOUT, sample.reader.list(text)).await.ok().and_then(Result::ok).unwrap_or_default()
     }
 }
 

@@ -1,4 +1,4 @@
-//! `waljet timers list`: lists the pending timers.
+//! `waljet timers list`: lists the pending timers, which are events that wait in PostgreSQL until they are due.
 
 use serde::Serialize;
 use waljet_config::Config;

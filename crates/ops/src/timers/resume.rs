@@ -1,4 +1,4 @@
-//! Resumes the timers that `waljet copy` has paused.
+//! `waljet timers resume`: resumes the timers (delayed events) that `waljet copy` has paused in a copied database.
 
 use serde::Serialize;
 use waljet_postgres::timers::{TimerOptions, Timers};

@@ -1,4 +1,4 @@
-//! Reads the headers and payload of a traced event, and redacts sensitive values.
+//! Reads the headers and payload of the event that `waljet trace` has found, and redacts sensitive values.
 
 use std::collections::BTreeMap;
 

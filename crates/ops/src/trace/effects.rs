@@ -1,4 +1,7 @@
-//! Follows events from the stream to each consumer and target that wants them.
+//! The second step of `waljet trace`: finds the state of events in each consumer and webhook target (their "effects").
+//!
+//! `follow` asks each consumer database, NATS's durable consumers and the targets concurrently. Each either wants an
+//! event and reports an `EffectStep`, or "passes over" it and says why.
 
 mod consumers;
 mod step;
@@ -73,6 +76,7 @@ pub(super) struct Followed {
 /// The reactions of consumers or targets, each with the index of its event.
 type Reactions = Vec<(usize, Reaction)>;
 
+/// What one consumer or target does with an event.
 enum Reaction {
     Wants(EffectStep),
     PassesOver(PassedOver),
@@ -131,6 +135,7 @@ fn other_stream(events: &[FoundEvent]) -> Option<&str> {
     events.first()?.other_stream.as_deref()
 }
 
+/// Returns the explanation for an event that nobody wants. `is_own` says whether it is in the relay's stream.
 fn unwanted(EventNames { event_type, tenant_id, .. }: EventNames, is_own: bool) -> String {
     let tenant = tenant_id.map_or_else(|| "without a tenant".to_owned(), |tenant| format!("of tenant {tenant}"));
     let nobody = if is_own { "no consumer and no target" } else { "no consumer of this service" };
@@ -138,6 +143,7 @@ fn unwanted(EventNames { event_type, tenant_id, .. }: EventNames, is_own: bool) 
 }
 
 impl Followed {
+    /// Merges the reactions from one source into the effects, or records why that source could not be read.
     fn add(&mut self, part: SystemPart, response: Result<Reactions, Hint>) {
         for (index, reaction) in response.map_err(|why| self.unread.push(why)).unwrap_or_default() {
             let Effects { consumers, targets, passed_over, more_passed_over, .. } = &mut self.effects[index];

@@ -1,4 +1,5 @@
-//! Collects what is known about an event upstream of the consumers: its row, its dead letter and its messages.
+//! Collects what `waljet trace` finds about an event before it reaches the consumers: its outbox row, its dead letter
+//! at the relay, and its messages. A `FoundEvent` (a "finding") merges these by event id, and derives the `EventState`.
 
 use std::collections::HashMap;
 
@@ -112,7 +113,8 @@ impl FoundEvent {
         self.message.as_ref().or(self.copies.last())
     }
 
-    /// If the stream has the event, a dead letter that is still open is a different event with the same id.
+    /// Returns the relay's dead letter, unless it is closed and the event is in the stream. An open one beside a
+    /// message is a different event with the same id.
     pub(super) fn letter(&self) -> Option<&Letter> {
         self.letter.as_ref().filter(|letter| self.message.is_none() || is_open(letter.state))
     }
@@ -208,6 +210,7 @@ impl FoundEvents {
             (position, finding)
         };
         let mut positioned: Vec<_> = self.all.into_iter().map(with_position).collect();
+        // `None` sorts first.
         positioned.sort_by_key(|(position, finding)| (!finding.is_kept_by_reader).then_some(*position));
         positioned.into_iter().map(|(_, finding)| finding).collect()
     }

@@ -1,4 +1,4 @@
-//! A message that a search has read.
+//! A stream message that `waljet trace` has found: the event's own message, or a copy that `waljet replay` published.
 
 use waljet_stream::{Event, Message, StreamPosition};
 

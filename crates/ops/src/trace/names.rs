@@ -1,4 +1,4 @@
-//! The fields that identify an event in a report.
+//! The fields that identify an event in the reports of `waljet trace`: its id, type, aggregate and tenant.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,5 @@
-//! Searches a relay's outbox tables, and translates between row ids and event ids.
+//! Searches a relay's outbox tables for `waljet trace`, and translates between row ids and event ids, which may have a
+//! prefix. The snapshot in the relay's checkpoint (its record of progress) shows which rows are published already.
 
 use std::time::Duration;
 
@@ -53,17 +54,18 @@ impl OutboxSearch {
     pub(super) async fn with_id(&self, id: &str) -> Result<Option<OutboxRow>, Fault> {
         for (index, (table, ids)) in self.tables.iter().enumerate() {
             if let Some(row) = self.search.with_id(table, ids.row_id(id).unwrap_or(id)).await? {
-                return Ok(Some(self.placed(index, row)));
+                return Ok(Some(self.outbox_row(index, row)));
             }
         }
         Ok(None)
     }
 
+    /// Finds the last `limit` rows of an aggregate in each table.
     pub(super) async fn of_aggregate(&self, aggregate: &str, limit: usize) -> Result<AggregateRows, Fault> {
         let mut found = AggregateRows::default();
         for (index, (table, _)) in self.tables.iter().enumerate() {
             match self.search.of_aggregate(table, aggregate, limit).await? {
-                Some(rows) => found.rows.extend(rows.into_iter().map(|row| self.placed(index, row))),
+                Some(rows) => found.rows.extend(rows.into_iter().map(|row| self.outbox_row(index, row))),
                 None => found.missing_indexes.push(table.index()),
             }
         }
@@ -90,7 +92,8 @@ impl OutboxSearch {
         self.search.payload(&self.tables[row.table_index].0, &row.row.names.id, max_bytes).await
     }
 
-    fn placed(&self, table_index: usize, row: EventRow) -> OutboxRow {
+    /// Adds the table and the event id to a row.
+    fn outbox_row(&self, table_index: usize, row: EventRow) -> OutboxRow {
         let (table, ids) = &self.tables[table_index];
         OutboxRow {
             table_index,

@@ -1,4 +1,5 @@
-//! What a trace and a search report. Scripts rely on the member names.
+//! The reports of `waljet trace`: a `Trace` of one event, or an `EventListing` of several. Scripts rely on the
+//! member names. A target is a webhook endpoint, and a copy is a message that `waljet replay` has published.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,5 @@
-//! Searches for the wanted events in the timers, the outbox, the relay's dead letters and the stream.
+//! The first step of `waljet trace`: searches for the wanted events in the timers, the outbox, the relay's dead letters
+//! and the stream. Events that only a consumer or a webhook target still has are added last.
 //!
 //! A stream has no index, and a scan of it is about ten times slower than a table scan. So the tables are queried
 //! first, and their rows show where to look in the stream. Rows may have been deleted, so the stream is also scanned
@@ -113,6 +114,7 @@ pub(super) async fn run(
         }
         Box::pin(results.add_letters(relay, request, &templates)).await;
     }
+    // If the text turned out to be an id, stop treating it as an aggregate.
     let narrowed = request.for_the_id().filter(|_| results.is_only_id_wanted(&request.wanted));
     let request = narrowed.as_ref().unwrap_or(request);
     if let Some(known) = known {
@@ -151,6 +153,7 @@ impl SearchRequest {
 }
 
 impl Results {
+    /// Returns whether the aggregate is no longer wanted, because the text has matched an id.
     fn is_only_id_wanted(&self, wanted: &Wanted) -> bool {
         matches!(wanted, Wanted::IdElseAggregate(_)) && self.has_the_id()
     }
@@ -165,7 +168,7 @@ impl Results {
         self.id.is_some()
     }
 
-    /// Returns whether an event without a message is certainly not in the stream.
+    /// Returns whether the whole stream was searched, so that an event without a message is certainly not in it.
     pub(super) fn is_whole(&self) -> bool {
         self.searched.as_ref().is_some_and(|searched| searched.before.is_none())
     }
@@ -199,6 +202,7 @@ impl Results {
         }
     }
 
+    /// Adds the outbox row with the wanted id, and the rows of the wanted aggregate.
     async fn add_rows(&mut self, relay: &RelayOptions, request: &SearchRequest) -> Result<(), Fault> {
         let time = request.patience.clamp(TABLE_TIMEOUT_RANGE.0, TABLE_TIMEOUT_RANGE.1);
         let outbox = OutboxSearch::open(relay, time).await?;

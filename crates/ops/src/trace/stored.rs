@@ -1,4 +1,5 @@
-//! Traces events whose stream sequences are already known, so that no search is needed.
+//! Finds the state of events in each consumer and webhook target, like `waljet trace`, if their stream sequences are
+//! already known, so that no search is needed.
 
 use std::collections::HashMap;
 

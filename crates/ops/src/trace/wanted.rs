@@ -1,4 +1,4 @@
-//! Which events a search is for.
+//! Which events `waljet trace` searches for (an id, an aggregate, or the newest ones), and how a message is matched.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,8 @@
-//! Checks whether the consumers have processed their streams up to a given end.
+//! The consumer step of `waljet wait`: checks whether each consumer has processed its stream up to a given sequence.
+//!
+//! A consumer is finished if its position has passed that end (or the stream has nothing for it), no event up to there
+//! waits in its database, and it has neither a backfill nor a gap (possibly lost events). Dead letters are reported
+//! separately, because waiting does not help them.
 
 use std::collections::HashMap;
 
@@ -106,8 +110,8 @@ impl<'a> ConsumerProgress<'a> {
 }
 
 impl ConsumerDatabase {
-    /// Returns whether an event up to a sequence waits in the database, and not behind a dead letter. The position has
-    /// passed such an event, and the row was written before that.
+    /// Returns whether an event up to `end` waits in the database, and not behind a dead letter. The consumer's
+    /// position moves past an event once it has such a row, so the position alone does not show that it is processed.
     async fn has_waiting_rows(&mut self, consumer: &ConsumerState, end: u64) -> Result<bool, Fault> {
         if consumer.waiting > 0 && !self.is_only_watched {
             let query = format!(
@@ -140,6 +144,7 @@ impl ConsumerDatabase {
     }
 }
 
+/// Returns the SQL condition for the rows of one consumer.
 fn is_of(consumer: &str) -> String {
     format!("consumer = (SELECT id FROM waljet.consumer WHERE name = {})", quote_literal(consumer))
 }

@@ -1,4 +1,7 @@
-//! Checks whether everything has reached the stream: due timers, outbox rows, and the relay's dead letters.
+//! The relay step of `waljet wait`: checks whether due timers, outbox rows and retried dead letters are in the stream.
+//!
+//! It takes a `CommitWatermark`, and then polls the relay's checkpoint (its record of progress) until that has passed
+//! the watermark. A gap in the checkpoint means that events may be missing.
 
 use tokio::time::Instant;
 use waljet_config::Config;
@@ -85,6 +88,7 @@ impl<'a> RelayProgress<'a> {
         Ok(unfinished)
     }
 
+    /// Takes the watermark for everything that is committed now.
     pub(super) async fn mark(&self) -> Result<CommitWatermark, Fault> {
         if !self.options.polls() {
             return checkpoint_target(self.database).await.map(CommitWatermark::Position);
@@ -117,6 +121,7 @@ impl<'a> RelayProgress<'a> {
             DeadLetterState::Stored | DeadLetterState::Discarded => {}
         };
         Box::pin(self.dead_letters.list(&Scope::Open, count)).await?;
+        // Parked events wait behind a dead letter. Without one, they are about to be published.
         if retried > 0 || dead == 0 && parked > 0 {
             return waiting("it has not stored the released dead letters yet");
         }
@@ -131,6 +136,8 @@ impl<'a> RelayProgress<'a> {
         Ok(Vec::from_iter((dead > 0).then(|| Unfinished::dead(SystemPart::Relay, "", (dead, parked), ""))))
     }
 
+    /// Returns whether the relay has published all that precedes `mark`. Fails if it uses another source than
+    /// configured.
     async fn has_passed(&self, mark: &CommitWatermark, checkpoint: Option<&Checkpoint>) -> Result<bool, Fault> {
         let Some(checkpoint) = checkpoint else {
             // If checkpoints are in use, the slot proves nothing: it may have replaced a lost slot.

@@ -1,4 +1,5 @@
-//! What a wait reports. Scripts rely on the member names.
+//! What `waljet wait` reports: the unfinished events of each part (the timers, the relay, a consumer or a webhook
+//! target). Scripts rely on the member names.
 
 use serde::Serialize;
 use waljet_fault::Hint;

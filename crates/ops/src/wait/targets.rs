@@ -1,4 +1,5 @@
-//! Checks whether the targets have accepted their webhooks up to the end of the stream.
+//! The webhook step of `waljet wait`: checks whether each target (endpoint) has accepted its events up to a given
+//! sequence. It reads the progress that the deliverer (the webhook sender) has saved in PostgreSQL.
 
 use serde::Deserialize;
 use waljet_config::Config;
@@ -28,11 +29,13 @@ pub(super) struct TargetProgress<'a> {
 #[derive(Deserialize)]
 struct Saved {
     has_targets: bool,
+    /// Whether a deliverer is running.
     runs: bool,
     /// The sequence up to which the deliverer has read the stream.
     head: u64,
     /// Whether a change of a target, or a request to send events again, is not applied yet.
     has_changes: bool,
+    /// The targets that have waiting events or dead letters.
     targets: Vec<SavedTarget>,
 }
 
@@ -40,6 +43,7 @@ struct Saved {
 struct SavedTarget {
     name: String,
     paused: bool,
+    /// Whether the target has unfinished events up to the end, other than those parked behind a dead letter.
     waits: bool,
     failures_in_a_row: u64,
     dead_letters: u64,
@@ -50,6 +54,7 @@ impl<'a> TargetProgress<'a> {
         Self { config, database, streams }
     }
 
+    /// Returns what the deliverer and the targets have not finished up to sequence `end`.
     pub(super) async fn unfinished(&self, end: u64) -> Result<Vec<Unfinished>, Fault> {
         let (relay, is_configured) = (&self.config.relay, !self.config.deliver.options.targets.is_empty());
         if !is_configured && self.database.first_column("look for targets", IS_USED).await?.is_empty() {

@@ -1,4 +1,4 @@
-//! Checks whether the stream has any event for a consumer that currently has no workers.
+//! Checks, for `waljet wait`, whether the stream has any event for a consumer that currently has no workers.
 //!
 //! The position of such a consumer does not advance, because its next worker may declare further types.
 
@@ -22,6 +22,7 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct UnreadEventSearch {
     /// The consumer's position and types for which the progress is valid.
     of: (u64, Vec<String>),
+    /// The last sequence that was scanned.
     read_to: u64,
     has_found: bool,
     /// The privilege error, if the role may not read the events.
@@ -58,6 +59,7 @@ impl UnreadEventSearch {
         is_clear
     }
 
+    /// Continues the scan until it finds an event for the consumer, or reaches `end`.
     async fn read(
         &mut self,
         (database, streams): (&ConnectOptions, &Streams),

@@ -1,4 +1,10 @@
-//! Builds the advice for a gap: how many events each option misses or repeats, and which commands to run. Does no I/O.
+//! Builds the advice of `waljet consumers accept-gap`: how many events each option misses or repeats, and which
+//! commands to run. Does no I/O.
+//!
+//! A gap means that the stream has lost events that the consumer has not read. The consumer can continue without them,
+//! or with copies that a replay publishes from the outbox. A catch-up (the relay republishes what the stream lacks) or
+//! a refill (it rebuilds the stream at the old sequences) may restore them instead. Holes are messages lost in the
+//! middle of the stream. A row is "in doubt" if it is unknown whether the consumer has received its event.
 
 use waljet_event::Timestamp;
 use waljet_event::headers::commit_time;
@@ -56,6 +62,7 @@ impl GapAdvice<'_> {
         }
     }
 
+    /// Returns the cost if the consumer simply continues.
     pub(super) fn cost_without_replay(&self) -> GapCost {
         match self.loss.damage {
             None => GapCost { missed: None, repeated: None },
@@ -73,6 +80,7 @@ impl GapAdvice<'_> {
         let Some(rows) = self.comparison() else { return GapCost { missed: None, repeated: None } };
         let GapCost { missed, repeated } = self.cost_without_replay();
         GapCost {
+            // The replay restores the lost rows, but not those in doubt. It repeats what the consumer has already.
             missed: missed.map(|missed| missed.saturating_sub(rows.lost + rows.only_copied).max(rows.in_doubt)),
             repeated: repeated.map(|repeated| repeated + rows.needless + self.finished_ahead.min(rows.lost)),
         }
@@ -141,7 +149,7 @@ impl GapAdvice<'_> {
                 accept_copies
             ),
         };
-        self.doubt().map(Hint::from).into_iter().chain(self.long_transactions(&run)).chain([choice]).collect()
+        self.why_unfilled().map(Hint::from).into_iter().chain(self.long_transactions(&run)).chain([choice]).collect()
     }
 
     /// Lists the options if the stream has holes. A refill preserves the order of the lost events; a replay does not.
@@ -156,7 +164,7 @@ impl GapAdvice<'_> {
 
     /// Reports whether the stream contains the copies from the replays that the operator has specified.
     pub(super) fn check_of(&self, replays: &[String]) -> Vec<Hint> {
-        let mut remarks = Vec::from_iter(self.doubt().map(Hint::from));
+        let mut remarks = Vec::from_iter(self.why_unfilled().map(Hint::from));
         remarks.extend(replays.first().and_then(|run| self.long_transactions(run)));
         match self.comparison() {
             Some(OutboxComparison { without_copy: 0, lost, only_copied, .. }) => {
@@ -188,7 +196,7 @@ impl GapAdvice<'_> {
     }
 
     /// Explains why a replay does not fill the gap, or why that is unknown.
-    fn doubt(&self) -> Option<String> {
+    fn why_unfilled(&self) -> Option<String> {
         match (&self.loss.outbox, self.cost_with_replay().missed) {
             (OutboxFinding::Unknown(why), _) => {
                 Some(format!("the outbox could not be compared with the stream: {why}"))
@@ -212,6 +220,7 @@ impl GapAdvice<'_> {
         self.replay_of(self.comparison().and_then(|rows| rows.span), run)
     }
 
+    /// Returns the command that replays the rows of this time span, or else all rows since `start`.
     fn replay_of(&self, rows: Option<Span>, run: &str) -> Hint {
         let text = |time| commit_time(time).unwrap_or_default();
         let run = shell_option("--run", run);

@@ -1,4 +1,11 @@
-//! Finds out what a consumer has lost at a gap, by comparing its position, the stream and the outbox.
+//! Finds out what a consumer has lost at a gap (events missing from its stream), for `waljet consumers accept-gap`.
+//!
+//! 1. The stream's bounds and the consumer's position show the kind of `Damage`.
+//! 2. The outbox rows from around that position on are compared with the stream, by event id. A row is lost if its
+//!    event is neither in the stream nor a dead letter of the relay.
+//!
+//! Rows are selected by insert time, which can be long before their commit. So older rows that the stream lacks are
+//! only "in doubt". A copy is a message that `waljet replay` has published.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -169,11 +176,13 @@ impl<'a> LossSearch<'a> {
             streams.broker(&consumer.stream, consumer.subjects.clone()).await?.lost_after(position).await;
         let without_rows = without_rows.map_err(|refused| refused.fault("look for the rows of events"))?;
         let without_rows: u64 = without_rows.iter().map(|(first, last)| last - first + 1).sum();
-        let in_front = stream.bounds.first.saturating_sub(position + 1);
-        let damage = Damage::Removed(in_front + without_rows + removed_after(streams, consumer).await?);
+        // The unread messages that have expired from the start of the stream.
+        let expired_count = stream.bounds.first.saturating_sub(position + 1);
+        let damage = Damage::Removed(expired_count + without_rows + removed_after(streams, consumer).await?);
         Ok(Self { relay, consumer, streams, stream, damage, continues_after: position })
     }
 
+    /// Compares the outbox rows with the stream.
     async fn outbox(&self, replays: &[String]) -> Result<OutboxFinding, Fault> {
         let name = &self.consumer.stream;
         if *name != self.relay.stream.stream {
@@ -193,6 +202,8 @@ impl<'a> LossSearch<'a> {
         let doubtful = older
             .iter()
             .filter(|row| row.1 >= self.comparison_start() && is_lost(row) && !stored.copied.contains(&row.0));
+        // Rows inserted after the consumer's last message are certainly unread. Only the removed messages that they do
+        // not explain can belong to older rows.
         let certain = rows.iter().filter(|row| is_lost(row) && Some(row.1) > read_at(self.consumer)).count() as u64;
         let unexplained = match self.damage {
             Damage::Removed(messages) => messages.saturating_sub(certain),
@@ -277,6 +288,7 @@ impl<'a> LossSearch<'a> {
         }
     }
 
+    /// Reads the ids of the events in the stream, and of the copies that `replays` have published after the gap.
     async fn stored(&self, replays: &[String]) -> Result<InStream, Fault> {
         let name = self.consumer.stream.as_str();
         let search = self.streams.open(name, &self.relay.stream.subject_space).await?;
@@ -319,6 +331,7 @@ impl<'a> LossSearch<'a> {
         }
     }
 
+    /// Counts the lost rows among `rows`, and what a replay of their time span would restore or repeat.
     fn compare(
         &self,
         rows: &[EventRowTime],

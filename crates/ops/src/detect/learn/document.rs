@@ -1,4 +1,8 @@
-//! Infers the JSON template of a body or a header. Values that do not come from the row are left out.
+//! Infers the JSON template of a body or a header, for `waljet config detect`.
+//!
+//! The input is the JSON that the user's present relay has sent in some pairs (a message with the row it came from).
+//! `DocumentLearner::learn` first looks for a column that has the whole value in all pairs. Otherwise it descends into
+//! objects, arrays and strings. A value that is neither from the row nor constant is left out, and counted in `gaps`.
 
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -33,6 +37,7 @@ pub(super) fn embedded(source: &SourceColumn<'_>) -> String {
     placeholder(source, if has_type(source.column, "text bytea") { ":json" } else { "" })
 }
 
+/// Returns a column's placeholder as a JSON string. `form` is empty, `:json` or `:text`.
 fn placeholder(source: &SourceColumn<'_>, form: &str) -> String {
     Value::from(format!("{{column.{}{form}}}", source.name())).to_string()
 }
@@ -42,6 +47,7 @@ fn is_typed(source: &SourceColumn<'_>) -> bool {
     has_type(source.column, NUMBERS) || has_type(source.column, "bool json jsonb")
 }
 
+/// Returns the placeholder that renders a column as a JSON string.
 fn as_string(source: &SourceColumn<'_>) -> String {
     placeholder(source, if is_typed(source) || source.column.type_name == "bytea" { ":text" } else { "" })
 }
@@ -80,6 +86,7 @@ impl<'a> DocumentLearner<'a> {
             Some(Value::String(_)) => self.string(location, &values),
             _ => self.constant(location, observed),
         };
+        // As a last resort, take the column that fits in the most pairs, if those are at least half of them.
         let template = composed.or_else(|| {
             let (count, source, template) = columns.into_iter().rev().max_by_key(|(count, ..)| *count)?;
             self.findings.columns.push(source.name().to_owned());
@@ -106,12 +113,14 @@ impl<'a> DocumentLearner<'a> {
         ranked.filter(|source| !is_trivial || is_related(source.name(), name)).filter_map(fit).collect()
     }
 
+    /// Learns each member of an object separately, and joins their templates.
     fn object(
         &mut self,
         location: JsonField<'_>,
         observed: &Observed<'_>,
         values: &[(usize, Value)],
     ) -> Option<String> {
+        // Each member's name, with its JSON text in the pairs that have it.
         let mut all: Vec<(String, Vec<(usize, &str)>)> = Vec::new();
         let objects: Vec<_> = observed.iter().filter_map(|(pair, text)| Some((*pair, members(text)?))).collect();
         for (pair, (name, value)) in
@@ -124,6 +133,7 @@ impl<'a> DocumentLearner<'a> {
             }
         }
         let (redaction, before) = (self.sources.redaction, self.findings.clone());
+        // A column whose members the relay seems to have merged into this object.
         let merged = self.sources.all.iter().find(|source| is_merged_into(source, values));
         // In a list of attributes, one member has the name and another one the value.
         let has_value = all.iter().any(|(name, _)| normalized(name).ends_with("value"));
@@ -133,18 +143,19 @@ impl<'a> DocumentLearner<'a> {
         let (mut written, space) = (Vec::new(), spacing(observed, "\":"));
         for (name, values) in &all {
             let is_secret = location.is_secret || names_secret || is_secret_name(redaction, name);
-            let (path, mut outer) = (format!("{}.{name}", location.path), self.findings.clone());
+            let (path, mut earlier_findings) = (format!("{}.{name}", location.path), self.findings.clone());
             let template = self.learn(JsonField { name, path: &path, is_secret }, values);
             // A value that only some events have, or that is from inside the payload, is not a constant.
             let is_in_payload = merged
                 .is_some_and(|source| source.json[values[0].0].as_ref().is_some_and(|json| json.get(name).is_some()));
-            let is_constant = self.findings.columns.len() == outer.columns.len();
+            let is_constant = self.findings.columns.len() == earlier_findings.columns.len();
             let is_doubtful = is_constant && (is_in_payload || values.len() < objects.len());
             match template.filter(|_| !is_doubtful && !is_secret_value(redaction, name)) {
                 Some(template) => written.push(format!("{}:{space}{template}", Value::from(name.as_str()))),
+                // Leave the member out, and undo the findings about it.
                 None => {
-                    outer.gaps += 1;
-                    self.findings = outer;
+                    earlier_findings.gaps += 1;
+                    self.findings = earlier_findings;
                 }
             }
         }
@@ -160,6 +171,7 @@ impl<'a> DocumentLearner<'a> {
         (!written.is_empty() || all.is_empty()).then(|| format!("{{{}}}", written.join(&format!(",{space}"))))
     }
 
+    /// Learns each item separately, if the arrays of all pairs have the same length.
     fn array(&mut self, location: JsonField<'_>, observed: &Observed<'_>) -> Option<String> {
         let parse = |(_, text): &(usize, &'_ str)| serde_json::from_str::<Vec<Box<RawValue>>>(text).ok();
         let arrays: Vec<_> = observed.iter().map(parse).collect::<Option<_>>()?;

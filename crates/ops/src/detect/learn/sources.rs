@@ -1,4 +1,7 @@
 //! The columns from which a template may take values, and the record of inferences that the user should check.
+//!
+//! `waljet config detect` infers templates from pairs: messages of the user's present relay (often a poller), each with
+//! the row that it came from. A `pair` argument is the index of one.
 
 use serde_json::Value;
 use waljet_event::Timestamp;
@@ -18,8 +21,8 @@ pub(super) const NUMBERS: &str = "int2 int4 int8 numeric float4 float8";
 const RETRY_WORDS: &str = "attempt retry retries error locked claimed nextat";
 const RETRY_PREFIXES: &str = "tries lease lockid lockuntil claimtoken failure trycount numtries deliverycount \
     sendcount failcount failedcount";
-/// Noon in UTC is at most so many microseconds away from any time that has the same date in some time zone.
-const SAME_DATE: u64 = 26 * 3_600_000_000;
+/// 26 hours. Noon in UTC is at most this far from any time that has the same date in some time zone.
+const SAME_DATE_MICROS: u64 = 26 * 3_600_000_000;
 
 /// The value of one header or JSON member in some of the pairs, each with the index of its pair.
 pub(super) type Observed<'a> = [(usize, &'a str)];
@@ -61,6 +64,7 @@ impl SourceColumn<'_> {
         self.json[pair].as_ref().is_some_and(|own| is_same(own, value))
     }
 
+    /// Returns whether the column has more than one value among the observed pairs.
     pub(super) fn varies(&self, observed: &Observed<'_>) -> bool {
         observed.windows(2).any(|two| self.bytes[two[0].0] != self.bytes[two[1].0])
     }
@@ -76,7 +80,7 @@ pub(super) struct SourceColumns<'a> {
 }
 
 impl<'a> SourceColumns<'a> {
-    /// `table` is the whole sample.
+    /// Selects the usable columns of the paired rows. `table` is the whole sample, including unpaired rows.
     pub(super) fn new(
         Pairs { rows, messages }: &'a Pairs<'_>,
         table: &TableSample,
@@ -128,7 +132,7 @@ impl<'a> SourceColumns<'a> {
         (0..text.len()).find(|at| {
             let date = text.get(*at..at + 10).map(|date| date.replace(['.', '/', '_'], "-"));
             let noon = date.and_then(|date| instant(&format!("{date}T12:00:00Z")));
-            noon.is_some_and(|noon| self.times.iter().any(|time| time.0.abs_diff(noon.0) <= SAME_DATE))
+            noon.is_some_and(|noon| self.times.iter().any(|time| time.0.abs_diff(noon.0) <= SAME_DATE_MICROS))
         })
     }
 }
@@ -197,6 +201,7 @@ impl TemplateFindings {
         self.columns.push(source.name().to_owned());
     }
 
+    /// Returns the findings as comments for the generated configuration.
     pub(super) fn doubts(&self) -> Vec<String> {
         let locations: Vec<_> = self.constants.iter().map(|location| masked(location)).collect();
         let constants =

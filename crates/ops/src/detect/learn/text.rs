@@ -1,4 +1,7 @@
 //! Infers the template of a subject, a header or a JSON string: fixed text with column placeholders in between.
+//!
+//! `waljet config detect` infers it from pairs: messages of the user's present relay, each with the row that it came
+//! from. `observed` has the text in each pair, and `findings` collects what the user should check.
 
 use super::sources::{NUMBERS, Observed, SourceColumn, SourceColumns, TemplateFindings, is_related};
 use crate::detect::names::{has_type, is_one_of};
@@ -47,6 +50,7 @@ impl<'a> Text<'a> {
         if text.literals().any(|literal| is_secret || !sources.may_copy(literal, observed)) {
             return None;
         }
+        // Record the uncertainties: fixed text, and unused columns that resemble it or would fit as well.
         let fixed = normalized(&text.literals().collect::<String>());
         findings.constants.extend((!fixed.is_empty() || text.columns().next().is_none()).then(|| location.to_owned()));
         text.columns().for_each(|source| findings.add_column(source, (name, location), observed));
@@ -86,6 +90,7 @@ impl<'a> Text<'a> {
         self.write(|source| format!("{{column.{}}}", source.name()))
     }
 
+    /// Returns whether the template produces `value` from the row of this pair.
     fn fits(&self, pair: usize, value: &str) -> bool {
         match self.whole() {
             Some(source) => source.has_text(pair, value),

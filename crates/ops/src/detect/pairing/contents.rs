@@ -1,4 +1,5 @@
-//! Reduces a message to digests of its values, in which the id or the payload of a row can be looked up.
+//! Reduces a message to digests of its values, so that `waljet config detect` can find the row that it came from: the
+//! id or the payload of a row is looked up among these digests.
 //!
 //! A digest ignores whatever a relay may change without changing the value: the order of members, null members, letter
 //! case, the notation of numbers, instants and UUIDs, and quoting as a JSON string.
@@ -34,6 +35,7 @@ enum Location {
 pub(super) struct Contents {
     /// The digests of all values and members.
     pub(super) values: HashSet<u64>,
+    /// The digests of possible ids in id headers, and in id members of JSON.
     pub(super) header_ids: HashSet<u64>,
     pub(super) member_ids: HashSet<u64>,
     /// Strings that may be the id of the message's row.
@@ -61,6 +63,7 @@ impl Contents {
         contents
     }
 
+    /// Adds a JSON value and its parts, and returns its digest. `of_member` classifies a member by its name.
     fn add(&mut self, value: &Value, location: Location, of_member: &dyn Fn(&str) -> Location) -> u64 {
         let digest = match value {
             Value::String(text) => return self.add_text(text, location, of_member),
@@ -69,6 +72,7 @@ impl Contents {
                 hash(items.iter().map(|item| self.add(item, location, of_member)).collect::<Vec<_>>())
             }
             Value::Object(members) => {
+                // A sum does not depend on the order of the members.
                 let mut sum = 0_u64;
                 for (name, value) in members.iter().filter(|(_, value)| !value.is_null()) {
                     // Debezium wraps the id in an object with a schema.
@@ -86,6 +90,7 @@ impl Contents {
         digest
     }
 
+    /// Adds a text, which may be JSON or base64, and any ids within it. Returns its digest.
     fn add_text(&mut self, text: &str, location: Location, of_member: &dyn Fn(&str) -> Location) -> u64 {
         if let Some(value) = document(text.trim_start()) {
             return self.add(&value, location, of_member);

@@ -1,4 +1,8 @@
 //! Determines the state of events in each consumer: those with a position in a database, and durable NATS consumers.
+//!
+//! This is part of `waljet trace`. An event that has a row in the consumer's database is waiting or has failed. For any
+//! other, the state follows from the consumer's position (the sequence up to which it has read) and its subscription. A
+//! gap means that the stream may have lost events; an operator who accepts it "gives them up".
 
 use waljet_config::Config;
 use waljet_dispatch::backfill::backfill_command;
@@ -160,6 +164,7 @@ impl TracedConsumer {
         self.given_up.iter().find(|gap| gap.rows.is_some_and(|rows| rows.contains(created_at)))
     }
 
+    /// Returns the first known cause that delays the consumer's events of this type.
     fn wait_reason(&self, event_type: &str) -> Option<WaitReason> {
         let cause = self.state.causes.iter().find(|cause| cause.delays_type(event_type))?;
         let resume = cause.resumed_by(event_type).map(str::to_owned);
@@ -186,6 +191,7 @@ pub(super) fn durable(stream: &DurableConsumers, events: &[FoundEvent]) -> React
     stored.flat_map(each).collect()
 }
 
+/// Derives the state of the message at `sequence` from a durable consumer's delivered and acknowledged sequences.
 fn durable_step(consumer: &DurableConsumer, last_sequence: u64, sequence: u64) -> EffectStep {
     let waiting = EffectStep::waiting(&consumer.name, of_durable(consumer, last_sequence).map(WaitReason::from));
     match consumer.stuck_on {

@@ -1,4 +1,4 @@
-//! The state of one event in one consumer or target, with a hint if it is not done.
+//! The state of one event in one consumer or webhook target, as `waljet trace` shows it, with a hint if it is not done.
 
 use serde::Serialize;
 use waljet_event::headers;
@@ -57,7 +57,7 @@ pub enum StepState {
 pub(super) struct WaitReason {
     pub(super) what: String,
     pub(super) hint: Option<Hint>,
-    /// As in a [`EffectStep`].
+    /// The type or pattern to resume, as in [`EffectStep`].
     pub(super) resume: Option<String>,
 }
 
@@ -120,7 +120,7 @@ impl EffectStep {
                     .due
                     .and_then(headers::commit_time)
                     .map_or_else(|| "as soon as possible".to_owned(), |due| format!("at {due}"));
-                with_letter(StepState::Retry, format!("{result}: {error}; again {due}"), "show").unless(wait_reason)
+                with_letter(StepState::Retry, format!("{result}: {error}; again {due}"), "show").delayed_by(wait_reason)
             }
             (None, reason) => {
                 let own = || WaitReason::plain(reason.as_deref().unwrap_or("it waits for its turn"));
@@ -136,13 +136,14 @@ impl EffectStep {
         Self::new(name, StepState::Unknown, what)
     }
 
+    /// Describes an event that waits for the `earlier` event of its aggregate.
     fn behind(name: &str, earlier: String) -> Self {
         let step = Self::new(name, StepState::Waiting, format!("behind event {earlier} of its aggregate"));
         Self { hint: Some(command(format!("trace {}", shell_operand(&earlier)))), behind: Some(earlier), ..step }
     }
 
     /// Adds the reason why the retry of a failed event may be delayed.
-    fn unless(self, wait_reason: Option<WaitReason>) -> Self {
+    fn delayed_by(self, wait_reason: Option<WaitReason>) -> Self {
         let Some(WaitReason { what, resume, .. }) = wait_reason else { return self };
         Self { what: format!("{}, or later: {what}", self.what), resume, ..self }
     }

@@ -1,4 +1,7 @@
-//! Determines the delivery state of events for each webhook target.
+//! Determines, for `waljet trace`, the delivery state of events for each webhook target (endpoint).
+//!
+//! The state comes from the progress that the deliverer (the webhook sender) has saved in PostgreSQL. For a single
+//! event, the logs of attempts add when it was accepted.
 
 use tokio::sync::OnceCell;
 use waljet_config::Config;
@@ -22,7 +25,9 @@ const MAX_ATTEMPT_LOGS: usize = 20;
 
 /// What all targets have in common.
 struct Deliverer<'a> {
+    /// Whether a deliverer is running.
     runs: bool,
+    /// The runs of `waljet replay` whose copies are delivered.
     replays: &'a [String],
     redaction: Redaction,
 }
@@ -42,6 +47,7 @@ pub(super) async fn all(config: &Config, events: &[FoundEvent], depth: TraceDept
         .iter()
         .map(|found| found.stored().map_or((&found.event, None), |stored| (&stored.event, Some(stored.position))))
         .collect();
+    // `passing` counts for each event the targets that do not want it. `with_logs` lists the reactions to refine below.
     let (mut reactions, mut passing, mut with_logs) = (Reactions::new(), vec![0; events.len()], Vec::new());
     let each = |target: TargetRow, status: TargetStatus, responses: Vec<Result<EventProgress, Mismatch>>| {
         for (index, (found, response)) in events.iter().zip(responses).enumerate() {

@@ -1,7 +1,7 @@
-//! The fallback search for an id that is in neither the service's own outbox nor its own stream.
+//! The fallback search of `waljet trace`, for an id that is in neither the service's own outbox nor its own stream.
 //!
-//! The service's consumers may read the streams of other services. Consumers and targets also keep waiting events for
-//! longer than any stream does.
+//! It scans the streams of other services, which the service's consumers may read. Failing that, it uses an event that
+//! a consumer or a webhook target has "kept" in its database, because waiting events outlive the stream's retention.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -27,7 +27,7 @@ use crate::problem::explain_read_failure;
 use crate::trace::found_message::FoundMessage;
 
 /// How many messages are read in one step.
-const STEP: u64 = 4096;
+const BATCH_SIZE: u64 = 4096;
 /// How much longer than the request's timeout a server may take.
 const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
@@ -61,6 +61,7 @@ pub(super) async fn search(config: &Config, request: &SearchRequest, id: &str, r
     let kept = kept.or_else(|| Some((own.clone(), copy.ok()?.ok()??)));
     streams.extend(config.dispatch.options.streams.iter().cloned());
     streams.remove(own);
+    // The streams that were searched completely. If one of them lacks a kept event, the event has expired there.
     let mut whole = Vec::from_iter(results.is_whole().then(|| own.clone()));
     let mut searches = FuturesUnordered::new();
     for stream in streams {
@@ -138,7 +139,7 @@ async fn read_backwards(config: &Config, request: &SearchRequest, name: &str) ->
     let all = stream.bounds.sequences();
     let (mut oldest, mut messages, mut is_too_old) = (all.end, Vec::new(), false);
     while oldest > all.start && messages.iter().all(FoundMessage::is_copy) {
-        let from = oldest.saturating_sub(STEP).max(all.start);
+        let from = oldest.saturating_sub(BATCH_SIZE).max(all.start);
         let mut take = |message| {
             let stored = FoundMessage::new(message, name);
             is_too_old |= request.since.is_some_and(|since| Timestamp(stored.position.stored_at) < since);

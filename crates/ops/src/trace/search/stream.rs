@@ -1,6 +1,8 @@
-//! Searches the stream: first by binary search near the outbox rows that were found, then by scanning backwards.
+//! The stream search of `waljet trace`: first by binary search near the outbox rows that were found, then by scanning
+//! backwards from the newest message.
 //!
-//! Only matching messages are kept, without their payloads, so memory use does not grow with the stream.
+//! Only matching messages are kept, without their payloads, so memory use does not grow with the stream. With
+//! `waljet serve`, NATS (the "store") has only the newest events, and older, "evicted" ones are read from PostgreSQL.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -42,7 +44,7 @@ struct StreamSearch<'a> {
     templates: &'a Templates,
     stream: Stream,
     results: &'a mut Results,
-    /// The first and the last of the searched sequences whose events only the journal still knows.
+    /// The first and the last of the searched sequences whose events cannot be read, because their rows are gone.
     without_rows: Option<(u64, u64)>,
 }
 
@@ -75,6 +77,7 @@ pub(super) async fn search(
     let [start, end] = [start, request.before.unwrap_or(all.end)].map(|sequence| sequence.clamp(all.start, all.end));
     let (outbox, mut search) =
         (results.outbox.take(), StreamSearch { relay, request, templates, stream, results, without_rows: None });
+    // Whether the outbox still has the rows of all events in the stream.
     let mut covers_stream = false;
     if let Some(outbox) = &outbox {
         Box::pin(search.search_near_rows(outbox)).await?;
@@ -114,6 +117,7 @@ impl StreamSearch<'_> {
                     return Ok(());
                 }
                 let expected = self.expected_sequence(row, outbox).await?;
+                // A row that the wide pass still expects at the start of the stream is older than all messages.
                 self.results.findings.all[index].has_expired = expected == all.start && radius > RADII[0];
                 // Rows that the stream does not have are all expected at its beginning, or at its end.
                 if last_expected.replace(expected) != Some(expected) {
@@ -237,6 +241,7 @@ impl StreamSearch<'_> {
         }
     }
 
+    /// Reports how far back the search has looked, and where it can continue.
     async fn searched_range(&self, mut oldest: u64, covers_stream: bool) -> Result<Searched, Fault> {
         let (all, findings) = (self.stream.bounds.sequences(), &self.results.findings.all);
         let has_more_rows = findings.iter().filter(|finding| finding.row.is_some()).count() >= self.request.limit;

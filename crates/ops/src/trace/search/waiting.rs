@@ -1,4 +1,5 @@
-//! Finds an aggregate's events that are waiting for consumers or targets, which keep them longer than the stream does.
+//! Finds, for `waljet trace`, an aggregate's events that wait in the databases of consumers or webhook targets. These
+//! keep them longer than the stream does. A row's `key` is its aggregate, and its `head` has the subject and headers.
 
 use std::time::Duration;
 
@@ -57,8 +58,8 @@ pub(super) async fn search(config: &Config, aggregate: &str, limit: usize) -> Wa
     waiting
 }
 
-/// Returns the SQL condition for an aggregate as typed. Passed and shelved rows have a suffix after a tab in their
-/// keys.
+/// Returns the SQL condition for an aggregate as the user has typed it. Only the key before a tab is compared, because
+/// rows that were taken out of their aggregate's order have a suffix.
 fn has_key(aggregate: &str) -> String {
     let (key, mut conditions) = ("split_part(key, chr(9), 1)", Vec::new());
     for (kind, id) in pasted::interpretations(aggregate) {
