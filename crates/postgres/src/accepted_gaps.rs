@@ -1,5 +1,5 @@
-//! Reads and writes the notes that record accepted gaps: cases in which an operator chose to continue without some
-//! events. The relay, consumers and the deliverer use them.
+//! Reads and writes the notes that record accepted gaps. A gap is a situation in which events may be missing, and an
+//! operator accepts it by choosing to continue without them. The relay, consumers and the webhook deliverer use them.
 
 use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
@@ -20,6 +20,7 @@ pub fn accepted_gaps(database: &ConnectOptions) -> BoxFuture<'_, Result<Vec<(Str
              AND attname IN ('name', 'accepted_gaps') AND has_column_privilege(attrelid, attnum, 'SELECT')",
             TableName::new("waljet", "consumer_declaration").oid()
         );
+        // The role must be able to read both columns.
         if database.rows(context, &may_read).await?.len() < 2 {
             return Ok(Vec::new());
         }
@@ -36,7 +37,7 @@ pub fn accepted_gaps(database: &ConnectOptions) -> BoxFuture<'_, Result<Vec<(Str
 #[must_use]
 pub fn add_given_up(gap: &str, events: Option<u64>, since: &str) -> String {
     let micros = |time: &str| format!("(extract(epoch FROM {time}) * 1000000)::bigint");
-    // A row is inserted before it is committed.
+    // A row's timestamp precedes its commit, so the range of affected rows starts a minute earlier.
     let (first, now) = (micros(&format!("({since}) - interval '1 minute'")), micros("now()"));
     format!(
         "given_up = (given_up - -10) || jsonb_build_object('gave_up', {}, 'at', {now}, 'events', {}::bigint, \
@@ -54,12 +55,12 @@ pub fn notes_of_given_up<'a>(
 ) -> BoxFuture<'a, Result<Vec<String>, Fault>> {
     Box::pin(async move {
         let (context, table) = ("read which events were given up", TableName::new("waljet", table));
-        let if_used = format!(
+        let role_if_used = format!(
             "SELECT current_user AS role FROM pg_attribute \
              WHERE attrelid = {0} AND attname = 'given_up' AND pg_relation_size({0}) > 0",
             table.oid()
         );
-        let Some(used) = database.rows(context, &if_used).await?.pop() else { return Ok(Vec::new()) };
+        let Some(used) = database.rows(context, &role_if_used).await?.pop() else { return Ok(Vec::new()) };
         let sql = format!("SELECT jsonb_array_elements(given_up) AS note FROM {}", table.quoted());
         match database.rows(context, &sql).await {
             Err(fault) if fault.code == PRIVILEGE => {

@@ -1,7 +1,7 @@
 //! Types that describe, for operators, an event that a consumer or a webhook target has not finished.
 //!
-//! The dispatcher and the deliverer each read their own tables. Both return these types, so that `waljet trace` and
-//! `waljet dead-letters` treat them alike.
+//! The dispatcher (for consumers) and the deliverer (for webhook targets) each read their own tables. Both return these
+//! types, so that `waljet trace` and `waljet dead-letters` treat them alike.
 
 use waljet_event::Timestamp;
 use waljet_pipeline::DeadLetterState;

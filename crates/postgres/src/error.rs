@@ -1,4 +1,7 @@
-//! All faults of this crate. `connect/server_error.rs` maps the errors of the server to them.
+//! The codes of this crate's faults (structured errors), their explanations for the manual, and helpers that build
+//! faults. `connect/server_error.rs` maps the errors of the server to these codes.
+//!
+//! After a `Code::retry`, the operation is repeated. After a `Code::halt`, the work stops.
 
 use std::{fmt, io};
 
@@ -462,7 +465,7 @@ pub(crate) fn unbound() -> Fault {
     )
 }
 
-/// Returns the fault for a position that is not part of the server's history.
+/// Returns the fault for a confirmed LSN that the server's WAL does not contain, as after a restore.
 #[must_use]
 pub fn wal_behind(confirmed: Confirmed, server: &Identity) -> Fault {
     let Confirmed { history, lsn } = confirmed;

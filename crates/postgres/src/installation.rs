@@ -3,7 +3,7 @@
 //! A copy of a database inherits all of that state: positions in the original's stream, waiting events, and the
 //! customers' webhook targets. `waljet dev` checks whether another installation [uses](Installation::running_process) a
 //! database or [has used](Installation::trace_of_another) it. `waljet copy` [separates](Installation::separate) a copy
-//! from its original. Both must work with the tables of every release, and with any subset of the schema's parts.
+//! from its original. Both must work with the tables of every release, even if only some components have theirs.
 //! `waljet reset` [removes](Installation::reset) the events of `waljet dev`.
 
 pub mod backfill;
@@ -64,10 +64,11 @@ const LACKS_KEYS: &str = "EXISTS (SELECT FROM pg_class c WHERE relnamespace = to
 #[derive(Debug)]
 pub struct Installation {
     control: ControlConnection,
-    /// The configured name of the slot, or of the checkpoint of a polling relay.
+    /// The configured name of the slot. For a polling relay, it only names the checkpoint (its stored position).
     slot: String,
     /// The tables of schema `waljet`.
     tables: Vec<String>,
+    /// Whether a publication with the default or the configured name exists.
     has_publication: bool,
     /// Whether `waljet copy` was run in this database, or in the one that it was copied from.
     pub is_copy: bool,
@@ -126,6 +127,7 @@ impl Installation {
         format!("database = current_database() AND (slot_name = {name} OR starts_with(slot_name, 'waljet') {recorded})")
     }
 
+    /// Lists the permanent slots of relays in this database.
     async fn slots(&self) -> Result<Vec<String>, Fault> {
         let of_relay = self.is_slot_of_relay();
         let sql = format!("SELECT slot_name FROM pg_replication_slots WHERE NOT temporary AND {of_relay} ORDER BY 1");

@@ -6,12 +6,12 @@
 //! 2. [`source`](ReplicationSource) reads the replication stream and replies to keepalives in time. It decodes
 //!    `pgoutput` messages into typed changes of the outbox tables, even if the tables were renamed. Without a slot, it
 //!    [polls the tables](PolledDatabase).
-//! 3. `store` keeps [the checkpoint](CheckpointTable), [the dead letters](DeadLetterTable) and [the
-//!    journal](JournalTable).
+//! 3. `store` keeps [the checkpoint](CheckpointTable) (the relay's position), [the dead letters](DeadLetterTable) and
+//!    [the journal](JournalTable) (an index of the published events).
 //!
 //! Three modules use only SQL. [`setup`](init) creates missing objects, and checks everything that the relay needs.
 //! `outbox` reads the outbox tables and cleans them up. [`timers`] moves due timers into them.
-//! [`installation`] looks at all parts together, for copies of a database. [`error`] lists all faults.
+//! [`installation`] looks at all components together, for copies of a database. [`error`] lists all faults.
 
 mod accepted_gaps;
 mod compat;

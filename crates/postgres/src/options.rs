@@ -1,4 +1,4 @@
-//! The options of a source.
+//! The options of the relay's source: which outbox tables it reads, through a slot or by polling, and its timeouts.
 
 use std::fmt;
 use std::str::FromStr;
@@ -12,7 +12,7 @@ use crate::connect::options::ConnectOptions;
 use crate::error::{CONNECT_OPTIONS, PRIVILEGE, hint_for};
 use crate::sql::{quote_ident, quote_literal};
 
-/// The longest time between two standby statuses if there is nothing to confirm. waljet uses a quarter of
+/// The longest time between two standby status updates if there is nothing to confirm. waljet uses a quarter of
 /// `wal_sender_timeout` if that is shorter.
 pub(crate) const DEFAULT_FEEDBACK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the server may be silent if `wal_sender_timeout` is off.
@@ -58,7 +58,7 @@ pub struct SourceOptions {
     /// How long a slot that standbys copy may stay unchanged on an idle server; zero for no limit.
     pub heartbeat: Duration,
     /// The outbox tables, if they are polled: see [`polling`](Self::polling). In that case, `slot` only names the
-    /// checkpoint.
+    /// checkpoint (the relay's stored position).
     pub polled: Option<Vec<PolledTable>>,
 }
 

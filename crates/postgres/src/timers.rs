@@ -1,5 +1,8 @@
 //! Scheduled events: the table `waljet.timer`, from which the relay moves due timers into the outbox. The relay and the
 //! operator's commands use this module. Services use the table's SQL functions.
+//!
+//! The relay first makes a plan, which yields the statement for its outbox table. It then alternates between
+//! `next_due` and `move_due`.
 
 mod floor;
 mod layout;
@@ -55,6 +58,7 @@ pub struct TimerOptions {
 pub struct Timers {
     options: TimerOptions,
     connection: LazyConnection,
+    /// The time at which searches begin while a search of the whole index is slow.
     floor: Mutex<Floor>,
     /// Whether the last poll found no timer that is due soon.
     is_idle: AtomicBool,
@@ -214,6 +218,7 @@ impl Timers {
         self.floor.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Reads whether the table has the columns for repeating timers.
     async fn layout(&self) -> Result<Layout, Fault> {
         let sql = format!("SELECT FROM pg_attribute WHERE attrelid = {} AND attname = 'repeat_at'", table().oid());
         let is_older = self.rows("read the columns of waljet.timer", &sql).await?.is_empty();
@@ -226,8 +231,8 @@ pub(crate) fn table() -> TableName {
     TableName::new("waljet", "timer")
 }
 
-/// Vacuum never shortens this table, so its size stays above 0. Reading the size needs a lock, for which a shared
-/// connection must not wait long.
+/// Returns whether a timer was ever set. Vacuum never shortens this table, so its size stays above 0. Reading the size
+/// needs a lock, for which a shared connection must not wait long.
 async fn are_used(control: &ControlConnection) -> Result<bool, Fault> {
     let is_used = format!(
         "CASE WHEN set_config('lock_timeout', '100ms', true) <> '' THEN pg_relation_size({}) > 0 END",

@@ -37,9 +37,11 @@ impl ControlConnection {
                 "DECLARE result text; BEGIN {run} INTO result; \
                  IF result IS NOT NULL THEN RAISE SQLSTATE '{RESULT}' USING MESSAGE = result; END IF; END;"
             );
+            // Without an error, the result was NULL and the changes are committed.
             let Err(fault) = self.rows(context, &confined(&owner, &first)).await else { return Ok(None) };
             let result = ServerError::of(&fault).filter(|error| error.sqlstate == RESULT);
             let Some(result) = result.map(|error| error.message.clone()) else { return Err(fault) };
+            // The error that carried the result has rolled the statement back, so run it again for its effects.
             self.rows(context, &confined(&owner, &format!("{run};"))).await?;
             Ok(Some(result))
         })

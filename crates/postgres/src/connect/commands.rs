@@ -51,7 +51,7 @@ fn parse_history(content: &str) -> Vec<(u32, Lsn)> {
     content.lines().filter(|line| !line.trim_start().starts_with('#')).filter_map(parse).collect()
 }
 
-/// What the server should send, and in which form.
+/// The `pgoutput` options of `START_REPLICATION`: what the server should send, and in which form.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Values {
     /// Whether to send logical messages, too.

@@ -17,7 +17,7 @@ const MIN_ACQUIRE_TIMEOUT: Duration = Duration::from_millis(250);
 /// If logins are slow, a request waits for this many login durations. Otherwise the requests queued behind a login
 /// would keep abandoning the connection before it is open.
 const LOGINS_PER_ACQUIRE_TIMEOUT: u32 = 6;
-/// The longest wait for the connection. The built-in store's lease allows for two such waits between renewals.
+/// The longest wait for the connection. The leader lease of `waljet serve` allows for two such waits between renewals.
 const MAX_ACQUIRE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Holds a connection between requests. It is empty until the first request, and after a fault.
@@ -26,8 +26,9 @@ pub(crate) type ConnectionCell<C> = Arc<Mutex<Option<C>>>;
 /// A connection that requests use one after the other. They must leave no settings and no locks in its session.
 #[derive(Debug)]
 pub(crate) struct Common<C> {
+    /// The cell that new requests wait for. It is replaced when a slow request holds it for too long.
     current: std::sync::Mutex<ConnectionCell<C>>,
-    /// `None` in a command, which has one runtime at a time.
+    /// The runtime that owns the connection. `None` in a CLI command, which has one runtime at a time.
     runtime: Option<Handle>,
     /// How long the last login has taken, in milliseconds. The first one counts as slow until it has ended.
     login_time: AtomicU64,
@@ -75,6 +76,7 @@ impl<C> Common<C> {
         }
     }
 
+    /// Returns how long a request waits for the connection before it opens a new one.
     fn acquire_timeout(&self) -> Duration {
         let login = Duration::from_millis(self.login_time.load(Ordering::Relaxed));
         // A command has no lease to renew, and its database is often far away.

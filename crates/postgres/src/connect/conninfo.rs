@@ -1,4 +1,4 @@
-//! Connection strings in the two forms of libpq.
+//! Parses connection strings in the two forms of libpq.
 //!
 //! ```text
 //! postgres://user:password@host:port,host:port/database?option=value&…     each part percent-encoded
@@ -71,14 +71,14 @@ impl fmt::Debug for Conninfo {
 
 /// Reads what follows the scheme of a URL.
 fn url(rest: &str) -> Result<Conninfo, Fault> {
-    let mut all = Conninfo::default();
+    let mut conninfo = Conninfo::default();
     // As in libpq, user and password end at the first @, if no slash is before it.
     let credentials = rest.find(['@', '/']).filter(|at| rest[*at..].starts_with('@'));
     let address = credentials.map_or(rest, |at| &rest[at + 1..]);
     if let Some(at) = credentials {
         let (user, password) = rest[..at].split_once(':').unwrap_or((&rest[..at], ""));
-        all.set("user", &decoded("user", user)?);
-        all.set("password", &decoded("password", password)?);
+        conninfo.set("user", &decoded("user", user)?);
+        conninfo.set("password", &decoded("password", password)?);
     }
     let (address, query) = address.split_once('?').unwrap_or((address, ""));
     // Otherwise a part of a password would be used as a host and appear in messages.
@@ -97,21 +97,21 @@ fn url(rest: &str) -> Result<Conninfo, Fault> {
         ports.push(decoded("port", port)?);
     }
     if names.iter().any(|name| !name.is_empty()) {
-        all.set("host", &names.join(","));
+        conninfo.set("host", &names.join(","));
     }
     if ports.iter().any(|port| !port.is_empty()) {
-        all.set("port", &ports.join(","));
+        conninfo.set("port", &ports.join(","));
     }
-    all.set("dbname", &decoded("database", database)?);
+    conninfo.set("dbname", &decoded("database", database)?);
     for option in query.split('&').filter(|option| !option.is_empty()) {
         let (name, value) = option.split_once('=').ok_or_else(|| invalid("an option of the URL has no value"))?;
         match (decoded("name of an option", name)?.as_str(), decoded(name, value)?.as_str()) {
             // Drivers for Java use this.
-            ("ssl", "true") => all.set("sslmode", "require"),
-            (name, value) => all.set(name, value),
+            ("ssl", "true") => conninfo.set("sslmode", "require"),
+            (name, value) => conninfo.set(name, value),
         }
     }
-    Ok(all)
+    Ok(conninfo)
 }
 
 /// Decodes the percent encoding of a part of a URL.
@@ -126,6 +126,7 @@ fn decoded(part: &str, text: &str) -> Result<String, Fault> {
             }
             let (hex, tail) = tail.split_at_checked(2)?;
             let byte = u8::from_str_radix(std::str::from_utf8(hex).ok()?, 16).ok()?;
+            // As in libpq, %00 is not allowed.
             bytes.push(Some(byte).filter(|byte| *byte != 0)?);
             rest = tail;
         }
@@ -139,13 +140,13 @@ fn decoded(part: &str, text: &str) -> Result<String, Fault> {
 
 /// Reads `name = value` pairs.
 fn pairs(text: &str) -> Result<Conninfo, Fault> {
-    let mut all = Conninfo::default();
+    let mut conninfo = Conninfo::default();
     let mut chars = text.chars().peekable();
     let skip_whitespace = |chars: &mut Peekable<Chars<'_>>| while chars.next_if(|c| c.is_whitespace()).is_some() {};
     loop {
         skip_whitespace(&mut chars);
         if chars.peek().is_none() {
-            return Ok(all);
+            return Ok(conninfo);
         }
         let mut name = String::new();
         while let Some(c) = chars.next_if(|c| *c != '=' && !c.is_whitespace()) {
@@ -157,7 +158,7 @@ fn pairs(text: &str) -> Result<Conninfo, Fault> {
         }
         skip_whitespace(&mut chars);
         let value = value(&mut chars).ok_or_else(|| invalid(format!("the value of {name} has no closing quote")))?;
-        all.set(&name, &value);
+        conninfo.set(&name, &value);
     }
 }
 
@@ -188,8 +189,8 @@ mod tests {
     use super::*;
 
     fn parsed(text: &str) -> String {
-        let all = Conninfo::parse(text).unwrap();
-        all.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
+        let conninfo = Conninfo::parse(text).unwrap();
+        conninfo.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
     }
 
     /// The examples of the manual, section 34.1.1.2, and other common forms.

@@ -1,6 +1,7 @@
 //! The control connection: an ordinary SQL session, as opposed to the replication connection.
 //!
-//! This file holds the state of a session. `logging_in` opens one, and `statements` runs SQL in it.
+//! This file holds the state of a session. `logging_in` opens one, and `statements` runs SQL in it. Behind a pooler in
+//! transaction mode, a session cannot keep settings or prepared statements, so each transaction sends its settings.
 
 mod logging_in;
 mod statements;
@@ -34,14 +35,14 @@ pub(crate) const READ_COMMITTED: &str = "READ COMMITTED";
 /// The isolation level with one snapshot for the whole transaction.
 pub(crate) const REPEATABLE_READ: &str = "REPEATABLE READ";
 
-/// An SQL session. When dropped, it is closed, or kept for reuse by the next of the [`Steps`]. A caller must therefore
-/// change settings, take locks and begin transactions only through [`set`](Self::set), [`try_lock`](Self::try_lock) and
-/// [`begin`](Self::begin), which track that state.
+/// An SQL session. When dropped, it is closed, or kept for the next step of the same command (see [`Steps`]). A caller
+/// must therefore change settings, take locks and begin transactions only through [`set`](Self::set),
+/// [`try_lock`](Self::try_lock) and [`begin`](Self::begin), which track that state.
 #[derive(Debug)]
 pub(crate) struct ControlConnection {
     /// `None` after [`Self::into_client`] has taken the client.
     client: Option<Client>,
-    /// The options used for the login. They exclude the common connection, to avoid a reference cycle.
+    /// The options used for the login, without the process's shared (common) connection, to avoid a reference cycle.
     login: Arc<ConnectOptions>,
     /// Whether the login's settings are in effect. A pooler may have dropped them.
     has_settings: bool,
@@ -55,11 +56,12 @@ pub(crate) struct ControlConnection {
     is_private: AtomicBool,
     /// The settings that [`reset`](Self::reset) undoes.
     changed: Mutex<BTreeSet<&'static str>>,
-    /// The role.
+    /// The role that has logged in.
     pub(crate) role: String,
     /// Whether the session belongs to a read-only command.
     only_reads: bool,
-    /// Whether a new connection may have more rights: row-level security is only checked at the start of a session.
+    /// Whether the connection should be replaced: its server was replaced, or row-level security has failed a query.
+    /// Policies are only checked at the start of a session, so a new one may succeed.
     is_outdated: AtomicBool,
     /// The address of the server. The replication connection uses the same one.
     pub(crate) endpoint: Endpoint,
@@ -85,8 +87,10 @@ pub(crate) struct ControlConnection {
     cache: Mutex<Option<Box<SessionCache>>>,
     /// The names that [`is_first_use`](Self::is_first_use) has seen.
     uses: Mutex<Vec<&'static str>>,
-    /// `None` on a standby, and if a setting of the role or the database hides whether the server is read-only.
+    /// Tracks whether the server has become read-only and was replaced. `None` on a standby, and if a setting of the
+    /// role or the database hides whether the server is read-only.
     pub(super) primary: Option<Primary>,
+    /// The task that drives the socket. Dropping it closes the connection.
     connection: JoinSet<()>,
 }
 
@@ -199,6 +203,7 @@ impl Drop for ControlConnection {
     fn drop(&mut self) {
         let is_reusable = *self.unfinished.get_mut() == 0 && !*self.is_private.get_mut() && !self.is_closed();
         if is_reusable && let Some(steps) = std::mem::take(&mut self.steps).upgrade() {
+            // `drop` cannot move out of `self`, so swap in an empty value.
             let empty = Self::unconnected(self.endpoint.clone(), Arc::clone(&self.login));
             steps.put_idle(std::mem::replace(self, empty));
         }

@@ -220,6 +220,7 @@ async fn open_address(address: SocketAddr) -> io::Result<TcpStream> {
     socket.connect(address).await
 }
 
+/// Negotiates TLS and runs the handshake. With `IfOffered`, returns the plain socket if the server has no TLS.
 async fn start_tls(
     options: &ConnectOptions,
     host: &str,

@@ -1,5 +1,5 @@
 //! Fencing that stops a process from continuing with a database that may have lost commits. The database's incarnation
-//! serves as an epoch: sessions with any other incarnation are rejected.
+//! (its server's start time and its OIDs) serves as an epoch: sessions with any other incarnation are rejected.
 //!
 //! A failover or a restore ends all sessions, so it is enough to check each new session before its first use. A
 //! restored disk snapshot cannot be distinguished from a restart, so a restart also starts a new incarnation. A
@@ -21,10 +21,12 @@ pub(crate) const INCARNATION: &str = "(SELECT pg_catalog.format('%s/%s/%s', \
 /// Admits sessions only with one incarnation of a database.
 #[derive(Clone, Debug)]
 pub struct Fence {
+    /// The incarnation to admit.
     incarnation: Arc<str>,
     /// The incarnation that the first session at this address found. If it is a different database, all sessions are
     /// admitted.
     first: Arc<OnceLock<String>>,
+    /// Becomes true when a session finds another incarnation as the primary.
     is_outdated: watch::Sender<bool>,
 }
 
@@ -50,6 +52,7 @@ impl Fence {
     /// promotion.
     pub(super) fn admit(&self, found: &str, is_standby: bool) -> Result<(), Fault> {
         let first = if is_standby { self.first.get() } else { Some(self.first.get_or_init(|| found.to_owned())) };
+        // Admit the expected incarnation, and any session at an address that is not known to have led to it.
         if *found == *self.incarnation || first.is_none_or(|first| **first != *self.incarnation) {
             return Ok(());
         }

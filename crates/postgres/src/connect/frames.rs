@@ -85,6 +85,7 @@ impl Frames {
         if len > self.max_message_size {
             return Err(error::protocol(format_args!("it announced a message of {len} bytes")));
         }
+        // `len` does not count the type byte. The header is that byte and the four bytes of the length.
         if self.bytes.len() <= len {
             return Ok(None);
         }

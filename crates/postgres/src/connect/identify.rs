@@ -1,4 +1,6 @@
-//! The identity of a server: its cluster and timeline.
+//! Reads a server's history: its system identifier and timeline. LSNs are comparable only within one history.
+//!
+//! `IDENTIFY_SYSTEM` on a replication connection is exact. Behind a pooler, or without the privilege, SQL is used.
 
 use futures_util::future::BoxFuture;
 use waljet_event::{History, Lsn};
@@ -13,7 +15,7 @@ pub(crate) use super::wal_functions::TIMELINE;
 use super::wal_functions::{FIRST_POSITION, WalFunctions};
 use super::wire::Wire;
 
-/// The system identifier, as SQL. The function returns it with a sign.
+/// The system identifier, as SQL. `pg_control_system` returns it signed, so it is made unsigned modulo 2^64.
 pub(crate) const SYSTEM_ID: &str =
     "(SELECT mod(system_identifier + 18446744073709551616, 18446744073709551616) FROM pg_control_system())";
 
@@ -76,7 +78,7 @@ pub(crate) async fn identify_with_end(
 ) -> Result<(History, Lsn), Fault> {
     if !connect.pooled {
         match Wire::connect(connect, &control.endpoint).await {
-            // The role of a reader has no `REPLICATION`.
+            // The role of a read-only command may lack `REPLICATION`. Fall back to SQL.
             Err(fault) if connect.only_reads && fault.action == Action::Halt => {}
             wire => return commands::identify_system(&mut wire?).await.map(|system| (system.history, system.wal_end)),
         }
@@ -84,7 +86,7 @@ pub(crate) async fn identify_with_end(
     identify_by_sql(control, "pg_current_wal_lsn()").await
 }
 
-/// `end` is the function for the end of the WAL, where the server allows one.
+/// Reads the history and the end of the WAL with SQL. `end` is the function for that end, if the server allows it.
 async fn identify_by_sql(control: &ControlConnection, end: &str) -> Result<(History, Lsn), Fault> {
     let (timeline, end) = if control.standby {
         ("(pg_control_checkpoint()).timeline_id", "pg_last_wal_replay_lsn()")

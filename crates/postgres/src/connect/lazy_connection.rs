@@ -1,4 +1,7 @@
 //! A lazy connection: it is opened on first use, and reopened after a fault. Requests use it one at a time.
+//!
+//! The connection is either private, or the *common connection*, which all components of a process share for short
+//! requests, or the session that the successive steps of a command reuse (`Steps`).
 
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Weak};
@@ -22,6 +25,7 @@ pub(crate) struct LazyConnection {
     owner: ConnectionOwner,
 }
 
+/// Where the connection is kept between requests.
 #[derive(Debug)]
 enum ConnectionOwner {
     Own(ConnectionCell<ControlConnection>),
@@ -36,6 +40,7 @@ enum ConnectionOwner {
 #[derive(Debug)]
 pub(crate) struct ConnectionGuard<'a> {
     control: ControlConnection,
+    /// Where `keep_open` puts the connection back. It is empty meanwhile.
     cell: OwnedMutexGuard<Option<ControlConnection>>,
     /// The lock on the queue of the [`Steps`]. It is released after `control` has been returned to them.
     queue: Option<OwnedMutexGuard<Option<()>>>,
@@ -155,6 +160,7 @@ impl ConnectionGuard<'_> {
 
     /// Leaves the connection open for the next request.
     pub(crate) fn keep_open(mut self) {
+        // A session of the `Steps` is dropped instead, which returns it to them.
         *self.cell = self.queue.is_none().then_some(self.control);
     }
 }

@@ -22,6 +22,7 @@ pub(crate) struct Login {
     pub(crate) user: String,
     /// The password, if one is configured.
     pub(crate) password: Option<Vec<u8>>,
+    /// Explains a missing password in the error message.
     ignored_file: Option<IgnoredFile>,
 }
 
@@ -40,7 +41,9 @@ impl Login {
             let conninfo = Conninfo::parse(&line(path)?)?;
             login.user = conninfo.get("user").map_or(login.user, str::to_owned);
             password = conninfo.get("password").map(str::to_owned);
-        } else if let Some(listed) = options.list_file.as_ref().and_then(|(path, location)| listed(path, location)) {
+        } else if let Some(listed) =
+            options.list_file.as_ref().and_then(|(path, location)| find_in_url_list(path, location))
+        {
             login.user = listed.get("user").map_or(login.user, str::to_owned);
             // The password given at startup may have come from an environment variable.
             password = listed.get("password").map(str::to_owned).or(password);
@@ -155,7 +158,7 @@ fn is_open_to_others(_path: &Path) -> bool {
 
 /// Finds a database in a file of URLs. If the database is no longer listed, the credentials from startup stay in use,
 /// because the set of databases only changes with a restart.
-fn listed(path: &Path, location: &Conninfo) -> Option<Conninfo> {
+fn find_in_url_list(path: &Path, location: &Conninfo) -> Option<Conninfo> {
     let urls = split_urls(&waljet_tls::read_text(path).ok()?);
     urls.iter().filter_map(|url| Conninfo::parse(url).ok()).find(|listed| listed.location() == *location)
 }

@@ -1,4 +1,4 @@
-//! Connection options: their meaning in waljet, and the defaults.
+//! Builds `ConnectOptions` from libpq's connection options: validates them, and applies waljet's defaults.
 
 use std::any::Any;
 use std::fmt;
@@ -51,8 +51,7 @@ pub struct ConnectOptions {
     /// A file with a connection string. Its user and password are read again for each connection.
     pub conninfo_file: Option<PathBuf>,
     /// A file with the URLs of several databases, and the [location](Conninfo::location) that identifies this one in
-    /// it.
-    /// Its user and password are read again for each connection.
+    /// it. Its user and password are read again for each connection.
     pub list_file: Option<(PathBuf, Conninfo)>,
     /// libpq's password file; `None` for `~/.pgpass`.
     pub passfile: Option<PathBuf>,
@@ -70,15 +69,15 @@ pub struct ConnectOptions {
     pub is_known_direct: bool,
     /// Whether the sessions are those of a command that only reads. It needs no more than `SELECT`.
     pub(crate) only_reads: bool,
-    /// The fence that each new SQL session must pass.
+    /// Rejects new SQL sessions once the database has been restarted or replaced.
     pub fence: Option<Fence>,
     /// The connection that all clones of these options use for short requests; `None` if each component has its own.
     /// Only the module `lazy_connection` knows its type, since connections depend on these options and not the reverse.
     pub(super) common: Option<Arc<dyn Any + Send + Sync>>,
     /// An identity shared by all clones, which therefore have the same hosts, credentials and encryption.
     origin: Arc<()>,
-    /// Whether any idle session of an earlier step may be reused, whatever its `application_name`, and even if it is
-    /// direct.
+    /// Whether any idle session that an earlier step of the command has left may be reused, whatever its
+    /// `application_name`, and even if it is direct.
     pub(crate) takes_any_session: bool,
 }
 
@@ -298,6 +297,7 @@ impl ConnectOptions {
             "keepalives" => self.keepalives = self.keepalives.filter(|_| value != "0"),
             "keepalives_idle" | "keepalives_interval" | "keepalives_count" => {
                 let Some(keepalives) = &mut self.keepalives else { return Ok(()) };
+                // This also parses the count, which is a whole number like the two durations.
                 let Some(given) = seconds(name, value)? else { return Ok(()) };
                 match name {
                     "keepalives_idle" => keepalives.idle = given,
@@ -381,6 +381,7 @@ impl ConnectOptions {
     }
 
     /// Returns whether a session that has logged in with `earlier` can stand in for a login with these options.
+    /// `has_settings` says whether waljet's settings are in effect in that session.
     pub(super) fn accepts(&self, earlier: &Self, has_settings: bool) -> bool {
         let session_kind = |of: &Self| (of.application_name.clone(), of.pooled, of.is_known_direct);
         Arc::ptr_eq(&self.origin, &earlier.origin)
@@ -450,7 +451,7 @@ fn hosts(conninfo: &Conninfo) -> Result<Vec<Endpoint>, Fault> {
 
 fn one_of<T: Copy>(name: &str, value: &str, values: &[(&str, T)]) -> Result<T, Fault> {
     let expected = || values.iter().map(|(value, _)| *value).collect::<Vec<_>>().join(", ");
-    let found = values.iter().find(|(ssl_mode_name, _)| *ssl_mode_name == value).map(|(_, meaning)| *meaning);
+    let found = values.iter().find(|(known, _)| *known == value).map(|(_, meaning)| *meaning);
     found.ok_or_else(|| invalid_value(name, &format!("one of {}", expected()), value))
 }
 

@@ -30,7 +30,7 @@ pub struct PinnedSession {
 #[derive(Debug)]
 enum PinnedConnection {
     Own(Box<Mutex<ControlConnection>>),
-    /// The common connection, valid only while its server's start time equals `started`.
+    /// The connection that the process's components share, valid only while its server's start time equals `started`.
     Common {
         common: LazyConnection,
         options: Box<ConnectOptions>,
@@ -45,7 +45,7 @@ enum PinnedGuard<'a> {
 }
 
 impl PinnedSession {
-    /// Connects, except in a command that [only reads](ConnectOptions::use_for_reading).
+    /// Opens a connection of its own. A command that [only reads](ConnectOptions::use_for_reading) uses its shared one.
     pub async fn connect(options: &ConnectOptions) -> Result<Self, Fault> {
         if options.only_reads { Self::common(options).await } else { Self::own(options).await }
     }
@@ -136,7 +136,7 @@ impl PinnedSession {
         locked.control().has_had_rows(table).await.inspect(|_| locked.keep_open())
     }
 
-    /// Returns the version of a part of schema `waljet`, or 0 if it is not installed.
+    /// Returns the version of a part (a separately versioned group of tables) of schema `waljet`, or 0 without it.
     ///
     /// # Errors
     ///
@@ -148,6 +148,7 @@ impl PinnedSession {
         state.refusal().map_or(Ok(state.version), Err)
     }
 
+    /// Acquires the connection for one request. Fails if it now leads to a restarted or different server.
     async fn lock(&self) -> Result<PinnedGuard<'_>, Fault> {
         match &self.connection {
             PinnedConnection::Own(control) => Ok(PinnedGuard::Own(control.lock().await)),

@@ -34,7 +34,7 @@ pub(crate) fn first_query() -> String {
 pub(crate) struct LocalSettings {
     /// Names, and values as SQL.
     values: Vec<(&'static str, String)>,
-    /// Whether the server accepts writes, whatever its default for transactions is.
+    /// Whether transactions begin as `READ WRITE`, whatever the server's default is.
     pub(crate) writes: bool,
     /// Whether policies of row-level security apply to the role.
     pub(crate) policies: bool,
@@ -45,7 +45,7 @@ pub(crate) struct LocalSettings {
 }
 
 impl LocalSettings {
-    /// Returns the same settings as a session of its own has. `path` comes from [`FIRST_QUERY`].
+    /// Returns the settings that a direct session gets at login. `path` comes from [`FIRST_QUERY`].
     pub(crate) fn new(version: u32, path: Option<String>) -> Self {
         let values = vec![("search_path", path.unwrap_or_else(|| "''".to_owned()))];
         let mut settings = Self { values, writes: false, policies: false, in_transaction: false, server_check: None };
@@ -88,6 +88,7 @@ impl LocalSettings {
         sql.push_str(locks);
         sql.extend(self.server_check.as_deref());
         if self.policies {
+            // Make `set_config` local to the transaction, and filter out its result row.
             let allow = ALLOW_POLICIES.replace("'on', false)", "'on', true)");
             let _ = write!(sql, "SELECT FROM ({allow}) allowed WHERE set_config IS NULL;");
         }

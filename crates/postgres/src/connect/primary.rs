@@ -82,8 +82,9 @@ struct AddressState {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ServerStatus {
-    /// No other server has been seen to accept writes.
+    /// The server is read-only, but no other server has been seen to accept writes.
     InUse,
+    /// A login has reached another server that accepts writes.
     Replaced,
 }
 
@@ -91,6 +92,7 @@ enum ServerStatus {
 #[derive(Clone, Debug)]
 pub(super) struct Primary {
     address: Arc<AddressState>,
+    /// The server's start time, which identifies it.
     started: String,
 }
 
@@ -99,10 +101,12 @@ impl Primary {
     pub(super) fn at_login(options: &ConnectOptions, started: &str, access: DefaultAccess) -> Option<Self> {
         let primary = Self { address: options.address(), started: started.to_owned() };
         let was_writable = primary.address.was_writable.fetch_or(access == DefaultAccess::Writable, Ordering::Relaxed);
+        // A read-only role or database counts only if it was seen writable before. See the module comment.
         let access =
             if access == DefaultAccess::ReadOnlyLogin && !was_writable { DefaultAccess::Hidden } else { access };
         match access {
             DefaultAccess::ReadOnly | DefaultAccess::ReadOnlyLogin => primary.note_read_only(),
+            // This server is the primary, so it replaces all servers that were found read-only.
             DefaultAccess::Writable => primary.address.servers.send_modify(|servers| {
                 servers.remove(started);
                 servers.values_mut().for_each(|status| *status = ServerStatus::Replaced);
@@ -128,13 +132,13 @@ impl Primary {
 
     /// Waits until a writable server has replaced this one. Cancel safe.
     pub(super) async fn replaced(&self) {
-        self.until(ServerStatus::Replaced).await;
+        self.wait_for_status(ServerStatus::Replaced).await;
     }
 
     /// Calls `log_in` again and again while the server is read-only, unless another session does so. It never ends.
     pub(super) async fn search<F: Future<Output = ()>>(&self, options: &ConnectOptions, log_in: impl Fn() -> F) {
         loop {
-            self.until(ServerStatus::InUse).await;
+            self.wait_for_status(ServerStatus::InUse).await;
             let _search_lock = self.address.search.lock().await;
             // Wait first, so that short commands end without logging a warning.
             sleep(PROBE_INTERVAL).await;
@@ -148,7 +152,7 @@ impl Primary {
         }
     }
 
-    async fn until(&self, status: ServerStatus) {
+    async fn wait_for_status(&self, status: ServerStatus) {
         let mut servers = self.address.servers.subscribe();
         // This cannot fail, because `self` has the sender.
         let _ = servers.wait_for(|servers| servers.get(&self.started) == Some(&status)).await;

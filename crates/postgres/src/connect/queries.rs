@@ -1,4 +1,6 @@
-//! An SQL session for queries that other crates supply.
+//! An SQL session for queries that other crates supply, such as those of the dispatcher and the webhook deliverer.
+//!
+//! The session connects lazily. It can use the *common connection*, which the components of a process share.
 
 use std::sync::Once;
 
@@ -22,11 +24,16 @@ pub struct SqlSession {
     connection: LazyConnection,
 }
 
+/// Decides how each new connection is prepared.
 #[derive(Clone, Copy, Debug)]
 enum SessionPurpose {
+    /// No preparation.
     Any,
+    /// The session is made read-only.
     ReadPattern,
+    /// The version of the webhook tables is checked.
     Webhooks,
+    /// The version of the consumer tables is checked.
     Consumers,
 }
 

@@ -99,6 +99,7 @@ impl ControlConnection {
         };
         let query = format!("{query} UNION ALL SELECT {nulls} FROM generate_series(1, 2) WHERE {IS_READ_ONLY}");
         let mut rows = self.repeated(context, settings, &[&query]).await?;
+        // Two or more rows mean that the two marker rows are there. Remove them.
         if let Some(of_query) = rows.len().checked_sub(2) {
             primary.note_read_only();
             rows.truncate(of_query);
@@ -124,7 +125,7 @@ impl ControlConnection {
         })
     }
 
-    /// Returns the remembered result of a query, if the server confirms it.
+    /// Returns the cached result of a query, if the server computes the same row hashes for it now.
     pub(super) async fn unchanged<T: Any + Send + Sync>(
         &self,
         context: &str,
@@ -153,7 +154,7 @@ pub(super) fn with_hashes(query: &str) -> String {
     select(&format!("*, {HASH} AS {HASH_COLUMN}"), query)
 }
 
-/// `MATERIALIZED` keeps the order of the rows, and lets the server compute each value once.
+/// Selects columns from a query's result. `MATERIALIZED` keeps the row order, and computes each value once.
 fn select(columns: &str, query: &str) -> String {
     format!("WITH cached AS MATERIALIZED ({query}) SELECT {columns} FROM cached")
 }

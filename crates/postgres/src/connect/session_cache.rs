@@ -14,6 +14,7 @@ pub(super) struct SessionCache {
     statements: LruCache<Option<u64>>,
     /// Prepared statements that have left the cache, and that the server still has.
     evicted: Vec<u64>,
+    /// The number of the last prepared statement. Its name is `w` and that number in hex.
     last_number: u64,
     results: LruCache<KnownResult>,
 }

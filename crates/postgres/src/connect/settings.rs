@@ -43,13 +43,14 @@ pub(crate) const OF_STREAM: &[(&str, &str)] =
 const ALLOW_WRITES: &str = "CASE WHEN pg_catalog.current_setting('row_security') = 'off' \
     THEN pg_catalog.set_config('default_transaction_read_only', 'off', false) END";
 
-/// Settings that exist since a version. The login fails if a setting is unknown.
+/// Timeouts to turn off, each with the major version that introduced it. They cannot be set at login, which fails if a
+/// setting is unknown.
 const SINCE: &[(u32, &str)] = &[(14, "idle_session_timeout"), (17, "transaction_timeout")];
 
 /// Compiling one of our queries takes longer than running it.
 const JIT: (u32, &str) = (11, "jit");
 
-/// Returns the start options of a session for SQL.
+/// Returns the `options` parameter for the login of an SQL session. `own` has the options from the user's URL.
 pub(crate) fn session_options(own: Option<&str>) -> String {
     let mut options = own.unwrap_or_default().to_owned();
     // The server uses the last value of a setting, so options of the URL cannot change these.
@@ -108,7 +109,7 @@ pub(crate) fn of_server(version: &str, encoding: &str) -> String {
     all.join("; ")
 }
 
-/// Allows policies again if they hide no rows from the role, in all tables that it may read.
+/// Turns `row_security` on again if policies hide no rows from the role, in all tables that it may read.
 ///
 /// A policy shows all rows if its condition is `true`. This must also be so for restrictive policies.
 pub(crate) const ALLOW_POLICIES: &str = "WITH policy AS (SELECT polrelid, polcmd, polpermissive, \

@@ -1,4 +1,7 @@
-//! Shares one control connection between the components of a relay.
+//! Shares one control connection (an ordinary SQL session) between the components of a relay.
+//!
+//! The startup checks leave their connection here. The source, which reads the events, and the checkpoint store, which
+//! records the relay's position, then use the same one, and replace it after a fault.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -14,6 +17,7 @@ pub struct SharedControlConnection(Arc<Mutex<SharedConnectionState>>);
 #[derive(Debug, Default)]
 struct SharedConnectionState {
     current: Option<Arc<ControlConnection>>,
+    /// Whether `current` was stored by `put_unused`, and `take_unused` has not returned it yet.
     unused: bool,
     /// The connection on which the checks of a starting relay have just passed.
     checked: Option<ControlConnection>,

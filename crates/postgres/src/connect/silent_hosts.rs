@@ -22,6 +22,7 @@ pub(super) fn note_attempt(endpoint: &Endpoint, is_silent: bool) {
 pub(super) fn silent_last(endpoints: &[Endpoint]) -> Vec<Endpoint> {
     let silent = SILENT.lock().unwrap_or_else(PoisonError::into_inner);
     let mut sorted = endpoints.to_vec();
+    // `None` sorts first, so responsive endpoints keep their order. A host is silent if one of its addresses is.
     sorted.sort_by_key(|endpoint| silent.iter().rposition(|known| known == endpoint || known.at(None) == *endpoint));
     sorted
 }

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use crate::connect::common::Common;
 
 thread_local! {
-    /// Each runtime has one thread, so this includes the tasks of a command, and no part on another thread.
+    /// Each runtime has one thread, so this covers the tasks of a command, but no component on another thread.
     static CURRENT: RefCell<Weak<Steps>> = const { RefCell::new(Weak::new()) };
 }
 
@@ -21,7 +21,7 @@ thread_local! {
 pub struct Steps {
     /// The idle `ControlConnection`, type-erased to avoid a dependency cycle between the two modules.
     idle: Mutex<Option<Box<dyn Any + Send>>>,
-    /// Short requests wait here for each other.
+    /// Serializes short requests, so that they reuse the one session. It holds no connection itself.
     pub(super) queue: Common<()>,
 }
 

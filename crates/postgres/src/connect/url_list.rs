@@ -9,6 +9,7 @@ pub fn split_urls(text: &str) -> Vec<String> {
         let before = urls.len();
         for piece in line.split(',').map(str::trim).filter(|piece| !piece.is_empty()) {
             let is_first = urls.len() == before;
+            // A piece without a scheme continues the previous URL of its line, unless that URL is complete.
             match urls.last_mut().filter(|url| !is_first && !piece.contains("://") && !ends_in_database(url)) {
                 Some(url) => url.extend([",", piece]),
                 None => urls.push(piece.to_owned()),

@@ -17,8 +17,8 @@ pub(crate) const TIMELINE: &str =
 /// value stays before the end of the WAL, and a relay can switch to real positions at any time.
 pub(crate) const FIRST_POSITION: &str = "('0/0'::pg_lsn + 8 * pg_snapshot_xmax(pg_current_snapshot())::text::numeric)";
 
-/// A synthetic position after all checkpoints and rounds, which may have real positions. It grows with each
-/// transaction, and is a multiple of 8, as the end of the WAL is.
+/// A synthetic position after all that a polling relay has stored in `waljet.checkpoint` and `waljet.round`, which may
+/// be real LSNs. It grows with each transaction, and is a multiple of 8, as the end of the WAL is.
 const NEXT_POSITION: &str = "(SELECT '0/0'::pg_lsn + 8 * greatest(next, \
        max(div(known.confirmed_lsn - '0/0', 8) + next - pg_snapshot_xmax(known.snapshot::pg_snapshot)::text::numeric), \
        max(div(greatest(known.confirmed_lsn, (SELECT max(lsn) FROM waljet.round \

@@ -69,12 +69,13 @@ pub(crate) struct Wire<S> {
 pub(crate) type TextRow = Vec<Option<String>>;
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
-    /// Starts a session with `replication=database`. Returns after the first `ReadyForQuery`.
+    /// Starts a session with `replication=database`. Returns after the first `ReadyForQuery`. `certificate_digest` is
+    /// for channel binding, and `limit` is the timeout.
     pub(crate) async fn start(
         stream: S,
         options: &ConnectOptions,
         endpoint: &Endpoint,
-        end_point: Option<Vec<u8>>,
+        certificate_digest: Option<Vec<u8>>,
         limit: Duration,
     ) -> Result<Self, Fault> {
         let frames = Frames::before_login();
@@ -89,7 +90,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         };
         let login = Login::at(endpoint, options)?;
         let context = format!("connect to {endpoint}");
-        let started = timeout(limit, wire.start_up(options, &login, &context, end_point)).await;
+        let started = timeout(limit, wire.start_up(options, &login, &context, certificate_digest)).await;
         started.map_err(|_| error::timed_out(&context, limit))?.map_err(at_login)?;
         Ok(wire)
     }
@@ -99,7 +100,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         options: &ConnectOptions,
         login: &Login,
         context: &str,
-        end_point: Option<Vec<u8>>,
+        certificate_digest: Option<Vec<u8>>,
     ) -> Result<(), Fault> {
         let mut parameters = vec![
             ("user", login.user.as_str()),
@@ -113,7 +114,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
             parameters.push(("options", options));
         }
         send(&mut self.stream, |to| startup_message(parameters, to)).await.map_err(unwritten)?;
-        self.authenticate(login, context, options.channel_binding, end_point).await?;
+        self.authenticate(login, context, options.channel_binding, certificate_digest).await?;
         self.frames.allow_large_messages();
         let (mut version, mut encoding) = (String::new(), String::new());
         loop {
@@ -172,7 +173,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         login: &Login,
         context: &str,
         binding: ChannelBinding,
-        end_point: Option<Vec<u8>>,
+        certificate_digest: Option<Vec<u8>>,
     ) -> Result<(), Fault> {
         let password = || login.password.as_deref().ok_or_else(|| login.missing());
         let (method, data) = self.read_request(context).await?;
@@ -189,7 +190,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
                 self.send_password(hash.as_bytes()).await?;
             }
             request::SASL => {
-                let (mechanism, channel) = choose_mechanism(&data, binding, end_point)?;
+                let (mechanism, channel) = choose_mechanism(&data, binding, certificate_digest)?;
                 let mut scram = ScramSha256::new(password()?, channel);
                 let first = |to: &mut _| sasl_initial_response(mechanism, scram.message(), to);
                 send(&mut self.stream, first).await.map_err(unwritten)?;
@@ -289,6 +290,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         Ok(message)
     }
 
+    /// Waits for one message, which may be an `ErrorResponse`.
     async fn read_any(&mut self, context: &str) -> Result<Frame, Fault> {
         loop {
             if let Some(message) = self.frames.next()? {
@@ -302,14 +304,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     }
 }
 
+/// Chooses SCRAM with or without channel binding from the mechanisms that the server has offered.
 fn choose_mechanism(
     offered: &[u8],
     wanted: ChannelBinding,
-    end_point: Option<Vec<u8>>,
+    certificate_digest: Option<Vec<u8>>,
 ) -> Result<(&'static str, sasl::ChannelBinding), Fault> {
     let offers = |name: &str| offered.split(|byte| *byte == 0).any(|mechanism| mechanism == name.as_bytes());
-    let end_point = end_point.filter(|_| wanted != ChannelBinding::Disable);
-    match end_point {
+    let certificate_digest = certificate_digest.filter(|_| wanted != ChannelBinding::Disable);
+    match certificate_digest {
         Some(digest) if offers(sasl::SCRAM_SHA_256_PLUS) => {
             Ok((sasl::SCRAM_SHA_256_PLUS, sasl::ChannelBinding::tls_server_end_point(digest)))
         }

@@ -1,8 +1,9 @@
-//! Validates the condition of `waljet init --backfill --where`, and keeps a marker while that command is unfinished.
+//! Supports `waljet init --backfill --where`, which publishes the existing outbox rows that meet a condition. Validates
+//! the condition, and keeps a marker while that command is unfinished.
 //!
 //! The marker is an SQL function, as described in `schema/README.md`. In this form it stops release 0.5.0, whose
-//! catch-up would publish the excluded rows, and every role can read it. The marker's copy of the condition is compared
-//! and printed, but never run.
+//! catch-up (a repair from the table) would publish the excluded rows, and every role can read it. The marker's copy of
+//! the condition is compared and printed, but never run.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use waljet_fault::hint::command;
@@ -81,7 +82,7 @@ pub async fn block_reason(
     }))
 }
 
-/// Reads the condition of the mark, if there is one.
+/// Returns the condition of an unfinished backfill, from its marker.
 pub async fn unfinished(source: &SourceOptions, shared: &SharedControlConnection) -> Result<Option<String>, Fault> {
     let sql = format!(
         "SELECT prosrc FROM pg_proc WHERE proname = {}::name AND pronamespace = to_regnamespace('waljet')",
@@ -93,14 +94,14 @@ pub async fn unfinished(source: &SourceOptions, shared: &SharedControlConnection
     }))
 }
 
-/// Creates the mark. Of two commands at the same time, one fails.
+/// Creates the marker. Of two concurrent commands, one fails.
 pub async fn mark(source: &SourceOptions, condition: &str) -> Result<(), Fault> {
     let body = quote_literal(&format!("{BODY}{}", BASE64_STANDARD.encode(condition)));
     let sql = format!("CREATE FUNCTION waljet.{}() RETURNS text LANGUAGE sql AS {body}", quote_ident(&name(source)));
     change(source, "note that the backfill has begun", &sql).await
 }
 
-/// Removes the mark.
+/// Removes the marker.
 pub async fn unmark(source: &SourceOptions) -> Result<(), Fault> {
     let sql = format!("DROP FUNCTION IF EXISTS waljet.{}()", quote_ident(&name(source)));
     change(source, "note that the backfill has ended", &sql).await
@@ -111,6 +112,7 @@ async fn change(source: &SourceOptions, context: &str, sql: &str) -> Result<(), 
     changed.map(drop).map_err(|fault| hint_for(PRIVILEGE, fault, "repeat the command as the owner of schema waljet"))
 }
 
+/// Returns the name of the marker function.
 fn name(source: &SourceOptions) -> String {
     format!("relay_uses_backfill_{}", source.slot)
 }

@@ -1,4 +1,5 @@
-//! Finds out in a few round trips whether `init` would leave the relay's objects as they are.
+//! Finds out in a few round trips whether `waljet init` would change nothing: the schema is current, the relay's tables
+//! exist, and the outbox is set up for a slot or for polling.
 
 use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
@@ -29,6 +30,7 @@ pub fn is_complete(source: &SourceOptions) -> BoxFuture<'_, Result<bool, Fault>>
     })
 }
 
+/// Returns whether the outbox can be read: the tables are prepared for polling, or slot and publication are usable.
 async fn is_readable(control: &ControlConnection, source: &SourceOptions) -> Result<bool, Fault> {
     if let Some(tables) = &source.polled {
         let mut is_ready = objects::is_migrated(control).await?;

@@ -20,7 +20,7 @@ pub struct Contents {
     pub consumers_of_workers: Vec<String>,
     /// The consumers of services with the crate `waljet-consumer`, which read the stream by themselves.
     pub consumers_of_crate: Vec<String>,
-    /// The number of targets; `None` without the tables of webhooks.
+    /// The number of webhook targets; `None` without the tables of webhooks.
     pub targets: Option<u64>,
     /// The number of timers.
     pub timers: u64,
@@ -62,6 +62,7 @@ impl Installation {
         })
     }
 
+    /// Returns the creation times of the streams that relays have written and consumers have read.
     pub(super) async fn streams(&self) -> Result<Vec<Timestamp>, Fault> {
         let written = self.texts(&["checkpoint"], "SELECT stream_created FROM waljet.checkpoint").await?;
         let read = self.texts(&["consumer"], "SELECT stream_created FROM waljet.consumer").await?;

@@ -26,7 +26,7 @@ struct Leftovers {
 
 impl Installation {
     /// Drops slot and publication if their `public.outbox` was dropped, and returns whether it has done so. The setup
-    /// then creates both again: as a first start, or with a catch-up if schema `waljet` has stayed.
+    /// then creates both again. If schema `waljet` has stayed, a catch-up publishes the new table's rows.
     pub async fn forget_dropped_outbox(&self, publication: &str) -> Result<bool, Fault> {
         let Some(leftovers) = self.leftovers(publication).await? else { return Ok(false) };
         if let Some(pid) = leftovers.reader {
@@ -51,8 +51,8 @@ impl Installation {
         dropped.map(|_| true).map_err(|fault| hint_for(PRIVILEGE, fault, hint))
     }
 
-    /// Finds the leftovers of a dropped outbox. The marker of a new outbox alone proves nothing, because a relay may
-    /// not have been allowed to remove it.
+    /// Finds the leftovers of a dropped outbox. The migration that creates an outbox leaves a marker, but that alone
+    /// proves nothing, because a relay may not have been allowed to remove it.
     async fn leftovers(&self, publication: &str) -> Result<Option<Leftovers>, Fault> {
         let (slot, publication) = (quote_literal(&self.slot), quote_literal(publication));
         let outbox = TableName::new("public", "outbox").oid();
@@ -80,12 +80,12 @@ impl Installation {
             // The publication is for all tables, or the migrations have added the new outbox to it.
             (false, true) => is_marked && flag(&found, "is_slot_older"),
             (true, false) => {
-                // The fingerprint of a publication begins with the table that the relay has read.
-                let continues = format!(
+                // The checkpoint's column `publication` begins with the OID of the table that the relay has read.
+                let reads_this_table = format!(
                     "SELECT 1 FROM waljet.checkpoint
                     WHERE slot = {slot} AND split_part(publication, ':', 1) IN ('{POLLED}', {outbox}::text)"
                 );
-                is_marked && self.texts(&[], &continues).await?.is_empty()
+                is_marked && self.texts(&[], &reads_this_table).await?.is_empty()
             }
             // The relay notices a changed publication, and catches up.
             (true, true) => false,

@@ -1,5 +1,5 @@
 //! Records the *earlier rows*, which the relay must not publish: rows that an outbox had before its relay started, or
-//! that `--where` has excluded.
+//! that `--where` has excluded. A catch-up, which publishes missing events from the table, skips them.
 //!
 //! The record contains a hash of each id. A high watermark would not work: many tables have neither a sequence nor a
 //! timestamp, and the rows that a previous poller has not sent are interleaved with those that it has. An id also
@@ -78,6 +78,7 @@ impl EarlierRows {
                 parsed::<u32>(&row, "oid")?
             );
             if let (Some(time), Ok(newest)) = (optional(&row, "time"), parsed::<i64>(&row, "newest")) {
+                // A row that is newer than all recorded ones is not an earlier row, even if it reuses an id.
                 is_earlier = format!("({} > {newest}) IS NOT TRUE AND {is_earlier}", micros(Some(&time)));
             }
             *condition = Some(is_earlier);
@@ -126,11 +127,11 @@ pub enum OwnRows<'a> {
     After(&'a Visible),
 }
 
-/// A transaction that replaces the record. It sees the rows that were committed at its start.
+/// A transaction that replaces the record of the earlier rows. It sees the rows that were committed at its start.
 #[derive(Debug)]
 pub struct Recording {
     control: ControlConnection,
-    /// As SQL.
+    /// The slot's name, as an SQL literal.
     slot: String,
 }
 
@@ -242,6 +243,7 @@ async fn remove(control: &ControlConnection, slot: &str) -> Result<(), Fault> {
     as_owner(control, &sql).await.map(drop)
 }
 
+/// Runs a statement as the owner of the record's tables, and returns its first value.
 async fn as_owner(control: &ControlConnection, statement: &str) -> Result<Option<String>, Fault> {
     let value = control.value_as_owner(CONTEXT, &TABLES, statement).await;
     value.map_err(|fault| with_grant(fault, "SELECT, INSERT, DELETE", control))

@@ -1,8 +1,8 @@
 //! Decides what happens to the rows that `public.outbox` has before the first start of `waljet serve`.
 //!
 //! The migration that creates the table leaves a marker. If no row is older than the marker, the rows belong to this
-//! installation, and a backfill publishes them. Otherwise they stay [unsent](UnsentRows), because another installation
-//! may have published them.
+//! installation, and are published. Otherwise they stay [unsent](UnsentRows), because another installation may have
+//! published them. The boundary is stored in `waljet.installation`, as a `seq` and a time.
 
 use waljet_fault::Fault;
 
@@ -21,7 +21,7 @@ const OWN_COLUMNS: &str =
 const RECORD: &str = "(SELECT attrelid FROM pg_attribute JOIN pg_class c ON c.oid = attrelid
     WHERE relnamespace = to_regnamespace('waljet') AND relname = 'installation' AND attname = 'unsent_to')";
 
-/// The rows that the first start has left out. No catch-up publishes them.
+/// The rows that the first start has left out. Not even a repair from the table publishes them.
 #[derive(Debug)]
 pub struct UnsentRows {
     /// The condition that they meet, or `None` if there are none.
@@ -62,6 +62,7 @@ impl Installation {
         if is_built_in && self.has_publication && self.marks().await?.own_time.is_some() {
             self.has_publication = false;
         }
+        // Returns a row if the boundary cannot be stored, or the outbox is unreadable or lacks `seq` or `created_at`.
         let blockers = format!(
             "SELECT 1 FROM pg_class WHERE oid = {} AND NOT pg_has_role(relowner, 'USAGE') AND {RECORD} IS NULL
             UNION ALL SELECT 1 FROM pg_attribute WHERE attrelid = {}
@@ -75,8 +76,8 @@ impl Installation {
             && self.trace_of_another().await?.is_none())
     }
 
-    /// Stores which rows stay unsent. This runs before the first checkpoint is stored, so an interrupted start repeats
-    /// it.
+    /// Stores which rows stay unsent. This runs before the relay's first position is stored, so an interrupted start
+    /// repeats it.
     pub async fn note_unsent_rows(&self) -> Result<(), Fault> {
         let since =
             if self.has_other_columns(&outbox()).await? { "now()" } else { &start_of_own_rows(&self.marks().await?) };
@@ -96,8 +97,8 @@ impl Installation {
         Ok(())
     }
 
-    /// Returns `None` if the installation has begun in another way, or if the role is not that of its relay or a
-    /// reader.
+    /// Reads which rows the first start has left out. Returns `None` if the installation has begun in another way, or
+    /// if the role may not read `waljet.installation`.
     pub async fn unsent_rows(&self) -> Result<Option<UnsentRows>, Fault> {
         let is_known = format!("SELECT 1 WHERE has_table_privilege({RECORD}, 'SELECT')");
         if self.is_copy || self.texts(&["installation"], &is_known).await?.is_empty() {

@@ -1,4 +1,6 @@
-//! Reads what the leader of `waljet serve` has stored for commands on other machines.
+//! Reads the settings and the status that `waljet serve` stores in its database for commands on other machines.
+//!
+//! With the built-in NATS server, only one process is active: the leader, which holds a lease in `waljet.store_lease`.
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -12,7 +14,7 @@ use crate::error::{PRIVILEGE, hint_own_tables, protocol};
 /// An installation whose present or last leader has a built-in NATS server.
 #[derive(Clone, Debug, Deserialize)]
 pub struct BuiltIn {
-    /// The name of its checkpoint.
+    /// Its `postgres.slot`, which also names its checkpoint (the relay's stored position).
     pub slot: String,
     /// The settings of that process, as JSON. Release 0.4.0 stores none.
     pub settings: Option<String>,
@@ -50,7 +52,8 @@ impl Installation {
         if !self.has("installation") || !self.control.has_had_rows("installation").await? {
             return Ok(Vec::new());
         }
-        // Through `to_json`, the columns that older tables lack are NULL.
+        // Through `to_json`, the columns that older tables lack are NULL. The conditions exclude installations with an
+        // external NATS server, and those that `waljet run` has taken over, unless their leader still runs.
         let sql = format!(
             "SELECT json_agg(found ORDER BY slot) FROM (
                 SELECT i.slot, to_json(i) ->> 'settings' AS settings, to_json(leader) AS leader

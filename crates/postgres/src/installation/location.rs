@@ -1,5 +1,7 @@
-//! Reads the location at which `waljet serve` last ran with a database or with its original. A changed location shows
-//! that the database may be a copy.
+//! Reads the location (`serve.name`, or else the database's address) at which `waljet serve` last ran with a database
+//! or with its original. A changed location shows that the database may be a copy.
+//!
+//! `waljet.installation` has a row for each slot, and marker rows whose `slot` begins with one of the prefixes below.
 
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Fault;
@@ -57,18 +59,19 @@ impl Installation {
             FROM ONLY waljet.installation"
         );
         let rows = self.control.rows("read where the installation runs", &sql).await?;
-        let of_run: Vec<&str> = rows.iter().filter_map(|row| text(row, "slot").strip_prefix(RUN)).collect();
+        let slots_of_run: Vec<&str> = rows.iter().filter_map(|row| text(row, "slot").strip_prefix(RUN)).collect();
         let is_own = |row: &SimpleQueryRow| text(row, "slot") == self.slot;
         let is_restored = |row: &SimpleQueryRow| text(row, "object_ids") != text(row, "present_ids");
         let is_confirmed = rows.iter().any(|row| {
             text(row, "slot").strip_prefix(CONFIRMED) == Some(self.slot.as_str())
                 && text(row, "object_ids") == text(row, "server_start")
         });
+        // Prefer the configured slot's row, then a row with a location, then one that has not come from a dump.
         let best = rows.iter().max_by_key(|row| (is_own(row), optional(row, "place").is_some(), !is_restored(row)));
         Ok(best.map(|row| InstallationLocation {
             name: optional(row, "place"),
-            is_of_slot: is_own(row) && !of_run.contains(&self.slot.as_str()),
-            is_used_by_run: !of_run.is_empty(),
+            is_of_slot: is_own(row) && !slots_of_run.contains(&self.slot.as_str()),
+            is_used_by_run: !slots_of_run.is_empty(),
             is_restored: is_restored(row),
             is_confirmed,
             has_had_relay: flag(row, "has_had_relay"),

@@ -1,7 +1,8 @@
 //! The marker with which a migration records that it has created `public.outbox`.
 //!
 //! The marker is a text with the time, the cluster, the database and the table's sequence. It is stored as a row of
-//! `waljet.outbox_mark`, or else as the comment of the sequence.
+//! `waljet.outbox_mark`, or else as the comment of the sequence. The first start of `waljet serve` uses it to tell rows
+//! that were written here from rows that came with a dump.
 
 use waljet_fault::Fault;
 use waljet_schema::UNMARK_OUTBOX;
@@ -20,7 +21,7 @@ const IS_READABLE: &str = "SELECT 1 FROM pg_class
     WHERE relnamespace = to_regnamespace('waljet') AND relname = 'outbox_mark' AND relkind = 'r'
         AND has_schema_privilege(relnamespace, 'USAGE') AND has_table_privilege(oid, 'SELECT')";
 
-/// No column is compared: through a cast, the table's owner could run code as a superuser who asks.
+/// Reads the markers. No column is compared: through a cast, the table's owner could run code as the calling superuser.
 const ROWS: &str = "SELECT mark FROM ONLY waljet.outbox_mark";
 
 /// The marks of a database.
@@ -32,6 +33,7 @@ pub(super) struct Marks {
 }
 
 impl Installation {
+    /// Reads the markers from both places, and finds the one that was made for this cluster, database and table.
     pub(super) async fn marks(&self) -> Result<Marks, Fault> {
         let mut marks = self.texts(&[], &format!("SELECT obj_description({SEQUENCE}, 'pg_class')")).await?;
         if !self.texts(&["outbox_mark"], IS_READABLE).await?.is_empty() {

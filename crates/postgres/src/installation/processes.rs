@@ -1,8 +1,8 @@
 //! Detects whether a waljet process is currently using the database.
 //!
-//! The name of a session is not enough, because it can be configured, and a pooler hides it. A lease is not enough
-//! either: a fresh copy has the leases of its original, and a process that was killed leaves its own. So a lease counts
-//! only if it is renewed while it is watched.
+//! The name of a session is not enough, because it can be configured, and a pooler hides it. So this also watches the
+//! leases that polling relays, the webhook deliverer and the owners of consumers renew in their tables. A lease counts
+//! only if it is renewed meanwhile: a fresh copy has the leases of its original, and a killed process leaves its own.
 
 use std::time::{Duration, Instant};
 
@@ -31,6 +31,7 @@ pub enum Counted {
     ProgramAndServices,
 }
 
+/// A lease as one poll saw it. A renewal makes it unequal to the earlier observation.
 #[derive(PartialEq, Eq)]
 struct ObservedLease {
     holder: String,
@@ -40,10 +41,10 @@ struct ObservedLease {
 impl Installation {
     /// Describes a process that works with the database, if there is one. It may wait for the end of a lease.
     pub async fn running_process(&self, counted: Counted) -> Result<Option<String>, Fault> {
-        let (began, first) = (Instant::now(), self.leases(counted).await?);
+        let (began, initial_leases) = (Instant::now(), self.leases(counted).await?);
         loop {
             let leases = self.leases(counted).await?;
-            if let Some(renewed) = leases.iter().find(|lease| !first.contains(lease)) {
+            if let Some(renewed) = leases.iter().find(|lease| !initial_leases.contains(lease)) {
                 return Ok(Some(renewed.holder.clone()));
             }
             match self.other_session().await? {

@@ -1,4 +1,7 @@
 //! Finds the relays of a database, for a command whose configured slot may differ from that of the running relay.
+//!
+//! Each relay has a checkpoint: a row of `waljet.checkpoint` with its position, its stream, and a fingerprint of its
+//! publication.
 
 use serde::Deserialize;
 use waljet_fault::Fault;
@@ -57,7 +60,7 @@ impl Installation {
         let tables: String = source.tables.iter().map(|table| format!(", {}", table.name.oid())).collect();
         let [slot, stream] = [source.slot.as_str(), stream].map(quote_literal);
         // A fingerprint has a word for each table, which begins with the table's object id. A relay's first checkpoint
-        // has no stream yet. A name with a slash belongs to the count of dead letters.
+        // has no stream yet. A row whose name has a slash is no relay: it belongs to the count of dead letters.
         let sql = format!(
             "SELECT json_agg(found ORDER BY slot) FROM (SELECT slot, publication, active AS is_active,
                 (num_nulls(stream, publication) = 0 AND (publication <> '{POLLED}' OR ARRAY[0{tables}]::oid[] <@ (

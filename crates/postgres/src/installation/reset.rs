@@ -1,7 +1,7 @@
 //! `waljet reset`: removes all events from the database of `waljet dev`, and keeps what services have set up.
 //!
-//! The checkpoint stays, because it shows who owns the database. Its position is set to 0/0, which no relay stores.
-//! This tells `waljet dev` to start with a new stream.
+//! The checkpoint (the relay's stored position) stays, because it shows who owns the database. Its LSN is set to 0/0,
+//! which no relay stores. This tells `waljet dev` to start with a new stream.
 
 use std::time::Duration;
 
@@ -38,8 +38,8 @@ const EMPTIED: [&str; 15] = [
     "target_change",
 ];
 
-/// The column `start_after` is a sequence of the old stream, and the trigger `complete` would keep it.
-const OF_TARGETS: &str = "DO $$ BEGIN
+/// Resets `start_after` of the webhook targets, a sequence of the old stream. The trigger `complete` would keep it.
+const RESET_TARGETS: &str = "DO $$ BEGIN
     IF EXISTS (SELECT FROM waljet.target WHERE start_after > 0) THEN
         SET CONSTRAINTS ALL IMMEDIATE;
         ALTER TABLE waljet.target DISABLE TRIGGER complete;
@@ -115,7 +115,7 @@ impl Installation {
         Ok(rows)
     }
 
-    /// Removes all events, in one transaction. No part of `waljet dev` may run meanwhile.
+    /// Removes all events, in one transaction. No component of `waljet dev` may run meanwhile.
     ///
     /// # Errors
     ///
@@ -128,7 +128,7 @@ impl Installation {
             sql.push_str("DELETE FROM waljet.consumer_event; DELETE FROM waljet.consumer_discarded;");
         }
         if self.has("target") {
-            sql.push_str(OF_TARGETS);
+            sql.push_str(RESET_TARGETS);
         }
         let own = EMPTIED.iter().filter(|table| self.has(table)).map(|table| format!("waljet.{table}"));
         for table in own.chain(self.existing(outbox).await?) {
@@ -189,6 +189,7 @@ impl Installation {
         self.texts(&[], &sql).await
     }
 
+    /// Returns the SQL condition for the configured checkpoint after a reset.
     fn is_blank_checkpoint(&self) -> String {
         format!("slot = {} AND confirmed_lsn = '0/0'", quote_literal(&self.slot))
     }

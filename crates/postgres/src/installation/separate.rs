@@ -1,5 +1,5 @@
-//! Detaches a copy of a database from its original: removes the original's stream positions and events, and pauses what
-//! could act on its own.
+//! `waljet copy`: detaches a copy of a database from its original. It marks the database as a copy, removes the
+//! original's stream positions, waiting events and slots, and pauses what could act on its own, such as timers.
 
 use std::time::Duration;
 
@@ -16,11 +16,11 @@ use crate::timers::pause_all;
 
 const CONTEXT: &str = "separate the copy from its original";
 
-/// How long the statements of one part may take. There can be millions of timers.
+/// How long the statements for one component may take. There can be millions of timers.
 const SEPARATE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The tables of relays. Which of them exist depends on the configuration.
-const OF_RELAYS: [&str; 8] = [
+const RELAY_TABLES: [&str; 8] = [
     "checkpoint",
     "round",
     "journal",
@@ -85,7 +85,7 @@ impl Installation {
             quote_literal(text(&mark, "streams"))
         );
         let tables: Vec<_> =
-            OF_RELAYS.iter().filter(|name| self.has(name)).map(|name| format!("waljet.{name}")).collect();
+            RELAY_TABLES.iter().filter(|name| self.has(name)).map(|name| format!("waljet.{name}")).collect();
         if !tables.is_empty() {
             sql.push_str(&format!("TRUNCATE {};", tables.join(", ")));
         }
@@ -96,6 +96,7 @@ impl Installation {
         Ok(sql)
     }
 
+    /// Runs statements as the owner of a part (one component's tables) of schema `waljet`, and then resets the role.
     async fn run_as_owner(&self, part: Part, sql: &str) -> Result<(), Fault> {
         let denied =
             || Fault::new(PRIVILEGE, format!("could not act as the owner of part {} of schema waljet", part.name));

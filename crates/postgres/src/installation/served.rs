@@ -1,7 +1,12 @@
 //! The state that `waljet serve` keeps in its database: where it runs, and a lease that elects the active NATS store.
 //!
-//! Each process may have its own NATS server. A consumer served by two of them at once would see two streams. So a
-//! process starts its components only while it holds a lease, and all current leases name the same store.
+//! Each process may have its own NATS server, and so its own *store*: the files with the streams. A consumer served
+//! from two stores at once would see two streams. So a process starts its components (*parts*) only while it holds a
+//! lease, and all current leases name the same store.
+//!
+//! The *location* is `serve.name`, or else the database's address, and tells an original from a copy. The *checkpoint*
+//! is the relay's stored position, and the *journal* its index of published events. A *gap* means that events may be
+//! missing, and a *catch-up* publishes them from the outbox table.
 
 use std::time::Duration;
 
@@ -43,7 +48,7 @@ pub const SHARED_STORE: &str = "shared";
 
 const CREATED_AT: &str = "(extract(epoch FROM created_at - '2000-01-01 00:00+00') * 1e6)::bigint AS created_at";
 
-/// What a process needs to continue an installation.
+/// What a process needs to continue an installation without a new setup.
 #[derive(Debug)]
 pub struct LastStart {
     /// Whether the table is polled.
@@ -151,7 +156,7 @@ impl Served {
         }
     }
 
-    /// Closes the connection, and returns a session of the same process that uses the common connection of its parts.
+    /// Closes the connection, and returns a session of the same process that shares the connection of its components.
     pub async fn beside_parts(&self, parts: &ConnectOptions) -> Self {
         self.session.close().await;
         self.sharing(parts)
@@ -269,7 +274,8 @@ impl Served {
         Box::pin(self.first_source(with_slot)).await
     }
 
-    /// Chooses a slot only after a replication command has worked, and only if it would show the events.
+    /// Chooses the source of a new installation: a slot if a replication command works and the slot would see the
+    /// inserts, and otherwise polling.
     async fn first_source(&self, with_slot: &SourceOptions) -> Result<SourceChoice, Fault> {
         for attempt in 1.. {
             let checks = check(with_slot, &SharedControlConnection::default()).await;
@@ -287,6 +293,7 @@ impl Served {
         Ok(routed.map_or(SourceChoice::Slot, |fault| SourceChoice::Polling(fault.message)))
     }
 
+    /// Returns why this server and role cannot use a slot, or `None` if they can.
     async fn why_no_slot(&self, with_slot: &SourceOptions, checks: &[Check]) -> Result<Option<String>, Fault> {
         const CONTEXT: &str = "find out whether a slot can be read";
         let slot = &self.slot;
@@ -327,7 +334,7 @@ impl Served {
         Ok(!self.rows("read the names of the checkpoints", &sql).await?.is_empty())
     }
 
-    /// Takes over the position, the journal, the dead letters and the earlier rows of that relay, in one transaction.
+    /// Takes over the position, journal, dead letters and earlier rows of the relay `other`, in one transaction.
     pub async fn continue_checkpoint(&self, other: &str) -> Result<(), Fault> {
         let (slot, other) = (&self.slot, quote_literal(other));
         let tables = ["checkpoint", "round", "journal", "journal_page", "dead_letter", "dead_letter_relay"];
@@ -471,6 +478,7 @@ impl Served {
         Ok(self.record().await?.is_some_and(|record| record.place.as_deref() == Some(location) && !record.is_restored))
     }
 
+    /// Returns the SQL condition that the installation is recorded at this location, and was not restored from a dump.
     fn is_at(&self, location: &str) -> String {
         format!(
             "EXISTS (SELECT FROM waljet.installation WHERE slot = {} AND place = {} AND object_ids = {OBJECT_IDS})",
@@ -479,6 +487,7 @@ impl Served {
         )
     }
 
+    /// Returns the SQL condition for a current lease that names another store.
     fn is_lease_of_another(&self, store: &str) -> String {
         format!("slot = {} AND store <> {} AND {}", self.slot, quote_literal(store), is_current())
     }

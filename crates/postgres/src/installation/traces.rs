@@ -1,6 +1,7 @@
 //! Detects whether a database was used by an installation other than one polling relay and its components.
 //!
-//! Earlier releases do not record their identity, so this relies on what every relay leaves in its database.
+//! Earlier releases do not record their identity, so this relies on what they leave in the database: a checkpoint (a
+//! relay's stored position), a slot, the state of consumers or webhook targets, or a publication.
 
 use waljet_fault::Fault;
 use waljet_pipeline::poll::POLLED;
@@ -26,7 +27,7 @@ impl Installation {
         Ok(None)
     }
 
-    /// A database need not have a relay, and a dump shows little of a relay whose checkpoint is in NATS.
+    /// Looks for other traces: a database need not have a relay, and a relay may keep its checkpoint in NATS.
     async fn trace_without_checkpoint(&self) -> Result<Option<String>, Fault> {
         let dispatched = "SELECT name FROM waljet.consumer JOIN waljet.consumer_declaration USING (name) LIMIT 1";
         if let Some(name) = self.texts(&["consumer_declaration"], dispatched).await?.pop() {

@@ -9,8 +9,8 @@ use crate::connect::row::text;
 use crate::options::TableName;
 use crate::sql::array_literal;
 
-/// Returns the tables with "outbox" in their names, in any case. If there are none, it returns those with the columns
-/// of a preset, which an event store beside an outbox may have, too.
+/// Returns the tables with "outbox" in their names, ignoring case. If there are none, it returns those with the columns
+/// of a preset (a known outbox layout). That is only a fallback, because an event store may have such columns, too.
 pub fn outbox_tables(connect: &ConnectOptions) -> BoxFuture<'_, Result<Vec<TableName>, Fault>> {
     Box::pin(async move {
         let named = tables(connect, "relname ~* 'outbox'").await?;

@@ -1,4 +1,5 @@
-//! An advisory lock that keeps a cleanup round from running while a consumer is moved to an earlier position.
+//! An advisory lock that keeps a round of the outbox cleanup from running while a consumer is moved to an earlier
+//! position, where it may need rows that the round would delete. A round takes it exclusively, and a move shared.
 //!
 //! The lock belongs to a transaction on a connection of its own, so it also works behind a pooler. That transaction has
 //! no snapshot, and does not delay VACUUM.
@@ -41,7 +42,8 @@ pub struct CleanUpLock {
 }
 
 impl CleanUpLock {
-    /// Takes the lock for a cleanup round. Waits until no consumer of these databases is being given a position.
+    /// Takes the lock for a cleanup round, in the relay's `own` database and in the `others` with consumers. Waits
+    /// until none of their consumers is being given a position.
     pub fn for_round<'a>(
         own: &'a ConnectOptions,
         others: &'a [ConnectOptions],
@@ -116,7 +118,7 @@ impl CleanUpLock {
         }
     }
 
-    /// Reads the positions of all consumers, and those of the slowest targets. `keep` is `retention.keep`.
+    /// Reads the positions of all consumers, and those of the slowest webhook targets. `keep` is `retention.keep`.
     ///
     /// # Errors
     ///
@@ -126,6 +128,7 @@ impl CleanUpLock {
         for (index, control) in self.controls.iter().enumerate() {
             // The locks on these tables must not stay, since an upgrade would wait for them.
             control.rows(CONTEXT, "SAVEPOINT unread").await?;
+            // Only the relay's own database, which comes first, has the targets.
             let targets = (index == 0).then_some(ReadTargets::ForCleanUp(keep));
             all.extend(positions_in(control, &self.stream, targets).await?);
             control.rows(CONTEXT, "ROLLBACK TO unread").await?;
@@ -160,6 +163,7 @@ impl CleanUpLock {
         }
     }
 
+    /// Restarts the server's idle timer with an empty query.
     async fn renew(&self) -> Result<(), Fault> {
         for control in &self.controls {
             control.rows(CONTEXT, "SELECT").await?;

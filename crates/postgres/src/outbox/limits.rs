@@ -1,5 +1,7 @@
-//! Reads the high watermarks of an outbox table: the highest values of its sequence and time columns. The journal
-//! stores them as its boundary, so that a catch-up can tell old rows from missing events.
+//! Reads the *limit* of an outbox table: the highest values of its sequence and time columns (high watermarks).
+//!
+//! The relay stores the limits with its journal (the index of published events). A catch-up, which publishes missing
+//! events from the table, then uses them to tell old rows from missing events.
 
 use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
@@ -23,6 +25,7 @@ pub struct AgeColumns {
     sequence: Option<String>,
     pub(crate) created_at: Option<String>,
     xid: Option<String>,
+    /// Whether the role may read all rows of the table.
     pub(crate) is_readable: bool,
     /// Whether sequence values only increase: no session can reserve values for later inserts, as it does with a
     /// sequence cache or an ORM's blocks.
@@ -108,7 +111,7 @@ impl AgeColumns {
         Some(format!("({} <= {last}{}) IS NOT TRUE", value(self.sequence.as_deref()), is_old.unwrap_or_default()))
     }
 
-    /// Reads id and age of the rows that pass a filter, and are not certainly stored.
+    /// Reads id and age of the rows that pass a filter, and whose events are not known to be in the stream.
     pub async fn ages(
         &self,
         (rows, filter): (&RowOptions, Option<&str>),
@@ -137,7 +140,7 @@ impl AgeColumns {
         rows.read(&sql, |row| each(text(row, "id"), age(row))).await
     }
 
-    /// Reads the whole table. A column gives no limit if a row has no value in it.
+    /// Reads the limit with a scan of the whole table. A column gives no limit if any row has NULL in it.
     async fn limit(&self, control: &ControlConnection) -> Result<Option<Limit>, Fault> {
         let sql = format!(
             "SET LOCAL statement_timeout = 0; \
@@ -153,6 +156,7 @@ impl AgeColumns {
         let Some(row) = rows.first() else { return Ok(None) };
         Ok(match ["sequence", "created_at"].map(|column| text(row, column).parse().ok()) {
             _ if flag(row, "is_empty") => Some(Limit::Empty),
+            // Without a time, a sequence that can hand out lower values later says nothing about a row's age.
             [_, None] if !self.counts_up => None,
             [Some(last), created_at] => Some(Limit::Sequence { last, created_at }),
             [None, created_at] => created_at.map(Limit::Time),
@@ -160,7 +164,8 @@ impl AgeColumns {
     }
 }
 
-/// Reads the limits of the tables that the role may read.
+/// Reads the limits of the tables that the role may read. Unless all are empty, it also commits a *witness*
+/// transaction: a checkpoint that includes the witness is later than all rows within the limits.
 pub fn survey_tables<'a>(
     source: &'a SourceOptions,
     tables: &'a [(&'a OutboxTable, &'a TableName)],
@@ -189,6 +194,7 @@ pub fn survey_tables<'a>(
     })
 }
 
+/// Returns a column as SQL, or `NULL` if there is none.
 fn value(column: Option<&str>) -> String {
     column.map_or_else(|| "NULL".to_owned(), quote_ident)
 }

@@ -1,4 +1,5 @@
-//! Reads the outbox rows of many events by their ids, in a given order, for a refill or a replay.
+//! Reads the outbox rows of many events by their ids, in a given order. The ids come from the journal (the relay's
+//! index of published events), for a replay or for a refill, which rebuilds a stream that NATS has lost.
 //!
 //! One query joins the list of ids with all outbox tables. So each row of its result has the columns of every table,
 //! and those of the tables that lack the event are NULL.
@@ -44,10 +45,11 @@ pub struct RowLookup {
     pub reads_payloads: bool,
     control: Arc<ControlConnection>,
     tables: Vec<LookupTable>,
-    /// The recorded rules for making event ids, each with the sequence from which it applies.
-    noted_ids: Vec<(u64, TableIds)>,
+    /// The recorded rules for making event ids from row ids, each with the stream sequence from which it applies.
+    recorded_id_rules: Vec<(u64, TableIds)>,
     /// The rules to try for an id that matches no recorded rule: the current settings, and no prefix.
-    other_ids: Vec<TableIds>,
+    fallback_id_rules: Vec<TableIds>,
+    /// The result of the running query.
     rows: Option<Pin<Box<SimpleQueryStream>>>,
     /// A row that was read too early, with the index of its id.
     next: Option<(usize, SimpleQueryRow)>,
@@ -59,6 +61,7 @@ impl std::fmt::Debug for RowLookup {
     }
 }
 
+/// Which columns a lookup reads: all that messages need, or only the id.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reads {
     Rows,
@@ -69,7 +72,7 @@ struct LookupTable {
     name: TableName,
     layout: TableLayout,
     id: IdColumn,
-    /// The column that is only the payload, as SQL, and the text of its placeholder.
+    /// The payload column as SQL, and the text of its placeholder. `None` if the column has another use, too.
     payload: Option<(String, &'static str)>,
     /// The column of the time by which it is partitioned, as SQL.
     partitioned_by: Option<String>,
@@ -133,16 +136,24 @@ impl RowLookup {
             let first = tables.last().map_or(1, |before| before.columns.end);
             tables.push(LookupTable::read(&control, (table, &options.columns), first, reads).await?);
         }
-        let mut other_ids = vec![IdRule::of(outbox).for_tables(outbox)];
+        let mut fallback_id_rules = vec![IdRule::of(outbox).for_tables(outbox)];
         // Among several tables, a number without its prefix could find the wrong row.
-        other_ids.extend((tables.len() == 1).then(|| vec![Some(EventIds::Plain)]));
-        Ok(Self { reads_payloads: true, control, tables, noted_ids: Vec::new(), other_ids, rows: None, next: None })
+        fallback_id_rules.extend((tables.len() == 1).then(|| vec![Some(EventIds::Plain)]));
+        Ok(Self {
+            reads_payloads: true,
+            control,
+            tables,
+            recorded_id_rules: Vec::new(),
+            fallback_id_rules,
+            rows: None,
+            next: None,
+        })
     }
 
     /// Adds the id rules of earlier settings, so that the rows of older events can be found.
     #[must_use]
     pub fn with_id_rules(self, rules: &[IdRule], outbox: &OutboxOptions) -> Self {
-        Self { noted_ids: rules.iter().map(|rule| (rule.from, rule.for_tables(outbox))).collect(), ..self }
+        Self { recorded_id_rules: rules.iter().map(|rule| (rule.from, rule.for_tables(outbox))).collect(), ..self }
     }
 
     /// Returns the rule by which a row of the table with this index could have produced an entry's event id.
@@ -151,10 +162,12 @@ impl RowLookup {
         self.fitting_ids(entry)?.get(table)?.as_ref()
     }
 
+    /// Returns the first rule that can have produced an entry's id: the one recorded for its sequence, or a fallback.
     fn fitting_ids(&self, entry: &JournalEntry) -> Option<&TableIds> {
-        let noted = self.noted_ids.iter().rfind(|(from, _)| *from <= entry.sequence).or(self.noted_ids.first());
+        let noted =
+            self.recorded_id_rules.iter().rfind(|(from, _)| *from <= entry.sequence).or(self.recorded_id_rules.first());
         let fits = |(table, ids): (&LookupTable, &Option<EventIds>)| table.row_id(ids.as_ref(), entry).is_some();
-        let mut candidates = noted.map(|(_, ids)| ids).into_iter().chain(&self.other_ids);
+        let mut candidates = noted.map(|(_, ids)| ids).into_iter().chain(&self.fallback_id_rules);
         candidates.find(|ids| self.tables.iter().zip(*ids).any(fits))
     }
 
@@ -226,9 +239,11 @@ impl RowLookup {
     /// older than the first that were noted.
     #[must_use]
     pub fn has_unknown_prefix(&self, entry: &JournalEntry) -> bool {
-        self.noted_ids.first().is_none_or(|(from, _)| entry.sequence < *from) && self.fitting_ids(entry).is_none()
+        self.recorded_id_rules.first().is_none_or(|(from, _)| entry.sequence < *from)
+            && self.fitting_ids(entry).is_none()
     }
 
+    /// Returns the query that joins the ids with all tables, in the order of the entries.
     fn query(&self, entries: &[JournalEntry]) -> String {
         let (mut arrays, mut names, mut columns, mut joins) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         for (number, table) in self.tables.iter().enumerate() {
@@ -279,6 +294,7 @@ impl RowLookup {
 }
 
 impl LookupTable {
+    /// Reads a table's columns from the catalog. `first` is the index of its first column in the joined result.
     async fn read(
         control: &ControlConnection,
         (table, names): (&SourceTable, &Columns),
@@ -331,6 +347,7 @@ impl LookupTable {
             .chain(names.template_columns())
             .all(|other| *other != names.payload);
         let payload = rows.iter().find(|row| is_only_payload && text(row, "attname") == names.payload);
+        // The placeholder is `{}`, in hex for `bytea`.
         let empty = |row| if layout::column(row).type_oid == BYTEA { "\\x7b7d" } else { "{}" };
         let payload = payload.map(|row| (quote_ident(&names.payload), empty(row)));
         let layout = layout::table(oid, name, rows.iter().map(layout::column).collect());
@@ -338,6 +355,7 @@ impl LookupTable {
         Ok(Self { name: name.clone(), layout, id, payload, partitioned_by, columns })
     }
 
+    /// Returns the id that the entry's row would have in this table, if the rule and the column's type allow one.
     fn row_id<'a>(&self, ids: Option<&EventIds>, entry: &'a JournalEntry) -> Option<&'a str> {
         ids?.row_id(&entry.id).filter(|id| self.id.form.takes(id))
     }

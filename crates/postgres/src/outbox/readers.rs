@@ -1,5 +1,6 @@
-//! Reads the stream positions of a database's consumers and webhook targets. The slowest position is a low watermark
-//! for the cleanup and for eviction.
+//! Reads the stream positions of a database's *readers*: its consumers and webhook targets. A position, `done_to`, is
+//! the sequence up to which the reader needs no more events. The slowest one is a low watermark for the cleanup of the
+//! outbox, and for eviction from the built-in NATS server of `waljet serve`.
 
 use std::time::Duration;
 
@@ -35,7 +36,7 @@ pub enum ReadTargets<'a> {
     ForCleanUp(Duration),
 }
 
-/// A backfill needs the part of the stream that it has not searched yet.
+/// `done_to`, lowered for backfills: one that gives a new handler old events needs what it has not searched yet.
 const WITH_BACKFILLS: &str = "least(done_to, (SELECT min(coalesce((backfill ->> 'after')::bigint, 0))
     FROM waljet.consumer_type t WHERE t.name = c.name AND backfill IS NOT NULL)) AS done_to";
 
@@ -55,6 +56,7 @@ pub async fn reader_positions(
     Ok(all)
 }
 
+/// Like `reader_positions`, on an open connection. Works with any tables and columns that the database has.
 pub(super) async fn positions_in(
     control: &ControlConnection,
     stream: &str,
@@ -118,11 +120,13 @@ pub(super) async fn positions_in(
     Ok(all)
 }
 
+/// Returns the query for the `count` slowest targets. `d.head` is the position of the deliverer, which sends webhooks.
+///
 /// A target needs the stream from its own position on, and for each event that waits without a copy of its payload.
 /// After a restore, the deliverer returns to the position in `journaled`, a column that older tables lack.
 ///
-/// A target that `is_given_up` needs only the events that will still get a copy. If it is `blocked`, those after its
-/// position get none. Nor does a row with an empty head, whose event is gone.
+/// A target that meets the condition `is_given_up` needs only the events that will still get a copy. If it is
+/// `blocked`, those after its position get none. Nor does a row with an empty `head` (metadata), whose event is gone.
 fn slowest_targets(count: usize, is_given_up: &str) -> String {
     let position = "least((s.behind ->> 'after')::bigint, (s.behind #>> '{resend,others,after}')::bigint)";
     let before_rows = "SELECT min(sequence) - 1 FROM waljet.target_event WHERE target = t.id AND state <> 'discarded'";

@@ -1,8 +1,8 @@
 //! Cleans up outbox tables: deletes rows whose events are stored in the stream, or drops or detaches whole partitions.
 //!
-//! The checkpoint's snapshot is the watermark that decides which rows may be deleted. A row that is visible in this
-//! snapshot was committed before a position up to which everything is stored. So neither a long transaction nor a wrong
-//! clock can cause a row to be deleted too early.
+//! The relay's checkpoint has a position up to which all events are stored, and a PostgreSQL snapshot whose visible
+//! rows were all committed before that position. Only rows that are visible in this snapshot may be deleted. So neither
+//! a long transaction nor a wrong clock can cause a row to be deleted too early.
 
 mod rows;
 
@@ -130,6 +130,7 @@ pub struct PartitionChanges {
 #[derive(Debug)]
 pub struct Cleaner {
     control: Arc<ControlConnection>,
+    /// The cluster and timeline of the server.
     history: History,
     /// The role.
     role: String,
@@ -174,6 +175,7 @@ impl Cleaner {
         })
     }
 
+    /// Connects to the primary, with the settings for the cleanup.
     async fn begin(connect: &ConnectOptions) -> Result<ControlConnection, Fault> {
         let control = ControlConnection::connect(connect).await?;
         if control.standby {
@@ -234,7 +236,7 @@ impl Cleaner {
                  (SELECT sum(pg_total_relation_size(c.oid)) FROM {}) AS bytes FROM {table}",
                 leaves(clean_up.table)
             );
-            let rows = self.without_limit("count the rows", &sql).await;
+            let rows = self.without_timeout("count the rows", &sql).await;
             let rows = rows.map_err(|fault| hint_grant(fault, "SELECT", &table, &self.role))?;
             let number = |column| rows.first().and_then(|row| text(row, column).parse().ok()).unwrap_or(0);
             let partitions = match self.due_partitions(clean_up).await {
@@ -248,7 +250,7 @@ impl Cleaner {
     }
 
     /// Runs a statement that reads a whole table.
-    async fn without_limit(&self, context: &str, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
+    async fn without_timeout(&self, context: &str, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
         self.control.rows_within(context, &format!("SET LOCAL statement_timeout = 0; {sql}"), FULL_SCAN_TIMEOUT).await
     }
 
@@ -341,7 +343,7 @@ impl Cleaner {
         let Partition { name, quoted } = partition;
         let condition = self.condition(&CleanUp { created_at: None, ..clean_up.clone() });
         let sql = format!("SELECT EXISTS (SELECT FROM {quoted} WHERE ({condition}) IS NOT TRUE) AS needed");
-        let needed = self.without_limit(&format!("check the rows of {name}"), &sql).await;
+        let needed = self.without_timeout(&format!("check the rows of {name}"), &sql).await;
         let needed = needed.map_err(|fault| hint_grant(fault, "SELECT", quoted, &self.role))?;
         Ok(needed.first().is_some_and(|row| !flag(row, "needed")))
     }

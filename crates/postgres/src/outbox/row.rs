@@ -1,7 +1,7 @@
 //! Reads rows of an outbox table for a catch-up, which publishes the events that a lost slot has missed.
 //!
-//! A row is "certainly stored" if it is visible in the checkpoint's snapshot, so that its event is known to be in the
-//! stream.
+//! A row is "certainly stored" if it is visible in the snapshot of the checkpoint (the relay's stored position), so
+//! that its event is known to be in the stream. A "published" row is one that passes the publication's row `filter`.
 
 pub(crate) mod order;
 
@@ -182,6 +182,7 @@ async fn remaining_writer(
             now.insert(text(&row, "id").to_owned(), text(&row, "who").to_owned());
         }
         if let Some(before) = &left {
+            // Wait only for the writers that the first poll has found.
             now.retain(|id, _| before.contains_key(id));
         }
         let Some(who) = now.values().min().cloned() else { return Ok(None) };
@@ -272,12 +273,12 @@ impl RowOptions {
         let control = ControlConnection::connect(&self.connect).await?;
         control.set(&[("statement_timeout", "0")]).await?;
         let context = format!("read the rows of {}", self.table);
-        let mut rows = Box::pin(control.stream(&context, sql).await.map_err(|fault| self.readable(fault))?);
+        let mut rows = Box::pin(control.stream(&context, sql).await.map_err(|fault| self.hint_select(fault))?);
         while let Some(message) =
             timeout(NEXT_ROW_TIMEOUT, rows.next()).await.map_err(|_| timed_out(&context, NEXT_ROW_TIMEOUT))?
         {
             if let SimpleQueryMessage::Row(row) =
-                message.map_err(|error| self.readable(control.failed(&context, error)))?
+                message.map_err(|error| self.hint_select(control.failed(&context, error)))?
             {
                 each(&row);
             }
@@ -290,7 +291,7 @@ impl RowOptions {
         let control = ControlConnection::connect(&self.connect).await?;
         control.set(&[("statement_timeout", "0")]).await?;
         let rows = control.rows_within(&format!("read the rows of {}", self.table), sql, NEXT_ROW_TIMEOUT).await;
-        Ok(rows.map_err(|fault| self.readable(fault))?.pop())
+        Ok(rows.map_err(|fault| self.hint_select(fault))?.pop())
     }
 
     async fn is_true(&self, condition: &str) -> Result<bool, Fault> {
@@ -298,7 +299,7 @@ impl RowOptions {
     }
 
     /// Adds a hint with the missing privilege, if that is the fault.
-    fn readable(&self, fault: Fault) -> Fault {
+    fn hint_select(&self, fault: Fault) -> Fault {
         hint_grant(fault, "SELECT", &self.table.quoted(), self.connect.user())
     }
 }

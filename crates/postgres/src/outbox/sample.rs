@@ -1,4 +1,4 @@
-//! The columns of a table and some of its rows, for guessing what the columns mean.
+//! Reads the columns of a table and a sample of its rows, in order to guess what the columns mean.
 
 mod rows;
 
@@ -18,7 +18,7 @@ const TEXT: u32 = 25;
 const VARCHAR: u32 = 1043;
 /// The flags in `pg_index.indoption` for the reverse of the default order.
 const DESC_NULLS_FIRST: u8 = 3;
-/// A value with more bytes is read as `{}`. It can only be a payload or headers, and would need further pages.
+/// A value with more bytes is read as `{}`. It can only be a payload or headers, and is probably stored in TOAST.
 const MAX_VALUE_BYTES: u32 = 2000;
 
 /// A table with some of its rows.
@@ -146,7 +146,7 @@ impl TableSample {
         self.columns.first().map_or(0, |column| column.values.len())
     }
 
-    /// Returns what the relay makes of each row.
+    /// Converts each row as the relay would, and returns the results.
     pub fn steps(&self, making: MessageOptions) -> Result<Vec<AssemblerStep>, Fault> {
         let layout = |of: &SampledColumn| ColumnLayout { name: of.name.clone(), now: None, type_oid: Oid(of.type_oid) };
         let mut assembler = assembler(making, &self.name, self.columns.iter().map(layout).collect())?;
@@ -177,8 +177,8 @@ impl SampledColumn {
         (is_searchable && !valid.is_empty()).then(|| format!("{column} = ANY ({}{cast})", array_literal(valid)))
     }
 
-    /// Returns SQL for its text. The stored size is known without reading the value, but may be that of a compressed
-    /// one.
+    /// Returns SQL for the column's text, with `{}` in place of a large value. The stored size is tested first, since
+    /// that does not read the value, and then the real size, since the value may be compressed.
     fn short_text(&self) -> String {
         let name = quote_ident(&self.name);
         let empty = if self.type_name == "bytea" { "'{}'::bytea::text" } else { "'{}'" };

@@ -1,4 +1,4 @@
-//! Reads all rows of an outbox table, some pages at a time.
+//! Reads all rows of an outbox table, some pages at a time, and converts them to messages as the relay would.
 //!
 //! Each statement is a short transaction of its own. So no snapshot keeps VACUUM from working, no lock delays the
 //! cleanup or producers, and no index is needed. The rows come in no particular order. A row that is updated meanwhile
@@ -95,8 +95,11 @@ pub struct TableScan {
     /// The number of mapped columns. Sequence, time and selection follow them.
     mapped: usize,
     time: RowTime,
+    /// The next page to read.
     page: u64,
+    /// The number of pages of the largest partition, or of the table itself.
     pages: u64,
+    /// The number of pages for the next statement.
     batch: u64,
 }
 
@@ -132,6 +135,7 @@ impl TableScan {
                     condition.push_str(&format!(" AND {created_at} {operator} to_timestamp({micros} / 1e6)"));
                 }
             }
+            // The condition is either returned as a column, or filters the rows.
             let (selected, read) = if options.with_others { (&*condition, "true") } else { ("true", &*condition) };
 
             let size = format!(
@@ -176,7 +180,7 @@ impl TableScan {
         (self.page.min(self.pages), self.pages)
     }
 
-    /// Reads the next pages. Returns whether there are more.
+    /// Reads the next pages, and calls `take` with each row. Returns whether there are more.
     ///
     /// # Errors
     ///

@@ -1,4 +1,7 @@
 //! Finds rows of the outbox tables by event id or aggregate, for an operator.
+//!
+//! A row's event is "certainly stored" in the stream if the row is visible in the snapshot that the relay has recorded
+//! with its position.
 
 use std::time::Duration;
 
@@ -25,6 +28,7 @@ const MAX_NAME_CHARS: usize = 2000;
 pub struct RowSearch {
     options: ConnectOptions,
     connection: LazyConnection,
+    /// The `statement_timeout` of each search.
     limit: Duration,
 }
 
@@ -91,7 +95,7 @@ impl RowSearch {
         Ok(SearchedTable { name: name.clone(), columns, is_stored })
     }
 
-    /// Reads the row with an id that somebody has pasted.
+    /// Reads the row with an id that an operator has entered, trying each spelling of that id.
     pub async fn with_id(&self, table: &SearchedTable, id: &str) -> Result<Option<EventRow>, Fault> {
         for spelling in pasted::spellings(id) {
             let sql = format!("{} WHERE {} LIMIT 1", table.select(), table.has_id(&spelling));
@@ -110,7 +114,7 @@ impl RowSearch {
         limit: usize,
     ) -> Result<Option<Vec<EventRow>>, Fault> {
         let Columns { aggregate_type, aggregate_id, event_type, .. } = &table.columns;
-        // Any other key is the column itself, which may have an index.
+        // Only ids with `waljet:` are made by the relay. For others, compare the column itself, which may be indexed.
         let key = if aggregate.contains("waljet:") { table.key() } else { as_text(aggregate_id) };
         let condition = has_aggregate([as_text(aggregate_type), key, as_text(event_type)], aggregate);
         let sql = format!("{} WHERE {condition} ORDER BY t.{} DESC LIMIT {limit}", table.select(), table.rank());
@@ -144,6 +148,7 @@ impl RowSearch {
         Ok(hex.as_ref().and_then(|hex| hex.as_bytes().chunks(2).map(byte).collect()))
     }
 
+    /// Evaluates the SQL expression `value` for the row with this id.
     async fn value(&self, table: &SearchedTable, id: &str, value: &str) -> Result<Option<String>, Fault> {
         let sql = format!("SELECT {value} AS value FROM {} WHERE {} LIMIT 1", table.name.quoted(), table.has_id(id));
         Ok(self.rows(table, &sql).await?.first().and_then(|row| optional(row, "value")))
@@ -246,7 +251,7 @@ pub(crate) fn is_aggregate(columns: [&str; 3], aggregate: &str) -> String {
 
 /// Like [`is_aggregate`], for SQL expressions instead of columns.
 fn has_aggregate([aggregate_type, aggregate_id, event_type]: [String; 3], aggregate: &str) -> String {
-    // The same as `pasted::words`.
+    // Split the event type into words, as `pasted::words` does. Without an aggregate type, those are searched.
     let words = format!(
         "'.' || translate(lower(regexp_replace({event_type} COLLATE \"C\", '(?<=[a-z0-9])(?=[A-Z])', '.', 'g')), {}, '{}') || '.'",
         quote_literal(pasted::SEPARATORS),

@@ -1,4 +1,5 @@
-//! SQL conditions that decide, from MVCC transaction ids, whether a row's event is certainly stored in the stream.
+//! SQL conditions that decide, from MVCC transaction ids, whether a row's event is certainly stored in the stream. That
+//! is so if the row is visible in the snapshot that the relay has recorded with its position.
 //!
 //! Two columns name the transaction of a row, and neither is sufficient alone:
 //!
@@ -52,6 +53,7 @@ impl SqlSnapshot {
         )
     }
 
+    /// Returns the condition that transaction `xid` is visible in the snapshot.
     fn shows(&self, xid: &str) -> String {
         format!("pg_visible_in_snapshot({xid}, {})", self.0)
     }

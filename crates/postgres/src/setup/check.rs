@@ -1,6 +1,7 @@
 //! Preflight checks for everything that the relay needs in the database, with a fix for each problem.
 //!
-//! A problem does not stop the other checks. The role only needs `LOGIN` and `REPLICATION`.
+//! They run in `waljet check`, and at each start of a relay. A problem does not stop the other checks. The role only
+//! needs `LOGIN` and `REPLICATION`.
 
 use std::sync::Arc;
 
@@ -49,8 +50,8 @@ pub fn check<'a>(options: &'a SourceOptions, shared: &'a SharedControlConnection
     Box::pin(check_with(options, shared, |_| async { Vec::new() }))
 }
 
-/// Like [`check`], and then runs the checks of `stores` on the same connection, if there is one. The store checks come
-/// last, since a locked store table would block all requests behind it.
+/// Like [`check`], and then calls `stores` to check the relay's own tables on the same connection, if there is one.
+/// Those checks come last, since a locked table would block all requests behind it.
 pub async fn check_with<F: Future<Output = Vec<Check>>>(
     options: &SourceOptions,
     shared: &SharedControlConnection,
@@ -114,6 +115,7 @@ async fn check_source(control: &ControlConnection, options: &SourceOptions) -> V
     checks
 }
 
+/// Runs the checks for a relay that polls the outbox.
 async fn check_polling(control: &ControlConnection, options: &SourceOptions) -> Vec<Check> {
     let primary = result("primary", control.standby.then(polling::on_standby), "the server is a primary");
     let mut checks = vec![server::version(control), primary];
@@ -126,6 +128,7 @@ async fn check_polling(control: &ControlConnection, options: &SourceOptions) -> 
     checks
 }
 
+/// Runs the checks for a relay that reads a slot.
 async fn check_slot(control: &ControlConnection, options: &SourceOptions) -> Vec<Check> {
     let mut checks = Vec::new();
     let settings = match server::check(control, options, &mut checks).await {
@@ -156,7 +159,7 @@ async fn check_slot(control: &ControlConnection, options: &SourceOptions) -> Vec
     checks
 }
 
-/// Adds the results of one part, or the fault that prevented its checks.
+/// Adds the results of one group of checks, or the fault that prevented them.
 fn add_results(name: &str, lines: Result<Vec<Check>, Fault>, checks: &mut Vec<Check>) {
     match lines {
         Ok(lines) => checks.extend(lines),

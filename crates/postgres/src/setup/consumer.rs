@@ -1,5 +1,7 @@
-//! Installs and checks the inbox table and the functions that make a consumer idempotent, so that each event takes
-//! effect once in the consumer's database.
+//! `waljet init --consumer`: installs the tables and functions that make each event take effect once in a consumer's
+//! database. These are the inbox (the ids of processed events), and the objects that workers use.
+//!
+//! Also checks that a role can run the dispatcher, which hands the events to the workers.
 
 use waljet_fault::hint::command;
 use waljet_fault::{Check, Code, Fault, hint, shell_option};
@@ -19,15 +21,16 @@ use crate::setup::part::{INSTALLER, hint_refusal, init_part};
 const CHECK: &str = "dispatcher";
 
 /// The objects of the two schema parts, for messages.
-const WHAT: &str = "table waljet.inbox, functions waljet.first_time, waljet.first_time_exact and waljet.forget";
-const FOR_WORKERS: &str = "the tables of consumers, functions waljet.add_consumer and waljet.claim";
+const INBOX_OBJECTS: &str =
+    "table waljet.inbox, functions waljet.first_time, waljet.first_time_exact and waljet.forget";
+const WORKER_OBJECTS: &str = "the tables of consumers, functions waljet.add_consumer and waljet.claim";
 
 /// The roles that may be workers, and whose sessions this role can end only with `pg_signal_backend`.
 const OTHER_WORKERS: &str = "SELECT rolname FROM pg_roles r, pg_proc p
     WHERE proname = 'claim' AND pronamespace = to_regnamespace('waljet') AND has_function_privilege(r.oid, p.oid, 'EXECUTE')
         AND NOT rolsuper AND NOT pg_has_role(r.oid, 'USAGE')";
 
-/// Creates or upgrades the inbox, and the tables and functions for workers and the crate. First
+/// Creates or upgrades the inbox, and the tables and functions for workers and the crate `waljet-consumer`. First
 /// checks that the roles can then get their privileges.
 ///
 /// # Errors
@@ -36,8 +39,10 @@ const OTHER_WORKERS: &str = "SELECT rolname FROM pg_roles r, pg_proc p
 pub async fn init_consumer(connect: &ConnectOptions, grantees: &[Grantee<'_>]) -> Result<Vec<StepResult>, Fault> {
     let flags = if grantees.is_empty() { "--print" } else { "--print --grant-to ROLE" };
     let hint = hint!("as {INSTALLER}, run what {} prints", command(format!("init --consumer {flags}")));
-    let inbox = Box::pin(init_part(connect, INBOX, WHAT, grantees)).await.map_err(|fault| hint_refusal(fault, hint))?;
-    let others = match Box::pin(init_part(connect, CONSUMERS, FOR_WORKERS, &[])).await {
+    let inbox = Box::pin(init_part(connect, INBOX, INBOX_OBJECTS, grantees))
+        .await
+        .map_err(|fault| hint_refusal(fault, hint))?;
+    let for_workers = match Box::pin(init_part(connect, CONSUMERS, WORKER_OBJECTS, &[])).await {
         // The inbox alone is enough for consumers without workers.
         Err(fault) if fault.code == PRIVILEGE => {
             let hint = hint!("without functions for workers: let its owner run {}", command("init --consumer"));
@@ -45,7 +50,7 @@ pub async fn init_consumer(connect: &ConnectOptions, grantees: &[Grantee<'_>]) -
         }
         done => done?,
     };
-    Ok(vec![inbox, others])
+    Ok(vec![inbox, for_workers])
 }
 
 /// Checks which role can run the dispatcher. `no_tables` is the code for a database without the functions for workers.

@@ -47,7 +47,7 @@ pub enum Configured {
 pub struct OtherPublication {
     /// The publication's name.
     pub name: String,
-    /// The fingerprint that a relay's checkpoint has if the relay has read this publication.
+    /// The publication's fingerprint. A relay that has read this publication has stored it with its position.
     pub fingerprint: String,
 }
 

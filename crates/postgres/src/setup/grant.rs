@@ -1,4 +1,7 @@
 //! Privileges: what a role needs, what it lacks, and the statements that grant it.
+//!
+//! The `*_grants` functions list what each kind of role needs. `waljet init` grants what is missing, and `waljet check`
+//! reports it. The dispatcher hands events to a consumer's workers, and the deliverer sends them to webhook targets.
 
 pub(crate) mod holders;
 pub(crate) mod journal;
@@ -17,7 +20,7 @@ use crate::connect::row::{flag, text};
 use crate::error::{PRIVILEGE, ROLE_MISSING};
 use crate::installation::earlier_rows;
 use crate::options::TableName;
-use crate::setup::init_lock::wait_for_others;
+use crate::setup::init_lock::acquire_init_lock;
 use crate::setup::polling::objects::ROUND_TABLE;
 use crate::setup::provision::ProvisionOptions;
 use crate::setup::slot::DEFAULT_CREATE_TIMEOUT;
@@ -266,6 +269,7 @@ pub fn target_grants() -> Vec<Grant> {
     all.0
 }
 
+/// A list of grants with at most one for each object. The first one counts.
 #[derive(Default)]
 struct Grants(Vec<Grant>);
 
@@ -443,7 +447,7 @@ pub fn grant<'a>(
     grants: &'a [Grant],
 ) -> BoxFuture<'a, Result<Vec<Grant>, Fault>> {
     Box::pin(async move {
-        let _lock = wait_for_others(connect, DEFAULT_CREATE_TIMEOUT).await?;
+        let _lock = acquire_init_lock(connect, DEFAULT_CREATE_TIMEOUT).await?;
         let control = connect.acquire().await?;
         let name = format!("{}::name", quote_literal(role));
         let mut granted = Vec::new();
@@ -467,8 +471,10 @@ pub fn grant<'a>(
     })
 }
 
-/// Fails if a relay cannot use a role: it does not exist, cannot log in, or may not read the WAL. `REPLICATION` is
-/// granted if that is possible; returns whether it was missing.
+/// Checks a role's attributes, without changing them.
+///
+/// Fails if the role does not exist, if a relay's role cannot log in, or if it lacks `REPLICATION` and the connected
+/// role cannot give that. Returns whether `REPLICATION` still has to be given.
 pub(crate) async fn attributes(control: &ControlConnection, role: &str, kind: RoleKind) -> Result<bool, Fault> {
     let managed =
         "EXISTS (SELECT FROM pg_roles m WHERE m.rolname = 'rds_replication' AND pg_has_role(r.oid, m.oid, 'MEMBER'))";
@@ -507,7 +513,7 @@ pub(crate) async fn attributes(control: &ControlConnection, role: &str, kind: Ro
 /// There is no such role, or only a superuser could change it.
 pub fn let_replicate<'a>(connect: &'a ConnectOptions, role: &'a str) -> BoxFuture<'a, Result<bool, Fault>> {
     Box::pin(async move {
-        let _lock = wait_for_others(connect, DEFAULT_CREATE_TIMEOUT).await?;
+        let _lock = acquire_init_lock(connect, DEFAULT_CREATE_TIMEOUT).await?;
         let control = connect.acquire().await?;
         let lacks = attributes(&control, role, RoleKind::WalRelay).await?;
         if lacks {

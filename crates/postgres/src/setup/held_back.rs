@@ -31,7 +31,7 @@ pub struct WalHolder {
 }
 
 impl WalHolder {
-    /// A prepared transaction has a `gid`. Any other one belongs to the session with this `pid`.
+    /// Describes an open transaction. A prepared one has a `gid`. Any other belongs to the session with this `pid`.
     pub(crate) fn transaction(what: String, gid: Option<&str>, pid: &str) -> Self {
         let remedy = match gid.map(quote_literal) {
             Some(gid) => format!("in that database: ROLLBACK PREPARED {gid}; or COMMIT PREPARED {gid};"),

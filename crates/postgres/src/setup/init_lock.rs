@@ -1,4 +1,6 @@
 //! Advisory locks that let only one `waljet init`, or one setup of `waljet serve`, change a database at a time.
+//!
+//! Each lock is held by an open transaction, so it also works behind a pooler.
 
 use std::time::{Duration, Instant};
 
@@ -18,30 +20,32 @@ const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the other process may take, without the wait for old transactions.
 const INIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Waits until no other `waljet init` runs in the database. Several instances of a service may start with it at the
-/// same time. An object that one of them is creating is not visible to the others, and they cannot create it either.
-/// Two grants on one object conflict, too.
+/// Acquires the lock of `waljet init`, and returns the connection that holds it until it is dropped. The wait is
+/// limited to `create_wait`, which the holder may need to create a slot, plus `INIT_TIMEOUT`.
+///
+/// Several instances of a service may run `waljet init` at once. An object that one of them is creating is not visible
+/// to the others, and they cannot create it either. Two grants on one object conflict, too.
 ///
 /// Each step is idempotent, so a holder that has lost this lock can at worst make a step fail.
-pub(super) async fn wait_for_others(
+pub(super) async fn acquire_init_lock(
     connect: &ConnectOptions,
     create_wait: Duration,
 ) -> Result<ControlConnection, Fault> {
-    // Take ownership of the common connection, so that a waiting command has only one connection.
+    // Take ownership of the command's shared connection, so that a waiting command has only one connection.
     let control = connect.acquire().await?.into_connection();
-    begin_alone(&control, create_wait).await?;
+    begin_with_init_lock(&control, create_wait).await?;
     Ok(control)
 }
 
-/// Begins a transaction that has the lock of [`wait_for_others`]. Work that fits into it needs no second session.
-pub(super) async fn begin_alone(control: &ControlConnection, create_wait: Duration) -> Result<(), Fault> {
+/// Begins a transaction that holds the lock of `waljet init`, without time limits. The caller can work in it.
+pub(super) async fn begin_with_init_lock(control: &ControlConnection, create_wait: Duration) -> Result<(), Fault> {
     acquire_lock(control, "waljet init", create_wait).await?;
     let no_limits = "SELECT set_config(name, '0', true) FROM pg_settings \
                      WHERE name IN ('idle_in_transaction_session_timeout', 'transaction_timeout')";
     control.rows("keep the lock of waljet init", no_limits).await.map(drop)
 }
 
-/// Runs the setup of `waljet serve` when no other one runs.
+/// Runs the setup of `waljet serve` under a lock, which it renews meanwhile.
 ///
 /// # Errors
 ///
@@ -56,7 +60,7 @@ pub async fn set_up_alone<T, E: From<Fault>>(
     const RENEW: &str = "SET LOCAL idle_in_transaction_session_timeout = '10min'";
     let control = ControlConnection::connect(connect).await?;
     acquire_lock(&control, "set-up of waljet serve", LONG_CREATE_TIMEOUT).await?;
-    let lost = async {
+    let renew_until_lost = async {
         loop {
             match control.rows("keep the lock for setting up", RENEW).await {
                 Ok(_) => sleep(WAIT_REPORT_INTERVAL).await,
@@ -77,13 +81,13 @@ pub async fn set_up_alone<T, E: From<Fault>>(
     };
     tokio::select! {
         biased;
-        fault = lost => Err(fault.into()),
+        fault = renew_until_lost => Err(fault.into()),
         result = set_up => result,
     }
 }
 
-/// Waits for the lock with this name. The lock is transaction-level, because a pooler may run each transaction in a
-/// different session. The transaction has no xid until it writes, so creating a slot does not wait for it.
+/// Waits for the lock with this name, and leaves the transaction that holds it open. That transaction has no xid until
+/// it writes, so creating a slot does not wait for it.
 async fn acquire_lock(control: &ControlConnection, name: &str, create_wait: Duration) -> Result<(), Fault> {
     let (context, key) = (&format!("wait for another {name}"), format!("hashtextextended('{name}', 0)"));
     let (began, mut wait) = (Instant::now(), Wait::default());
@@ -92,7 +96,7 @@ async fn acquire_lock(control: &ControlConnection, name: &str, create_wait: Dura
         if flag(&control.row(context, &format!("SELECT pg_try_advisory_xact_lock({key}) AS taken")).await?, "taken") {
             return Ok(());
         }
-        // The holder may need this session of a pooler.
+        // End the transaction while waiting: behind a pooler, the holder may need this server session.
         control.commit(context).await?;
         let is_long = began.elapsed() >= WAIT_REPORT_INTERVAL;
         if is_long && let Some(holder) = control.rows(context, &holder_query(&key)).await?.first() {

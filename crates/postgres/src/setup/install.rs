@@ -1,4 +1,7 @@
 //! Online schema migrations: installs and upgrades the parts of schema `waljet`, even while older binaries use them.
+//!
+//! A *part* is a group of objects with its own version, such as the tables of the relay or of webhooks. Its migrations
+//! run in one transaction, as the part's owner, with a short lock timeout and retries.
 
 use std::time::Duration;
 
@@ -166,10 +169,10 @@ fn not_the_owner(what: &str, owner: &str) -> Fault {
     Fault::new(PRIVILEGE, message).hint(format!("repeat the command as role {owner}, or as a member of it"))
 }
 
-/// Creates or replaces objects of the relay's version 1, and brings them to the version of the others.
+/// Runs `sql`, which creates objects in version 1 of the relay's part, and then the migrations that follow it.
 pub(super) async fn create_for_relay(control: &ControlConnection, what: &str, sql: &str) -> Result<(), Fault> {
     let state = usable(control, RELAY).await?;
-    // An older binary must not replace a newer version with its own.
+    // Apply the later migrations only to a new or current part. An older binary must not replace a newer version.
     let later = if state.version == 0 || state.version == RELAY.latest() { RELAY.since(1) } else { String::new() };
     let script = state.script(&format!("{sql}\n{later}"));
     let script = script.ok_or_else(|| not_the_owner(what, state.owner().unwrap_or_default()))?;

@@ -1,4 +1,5 @@
-//! Installs a schema part that `waljet init` can set up on its own: the inbox, the timers or the webhooks.
+//! Installs a part (a separately versioned group of objects) of schema `waljet` that `waljet init` can set up on its
+//! own: the inbox, the consumers, the timers or the webhooks.
 
 use waljet_fault::{Fault, Hint};
 use waljet_schema::Part;
@@ -7,7 +8,7 @@ use crate::connect::options::ConnectOptions;
 use crate::error::PRIVILEGE;
 use crate::setup::check::before_init::Grantee;
 use crate::setup::grant::{attributes, may_grant};
-use crate::setup::init_lock::begin_alone;
+use crate::setup::init_lock::begin_with_init_lock;
 use crate::setup::install::{StepOutcome, StepResult, install, usable};
 use crate::setup::slot::DEFAULT_CREATE_TIMEOUT;
 
@@ -27,10 +28,10 @@ pub(super) async fn init_part(
         control.keep_open();
         return Ok(StepResult { what: what.to_owned(), outcome: StepOutcome::Existed, table: None });
     }
-    // Take ownership of the common connection, so that other requests do not wait behind the lock or the migration.
+    // Take ownership of the shared connection, so that other requests do not wait behind the lock or the migration.
     let control = control.into_connection();
     let begin = || async {
-        begin_alone(&control, DEFAULT_CREATE_TIMEOUT).await?;
+        begin_with_init_lock(&control, DEFAULT_CREATE_TIMEOUT).await?;
         for Grantee { role, kind, grants } in grantees {
             attributes(&control, role, *kind).await?;
             may_grant(&control, connect, role, grants).await?;

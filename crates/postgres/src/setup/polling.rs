@@ -1,4 +1,7 @@
-//! Creates and checks what a polling relay needs.
+//! Creates and checks what a relay needs to poll the outbox instead of reading a slot.
+//!
+//! Such a relay keeps its position, a snapshot, in `waljet.checkpoint`. It records each *round* (the rows committed
+//! between two snapshots) in `waljet.round`.
 
 pub(crate) mod conditions;
 pub(crate) mod objects;
@@ -19,7 +22,7 @@ use crate::connect::shared_connection::SharedControlConnection;
 use crate::error::{PRIVILEGE, STANDBY};
 use crate::options::{SourceOptions, TableName};
 use crate::setup::findings::fault_of;
-use crate::setup::init_lock::wait_for_others;
+use crate::setup::init_lock::acquire_init_lock;
 use crate::setup::slot::DEFAULT_CREATE_TIMEOUT;
 use crate::sql::{quote_ident, quote_literal};
 use crate::store::checkpoint::CheckpointTable;
@@ -30,7 +33,7 @@ pub(crate) fn on_standby() -> Fault {
     Fault::new(STANDBY, what).hint("connect to the primary")
 }
 
-/// Creates an error of the server about the relay's own tables more precise.
+/// Explains an error of the server that means that the relay's own tables are missing, or lack privileges.
 pub(crate) fn explain_own_tables(fault: Fault, role: &str) -> Fault {
     if ["42P01", "3F000", "42703"].iter().any(|state| ServerError::has_sqlstate(&fault, state)) {
         let what = "the tables waljet.checkpoint and waljet.round are not set up for polling";
@@ -92,8 +95,8 @@ pub fn polling_faults<'a>(
     })
 }
 
-/// Returns the gap for which a polling relay would not start from its checkpoint. The checkpoint is read as its owner,
-/// since a superuser may ask.
+/// Returns the gap (a reason why events may be missing) for which a polling relay would not start from its checkpoint.
+/// The checkpoint is read as its owner, since a superuser may ask.
 pub fn polling_gap(options: &SourceOptions) -> BoxFuture<'_, Result<Option<Fault>, Fault>> {
     Box::pin(async move {
         let table = CheckpointTable::new(options.connect.clone(), &options.slot, SharedControlConnection::default());
@@ -129,7 +132,7 @@ pub(crate) fn restrict_partition_sql(table: &TableName, partition: &TableName) -
 /// Returns `false` for a superuser, whose rights cannot be revoked.
 pub fn give_up_deleting<'a>(options: &'a SourceOptions, table: &'a TableName) -> BoxFuture<'a, Result<bool, Fault>> {
     Box::pin(async move {
-        let _lock = wait_for_others(&options.connect, DEFAULT_CREATE_TIMEOUT).await?;
+        let _lock = acquire_init_lock(&options.connect, DEFAULT_CREATE_TIMEOUT).await?;
         let (control, context) = (options.connect.acquire().await?, format!("revoke DELETE on {table}"));
         let sql = format!(
             "SELECT oid::regclass AS part FROM pg_class \

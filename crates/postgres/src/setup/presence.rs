@@ -10,9 +10,11 @@ use crate::connect::row::{flag, text};
 use crate::options::TableName;
 use crate::sql::quote_literal;
 
+/// The comment of schema `waljet`, as SQL. It carries marks that every role can read.
 pub(super) const COMMENT: &str = "coalesce(obj_description(to_regnamespace('waljet'), 'pg_namespace'), '')";
 
-/// An environment variable that release 0.4.0 ignored, but that was used to locate a server of this installation.
+/// An environment variable with which this installation has located a server. Release 0.4.0 ignored these variables, so
+/// their use is recorded.
 #[derive(Clone, Copy, Debug)]
 pub enum Variable {
     /// `DATABASE_URL` beside `PGHOST`.
@@ -44,9 +46,9 @@ pub struct Presence {
     pub follows_database_url: bool,
     /// Whether the schema `waljet` has tables. A migration of the service may have created them.
     pub has_tables: bool,
-    /// Whether the database has the configured slot, or has had a checkpoint.
+    /// Whether the database has the configured slot, or a relay has stored its position here.
     pub has_relay: bool,
-    /// Whether a consumer or a target has had a position.
+    /// Whether a consumer or a webhook target has had a position.
     pub has_readers: bool,
     /// Whether the database was set up by a command that reads `NATS_URL`: `waljet serve`, or an `init` that recorded
     /// it.

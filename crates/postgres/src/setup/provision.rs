@@ -1,4 +1,8 @@
-//! Creates missing objects in this order: table, publication, slot. With another order, the server could skip rows.
+//! `waljet init`: creates the missing objects of a relay.
+//!
+//! `plan` lists the steps as SQL, and `init` runs those that are needed, under a lock. The order is: outbox tables, the
+//! relay's own tables, publication, slot. With another order, the server could skip rows. A polling relay gets
+//! triggers, an index and its first checkpoint (its stored position) instead of publication and slot.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -15,8 +19,8 @@ use crate::connect::options::ConnectOptions;
 use crate::connect::row::{flag, text};
 use crate::error::{MESSAGE_PREFIX, PRIVILEGE, hint_for};
 use crate::options::{PolledTable, SourceOptions, SourceTable, TableName};
+use crate::setup::init_lock::acquire_init_lock;
 pub use crate::setup::init_lock::set_up_alone;
-use crate::setup::init_lock::wait_for_others;
 use crate::setup::install::{StepOutcome, StepResult};
 use crate::setup::polling::objects::{self, ROUND_TABLE};
 use crate::setup::publication::Published;
@@ -68,7 +72,7 @@ pub struct ProvisionOptions {
     pub polled: Option<Vec<PolledTable>>,
     /// Whether polled tables get their index. Small ones work without it.
     pub index: bool,
-    /// The last event in the stream. If there is one, the first checkpoint of a polling relay has a gap.
+    /// The last event in the stream. If there is one, a polling relay starts with a gap: events may be missing.
     pub last_stored: Option<Position>,
 }
 
@@ -150,6 +154,7 @@ enum StepKind {
     /// The schema of the table with this index.
     Schema(usize),
     Table(usize),
+    /// The functions that write events as logical messages.
     Emit,
     Checkpoint,
     DeadLetters,
@@ -157,6 +162,7 @@ enum StepKind {
     Upgrades,
     Publication,
     Slot,
+    /// The tables of a polling relay.
     Rounds,
     /// Index and trigger of the polled table with this index.
     Polled(usize),
@@ -175,7 +181,7 @@ pub fn plan(options: &ProvisionOptions) -> Vec<Statement> {
             let sql = format!("CREATE SCHEMA IF NOT EXISTS {};", quote_ident(&name.schema));
             add(StepKind::Schema(index), format!("schema {}", name.schema), sql);
         }
-        // Services may publish before a later step creates the slot.
+        // Services may publish before a later step creates the slot. The mark shows that those rows were written here.
         let mark = if options.create_slot { "" } else { MARK_OUTBOX };
         add(StepKind::Table(index), format!("table {name}"), table_sql(name, *form) + mark);
     }
@@ -233,7 +239,7 @@ pub fn init<'a>(
 
 async fn run_steps(options: &ProvisionOptions, mut each: impl FnMut(&StepResult)) -> Result<(), Fault> {
     slot::validate_name(&options.slot)?;
-    let _lock = wait_for_others(&options.connect, options.create_wait).await?;
+    let _lock = acquire_init_lock(&options.connect, options.create_wait).await?;
     let control = ControlConnection::connect(&options.connect).await?;
     // PostgreSQL rejects a partitioned table if default_tablespace names the default tablespace of the database.
     let tablespace = "SELECT FROM pg_database d JOIN pg_tablespace t ON t.oid = d.dattablespace \
@@ -245,7 +251,8 @@ async fn run_steps(options: &ProvisionOptions, mut each: impl FnMut(&StepResult)
     let created_if = |created| if created { StepOutcome::Created } else { StepOutcome::Existed };
     let mut upgraded = false;
     for step in plan(options) {
-        // After the relay's own objects and before the slot, also if the relay has no such objects.
+        // Upgrade the schema once, before the slot is created. A plan without the step `Upgrades` does it before the
+        // publication.
         if matches!(step.kind, StepKind::Upgrades | StepKind::Publication) && !std::mem::replace(&mut upgraded, true) {
             Box::pin(install::upgrade(&control, &PARTS)).await?.iter().for_each(&mut each);
         }
@@ -396,6 +403,7 @@ async fn create_emit(
             format!("waljet.emit writes messages with the prefix {found:?}, but outbox.message_prefix is {wanted:?}");
         return Err(Fault::new(MESSAGE_PREFIX, what).hint(prefix_sql(wanted)));
     }
+    // The functions are current if the migration contains each of their bodies.
     if existing.iter().all(|function| EMIT.contains(text(function, "body"))) {
         return Ok(StepOutcome::Existed);
     }
@@ -440,7 +448,7 @@ fn own_tables_sql(migration: &str) -> String {
     private_statement(OWN_RELATIONS, &as_one_step(migration))
 }
 
-/// In the printed plan, a comment after an empty line begins the next step.
+/// Removes empty lines before comments. In the printed plan, a comment after an empty line begins the next step.
 fn as_one_step(migration: &str) -> String {
     migration.replace("\n\n-- ", "\n-- ")
 }

@@ -1,4 +1,7 @@
 //! Checks whether a publication sends the rows of the outbox tables, and under which name.
+//!
+//! It also computes the publication's *fingerprint*: a text that changes with everything that decides which rows are
+//! sent. The relay stores it with its position, and so notices a change even if that was undone later.
 
 use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
@@ -23,7 +26,7 @@ pub(crate) struct Membership {
     pub(crate) exists: bool,
     /// Whether the publication publishes inserts.
     pub(crate) insert: bool,
-    /// The other operations that it publishes.
+    /// The other operations that it publishes, such as "update, delete".
     pub(crate) also: String,
     /// Whether rows of partitions are sent under the name of the partitioned table.
     pub(crate) via_root: bool,
@@ -54,6 +57,10 @@ pub(crate) struct Membership {
 }
 
 /// Returns the query for [`Membership::from_row`]. Its result has one row.
+///
+/// `p` is the publication, `t` the table, `u` and `a` the table with its partition ancestors, `e` the exceptions, `m`
+/// the entries that publish the table, and `top` the highest published ancestor. `in_doubt` is true if a transaction
+/// that may still be open has set `xmax` in one of these catalog rows.
 pub(crate) fn select(version: u32, publication: &str, table: &TableName) -> String {
     // Schemas, row filters and column lists exist since PostgreSQL 15.
     let (schemas, no_schema, filter, columns) = if version >= 150_000 {

@@ -22,7 +22,8 @@ pub struct Risks {
     pub left_over: Option<Check>,
 }
 
-/// Checks each host in the URL. The role needs no privilege.
+/// Checks for leftover or uncopied slots on each host of the URL, for Patroni, and for child tables of the outbox. The
+/// role needs no privilege.
 pub fn read(options: &SourceOptions) -> BoxFuture<'_, Result<Risks, Fault>> {
     Box::pin(async move {
         let (control, mut risks) = (options.connect.acquire().await?, Risks::default());

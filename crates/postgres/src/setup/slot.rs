@@ -1,4 +1,6 @@
-//! Replication slots: read, create, advance, drop.
+//! Reads, creates, advances and drops logical replication slots, for the relay and for `waljet slot`.
+//!
+//! The public functions connect by themselves. Those ending in `_with` use an open connection.
 
 pub(crate) mod creation;
 mod state;
@@ -138,7 +140,7 @@ pub fn create<'a>(
     })
 }
 
-/// Returns the key of the advisory lock that the catch-up of a slot holds, as SQL.
+/// Returns, as SQL, the key of the advisory lock for a catch-up, which replaces a lost slot.
 pub(crate) fn catch_up_key(name: &str) -> String {
     format!("hashtextextended({}, 0)", quote_literal(&format!("catch-up of slot {name}")))
 }
@@ -167,7 +169,7 @@ pub(crate) async fn create_with(
     let pid = parsed(&control.row("read the session's pid", "SELECT pg_backend_pid() AS pid").await?, "pid")?;
     let wait = if control.standby { STANDBY_CREATE_TIMEOUT } else { wait };
     let millis = wait.as_millis().max(1).to_string();
-    // The setting would stay in a pooler's session. A server on Windows rejects it.
+    // Only on a direct session: the setting would stay in a pooler's. A server on Windows rejects it, hence `ok`.
     if control.has_keepalives {
         control.rows(&context, CANCEL_WITHOUT_CLIENT).await.ok();
     }

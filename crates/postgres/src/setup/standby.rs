@@ -1,4 +1,5 @@
-//! `waljet init` on a standby creates only the slot.
+//! The checks of `waljet init` on a standby, where it creates only the slot. Everything else must exist on the primary,
+//! and the relay must keep its checkpoint (its position) and its dead letters in NATS.
 //!
 //! No hint here may advise `waljet init` on the primary, which would create a second slot that nobody reads.
 

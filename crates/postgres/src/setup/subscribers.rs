@@ -22,7 +22,7 @@ END $$;";
 
 const DUMP: &str = "pg_dump --schema-only --no-owner --no-privileges";
 
-/// Returns a warning for each such publication. `relay` is `None` if only the tables of other parts are set up.
+/// Returns a warning for each such publication. `relay` is `None` if only the tables of other components are set up.
 pub fn check<'a>(
     database: &'a ConnectOptions,
     relay: Option<&'a SourceOptions>,

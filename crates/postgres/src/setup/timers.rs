@@ -1,4 +1,5 @@
-//! Installs the timers' table and functions for `waljet init`, and checks who may set timers.
+//! Installs the table and functions of timers (events that are published later) for `waljet init`, and checks who may
+//! set timers.
 
 use waljet_fault::{Check, Fault};
 use waljet_schema::TIMERS;

@@ -26,8 +26,8 @@ use crate::store::checkpoint::CheckpointTable;
 /// A session-level advisory lock. While it is held, no other relay of this slot starts a catch-up.
 ///
 /// The server ends the session if the relay's machine is cut off, and the relay may come back after its successor has
-/// started. To fence off a stale relay, the checkpoint is stored, and the slot is dropped or advanced, only in the
-/// session that holds the lock.
+/// started. To fence off a stale relay, the checkpoint (the relay's position) is stored, and the slot is dropped or
+/// advanced, only in the session that holds the lock.
 #[derive(Debug)]
 pub struct CatchUpLock {
     control: Arc<ControlConnection>,

@@ -1,7 +1,8 @@
 //! The advisory lock with which `waljet repair` keeps relays out, and queries that name the processes blocking each
 //! other.
 //!
-//! A refill and a catch-up have a lock of their own. The other repair steps only [check](RepairLock::check) this one.
+//! A refill (which rebuilds the stream) and a catch-up (which publishes missing events from the table) have a lock of
+//! their own. The other repair steps only [check](RepairLock::check) this one.
 
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::{Action, Fault, process_name};
@@ -16,9 +17,10 @@ use crate::sql::quote_literal;
 /// The first half of the lock's key. WREP in ASCII.
 const CLASS: i32 = 0x5752_4550;
 
-/// While this lock is held, a relay of this slot that starts, or finds a gap, waits as a standby.
+/// While this lock is held, a relay of this slot waits as a standby when it starts or finds that events are missing.
 #[derive(Debug)]
 pub struct RepairLock {
+    /// The connection whose open transaction holds the lock.
     transaction: ControlConnection,
 }
 
@@ -82,7 +84,7 @@ async fn name_session(
     Ok(rows.first().map(|row| text(row, "name").to_owned()))
 }
 
-/// Runs a query over the `shared` connection, if that is open.
+/// Runs a query over the `shared` connection if that is open, and otherwise over one from the options.
 pub(crate) async fn ask(
     options: &SourceOptions,
     shared: &SharedControlConnection,

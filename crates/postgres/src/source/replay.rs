@@ -1,4 +1,5 @@
-//! The source of a replay: reads a part of the WAL again, with a temporary copy of the relay's slot.
+//! The source of a replay, which publishes copies of old events: reads a part of the WAL again, with a temporary copy
+//! of the relay's slot.
 //!
 //! ```text
 //!  relay's slot ── pg_copy_logical_replication_slot(…, temporary) ──► copy ── START_REPLICATION from ──► frames
@@ -77,6 +78,7 @@ impl ReplaySource {
         self.copy.as_deref()
     }
 
+    /// Connects, copies the slot, and starts the stream at the wanted position or where the last connection ended.
     async fn open(&mut self, resume: Option<Resume>) -> Result<Identity, Fault> {
         let options = Arc::clone(&self.options);
         let control = ControlConnection::connect(&options.connect).await?;
@@ -103,6 +105,7 @@ impl ReplaySource {
         commands::start(&mut wire, &name, &options.publication, values, from).await?;
         let start_options =
             SessionStart { start: from, reported: Lsn::ZERO, read_budget: options.read_budget, timeouts };
+        // A replay does not verify the publication, so every position counts as verified.
         let (verification, verification_receiver) =
             watch::channel(VerificationStatus { verified_lsn: Lsn(u64::MAX), stopping: false, is_decoding: false });
         let watcher = release_at_shutdown(Arc::clone(&self.options), control, verification);
@@ -164,7 +167,7 @@ async fn read_end_of_wal(control: &ControlConnection) -> Result<Lsn, Fault> {
     parsed(&control.row("find the end of the WAL", sql).await?, "lsn")
 }
 
-/// Like [`end_of_wal`], for a position that the relay's checkpoint soon reaches.
+/// Like [`end_of_wal`], and writes enough WAL that the relay soon stores a checkpoint (its position) beyond it.
 pub fn checkpoint_target(session: &SqlSession) -> BoxFuture<'_, Result<Lsn, Fault>> {
     Box::pin(async move {
         let control = session.acquire().await?;

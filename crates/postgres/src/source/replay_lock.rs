@@ -1,4 +1,6 @@
 //! A handshake over two advisory locks, by which a replay and a running relay agree to publish to the same stream.
+//!
+//! A replay publishes copies of old events. It takes `Request`, and waits until the relay has taken `Consent`.
 
 use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
@@ -55,6 +57,7 @@ impl ReplayLock {
         })
     }
 
+    /// Returns the query with one row for each holder of the lock.
     fn holders(self, slot: &str) -> String {
         format!(
             "SELECT FROM pg_locks WHERE locktype = 'advisory' AND classid = {} AND objid = {}::oid AND objsubid = 2 \

@@ -2,6 +2,10 @@
 //!
 //! One replication connection streams the slot's changes. One control connection (an ordinary SQL session) monitors the
 //! slot, the publication and the server.
+//!
+//! Each connection attempt checks the slot and the publication, identifies the server, verifies that the relay can
+//! resume from its checkpoint (its stored position), and starts the stream. If it cannot resume, the fault is a *gap*:
+//! events may be missing.
 
 mod batch;
 mod child_table_tracker;
@@ -65,9 +69,11 @@ pub struct ReplicationSource {
     options: Arc<SourceOptions>,
     control: SharedControlConnection,
     session: Option<ReplicationSession>,
+    /// The highest position that the pipeline has reported as stored on this connection.
     reported: Lsn,
     verifier: channel::Sender<PublicationVerifier>,
     state: channel::Sender<SourceState>,
+    /// The end of the server's flushed WAL, as last polled.
     wal_ends: channel::Sender<Lsn>,
     /// The system identifier and timeline of the last connection's server.
     history: Option<History>,
@@ -120,6 +126,7 @@ impl ReplicationSource {
         self.state.subscribe()
     }
 
+    /// Runs the steps of a connection attempt, and stores the new session.
     async fn open_session(&mut self, resume: Option<Resume>) -> Result<Identity, Fault> {
         let options = self.options.clone();
         slot::validate_name(&options.slot)?;
@@ -189,6 +196,7 @@ impl ReplicationSource {
         Ok(identity)
     }
 
+    /// Drops the session, and remembers whether the next one must read a transaction without streaming.
     fn disconnect(&mut self) {
         if let Some(session) = self.session.take() {
             self.fallback = session.fallback();
@@ -224,6 +232,7 @@ impl ReplicationSource {
         }
     }
 
+    /// Starts the tasks that read the socket and watch the publication.
     fn start_session(
         &self,
         control: Arc<ControlConnection>,
@@ -388,8 +397,8 @@ fn unconfirmed(slot: &str, flushed: Lsn) -> Fault {
 
 /// Checks the start position. The server accepts any position, even a wrong one.
 ///
-/// `keeps_stream` is false for the built-in store of `waljet serve`, which is rebuilt from the database and so has only
-/// the events that the promoted server knows.
+/// `keeps_stream` is false for the built-in NATS server of `waljet serve`, whose stream is rebuilt from the database
+/// and so has only the events that the promoted server knows.
 fn verify_resume(name: &str, resume: Option<Resume>, server: &Identity, keeps_stream: bool) -> Result<(), Fault> {
     let Some(Resume { confirmed: Confirmed { history, lsn }, own_wal, stored, .. }) = resume else { return Ok(()) };
     if history.system_id != server.history.system_id {
@@ -399,6 +408,7 @@ fn verify_resume(name: &str, resume: Option<Resume>, server: &Identity, keeps_st
         return Err(error::wal_behind(Confirmed { history, lsn }, server));
     }
     let slot = server.slot_confirmed;
+    // The slot may be ahead by the WAL of storing the checkpoint, or because another relay has read it meanwhile.
     if slot.bytes_since(lsn) <= own_wal || (server.handed_over && !stored) {
         return Ok(());
     }

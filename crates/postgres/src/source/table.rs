@@ -1,5 +1,6 @@
-//! Reads the outbox tables as a source, for a replay or for a catch-up. A catch-up publishes the rows that no slot will
-//! send, up to the position of a new slot (an initial snapshot, in CDC terms).
+//! Reads the outbox tables as a source, for a replay (which publishes copies of old events) or for a catch-up. A
+//! catch-up publishes the rows that no slot will send, up to the position of a new slot (an initial snapshot, in CDC
+//! terms).
 //!
 //! ```text
 //!  CREATE_REPLICATION_SLOT … (SNAPSHOT 'export')     shows everything committed before the slot's first transaction
@@ -213,6 +214,7 @@ pub struct TableSource {
     /// Why the tables are read.
     purpose: ReadPurpose,
     identity: Identity,
+    /// The end position of the one transaction that the source returns.
     at: Lsn,
     /// Keeps the exported snapshot valid.
     _snapshot: Option<Wire<ServerSocket>>,
@@ -382,6 +384,7 @@ impl TableSource {
         Frame::Change { wal_end: self.at, size, change }
     }
 
+    /// Returns the fault for a read that stopped before its end.
     fn interrupted(&self, what: &str) -> Fault {
         match self.purpose {
             ReadPurpose::CatchUp => {

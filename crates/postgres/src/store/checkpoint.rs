@@ -1,7 +1,8 @@
 //! Stores the checkpoint, the position up to which all events are in the stream, as a row of `waljet.checkpoint`.
 //!
 //! Invariant: the slot is never confirmed past the checkpoint. A running relay writes with a conditional upsert, which
-//! never moves the checkpoint backwards. The store shares the control connection with the source.
+//! never moves the checkpoint backwards, and never clears a recorded gap (a note that events may be missing). It uses
+//! the same control connection (an ordinary SQL session) as the reader of the slot.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -46,8 +47,8 @@ pub struct CheckpointTable {
     connect: ConnectOptions,
     slot: String,
     control: SharedControlConnection,
-    /// The session that holds the catch-up lock. If set, all loads and saves use it, so they fail once the lock is
-    /// lost.
+    /// The session that holds the lock of a catch-up (a repair from the table). If set, all loads and saves use it, so
+    /// they fail once the lock is lost.
     lock_session: Option<Arc<ControlConnection>>,
     /// Whether the table has the column `stream_event`. If not, checkpoints are stored without the stream's last event,
     /// until `waljet init` adds the column.
@@ -99,6 +100,7 @@ impl CheckpointTable {
         Self { lock_session: Some(session), ..Self::new(connect, slot, SharedControlConnection::default()) }
     }
 
+    /// Reads the checkpoint. Fails if it is older than the row that this process saw last, as after a restore.
     async fn read_row(&self, control: &ControlConnection) -> Result<Option<Checkpoint>, Fault> {
         // The row on a standby belongs to the relay that reads the primary's slot.
         if control.standby {
@@ -162,7 +164,7 @@ impl CheckpointTable {
     ///
     /// The table cannot be read, or any fault of the connection.
     pub async fn load_read_only(&self) -> Result<Option<Checkpoint>, Fault> {
-        // With a fence, a new connection reaches the same server as the process-wide one, so reuse that.
+        // A fence admits only sessions with one server, so the process-wide connection is as good as a new one.
         if self.connect.fence.is_some() { self.read_over_common_connection().await } else { self.load().await }
     }
 
@@ -233,7 +235,7 @@ impl CheckpointTable {
         let Confirmed { history: History { system_id, timeline }, lsn } = checkpoint.confirmed;
         let (stream, visible) = (checkpoint.stream.as_ref(), checkpoint.visible.as_ref());
         let sequence = stream.map_or_else(|| "NULL".to_owned(), |stream| stream.last_sequence.to_string());
-        let only = match replace {
+        let where_clause = match replace {
             Replace::Anything => String::new(),
             Replace::Earlier => {
                 let is_current =
@@ -261,7 +263,7 @@ impl CheckpointTable {
              stream_created = EXCLUDED.stream_created, \
              stream_sequence = EXCLUDED.stream_sequence, snapshot = EXCLUDED.snapshot, \
              snapshot_after = EXCLUDED.snapshot_after, publication = EXCLUDED.publication, \
-             gap = EXCLUDED.gap, updated_at = EXCLUDED.updated_at{set}{only} \
+             gap = EXCLUDED.gap, updated_at = EXCLUDED.updated_at{set}{where_clause} \
              RETURNING (extract(epoch FROM updated_at) * 1000000)::bigint AS at",
             slot = quote_literal(&self.slot),
             name = literal(stream.map(|stream| stream.stream.as_str())),
@@ -327,6 +329,7 @@ impl Checkpoints for CheckpointTable {
     }
 }
 
+/// Parses a row of `waljet.checkpoint`. The query must add `at`, which is `updated_at` in microseconds since 1970.
 pub(crate) fn checkpoint(row: &SimpleQueryRow) -> Result<Checkpoint, Fault> {
     let parse = |column: &str| -> Result<u64, Fault> { text(row, column).parse().map_err(error::protocol) };
     let timeline = text(row, "timeline").parse().map_err(error::protocol)?;

@@ -1,5 +1,8 @@
 //! The relay's dead-letter queue, stored as rows of `waljet.dead_letter`.
 //!
+//! A dead letter is an event that the relay could not publish. It is *open* until it is stored in the stream or
+//! discarded. Meanwhile, later events of its ordering key can be *parked* in the same table.
+//!
 //! The store has its own connection, because writing a large payload is slow. Each relay writes a random token when it
 //! loads the queue, and checks the token in later transactions. This fences off a relay that has been replaced.
 
@@ -132,7 +135,7 @@ impl DeadLetterTable {
         Ok((parsed(&row, "dead")?, parsed(&row, "parked")?))
     }
 
-    /// Creates an error of the server about the tables more precise.
+    /// Turns a server error about the tables into a dead-letter fault, with a hint where one is known.
     fn explain(&self, fault: Fault) -> Fault {
         let state = fault.cause.as_deref().and_then(|cause| cause.downcast_ref::<ServerError>());
         match state.map(|error| error.sqlstate.as_str()) {
@@ -357,6 +360,8 @@ fn store_token(key: &str, token: &str) -> String {
     )
 }
 
+/// Takes the queue over by writing `token`. Then reads the open dead letters, the positions of all from `since` on,
+/// and, if `ids` is set, the ids of those that are not in the stream.
 async fn load(
     session: &mut ControlConnection,
     slot: &str,
@@ -396,6 +401,7 @@ async fn load(
     with_timeout(transaction.commit()).await.map(|()| known)
 }
 
+/// Stores dead letters with their payloads in one transaction, and skips those that exist already.
 async fn put(
     session: &mut ControlConnection,
     slot: &str,
@@ -430,6 +436,7 @@ async fn check_owner(transaction: &Transaction<'_>, slot: &str, token: &str, loc
     with_timeout(transaction.query_opt(&sql, &[&slot, &token])).await?.map(drop).ok_or(StepError::TakenOver)
 }
 
+/// Reads the open dead letters that an operator wants retried or discarded.
 async fn decisions(session: &mut ControlConnection, slot: &str, token: &str) -> Result<Vec<OpenDeadLetter>, StepError> {
     let sql = format!(
         "SELECT {} FROM waljet.dead_letter \
@@ -443,6 +450,7 @@ async fn decisions(session: &mut ControlConnection, slot: &str, token: &str) -> 
     with_timeout(transaction.commit()).await.map(|()| open)
 }
 
+/// Reads dead letters with their payloads for a retry, and records that they are sent after stream `sequence`.
 async fn take(
     session: &mut ControlConnection,
     slot: &str,
@@ -473,6 +481,7 @@ async fn take(
     Ok(letters)
 }
 
+/// Stores the results of retries and discards.
 async fn settle(session: &mut ControlConnection, outcomes: &[(u64, DeadLetterOutcome)]) -> Result<(), StepError> {
     let transaction = with_timeout(session.transaction()).await?;
     let stored = with_timeout(transaction.prepare(row::STORED)).await?;
@@ -496,6 +505,7 @@ async fn settle(session: &mut ControlConnection, outcomes: &[(u64, DeadLetterOut
     with_timeout(transaction.commit()).await
 }
 
+/// Deletes closed dead letters after `keep`, and their payloads after `keep_payload`.
 async fn forget(
     session: &mut ControlConnection,
     slot: &str,
@@ -506,7 +516,7 @@ async fn forget(
     let mut old = "slot = $1 AND NOT open AND last_at < now() - $2::float8 * interval '1 second'".to_owned();
     let reads_journal = "SELECT has_table_privilege(to_regclass('waljet.journal'), 'SELECT') IS TRUE";
     if with_timeout(transaction.query_one(reads_journal, &[])).await?.get(0) {
-        // The row of an edited dead letter does not show what was published, so a refill needs the dead letter.
+        // Only the dead letter has an edited event, so keep it while a rebuild of the stream (a refill) may need it.
         old.push_str(
             " AND NOT (history @> '[{\"did\": \"edit\"}]' \
              AND EXISTS (SELECT FROM waljet.journal j WHERE j.slot = $1 AND j.floor <= stream_sequence))",

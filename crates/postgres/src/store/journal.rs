@@ -3,6 +3,10 @@
 //! The journal is the log of which event was published at which stream sequence. If NATS loses messages, the relay uses
 //! it to store the same events at the same sequences again (a refill). `waljet.journal` has one row of metadata per
 //! relay, and `waljet.journal_page` has the entries, in pages of consecutive sequences.
+//!
+//! The metadata is the *head*. Its *floor* is the first sequence that a refill stores again. Its *boundary* has the
+//! outbox's high watermarks, by which a catch-up (a repair from the table) tells old rows from missing events. A
+//! *record-only* journal lists the published events without their real sequences, and allows no refill.
 
 mod absences;
 mod changes;
@@ -62,6 +66,7 @@ pub struct JournalTable {
     connect: ConnectOptions,
     /// The name of the relay's checkpoint, as SQL.
     slot: String,
+    /// The running relay's connection. Without one, requests use `own`.
     shared: Option<SharedConnection>,
     own: LazyConnection,
     reads_as_owner: bool,
@@ -111,7 +116,7 @@ impl JournalTable {
         Self { reads_as_owner: true, ..self }
     }
 
-    /// Records that the relay continues after a gap without some events, so that `waljet status` shows the loss.
+    /// Records that the relay continues without some missing events (`gap`), so that `waljet status` shows the loss.
     /// `since` is the last time at which no event was missing.
     ///
     /// # Errors
@@ -176,6 +181,7 @@ impl JournalTable {
         Ok(rows.first().and_then(|row| Duration::try_from_secs_f64(parsed(row, "age").ok()?).ok()))
     }
 
+    /// Returns the first row of a query. `columns` lists its names and types, for a read as the tables' owner.
     async fn read_row(&self, query: &str, columns: &str) -> Result<Option<SimpleQueryRow>, Fault> {
         let context = "read the journal";
         if !self.reads_as_owner {
@@ -206,8 +212,8 @@ impl JournalTable {
         self.own.acquire(ControlConnection::connect(&self.connect)).await?.finish(context, sql).await
     }
 
-    /// Checks in the catalog whether the tables can be used. Simply trying a statement would put an error in the
-    /// server's log each time.
+    /// Checks in the catalog whether the tables can be used, and updates `is_upgraded`. Simply trying a statement would
+    /// put an error in the server's log each time.
     async fn check_access(&self) -> Result<(), Fault> {
         let granted =
             Vec::from_iter(self.privileges.iter().map(|name| format!("has_table_privilege(c.oid, '{name}')")));
@@ -307,7 +313,8 @@ impl Journal for JournalTable {
         Box::pin(async move {
             let (slot, first, last) = (&self.slot, page.first(), page.last());
             let range = format!("'{{[{first},{last}]}}'::int8multirange");
-            // The journal's row is only updated if the page skips sequences, or fills in sequences that were missing.
+            // The page is inserted only if the journal belongs to this stream, and no page overlaps it. The journal's
+            // row is only updated if the page skips sequences, or fills in sequences that were missing.
             let sql = format!(
                 "WITH before AS (SELECT {END} AS last FROM waljet.journal j WHERE slot = {slot} AND stream_created IN ({})), \
                  added AS (INSERT INTO waljet.journal_page \
@@ -349,6 +356,7 @@ impl Journal for JournalTable {
 
     fn last_missing(&self, up_to: u64) -> Call<'_, Option<RangeInclusive<u64>>> {
         Box::pin(async move {
+            // The missing ranges, and everything after the journal's end, limited to `floor..=up_to`.
             let sql = format!(
                 "SELECT (missing + int8multirange(int8range({END} + 1, NULL))) \
                    * int8multirange(int8range(floor, greatest(floor, {up_to} + 1))) AS missing \

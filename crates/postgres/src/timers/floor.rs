@@ -27,8 +27,10 @@ pub(super) struct PollResult {
     pub(super) took: Duration,
 }
 
+/// The floor, and whether searches currently use it.
 #[derive(Debug, Default)]
 pub(super) struct Floor {
+    /// The floor, in seconds since 1970.
     seconds: f64,
     /// How long the last full poll took.
     last_took: Duration,

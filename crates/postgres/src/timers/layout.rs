@@ -1,5 +1,8 @@
-//! The SQL that differs between a table that can have repeating timers and an older one. A relay also runs before the
-//! upgrade of the schema.
+//! The SQL on `waljet.timer` (events that are published later) that differs between a table that can have repeating
+//! timers and an older one. A relay also runs before the upgrade of the schema.
+//!
+//! A timer's next attempt is in `due_at`, in `retry_at` after the outbox has rejected it, or in `repeat_at` if it
+//! repeats. Searches begin at `FLOOR`, a time before which no timer is expected.
 
 use super::floor::FLOOR;
 
@@ -23,7 +26,9 @@ pub(super) enum Layout {
 
 /// A subset of the timers, which one index orders by the time of their next attempt.
 struct TimerQueue {
+    /// The SQL condition for the subset.
     condition: String,
+    /// The column with the time of the next attempt.
     time: &'static str,
 }
 
@@ -106,6 +111,7 @@ impl Layout {
         }
     }
 
+    /// Returns the repeating timers that meet a condition, or `None` if the table cannot have any.
     fn repeating(self, condition: &str) -> Option<TimerQueue> {
         let condition = format!("retry_at > {PAUSED} AND {condition}");
         (self == Self::Repeating).then_some(TimerQueue { condition, time: "repeat_at" })

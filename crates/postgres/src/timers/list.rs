@@ -1,4 +1,4 @@
-//! Finds waiting timers for the commands of operators.
+//! Finds, lists and counts waiting timers (events that are published later) for the commands of operators.
 
 use waljet_event::Timestamp;
 use waljet_fault::Fault;

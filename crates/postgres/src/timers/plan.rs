@@ -1,4 +1,6 @@
-//! Finds out whether the connected role can move timers into the outbox, and how.
+//! Finds out whether the connected role can move due timers (scheduled events) into the outbox, and how.
+//!
+//! It checks the schema's version, that the server accepts writes, that the outbox's columns fit, and the privileges.
 
 use waljet_fault::Remedy::Init;
 use waljet_fault::hint::command;

@@ -1,4 +1,8 @@
-//! Writes the statement that moves timers into a table with any names and types of columns.
+//! Builds the statement that moves due timers (scheduled events) into an outbox with any names and types of columns.
+//!
+//! It maps each field of a timer to a column, and fills in the PL/pgSQL block of `move.sql`. That block works in
+//! *portions* of timers. If the outbox rejects many timers of one type and tenant, it puts those *aside*, so that they
+//! do not delay the others.
 
 use waljet_pipeline::{Columns, constant};
 use waljet_schema::dollar_quoted;
@@ -105,14 +109,16 @@ impl MoveStatement {
 
 /// The parts of an `INSERT` from the timer `t`. A *field* is a column of the timer.
 struct Insert<'a> {
+    /// The columns of the outbox.
     found: &'a [Column],
+    /// The columns to set, each with its value as SQL.
     values: Vec<(&'a Column, String)>,
     /// `WHEN … THEN` and a reason, for timers whose event would lose a value.
     misfits: Vec<String>,
 }
 
 impl<'a> Insert<'a> {
-    /// The event has the id that the caller of `waljet.schedule` has got, unless the table numbers its rows.
+    /// Sets the id that `waljet.schedule` has returned, unless the table numbers its rows.
     fn id(&mut self, name: &str) -> Result<(), String> {
         let column = self.existing(name)?;
         if column.is_numbered {
@@ -127,13 +133,13 @@ impl<'a> Insert<'a> {
         self.set(column, column.converted("t.id"))
     }
 
-    /// A timer need not have a payload, and many tables demand one. JSON's `null` reads like none.
+    /// Sets the payload. A timer need not have one, so a column that demands a value gets JSON's `null`.
     fn payload(&mut self, name: &str) -> Result<(), String> {
         let is_demanded = self.column(Some(name)).is_some_and(|column| column.needs_value);
         self.required("payload", if is_demanded { "coalesce(t.payload, 'null')" } else { "t.payload" }, name)
     }
 
-    /// `source` is the field's value, as SQL.
+    /// Sets a field that every event has. `source` is its value as SQL, and `name` its column or a constant.
     fn required(&mut self, field: &str, source: &str, name: &str) -> Result<(), String> {
         if let Some(value) = constant(name) {
             self.only(field, source, value);
@@ -167,7 +173,7 @@ impl<'a> Insert<'a> {
         self.set(column, column.or_default("t.headers", "'{}'"))
     }
 
-    /// In the table of an ORM, the service may set the time.
+    /// Sets the time of the insert if that column has no default, as in the table of an ORM.
     fn created_at(&mut self, name: Option<&str>) {
         self.values.extend(self.column(name).filter(|column| column.needs_value).map(|at| (at, "now()".to_owned())));
     }

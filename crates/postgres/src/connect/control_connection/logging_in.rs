@@ -1,4 +1,8 @@
-//! Opens a control connection: chooses the server, logs in, and prepares the session.
+//! Opens a control connection (an ordinary SQL session).
+//!
+//! It tries the hosts until one is the wanted kind of server, logs in, and runs a first query that reads the server's
+//! properties and applies the session's settings. If the options have a fence, the session is then rejected unless the
+//! database is still the same, and has not been restarted.
 
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -33,7 +37,7 @@ use crate::error::{self, UNREACHABLE};
 use crate::sql::quote_ident;
 
 impl ControlConnection {
-    /// Reuses the idle session of the previous step if it is compatible, or else logs in.
+    /// Reuses the idle session that the command's previous step has left, if it is compatible, or else logs in.
     pub(crate) fn connect(options: &ConnectOptions) -> BoxFuture<'_, Result<Self, Fault>> {
         Box::pin(async move {
             let fits = |idle: &Self| !idle.is_closed() && options.accepts(&idle.login, idle.has_settings);
@@ -84,6 +88,7 @@ impl ControlConnection {
                             read_only.get_or_insert(control);
                             continue;
                         }
+                        // A standby, or a server whose mode is unknown, is no better than the read-only primary.
                         Ok(control) if read_only.is_some() && control.primary.is_none() => continue,
                         Ok(control) => return Ok(control),
                         Err(fault) if fault.action == Action::Retry || read_only.is_some() => {
@@ -109,6 +114,7 @@ impl ControlConnection {
         Box::pin(async move { open_session(options, endpoint, |stream| Self::start(options, endpoint, stream)).await })
     }
 
+    /// Logs in over an open socket, starts the task that drives the connection, and prepares the session.
     async fn start(options: &ConnectOptions, endpoint: &Endpoint, stream: ServerSocket) -> Result<Self, Fault> {
         let login = Login::at(endpoint, options)?;
         let mut config = options.config();
@@ -135,7 +141,8 @@ impl ControlConnection {
             .map_err(|_| error::timed_out(&context, HANDSHAKE_TIMEOUT))?
             .map_err(|error| hint_connect(from_login(&context, &login, error), options.dbname(), &login.user))?;
         let mut task = JoinSet::new();
-        // The server reports a new default to a session that does not override it. The others ask, in `repeated`.
+        // Watch for the server becoming read-only. It reports a new default only to a session that does not override
+        // it. The other sessions query it, in the module `repeated`.
         let without_override = Arc::new(OnceLock::<Primary>::new());
         let reported_to = Arc::clone(&without_override);
         let connection = poll_fn(move |context| {
@@ -195,7 +202,7 @@ impl ControlConnection {
         });
     }
 
-    /// Returns the row of the first query.
+    /// Runs the first query, stores the server's properties, and sets the session up. Returns that query's row.
     async fn prepare_session(&mut self, options: &ConnectOptions) -> Result<SimpleQueryRow, Fault> {
         let sql = if options.pooled { pooled::first_query() } else { first_query() };
         let sql = if options.fence.is_some() { format!("{sql}, {INCARNATION}") } else { sql };

@@ -1,4 +1,7 @@
-//! Runs statements and transactions on a control connection, with the settings of its session.
+//! Runs statements and transactions on a control connection (an ordinary SQL session).
+//!
+//! Behind a pooler (`local` is set), each transaction may get another server session, so the settings are put before
+//! its statements. Everywhere, `context` is a verb and its object for error messages, such as "read the slot".
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -110,13 +113,14 @@ impl ControlConnection {
         Ok(transaction)
     }
 
-    /// Runs statements, without a time limit of the client.
+    /// Runs statements without a client-side timeout. The session is not reused until `note_idle` is called.
     pub(crate) async fn execute(&self, sql: &str) -> Result<(), tokio_postgres::Error> {
         self.note_begun();
         self.client().batch_execute(&self.with_settings(READ_COMMITTED, sql)).await
     }
 
-    /// Returns the fault for a failed statement. The state of this session makes some faults more precise.
+    /// Returns the fault for a failed statement, with a hint that fits this session. Marks the session as outdated if a
+    /// new one could succeed.
     pub(crate) fn failed(&self, context: &str, error: tokio_postgres::Error) -> Fault {
         let fault = from_client(context, error);
         if fault.code == ROW_SECURITY {
@@ -166,7 +170,7 @@ impl ControlConnection {
         limit: Duration,
     ) -> BoxFuture<'a, Result<Vec<SimpleQueryRow>, Fault>> {
         Box::pin(async move {
-            let _alone = if self.local.is_some() { Some(self.request.lock().await) } else { None };
+            let _request_guard = if self.local.is_some() { Some(self.request.lock().await) } else { None };
             self.note_begun();
             let messages = timeout(limit, self.client().simple_query(sql))
                 .await
@@ -195,7 +199,7 @@ impl ControlConnection {
         self.stream_promptly(context, &format!("{first}{sql}")).await
     }
 
-    /// Like [`stream`](Self::stream), for a caller that reads all rows without a pause.
+    /// Like [`stream`](Self::stream), but keeps the server's `tcp_user_timeout`, so the caller must not pause.
     pub(crate) async fn stream_promptly(&self, context: &str, sql: &str) -> Result<SimpleQueryStream, Fault> {
         let sql = self.with_settings(READ_COMMITTED, sql);
         self.note_begun();

@@ -1,4 +1,4 @@
-//! Deletes rows in small batches, so that locks are held only for a short time.
+//! Deletes old outbox rows whose events are in the stream, in small batches, so that locks are held only briefly.
 //!
 //! A *walk* reads a table page by page. It needs no index, and does not read dead rows many times. But its cost grows
 //! with the rows that stay, so the rows of a large table are looked up by their ids if those are known.
@@ -24,13 +24,13 @@ use crate::outbox::writer::SqlSnapshot;
 const BY_INDEX: &str = "SET LOCAL enable_seqscan = off; SET LOCAL jit = off;";
 
 /// The pages of one batch: half a megabyte, or one to two thousand rows.
-const PAGES: u64 = 64;
+const PAGES_PER_BATCH: u64 = 64;
 /// The pages of one batch if all partitions are cleaned up together.
-const PAGES_OF_ALL: u64 = 4096;
+const PAGES_PER_JOINT_BATCH: u64 = 4096;
 /// After this many deleted rows, the table is vacuumed.
 const VACUUM_AFTER: u64 = 10_000;
 /// If a table has fewer rows than this, reading its indexes is cheap.
-const FEW: u32 = 10_000;
+const FEW_ROWS: u32 = 10_000;
 
 /// The options for the last VACUUM. If only a few pages have deleted rows, VACUUM otherwise skips the indexes, and the
 /// file cannot become shorter.
@@ -45,7 +45,7 @@ pub struct Deletes(HashMap<String, Deleted>);
 struct Deleted {
     /// The rows that were deleted since the last vacuum.
     since_vacuum: u64,
-    /// Whether rows were deleted since the last pause.
+    /// Whether rows were deleted since the last walk that found nothing to delete.
     since_pause: bool,
 }
 
@@ -55,7 +55,7 @@ impl Cleaner {
     /// Returns the condition that a walk of a table needs more than one batch.
     #[must_use]
     pub fn is_large_sql(table: &TableName) -> String {
-        format!("EXISTS (SELECT FROM (SELECT {LEAF} FROM {}) sizes WHERE pages > {PAGES})", leaves(table))
+        format!("EXISTS (SELECT FROM (SELECT {LEAF} FROM {}) sizes WHERE pages > {PAGES_PER_BATCH})", leaves(table))
     }
 
     /// Returns whether a walk of the table needs more than one batch.
@@ -109,6 +109,7 @@ impl Cleaner {
         parsed(&self.control.row(&clean_up.context(), &sql).await?, "waiting")
     }
 
+    /// Returns what to delete from: each partition, or the table as a whole if the role lacks privileges on some.
     async fn ranges(&self, clean_up: &CleanUp<'_>) -> Result<Vec<DeleteRange>, Fault> {
         self.control.check_policies().await?;
         let sql = format!("SELECT {LEAF}, {} AS may FROM {}", granted("c.oid"), leaves(clean_up.table));
@@ -122,11 +123,12 @@ impl Cleaner {
         let all = DeleteRange {
             table: clean_up.table.quoted(),
             pages: each.iter().map(|leaf| leaf.pages).max().unwrap_or(0),
-            batch: (PAGES_OF_ALL / each.len() as u64).clamp(1, PAGES),
+            batch: (PAGES_PER_JOINT_BATCH / each.len() as u64).clamp(1, PAGES_PER_BATCH),
         };
         Ok(vec![all])
     }
 
+    /// Deletes the deletable rows in the pages `within`, batch by batch, and returns their number.
     async fn walk(&self, clean_up: &CleanUp<'_>, ranges: &[DeleteRange], within: Range<u64>) -> Result<u64, Fault> {
         let mut total = 0;
         for DeleteRange { table, pages, batch } in ranges {
@@ -155,6 +157,7 @@ impl Cleaner {
         Ok(gone)
     }
 
+    /// Walks all pages, and vacuums the table if that is due.
     async fn walk_and_vacuum(&mut self, clean_up: &CleanUp<'_>, ranges: &[DeleteRange]) -> Result<u64, Fault> {
         let total = self.walk(clean_up, ranges, 0..u64::MAX).await?;
         let deleted = self.deletes.0.entry(clean_up.table.quoted()).or_default();
@@ -171,9 +174,11 @@ impl Cleaner {
     }
 
     async fn has_few(&self, table: &TableName) -> Result<bool, Fault> {
-        let sql =
-            format!("SELECT count(*) < {FEW} AS few FROM (SELECT FROM {} LIMIT {FEW}) AS some_rows", table.quoted());
-        let rows = self.without_limit(&format!("count the remaining rows of {table}"), &sql).await?;
+        let sql = format!(
+            "SELECT count(*) < {FEW_ROWS} AS few FROM (SELECT FROM {} LIMIT {FEW_ROWS}) AS some_rows",
+            table.quoted()
+        );
+        let rows = self.without_timeout(&format!("count the remaining rows of {table}"), &sql).await?;
         Ok(rows.first().is_some_and(|row| flag(row, "few")))
     }
 
@@ -196,6 +201,7 @@ impl Cleaner {
 struct DeleteRange {
     /// The name as SQL, for `FROM`.
     table: String,
+    /// The size in pages.
     pages: u64,
     /// The number of pages per statement.
     batch: u64,
@@ -208,7 +214,7 @@ const LEAF: &str =
 impl DeleteRange {
     fn leaf(row: &SimpleQueryRow) -> Self {
         let table = format!("ONLY {}", text(row, "leaf"));
-        Self { table, pages: text(row, "pages").parse().unwrap_or(0), batch: PAGES }
+        Self { table, pages: text(row, "pages").parse().unwrap_or(0), batch: PAGES_PER_BATCH }
     }
 }
 

@@ -1,4 +1,7 @@
-//! The order in which a catch-up reads the rows of a table, and how certain it is.
+//! The order in which a catch-up (which publishes missing events from the outbox table) reads the rows.
+//!
+//! Without a sequence column, the rows' times may not show the order of an aggregate's events. Such aggregates are
+//! counted as uncertain.
 
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Fault;
@@ -38,7 +41,8 @@ impl RowPosition {
 }
 
 impl RowOptions {
-    /// Adds the rows to `missing` that pass a filter, and for whose id `is_missing` holds.
+    /// Counts in `missing` the rows that pass the filter and for whose id `is_missing` holds, and the aggregates whose
+    /// missing rows have no certain order.
     pub async fn count_missing(
         &self,
         (columns, filter): (&Columns, Option<&str>),
@@ -59,6 +63,7 @@ impl RowOptions {
             self.created_at.as_deref().map_or_else(|| "NULL".to_owned(), quote_ident),
             self.rows_not_stored(filter)
         );
+        // The rows are sorted by aggregate and time. `is_counted` makes each aggregate count only once.
         let (mut before, mut is_counted) = (RowPosition::default(), false);
         let each = |row: &SimpleQueryRow| {
             if !is_missing(text(row, "id")) {

@@ -1,4 +1,6 @@
 //! Chooses and reads the rows of a sample, with a cost that does not depend on the size of the table.
+//!
+//! It combines rows looked up by key, the newest rows by an index, the last pages, and random pages.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,7 +22,7 @@ const RANDOM_PAGES: u32 = 128;
 /// This many pages at the end of a table usually contain the newest rows. The server adds up to 64 empty pages at a
 /// time.
 const LAST_PAGES: u32 = 72;
-/// The most rows that [`LAST_PAGES`] pages can hold.
+/// The most rows that [`LAST_PAGES`] pages can hold. A heap page of 8 KiB has at most 291.
 const LAST_ROWS: u32 = LAST_PAGES * 291;
 /// The last pages are read in this many partitions: the most recently created ones that are not empty.
 const LAST_PARTITIONS: u32 = 4;
@@ -58,6 +60,7 @@ pub(super) async fn read(
         let scan = format!("{select} LIMIT {NEWEST_ROWS}");
         (rows, is_complete) = fetch(&control, &context, &scan).await.map_err(hint)?;
     }
+    // The connection cannot be reused while it has unread rows.
     if is_complete {
         control.keep_open();
     }
@@ -71,6 +74,7 @@ pub(super) async fn read(
 fn growing_column(sample: &TableSample) -> Option<&SampledColumn> {
     let is_time = |column: &SampledColumn| column.type_name.starts_with("timestamp") && !column.is_nullable;
     let indexed = sample.columns.iter().filter(|column| column.is_ordered);
+    // `false` sorts first: prefer a serial column, then a time, then a unique column.
     indexed.min_by_key(|column| (!column.is_serial, !is_time(column), !column.is_unique))
 }
 

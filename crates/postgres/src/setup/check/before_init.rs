@@ -1,4 +1,7 @@
 //! Finds what would make `waljet init` fail, before it changes anything.
+//!
+//! It checks the server and the slot (or the conditions for polling), the outbox tables, the publication, and whether
+//! the role may create the objects and grant the privileges. Then it counts the rows that a new slot would not send.
 
 use futures_util::future::BoxFuture;
 use waljet_fault::hint::command;
@@ -68,6 +71,7 @@ pub fn check_init<'a>(
     })
 }
 
+/// Adds all problems to `faults`, and returns the existing rows. Fails only if the checks cannot continue.
 async fn collect_faults(
     options: &ProvisionOptions,
     grantees: &[Grantee<'_>],
@@ -80,7 +84,7 @@ async fn collect_faults(
         standby::check(&control, options).await?;
     }
     let (source, polls) = (options.source(), options.polled.is_some());
-    // With polling, whether the checkpoint is new is only known once it is stored.
+    // With polling, it is only known later whether the relay is new, so assume that it is.
     let is_new = polls || !check_slot(&control, &source, faults).await?;
     if polls {
         fault_of(server::version(&control)).map_or(Ok(()), Err)?;
@@ -99,7 +103,7 @@ async fn collect_faults(
     if !polls && published.exists() && tables.iter().all(|(_, exists)| *exists) {
         faults.extend(published.fault(&source));
     }
-    let denied = privileges(&control, options, &tables, polls || published.exists()).await?;
+    let denied = missing_privileges(&control, options, &tables, polls || published.exists()).await?;
     faults.extend(denied.map(|fault| fault.hint(ask_superuser(options, flags))));
     for Grantee { role, kind, grants } in grantees {
         match grant::attributes(&control, role, *kind).await {
@@ -154,6 +158,7 @@ pub(crate) async fn check_slot(
     Ok(found.is_some())
 }
 
+/// Appends polling as an alternative to the fault's hint.
 fn suggest_polling(fault: &mut Fault) {
     // The advice is about settings of the server, so it names no command of waljet.
     let remedy = fault.advice.as_ref().map(|hint| format!("{}; ", hint.plain().trim_end_matches(';')));
@@ -178,16 +183,17 @@ async fn count(control: &ControlConnection, table: &TableName) -> Result<u64, Fa
 }
 
 /// Returns a fault that lists the missing objects that the role may not create.
-async fn privileges(
+async fn missing_privileges(
     control: &ControlConnection,
     options: &ProvisionOptions,
     tables: &[(&ProvisionTable, bool)],
     has_publication: bool,
 ) -> Result<Option<Fault>, Fault> {
-    let mut wanted: Vec<(String, String)> = Vec::new();
+    // The objects to create, each with its schema.
+    let mut to_create: Vec<(String, String)> = Vec::new();
     for (table, exists) in tables {
         if !exists && table.form.is_some() {
-            wanted.push((format!("table {}", table.name), table.name.schema.clone()));
+            to_create.push((format!("table {}", table.name), table.name.schema.clone()));
         }
     }
     let own = [
@@ -198,16 +204,16 @@ async fn privileges(
     for (_, name) in own.iter().filter(|(used, _)| *used) {
         let sql = format!("SELECT {} IS NOT NULL AS present", name.parse::<TableName>()?.oid());
         if !flag(&control.row(&format!("look for table {name}"), &sql).await?, "present") {
-            wanted.push((format!("table {name}"), "waljet".to_owned()));
+            to_create.push((format!("table {name}"), "waljet".to_owned()));
         }
     }
     let emit = "SELECT EXISTS (SELECT FROM pg_proc p JOIN pg_namespace n ON n.oid = p.pronamespace \
                 WHERE n.nspname = 'waljet' AND p.proname = 'message_prefix') AS present";
     if options.message_prefix.is_some() && !flag(&control.row("look for waljet.emit", emit).await?, "present") {
-        wanted.push(("functions waljet.emit and waljet.emit_bytes".to_owned(), "waljet".to_owned()));
+        to_create.push(("functions waljet.emit and waljet.emit_bytes".to_owned(), "waljet".to_owned()));
     }
     let (mut denied, mut lacks) = (Vec::new(), Vec::new());
-    for (what, schema) in wanted {
+    for (what, schema) in to_create {
         let sql = format!(
             "SELECT coalesce((SELECT has_schema_privilege(oid, 'CREATE') FROM pg_namespace WHERE nspname = {0}), \
              has_database_privilege(current_database(), 'CREATE')) AS may, \

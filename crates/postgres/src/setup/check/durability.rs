@@ -17,6 +17,7 @@ const SETTINGS: &str = "SELECT current_setting('fsync') = 'off' AS lacks_fsync, 
         AND lower(setting) ~ '^synchronous_commit=(off|false|no|0)$' ORDER BY 1 LIMIT 1) AS reset, \
     (SELECT reset_val FROM pg_settings WHERE name = 'synchronous_commit') AS usual";
 
+/// Warns if `fsync` is off, or `synchronous_commit` is off for the server, this database or a role.
 pub(super) async fn check(control: &ControlConnection) -> Result<Vec<Check>, Fault> {
     let row = control.row("read how commits are written", SETTINGS).await?;
     let mut checks = Vec::new();

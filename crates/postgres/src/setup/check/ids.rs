@@ -1,4 +1,5 @@
-//! Checks that two rows cannot have the same event id.
+//! Checks that two rows of an outbox table cannot have the same event id: the column must be a UUID or have a unique
+//! index. Otherwise the result is a fault, or only a warning if duplicates are unlikely.
 
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::{Check, Fault};
@@ -106,14 +107,14 @@ impl Ids {
              gen_random_uuid(); and set outbox.columns.id = \"event_id\""
         );
         // No better index is possible with this partition key.
-        let best = self.partition_key.is_some() && self.shared.is_some() && self.besides.is_none();
+        let is_best_possible_index = self.partition_key.is_some() && self.shared.is_some() && self.besides.is_none();
         let hint = match (&self.partition_key, &self.shared) {
-            _ if best && self.by_time => return None,
+            _ if is_best_possible_index && self.by_time => return None,
             (None, _) => format!("CREATE UNIQUE INDEX CONCURRENTLY ON {quoted} ({id}); if ids repeat, {uuids}"),
             (Some(key), None) => format!("{uuids}; if {key} is a time, a unique key that contains it is enough"),
             (Some(_), Some(_)) => uuids,
         };
-        Some(if self.made_unique || best && self.leads {
+        Some(if self.made_unique || is_best_possible_index && self.leads {
             Check::warning(name, what, hint)
         } else {
             Check::fault(name, Fault::new(SAME_ID, what).hint(hint))

@@ -1,4 +1,5 @@
-//! Checks what the publication sends.
+//! Checks that the publication sends the inserts of each outbox table with all needed columns. Warns of row filters,
+//! and of tables that the relay's role may not read.
 
 use waljet_fault::hint::command;
 use waljet_fault::{Check, Fault, Remedy, hint};
@@ -23,6 +24,7 @@ pub(super) async fn check(control: &ControlConnection, options: &SourceOptions) 
     for (state, table) in published.of(options) {
         checks.extend(check_table(control, options, &name, state, table).await?);
     }
+    // Collect the tables that are sent. `also`, the operations besides inserts, is the same for all of them.
     let (publication, mut also, mut sent) = (&options.publication, "", Vec::new());
     for (state, table) in published.of(options).filter(|(state, table)| state.fault(publication, &table.name).is_none())
     {
@@ -35,6 +37,7 @@ pub(super) async fn check(control: &ControlConnection, options: &SourceOptions) 
     Ok(checks)
 }
 
+/// Checks one table. `name` is the name of the checks.
 async fn check_table(
     control: &ControlConnection,
     options: &SourceOptions,

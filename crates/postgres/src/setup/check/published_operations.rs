@@ -13,7 +13,7 @@ use crate::options::{SourceOptions, SourceTable};
 use crate::sql::{quote_ident, quote_literal};
 
 /// The first version whose publications can hold schemas.
-const SCHEMAS: u32 = 150_000;
+const FIRST_VERSION_WITH_SCHEMAS: u32 = 150_000;
 
 /// A publication, and what it sends besides inserts.
 #[derive(Clone, Debug, Default)]
@@ -50,7 +50,7 @@ struct PublishedTable {
     key_columns: Option<Vec<String>>,
 }
 
-/// Checks what the publication sends of these outbox tables besides inserts; `also` names it as the catalog does.
+/// Checks what the publication sends of these outbox tables besides inserts. `also` lists it, as in "update, delete".
 pub(super) async fn check(
     control: &ControlConnection,
     options: &SourceOptions,
@@ -63,7 +63,7 @@ pub(super) async fn check(
         tables.push(PublishedTable::from_row(&row, table));
     }
     let ours: Vec<String> = options.tables.iter().map(|table| format!("r.prrelid = {}", table.name.oid())).collect();
-    let schemas = if control.version >= SCHEMAS {
+    let schemas = if control.version >= FIRST_VERSION_WITH_SCHEMAS {
         "OR EXISTS (SELECT FROM pg_publication_namespace n WHERE n.pnpubid = p.oid)"
     } else {
         ""
@@ -157,7 +157,7 @@ impl Publication {
         format!("{caveat}ALTER PUBLICATION {} SET (publish = '{publish}');", self.quoted)
     }
 
-    /// Reports operations that are published needlessly, or that fail for lack of a replica identity.
+    /// Returns a message and a hint if operations are published needlessly, or fail for lack of a replica identity.
     fn more_than_needed(&self, tables: &[PublishedTable]) -> Option<(String, String)> {
         let needs_deletes =
             self.sends("delete") && tables.iter().any(|table| table.partition_key.is_some() && table.by_id);
@@ -179,7 +179,7 @@ impl Publication {
         (!useless.is_empty()).then(|| (format!("also publishes {}, which the relay ignores", useless.join(", ")), hint))
     }
 
-    /// Warns that moved rows would be treated as new ones, if rows of the table can move.
+    /// Returns a message and a hint if rows of `tables[number]` can move between partitions and would look new.
     fn moves(&self, tables: &[PublishedTable], number: usize) -> Option<(String, String)> {
         let table = tables.get(number)?;
         let key = table.partition_key.as_ref().filter(|_| !table.by_time)?;
@@ -190,7 +190,7 @@ impl Publication {
             "partitioned by {key}: a row that an UPDATE moves to another partition arrives as a new \
              insert, and its event is published again"
         );
-        // Once deletes are published, each table needs a replica identity.
+        // Once deletes are published, each table needs a replica identity, and that of this table must include the id.
         let lacks = |(other, table): (usize, &PublishedTable)| !(table.by_id || other != number && table.identified);
         let lacking = tables.iter().enumerate().filter(|each| lacks(*each));
         let keys: Option<Vec<String>> = lacking.map(|(_, table)| table.add_key()).collect();

@@ -7,6 +7,7 @@ use crate::connect::row::text;
 use crate::options::SourceOptions;
 use crate::sql::quote_ident;
 
+/// Returns a warning for each outbox table, and each of the relay's own tables, whose rows a policy may hide.
 pub(super) async fn check(control: &ControlConnection, options: &SourceOptions) -> Result<Vec<Check>, Fault> {
     let outboxes = options.tables.iter().map(|table| format!("c.oid = {}", table.name.oid()));
     let outboxes = outboxes.chain(["false".to_owned()]).collect::<Vec<_>>().join(" OR ");

@@ -16,7 +16,7 @@ use crate::source::replication::standby_names;
 use crate::sql::quote_ident;
 
 /// The oldest supported version. Since PostgreSQL 14, the server sends keepalives while it skips a large transaction.
-const OLDEST: u32 = 140_000;
+const OLDEST_VERSION: u32 = 140_000;
 /// The newest major version that the tests run with.
 const NEWEST_TESTED: u32 = 19;
 /// The first version that turns logical decoding on when the first slot is created, if `wal_level` is `replica`.
@@ -63,6 +63,7 @@ impl Settings {
     }
 }
 
+/// Adds the checks of server and role to `checks`, and returns the settings for further checks.
 pub(super) async fn check(
     control: &ControlConnection,
     options: &SourceOptions,
@@ -95,7 +96,7 @@ fn check_version_number(number: u32, found: &str) -> Check {
             hint!("upgrade waljet; until then, compare table and stream with {}", command("verify")),
         );
     }
-    let fault = (number < OLDEST).then(|| {
+    let fault = (number < OLDEST_VERSION).then(|| {
         Fault::new(VERSION, format!("expected PostgreSQL 14 or later, found {found}")).hint("upgrade the server")
     });
     result(NAME, fault, found)
@@ -147,6 +148,7 @@ fn wal_level(control: &ControlConnection, settings: &Settings) -> Check {
     result("wal_level", fault, found)
 }
 
+/// Checks that the role may open a replication connection.
 async fn privilege(control: &ControlConnection, options: &SourceOptions) -> Result<Check, Fault> {
     let sql = "SELECT r.rolreplication OR r.rolsuper AS may, r.rolname AS name \
                FROM pg_roles r WHERE r.rolname = current_user";

@@ -1,4 +1,5 @@
-//! Checks the slot, and the server's limits for slots.
+//! Checks that the relay's slot exists and is usable, that it would survive a failover, and that the server's limits
+//! on slots, WAL senders and retained WAL do not endanger it.
 
 use waljet_fault::Remedy::{Init, StartRelay};
 use waljet_fault::{Action, Check, Fault, hint};
@@ -47,6 +48,7 @@ pub(super) async fn check(
     Ok(checks)
 }
 
+/// Checks a slot that exists: whether it is usable, who reads it, and how close it is to being invalidated.
 async fn existing(control: &ControlConnection, options: &SourceOptions, name: String, state: &SlotState) -> Vec<Check> {
     if let Some(fault) = state.unusable(options.connect.dbname()) {
         return vec![Check::fault(name, fault)];
@@ -158,6 +160,7 @@ async fn older_than_publication(control: &ControlConnection, options: &SourceOpt
     }))
 }
 
+/// Returns a fault if no further slot can be created.
 pub(super) fn check_slot_capacity(settings: &Settings) -> Option<Check> {
     let limit = settings.number("max_replication_slots").filter(|limit| settings.slots >= *limit)?;
     let fault = Fault::new(SLOTS_EXHAUSTED, format!("all {limit} replication slots are in use"));

@@ -1,4 +1,5 @@
-//! Checks the outbox tables and their columns.
+//! Checks that each outbox table exists and is an ordinary or a partitioned table, and that its configured columns
+//! exist and are sent by the publication.
 
 use std::collections::BTreeSet;
 
@@ -44,8 +45,7 @@ pub(super) async fn check(control: &ControlConnection, options: &SourceOptions) 
     Ok(checks)
 }
 
-/// Warns of names in rules and headers that are probably misspelled. It is normal that only some tables have such a
-/// column.
+/// Warns of column names in routing rules and headers that no outbox table has, and so are probably misspelled.
 async fn unknown_columns(control: &ControlConnection, tables: &[SourceTable]) -> Result<Vec<Check>, Fault> {
     let mut unknown: BTreeSet<&str> = tables.iter().flat_map(|table| &table.further).map(String::as_str).collect();
     if unknown.is_empty() {
@@ -117,6 +117,8 @@ fn missing_column_fault(table: &TableName, wanted: &[String], rows: &[SimpleQuer
     })
 }
 
+/// Checks the columns of one table. `wanted` must exist, `assumed` come from the preset (a known layout) and are used
+/// if they exist, and `further` are named by routing rules and headers.
 async fn columns(
     control: &ControlConnection,
     options: &SourceOptions,
@@ -184,6 +186,7 @@ fn is_number(column_type: &str) -> bool {
     matches!(column_type, "smallint" | "integer" | "bigint")
 }
 
+/// Returns the failed check for a generated column that the publication does not send.
 fn generated(control: &ControlConnection, options: &SourceOptions, table: &TableName, row: &SimpleQueryRow) -> Check {
     let column = text(row, "name");
     let message = format!("column {column:?} of {table} is generated; the publication does not send generated columns");

@@ -1,5 +1,5 @@
-//! Finds columns that a query returns, but a slot would not send. A backfill would succeed with them, and the relay
-//! would then not start.
+//! Finds columns that a query returns, but a slot would not send. A backfill, which publishes existing rows from the
+//! table, would succeed with them, and the relay would then not start.
 
 use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
@@ -24,6 +24,7 @@ pub fn unpublished_columns(options: &SourceOptions) -> BoxFuture<'_, Result<Opti
         let control = options.connect.acquire().await?;
         let published = Published::read(&control, options).await?;
         let mut fault = published.columns_fault(options).filter(|_| published.exists());
+        // Without a publication yet, only generated columns would be left out.
         for table in options.tables.iter().filter(|_| !published.exists()) {
             let sql = format!(
                 "SELECT attname, attgenerated = 's' AS is_stored FROM pg_attribute \

@@ -1,4 +1,7 @@
-//! Read access to the relay's journal for a dispatcher or a deliverer in the same database. Both also work without it.
+//! Grants and checks read access to the relay's journal, its index of published events in PostgreSQL.
+//!
+//! A dispatcher (for workers) or a deliverer (for webhooks) in the same database uses the journal to recover exactly
+//! after a restore, or after NATS has lost messages. Both also work without it.
 
 use waljet_fault::{Check, Fault};
 use waljet_schema::dollar_quoted;
@@ -34,7 +37,7 @@ pub fn journal_grants_sql(role: &str) -> String {
     format!("-- if this database has a journal\nDO {};\n", dollar_quoted(&body))
 }
 
-/// Warns if the connected role has the grants `of_part`, but cannot read the journal.
+/// Warns if the connected role has `of_part`, the grants of a dispatcher or deliverer, but cannot read the journal.
 ///
 /// # Errors
 ///

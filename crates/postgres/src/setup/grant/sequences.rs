@@ -52,7 +52,7 @@ END",
         format!("DO {};", dollar_quoted(&body))
     }
 
-    /// Returns the query for `nspname`, `relname` and `oid` of each.
+    /// Returns the query for `nspname`, `relname` and `oid` of each sequence.
     pub(crate) fn query(&self) -> String {
         let wanted = match self {
             Self::InDefaults(_) => "attidentity = ''".to_owned(),

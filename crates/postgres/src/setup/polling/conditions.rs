@@ -1,4 +1,10 @@
 //! Checks the preconditions under which polling a table neither loses nor reorders events.
+//!
+//! - The relay can read all rows, and no other role can delete them.
+//! - An `xid8` column has the inserting transaction. A trigger enforces that.
+//! - A sequence column has the order of the inserts, so its sequence must ascend and have no cache.
+//!
+//! One catalog query reads all facts about a table, and each method interprets some of its columns.
 
 use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
@@ -168,6 +174,7 @@ impl<'a> Conditions<'a> {
         })
     }
 
+    /// Returns a fault if the `xid8` column is missing.
     fn xid_column(&self) -> Option<Fault> {
         let PolledTable { name, xid, .. } = self.table;
         (!flag(&self.row, "has_xid")).then(|| {
@@ -182,6 +189,7 @@ impl<'a> Conditions<'a> {
         })
     }
 
+    /// Returns a fault if the trigger that corrects the `xid8` column is missing or not always enabled.
     fn trigger(&self) -> Option<Fault> {
         let what = format!(
             "trigger {TRIGGER} of table {} is missing or not always enabled: a row that is inserted with its \
@@ -197,6 +205,7 @@ impl<'a> Conditions<'a> {
         )))
     }
 
+    /// Returns a fault if the sequence column is missing or unsuitable.
     fn sequence_column(&self) -> Option<Fault> {
         let PolledTable { name, sequence, .. } = self.table;
         (!flag(&self.row, "ascends")).then(|| {
@@ -212,6 +221,7 @@ impl<'a> Conditions<'a> {
         })
     }
 
+    /// Returns a fault if the sequence has a cache.
     fn cache(&self) -> Option<Fault> {
         let (sequence, cache) = (text(&self.row, "sequence"), text(&self.row, "cache"));
         let what = format!(
@@ -277,9 +287,11 @@ fn select(table: &PolledTable, role: Option<&str>) -> String {
 /// Returns the query for the other roles that may delete, each with the statement that prevents it.
 ///
 /// Nothing can be revoked from superusers, nor from the administrators of managed services, who have
-/// `pg_write_all_data` through a group. The following roles count as the relay's own role: a group whose only member is
-/// the relay's role; if the owner of `waljet.round` runs the check, the roles that it has allowed to insert rounds; and
-/// that owner, if the relay's ordinary role inherits its privileges, as alternating logins do during password rotation.
+/// `pg_write_all_data` through a group. The following roles count as the relay's own role:
+///
+/// - A group whose only member is the relay's role.
+/// - If the owner of `waljet.round` runs the check, the roles that it has allowed to insert into that table.
+/// - That owner, if the relay's role inherits its privileges, as alternating logins do during password rotation.
 fn deleters(role: &str) -> String {
     let rounds = TableName::new("waljet", "round").oid();
     format!(

@@ -1,4 +1,7 @@
 //! Creates the database objects that a polling relay needs: its tables, an index, triggers and the first checkpoint.
+//!
+//! The checkpoint is the relay's stored position, a snapshot. A round is the set of rows committed between two
+//! snapshots. The triggers make sure that each row has its real transaction id and a fresh sequence value.
 
 use std::time::Duration;
 
@@ -52,11 +55,13 @@ fn index_name(table: &TableName) -> TableName {
     TableName::new(&table.schema, suffixed(&table.name, "_waljet_poll"))
 }
 
+/// Returns what follows `CREATE INDEX`: the name, the table and the columns.
 fn index(PolledTable { name, xid, sequence, .. }: &PolledTable) -> String {
     let index = quote_ident(&index_name(name).name);
     format!("{index} ON {} ({}, {})", name.quoted(), quote_ident(xid), quote_ident(sequence))
 }
 
+/// Returns the statements that create the trigger that corrects the `xid` column.
 fn trigger(table: &str, xid: &str) -> String {
     format!(
         "CREATE OR REPLACE TRIGGER {TRIGGER} BEFORE INSERT ON {table} FOR EACH ROW\n    \
@@ -153,8 +158,8 @@ pub(crate) fn table_array(tables: &[PolledTable]) -> String {
 
 /// Returns the statement that stores the first checkpoint, unless there is one. It returns a row if it did.
 ///
-/// If a slot or the stream shows that a relay ran before, the checkpoint has a gap: rows may have been committed since
-/// that relay stopped.
+/// If a slot or the stream shows that a relay ran before, the checkpoint records a gap (events may be missing): rows
+/// may have been committed since that relay stopped.
 pub(crate) fn start_sql(name: &str, tables: &[PolledTable], stream_has_events: bool) -> String {
     let (name, tables) = (quote_literal(name), table_array(tables));
     format!(

@@ -1,4 +1,5 @@
-//! Makes sure that the values of the sequence column are in the order of the inserts.
+//! Makes sure that the values of a polled table's sequence column are in the order of the inserts. The relay publishes
+//! in that order.
 //!
 //! Producers cannot set a column that is `GENERATED ALWAYS`. For any other column, a trigger replaces each value that
 //! the insert did not just get from the sequence. A key cannot be replaced, because the producer relies on it.
@@ -23,7 +24,7 @@ const TRIGGER: &str = "waljet_sequence";
 pub(super) const FUNCTIONS: &str = include_str!("sequence.sql");
 
 /// How many rows at each end of the index are compared with the sequence.
-const SAMPLE: u32 = 200;
+const SAMPLE_ROWS: u32 = 200;
 
 /// The name of the checks.
 const NAME: &str = "sequence";
@@ -92,6 +93,7 @@ pub(super) struct SequenceColumn<'a> {
     table: &'a PolledTable,
     /// The sequence, as SQL.
     sequence: &'a str,
+    /// What the catalog says about the column, its sequence and its trigger.
     row: SimpleQueryRow,
 }
 
@@ -150,8 +152,10 @@ impl<'a> SequenceColumn<'a> {
              outbox.columns.sequence = \"waljet_seq\"",
             name.quoted()
         );
-        let (is_open_key, step) = (flag(&self.row, "is_key") && !flag(&self.row, "always"), text(&self.row, "step"));
-        if is_open_key && step != "1" {
+        // Producers can set such a key, and no trigger may correct it.
+        let (is_settable_key, step) =
+            (flag(&self.row, "is_key") && !flag(&self.row, "always"), text(&self.row, "step"));
+        if is_settable_key && step != "1" {
             let what = format!(
                 "sequence {sequence}: expected INCREMENT BY 1, found {step}: producers that allocate the values of \
                  {name}.{column} in blocks give later events lower numbers"
@@ -169,7 +173,7 @@ impl<'a> SequenceColumn<'a> {
              sequence \
              [{POLL_SEQUENCE}]"
         );
-        Ok(if is_open_key {
+        Ok(if is_settable_key {
             Some(Check::warning(NAME, what, add_column))
         } else if self.lacks_trigger() {
             Some(Check::warning(NAME, what, hint!("{} creates a trigger that corrects them", Init)))
@@ -186,7 +190,8 @@ impl<'a> SequenceColumn<'a> {
     async fn lagging_sequence_fault(&self, control: &ControlConnection) -> Result<Option<Fault>, Fault> {
         let (name, sequence) = (&self.table.name, self.sequence);
         let (table, xid, column) = (name.quoted(), quote_ident(&self.table.xid), quote_ident(&self.table.sequence));
-        let end = |way: &str| format!("(SELECT {column} AS drawn FROM {table} ORDER BY {xid} {way} LIMIT {SAMPLE})");
+        let end =
+            |way: &str| format!("(SELECT {column} AS drawn FROM {table} ORDER BY {xid} {way} LIMIT {SAMPLE_ROWS})");
         // The sequence is read after the snapshot of the rows was taken.
         let sql = format!(
             "SELECT highest, last_value FROM (SELECT max(drawn) AS highest FROM ({} UNION ALL {}) ends) sample, \

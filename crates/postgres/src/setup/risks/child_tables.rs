@@ -29,6 +29,7 @@ pub(crate) struct ChildTables {
     are_partitions: bool,
     /// The statements that give unlogged partitions their WAL.
     set_logged: Option<String>,
+    /// Whether the statistics show rows in the children.
     pub(super) have_rows: bool,
     /// Whether a trigger or a rule of the outbox inserts rows elsewhere instead.
     pub(crate) are_routed: bool,
@@ -74,9 +75,10 @@ impl ChildTables {
         Some(Fault::new(TABLE_KIND, what).hint(self.repair()))
     }
 
+    /// Returns the steps that publish the missed rows and prevent further loss.
     fn repair(&self) -> Hint {
-        // The snapshot and the boundary have moved past the missed rows. Without them, a catch-up compares each row
-        // with the journal.
+        // The relay's stored snapshot and high watermarks have moved past the missed rows. Without them, a catch-up
+        // (a repair from the table) compares each row with the journal of published events.
         let slot = quote_literal(&self.slot);
         let forget = format!(
             "UPDATE waljet.checkpoint SET snapshot = NULL WHERE slot = {slot}; \
@@ -114,8 +116,8 @@ impl ChildTables {
     }
 }
 
-/// A child that is configured as an outbox is read under its own name. The type 7 is that of a trigger before the
-/// insert of each row. Sizes are not asked for, because that waits for locks.
+/// Returns the query for `ChildTables::read`. A child that is configured as an outbox is read under its own name.
+/// `tgtype` 7 is a row trigger before an insert. Sizes are not queried, because that waits for locks.
 fn select(options: &SourceOptions) -> String {
     let tables = options.tables.iter().map(|table| &table.name);
     let tables: Vec<String> =

@@ -32,8 +32,11 @@ enum SlotOnHost {
     InUse,
     /// No slot, or none that would survive a promotion.
     Nothing,
+    /// A copy that PostgreSQL's slot synchronization maintains.
     CopyOfPostgres,
+    /// A copy that Patroni advances.
     CopyOfPatroni,
+    /// A slot that nobody reads or advances, and that keeps WAL.
     Unread(Box<SlotState>),
 }
 
@@ -82,7 +85,7 @@ async fn inspect_host(
     host: &Endpoint,
     own: Option<&SlotState>,
 ) -> Result<SlotOnHost, Fault> {
-    // A fence would take the other server for a failover.
+    // Remove the fence, which admits only the relay's own server and would treat this one as a failover.
     let mut connect = options.connect.clone();
     connect.fence = None;
     let other = ControlConnection::connect_to(&connect, host).await?;

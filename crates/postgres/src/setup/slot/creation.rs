@@ -29,6 +29,7 @@ pub(crate) struct Creation<'a> {
     pub(crate) control: &'a ControlConnection,
     /// The server's process that creates the slot.
     pub(crate) pid: i32,
+    /// A verb and its object, for messages.
     pub(crate) context: &'a str,
 }
 
@@ -64,7 +65,7 @@ impl Creation<'_> {
             if let Some(session) = &session {
                 *last = find_blocker(session, self.pid).await.or(last.take());
             }
-            // Otherwise the server is only slow.
+            // Without a blocker, a primary that responds is only slow, which is not reported.
             if last.is_some() || session.is_none() || self.control.standby {
                 wait.report(blocked(self.control, &format!("waiting to {}", self.context), last.as_ref()));
             }

@@ -34,6 +34,7 @@ pub async fn observe<T>(work: impl Future<Output = T>, mut show: impl FnMut(Opti
 /// One wait. It ends when this is dropped.
 #[derive(Debug, Default)]
 pub(crate) struct Wait {
+    /// The message that was reported last.
     reported: Option<String>,
 }
 

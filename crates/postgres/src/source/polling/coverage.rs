@@ -1,7 +1,8 @@
-//! Tracks which tables the checkpoint's snapshot is valid for.
+//! Tracks which tables the snapshot in a polling relay's checkpoint (its stored position) is valid for.
 //!
 //! The snapshot is a watermark for the whole database: each polling round advances it past the rows of all tables,
 //! including tables that the round did not read. A table that is configured later may therefore have unpublished rows.
+//! That is recorded as a *gap* (events may be missing) when a relay claims the checkpoint, that is, takes its lease.
 
 use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
@@ -29,6 +30,7 @@ impl PolledDatabase {
             if checkpoint.publication.as_deref() == Some(POLLED) {
                 return Ok(self.uncovered_with_rows(POLLED_TABLES).await?.is_none());
             }
+            // The checkpoint comes from a relay with a slot. The fingerprint of its publication lists its tables.
             let published = tables_of(checkpoint.publication.as_deref().unwrap_or_default());
             let published: Vec<String> = published.iter().map(ToString::to_string).collect();
             if self.uncovered_with_rows(&format!("'{{{}}}'", published.join(","))).await?.is_some() {

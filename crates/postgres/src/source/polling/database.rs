@@ -1,4 +1,7 @@
-//! The connections and the state of a polling relay.
+//! The connections and the state of a relay that polls the outbox tables instead of reading a slot.
+//!
+//! One connection renews the relay's lease, which is kept in its checkpoint (the row with its position). The other one
+//! reads the tables. Sibling modules add the statements to `PolledDatabase`.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
@@ -42,7 +45,7 @@ pub struct PolledDatabase {
     pub(super) options: SourceOptions,
     /// The name of the checkpoint, as SQL.
     pub(super) name: String,
-    /// Identifies this relay, as SQL.
+    /// A random token that identifies this relay as the owner of the lease, as SQL.
     pub(super) token: String,
     /// The connection that the startup checks have opened, kept for reuse.
     pub checked: SharedControlConnection,
@@ -55,11 +58,13 @@ pub struct PolledDatabase {
 
 #[derive(Debug)]
 pub(super) struct PollingState {
+    /// The tables that are polled, with their present columns.
     pub(super) tables: Vec<Arc<OpenTable>>,
     /// The tables that are polled besides the configured ones.
     pub(super) replaced: Vec<ReplacedTable>,
-    /// The trees that were last compared with the partitions in the checkpoint.
+    /// The partition trees that were last compared with the list of partitions in the checkpoint.
     pub(super) compared: Vec<InheritanceTree>,
+    /// The current `statement_timeout` for the tables.
     timeout: Duration,
     /// When the conditions of the tables were last checked; `None` if they were never met.
     checked_at: Option<Instant>,
@@ -145,7 +150,7 @@ impl PolledDatabase {
         Ok(wal)
     }
 
-    /// Runs statements on the connection of the lease, as one transaction.
+    /// Runs statements on the connection of the lease, as one transaction, and notes the time for the status.
     pub(crate) async fn lease_rows(&self, context: &str, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
         let control = self.lease_connection.acquire(self.connect()).await?;
         let rows = control.rows(context, sql).await?;

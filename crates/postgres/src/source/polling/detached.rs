@@ -1,9 +1,10 @@
-//! Detects partitions that are detached from a polled table before a polling round has counted all their rows.
+//! Detects partitions that are detached from a polled table before a polling round (the rows committed between two
+//! snapshots) has counted all their rows. That is a *gap*: events may be missing.
 //!
-//! The checkpoint lists the partitions, so that a relay also notices a partition that was detached while no relay was
-//! running. Rows of an already recorded round need no check here, because the reader of the round notices that they are
-//! missing. For a dropped partition, there is no way to tell whether it had unread rows. Maintenance tools drop old
-//! partitions every day, so a drop is logged as a warning and is not treated as a gap.
+//! The checkpoint (the relay's stored position) lists the partitions, so that a relay also notices one that was
+//! detached while no relay was running. Rows of an already recorded round need no check here, because the reader of the
+//! round notices that they are missing. For a dropped partition, there is no way to tell whether it had unread rows.
+//! Maintenance tools drop old partitions every day, so a drop is only logged as a warning.
 
 use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;

@@ -1,5 +1,9 @@
 //! Leader election for polling relays: a lease in the checkpoint's row, and the statements that only the lease owner
 //! may run. Each statement checks the owner's token, which fences off a relay that has lost the lease.
+//!
+//! The *checkpoint* is the relay's stored position, a snapshot. A *round* is the set of rows committed between two
+//! snapshots. It is recorded in `waljet.round`, and deleted when the checkpoint moves past it. A *gap* in the
+//! checkpoint says that events may be missing, and stops polling until it is repaired or accepted.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -125,6 +129,7 @@ impl PolledDatabase {
         .retry_within(CLAIM_RETRY_INTERVAL)
     }
 
+    /// Runs statements on the relay's own tables over the lease connection, and explains missing tables or privileges.
     pub(super) async fn own_rows(&self, context: &str, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
         self.lease_rows(context, sql).await.map_err(|fault| explain_own_tables(fault, self.options.connect.user()))
     }
@@ -163,6 +168,7 @@ impl LeaseStore for PolledDatabase {
             lock = self.lock_rounds(),
         );
         let rows = self.own_rows("take the lease", &sql).await?;
+        // The first two statements return a row only if this relay has got the lease.
         let (row, rounds) = match rows.as_slice() {
             [] => return Err(never_started(&self.options.slot)),
             [updated, _locked, row, rounds @ ..] if if_present(updated, "slot").is_some() => (row, rounds),
@@ -270,6 +276,7 @@ impl LeaseStore for PolledDatabase {
     }
 }
 
+/// Returns the assignments for the checkpoint's columns about the stream.
 fn set_stream(stream: Option<&StreamMark>) -> String {
     format!(
         "stream = {}, stream_created = {}, stream_sequence = {}, stream_event = {}",

@@ -1,4 +1,4 @@
-//! Handles tables that the checkpoint lists but the configuration no longer names.
+//! Handles tables that a polling relay's checkpoint (its stored position) lists, but the configuration no longer names.
 //!
 //! If a migration has renamed a table and given its name to a new one, the old table is polled before the new one until
 //! its last rows are stored. Meanwhile the checkpoint's list contains the OIDs of the configured tables, then a 0 as
@@ -27,7 +27,7 @@ pub(super) struct TableChange<'a> {
     pub(super) wanted: Vec<&'a str>,
     /// The snapshot of the checkpoint.
     pub(super) confirmed: &'a str,
-    /// The snapshot of the last round.
+    /// The snapshot of the last round (the last recorded poll).
     pub(super) last: &'a str,
 }
 
@@ -37,6 +37,7 @@ pub(super) struct Succession<'a> {
     pub(super) covered: Vec<&'a str>,
     /// The OIDs for the checkpoint.
     pub(super) listed: Vec<&'a str>,
+    /// The old tables that still have unconfirmed rows, and so are still polled.
     pub(super) replaced: Vec<ReplacedTable>,
 }
 
@@ -59,11 +60,13 @@ impl PolledDatabase {
     /// Finds out what has become of the tables that are not configured any more.
     pub(super) async fn succession<'a>(&self, change: &TableChange<'a>) -> Result<Succession<'a>, Fault> {
         let TableChange { stored, wanted, confirmed, last } = change;
+        // Whether the list already has the form with a separator, so that an earlier call has found the replacement.
         let is_known = stored.starts_with(wanted) && stored.get(wanted.len()) == Some(&NONE);
         let old = stored.iter().skip(if is_known { wanted.len() + 1 } else { 0 });
-        let (mut covered, mut before, mut replaced) = (stored.clone(), Vec::new(), Vec::new());
+        let (mut covered, mut replaced_oids, mut replaced) = (stored.clone(), Vec::new(), Vec::new());
         for (index, &oid) in old.enumerate() {
-            before.push(NONE);
+            // One entry for each table: 0, unless its rows turn out to be still needed.
+            replaced_oids.push(NONE);
             if oid == NONE || wanted.contains(&oid) {
                 continue;
             }
@@ -80,7 +83,7 @@ impl PolledDatabase {
             };
             let (xid, id) = (quote_ident(&new.xid), quote_ident(&new.columns.id));
             let (from_old, from_new) = (name.quoted(), new.name.quoted());
-            // If the migration has copied rows, only a catch-up can tell which of them are stored.
+            // If the migration has copied rows, only a catch-up (a repair from the table) can tell which are stored.
             let sql = format!(
                 "SELECT EXISTS (SELECT FROM {from_old} WHERE {xid} >= pg_snapshot_xmin({confirmed}) \
                    AND NOT pg_visible_in_snapshot({xid}, {confirmed})) AS waits, \
@@ -95,8 +98,8 @@ impl PolledDatabase {
                 covered.push(new_oid);
             }
             if rows.iter().any(|row| flag(row, "waits")) {
-                before.pop();
-                before.push(oid);
+                replaced_oids.pop();
+                replaced_oids.push(oid);
                 let table = PolledTable { name: name.clone(), ..new.clone() };
                 replaced.push(ReplacedTable { table, outbox: new.name.clone() });
             }
@@ -104,7 +107,7 @@ impl PolledDatabase {
         let mut listed = wanted.clone();
         if !replaced.is_empty() {
             listed.push(NONE);
-            listed.extend(before);
+            listed.extend(replaced_oids);
         }
         Ok(Succession { covered, listed, replaced })
     }

@@ -1,5 +1,8 @@
 //! Records polling rounds in `waljet.round`, and reads their rows. A round consists of the rows whose transactions
 //! ended between two snapshots.
+//!
+//! Each round stores its snapshot, a WAL position, and the number of its rows in each table. So a relay that takes over
+//! reads the same rows, and notices if some are missing. Only the owner of the lease can record a round.
 
 use std::sync::Arc;
 
@@ -137,12 +140,14 @@ impl Tables for PolledDatabase {
             let statements = self.record_sql(history, after, when, request.control.wal);
             let statements: Vec<&str> = statements.iter().map(String::as_str).collect();
             let rows = request.control.repeated_within("look for new rows", ("", &statements), request.timeout).await;
+            // Row 0 is that of the lock. Row 1 is missing if a precondition has failed, and NULL without new rows.
             match self.finish(request, rows)?.get(1) {
                 Some(row) if text(row, "lsn").is_empty() => return Ok(None),
                 Some(row) if flag(row, "is_later") => return round(row).map(Some),
                 Some(_) => break,
                 None => {}
             }
+            // Try again only if the cause was a change of the partitions.
             let known = self.trees();
             Box::pin(self.read_layouts()).await?;
             if known == self.trees() {
@@ -179,6 +184,7 @@ impl Tables for PolledDatabase {
             let rows = rows.unwrap_or_else(|_| Err(error::timed_out(&context, request.timeout)));
             match self.finish(request, rows)? {
                 Some(rows) => return Ok(RowPage { layout: Some(table.layout.clone()), rows }),
+                // The columns have changed, so read them, and then the page, again.
                 None => self.read_layouts().await?,
             }
         }

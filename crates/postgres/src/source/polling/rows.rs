@@ -65,6 +65,7 @@ impl OpenTable {
             exists(column) || names.earlier.iter().any(|(now, earlier)| now == column && exists(earlier))
         };
         let oid = Oid(parsed(first, "attrelid")?);
+        // A column was renamed if its `attnum` still exists, under a name that the configuration does not know.
         let is_unread =
             |number: &str| rows.iter().any(|row| text(row, "attnum") == number && !table.reads(text(row, "attname")));
         let known = before
@@ -114,7 +115,7 @@ impl OpenTable {
         format!("pg_visible_in_snapshot({xid}, {snapshot}) AND (age({xid}::xid)::bigint - age(xmin)) & 2147483648 = 0")
     }
 
-    /// Returns the query for the sections of a range. It needs no sort of the rows.
+    /// Returns the query that divides a round's rows into sections of `width` sequence values. It needs no sort.
     pub(super) fn sections_sql(&self, range: Range<'_>, width: u64) -> String {
         let (xid, sequence) = (quote_ident(&self.table.xid), quote_ident(&self.table.sequence));
         format!(
@@ -126,6 +127,7 @@ impl OpenTable {
         )
     }
 
+    /// Returns the query for one page of a round or of a section, in the order of the sequence column.
     fn page_sql(&self, range: Range<'_>, wanted: Wanted<'_>) -> String {
         let (xid, sequence) = (quote_ident(&self.table.xid), quote_ident(&self.table.sequence));
         let (after, up_to) = (snapshot(range.after), snapshot(range.up_to));
@@ -169,6 +171,7 @@ impl OpenTable {
         // The lock of the first query keeps the columns as they are until the second one has read them.
         let sql = format!("{}; {}", self.page_sql(range, wanted), fingerprint(&self.table));
         let mut messages = Box::pin(control.stream_promptly(context, &sql).await?);
+        // The last row is the fingerprint, so each row is converted only when the next one has arrived.
         let (mut rows, mut bytes, mut last) = (Vec::new(), 0, None);
         while let Some(message) = messages.next().await {
             if let SimpleQueryMessage::Row(next) = message.map_err(|error| control.failed(context, error))?

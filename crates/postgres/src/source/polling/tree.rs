@@ -1,8 +1,8 @@
 //! The partitions of a polled table, and the tables that inherit from it.
 //!
 //! A statement is planned before it takes its snapshot, and attaching a table does not wait for readers of the parent.
-//! So the snapshot of a polling round can include rows of a table that is missing from the query plan. A round is
-//! therefore only recorded if its snapshot shows the same inheritance tree as was read before the statement began.
+//! So the snapshot of a poll can include rows of a table that is missing from the query plan. A poll is therefore only
+//! recorded if its snapshot shows the same inheritance tree as was read before the statement began.
 
 use waljet_fault::Fault;
 use waljet_pgoutput::Oid;
@@ -57,6 +57,7 @@ impl InheritanceTree {
     }
 }
 
+/// Returns SQL for a text with the OID and `xmin` of each child of `parents`, an SQL array.
 fn fingerprint(parents: &str) -> String {
     format!(
         "ARRAY(SELECT concat(inhrelid, ':', xmin) FROM pg_inherits \

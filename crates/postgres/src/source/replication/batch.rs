@@ -52,7 +52,7 @@ pub(crate) enum Received {
     },
 }
 
-/// The limit for received bytes that the consumer has not taken. A message that is larger than the limit is still
+/// The limit for received bytes that the pipeline has not taken. A message that is larger than the limit is still
 /// accepted.
 #[derive(Debug)]
 pub(crate) struct Budget {

@@ -1,6 +1,6 @@
 //! Decodes `pgoutput` messages into the typed changes of a [`Source`](waljet_pipeline::ChangeSource).
 //!
-//! Messages are decoded when the consumer takes them, not when they arrive. So the decoded values are still in the
+//! Messages are decoded when the pipeline takes them, not when they arrive. So the decoded values are still in the
 //! CPU's cache when they are used. Rows are slices of the received buffer.
 
 use bytes::Bytes;
@@ -23,9 +23,9 @@ pub(crate) struct ChangeDecoder {
     commit_lsn: Lsn,
     /// A watermark: all transactions that were committed before this position have been returned to the pipeline.
     pub(crate) returned: Lsn,
-    /// `None` without streaming.
+    /// The buffers for large transactions that are streamed before their commit. `None` without streaming.
     pub(crate) in_progress: Option<InProgress>,
-    /// The transaction for which streaming is off.
+    /// The transaction that has to be read again without streaming.
     pub(crate) fallback: Option<Fallback>,
 }
 
@@ -37,6 +37,7 @@ impl ChangeDecoder {
 
     /// Returns whether a transaction was returned only in part.
     pub(crate) fn in_transaction(&self) -> bool {
+        // Begin sets `commit_lsn`, and only Commit moves `returned` past it.
         self.commit_lsn >= self.returned
     }
 

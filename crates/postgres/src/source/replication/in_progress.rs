@@ -4,8 +4,7 @@
 //! Most streamed transactions do not touch the outbox. Outbox changes are buffered until the commit, up to a limit. The
 //! stream does not reliably report what a savepoint has undone, so the result of a commit lists the subtransactions
 //! that the buffered changes depend on. If one of them was rolled back, the transaction is read again without
-//! streaming, which is called a fallback.
-//! See `docs/contributing/decisions/0026`.
+//! streaming, which is called a fallback. See `docs/contributing/decisions/0026`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,13 +17,14 @@ use crate::source::replication::batch::{FRAME_OVERHEAD, Received};
 use crate::source::replication::relations::Relations;
 
 /// How many bytes are buffered for all open transactions together: enough for several thousand typical events.
-const MAX_KEPT: usize = 4 * 1024 * 1024;
+const MAX_BUFFERED_BYTES: usize = 4 * 1024 * 1024;
 /// How many savepoints are tracked for all open transactions together: enough for one around each buffered change.
-const MAX_SAVEPOINTS: usize = MAX_KEPT / (2 * FRAME_OVERHEAD);
+const MAX_SAVEPOINTS: usize = MAX_BUFFERED_BYTES / (2 * FRAME_OVERHEAD);
 
 /// The streamed transactions of one connection that have not ended.
 #[derive(Debug, Default)]
 pub(crate) struct InProgress {
+    /// Which logical messages are events.
     messages: Messages,
     open: BTreeMap<Xid, StreamedTransaction>,
     /// The transaction whose block is being received.
@@ -36,6 +36,7 @@ pub(crate) struct InProgress {
 /// The result of processing a streamed message.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum StreamingOutcome {
+    /// There is nothing to pass on yet.
     Nothing,
     /// A whole committed transaction, in protocol version 1.
     Committed(Vec<Received>),
@@ -69,7 +70,9 @@ pub(crate) type FallbackReason = &'static str;
 
 #[derive(Debug, Default)]
 struct StreamedTransaction {
+    /// The outbox changes and Relation messages so far, in protocol version 1.
     buffered: Vec<Received>,
+    /// The memory that `buffered` counts towards the limit.
     bytes: usize,
     tables: BTreeMap<Oid, StreamedTable>,
     /// The number of changes to other tables since the last buffered change. They count towards the positions of later
@@ -92,6 +95,7 @@ struct StreamedTransaction {
 struct StreamedTable {
     /// The last Relation message for the table.
     description: Bytes,
+    /// Whether the table is not an outbox table.
     is_unrelated: bool,
 }
 
@@ -154,6 +158,7 @@ impl InProgress {
         self.block.map(|xid| Fallback { xid, lsn: self.reached, reason: "the server failed to stream it" })
     }
 
+    /// Buffers or counts one message between Stream Start and Stream Stop. An error is the reason for a fallback.
     fn process_in_block(
         &mut self,
         xid: Xid,
@@ -168,7 +173,7 @@ impl InProgress {
         if subxid != xid {
             self.record_savepoint(xid, subxid);
         }
-        let has_capacity = self.open.values().map(|open| open.bytes).sum::<usize>() + size <= MAX_KEPT;
+        let has_capacity = self.open.values().map(|open| open.bytes).sum::<usize>() + size <= MAX_BUFFERED_BYTES;
         let transaction = self.open.entry(xid).or_default();
         match &message {
             PgOutputMessage::Type(_) => {}

@@ -75,11 +75,15 @@ pub(crate) struct Read {
 /// Decides when to read from the socket, based on the data rate.
 #[derive(Debug)]
 pub(crate) struct ReadPacing {
+    /// The start of the current window for measuring the rate. `bytes` and `messages` are counted since then.
     since: Instant,
     bytes: usize,
     messages: usize,
+    /// Whether the rate of the last window was high enough for batching.
     fast: bool,
+    /// Whether the server sends transactions long after their commit.
     backlog: bool,
+    /// Whether the server is on this machine.
     is_local: bool,
     /// The length of a pause, or the time limit for a block.
     wait: Duration,
@@ -95,8 +99,9 @@ pub(crate) struct ReadPacing {
     wake_threshold: usize,
     /// The end of the pause, or of the wait for a block.
     waits_until: Option<Instant>,
+    /// Whether the reader must not read until `waits_until`.
     pauses: bool,
-    /// Since when the reader cannot read, because the consumer is slow. Only set while the receive buffer is small.
+    /// Since when the reader cannot read, because the pipeline is slow. Only set while the receive buffer is small.
     blocked_since: Option<Instant>,
     /// Since when all messages have waited at the server although the reader could read, and their bytes.
     starved: Option<(Instant, usize)>,
@@ -134,7 +139,7 @@ impl ReadPacing {
         self.length.message(written);
     }
 
-    /// Records a read, after its messages.
+    /// Records a read, after its messages, and decides whether to pause or to wait for a block before the next one.
     pub(crate) fn read(&mut self, read: Read, now: Instant, stream: &impl ReceiveBuffer) {
         let written = self.written.take();
         self.bytes += read.bytes;
@@ -151,9 +156,10 @@ impl ReadPacing {
         }
         // Messages that are left at the server fill the buffer at once, so that none is sent alone at the start of a
         // pause.
-        let left = if self.backlog && self.is_local { self.length.of(self.wait) } else { Duration::ZERO };
-        let found = written.map(|written| self.queue.arrived(written, now, left));
-        match (found, self.small_buffer) {
+        let allowed_queueing = if self.backlog && self.is_local { self.length.of(self.wait) } else { Duration::ZERO };
+        let queue_state = written.map(|written| self.queue.arrived(written, now, allowed_queueing));
+        // If messages keep waiting at the server while we read all we can, the small buffer limits the throughput.
+        match (queue_state, self.small_buffer) {
             (Some(QueueState::Waiting) | None, Some(size)) => {
                 let (since, bytes) = self.starved.get_or_insert((now, 0));
                 *bytes += read.bytes;
@@ -163,7 +169,7 @@ impl ReadPacing {
             }
             _ => self.starved = None,
         }
-        self.pauses = self.collects && found == Some(QueueState::Short);
+        self.pauses = self.collects && queue_state == Some(QueueState::Short);
         self.set_wake_threshold(if self.fast && !self.collects { BLOCK } else { 1 }, stream);
         self.waits_until = if self.pauses {
             Some(now + self.length.begin(self.wait, self.queue.server_time(now)))

@@ -88,14 +88,16 @@ pub(crate) enum SampleComparison {
     /// The catalog changed: rows between these positions may have been skipped.
     Changed(Lsn, Lsn),
     /// The sample at the start of the connection was uncertain, and this one is not. Only now can the publication be
-    /// compared with the checkpoint's fingerprint.
+    /// compared with the fingerprint that the relay has stored with its position.
     Settled,
 }
 
 /// Derives the verified LSN from successive samples. Its state is kept across connections.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PublicationVerifier {
+    /// The fingerprint of the last sample that was certain and complete.
     last: Option<String>,
+    /// Whether the publication did not send all tables at the last certain sample.
     broken: bool,
     /// Whether the publication existed at the last sample.
     exists: bool,
@@ -150,14 +152,18 @@ impl PublicationVerifier {
 /// The task that monitors the server while the stream is read. It ends with the session.
 pub(crate) struct PublicationWatcher {
     pub(crate) options: Arc<SourceOptions>,
+    /// `None` after the connection was lost, until it is opened again.
     pub(crate) control: Option<Arc<ControlConnection>>,
+    /// Where a new control connection is published for the relay's other components.
     pub(crate) shared: SharedControlConnection,
     /// The `application_name` of the replication connection.
     pub(crate) application_name: String,
     pub(crate) verifier: watch::Sender<PublicationVerifier>,
     pub(crate) verification: watch::Sender<VerificationStatus>,
     pub(crate) state: watch::Sender<SourceState>,
+    /// Receives the end of the flushed WAL at each poll.
     pub(crate) wal_ends: watch::Sender<Lsn>,
+    /// Receives each snapshot whose WAL position is verified.
     pub(crate) snapshots: watch::Sender<Option<SnapshotAtLsn>>,
     /// Ends the session, because new rows would overtake the skipped ones.
     pub(crate) end: mpsc::Sender<Fault>,
@@ -173,6 +179,7 @@ pub(crate) struct PublicationWatcher {
 }
 
 impl PublicationWatcher {
+    /// Polls the server forever, and reconnects after a fault.
     pub(crate) async fn run(mut self) {
         let Some(endpoint) = self.control.as_ref().map(|control| control.endpoint.clone()) else { return };
         loop {
@@ -207,7 +214,8 @@ impl PublicationWatcher {
         }
     }
 
-    /// Polls the server once, and returns the time of the next poll.
+    /// Polls the server once, and returns the time of the next poll. It reads the WAL position, looks after the
+    /// slot, samples the publication, and reports the verified LSN, or ends the session if the publication changed.
     async fn poll_server(&mut self) -> Result<time::Instant, Fault> {
         let Some(control) = &self.control else {
             return Err(crate::error::lost("watch the server", io::ErrorKind::NotConnected.into()));
@@ -230,8 +238,8 @@ impl PublicationWatcher {
         if let Some(slot) = slot {
             self.slot_tracker.warn(&slot);
             if self.slot_tracker.is_check_due(Instant::now()) {
-                let much = SlotTracker::is_much_kept(&slot);
-                let holders = if much { held_back::read(control, &slot.name).await? } else { Vec::new() };
+                let is_much_kept = SlotTracker::is_much_kept(&slot);
+                let holders = if is_much_kept { held_back::read(control, &slot.name).await? } else { Vec::new() };
                 self.slot_tracker.log_holders(&slot, &holders);
                 self.state
                     .send_if_modified(|state| std::mem::replace(&mut state.held_back, holders.clone()) != holders);
@@ -303,12 +311,12 @@ impl PublicationWatcher {
         }
         let verified_lsn = self.verifier.borrow().verified_lsn;
         self.state.send_modify(|state| state.proven = (verified_lsn > Lsn::ZERO).then_some(verified_lsn));
-        let soon =
+        let is_resample_due =
             matches!(comparison, SampleComparison::Waiting | SampleComparison::Changed(..) | SampleComparison::Settled);
         // Poll less often while the WAL is idle.
         let next_tick =
             next_aligned_tick(self.options.watch_interval * if self.unchanged_at.is_some() { 2 } else { 1 });
-        Ok(if soon { next_tick.min(time::Instant::now() + RESAMPLE_DELAY) } else { next_tick })
+        Ok(if is_resample_due { next_tick.min(time::Instant::now() + RESAMPLE_DELAY) } else { next_tick })
     }
 }
 

@@ -3,6 +3,8 @@
 //!
 //! The task applies backpressure: it stops reading while the queue to the consumer (the pipeline) is full. It keeps
 //! sending status updates even then, so that the server does not end the session.
+//!
+//! A keepalive is forwarded only up to the *verified LSN*, below which the publication is known to have been correct.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,10 +77,13 @@ pub(crate) struct SocketReader<S> {
     options: ReaderOptions,
     budget: Arc<Budget>,
     batches: mpsc::Sender<Result<FrameBatch, Fault>>,
+    /// The position up to which the pipeline has stored everything.
     flushed: watch::Receiver<Lsn>,
     verification: watch::Receiver<VerificationStatus>,
     closing: oneshot::Receiver<CloseRequest>,
+    /// Frames that were read, and are not in the queue yet.
     pending: FrameBatch,
+    /// The fault that ended the stream. It is reported after the pending frames.
     ended: Option<Fault>,
     positions: Positions,
     clock: ReaderTimers,
@@ -88,6 +93,7 @@ pub(crate) struct SocketReader<S> {
 /// The positions that were received, forwarded and reported.
 #[derive(Debug, Default)]
 struct Positions {
+    /// The highest position of any message.
     received: Lsn,
     /// The position of the last keepalive.
     keepalive: Lsn,
@@ -95,6 +101,7 @@ struct Positions {
     forwarded: Lsn,
     /// The last position that was reported as flushed.
     reported: Lsn,
+    /// Whether the server has requested a status that was not sent yet.
     reply_wanted: bool,
 }
 
@@ -104,9 +111,12 @@ struct ReaderTimers {
     last_received: Instant,
     last_status: Instant,
     last_ping: Option<Instant>,
+    /// When a keepalive was last forwarded.
     forwarded: Instant,
+    /// The start of the second in which `requests`, the server's requests for a reply, are counted.
     requests_since: Instant,
     requests: u32,
+    /// When to disconnect from a server that is shutting down.
     disconnect_at: Option<Instant>,
 }
 
@@ -371,6 +381,7 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> SocketReader<S> {
             return Err(Fault::new(UNAVAILABLE, "the server is shutting down"));
         }
         let silent = now.duration_since(self.clock.last_received);
+        // A server that is busy decoding a large transaction is silent, but not dead.
         if silent >= self.options.dead_after && self.verification.borrow().is_decoding {
             self.clock.last_received = now;
         } else if silent >= self.options.dead_after {
@@ -417,6 +428,7 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> SocketReader<S> {
         Ok(())
     }
 
+    /// Returns the earliest time at which a status, a timeout or the end of a pause is due.
     fn next_wake_time(&mut self, may_read: bool) -> Instant {
         let clock = &self.clock;
         let mut wake = clock.last_status + self.options.feedback_interval;
@@ -438,6 +450,7 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> SocketReader<S> {
         }
         self.pacing.stop(&self.stream);
         let last = flushed.max(*self.flushed.borrow());
+        // Replace the receiver with a constant, so that the final status reports this position.
         self.flushed = watch::channel(last).1;
         self.send_status(true).await?;
         let reply = timeout(CLOSE_TIMEOUT, self.skip_until(b'k')).await;

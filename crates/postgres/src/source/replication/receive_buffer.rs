@@ -1,4 +1,5 @@
-//! The receive buffer of a socket: its size, and how full it must be before the kernel wakes the reader.
+//! Adjusts the receive buffer of the replication socket: its size, and how full it must be before the kernel wakes the
+//! reader. The module `pacing` uses this to batch reads. On other systems than Linux, it does nothing.
 
 #[cfg(target_os = "linux")]
 use std::os::fd::AsRawFd;

@@ -37,7 +37,9 @@ struct OutboxRelation {
     oid: Option<Oid>,
     /// The partitions of the table. Rows may be sent under their names.
     partitions: Vec<Oid>,
+    /// How the publication reports a row that an `UPDATE` moves to another partition.
     moves: Moves,
+    /// All columns in order, including dropped ones.
     attributes: Vec<Attribute>,
 }
 
@@ -72,6 +74,7 @@ impl Relations {
             publication = quote_literal(&options.publication),
         );
         let mut at = Lsn::ZERO;
+        // The three statements return the position, the columns and the partitions, and differ in their column names.
         for row in control.rows("look for the outbox tables", &sql).await? {
             if let Some(lsn) = if_present(&row, "at") {
                 at = lsn.parse().map_err(error::protocol)?;
@@ -177,7 +180,7 @@ impl Relations {
             unclear: Vec::new(),
         };
         match (by_oid, found) {
-            (Some(table), _) => columns::follow(&mut layout, &table.attributes, is_newer),
+            (Some(table), _) => columns::resolve_renames(&mut layout, &table.attributes, is_newer),
             (None, Some(table)) => columns::compare(&mut layout, &table.attributes),
             (None, None) => {}
         }

@@ -1,5 +1,9 @@
 //! A streaming replication session, as the pipeline sees it. It receives batches from the task that owns the socket,
 //! decodes them, and holds events back until their transaction is visible.
+//!
+//! With `streaming`, the server sends large transactions before their commit. If such a transaction cannot be
+//! reassembled safely, the session reads it again without streaming, over a new connection. That is a *fallback*. The
+//! *watcher* is the task that polls the server and verifies the publication.
 
 use std::future::{Future, ready};
 use std::sync::Arc;
@@ -31,7 +35,7 @@ use crate::source::replication::visibility::{VisibilityBarrier, VisibilityWait};
 use crate::source::replication::walsender::Walsender;
 
 /// How many batches may wait, whatever their size.
-const BATCHES: usize = 256;
+const MAX_QUEUED_BATCHES: usize = 256;
 /// A new connection decodes all WAL that the slot retains, and events wait meanwhile. If the slot retains more than
 /// this, reconnecting to turn streaming back on is not worthwhile.
 const MAX_DECODED_AGAIN: u64 = 256 * 1024 * 1024;
@@ -63,12 +67,14 @@ pub(crate) struct WatcherReports {
 #[derive(Debug)]
 pub(crate) struct ReplicationSession {
     reader: ReaderHandle,
+    /// The rest of the current batch.
     current: std::vec::IntoIter<Received>,
     /// A transaction that waits for the status of its savepoints. The rest of its batch waits with its frames, so that
     /// no later commit or keepalive moves the position past it.
     unverified: Option<(SavepointCheck, Unverified)>,
     /// `None` in a replay, and if `wait_until_visible` is off.
     barrier: Option<VisibilityBarrier>,
+    /// The event that `barrier` holds back.
     held: Option<Box<HeldEvent>>,
     changes: ChangeDecoder,
     start_options: SessionStart,
@@ -107,7 +113,7 @@ impl ReaderHandle {
         verification: watch::Receiver<VerificationStatus>,
     ) -> Self {
         let SessionStart { start, reported, read_budget, timeouts } = start_options;
-        let (batch_sender, batches) = mpsc::channel(BATCHES);
+        let (batch_sender, batches) = mpsc::channel(MAX_QUEUED_BATCHES);
         let (flushed, flushed_receiver) = watch::channel(reported);
         let (closing, closing_receiver) = oneshot::channel();
         let budget = Arc::new(Budget::new(read_budget.max(1)));
@@ -225,14 +231,15 @@ impl ReplicationSession {
             {
                 return Ok(Frame::Horizon(snapshot));
             }
-            let may_return = self.changes.fallback.filter(|_| !self.changes.in_transaction());
+            // Streaming can be turned on again only between transactions.
+            let resumable_fallback = self.changes.fallback.filter(|_| !self.changes.in_transaction());
             let batch = match &mut self.reports {
                 Some(WatcherReports { end, state, .. }) => tokio::select! {
                     biased;
                     // Later frames must not be processed any more.
                     Some(fault) = end.recv() => return Err(fault),
-                    Ok(()) = state.changed(), if may_return.is_some() => {
-                        if may_return.is_some_and(|fallback| can_resume_streaming(fallback, &state.borrow())) {
+                    Ok(()) = state.changed(), if resumable_fallback.is_some() => {
+                        if resumable_fallback.is_some_and(|fallback| can_resume_streaming(fallback, &state.borrow())) {
                             tracing::info!("large transactions are streamed again");
                             self.reconnect(None);
                         }
@@ -406,7 +413,7 @@ impl SessionTimeouts {
             |own: &Duration| !flag(&row, "is_for_relay") && (server_timeout.is_zero() || *own < server_timeout);
         let for_default = options.default_sender_timeout.filter(|_| flag(&row, "is_default"));
         let own_sender_timeout = options.longest_sender_timeout.or(for_default).filter(is_needed);
-        // A server that is busy with decoding may be silent for as long as before.
+        // Derive `dead_after` from the server's timeout: our shorter one does not make a busy server respond sooner.
         let dead_after = Self::new(server_timeout, options).dead_after;
         Ok(Self { dead_after, own_sender_timeout, ..Self::new(own_sender_timeout.unwrap_or(server_timeout), options) })
     }

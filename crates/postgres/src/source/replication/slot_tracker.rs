@@ -67,7 +67,7 @@ impl SlotTracker {
         }
     }
 
-    /// Returns whether it is time for the next check for what keeps WAL.
+    /// Returns whether it is time for the next check for what keeps WAL, and if so, counts that check as done.
     pub(crate) fn is_check_due(&mut self, now: Instant) -> bool {
         let due = self.last_check.is_none_or(|last_check| now.duration_since(last_check) >= CHECK_INTERVAL);
         if due {

@@ -1,4 +1,4 @@
-//! What the source reports about itself to operators.
+//! What the relay's source (its reader of the slot or of the polled tables) reports about itself to operators.
 
 use std::time::Instant;
 

@@ -148,6 +148,7 @@ impl VisibilityProbe {
         loop {
             let ProbeResult { snapshot, may_be_synchronous_standby } = match self.read_snapshot().await {
                 Ok(result) => result,
+                // The commit may be waiting for this relay, so do not hold the event back.
                 Err(_) if self.state.borrow().matching_standby_names.is_some() => {
                     return Ok(VisibilitySnapshot::default());
                 }

@@ -1,4 +1,4 @@
-//! Opens the replication connection, and replaces it to turn streaming off or on.
+//! Opens the replication connection, and replaces it to turn the streaming of in-progress transactions off or on.
 //!
 //! The pipeline does not notice a replacement, which is only safe if the slot passes directly from the old connection
 //! to the new one. Any other outcome counts as a lost connection, after which the pipeline checks the server as usual.
@@ -32,6 +32,7 @@ pub(crate) struct Walsender {
     pub(crate) options: Arc<SourceOptions>,
     pub(crate) endpoint: Endpoint,
     pub(crate) control: SharedControlConnection,
+    /// The `pgoutput` options.
     pub(crate) values: Values,
     /// The `wal_sender_timeout` to set.
     pub(crate) timeout: Option<Duration>,
@@ -40,7 +41,7 @@ pub(crate) struct Walsender {
 }
 
 impl Walsender {
-    /// Logs in.
+    /// Logs in, sets `wal_sender_timeout`, and records the new connection's process in `identity`.
     pub(crate) async fn connect(&self) -> Result<Wire<ServerSocket>, Fault> {
         let mut connect = self.options.connect.clone();
         // After `wal_sender_timeout` without a status update, the server has ended the session or its machine is gone.
@@ -56,8 +57,8 @@ impl Walsender {
         Ok(wire)
     }
 
-    /// Starts the stream. If the slot was dropped since it was checked, the next attempt finds out whether that is a
-    /// gap.
+    /// Starts the stream. If the slot was dropped since it was checked, the next attempt finds out whether events are
+    /// missing.
     pub(crate) async fn start(&self, wire: &mut Wire<ServerSocket>, from: Lsn) -> Result<(), Fault> {
         match commands::start(wire, &self.options.slot, &self.options.publication, self.values, from).await {
             Err(fault) if fault.code == SLOT_MISSING => Err(Fault { action: Action::Retry, ..fault }),
@@ -81,6 +82,7 @@ impl Walsender {
             "SELECT active_pid, {STARTED} FROM pg_catalog.pg_replication_slots WHERE slot_name = {}",
             quote_literal(name)
         );
+        // The old connection must still be the slot's reader, on the same server.
         if wire.query(&context, &reader).await? != old {
             return Err(lost());
         }

@@ -1,4 +1,5 @@
-//! Reads the rows of a catch-up for a dry run, without a slot or a lease.
+//! Reads the rows that a catch-up (a repair from the outbox table) would publish, for a dry run. It needs neither a
+//! slot nor a lease.
 
 use waljet_fault::Fault;
 use waljet_pipeline::Identity;

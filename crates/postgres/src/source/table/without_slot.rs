@@ -1,4 +1,6 @@
-//! The snapshot for the catch-up of a polling relay.
+//! Starts the catch-up of a polling relay, which publishes missing events from the outbox tables.
+//!
+//! There is no slot to export a snapshot. So this takes an ordinary one, from which polling later continues.
 
 use waljet_event::Lsn;
 use waljet_fault::Fault;

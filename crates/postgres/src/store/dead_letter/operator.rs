@@ -78,6 +78,8 @@ impl DeadLetterTable {
     }
 }
 
+/// Applies an edit in one transaction. A new payload is stored as another version. Returns `false` unless the state is
+/// `dead`.
 async fn change(
     session: &mut ControlConnection,
     number: u64,

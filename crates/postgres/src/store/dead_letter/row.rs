@@ -1,4 +1,4 @@
-//! Converts dead letters to rows and back.
+//! Converts dead letters (events that the relay could not publish) to rows of `waljet.dead_letter` and back.
 //!
 //! Texts are sent as bytes with their encoding, so that no database changes them.
 
@@ -60,6 +60,7 @@ pub(super) fn all(encoding: &str) -> String {
 
 /// Stores a dead letter unless it already exists. Returns it as an [`OpenDeadLetter`], and whether it is new.
 pub(super) fn insert(encoding: &str) -> String {
+    // The texts follow 13 other parameters. The no-op update returns an existing row, and `xmax = 0` shows a new one.
     let texts: Vec<String> =
         (14..14 + TEXTS.len()).map(|index| format!("convert_from(${index}::bytea, '{encoding}')")).collect();
     format!(

@@ -1,5 +1,9 @@
-//! Journal queries for stream readers: why a sequence has no message, and which earlier stream the current one
-//! continues.
+//! Queries of the journal (the relay's index of published events) for readers of the stream: why a sequence has no
+//! message, and which earlier stream the current one continues.
+//!
+//! A message may have expired (it is below the *floor*), been deleted, been lost by NATS (a *hole*), or been a replay's
+//! *copy* of an event. `history` is the creation time of the first stream with these sequences, which survives a
+//! rebuild of the stream (a refill).
 
 use waljet_fault::Fault;
 use waljet_pipeline::journal::Head;

@@ -1,4 +1,8 @@
-//! Builds the SQL statements that change a journal. In all functions, `slot` is the journal's name as an SQL literal.
+//! Builds the SQL statements for each `JournalChange`. In all functions, `slot` is the journal's name as a literal.
+//!
+//! The journal is the relay's index of published events, from which a *refill* rebuilds a lost stream. It has one row
+//! of metadata, and pages of entries. Its *floor* is the first sequence that a refill stores again. `deleted`,
+//! `missing` and `holes` are multiranges of sequences, for which `+` is the union and `*` the intersection.
 
 use std::ops::RangeInclusive;
 
@@ -41,6 +45,7 @@ pub(super) fn of_first_columns(slot: &str, change: &JournalChange) -> Vec<String
         JournalChange::Deleted(ranges) => vec![add_deleted(ranges)],
         JournalChange::Copies(copies) => copies.values().map(|ranges| add_deleted(ranges)).collect(),
         JournalChange::GiveUp { gap, events, sequences } => {
+            // Add a note for the gap unless the last one is about it, and then add to that note's count of events.
             let is_new = format!("given_up #>> '{{-1,gave_up}}' IS DISTINCT FROM {}", quote_literal(gap));
             let sum = format!("to_jsonb(coalesce((given_up #>> '{{-1,events}}')::bigint, 0) + {events})");
             vec![
@@ -125,8 +130,8 @@ pub(super) fn of_later_columns(slot: &str, change: &JournalChange) -> Vec<String
     }
 }
 
-/// Removes the pages up to a sequence that neither a refill nor a catch-up needs. The table of an older release has no
-/// boundary to wait for.
+/// Removes the pages up to `last` that are below the floor and up to `settled_to`, so that neither a refill nor a
+/// catch-up (a repair from the table) needs them. The table of an older release has no `settled_to` to wait for.
 pub(super) fn remove_settled(slot: &str, last: u64) -> String {
     // With only one unknown limit, the planner expects a third of the pages, and may read them all.
     format!(
@@ -137,12 +142,14 @@ pub(super) fn remove_settled(slot: &str, last: u64) -> String {
     )
 }
 
+/// Returns the statement that adds the sequences of a replay's copies of events.
 fn add_copies(slot: &str, replay: &str, ranges: &[RangeInclusive<u64>]) -> String {
     let replay = quote_literal(replay);
     let all = format!("coalesce(copies ->> {replay}, '{{}}')::int8multirange + {}", multirange(ranges));
     update(slot, &format!("copies = copies || jsonb_build_object({replay}, {all})"))
 }
 
+/// Returns the statement that limits the recorded copies to `range`, an SQL expression.
 fn keep_copies(slot: &str, range: &str) -> String {
     let kept = format!(
         "copies = (SELECT coalesce(jsonb_object_agg(key, kept), '{{}}') FROM jsonb_each_text(copies), \

@@ -1,5 +1,5 @@
-//! The journal's support for the outbox cleanup: it keeps the ids of expired events, and the progress of the daily full
-//! scan of the table (the walk).
+//! How the journal (the relay's index of published events) supports the cleanup of the outbox: it keeps the ids of
+//! expired events until their rows are deleted, and the progress of the daily full scan of the table (the walk).
 
 use waljet_fault::Fault;
 

@@ -1,4 +1,6 @@
-//! Stores the record of the stream's durable consumers. It is in the journal's row, so it is discarded together with
+//! Stores a record of the stream's durable NATS consumers, so that they can be created again if the stream is rebuilt.
+//!
+//! The record is in the row of the journal (the relay's index of published events), so it is discarded together with
 //! the journal whose sequences it refers to.
 
 use waljet_fault::Remedy::Init;
@@ -35,8 +37,8 @@ impl JournalTable {
 
     /// Replaces the record with the consumers of the stream that was created at `stream_created`.
     ///
-    /// Returns `false`, and keeps the old record, if the checkpoint has a gap or belongs to another stream. A rebuild
-    /// is then pending, and needs the old record.
+    /// Returns `false`, and keeps the old record, if the relay's checkpoint says that events are missing, or belongs to
+    /// another stream. A rebuild is then pending, and needs the old record.
     ///
     /// # Errors
     ///

@@ -83,7 +83,7 @@ fn logical(prefix: &'static str) -> PgOutputMessage {
 #[test]
 fn outbox_rows_wait_for_their_commit_and_other_rows_are_counted() {
     let mut connection = FakeConnection::new();
-    assert!(connection.block(7, &[(7, row(OUTBOX, 1)), (7, row(OTHER, 2 * MAX_KEPT))]));
+    assert!(connection.block(7, &[(7, row(OUTBOX, 1)), (7, row(OTHER, 2 * MAX_BUFFERED_BYTES))]));
     assert!(connection.block(8, &[(9, row(OTHER, 1)), (8, logical("theirs"))]));
     assert!(connection.block(7, &[(7, row(OTHER, 1)), (7, row(OUTBOX, 1)), (10, row(OTHER, 1))]));
     assert_eq!(connection.commit(8).unwrap(), "BRRC");
@@ -151,7 +151,7 @@ fn the_abort_of_a_savepoint_that_was_never_streamed_keeps_no_memory() {
 
 #[test]
 fn the_limit_is_for_all_open_transactions_together() {
-    let (mut connection, half) = (FakeConnection::new(), |xid| [(xid, row(OUTBOX, MAX_KEPT / 2))]);
+    let (mut connection, half) = (FakeConnection::new(), |xid| [(xid, row(OUTBOX, MAX_BUFFERED_BYTES / 2))]);
     assert!(connection.block(7, &half(7)));
     connection.send(b'A', 7, &7_u32.to_be_bytes());
     assert!(connection.block(8, &half(8)));

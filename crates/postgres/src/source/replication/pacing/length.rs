@@ -1,4 +1,5 @@
-//! Shortens the reader's pauses if they block the server (multiplicative decrease, with a slow increase).
+//! Shortens the pauses between reads of the replication socket if they block the server (multiplicative decrease, with
+//! a slow increase). The reader pauses so that the server sends its messages in larger packets.
 //!
 //! A pause must end before the server's send buffer is full. The size of that buffer is unknown. But if it was full,
 //! the server wrote nothing at the end of the pause, which the timestamps in its messages show.
@@ -22,9 +23,11 @@ const MIN_SHARE: f64 = 0.1;
 /// The share of the wanted pause that the server can use.
 #[derive(Debug)]
 pub(super) struct PauseLength {
+    /// The factor for the wanted length, between `MIN_SHARE` and 1.
     share: f64,
     /// The last tenth of each pause, by the server's clock, until a message from then or later has arrived.
     ends: VecDeque<(i64, i64)>,
+    /// The points for recent pauses at whose end the server was idle.
     idle: u32,
 }
 

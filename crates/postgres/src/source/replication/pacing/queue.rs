@@ -31,10 +31,13 @@ pub(super) enum QueueState {
 /// The queue in the server's socket, as seen from here.
 #[derive(Debug)]
 pub(super) struct ServerQueue {
+    /// The origin of our own clock.
     began: Instant,
+    /// The extra delay that does not count as queueing.
     tolerance: Duration,
-    /// The shortest time of a message, in seconds from any origin.
+    /// The smallest observed delay of a message, in seconds. It includes the offset between the clocks.
     shortest: f64,
+    /// When the last measurement without pauses began.
     measured: Instant,
 }
 
@@ -43,7 +46,8 @@ impl ServerQueue {
         Self { began: now, tolerance: JITTER + round_trip / 2, shortest: f64::INFINITY, measured: now }
     }
 
-    /// Records the arrival of a message that was written at this time of the server.
+    /// Records the arrival of a message that was written at this time of the server. It may have been queued for
+    /// `allowed` without counting as waiting.
     pub(super) fn arrived(&mut self, written: Timestamp, now: Instant, allowed: Duration) -> QueueState {
         let took = self.seconds(now) - written.0 as f64 / 1e6;
         self.shortest = self.shortest.min(took);
@@ -54,6 +58,7 @@ impl ServerQueue {
         if waited <= 0.0 && now >= self.measured + MEASURE_INTERVAL {
             self.measured = now;
         }
+        // A measurement forbids pauses for four tolerances, and is due again after the interval.
         if (4 * self.tolerance..MEASURE_INTERVAL).contains(&(now - self.measured)) {
             QueueState::Short
         } else {

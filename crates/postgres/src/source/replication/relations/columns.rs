@@ -25,7 +25,7 @@ pub(crate) struct Attribute {
 
 /// Finds the current names of columns of the same table. `is_newer` means that the rows were written after the
 /// catalog was read.
-pub(super) fn follow(layout: &mut TableLayout, attributes: &[Attribute], is_newer: bool) {
+pub(super) fn resolve_renames(layout: &mut TableLayout, attributes: &[Attribute], is_newer: bool) {
     let columns = &mut layout.columns;
     let sent: Vec<&Attribute> = attributes.iter().filter(|one| !one.generated || is_named(columns, one)).collect();
     let position = |column: &ColumnLayout| sent.iter().position(|one| one.name.as_ref() == Some(&column.name));
@@ -33,8 +33,9 @@ pub(super) fn follow(layout: &mut TableLayout, attributes: &[Attribute], is_newe
     if positions.iter().all(Option::is_some) {
         return;
     }
-    let kept = longest_increasing(&positions);
-    let ends = kept.iter().copied().map(Some).chain([None]);
+    // The unchanged names are anchors. Match the columns between each two of them, and those after the last one.
+    let anchors = longest_increasing(&positions);
+    let ends = anchors.iter().copied().map(Some).chain([None]);
     let (mut column, mut attribute) = (0, 0);
     for end in ends {
         let (to_column, to_attribute) = end.unwrap_or((columns.len(), sent.len()));
@@ -175,7 +176,7 @@ mod tests {
             ("id note", "id × Body", ""),
         ] {
             let mut layout = written(before);
-            follow(&mut layout, &attributes(now), false);
+            resolve_renames(&mut layout, &attributes(now), false);
             layout.unclear = unclear(&layout, &attributes(now));
             assert_eq!(shown(&layout), expected, "{before} / {now}");
         }
@@ -191,7 +192,7 @@ mod tests {
             ("id Payload Headers", "id Body", ""),
         ] {
             let mut layout = written(row);
-            follow(&mut layout, &attributes(then), true);
+            resolve_renames(&mut layout, &attributes(then), true);
             assert_eq!(shown(&layout), expected, "{then} / {row}");
         }
     }
