@@ -1,5 +1,6 @@
-//! The queries with which a stream reader finds the end of the journal in its own database, and stops the cleanup from
-//! advancing the journal's floor (its low watermark). Each query returns one JSON column.
+//! SQL with which a reader of the stream uses the journal, the relay's index of published events, in its own database.
+//! It finds the journal's last sequence, and locks out the cleanup, which would remove old entries. Each query returns
+//! one JSON column.
 
 /// Returns a row if the role may read the journal. Trying the read itself would log an error on the server each time.
 ///

@@ -1,11 +1,12 @@
 //! The migrations of schema `waljet`, and the rules for its versions.
 //!
-//! This crate must not see a driver: the program and the crate for consumers install the same files through different
-//! ones. Each [`Part`] of the schema has its own migrations. Its [`query`](Part::query) returns the [`State`] of a
-//! database, which tells whether this program can use it, and gives the statements that install or upgrade it.
+//! This crate must not depend on a database driver: the program and the crate for consumers install the same files
+//! through different ones. Each [`Part`] (a group of objects with one version) has its own migrations. Its
+//! [`query`](Part::query) returns the [`State`] of a database, which tells whether this program can use it, and gives
+//! the statements that install or upgrade it.
 //!
 //! [`waiting`] says how the columns of an event that waits for a consumer make up its state, and [`journal`] how a
-//! reader of the stream finds the end of the journal.
+//! reader of the stream finds the end of the journal (the relay's index of published events).
 
 #![forbid(unsafe_code)]
 

@@ -1,7 +1,8 @@
 //! The locks that an upgrade takes first, so that it cannot deadlock with busy consumers.
 //!
-//! The migrations lock `consumer_done` first, and later `consumer_declaration` and `consumer`. The claim of some
-//! versions reads those two before it waits for `consumer_done`. So each would wait for the other.
+//! The migrations lock `consumer_done` first, and later `consumer_declaration` and `consumer`. In some versions, a
+//! claim (the call with which a worker marks an event as done) reads those two before it waits for `consumer_done`. So
+//! each would wait for the other.
 
 use std::ops::RangeInclusive;
 
@@ -14,7 +15,8 @@ impl Part {
     /// Returns the versions whose upgrade has to begin with locks, and the statements that take them.
     #[must_use]
     pub fn upgrade_locks(&self) -> Option<(RangeInclusive<usize>, String)> {
-        // A consumer without workers locks the tables in the other order. So it has to wait earlier, at its fence.
+        // A consumer without workers locks the tables in the other order. So first take its advisory lock, at which its
+        // transactions wait before they touch a table.
         let statements = format!(
             "SELECT pg_advisory_xact_lock({LOCK}, id) FROM waljet.consumer\n\
              WHERE name NOT IN (SELECT name FROM waljet.consumer_declaration);\n\

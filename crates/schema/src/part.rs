@@ -1,4 +1,5 @@
-//! The parts of the schema, each with its migrations. A new migration is one more line at the end of a list.
+//! The parts of schema `waljet`: groups of objects that are installed together, each with its own version and
+//! migrations. A new migration is one more line at the end of a list.
 //!
 //! To read what the migrations lead to, see the folder `schema` of the repository.
 //!
@@ -17,7 +18,8 @@ macro_rules! part {
     };
 }
 
-/// The checkpoint, the journal, the dead letters, the rounds of polling and `waljet.emit`.
+/// The relay's objects: its position (the checkpoint), its index of published events (the journal), the dead letters,
+/// the rounds of polling and `waljet.emit`.
 ///
 /// Version 1 is whichever of them the configuration needs, so `waljet init` creates them one by one. After each it
 /// repeats the migrations of this list. So these must be repeatable, and must work if a table is missing.
@@ -99,7 +101,7 @@ pub const CONSUMERS_SCRIPT: &str = concat!(
     migration!("0048_short_claim.up.sql"),
 );
 
-/// The targets, and the tables of the deliverer.
+/// The webhook targets, and the tables of the deliverer, which sends events to them.
 pub static WEBHOOKS: Part = part! { "webhooks", "complete_target", 1, [
     "0008_deliver",
     "0014_target_guard",
@@ -165,6 +167,7 @@ impl Part {
     /// Returns the migrations after a version, up to another one.
     #[must_use]
     pub fn between(&self, from: usize, to: usize) -> String {
+        // The number of migrations in the list that a version includes.
         let count = |version: usize| version.saturating_add(1).saturating_sub(self.first);
         self.migrations.get(count(from)..count(to)).unwrap_or_default().join("\n")
     }

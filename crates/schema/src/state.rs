@@ -1,4 +1,5 @@
-//! The installed version and the owner of a schema part, and the scripts that install or upgrade it.
+//! The installed version and the owner of a part of schema `waljet` (a group of objects with one version), and the
+//! scripts that install or upgrade it.
 
 use waljet_fault::{Code, Fault};
 
@@ -38,6 +39,7 @@ struct SchemaOwner {
     /// Whether the connected role can act as the owner.
     is_available: bool,
     is_superuser: bool,
+    /// Whether the connected role is the owner itself.
     is_caller: bool,
 }
 
@@ -164,6 +166,7 @@ impl State {
         let sql = private_statement(OWN_RELATIONS, sql);
         let Some(owner) = &self.owner else { return Some(format!("{path}\n{sql}")) };
         let sql = sql.replace(CREATE_SCHEMA, "");
+        // Code of an unprivileged owner could gain the caller's privileges with `RESET ROLE`, so confine it.
         if owner.is_available && !owner.is_superuser && !owner.is_caller {
             return Some(format!("{path}\n{}", confined(&owner.name, &format!("EXECUTE {};", dollar_quoted(&sql)))));
         }
@@ -194,11 +197,13 @@ impl State {
         self.migration_script(self.part.migration_after(self.version)?)
     }
 
+    /// Returns the statements that lock tables before an upgrade from the installed version, if it needs any.
     fn locks(&self) -> Option<String> {
         let (versions, statements) = self.part.upgrade_locks()?;
         versions.contains(&self.version).then_some(statements)
     }
 
+    /// Like `script`, but only a role that can act as the owner may change an installed part.
     fn migration_script(&self, sql: &str) -> Option<String> {
         let may = self.version == 0 || self.owner.as_ref().is_some_and(|owner| owner.is_available);
         self.script(sql).filter(|_| may)

@@ -1,5 +1,7 @@
 //! The states of a row in `waljet.consumer_event`, and the texts that they depend on.
 //!
+//! Such a row is an event that a consumer has not processed yet, and that waits in its database.
+//!
 //! The table has no column for the state. It follows from `dead`, `attempts`, `due`, `is_postponed` and `reason`. A
 //! statement that needs more than `dead` or `due` alone takes its condition from here.
 //!
