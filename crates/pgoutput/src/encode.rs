@@ -170,6 +170,7 @@ impl Writer<'_> {
         self.out.put_i64(time.0);
     }
 
+    /// Appends a string and its terminating zero byte.
     fn string(&mut self, field: &'static str, string: &Bytes) -> Result<(), EncodeError> {
         if let Some(found) = string.iter().position(|byte| *byte == 0) {
             return Err(self.error(field, EncodeFault::ZeroByte { found }));
@@ -179,6 +180,7 @@ impl Writer<'_> {
         Ok(())
     }
 
+    /// Appends a length, then the bytes.
     fn sized(&mut self, field: &'static str, bytes: &[u8]) -> Result<(), EncodeError> {
         self.size(field, bytes.len())?;
         self.out.put_slice(bytes);
@@ -193,6 +195,7 @@ impl Writer<'_> {
         Ok(())
     }
 
+    /// Appends a length or a count as a signed `Int32`.
     fn size(&mut self, field: &'static str, found: usize) -> Result<(), EncodeError> {
         let limit = i32::MAX as usize;
         let size = i32::try_from(found).map_err(|_| self.error(field, EncodeFault::TooMany { limit, found }))?;

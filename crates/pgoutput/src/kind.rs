@@ -1,4 +1,4 @@
-//! The kinds of messages that protocol version 1 has.
+//! The kinds of messages in `pgoutput` protocol version 1. "The manual" is PostgreSQL's.
 
 use std::fmt;
 

@@ -130,12 +130,12 @@ impl FieldReader {
         usize::try_from(size).map_err(|_| self.error(field, size_of::<i32>(), DecodeFault::Negative { found: size }))
     }
 
-    /// Makes a vector for `count` items that take at least `least` bytes each.
+    /// Makes a vector for `count` items that take at least `min_size` bytes each.
     ///
     /// The count may be wrong. So no memory is allocated for more items than the received bytes can contain.
     #[inline]
-    pub(crate) fn vec<T>(&self, field: &'static str, count: usize, least: usize) -> Result<Vec<T>, DecodeError> {
-        let bytes = count.saturating_mul(least);
+    pub(crate) fn vec<T>(&self, field: &'static str, count: usize, min_size: usize) -> Result<Vec<T>, DecodeError> {
+        let bytes = count.saturating_mul(min_size);
         if bytes > self.left().len() {
             return Err(self.too_short(field, bytes));
         }
@@ -162,6 +162,7 @@ impl FieldReader {
         self.error(field, 1, DecodeFault::Unknown { expected, found })
     }
 
+    /// Reads the next `N` bytes.
     #[inline]
     fn array<const N: usize>(&mut self, field: &'static str) -> Result<[u8; N], DecodeError> {
         let Some(array) = self.left().first_chunk::<N>().copied() else {
