@@ -1,5 +1,5 @@
-//! Checks that NATS still has the events and dead letters that the relay counts as stored. Recovery and cleanup share
-//! this check.
+//! Checks that NATS still has the events and dead letters that the relay counts as stored, by comparing the stream with
+//! its last known state (a `StreamMark`). Recovery and the cleanup of the outbox share this check.
 
 use std::future::Future;
 
@@ -14,7 +14,8 @@ pub trait BrokerView {
     /// Reads the state of the stream.
     fn stream(&self) -> impl Future<Output = Result<StreamMark, Fault>>;
 
-    /// Reads the message at a sequence of the stream, in the form of [`StreamSample::found`].
+    /// Reads the message at a sequence of the stream, in the form of [`StreamSample::found`]: `None` if there is no
+    /// message, and `Some(None)` if it has no event position.
     fn event_at(&self, sequence: u64) -> impl Future<Output = Result<Option<Option<Position>>, Fault>>;
 
     /// Returns whether the stream still has all messages that it received.
@@ -29,7 +30,7 @@ pub trait BrokerView {
 pub(crate) struct BrokerComparison {
     /// The stream as it is.
     pub(crate) now: StreamMark,
-    /// Whether the dead-letter store has lost some.
+    /// Whether the dead-letter store has lost dead letters.
     pub(crate) letters_lost: bool,
     /// The fault that describes what the stream or the dead-letter store has lost, if anything.
     pub(crate) loss: Option<Fault>,

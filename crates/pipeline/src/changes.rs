@@ -16,7 +16,7 @@ const MAX_CHANGES: usize = 50;
 /// connection that is lost again and again would push all other changes out of the list.
 const REPEAT_WINDOW_MICROS: i64 = 60_000_000;
 
-/// The part that changed.
+/// The component of the relay whose state changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RelayComponent {
@@ -63,8 +63,8 @@ impl StatusHistory {
         Self { clock, last: Arc::default() }
     }
 
-    /// Adds a change, with the code of its fault if there is one. Returns `false` if it only increased the count of the
-    /// last one.
+    /// Adds a change, with the code of its fault if there is one. Returns `false` if it repeats a recent change, whose
+    /// count is then increased.
     pub fn note(&self, part: RelayComponent, code: Option<&str>, what: impl Into<String>) -> bool {
         let (at, what) = (self.now(), what.into());
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);

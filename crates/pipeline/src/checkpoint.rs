@@ -3,7 +3,8 @@
 //!
 //! A slot has no identity: one that was dropped and created again, or moved, looks like one that was confirmed up to
 //! the same position. So each position is stored *before* it is reported to PostgreSQL, and a slot past the stored
-//! position was moved by somebody else. See `docs/contributing/decisions/0007`.
+//! position was moved by somebody else. That is a *gap*: events may be missing from the stream. See
+//! `docs/contributing/decisions/0007`.
 
 use std::future::{Future, ready};
 
@@ -15,7 +16,7 @@ use crate::{Confirmed, LastCommit, StreamMark, Visible, gap_text};
 /// Up to which position all events are stored, and in which stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Checkpoint {
-    /// The position, with its history. No later position was ever reported to the slot.
+    /// The position, with its history (cluster and timeline). No later position was ever reported to the slot.
     pub confirmed: Confirmed,
     /// The last transaction whose events are stored. It shows whether a database still has the history of the position.
     /// `None` if only the position is known: the checkpoint is restored [together with the
@@ -29,7 +30,7 @@ pub struct Checkpoint {
     pub visible: Option<Visible>,
     /// The settings of the publication up to the position; `None` if they are not known yet.
     pub publication: Option<String>,
-    /// A detected gap that no operator has accepted yet.
+    /// A detected gap that no operator has accepted yet, as `gap_text` writes it.
     pub gap: Option<String>,
     /// When the checkpoint was made.
     pub at: Timestamp,

@@ -1,8 +1,10 @@
-//! Decides which rows cleanup may delete: those that a snapshot of the checkpoint shows as stored.
+//! Decides which outbox rows cleanup may delete: those that are visible in the PostgreSQL snapshot of a checkpoint (the
+//! relay's saved progress). All such rows are stored in the stream.
 //!
-//! The snapshot must belong to the database's current history, since a restored or promoted server reuses transaction
-//! ids. And NATS must still have the events that the checkpoint covers. If it has lost some, the rows are the only
-//! copy, and a catch-up needs them. So NATS is checked before each cleanup: nobody may have noticed the loss yet.
+//! The snapshot must belong to the database's current history (cluster and timeline), since a restored or promoted
+//! server reuses transaction ids. And NATS must still have the events that the checkpoint covers. If it has lost some,
+//! the rows are the only copy, and a catch-up (which republishes them from the table) needs them. So NATS is checked
+//! before each cleanup: nobody may have noticed the loss yet.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -18,7 +20,7 @@ use crate::poll::POLLED;
 use crate::{BrokerView, Checkpoint, DeadLetters, StreamMark, Visible};
 
 /// The maximum number of snapshots that are kept, for tables without the time of the insert.
-const SNAPSHOTS: usize = 1000;
+const MAX_SNAPSHOTS: usize = 1000;
 
 /// The snapshots of the checkpoints so far, all of one history.
 #[derive(Debug, Default)]
@@ -26,6 +28,7 @@ pub struct Snapshots {
     history: Option<History>,
     /// The first snapshot that was seen after a failover. It is not used: it may belong to the old timeline.
     doubtful: Option<String>,
+    /// The snapshots with the time at which each was added, oldest first.
     usable: VecDeque<(Instant, Visible)>,
 }
 
@@ -36,7 +39,8 @@ impl Snapshots {
         Self { history: Some(history), ..Self::default() }
     }
 
-    /// Adds the snapshot of a checkpoint, and returns whether rows may be deleted. After a gap, a catch-up needs them.
+    /// Adds the snapshot of a checkpoint, and returns whether rows may be deleted. They may not while the checkpoint
+    /// records a gap (events may be missing from the stream).
     pub fn add(&mut self, checkpoint: &Checkpoint, now: Instant) -> bool {
         let Some(visible) = checkpoint.visible.as_ref().filter(|_| checkpoint.gap.is_none()) else { return false };
         let (history, snapshot) = (checkpoint.confirmed.history, &visible.snapshot);
@@ -48,7 +52,8 @@ impl Snapshots {
         if self.doubtful.as_ref() != Some(snapshot) && self.latest().is_none_or(|last| last.snapshot != *snapshot) {
             self.doubtful = None;
             self.usable.push_back((now, visible.clone()));
-            if self.usable.len() > SNAPSHOTS {
+            if self.usable.len() > MAX_SNAPSHOTS {
+                // Keep every second snapshot, so that the list still reaches as far back.
                 self.usable = self.usable.drain(..).step_by(2).collect();
             }
         }
@@ -155,7 +160,7 @@ mod tests {
         for second in 0..2000 {
             snapshots.add(&checkpoint(1, &second.to_string()), at(second));
         }
-        assert!(snapshots.usable.len() <= SNAPSHOTS);
+        assert!(snapshots.usable.len() <= MAX_SNAPSHOTS);
         assert_eq!(snapshots.latest().unwrap().snapshot, "1999");
         let old = |seconds| snapshots.older_than(Duration::from_secs(seconds), at(2000));
         assert!((990..=1000).contains(&old(1000).unwrap().snapshot.parse::<u64>().unwrap()));

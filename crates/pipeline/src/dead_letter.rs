@@ -8,6 +8,9 @@
 //!   parked: valid, but behind a dead letter of its ordering key ─► published in order, after that dead letter
 //! ```
 //!
+//! A dead letter is *open* until it is *settled*: stored in the stream, or discarded. The *store* that keeps the dead
+//! letters is in PostgreSQL or in NATS. The ordering key of an event identifies its aggregate.
+//!
 //! A dead letter is stored before its event counts as handled. Only the relay publishes or removes it; an operator only
 //! requests this. So one process knows which keys are blocked, and a retried event keeps the order of its key. See
 //! `docs/contributing/decisions/0011`.

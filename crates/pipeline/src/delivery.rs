@@ -6,6 +6,7 @@
 //!   with slow start after a rejected message.
 //! - `checkpoint_writer` saves the watermark below which all events are stored. Only then does `source_task` confirm
 //!   that position to PostgreSQL.
+//! - `replay_window` optionally delays that confirmation, so that PostgreSQL retains recent WAL for replays.
 //!
 //! Fencing keeps a relay that has been replaced from interfering with its successor. A replication slot admits one
 //! reader, the dead-letter store rejects a relay that no longer owns it (`sink_state::returning`), and a checkpoint

@@ -1,4 +1,7 @@
-//! The codes of the faults that the pipeline detects itself.
+//! The codes of the faults (structured errors) that the pipeline detects itself, and their explanations for operators.
+//!
+//! A code's constructor sets the default reaction: `retry` later, make the event a `dead_letter`, `halt` until an
+//! operator fixes the cause, or stop at a `gap` (events may be missing from the stream).
 
 use waljet_fault::Remedy::Init;
 use waljet_fault::{Code, Hint, hint};
@@ -11,7 +14,7 @@ pub const DROP_SLOT_WARNING: &str = "a slot may hold the only copy of unsent eve
 pub const UNDECODABLE: Code = Code::retry("undecodable-message");
 /// Replication messages came in an order that the protocol does not allow.
 pub const PROTOCOL: Code = Code::retry("broken-protocol");
-/// The publisher changes its mode. That ends a generation, although nothing has failed.
+/// The publisher changes its mode. That makes the sink reopen the stream, although nothing has failed.
 pub const MODE_CHANGE: Code = Code::retry("publish-mode-change");
 /// A column of a row cannot be read.
 pub const ROW_UNREADABLE: Code = Code::dead_letter("row-unreadable");
@@ -93,13 +96,13 @@ pub const WAL_REMOVED: Code = Code::gap("wal-removed");
 pub const PUBLICATION_MISSING: Code = Code::halt("publication-missing");
 /// The stream lost messages that it had acknowledged.
 pub const STREAM_WENT_BACK: Code = Code::gap("stream-went-back");
-/// The journal cannot be written.
+/// The journal (the index of published events in PostgreSQL) cannot be written.
 pub const JOURNAL: Code = Code::retry("journal-unavailable");
-/// A refill of the stream was not finished.
+/// A refill, which restores lost messages at their old sequences, was not finished.
 pub const REFILL: Code = Code::retry("refill-unfinished");
 /// A refill cannot bring back what the stream has lost, or may not.
 pub const REFILL_REFUSED: Code = Code::gap("refill-refused");
-/// A catch-up from the tables was not finished.
+/// A catch-up, which publishes missing events from the tables, was not finished.
 pub const CATCH_UP: Code = Code::retry("catch-up-unfinished");
 /// A catch-up cannot find out which events are stored.
 pub const CATCH_UP_BLIND: Code = Code::gap("catch-up-blind");
@@ -109,7 +112,7 @@ pub const ROWS_IN_DOUBT: Code = Code::gap("rows-in-doubt");
 pub const POLL_START: Code = Code::gap("poll-start");
 /// An LSN or a position does not name one place in the stream.
 pub const POSITION_UNCLEAR: Code = Code::halt("position-unclear");
-/// A recorded round has other rows now.
+/// A recorded round of polling has other rows now.
 pub const POLL_ROWS: Code = Code::gap("poll-rows-changed");
 
 /// All codes of this crate, with their meaning and what to do.

@@ -1,5 +1,5 @@
-//! Detects *gaps*, situations in which events may have been missed, by comparing the checkpoint with the slot and the
-//! publication.
+//! Detects *gaps*, situations in which events may have been missed, by comparing the checkpoint (the relay's saved
+//! position) with the slot and the publication.
 
 use waljet_event::{History, Lsn, headers};
 use waljet_fault::Remedy::{CatchUp, ConfirmOriginal, StartRelay};
@@ -13,7 +13,7 @@ use crate::{Checkpoint, pending_gap};
 pub struct SlotView<'a> {
     /// The name of the slot.
     pub name: &'a str,
-    /// The history of its server.
+    /// The cluster and timeline of its server.
     pub history: History,
     /// The slot's confirmed position, if the slot exists. Read it before the checkpoint, which a relay advances first.
     pub confirmed: Option<Lsn>,

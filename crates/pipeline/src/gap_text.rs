@@ -1,4 +1,6 @@
-//! The form in which a checkpoint stores a gap: what happened, and the code in brackets.
+//! The text in which a checkpoint (the relay's saved position) records a *gap*: events may be missing from the stream.
+//! It says what happened, followed by the fault's code in brackets. A *catch-up* closes a gap by publishing the missing
+//! events from the outbox tables.
 
 use waljet_fault::Remedy::CatchUp;
 use waljet_fault::{Code, Fault, hint};
@@ -19,11 +21,13 @@ pub(crate) fn has_code(text: &str, code: Code) -> bool {
     text.strip_suffix(']').and_then(|text| text.strip_suffix(code.name())).is_some_and(|text| text.ends_with('['))
 }
 
-/// Returns the gap that is stored while a catch-up may have published something.
+/// Returns the gap that is stored while a catch-up may have published something. `follows_loss` says that the database
+/// has lost transactions.
 pub(crate) fn unfinished_catch_up(follows_loss: bool, code: Code) -> String {
     of(&format!("{UNFINISHED}{} was not finished", if follows_loss { AFTER_LOSS } else { "" }), code)
 }
 
+/// Returns whether a stored gap is that of `unfinished_catch_up`.
 pub(crate) fn is_unfinished_catch_up(text: &str) -> bool {
     text.starts_with(UNFINISHED)
 }

@@ -38,7 +38,7 @@ impl IdDigest {
     }
 }
 
-/// What a catch-up knows about the rows that it reads, by the ids of their events.
+/// What a catch-up (publishing missing events from the tables) knows about its rows, by the ids of their events.
 #[derive(Debug, Default)]
 pub struct KnownRows {
     /// The rows to skip, even if the stream lacks their events.

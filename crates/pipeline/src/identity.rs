@@ -88,7 +88,8 @@ pub struct Resume {
     /// Whether everything that the slot still holds before the position is read once more. A new process needs this to
     /// find these events in the stream.
     pub from_slot: bool,
-    /// Whether the position was just read from the store. Then no other relay can have moved the slot past it.
+    /// Whether the position was just read from the stored checkpoint. Then no other relay can have moved the slot past
+    /// it.
     pub stored: bool,
 }
 
@@ -144,6 +145,7 @@ impl Identity {
     #[must_use]
     pub fn includes(&self, confirmed: Confirmed) -> bool {
         let Confirmed { history: History { system_id, timeline }, lsn } = confirmed;
+        // The position is on an earlier timeline, and not after that timeline's end.
         let left = |(left, end): &(u32, Lsn)| *left == timeline && lsn <= *end;
         system_id == self.history.system_id
             && lsn <= self.wal_end

@@ -1,6 +1,8 @@
 //! The journal: an index in PostgreSQL of which event has which sequence in the stream. Together with the outbox, it
 //! lets the relay *refill* (rebuild) a stream that has lost messages, with the same events at the same sequences. The
-//! *floor* is the journal's low watermark: the first sequence that it covers.
+//! *floor* is the journal's low watermark: the first sequence that it covers. The entries are stored in *pages*, each
+//! for a range of sequences. The *head* holds the floor and all other metadata. The *checkpoint* is the relay's saved
+//! position, and a *catch-up* publishes missing events from the outbox tables at new sequences.
 //!
 //! ```text
 //!  sequences:  1 ········ floor ───────────── checkpoint ───── end of the pages ───── end of the plan

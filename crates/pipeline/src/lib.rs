@@ -4,22 +4,25 @@
 //! The path of one event through its modules:
 //!
 //! 1. [`source`]: a [`ChangeSource`] yields [`Frame`]s: typed changes in commit order, and keepalives.
-//! 2. `delivery::transaction`: a change becomes a [`AssemblerStep`], and each row gets its
+//! 2. `delivery::transaction`: a change becomes an [`AssemblerStep`], and each row gets its
 //!    [`Position`](waljet_event::Position).
 //! 3. `message`: a row becomes an [`OutboxEvent`], or the reason why it cannot; the event becomes an
 //!    [`OutboundMessage`].
-//! 4. `delivery::source_task` waits for space in the `window` (backpressure), and adds the message, in commit order.
+//! 4. `delivery::source_task` waits for space in the `window`, the bounded queue of unacknowledged events
+//!    (backpressure), and adds the message, in commit order.
 //! 5. `delivery::sink_task` sends the messages of the window to a [`Sink`], in which no message can overtake another,
 //!    and receives acknowledgements. After a rejected message, it resumes with slow start.
 //! 6. An event that can never be stored becomes a [`dead_letter`], and later events of its ordering key are parked
 //!    behind it.
 //! 7. When all events before the end of a commit are acknowledged, `delivery::checkpoint_writer` saves that position as
 //!    the [`checkpoint`]. Then it is confirmed: the source reports it to the server.
+//! 8. With a replay window, `delivery::replay_window` delays that report by a fixed time, so that PostgreSQL retains
+//!    recent WAL for replays.
 //!
 //! In addition, the [`journal`] notes the sequence of each event, and refills a stream that has lost messages.
-//! [`recovery`] decides what a catch-up, a backfill and an automatic repair publish, and what happens to
-//! the slot. [`clean_up`] decides whether stored rows may be deleted. [`poll`] is the source for a database without a
-//! slot.
+//! [`recovery`] decides what a catch-up (publishing missing events from the tables), a backfill and an automatic repair
+//! publish, and what happens to the slot. [`clean_up`] decides whether stored rows may be deleted. [`poll`] is the
+//! source for a database without a slot.
 //!
 //! The invariants:
 //!

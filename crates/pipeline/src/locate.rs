@@ -1,4 +1,5 @@
-//! Finds an LSN among the events of a stream, whose database may have had several histories.
+//! Finds an LSN that a user has named among the events of a stream. The database may have had several *histories*
+//! (clusters or timelines, after a restore or a failover), which can reuse LSNs.
 //!
 //! ```text
 //!  sequences   1 ──────────────── 500   501 ──────────── 700
@@ -83,6 +84,7 @@ impl FromStr for Bound {
 /// The place of an event, or of a bound, in the order of the commits of all histories.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rank {
+    /// The index of the history's range, in stream order.
     range: usize,
     lsn_and_ordinal: (Lsn, u64),
 }
@@ -215,6 +217,7 @@ impl Locator {
             Bound::Lsn(lsn) => Rank { range: self.range_of(lsn)?, lsn_and_ordinal: (lsn, 0) },
             Bound::Position(position) => self.rank_of(position)?,
         };
+        // The next event is in the bound's own range, or else it is the first one of the following range.
         let own = self.ranges.get(rank.range);
         let own =
             own.and_then(
@@ -225,6 +228,7 @@ impl Locator {
         Ok(Located { rank, next: next.map(|(event, _)| event.sequence), previous })
     }
 
+    /// Returns the index of the only range that an LSN fits.
     fn range_of(&self, lsn: Lsn) -> Result<usize, Fault> {
         let all = || self.ranges.iter().enumerate();
         let mut fitting: Vec<_> = all().filter(|(_, range)| range.lsns().contains(&lsn)).collect();
@@ -254,6 +258,7 @@ impl Locator {
         }
     }
 
+    /// Returns the rank of a full position, which names its history.
     fn rank_of(&self, position: Position) -> Result<Rank, Fault> {
         let Position { history, commit_lsn, ordinal } = position;
         let all = || self.ranges.iter().enumerate();

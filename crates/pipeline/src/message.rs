@@ -1,4 +1,5 @@
-//! Turns a row into the message that is published.
+//! Turns a row into the message that is published: `outbox` reads the event from its columns, `route` chooses the
+//! subject, and `compose` adds headers and body.
 
 pub mod binary;
 pub mod cloud_event;

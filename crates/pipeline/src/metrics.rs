@@ -38,7 +38,7 @@ pub struct Metrics {
     pub dead_lettered: IntCounter,
     /// Changes of the outbox table that are not inserts, by operation.
     pub ignored: IntCounterVec,
-    /// Ended generations, by the code of the fault.
+    /// Restarts of publishing after a failure, by the code of the fault.
     pub publish_retries: IntCounterVec,
     /// Lost connections, by server.
     pub reconnects: IntCounterVec,
@@ -186,7 +186,7 @@ impl Metrics {
         Ok(Self { by_label, ..self })
     }
 
-    /// Counts a read-back.
+    /// Counts a read-back, in which the relay reads the stream to find events that are already stored.
     pub(crate) fn read_back(&self, read_back: &ReadBack) {
         self.read_backs.inc_by(u64::from(read_back.messages > 0));
         self.read_back_messages.inc_by(read_back.messages);

@@ -37,7 +37,8 @@ pub struct DeliveryReport<'a> {
     pub refused: Option<&'a Fault>,
 }
 
-/// Reports an event whose delivery has ended.
+/// Reports an event whose delivery has ended. `at` and `ended` are the current time on the monotonic and the wall
+/// clock.
 pub(crate) fn report(observer: &dyn Observer, entry: &WindowEntry, (at, ended): (Instant, Timestamp)) {
     // An earlier process has stored it, and may have reported it.
     if entry.attempts == 0 && entry.refusal.is_none() {

@@ -25,7 +25,7 @@ pub struct PipelineOptions {
     pub headers: HeaderOptions,
     /// The maximum of unacknowledged events.
     pub window: WindowOptions,
-    /// The shortest time between two saves of the checkpoint.
+    /// The shortest time between two saves of the checkpoint, the position up to which all events are stored.
     pub checkpoint_interval: Duration,
     /// How far the slot stays behind the confirmed position.
     pub replay_window: ReplayWindow,
@@ -35,8 +35,8 @@ pub struct PipelineOptions {
     pub dead_letters: DeadLetterOptions,
     /// How long a stop may wait for acknowledgements.
     pub drain_timeout: Duration,
-    /// Whether to start despite a detected gap between the stream and the database, because the operator has accepted
-    /// it.
+    /// Whether to start despite a detected gap (events may be missing from the stream), because the operator has
+    /// accepted it.
     pub accept_gap: bool,
     /// Whether the source is endless. If so, it waits until any fault is fixed. Otherwise, a fault that an operator has
     /// to fix ends the pipeline.

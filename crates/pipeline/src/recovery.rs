@@ -1,5 +1,5 @@
-//! Recovery: events that the slot no longer sends are published from the outbox tables, and then the relay continues
-//! with the slot.
+//! Recovery from a *gap* (events may be missing from the stream), also called a *catch-up*: events that the slot no
+//! longer sends are published from the outbox tables, and then the relay continues with the slot.
 //!
 //! ```text
 //!  read ── plan ──┬─ nothing is missing
@@ -7,10 +7,11 @@
 //!                 └─ the tables contain it ── checkpoint "not finished" ── slot, with a snapshot ── publish ── checkpoint
 //! ```
 //!
-//! Before a slot is dropped, created or moved, the stored checkpoint says that a recovery is not finished. It does not
-//! change until everything is stored. After a crash, the next start detects a gap and repeats the recovery; events that
-//! are already stored are found by their ids, in the journal or in the stream. All I/O goes through
-//! [`RecoveryBackend`], [`Rows`] and [`Passes`]. They contain no logic, so that all rules can run in the simulation.
+//! Before a slot is dropped, created or moved, the stored checkpoint (the relay's saved position) says that a recovery
+//! is not finished. It does not change until everything is stored. After a crash, the next start detects a gap and
+//! repeats the recovery; events that are already stored are found by their ids, in the stream or in the journal (the
+//! index of published events). All I/O goes through [`RecoveryBackend`], [`Rows`] and [`Passes`]. They contain no
+//! logic, so that all rules can run in the simulation.
 
 mod attempts;
 mod loss;
@@ -164,12 +165,17 @@ pub trait Passes {
 #[derive(Debug)]
 pub struct Recovery {
     snapshot: TableSnapshot,
+    /// The existing slot, if the relay continues with it.
     kept: Option<KeptSlot>,
     /// The stored checkpoint, which says that the recovery is not finished.
     pending: Checkpoint,
+    /// The in-memory checkpoint of the passes.
     pass_store: PassStore,
+    /// The current settings of the publication.
     publication: Option<String>,
+    /// Which rows the pass over the tables skips, and which are dead letters.
     rows: KnownRows,
+    /// The warning about events whose order is uncertain, if any.
     uncertainty: Option<String>,
 }
 

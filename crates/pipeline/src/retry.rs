@@ -39,7 +39,9 @@ const STABLE_PERIOD: Duration = Duration::from_secs(10);
 pub struct Backoff {
     options: RetryOptions,
     attempts: u32,
+    /// When the current period of success began.
     succeeded: Option<Instant>,
+    /// The state of the xorshift generator, never 0.
     random: u64,
 }
 

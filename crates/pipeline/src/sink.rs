@@ -1,4 +1,5 @@
-//! The interface to NATS: ordered publishing to one stream.
+//! The interface to NATS: ordered publishing to one stream. The sink task drives it; the NATS adapter and the
+//! simulation implement it.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;

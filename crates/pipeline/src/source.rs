@@ -1,7 +1,7 @@
 //! The interface to the database.
 //!
-//! A source returns typed changes, whatever it reads: a replication slot, a snapshot of the outbox tables, or the
-//! tables again and again.
+//! A source returns typed changes, whatever it reads: a replication slot, one snapshot of the outbox tables, or the
+//! tables by polling.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -117,7 +117,7 @@ pub enum Frame {
         /// The position.
         wal_end: Lsn,
     },
-    /// A snapshot of the visible rows, taken independently of the stream.
+    /// A snapshot of the visible rows, taken independently of the replication stream.
     Horizon(SnapshotAtLsn),
     /// An event whose message is made already. Only a replay has these, in the order of the stream.
     Event(Arc<OutboundMessage>),
@@ -197,7 +197,7 @@ pub struct TableLayout {
     pub moves: Moves,
     /// The columns of its rows, in their order.
     pub columns: Vec<ColumnLayout>,
-    /// Present columns of the table that the rows do not have. One of them may be a renamed column of the rows.
+    /// Current columns of the table that the rows do not have. One of them may be a renamed column of the rows.
     pub unclear: Vec<String>,
 }
 

@@ -1,5 +1,8 @@
 //! Tracks the state of the pipeline. The health probes, the metrics and the status page all use one [`PipelineStatus`]
 //! snapshot.
+//!
+//! The *source* reads PostgreSQL, and the *sink* publishes to NATS. The *window* holds the unacknowledged events. The
+//! *checkpoint* is the saved position up to which all events are stored.
 
 mod lag;
 
@@ -107,7 +110,7 @@ pub struct SinkStatus {
     pub stream: Option<String>,
     /// How messages are kept in order.
     pub mode: Option<PublisherMode>,
-    /// How many generations there were.
+    /// How often the stream was opened. Each time begins a generation of publishing, which lasts until a failure.
     pub generation: u64,
     /// The sequence of the last event that was acknowledged or found in the stream.
     pub last_sequence: Option<u64>,
@@ -248,7 +251,9 @@ struct State {
     window: WindowStatus,
     oldest_received: Option<Instant>,
     lag: Lag,
+    /// When an event was last acknowledged or found in the stream.
     last_progress: Instant,
+    /// When the loop last ran.
     alive_at: Instant,
 }
 
@@ -373,12 +378,14 @@ impl StatusTracker {
         self.lock().lag.ends(lsn, (self.clock)());
     }
 
+    /// Notes up to where the WAL was received.
     pub(crate) fn received(&self, lsn: Lsn) {
         let mut state = self.lock();
         state.source.received_lsn = state.source.received_lsn.max(Some(lsn));
         state.lag.received(lsn);
     }
 
+    /// Notes up to where everything is stored.
     pub(crate) fn confirmed(&self, lsn: Lsn) {
         let mut state = self.lock();
         state.source.confirmed_lsn = state.source.confirmed_lsn.max(Some(lsn));
@@ -412,6 +419,7 @@ impl StatusTracker {
         self.lock().dead_letters.store = store;
     }
 
+    /// Sets the counts of dead letters by reason, and adds a change to the list if they have risen or fallen.
     pub(crate) fn dead_letters(&self, reasons: &BTreeMap<String, WaitingCounts>) {
         let mut state = self.lock();
         let dead = |of: &BTreeMap<String, WaitingCounts>, reason| of.get(reason).map_or(0, |waiting| waiting.dead);
@@ -446,6 +454,7 @@ impl StatusTracker {
         self.changes.note(RelayComponent::DeadLetters, None, "another relay has taken over the dead letters");
     }
 
+    /// Notes that the dead-letter store has responded, which ends its fault.
     pub(crate) fn dead_letters_work(&self) {
         if self.lock().dead_letters.fault.take().is_some() {
             self.changes.note(RelayComponent::DeadLetters, None, "the store is available again");
@@ -536,9 +545,9 @@ impl StatusTracker {
     }
 
     /// Replaces the last fault, and adds a change to the list if the code is a different one.
-    fn report(&self, part: RelayComponent, slot: &mut Option<FaultReport>, fault: &Fault) {
-        let known = slot.as_ref().is_some_and(|known| known.code == fault.code.name());
-        report(slot, fault);
+    fn report(&self, part: RelayComponent, current: &mut Option<FaultReport>, fault: &Fault) {
+        let known = current.as_ref().is_some_and(|known| known.code == fault.code.name());
+        report(current, fault);
         if !known {
             self.changes.note(part, Some(fault.code.name()), fault.summary());
         }
@@ -566,6 +575,7 @@ impl NotReady {
     }
 }
 
+/// Returns the most useful reason why the relay is not ready; `None` if it is ready.
 fn not_ready(state: &State, [source, sink]: &[String; 2], now: Instant) -> Option<NotReady> {
     let ends = [
         ("source", source, state.source.state, &state.source.fault),
@@ -603,10 +613,11 @@ fn not_ready(state: &State, [source, sink]: &[String; 2], now: Instant) -> Optio
     })
 }
 
-fn report(slot: &mut Option<FaultReport>, fault: &Fault) {
-    let before = slot.take().filter(|old| old.code == fault.code.name());
+/// Replaces a component's fault. If the code is the same, the attempts and the duration continue.
+fn report(current: &mut Option<FaultReport>, fault: &Fault) {
+    let before = current.take().filter(|old| old.code == fault.code.name());
     let since = before.as_ref().and_then(|old| old.since).unwrap_or_else(Instant::now);
-    *slot = Some(FaultReport {
+    *current = Some(FaultReport {
         code: fault.code.name(),
         message: fault.summary(),
         hint: fault.advice.clone(),

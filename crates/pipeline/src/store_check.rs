@@ -1,4 +1,5 @@
-//! Builds the `waljet check` findings for the stores of checkpoints and dead letters.
+//! Builds the `waljet check` findings for the stores (a PostgreSQL table or a NATS bucket) in which the relay keeps its
+//! checkpoint and its dead letters.
 
 use waljet_fault::hint::command;
 use waljet_fault::{Check, Fault, hint};

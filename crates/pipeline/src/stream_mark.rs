@@ -51,8 +51,8 @@ impl StreamMark {
     /// The pauses before a stream is read again while its known state [is ahead](Self::is_ahead_of).
     pub const PAUSES: [Duration; 10] = [Duration::from_millis(500); 10];
 
-    /// Combines the mark of the checkpoint with that of the [published](crate::DeadLetters::published) dead letters.
-    /// Either store may have gone back, and then the other one knows more.
+    /// Combines the mark in the relay's checkpoint with the one saved for [published](crate::DeadLetters::published)
+    /// dead letters. Either may have been restored to an older state, and then the other one knows more.
     #[must_use]
     pub fn latest(checkpoint: Option<&Self>, published: Option<&Self>) -> Option<Self> {
         let Some(mut latest) = checkpoint.cloned() else { return published.cloned() };

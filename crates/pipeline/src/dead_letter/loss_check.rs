@@ -1,8 +1,9 @@
-//! Detects a dead-letter store that was restored to an older state, or wiped, while the checkpoint survived.
+//! Detects a dead-letter store that was restored to an older state, or wiped, while the checkpoint (the relay's saved
+//! position) survived.
 //!
 //! A dead letter may be the only trace of its event, because the event's position is confirmed. So the dead-letter
 //! store has a monotonic write counter, which is copied to the checkpoint's store before the events count as handled.
-//! If the counter is below that copy, dead letters were lost.
+//! If the counter is below that copy, dead letters were lost. That is reported as a gap (events may be missing).
 
 use std::future::Future;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,19 +16,19 @@ use super::{DeadLetter, DeadLetterOutcome, DeadLetters, KnownDeadLetters, OpenDe
 use crate::stream_mark::stream_went_back;
 use crate::{Checkpoint, Checkpoints, Confirmed, Replace, StreamMark};
 
-/// Stands for the stream in the copy of the count. No stream can have this name.
+/// The placeholder for the stream's name in the copy of the count. No stream can have this name.
 const NO_STREAM: &str = "dead letters";
 
 /// A dead-letter store with a write counter that is stored, and lost, together with the dead letters.
 pub trait Counted: DeadLetters {
-    /// Reads the number; 0 if none was written, or the store does not exist.
+    /// Reads the write counter; 0 if none was written, or the store does not exist.
     fn count(&self) -> impl Future<Output = Result<u64, Fault>> + Send;
 
-    /// Writes the number.
+    /// Sets the write counter.
     fn set_count(&self, count: u64) -> impl Future<Output = Result<(), Fault>> + Send;
 }
 
-/// A dead-letter store that reports a gap once it has lost some.
+/// Wraps a dead-letter store, and fails its requests with a gap once it has lost dead letters.
 #[derive(Debug)]
 pub struct LossChecked<D, C> {
     store: D,
@@ -52,11 +53,14 @@ impl<D: Counted, C: Checkpoints> LossChecked<D, C> {
         &self.store
     }
 
+    /// Reads the copy of the count; 0 if there is none for this stream.
     async fn copied_count(&self) -> Result<u64, Fault> {
         let mark = unless_unusable(self.count_copy.load().await)?.and_then(|copy| copy.stream);
         Ok(mark.filter(|mark| mark.created == self.stream).map_or(0, |mark| mark.last_sequence))
     }
 
+    /// Saves the copy of the count as a dummy checkpoint. Its stream mark carries the count in `last_sequence`, and the
+    /// stream's name in `created`.
     async fn copy_count(&self, count: u64) -> Result<(), Fault> {
         let (stream, created) = (NO_STREAM.to_owned(), self.stream.clone());
         let stream = Some(StreamMark { stream, created, last_sequence: count, event: None });
@@ -65,7 +69,7 @@ impl<D: Counted, C: Checkpoints> LossChecked<D, C> {
         unless_unusable(self.count_copy.save(&copy, Replace::Anything).await)
     }
 
-    /// Returns the count of the store, or a gap.
+    /// Returns the store's count. Fails with a gap if it is below the highest known count.
     async fn compare(&self) -> Result<u64, Fault> {
         let count = self.store.count().await?;
         let known = self.highest_count.fetch_max(count, Ordering::Relaxed);

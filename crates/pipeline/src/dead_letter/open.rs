@@ -1,5 +1,9 @@
 //! An in-memory index of the open (unresolved) dead letters: which ordering keys they block, and which of them can be
 //! published now.
+//!
+//! Later events with the key of a dead letter are *parked*: they wait behind it in the dead-letter store. After an
+//! operator asks for a retry, a dead letter is read from the store (`release`), enters the *window*, the sink task's
+//! queue of events to publish (`enter`), reaches the stream (`stored`), and is *settled* once the store has the result.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -15,20 +19,22 @@ use super::{DeadLetterOrder, DeadLetterState, OpenDeadLetter};
 #[derive(Debug, Default)]
 pub(crate) struct OpenLetters {
     order: DeadLetterOrder,
+    /// The open dead letters, by number.
     dead_letters: BTreeMap<u64, Open>,
     queues: HashMap<OrderingKey, KeyQueue>,
     /// Keys whose first dead letters may be ready for the window.
     to_check: BTreeSet<OrderingKey>,
     /// Dead letters without a key that are ready for the window.
     without_key: BTreeSet<u64>,
-    /// In a catch-up: keys whose dead letters have rows that are yet to be read. The rows before those are earlier
-    /// events that the stream lost, so they are not parked.
+    /// In a catch-up (which republishes lost events from the table): keys whose dead letters have rows that are yet to
+    /// be read. The rows before those are earlier events that the stream lost, so they are not parked.
     ahead: HashSet<OrderingKey>,
     /// How many dead letters are being written to the store.
     being_stored: usize,
+    /// How many events wait, by fault code.
     reasons: BTreeMap<String, WaitingCounts>,
     /// How many dead letters are in the window.
-    in_lane: usize,
+    in_window: usize,
     /// How many admissions there were, which is the serial number of the last one.
     admissions: u64,
 }
@@ -42,6 +48,7 @@ pub struct WaitingCounts {
     pub parked: usize,
 }
 
+/// An open dead letter in the index.
 #[derive(Debug)]
 struct Open {
     key: Option<OrderingKey>,
@@ -63,11 +70,12 @@ pub(crate) struct Admission {
 /// How far a dead letter is on its way back into the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
+    /// The dead letter is only in the store.
     Waiting,
     /// The dead letter is being read from the store.
-    Leaving,
+    Loading,
     /// The dead letter is in the window, under the admission with this serial number.
-    InLane(u64),
+    InWindow(u64),
     /// The dead letter is in the stream, but the store does not have that result yet.
     Stored,
 }
@@ -75,7 +83,7 @@ enum Stage {
 impl Stage {
     /// Returns whether later events of its key would overtake it.
     fn is_outside(self) -> bool {
-        matches!(self, Self::Waiting | Self::Leaving)
+        matches!(self, Self::Waiting | Self::Loading)
     }
 }
 
@@ -121,7 +129,8 @@ impl OpenLetters {
         (queue.outside + queue.being_stored > 0 || entry < queue.last_entry).then_some(queue.reason.as_str())
     }
 
-    /// Lets the events of a key go before its dead letters, until these are [`reached`](Self::reached).
+    /// Notes that the rows of a key's dead letters are yet to be read. The key's events are not parked until these rows
+    /// are [`reached`](Self::reached).
     pub(crate) fn lie_ahead(&mut self, key: OrderingKey) {
         self.ahead.insert(key);
     }
@@ -133,7 +142,7 @@ impl OpenLetters {
         }
     }
 
-    /// Returns whether a key has no dead event. Then its parked events may have been sent.
+    /// Returns whether none of a key's dead letters is in state `Dead`. Then its parked events may have been sent.
     pub(crate) fn is_free(&self, key: OrderingKey) -> bool {
         let dead = |number| {
             self.dead_letters.get(number).is_some_and(|dead_letter| dead_letter.state == DeadLetterState::Dead)
@@ -152,7 +161,7 @@ impl OpenLetters {
         }
     }
 
-    /// Notes that a dead letter is stored. It may have been stored before, and may be settled by now.
+    /// Notes that a dead letter was written to the store. It may have been there before, and may be settled by now.
     pub(crate) fn was_stored(&mut self, key: Option<OrderingKey>, dead_letter: OpenDeadLetter) {
         self.being_stored = self.being_stored.saturating_sub(1);
         if let Some(queue) = key.and_then(|key| self.queues.get_mut(&key)) {
@@ -236,7 +245,7 @@ impl OpenLetters {
         let mut bytes_left = bytes;
         let without_key: Vec<u64> = self.without_key.iter().copied().collect();
         for number in without_key {
-            if !self.take(number, &mut released, max_count, &mut bytes_left) {
+            if !self.try_release(number, &mut released, max_count, &mut bytes_left) {
                 return released;
             }
             self.without_key.remove(&number);
@@ -245,7 +254,7 @@ impl OpenLetters {
         for key in keys {
             let numbers: Vec<u64> = self.queues.get(&key).map_or_else(Vec::new, |queue| self.free(queue));
             for number in numbers {
-                if !self.take(number, &mut released, max_count, &mut bytes_left) {
+                if !self.try_release(number, &mut released, max_count, &mut bytes_left) {
                     return released;
                 }
             }
@@ -287,32 +296,33 @@ impl OpenLetters {
         !self.without_key.is_empty() || self.to_check.iter().any(free)
     }
 
-    fn take(&mut self, number: u64, released: &mut Vec<u64>, max_count: usize, bytes_left: &mut usize) -> bool {
+    /// Adds a dead letter to `released`, and marks it as being read. Returns `false` if that would exceed a limit.
+    fn try_release(&mut self, number: u64, released: &mut Vec<u64>, max_count: usize, bytes_left: &mut usize) -> bool {
         let Some(dead_letter) = self.dead_letters.get_mut(&number) else { return true };
         if released.len() >= max_count || (dead_letter.size > *bytes_left && !released.is_empty()) {
             return false;
         }
-        dead_letter.stage = Stage::Leaving;
+        dead_letter.stage = Stage::Loading;
         *bytes_left = bytes_left.saturating_sub(dead_letter.size);
         released.push(number);
         true
     }
 
-    /// Notes that a dead letter enters the window at an entry. `None` if it must not enter.
+    /// Notes that a dead letter enters the window as entry number `entry`. `None` if it must not enter.
     pub(crate) fn enter(&mut self, number: u64, entry: u64) -> Option<Admission> {
-        let dead_letter = self.dead_letters.get(&number).filter(|dead_letter| dead_letter.stage == Stage::Leaving)?;
+        let dead_letter = self.dead_letters.get(&number).filter(|dead_letter| dead_letter.stage == Stage::Loading)?;
         if let Some(queue) = dead_letter.key.and_then(|key| self.queues.get_mut(&key)) {
             queue.last_entry = entry;
         }
         self.admissions += 1;
-        self.set_stage(number, Stage::InLane(self.admissions));
+        self.set_stage(number, Stage::InWindow(self.admissions));
         Some(Admission { dead_letter: number, serial: self.admissions })
     }
 
     /// Returns whether the dead letter that entered the window by this admission must still be sent.
     pub(crate) fn is_current(&self, admission: Admission) -> bool {
         let dead_letter = self.dead_letters.get(&admission.dead_letter);
-        dead_letter.is_some_and(|dead_letter| dead_letter.stage == Stage::InLane(admission.serial))
+        dead_letter.is_some_and(|dead_letter| dead_letter.stage == Stage::InWindow(admission.serial))
     }
 
     /// Notes that a dead letter is in the stream. It is settled once the store has that result, too.
@@ -323,25 +333,25 @@ impl OpenLetters {
     /// Removes all dead letters from the window. Before one is sent again, the relay checks whether it is already in
     /// the stream.
     pub(crate) fn recall(&mut self) {
-        let in_lane =
-            |(number, dead_letter): (&u64, &Open)| matches!(dead_letter.stage, Stage::InLane(_)).then_some(*number);
-        for number in self.dead_letters.iter().filter_map(in_lane).collect::<Vec<_>>() {
+        let in_window =
+            |(number, dead_letter): (&u64, &Open)| matches!(dead_letter.stage, Stage::InWindow(_)).then_some(*number);
+        for number in self.dead_letters.iter().filter_map(in_window).collect::<Vec<_>>() {
             self.set_stage(number, Stage::Waiting);
             self.check_later(number);
         }
     }
 
     /// Returns whether dead letters are in the window.
-    pub(crate) fn in_lane(&self) -> bool {
-        self.in_lane > 0
+    pub(crate) fn in_window(&self) -> bool {
+        self.in_window > 0
     }
 
     /// Changes the stage of a dead letter, and updates the counts of its key.
     fn set_stage(&mut self, number: u64, stage: Stage) {
         let Some(dead_letter) = self.dead_letters.get_mut(&number) else { return };
         let before = std::mem::replace(&mut dead_letter.stage, stage);
-        self.in_lane += usize::from(matches!(stage, Stage::InLane(_)));
-        self.in_lane -= usize::from(matches!(before, Stage::InLane(_)));
+        self.in_window += usize::from(matches!(stage, Stage::InWindow(_)));
+        self.in_window -= usize::from(matches!(before, Stage::InWindow(_)));
         if let Some(queue) = dead_letter.key.and_then(|key| self.queues.get_mut(&key)) {
             queue.outside += usize::from(stage.is_outside());
             queue.outside -= usize::from(before.is_outside());
@@ -356,12 +366,12 @@ impl OpenLetters {
         self.count(&old, state, -1);
         self.count(reason, DeadLetterState::Dead, 1);
         let passes = self.order == DeadLetterOrder::Pass;
-        let mut back = vec![number];
+        let mut waiting_again = vec![number];
         if let Some(queue) = key.and_then(|key| self.queues.get_mut(&key)) {
             reason.clone_into(&mut queue.reason);
-            back.extend(queue.numbers.range(number + 1..).filter(|_| !passes));
+            waiting_again.extend(queue.numbers.range(number + 1..).filter(|_| !passes));
         }
-        for number in back {
+        for number in waiting_again {
             if self.dead_letters.get(&number).is_some_and(|dead_letter| dead_letter.stage != Stage::Stored) {
                 self.set_stage(number, Stage::Waiting);
             }
@@ -399,6 +409,7 @@ impl OpenLetters {
         }
     }
 
+    /// Adds `by` to the number of dead or parked events that wait for this reason.
     fn count(&mut self, reason: &str, state: DeadLetterState, by: isize) {
         let waiting = match self.reasons.get_mut(reason) {
             Some(waiting) => waiting,

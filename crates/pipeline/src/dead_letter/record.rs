@@ -1,4 +1,5 @@
-//! A dead letter as an operator sees it, and what an operator can do with it.
+//! A dead letter (an event that cannot be published) as an operator sees it, and what an operator can do with it: edit,
+//! retry or discard.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -35,7 +36,7 @@ impl DeadLetterRecord {
 /// Which dead letters to read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// The dead letters that are not settled.
+    /// The dead letters that are not settled: neither published nor finally discarded.
     Open,
     /// All.
     All,

@@ -1,5 +1,5 @@
-//! Finds the messages of open dead letters in the stream. A store that was restored from a backup may list dead letters
-//! as open although they were published since.
+//! Matches messages of the stream with open (unresolved) dead letters. A dead-letter store that was restored from a
+//! backup may list dead letters as open although they were published since.
 
 use std::collections::HashMap;
 
@@ -11,6 +11,7 @@ use crate::IdDigest;
 /// The open dead letters that are looked for in the stream.
 #[derive(Clone, Debug, Default)]
 pub struct LetterSearch {
+    /// The numbers of the dead letters, by commit LSN, ordinal and commit time.
     by_identity: HashMap<EventIdentity, u64>,
     /// The numbers, with the commit times of their events.
     by_id: HashMap<IdDigest, (u64, Timestamp)>,
@@ -37,8 +38,8 @@ impl LetterSearch {
     /// Returns the number of the dead letter whose event a message has.
     ///
     /// The event's position takes priority, because an id may have been edited, or may also belong to another event.
-    /// But a catch-up that restores a lost event gives it a new position, so ids are compared, too. A message with that
-    /// id and an earlier commit time is from a history that the database has lost.
+    /// But a catch-up, which republishes a lost event from the table, gives it a new position, so ids are compared,
+    /// too. A message with that id and an earlier commit time is from a timeline that the database has lost.
     #[must_use]
     pub fn number_of(&self, id: Option<IdDigest>, position: Position, commit_time: Timestamp) -> Option<u64> {
         let restored = || {

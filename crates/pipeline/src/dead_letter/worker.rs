@@ -1,4 +1,5 @@
-//! Sends requests to the dead-letter store, one at a time, while publishing continues.
+//! Sends the sink task's requests to the dead-letter store, which keeps the events that cannot be published. Requests
+//! run one at a time in the background, while publishing continues.
 
 use std::fmt;
 use std::future::pending;
@@ -16,15 +17,15 @@ use crate::StreamMark;
 /// A request to the store. After a failure, the same request is repeated.
 #[derive(Debug)]
 pub(crate) enum StoreRequest {
-    /// Store dead letters; the numbers are those of their entries in the window.
+    /// Store dead letters; the numbers are those of their entries in the window (the sink task's queue).
     Put(Vec<u64>, Vec<DeadLetter>),
-    /// Store the results of dead letters, after the mark of the published ones if it has changed.
+    /// Store the results of dead letters. If given, first store the stream's state after the last published one.
     Settle(Vec<(u64, DeadLetterOutcome)>, Option<StreamMark>),
     /// Read the dead letters that are ready to be sent; the second value is the stream's last sequence.
     Take(Vec<u64>, u64),
     /// Read the decisions of operators.
     Decisions,
-    /// Remove old dead letters.
+    /// Remove settled dead letters older than the first duration, and payloads older than the second.
     Forget(Duration, Duration),
 }
 
@@ -39,6 +40,7 @@ impl StoreRequest {
         }
     }
 
+    /// Returns how many dead letters the request concerns, for the log.
     fn dead_letters(&self) -> usize {
         match self {
             Self::Put(entries, _) => entries.len(),
@@ -52,8 +54,11 @@ impl StoreRequest {
 /// The response of the store.
 #[derive(Debug)]
 pub(crate) enum StoreResponse {
+    /// The response to `Settle` and `Forget`.
     Done,
+    /// The response to `Put` and `Decisions`.
     Open(Vec<OpenDeadLetter>),
+    /// The response to `Take`: the dead letters with their numbers.
     Taken(Vec<(u64, DeadLetter)>),
 }
 
@@ -91,7 +96,7 @@ impl<D: DeadLetters> DeadLetterWorker<D> {
         self.running = Some(tokio::spawn(async move {
             let began = Instant::now();
             let response = match before.await {
-                Ok(()) => work(&*store, &job).await,
+                Ok(()) => execute(&*store, &job).await,
                 Err(fault) => Err(fault),
             };
             debug!(
@@ -128,7 +133,7 @@ impl<D: DeadLetters> DeadLetterWorker<D> {
     }
 }
 
-async fn work<D: DeadLetters>(store: &D, job: &StoreRequest) -> Result<StoreResponse, Fault> {
+async fn execute<D: DeadLetters>(store: &D, job: &StoreRequest) -> Result<StoreResponse, Fault> {
     match job {
         StoreRequest::Put(_, dead_letters) => store.put(dead_letters).await.map(StoreResponse::Open),
         StoreRequest::Settle(outcomes, mark) => {

@@ -8,7 +8,8 @@
 //! ```
 //!
 //! [`CheckpointWriter::run`] waits until a save is due, and performs it. [`State`] decides when a save is due and what
-//! it contains. The source task tells the writer about each connection and about gaps.
+//! it contains. The source task tells the writer about each connection and about *gaps* (events may be missing from the
+//! stream). Before each save, the writer also flushes the *journal*, the index of published events in PostgreSQL.
 
 mod schedule;
 mod snapshots;
@@ -42,9 +43,11 @@ const FINAL_SAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Saves the sink task's progress as checkpoints, and releases each saved position to the source task.
 #[derive(Debug)]
 pub(crate) struct CheckpointWriter<C> {
+    /// Where checkpoints are saved.
     pub(crate) store: C,
     /// Writes the journal, if the relay has one.
     pub(crate) recorder: OnceLock<Arc<Recorder>>,
+    /// The minimum time between two saves.
     interval: Duration,
     clock: fn() -> Timestamp,
     status_tracker: Arc<StatusTracker>,
@@ -155,16 +158,19 @@ impl<C: Checkpoints> CheckpointWriter<C> {
     pub(crate) async fn record_gap(&self, fault: &Fault) {
         // These gaps need no record. Every start detects a database and a stream that do not belong together, and the
         // checkpoint may belong to another relay.
-        let is_stored = [GAP_PENDING, OTHER_CLUSTER, STREAM_AHEAD].contains(&fault.code);
+        let needs_no_record = [GAP_PENDING, OTHER_CLUSTER, STREAM_AHEAD].contains(&fault.code);
         if self.lock().gap == GapState::Stored {
             return;
         }
         self.lock().gap = GapState::Detected;
         // After a restore, the store has either the lost history or, if it was restored too, the current one.
+        // Attach the gap to the checkpoint that the store has now, since it would ignore an earlier position.
         let went_back = fault.code == DATABASE_CHANGED;
         let present = if went_back { self.store.load().await.ok().flatten() } else { None };
         let known = || if went_back { self.lock().saved().cloned() } else { self.lock().latest() };
-        let Some(checkpoint) = present.or_else(known).filter(|known| !is_stored && known.gap.is_none()) else { return };
+        let Some(checkpoint) = present.or_else(known).filter(|known| !needs_no_record && known.gap.is_none()) else {
+            return;
+        };
         let checkpoint = Checkpoint { gap: Some(gap_text::of(&fault.summary(), fault.code)), ..checkpoint };
         match with_save_timeout(self.store.save(&checkpoint, Replace::Earlier)).await {
             Ok(()) => self.lock().gap = GapState::Stored,
@@ -213,7 +219,7 @@ impl<C: Checkpoints> CheckpointWriter<C> {
         state.snapshots.forget();
     }
 
-    /// Sets whether the database's history has been verified. No position is saved until it has.
+    /// Sets whether the database is known to still have what the relay read before. No position is saved until it is.
     pub(crate) fn set_history_verified(&self, is_history_verified: bool) {
         self.lock().is_history_verified = is_history_verified;
         self.changed.notify_one();
@@ -260,8 +266,11 @@ impl<C: Checkpoints> CheckpointWriter<C> {
         self.changed.notify_one();
     }
 
+    /// Flushes the journal, saves the next checkpoint, and releases its position. Does nothing if the position may not
+    /// be saved now.
     async fn save(&self, progress: &SinkProgress) -> Result<(), Fault> {
         let Some((mut next, replace)) = self.lock().next(progress, (self.clock)()) else { return Ok(()) };
+        // A checkpoint that is restored together with the database needs no last commit to detect a restore.
         next.last_commit.take_if(|_| self.store.in_database());
         let (lsn, is_first) = (next.confirmed.lsn, self.lock().saved().is_none());
         // After the checkpoint, the source does not send these events again. Only the journal has their order then.
@@ -278,6 +287,7 @@ impl<C: Checkpoints> CheckpointWriter<C> {
                     self.lock().snapshots.saved(&next);
                     self.record_saved(next);
                 }
+                // The store has never held a checkpoint, so a failure must not hold back the slot.
                 Err(fault) if is_first => {
                     self.lock().saved_at = Instant::now();
                     self.release_position(lsn);
@@ -290,6 +300,7 @@ impl<C: Checkpoints> CheckpointWriter<C> {
         Ok(())
     }
 
+    /// Updates the status, the journal and the state after a successful save.
     fn record_saved(&self, checkpoint: Checkpoint) {
         self.status_tracker.checkpoint_saved(&checkpoint, true);
         self.notify_recorder(&checkpoint);
@@ -303,6 +314,7 @@ impl<C: Checkpoints> CheckpointWriter<C> {
         }
     }
 
+    /// Tells the journal up to which stream sequence the stored checkpoint reaches.
     fn notify_recorder(&self, stored: &Checkpoint) {
         if let Some(recorder) = self.recorder.get() {
             recorder.set_checkpointed(stored.stream.as_ref().map_or(0, |stream| stream.last_sequence));

@@ -1,4 +1,5 @@
-//! Forms the atomic batches of `atomic` mode. A group holds all events of a transaction, unless there are too many.
+//! Forms the groups of `atomic` mode, which NATS stores as atomic batches. A group holds all events of a transaction,
+//! unless there are too many. The events are numbered *entries* of the *window*, the sink task's queue.
 
 use tokio::time::Instant;
 
@@ -39,13 +40,15 @@ pub(crate) struct Grouping {
     /// The current group.
     group: Option<Group>,
     /// Where an incomplete scan resumes: the group's first entry, and the end of the entries checked so far.
-    seen: Option<(u64, u64)>,
+    scanned: Option<(u64, u64)>,
 }
 
+/// The entries `first..end`.
 #[derive(Clone, Copy, Debug)]
 struct Group {
     first: u64,
     end: u64,
+    /// Whether the group is a whole transaction.
     whole: bool,
 }
 
@@ -59,7 +62,7 @@ enum GroupEnd {
 
 impl Grouping {
     pub(crate) fn new(max_entries: usize) -> Self {
-        Self { max_entries: max_entries.max(1) as u64, group: None, seen: None }
+        Self { max_entries: max_entries.max(1) as u64, group: None, scanned: None }
     }
 
     /// Returns whether an entry can be sent now. The caller asks for the entries in window order.
@@ -89,20 +92,21 @@ impl Grouping {
         (!begun).then_some(first)
     }
 
-    /// Forms the group that begins with this entry, if it is complete.
+    /// Forms the group that begins with entry `first`. The error says why that entry has to wait.
     fn form_group(&mut self, first: u64, stored: &StoredIds, view: &GroupingInput<'_>) -> Result<Group, Readiness> {
         let GroupingInput { window, dead_letters, ends, full } = *view;
         let Some(entry) = window.get(first) else { return Err(Readiness::Later) };
         let (commit_lsn, now) = (entry.position.commit_lsn, Instant::now());
+        // A retried dead letter is always sent alone.
         if entry.dead_letter.is_some() {
             let group = Group { first, end: first + 1, whole: false };
             self.group = Some(group);
             return Ok(group);
         }
-        let mut end = self.seen.filter(|(number, _)| *number == first).map_or(first, |(_, end)| end);
+        let mut end = self.scanned.filter(|(number, _)| *number == first).map_or(first, |(_, end)| end);
         let why = loop {
             let Some(entry) = window.get(end) else {
-                self.seen = Some((first, end));
+                self.scanned = Some((first, end));
                 if window.is_between_transactions() {
                     break GroupEnd::Complete;
                 }
@@ -116,6 +120,7 @@ impl Grouping {
             if entry.position.commit_lsn != commit_lsn || entry.dead_letter.is_some() {
                 break GroupEnd::Complete;
             }
+            // The stream was not read back far enough to show whether it has this entry.
             let unknown = stored.through.is_some_and(|through| !entry.position.at_or_before(&through));
             let handling = dead_letters.handling(end, entry, now);
             if end - first >= self.max_entries
@@ -136,7 +141,7 @@ impl Grouping {
         };
         let whole = matches!(why, GroupEnd::Complete) && !window.continues_transaction(first, commit_lsn);
         let group = Group { first, end: end.max(first + 1), whole };
-        (self.group, self.seen) = (Some(group), None);
+        (self.group, self.scanned) = (Some(group), None);
         Ok(group)
     }
 }

@@ -22,6 +22,7 @@ use crate::{LastCommit, error};
 #[derive(Debug, Default)]
 pub(crate) struct KnownHistory {
     last: Option<LastCommit>,
+    /// The transaction that this connection must still receive; `None` once the history is verified.
     expected: Option<LastCommit>,
 }
 
@@ -40,8 +41,8 @@ impl KnownHistory {
     ///
     /// # Errors
     ///
-    /// The slot is before the end of a catch-up, so there is no known transaction with which to verify the WAL up to
-    /// that position.
+    /// The slot is before the end of a catch-up (a recovery that published from the tables), so there is no known
+    /// transaction with which to verify the WAL up to that position.
     pub(crate) fn begin_connection(&mut self, slot_confirmed: Lsn) -> Result<(), Fault> {
         self.expected = self.last.filter(|last| !last.is_verified_by(slot_confirmed));
         match self.expected {

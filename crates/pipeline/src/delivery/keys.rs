@@ -1,4 +1,5 @@
-//! Per-key queues for `lanes` mode, in which each ordering key may have only one message in flight.
+//! Per-key queues for `lanes` mode, in which each ordering key (aggregate) may have only one message in flight. They
+//! hold the numbers of entries of the window, the sink task's queue of events.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -11,6 +12,7 @@ use waljet_event::OrderingKey;
 #[derive(Debug, Default)]
 pub(crate) struct KeyQueues {
     busy: HashMap<OrderingKey, VecDeque<u64>>,
+    /// The entries whose predecessor was acknowledged, and that can be sent now.
     ready: VecDeque<u64>,
 }
 

@@ -2,7 +2,8 @@
 //!
 //! A copy is a message of its own. Its headers say which event it copies in which run, and so does its id unless the
 //! replay keeps the original ids. It has no [`Position`](waljet_event::Position) in the header where a relay looks for
-//! one, so that a read-back does not regard it as the event itself. See `docs/contributing/decisions/0008`.
+//! one, so that a relay that reads the stream back does not regard it as the event itself. See
+//! `docs/contributing/decisions/0008`.
 
 use std::collections::HashSet;
 use std::num::NonZeroU32;
@@ -84,7 +85,7 @@ fn is_of(message: &OutboundMessage, aggregate: &str) -> bool {
 /// Whether the positions of events are known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EventPositions {
-    /// The events come from the WAL or the journal, which have their positions.
+    /// The events come from the WAL or the journal (the index of published events), which have their positions.
     Known,
     /// The events come from the table, which has neither position nor commit time.
     Unknown,
@@ -138,7 +139,7 @@ pub(crate) struct Republisher {
     republish: Republish,
     /// Set if the copies keep their original ids.
     pub(crate) published: Option<PublishedEvents>,
-    /// When the next one may be sent.
+    /// When the next copy may be sent.
     next: Instant,
 }
 
@@ -215,12 +216,12 @@ pub enum SurveyedEvent<'a> {
 /// Any fault of the source: nothing is retried.
 pub async fn survey<S: ChangeSource>(
     source: &mut S,
-    making: MessageOptions,
+    options: MessageOptions,
     selection: &ReplaySelection,
     mut each: impl FnMut(SurveyedEvent<'_>),
     mut progress: impl FnMut(Lsn),
 ) -> Result<Survey, Fault> {
-    let mut assembler = Assembler::new(&making.outbox, making.route, making.headers);
+    let mut assembler = Assembler::new(&options.outbox, options.route, options.headers);
     assembler.begin_connection(source.connect(None).await?.history);
     let mut survey = Survey::default();
     loop {

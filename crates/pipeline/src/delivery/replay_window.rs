@@ -92,6 +92,7 @@ impl ReplayWindowTracker {
             self.aged = *lsn;
             self.marks.pop_front();
         }
+        // Advance further if the retained WAL would otherwise exceed `max_bytes`.
         let limit = self.window.max_bytes.map_or(Lsn::ZERO, |limit| Lsn(self.confirmed.0.saturating_sub(limit)));
         self.aged.max(limit)
     }

@@ -1,4 +1,8 @@
-//! Builds the pipeline, and runs its source task, sink task and checkpoint writer as futures of one Tokio task.
+//! Builds the pipeline, and runs its three parts as futures of one Tokio task: the source task reads PostgreSQL, the
+//! sink task publishes to NATS, and the checkpoint writer saves how far the events are stored.
+//!
+//! At the end, it saves the last checkpoint or records a *gap* (events may be missing from the stream), and closes the
+//! source.
 
 use std::sync::Arc;
 
@@ -22,7 +26,8 @@ use crate::retry::Backoff;
 use crate::status::StatusTracker;
 use crate::{ChangeSource, DeadLetters, FailureLog, KnownRows, Observer, PipelineOptions, Sink, error};
 
-/// The capacity of the channel to the sink task. The window bounds the events; this also bounds the marks between them.
+/// The capacity of the channel to the sink task. The sink task's window limits only events; this also limits the
+/// commit positions between them.
 const CHANNEL_CAPACITY: usize = 64;
 
 /// Moves events from a source to a sink until it is stopped.
@@ -60,12 +65,12 @@ impl<S: ChangeSource, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C,
     /// Creates a pipeline. `seed` determines the random part of its retry pauses.
     #[must_use]
     pub fn new(
-        ends: PipelineParts<S, K, C, D>,
+        parts: PipelineParts<S, K, C, D>,
         options: PipelineOptions,
         status_tracker: Arc<StatusTracker>,
         seed: u64,
     ) -> Self {
-        let PipelineParts { source, sink, checkpoints, dead_letters } = ends;
+        let PipelineParts { source, sink, checkpoints, dead_letters } = parts;
         let (items, receiver) = mpsc::channel(CHANNEL_CAPACITY);
         let (progress_sender, progress) = watch::channel(SinkProgress::default());
         let requests = options.pause.requests();
@@ -122,7 +127,7 @@ impl<S: ChangeSource, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C,
         self
     }
 
-    /// Makes the pipeline write a journal.
+    /// Makes the pipeline write a journal: an index of the published events, from which a lost stream can be rebuilt.
     #[must_use]
     pub fn with_journal(mut self, recorder: Recorder) -> Self {
         let recorder = self.checkpoint_writer.recorder.get_or_init(|| Arc::new(recorder));
@@ -131,7 +136,7 @@ impl<S: ChangeSource, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C,
         self
     }
 
-    /// For a replay into a bounded cache: makes the pipeline wait for free capacity.
+    /// For a replay into a stream that is a bounded cache: makes the pipeline wait for free capacity.
     #[must_use]
     pub fn with_replay_credits(mut self, credit_source: ReplayCreditSource) -> Self {
         self.sink_task.state.credit_source = Some(Arc::new(credit_source));
@@ -147,7 +152,8 @@ impl<S: ChangeSource, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C,
         self
     }
 
-    /// For a catch-up: sets which of the source's rows are already settled or are dead letters.
+    /// For a catch-up, which publishes from the tables: sets which of the source's rows need no publishing or are dead
+    /// letters.
     #[must_use]
     pub fn with_known_rows(mut self, rows: KnownRows) -> Self {
         self.sink_task.state.dead_letters.rows_to_come = rows;
@@ -175,6 +181,7 @@ impl<S: ChangeSource, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C,
             gap = checkpoint_writer.run() => Err(gap),
             never = Box::pin(checkpoint_writer.maintain_journal()) => match never {},
         };
+        // The source task ends without an error at a gap, so that the sink task drains first. Report the gap now.
         let result = match (result, source_task.gap.take()) {
             // A finite run must be repeated for the remaining events.
             (Ok(((), false)), Some(gap)) if !source_task.waits_for_fix => Err(not_drained().cause(gap)),

@@ -1,5 +1,8 @@
-//! The state of the sink task: the window of unacknowledged events, the channel that fills it, and the status of each
-//! entry.
+//! The state of the sink task: the *window* (the queue of unacknowledged events), the channel that fills it, and the
+//! status of each numbered *entry* in it.
+//!
+//! A *generation* lasts from opening the stream until the first failure. It begins with a *read-back*, which reads the
+//! stream to learn which events are already stored. To *drain* is to publish the rest after the source has ended.
 //!
 //! Methods that wait keep receiving items from the source task meanwhile. They return `None` if the task is
 //! [finished](SinkState::is_finished) first: the source has ended, and the window is empty or the drain timeout has
@@ -66,23 +69,28 @@ pub(crate) enum SourceItem {
 #[derive(Debug)]
 pub(crate) struct SinkState {
     pub(crate) window: Window,
+    /// The channel from the source task.
     pub(crate) items: mpsc::Receiver<Vec<SourceItem>>,
     /// The end of the server's WAL, if the source reports it.
     wal_ends: Option<watch::Receiver<Lsn>>,
     /// See [`ChangeSource::checks_stream`](crate::ChangeSource::checks_stream).
     source_checks_stream: bool,
+    /// The free capacity of the window, which the source task reserves.
     pub(crate) budget: Arc<WindowBudget>,
     pub(crate) status_tracker: Arc<StatusTracker>,
+    /// Tells the checkpoint writer how far the events are stored.
     progress: watch::Sender<SinkProgress>,
     /// Tells the source task that another relay has taken over the dead letters.
     pause: Pause,
     clock: fn() -> Timestamp,
     drain_timeout: Duration,
+    /// Whether an operator has accepted a gap (possibly missing events). It applies to the first generation only.
     accept_gap: bool,
     /// See [`PipelineOptions::endless`].
     endless: bool,
     /// Whether events that can never be stored are omitted, as in a replay.
     omits_refused: bool,
+    /// The server and slot of the source's current connection; `None` before the first.
     identity: Option<Identity>,
     /// The last known state of the stream.
     stream: Option<StreamMark>,
@@ -103,12 +111,13 @@ pub(crate) struct SinkState {
     pub(crate) skipped: SkippedEvents,
     /// Rate-limits the logging of repeated failures.
     logged: FailureLog,
+    /// Latency samples for the metrics.
     times: LatencyBuffer,
     /// Rate-limits the warnings about events that share an id.
     same_id_logged: FailureLog,
     /// Receives each event after its delivery has ended.
     pub(crate) observer: Option<Arc<dyn Observer>>,
-    /// Writes the journal, if the relay has one.
+    /// Writes the journal (the index of published events in PostgreSQL), if the relay has one.
     pub(crate) recorder: Option<Arc<Recorder>>,
     /// Grants credits (flow control by bytes), if the stream is a bounded cache.
     pub(crate) credit_source: Option<Arc<dyn CreditSource>>,
@@ -320,7 +329,7 @@ impl SinkState {
         self.generation.put_back(number);
     }
 
-    /// Returns the token of the next message.
+    /// Returns the token of the next message: the number by which its acknowledgement refers to it.
     pub(crate) fn next_token(&self) -> u64 {
         self.generation.in_flight.next_token()
     }
@@ -330,6 +339,7 @@ impl SinkState {
         self.generation.in_flight.is_empty()
     }
 
+    /// Notes that an entry was sent: counts the attempt, uses up credit, and adds the entry to those in flight.
     pub(crate) fn record_sent(&mut self, number: u64, placement: Placement, now: Instant) {
         let mut again = false;
         if let Some(entry) = self.window.get_mut(number) {

@@ -1,4 +1,5 @@
-//! The sink task, the NATS half of the pipeline: it publishes the events of the window to the stream, in order.
+//! The sink task, the NATS half of the pipeline: it publishes the events of the *window* (the bounded queue that the
+//! source task fills) to the stream, in order.
 //!
 //! Publishing proceeds in *generations* (epochs). A generation lasts from opening the stream until the first failure.
 //! The next one first reads the stream back to learn which events are already stored, and resends only the others.
@@ -27,6 +28,7 @@ use crate::{DeadLetters, Opened, Sink, aligned_interval};
 #[derive(Debug)]
 pub(crate) struct SinkTask<K, D> {
     pub(crate) sink: K,
+    /// Runs requests to the dead-letter store in the background.
     pub(crate) worker: DeadLetterWorker<D>,
     pub(crate) backoff: Backoff,
     pub(crate) state: SinkState,
@@ -51,7 +53,7 @@ enum SendOutcome {
     All,
     /// The read-back did not reach far enough to show whether the next entry is stored.
     UpToUnread,
-    /// The journal must record the planned sequence of this entry first.
+    /// The journal (the index of published events in PostgreSQL) must record this entry's future sequence first.
     UpToUnplanned(u64),
     /// The stream is a bounded cache, and may have no capacity for the next entry.
     UpToCredit,
@@ -70,6 +72,7 @@ impl<K: Sink, D: DeadLetters> SinkTask<K, D> {
             if !self.state.wait_for_reconnect().await? {
                 break;
             }
+            // After another relay had the slot, a running request to the dead-letter store is stale.
             if !self.state.knows_dead_letters() {
                 self.worker.abort();
             }
@@ -153,7 +156,8 @@ impl<K: Sink, D: DeadLetters> SinkTask<K, D> {
         Ok(self.state.run_while_receiving(tokio::time::sleep(pause)).await?.is_some())
     }
 
-    /// Sends messages and receives acknowledgements until the generation ends.
+    /// Sends messages and receives acknowledgements until the generation ends. An error ends the task, whereas
+    /// `GenerationEnd::Failed` may be retried.
     async fn run_generation(&mut self) -> Result<GenerationEnd, Fault> {
         if let Err(fault) = self.state.compare_dead_letters(&mut self.sink).await? {
             return Ok(GenerationEnd::Failed(fault));
@@ -196,6 +200,7 @@ impl<K: Sink, D: DeadLetters> SinkTask<K, D> {
             }
             let state = &mut self.state;
             state.publish_status();
+            // Until the drain deadline, also wait for the results of dead letters to be stored.
             if state.is_finished()
                 && (state.is_past_drain_deadline() || self.worker.is_idle() && !state.has_unstored_results())
             {
@@ -231,7 +236,8 @@ impl<K: Sink, D: DeadLetters> SinkTask<K, D> {
                     state.mark_alive();
                     state.skipped.tick();
                     state.check_silent_batch();
-                    // The next generation learns where the stream ends, and so do the checkpoint and the journal.
+                    // A replay has published copies. The next generation learns where the stream ends now, and so do
+                    // the checkpoint and the journal.
                     if state.window.is_empty()
                         && state.recorder.as_ref().is_some_and(|recorder| recorder.take_new_copies())
                     {
@@ -288,6 +294,7 @@ impl<K: Sink, D: DeadLetters> SinkTask<K, D> {
                 state.skip_stored_entry(number);
                 continue;
             }
+            // The read-back ended before this entry.
             if state.generation.stored.through.is_some_and(|through| !entry.position.at_or_before(&through)) {
                 // An entry that is being stored as a dead letter changes the position to read back from.
                 if state.is_idle() && !state.window.oldest().is_some_and(|oldest| oldest.to_dead_letters) {
@@ -300,6 +307,7 @@ impl<K: Sink, D: DeadLetters> SinkTask<K, D> {
                 state.skip_dead_lettered_entry(number);
                 continue;
             }
+            // NATS reported the entry as a duplicate, but the stream does not have this event.
             if entry.known_id.is_some() && !state.handle_shared_id(number) {
                 continue;
             }

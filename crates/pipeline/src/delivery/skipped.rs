@@ -1,5 +1,5 @@
-//! Counts the resent events that are skipped because the read-back found them in the stream. Warns if the read-back was
-//! incomplete, so that an event may be stored twice.
+//! Counts the resent events that are skipped because the *read-back* (reading the stream's end after opening it) found
+//! them. Warns if the read-back was incomplete, so that an event may be stored twice.
 
 use std::time::Duration;
 
@@ -15,14 +15,16 @@ use crate::status::StatusTracker;
 #[derive(Debug, Default)]
 pub(crate) struct SkippedEvents {
     read_back: ReadBack,
+    /// How many were skipped since the count was last logged.
     skipped: u64,
     /// How many were skipped at the last tick.
     before: u64,
+    /// Whether the warning about the incomplete read-back was logged.
     warned: bool,
 }
 
 impl SkippedEvents {
-    /// Starts a generation.
+    /// Logs and adopts the read-back of a newly opened stream.
     pub(crate) fn open(&mut self, stream: &str, read_back: &ReadBack) {
         self.log_skipped();
         let ReadBack { messages, found, took, .. } = read_back;
@@ -71,6 +73,7 @@ impl SkippedEvents {
         status_tracker: &StatusTracker,
     ) {
         let (Some(missing), Some(message)) = (&self.read_back.missing, &entry.message) else { return };
+        // Nobody has sent the event before, or the read-back is complete for its commit time.
         let known = entry.attempts == 0 && entry.position.commit_lsn >= others_end
             || self.read_back.complete_since.is_some_and(|since| message.commit_time.0 > since.0);
         let age = Duration::from_micros(now().0.saturating_sub(message.commit_time.0).max(0).unsigned_abs());

@@ -1,7 +1,8 @@
 //! The source task, the PostgreSQL half of the pipeline: it connects to the source, reads changes, passes events to
 //! the sink task, and reports confirmed positions to the server.
 //!
-//! Backpressure starts here. Each event reserves space in the window first, so a full window stops the reading.
+//! Backpressure starts here. Each event first reserves space in the *window*, the sink task's bounded queue, so a full
+//! window stops the reading. The task reconnects after failures, but ends at a *gap* (events may be missing).
 
 mod connection;
 
@@ -35,8 +36,10 @@ pub(crate) struct SourceTask<S, C> {
     pub(crate) backoff: Backoff,
     /// Rate-limits the logging of repeated failures.
     pub(crate) logged: FailureLog,
+    /// The free capacity of the window.
     pub(crate) budget: Arc<WindowBudget>,
     pub(crate) status_tracker: Arc<StatusTracker>,
+    /// The position that the checkpoint writer has released for reporting to the server.
     pub(crate) confirmed: watch::Receiver<Option<Lsn>>,
     pub(crate) checkpoint_writer: Arc<CheckpointWriter<C>>,
     /// Requests from outside the source, such as a pause.
@@ -124,6 +127,7 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
             if fault.action == Action::Halt {
                 return Err(fault);
             }
+            // The publication may omit rows meanwhile. Record that, so that a restart notices it.
             if self.source.skips() {
                 self.checkpoint_writer.mark_skipped().await;
             }
@@ -148,6 +152,7 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
         }
         let mut releases = tokio::time::interval(self.replay_window.poll_interval());
         releases.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // No position is reported until the database is verified to still have what was read before.
         let (mut verified, mut paused) = (self.checkpoint_writer.is_history_verified(), false);
         loop {
             tokio::select! {
@@ -283,8 +288,8 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
         batch.items.extend(item);
     }
 
-    /// Returns a confirmed position with its history. It is at least the position where the last connection resumed,
-    /// since a slot may lose a reported position.
+    /// Returns a confirmed position with its history (cluster and timeline). It is at least the position where the last
+    /// connection resumed, since a slot may lose a reported position.
     pub(crate) fn with_history(&self, lsn: Option<Lsn>) -> Option<Confirmed> {
         let Confirmed { history, lsn: resumed } = self.resume?;
         Some(Confirmed { history, lsn: lsn.map_or(resumed, |lsn| lsn.max(resumed)) })

@@ -1,4 +1,5 @@
-//! Deduplication: tests whether an event of the window is already in the stream, according to the last read-back.
+//! Deduplication: tests whether a queued event (a `WindowEntry`) is already in the stream, according to the ids that
+//! the sink read back when it opened the stream.
 
 use waljet_event::Lsn;
 
@@ -32,6 +33,7 @@ impl StoredIds {
         let Some(message) = &entry.message else { return entry.id_digest().is_some_and(|id| self.ids.contains(&id)) };
         let id = IdDigest::of(&message.id);
         let commit_lsn = message.position.commit_lsn;
+        // The read-back qualifies an id by its transaction, by nothing, or by its subject.
         self.ids.contains(&id.at(commit_lsn))
             || self.ids.contains(&id)
             || self.ids.contains(&id.under(message.subject.as_str()))

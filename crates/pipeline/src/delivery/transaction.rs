@@ -1,4 +1,5 @@
-//! Turns the changes of a source into steps: what to publish, and which position may be confirmed after that.
+//! The assembler: turns the changes of a source (begin, row, commit) into steps, which say what to publish and which
+//! position may be confirmed after that. An *origin* is a configured outbox table, or the logical messages.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -87,10 +88,11 @@ pub struct Assembler {
     composer: Composer,
     /// The prefix of logical messages that are events. Such events use the last of the composer's origins.
     prefix: Option<Bytes>,
+    /// The cluster and timeline of the current connection.
     history: History,
     /// The layout of each table; `None` for one that is not an outbox table.
     tables: BTreeMap<Oid, Option<OutboxRelation>>,
-    /// Whether a warning was logged that a row may have been moved, not written.
+    /// Whether a warning was logged that an inserted row may only have moved between partitions.
     warned_of_moves: bool,
     open: Option<OpenTransaction>,
     /// The last change that was returned, over all connections. Changes up to it are skipped when they come again.
@@ -111,6 +113,7 @@ struct OutboxRelation {
     mapping: Result<Mapping, EventError>,
     /// The index of the id column, for rows that cannot be mapped.
     id_column: Option<usize>,
+    /// How to recognize a row that an UPDATE has moved to another partition.
     moves: Moves,
 }
 

@@ -69,6 +69,7 @@ pub(crate) struct WindowEntry {
     /// Set if NATS reported a duplicate at the last attempt. Then either this event is stored, or another one with the
     /// same id.
     pub(crate) known_id: Option<KnownId>,
+    /// The bytes that the entry has reserved in the budget.
     size: usize,
 }
 
@@ -129,6 +130,7 @@ pub(crate) struct Window {
     bytes: usize,
 }
 
+/// A position that may be confirmed once the entries before it are stored.
 #[derive(Debug)]
 struct CommitMark {
     /// Entries with a lower number are before the mark.
@@ -385,6 +387,7 @@ impl WindowBudget {
         }
     }
 
+    /// Frees the space of entries that have left the window, and wakes the source task.
     pub(crate) fn release(&self, events: usize, bytes: usize) {
         {
             let mut used = self.lock();

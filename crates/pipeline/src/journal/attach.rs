@@ -1,5 +1,9 @@
-//! Attaches a recorder to the stored journal when the stream is opened: it either continues that journal, or begins a
-//! new one of the right kind (refillable or record-only).
+//! Attaches a recorder to the stored *journal* (the index in PostgreSQL of which event has which stream sequence) when
+//! the stream is opened. It either continues that journal, or begins a new one of the right kind.
+//!
+//! A normal journal allows a *refill*: restoring lost messages at their old sequences. A *record-only* one, for `lanes`
+//! mode and unsuitable streams, only lists the events. The *head* is the journal's metadata: it covers the sequences
+//! from `floor` to `end`, in *pages*. A *gap* is the fault for events that may be missing from the stream.
 
 use tracing::{debug, info};
 use waljet_event::Timestamp;
@@ -23,7 +27,7 @@ const READ_AT_START: u64 = 16 * PAGE;
 const MAX_LEAD: u64 = 16 * PAGE;
 
 impl Recorder {
-    /// Returns whether the journal is attached, and is of the right kind for this publisher mode.
+    /// Notes the publisher mode, and returns whether the journal is attached and of the right kind for it.
     pub(crate) fn suits(&self, has_lanes: bool) -> bool {
         let mut notes = self.notes();
         notes.has_lanes = has_lanes;
@@ -98,12 +102,13 @@ impl Recorder {
             } else {
                 let head = self.continue_or_begin(stored, &state, opening, mismatch).await?;
                 (notes.status, notes.planned_to) = (JournalStatus::On, head.reach());
-                // The journal that replaces a record-only one is built at once: no checkpoint may be due for a long
-                // time.
-                let is_built = was_record || state.last > head.end + READ_AT_START;
-                let up_to = if is_built { state.last } else { head.end };
+                // Leave the stream's messages to the background upkeep if they are many, or if this journal replaces a
+                // record-only one: no checkpoint may be due for a long time.
+                let is_left_to_upkeep = was_record || state.last > head.end + READ_AT_START;
+                let up_to = if is_left_to_upkeep { state.last } else { head.end };
                 (head, up_to)
             };
+            // The current id settings apply from the next new event on.
             let next = if notes.status == JournalStatus::On { state.last } else { up_to } + 1;
             if let Some(rules) = self.id_rule.as_ref().and_then(|rule| rule.added_to(&head.id_rules, next)) {
                 self.journal.change(JournalChange::IdRules(rules)).await?;
@@ -154,6 +159,8 @@ impl Recorder {
         Ok((head, up_to))
     }
 
+    /// Returns the stored head if it still describes the stream, or else that of a new journal. Fails if the stream has
+    /// lost journaled messages and `mismatch` makes that a gap.
     async fn continue_or_begin(
         &self,
         stored: Option<Head>,

@@ -1,8 +1,10 @@
-//! The *boundary*: a high watermark for each outbox table. Rows within it were published, and need no catch-up even
-//! though the journal has dropped their entries.
+//! The *boundary*: a high watermark for each outbox table. Rows within it were published, even though the *journal*
+//! (the index of published events) has dropped their entries. So a *catch-up*, which publishes missing events from the
+//! tables, can skip them.
 //!
-//! The checkpoint's snapshot shows the same, but its transaction ids are meaningless after a dump and restore. The
-//! boundary uses only column values of the rows themselves.
+//! The snapshot in the relay's checkpoint shows the same, but its transaction ids are meaningless after a dump and
+//! restore. The boundary uses only column values of the rows themselves. The journal keeps its entries in *pages*, and
+//! its *floor* is the first sequence that a refill would restore to a stream that has lost messages.
 //!
 //! ```text
 //!  sequences:  1 ············ settled_to ─────────────── floor ─────────────── end
@@ -117,7 +119,7 @@ impl Boundary {
     }
 
     /// Reads the limits of the tables, and stores them once the checkpoint's snapshot shows all rows within them.
-    /// Stores nothing if the checkpoint records a gap or changes its history meanwhile.
+    /// Stores nothing if the checkpoint records a gap (possibly missing events) or changes its timeline meanwhile.
     ///
     /// # Errors
     ///
@@ -126,7 +128,7 @@ impl Boundary {
         let Some(Checkpoint { confirmed, stream: Some(before), gap: None, .. }) = servers.checkpoint().await? else {
             return Ok(());
         };
-        // After a loss, the numbers of a record are ahead of the stream's sequences.
+        // After a loss, the entry numbers of a record-only journal are ahead of the stream's sequences.
         let record_end = journal.head().await?.filter(|head| head.is_record_only).map(|head| head.end);
         let settled_to = record_end.unwrap_or(before.last_sequence);
         let Survey { limits, witness } = servers.survey().await?;

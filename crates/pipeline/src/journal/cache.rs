@@ -1,12 +1,14 @@
-//! Uses a stream as a size-bounded cache of the newest messages, as the built-in store of `waljet serve` does. Readers
-//! get older messages from the journal and the outbox.
+//! Uses a stream as a size-bounded cache of the newest messages, as the built-in NATS of `waljet serve` does. Readers
+//! get older messages from the outbox and the *journal*, the index of published events in PostgreSQL. The journal's
+//! *pages* cover the sequences from its *floor* on.
 //!
 //! ```text
 //!  sequences:  1 ········ floor ─────────────── first ─────────── end of the pages ─────── last
 //!              expired          only in the database    in both                    only in the stream
 //! ```
 //!
-//! - `fill` limits a refill to the newest events.
+//! - `fill` limits a refill (restoring lost messages from the journal) to the newest events.
+//! - `credits` limits how much the sink task publishes between two checks of the size.
 //! - `eviction` removes the oldest messages to free capacity for the sink task.
 //! - `late` finds readers that cannot read the journal and need events that were already evicted.
 //! - `read_back` tells the sink task which of the events that its source resends were stored and then evicted.
@@ -48,15 +50,19 @@ pub struct Cache {
     evicted_before: AtomicU64,
     /// Whether the sink task should evict even if it is idle.
     is_crowded: AtomicBool,
+    /// The reader that keeps the cache above its limit, if any.
     holder: watch::Sender<Option<EvictionBlocker>>,
+    /// The evicted events that an embedded consumer needs, if any.
     shortfall: watch::Sender<Option<Shortfall>>,
+    /// The last reader that began after older events were evicted.
     late_reader: watch::Sender<Option<LateReader>>,
     /// NATS consumers created up to this time have found all events, or were already reported.
     clients_known_until: AtomicI64,
+    /// Whether a lasting fault was logged since the last eviction.
     has_warned: AtomicBool,
     /// The embedded consumers that existed before the first eviction, or were reported since then.
     known_embedded: OnceLock<Mutex<BTreeSet<String>>>,
-    /// Where the first generation has read the stream back from.
+    /// The position from which the sink task first read the stream back.
     first_from: OnceLock<Position>,
 }
 
@@ -74,7 +80,7 @@ pub trait Backing: Debug + Send + Sync {
     fn has_rows<'a>(&'a self, entries: &'a [JournalEntry]) -> Call<'a, Vec<bool>>;
 }
 
-/// The position of a consumer or a target. The slowest reader sorts first.
+/// The position of a consumer or a target (a webhook endpoint). The slowest reader sorts first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReaderPosition {
     /// The reader needs no message up to this sequence.
@@ -130,10 +136,15 @@ pub struct EvictionBlocker {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "kebab-case")]
 enum BlockerReason {
+    /// The reader is an embedded consumer.
     NoDispatcher,
+    /// The reader is a durable consumer of NATS.
     Durable,
+    /// The message is a replayed copy, which the journal cannot rebuild.
     Replay,
+    /// The outbox has no row for the message.
     NoRow,
+    /// The journal has no page for the message.
     NoPage,
 }
 
@@ -232,6 +243,7 @@ impl Cache {
         first.max(self.evicted_before.load(Ordering::Relaxed))
     }
 
+    /// Reads the positions of all readers. The first call remembers which embedded consumers exist.
     async fn readers(&self) -> Result<Vec<ReaderPosition>, Fault> {
         let readers = self.database.readers().await?;
         let embedded = readers.iter().filter(|reader| reader.reads_only_stream);
@@ -239,6 +251,7 @@ impl Cache {
         Ok(readers)
     }
 
+    /// Publishes what blocks the eviction, and warns if nothing did before.
     fn report(&self, holder: Option<EvictionBlocker>) {
         if self.holder.send_replace(holder.clone()).is_none()
             && let Some(holder) = holder

@@ -1,5 +1,8 @@
-//! The journal operations of a catch-up (publishing missed events from the outbox table), before and after it
-//! publishes.
+//! The operations on the *journal* (the index of published events) before and after a *catch-up*, which publishes
+//! missed events from the outbox tables in one or more passes.
+//!
+//! The *head* is the journal's metadata, and `head.end` its last sequence. A *hole* is a message that NATS has lost in
+//! the middle of the stream.
 
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::{Action, Fault};
@@ -31,7 +34,7 @@ impl Recorder {
                 return Ok(None);
             }
             self.attach_to(Opening { known: seen, confirmed, ..Opening::default() }, Mismatch::IsAccepted).await?;
-            return self.reaching(state.last).await;
+            return self.write_and_read_head(state.last).await;
         }
         let seen_last = seen.map_or(0, |seen| seen.last_sequence);
         // Between the journal's end and the stream's beginning, neither would know the events.
@@ -42,21 +45,22 @@ impl Recorder {
         }
         self.attach(Mismatch::IsAccepted).await?;
         if self.has_disk {
-            self.follow_removals(now).await?;
+            self.reconcile_removals(now).await?;
         }
         if let Some(holes) = self.holes.borrow().clone().filter(|holes| holes.last_sequence > head.end) {
             return Err(holes.into_fault_of_catch_up());
         }
-        self.reaching(state.last).await
+        self.write_and_read_head(state.last).await
     }
 
-    async fn reaching(&self, last: u64) -> Result<Option<(&dyn Journal, Head)>, Fault> {
+    /// Writes the journal up to the sequence `last`, and returns it with its new head.
+    async fn write_and_read_head(&self, last: u64) -> Result<Option<(&dyn Journal, Head)>, Fault> {
         self.write_up_to(last).await?;
         Ok(self.journal.head().await?.map(|head| (&*self.journal, head)))
     }
 
-    /// Removes the boundary for a catch-up that cannot use the journal. Otherwise it would hide rows if the catch-up
-    /// had to be repeated.
+    /// Removes the boundary (the high watermark of published rows) for a catch-up that cannot use the journal.
+    /// Otherwise it would hide rows if the catch-up had to be repeated.
     pub(crate) async fn remove_boundary(&self) -> Result<(), Fault> {
         match unless_unavailable(self.journal.boundary().await)? {
             Some(_) => self.journal.change(JournalChange::Boundary(None)).await,
@@ -67,7 +71,8 @@ impl Recorder {
     /// Journals the events that the catch-up's passes have not journaled yet, since no checkpoint may be ahead of the
     /// journal.
     ///
-    /// The last plan is kept. If a pass could not save its end, only that plan would reveal a loss of its events.
+    /// The last plan (entries written ahead of sending) is kept. If a pass could not save its end, only that plan would
+    /// reveal a loss of its events.
     pub(crate) async fn finish_catch_up(&self, before: Option<&StreamMark>, now: &StreamMark) -> Result<(), Fault> {
         let is_takeover = now.event.is_none() && before.is_none_or(|before| before.event.is_none());
         // No event of the passes is sent again.

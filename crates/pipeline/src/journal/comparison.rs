@@ -1,4 +1,5 @@
-//! Compares a stream with the journal, to tell whether the journaled sequences still hold the journaled events.
+//! Compares a stream with the *journal* (the index of published events), to tell whether the journaled sequences still
+//! hold the journaled events. The journal's *head* says that its *pages* cover the sequences from `floor` to `end`.
 
 use waljet_fault::Fault;
 
@@ -41,7 +42,7 @@ pub(super) async fn compare(
     Ok(match state.created == head.created {
         true => Relation::Same,
         false if state.is_empty() && state.last < head.floor => Relation::New,
-        // The stream was created for a refill that left the last sequence empty, or whose messages have expired.
+        // The stream was created to restore a lost one. That left the last sequence empty, or its messages expired.
         false if state.history == head.history => Relation::Same,
         false => Relation::Other,
     })
@@ -79,7 +80,8 @@ async fn last_entry(journal: &dyn Journal, head: &Head, up_to: u64) -> Result<Op
     Ok(None)
 }
 
-/// Returns the plan if it goes beyond the pages, and if the stream has followed it so far.
+/// Returns the plan (entries written before their messages were sent) if it goes beyond the pages, and if the stream
+/// has followed it so far.
 pub(super) async fn valid_plan(
     head: &Head,
     stream: &dyn JournaledStream,
@@ -94,7 +96,7 @@ pub(super) async fn valid_plan(
     let is_valid = if last >= plan.first() {
         match entry_at(stream, state, last).await? {
             Some(found) => found.is_some_and(|entry| is_followed(&entry)),
-            // A hole says nothing against the plan.
+            // A message that NATS may have lost in a restart (a hole) says nothing against the plan.
             None => head.servers.is_some() && has_restarted(head, state) || sequences::contains(&head.holes, last),
         }
     } else {

@@ -1,4 +1,5 @@
-//! Finds and raises the journal's *floor*, the low watermark below which a refill restores nothing.
+//! Finds and raises the *floor* of the journal (the index of published events, stored in pages). The floor is the low
+//! watermark below which nothing is restored to a stream that has lost messages.
 //!
 //! Events older than `retention.keep` raise the floor only up to the first event whose row still exists. Entries of
 //! later deleted rows are removed in bulk, unless another relay shares the stream.
@@ -14,7 +15,7 @@ use super::{Head, Journal, JournalChange};
 pub(super) const READ_BYTES: usize = 256 * 1024;
 
 /// Returns how many bytes of pages to read now. Most searches end after a few pages, so the reads grow from 0.
-pub(super) fn growing(bytes: &mut usize) -> usize {
+pub(super) fn next_read_size(bytes: &mut usize) -> usize {
     let next = (*bytes * 4).clamp(2048, READ_BYTES);
     std::mem::replace(bytes, next)
 }
@@ -36,7 +37,7 @@ pub(super) async fn first_younger(
     let limit = Timestamp(now.0.saturating_sub(age.as_micros().try_into().unwrap_or(i64::MAX)));
     let (mut first, mut from, mut bytes) = (head.floor, head.floor, 0);
     loop {
-        let pages = journal.pages(from, growing(&mut bytes)).await?;
+        let pages = journal.pages(from, next_read_size(&mut bytes)).await?;
         if pages.is_empty() {
             return Ok(first);
         }

@@ -1,4 +1,5 @@
-//! Records which settings derived the event ids from the row ids. Finding an event's row needs the same settings.
+//! Records in the journal (the index of published events) which settings derived the event ids from the row ids.
+//! Finding an event's row later needs the same settings.
 
 use std::collections::BTreeMap;
 
@@ -14,6 +15,7 @@ pub type TableIds = Vec<Option<EventIds>>;
 pub struct IdRule {
     /// The first sequence to which it applies.
     pub from: u64,
+    /// How the ids were made, by table name.
     tables: BTreeMap<String, EventIds>,
 }
 

@@ -1,4 +1,4 @@
-//! The parameters for attaching a journal to a stream.
+//! The parameters for attaching the journal (the index of published events in PostgreSQL) to a newly opened stream.
 
 use waljet_event::Lsn;
 
@@ -7,9 +7,9 @@ use crate::StreamMark;
 /// What happens if the journal has events that the stream lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mismatch {
-    /// The missing events are reported as a gap, which a refill closes.
+    /// The missing events are reported as a gap (a possible loss), so that a refill can restore them.
     IsGap,
-    /// A new journal begins, because an operator or a catch-up has abandoned these sequences.
+    /// A new journal begins, because an operator or a recovery from the tables has abandoned these sequences.
     IsAccepted,
 }
 

@@ -1,4 +1,5 @@
-//! The binary format of a journal page: the events of a range of sequences, delta-encoded in about 22 bytes each.
+//! The binary format of a page of the *journal*, the index of which event has which sequence in the stream. A page has
+//! the events of a range of sequences, delta-encoded in about 22 bytes each.
 //!
 //! The first byte is the [`PageSource`]. Each entry has a byte of flags, the fields that the flags name, the id, and
 //! its shape. Numbers are LEB128. All but the id are differences from the entry before, in zigzag form.
@@ -9,7 +10,7 @@
 //! | 2, 3 | the [`EntryOrigin`] | |
 //! | 4 | sequences without an event come before it | their number |
 //! | 5 | it is not the next change of the same transaction | commit LSN, ordinal, commit time |
-//! | 6 | it has another history | system identifier, timeline |
+//! | 6 | it has another cluster or timeline | system identifier, timeline |
 //! | 7 | it was stored at another time | that time |
 
 use std::ops::RangeInclusive;
@@ -19,6 +20,7 @@ use waljet_event::{History, Lsn, Position, Timestamp, headers};
 
 use crate::{DeadLetterState, OutboundMessage};
 
+// The flags of an entry, as in the table above.
 const UUID: u8 = 1;
 const NUMBER: u8 = 2;
 const AFTER_EMPTY: u8 = 1 << 4;
@@ -174,7 +176,7 @@ impl JournalPage {
         self.range.contains(&last).then(|| writer.finish(last))
     }
 
-    /// Returns the form in which a plan is stored: the range, and then the entries.
+    /// Returns the stored form of a plan (a page written before its messages are sent): the range, then the entries.
     #[must_use]
     pub fn to_plan(&self) -> Vec<u8> {
         [&self.first().to_be_bytes()[..], &self.last().to_be_bytes(), &self.bytes].concat()
@@ -194,6 +196,7 @@ impl JournalPage {
 #[derive(Debug)]
 pub struct PageWriter {
     page: JournalPage,
+    /// The position and commit time of the last entry, from which the next differences are computed.
     position: Position,
     commit_time: Timestamp,
 }
@@ -213,7 +216,7 @@ impl PageWriter {
         &self.page
     }
 
-    /// Adds an entry after the last one. `row_time` is when its row was written, if a catch-up has published it.
+    /// Adds an entry after the last one. `row_time` is when its row was written, if it was published from the table.
     pub fn push(&mut self, entry: &JournalEntry, row_time: Option<Timestamp>) {
         let JournalEntry { sequence, position, commit_time, stored_at, .. } = *entry;
         let empty = sequence - self.page.last() - 1;
@@ -246,7 +249,7 @@ impl PageWriter {
         bytes.push(entry.shape);
         (self.position, self.commit_time) = (position, commit_time);
         (self.page.range, self.page.stored_at) = (self.page.first()..=sequence, Some(stored_at));
-        // A dead letter is old when it is published. Its store has it, so its row must not raise the floor.
+        // A dead letter is old when it is published, but needs no row. So its age must not make the page expire.
         if entry.origin == EntryOrigin::Row {
             let time = row_time.unwrap_or(commit_time);
             self.page.oldest_row_at = Some(self.page.oldest_row_at.map_or(time, |oldest| oldest.min(time)));
@@ -260,6 +263,7 @@ impl PageWriter {
     }
 }
 
+/// Appends a number in LEB128.
 fn put(bytes: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         bytes.push(number as u8 | 0x80);
@@ -268,6 +272,7 @@ fn put(bytes: &mut Vec<u8>, mut number: u64) {
     bytes.push(number as u8);
 }
 
+/// Appends `value - before` in zigzag form.
 fn put_difference(bytes: &mut Vec<u8>, value: i64, before: i64) {
     let difference = value.wrapping_sub(before);
     put(bytes, ((difference << 1) ^ (difference >> 63)).cast_unsigned());

@@ -1,4 +1,5 @@
-//! The write buffer of a record-only journal: entries that were acknowledged by NATS but not yet written to PostgreSQL.
+//! The write buffer of a *record-only* journal, which lists the published events without their stream sequences. It
+//! holds the entries that were acknowledged by NATS but not yet written to PostgreSQL.
 
 use std::collections::VecDeque;
 
@@ -18,6 +19,7 @@ pub(super) struct PendingRecord {
 }
 
 impl PendingRecord {
+    /// Creates an empty buffer for a journal that ends with this entry.
     pub(super) fn after(stored_last: Option<JournalEntry>) -> Self {
         Self { stored_last, ..Self::default() }
     }

@@ -1,4 +1,5 @@
-//! Stores the messages of a refill, each at its sequence.
+//! The publishing half of a *refill*, which restores a stream's lost messages at their old sequences. It receives steps
+//! from `refill::walk`, stores each message or leaves its sequence empty, and checks every acknowledged sequence.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -41,7 +42,7 @@ impl From<Fault> for Interruption {
     }
 }
 
-/// Opens a generation without reading anything back: the sequences show how far a refill has come.
+/// Opens the stream without reading anything back: the sequences show how far a refill has come.
 pub(super) async fn open(sink: &mut impl Sink) -> Result<Opened, Fault> {
     sink.open(&Position { commit_lsn: Lsn(u64::MAX), ..Position::default() }, None).await
 }
@@ -58,12 +59,14 @@ pub(super) struct RefillPublisher<'a, K> {
     pub(super) missing: u64,
     /// Whether the stream has no message yet.
     is_empty: bool,
-    /// `None` while the sink has no generation that begins at the right sequence.
+    /// `None` while the sink has to be opened (again) at the right sequence.
     generation: Option<Generation>,
-    /// The journal in which to record the sequences that stay empty, and the name of this gap. `None` on a standby.
+    /// The journal in which to record the sequences that stay empty, and the name under which the status reports them.
+    /// `None` on a standby.
     pub(super) journal: Option<(&'a dyn Journal, String)>,
 }
 
+/// The messages in flight since the sink was last opened. Their tokens count from 0.
 struct Generation {
     /// The sequence before that of token 0.
     base: u64,
@@ -112,6 +115,7 @@ impl<'a, K: Sink> RefillPublisher<'a, K> {
         }
     }
 
+    /// Sends the message of the next sequence, once the limits for messages in flight allow it.
     async fn store(&mut self, message: &Arc<OutboundMessage>) -> Result<(), Interruption> {
         if self.generation.is_none() {
             self.open().await?;
@@ -150,11 +154,12 @@ impl<'a, K: Sink> RefillPublisher<'a, K> {
         Ok(())
     }
 
+    /// Skips these sequences, after all earlier messages are acknowledged.
     async fn leave_empty(&mut self, range: RangeInclusive<u64>, missing: u64) -> Result<(), Interruption> {
         self.drain().await?;
         self.generation = None;
         let last = *range.end();
-        // Record this first, so that the relay does not mistake these sequences for holes if the refill is killed.
+        // Record this first, so that the relay does not mistake these sequences for new losses if the refill is killed.
         if let Some((journal, gap)) = self.journal.as_ref().filter(|_| missing > 0) {
             journal
                 .change(JournalChange::GiveUp { gap: gap.clone(), events: missing, sequences: vec![range.clone()] })
@@ -183,6 +188,7 @@ impl<'a, K: Sink> RefillPublisher<'a, K> {
         self.acknowledged(ack)
     }
 
+    /// Counts the messages up to this acknowledgement as stored. Fails if it has an unexpected sequence.
     fn acknowledged(&mut self, ack: Ack) -> Result<(), Interruption> {
         let Some(generation) = &mut self.generation else { return Ok(()) };
         // A running batch reports its progress with the sequence that the stream had before it.

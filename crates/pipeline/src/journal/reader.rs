@@ -1,4 +1,5 @@
-//! Rebuilds the message at any retained sequence, from the journal and the outbox.
+//! Rebuilds the message at any retained sequence of the stream. The *journal*, an index in PostgreSQL that is stored in
+//! *pages*, says which event the sequence had. The event's outbox row provides the content.
 
 use std::iter::Enumerate;
 use std::ops::RangeInclusive;
@@ -23,8 +24,10 @@ const STREAM_STEP: u64 = 8192;
 pub struct JournalReader<'a> {
     journal: &'a dyn Journal,
     purpose: Purpose<'a>,
+    /// The next sequence to read.
     next: u64,
     last: u64,
+    /// How many of the sequences so far had an event that is no longer known.
     unknown: u64,
     /// The ranges of the last-read pages that were built by [reading the stream](PageSource::ReadBack).
     read_back: Vec<RangeInclusive<u64>>,
@@ -36,7 +39,8 @@ pub struct JournalReader<'a> {
 enum Purpose<'a> {
     /// All events of this relay that the journal or the stream knows.
     Events(Option<&'a dyn JournaledStream>),
-    /// The entries of all relays, up to the first sequence that is neither in a page nor in the plan.
+    /// For restoring lost messages: the entries of all relays, up to the first sequence that is neither in a page nor
+    /// in this plan (the entries that were written before their messages were sent).
     Refill(Option<JournalPage>),
 }
 
@@ -109,6 +113,7 @@ impl<'a> JournalReader<'a> {
         let has_page = self.next > *range.start();
         let Purpose::Events(stream) = self.purpose else { return Ok(has_page.then_some(entries)) };
         if !has_page {
+            // Read from the stream to the end of the damaged page, or to the beginning of the next page.
             let damaged = pages.first().filter(|page| page.first() <= self.next).map(|page| page.last());
             let end = damaged.or_else(|| pages.first().map(|page| page.first() - 1));
             entries = self.without_page(stream, end.unwrap_or(u64::MAX).min(self.last)).await?;
@@ -151,8 +156,9 @@ impl<'a> JournalReader<'a> {
         // Afterwards, so that a message that has expired meanwhile is not overlooked.
         let state = stream.state().await?;
         let begins = entries.first().map_or(state.first, |(entry, _)| entry.sequence.min(state.first));
-        let kept = (last.min(state.last) + 1).saturating_sub(first.max(begins));
-        (self.next, self.unknown) = (last + 1, self.unknown + last + 1 - first - kept);
+        // The stream still covers this many of the sequences. The others count as unknown.
+        let in_stream = (last.min(state.last) + 1).saturating_sub(first.max(begins));
+        (self.next, self.unknown) = (last + 1, self.unknown + last + 1 - first - in_stream);
         Ok(entries.into_iter().map(|(entry, _)| entry).collect())
     }
 }

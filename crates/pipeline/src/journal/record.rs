@@ -1,13 +1,17 @@
-//! The record-only journal, for a relay whose stream cannot be refilled: in `lanes` mode, or if the stream removes
-//! messages from its middle, as a work queue does.
+//! The record-only journal. The *journal* is the index of published events in PostgreSQL, and usually lets the relay
+//! *refill* a stream: restore lost messages at their old sequences. That is impossible in `lanes` mode, or if the
+//! stream removes messages from its middle, as a work queue does.
 //!
 //! A record-only journal, or *record* for short, lists the published events in commit order. An event is added when it
-//! leaves the window, so the record needs neither its sequence nor its message, which a consumer may already have
-//! removed.
+//! leaves the sink task's queue, so the record needs neither its sequence nor its message, which a consumer may already
+//! have removed.
 //!
 //! Entries are numbered consecutively, and each page is extended to the sequence that the stream had reached. So an
 //! entry's number is not the sequence of its message, but **no message has a higher sequence than the end of its
 //! page.** That keeps the checkpoint, the cleanup and the boundary working with either kind of journal.
+//!
+//! The *head* is the journal's metadata: it covers the entries from `floor` to `end`. A *gap* is the fault for events
+//! that may be missing from the stream.
 
 use std::time::Duration;
 
@@ -164,6 +168,7 @@ impl Recorder {
         Ok(())
     }
 
+    /// Returns whether the stream lacks the relay's last event. Always `false` if it removes messages from its middle.
     async fn lacks_last_event(&self, state: &StreamState) -> Result<bool, Fault> {
         let last_event = self.notes().record.last_event.filter(|_| state.unsuitable.is_none());
         let Some(sequence) = last_event else { return Ok(false) };
@@ -198,6 +203,7 @@ impl Recorder {
         Ok(())
     }
 
+    /// Returns the new floor: the first entry that has not expired.
     async fn first_to_keep(&self, head: &Head, state: &StreamState, now: Timestamp) -> Result<u64, Fault> {
         if state.removes_consumed {
             return first_younger(&*self.journal, head, CONSUMED_RETENTION, now).await;
@@ -208,7 +214,8 @@ impl Recorder {
     }
 }
 
-/// Returns the value for [`Head::servers`]: the current run of NATS if the stream has the last event, otherwise empty.
+/// Returns the value for [`Head::servers`]: the current run of NATS if the stream has the last event. An empty text
+/// means that the event was already gone, so that its absence after a restart is no loss.
 fn witness(state: &StreamState, lacks_last_event: bool) -> String {
     if lacks_last_event { String::new() } else { state.servers.clone() }
 }

@@ -1,9 +1,10 @@
-//! Writes the journal while the relay publishes.
+//! Writes the *journal* while the relay publishes. The journal is an index in PostgreSQL of which event has which
+//! stream sequence, stored in *pages*. With it, a *refill* can restore lost messages.
 //!
 //! Usually the acknowledgements show the sequence of each event, and the sink task buffers them in memory as *notes*.
 //! After a crash, a lost acknowledgement or another publisher's message, the sequences are read from the stream
 //! instead. If the stream has lost one of these messages by then, the journal ends before it. That holds the checkpoint
-//! back, because only the source still has the event.
+//! (the relay's saved position) back, because only the source still has the event.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -39,16 +40,22 @@ pub struct Recorder {
     pub(super) stream: Box<dyn JournaledStream>,
     /// Locked during a write, so that pages are written in order.
     pub(super) written: tokio::sync::Mutex<Written>,
+    /// The status, and the entries that are not written yet.
     notes: Arc<Mutex<Notes>>,
     /// The last sequence of the stored checkpoint. It is beyond the pages only after a time without a journal.
     checkpointed: AtomicU64,
+    /// Wakes the writer of full pages.
     pub(super) page_is_full: Notify,
+    /// Wakes the background upkeep after the journal was attached to a stream.
     pub(super) is_attached: Notify,
+    /// The holes: messages that NATS has lost in the middle of the stream.
     pub(super) holes: watch::Sender<Option<Holes>>,
     pub(super) compared: tokio::sync::Mutex<Option<Compared>>,
+    /// The current settings for deriving event ids from row ids.
     pub(super) id_rule: Option<IdRule>,
     /// Whether the NATS store can outlive a power cut, and so can have holes.
     pub(super) has_disk: bool,
+    /// Set if the stream is a size-bounded cache.
     pub(super) cache: Option<Cache>,
 }
 
@@ -69,6 +76,7 @@ impl Compared {
     }
 }
 
+/// How far the journal is written.
 #[derive(Debug, Default)]
 pub(super) struct Written {
     /// When the stream was created.
@@ -77,17 +85,21 @@ pub(super) struct Written {
     pub(super) up_to: u64,
 }
 
+/// The recorder's state in memory.
 #[derive(Debug, Default)]
 pub(super) struct Notes {
     pub(super) status: JournalStatus,
+    /// The buffered entries.
     pub(super) pages: VecDeque<PageWriter>,
-    /// The last sequence of the stored plan.
+    /// The last sequence of the stored plan: the entries that were written before their messages were sent.
     pub(super) planned_to: u64,
+    /// Whether a replay has published copies that the sink task has not seen.
     pub(super) has_new_copies: bool,
     /// Whether the relay publishes in `lanes` mode.
     pub(super) has_lanes: bool,
     /// Whether the stream's settings rule out a refill.
     pub(super) is_stream_unsuitable: bool,
+    /// The buffered entries of a record-only journal.
     pub(super) record: PendingRecord,
 }
 
@@ -297,6 +309,7 @@ impl Recorder {
         self.write_up_to(last).await
     }
 
+    /// Writes the next page toward the sequence `wanted`: from the notes if they have it, or else from the stream.
     async fn write_page(&self, written: &mut Written, wanted: u64) -> Result<(), Fault> {
         let next = written.up_to + 1;
         let (is_added, last) = match self.noted_page(next, wanted) {
@@ -346,6 +359,7 @@ impl Recorder {
             let what = format!("stream {:?} lost messages before the journal had them", state.name);
             return Err(Fault::new(JOURNAL, what));
         }
+        // Some sequences of the range have no message of waljet. Past the checkpoint, none of them may be a hole.
         if self.has_disk && ((events.len() + copies.len()) as u64) <= range.end() - range.start() {
             let first = (*range.start()).max(self.checkpointed.load(Ordering::Relaxed) + 1);
             removals::check_explained(&*self.journal, &*self.stream, &state, first..=*range.end()).await?;

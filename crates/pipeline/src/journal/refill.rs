@@ -1,10 +1,13 @@
-//! *Refill*: restores the messages that a stream has lost from the journal and the outbox, each at its old sequence.
+//! *Refill*: restores the messages that a stream has lost, each at its old sequence. The content comes from the outbox,
+//! and the order from the *journal*, the index of published events. The journal's *head* says that it covers the
+//! sequences from `floor` to `end`. Its *plan* has entries beyond that, written before their messages were sent.
 //!
 //! A refill keeps no state: it always continues after the stream's last sequence. So it can be killed at any moment,
 //! and the stream can lose messages again meanwhile.
 //!
-//! Up to the checkpoint, only the journal knows the order, so a sequence whose event is gone stays empty. After the
-//! checkpoint, the source has the events, too. There the refill ends at the first sequence that it cannot fill.
+//! Up to the checkpoint (the relay's saved position), only the journal knows the order, so a sequence whose event is
+//! gone stays empty. After the checkpoint, the source has the events, too. There the refill ends at the first sequence
+//! that it cannot fill.
 
 mod walk;
 
@@ -56,7 +59,7 @@ pub enum RefillPolicy {
     OwnBroker,
 }
 
-/// The target of a refill, and what it may do to reach it.
+/// How far a refill must get, and what it may do on the way.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RefillOptions {
     /// The last sequence of the checkpoint.
@@ -152,7 +155,8 @@ impl fmt::Display for RefillBlockReason {
 }
 
 impl<K: Sink, O: Originals> Refill<'_, K, O> {
-    /// Refills the stream. An [`RefillBlockReason`] may come after some messages were stored.
+    /// Refills the stream, and begins again after a rejected message. A [`RefillBlockReason`] may come after some
+    /// messages were stored.
     ///
     /// # Errors
     ///
@@ -247,6 +251,8 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         })
     }
 
+    /// Makes one attempt: updates the journal and the stream's metadata, and then runs the walk, which decides about
+    /// each sequence, together with the publisher. Adds the counts to `refilled`.
     async fn attempt(
         &mut self,
         (head, state): (&Head, &StreamState),
@@ -257,6 +263,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         let writes = !attempt.options.stands_by;
         let plan = if writes { valid_plan(head, self.stream, state).await? } else { None };
         let end = plan.as_ref().map_or(head.end, |plan| plan.last()).max(attempt.options.confirmed);
+        // Do not restore messages that the stream's age limit would have removed by now.
         let floor = match state.max_age {
             Some(age) => first_younger(self.journal, head, age, attempt.options.now).await?,
             None => head.floor,
@@ -324,7 +331,8 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         Ok(state.clone())
     }
 
-    /// Tells readers which of the sequences that stay empty had only copies.
+    /// Tells readers which of the sequences that stay empty had only replayed copies. The empty name stands for an
+    /// unknown replay.
     async fn announce_copies(&self, head: &Head, state: &StreamState, options: RefillOptions) -> Result<(), Fault> {
         let mut copies = head.copies.clone();
         // An older journal does not name its copies. In a shared stream, they may have been another publisher's
@@ -370,6 +378,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
 #[derive(Clone, Copy, Debug)]
 struct Attempt {
     options: RefillOptions,
+    /// Whether the stream was recreated, and has none of the journal's sequences yet.
     is_new: bool,
     /// A sequence whose message the stream rejects.
     unstorable: Option<u64>,

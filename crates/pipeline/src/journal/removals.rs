@@ -4,6 +4,9 @@
 //! message counts as removed only with evidence: a limit of the stream, a note in the journal, or a server that has not
 //! restarted since the message was last seen. Any other absence is a *hole* (silent data loss). The journal keeps the
 //! entries of a hole until an operator decides.
+//!
+//! The *journal* is the index of published events in PostgreSQL, stored in *pages*. Its *head* holds its metadata: the
+//! `floor` (its first sequence), the known deletions and holes, and the run of NATS at the last search for holes.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -73,8 +76,8 @@ impl Holes {
         Fault::new(JOURNAL, self.describe()).hint(self.hint).asking_for(remedy)
     }
 
-    /// Returns a gap if these include the newest events of a shared stream, whose last event is `tail` now. A repair
-    /// can publish them again in order, as long as the relay has published nothing newer.
+    /// Returns the fault for a lost end if the holes include the newest events of a shared stream, whose last event is
+    /// `tail` now. A repair can publish them again in order, as long as the relay has published nothing newer.
     pub(super) fn as_lost_end(&self, tail: Option<StoredEvent>) -> Option<Fault> {
         let is_at_end = tail.is_none_or(|tail| tail.sequence < self.last_sequence);
         (self.is_in_shared_stream && is_at_end).then(|| stream_went_back(self.describe()))
@@ -85,8 +88,8 @@ impl Holes {
         self.events - sequences::count(&sequences::after(&self.sequences, sequence.saturating_sub(1)))
     }
 
-    /// Describes the holes as a fault without offering to accept them: a catch-up would give their events second
-    /// sequences.
+    /// Describes the holes as a fault without offering to accept them: a catch-up (publishing from the tables) would
+    /// give their events second sequences.
     #[must_use]
     pub fn into_fault_of_catch_up(self) -> Fault {
         if self.is_in_shared_stream { self } else { Self { hint: how_to_replace(), ..self } }.into_fault()
@@ -212,6 +215,7 @@ pub(super) async fn verified(stream: &dyn JournaledStream, state: &StreamState) 
     of_same_run(state, stream.verified_state().await?)
 }
 
+/// Returns `later`, or fails if NATS has restarted or the stream was recreated since `state`.
 fn of_same_run(state: &StreamState, later: StreamState) -> Result<StreamState, Fault> {
     let restarted = || {
         Fault::new(
@@ -244,6 +248,7 @@ pub(super) async fn unexplained(
     }
     let absent = sequences::after(absent, first_within_limits(journal, head, state, now).await? - 1);
     let new = sequences::without(&absent, &head.holes);
+    // Known holes that are still absent remain holes. New absences count only after a restart.
     let mut holes = sequences::without(&absent, &new);
     if has_restarted(head, state) {
         holes.extend(with_own_entries(journal, &new).await?);

@@ -1,4 +1,6 @@
-//! Repairs a stream that has lost messages: refills it, and updates the checkpoint so that the relay can resume.
+//! Repairs a stream that has lost messages. It runs a *refill*, which restores them at their old sequences from the
+//! outbox and the journal of published events. Then it checks that nothing is missing any more, and updates the
+//! checkpoint (the relay's saved position) so that the relay can resume.
 
 use tracing::{info, warn};
 use waljet_event::Timestamp;
@@ -24,7 +26,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         on_progress: &mut (dyn FnMut(RefillProgress) + Send),
     ) -> Result<Result<u64, RefillBlockReason>, Fault> {
         let dead_letters = broker.dead_letters();
-        // If the dead letters are in NATS, they may be lost, too. A catch-up follows then.
+        // If the dead letters are in NATS, they may be lost, too. A catch-up from the tables follows then.
         let lost_dead_letters = dead_letters.went_back().await?;
         let published = if lost_dead_letters { None } else { dead_letters.published().await? };
         let seen = StreamMark::latest(checkpoint.stream.as_ref(), published.as_ref());
@@ -34,6 +36,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
             Err(block_reason) => return Ok(Err(block_reason)),
         };
         report(&refilled);
+        // The stream may have been recreated, so the old marks get its new creation time.
         let of_this_stream = |mark| StreamMark { created: refilled.created.clone(), ..mark };
         if lost_dead_letters {
             return Ok(Err(RefillBlockReason::DeadLettersAreLost));
@@ -60,6 +63,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
     }
 }
 
+/// Logs the result of a refill.
 fn report(refilled: &Refilled) {
     let Refilled { ref stream, events, missing, different, .. } = *refilled;
     if events > 0 {

@@ -1,9 +1,12 @@
-//! Publishes lost events again at new sequences, if a refill is not possible: in `lanes` mode, or because other
-//! publishers have used the lost sequences.
+//! Publishes lost events again at new sequences, if a *refill* (restoring them at their old ones) is not possible: in
+//! `lanes` mode, or because other publishers have used the lost sequences.
 //!
-//! The journal says which events the stream had, and in which order. The repair first stores where the lost events
-//! begin, since its own messages hide that afterwards. Then it publishes each event from there on whose id the stream
-//! lacks. So it can be interrupted at any moment, and continues where it stopped.
+//! The *journal*, the index of published events, says which events the stream had, and in which order. The repair first
+//! stores where the lost events begin, since its own messages hide that afterwards. Then it publishes each event from
+//! there on whose id the stream lacks. So it can be interrupted at any moment, and continues where it stopped.
+//!
+//! The *head* is the journal's metadata: it covers the entries from `floor` to `end`. The *tail* is the stream's last
+//! event, a *hole* is a message lost in its middle, and a *gap* is the fault for events that may be missing.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -63,7 +66,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         if !has_loss {
             return Ok(Ok(()));
         }
-        // While NATS had the dead letters, the catch-up that follows will publish theirs again.
+        // If NATS has lost dead letters, too, a catch-up from the tables must follow and publish their events again.
         let remaining = lost_dead_letters.then_some(RefillBlockReason::DeadLettersAreLost);
         let last = last_row_entry(self.journal, &head).await?;
         if !covers(&head, last.as_ref(), checkpoint.stream.as_ref(), checkpoint.confirmed.lsn) {
@@ -281,6 +284,7 @@ pub async fn lost_end(
     }
 }
 
+/// Returns the gap of a repair that was interrupted.
 pub(super) fn unfinished_repair(head: &Head) -> Fault {
     stream_went_back(format!("stream {:?} has lost messages, and their repair was interrupted", head.stream))
 }

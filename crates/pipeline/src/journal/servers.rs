@@ -1,4 +1,8 @@
 //! The traits through which the journal's logic accesses PostgreSQL and NATS, and the data that they exchange.
+//!
+//! The *journal* is the index of which event has which stream sequence, stored in *pages*. A *refill* uses it to
+//! restore lost messages at their old sequences. A *hole* is a message that NATS has lost in the middle of the stream,
+//! and a *gap* is a recorded possible loss. The *boundary* is the high watermark of the rows that were published.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;

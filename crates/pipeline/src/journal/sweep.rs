@@ -1,12 +1,13 @@
-//! Lists the expired events, so that the outbox cleanup can find their rows without scanning the table.
+//! Lists the expired events from the *journal* (the index of published events, stored in pages), so that the outbox
+//! cleanup can find their rows without scanning the table.
 //!
 //! The events are only candidates: an id may belong to a newer row by now. The cleanup's own conditions decide about
-//! each row.
+//! each row. For example, a row *waits* until a PostgreSQL snapshot shows that it was published.
 
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
 
-use super::floor::growing;
+use super::floor::next_read_size;
 use super::{Journal, JournalEntry};
 
 /// For how many microseconds after its expiry a row that the cleanup kept is retried, to allow for clock skew. After
@@ -18,9 +19,13 @@ const MAX_WAITING: u64 = 1000;
 /// One pass over the first pages of a journal.
 #[derive(Debug)]
 pub struct Sweep {
+    /// The next sequence to read.
     next: u64,
+    /// The last sequence of the pass.
     last: u64,
+    /// Events that were committed before this time have expired.
     before: Timestamp,
+    /// The size of the next read, which grows.
     bytes: usize,
     /// The first event whose row the next pass tries again.
     retried: Option<u64>,
@@ -44,11 +49,12 @@ impl Sweep {
         if self.next > self.last || self.waiting >= MAX_WAITING {
             return Ok(None);
         }
-        let pages = journal.pages(self.next, growing(&mut self.bytes)).await?;
+        let pages = journal.pages(self.next, next_read_size(&mut self.bytes)).await?;
         let entries = pages.iter().flat_map(|page| page.entries().unwrap_or_default()).collect();
         Ok(pages.last().map(|page| self.select(entries, page.last())))
     }
 
+    /// Keeps the expired ones among the entries of pages that end at `end`. The first younger event ends the pass.
     fn select(&mut self, mut entries: Vec<JournalEntry>, end: u64) -> Vec<JournalEntry> {
         if let Some(young) = entries.iter().find(|entry| entry.commit_time >= self.before) {
             self.last = self.last.min(young.sequence - 1);

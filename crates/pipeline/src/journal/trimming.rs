@@ -1,11 +1,14 @@
-//! Garbage collection for the journal: removes the entries of events whose rows were deleted. It checks the rows
-//! themselves, and does not rely on a retention setting.
+//! Garbage collection for the *journal* (the index of published events, stored in pages): removes the entries of events
+//! whose rows were deleted. It checks the rows themselves, and does not rely on a retention setting.
+//!
+//! The *floor* is the first sequence that a *refill* would restore to a stream that has lost messages. Pages below it
+//! stay until the *boundary*, the high watermark of published rows, covers them.
 
 use std::time::Duration;
 
 use waljet_fault::Fault;
 
-use super::floor::{READ_BYTES, growing, raise_floor};
+use super::floor::{READ_BYTES, next_read_size, raise_floor};
 use super::{EntryOrigin, Journal, JournalChange, JournalEntry, JournalPage, OutboxRows, PageSource, PageWriter};
 
 /// Pages above the floor are only rewritten if that removes at least this many entries.
@@ -22,18 +25,18 @@ pub async fn trim(journal: &dyn Journal, rows: &mut dyn OutboxRows, keep: Durati
     let Some(head) = journal.head().await? else { return Ok(()) };
     if let Some((boundary, _)) = journal.boundary().await? {
         // These events have left the stream before their rows were removed.
-        pass_rowless(journal, rows, boundary.settled_to + 1, last.min(head.floor - 1)).await?;
+        drop_leading_rowless(journal, rows, boundary.settled_to + 1, last.min(head.floor - 1)).await?;
     }
-    match pass_rowless(journal, rows, head.floor, last).await? {
+    match drop_leading_rowless(journal, rows, head.floor, last).await? {
         // The entries of another relay have no rows here, and a refill has to know them.
-        Some(kept) if !head.is_shared => compact(journal, rows, kept, last).await,
+        Some(first_with_row) if !head.is_shared => compact(journal, rows, first_with_row, last).await,
         _ => Ok(()),
     }
 }
 
 /// Moves floor and boundary past the first events between two sequences whose rows are gone. Returns the first sequence
 /// whose row exists.
-async fn pass_rowless(
+async fn drop_leading_rowless(
     journal: &dyn Journal,
     rows: &mut dyn OutboxRows,
     mut from: u64,
@@ -42,18 +45,18 @@ async fn pass_rowless(
     // Usually the first row exists, so one page is enough.
     let mut bytes = 0;
     while from <= last {
-        let pages = journal.pages(from, growing(&mut bytes)).await?;
+        let pages = journal.pages(from, next_read_size(&mut bytes)).await?;
         let (mut entries, end) = consecutive_entries(&pages, from);
         entries.retain(|entry| entry.sequence <= last);
         let exist = rows.exist(&entries).await?;
-        let kept = entries.iter().zip(exist).find_map(|(entry, exists)| exists.then_some(entry.sequence));
-        let next = kept.unwrap_or(end.min(last) + 1);
+        let first_with_row = entries.iter().zip(exist).find_map(|(entry, exists)| exists.then_some(entry.sequence));
+        let next = first_with_row.unwrap_or(end.min(last) + 1);
         if next > from {
             journal.change(JournalChange::RowsGone(from..=next - 1)).await?;
             raise_floor(journal, next).await?;
         }
-        if next == from || kept.is_some() {
-            return Ok(kept);
+        if next == from || first_with_row.is_some() {
+            return Ok(first_with_row);
         }
         from = next;
     }

@@ -1,5 +1,8 @@
-//! Background maintenance of the journal: polls the stream, records which messages it has removed or lost, and builds
-//! missing pages from its messages.
+//! Background maintenance of the *journal*, the index of which event has which stream sequence. It polls the stream,
+//! records which messages it has removed or lost, and builds missing *pages* of the journal from its messages.
+//!
+//! The *head* is the journal's metadata, and the *floor* its first sequence. A *hole* is a message that NATS has lost,
+//! as opposed to one that was removed on purpose. A *refill* restores lost messages at their old sequences.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -35,7 +38,7 @@ const SCAN_PAUSE_FACTOR: u32 = 100;
 struct UpkeepState {
     /// The head at the first poll after the journal was attached, with the current settings.
     head: Option<Head>,
-    /// Up to this sequence, the stream has no copies that the sink task does not know.
+    /// Up to this sequence, the stream has no replayed copies that the sink task does not know.
     searched_to: u64,
     /// The stream's last sequence.
     end: u64,
@@ -74,8 +77,10 @@ impl Recorder {
         std::future::pending().await
     }
 
+    /// Polls once: reconciles removals, detects replays, builds missing pages, stores the stream's settings, checks the
+    /// readers of a cache, and expires refilled messages.
     async fn poll(&self, known: &mut UpkeepState, now: Timestamp) -> Result<(), Fault> {
-        let state = self.follow_removals(now).await?;
+        let state = self.reconcile_removals(now).await?;
         self.notes().is_stream_unsuitable = state.unsuitable.is_some();
         self.cache.iter().for_each(|cache| cache.observe(&state));
         // Reading the copies back would slow down a replay that still runs.
@@ -88,11 +93,11 @@ impl Recorder {
             Some(head) => head,
             None => {
                 let Some(head) = removals::head_of(&*self.journal, &state).await? else { return Ok(()) };
-                self.build(&head).await?;
+                self.build_missing_pages(&head).await?;
                 known.head.insert(head)
             }
         };
-        self.follow_settings(head, &state).await?;
+        self.store_settings(head, &state).await?;
         if let Some(cache) = self.cache.as_ref().filter(|_| state.first > head.floor) {
             if known.cache_polls.is_multiple_of(POLLS_PER_READER_CHECK) {
                 Box::pin(cache.check_embedded_consumers(&*self.journal, &state)).await?;
@@ -100,7 +105,7 @@ impl Recorder {
             known.cache_polls += 1;
             Box::pin(cache.check_nats_clients((&*self.journal, &*self.stream), &state)).await?;
         }
-        // NATS counts the age of a refilled message from the refill.
+        // NATS counts the age of a refilled message from the refill, so the relay has to remove it at its real age.
         if let Some(age) = state.max_age.filter(|_| head.refilled_to >= state.first)
             && let Some(head) = removals::head_of(&*self.journal, &state).await?
         {
@@ -112,6 +117,7 @@ impl Recorder {
         Ok(())
     }
 
+    /// Polls once for a journal that lists the events without their sequences.
     async fn poll_record_only(&self, known: &mut UpkeepState, now: Timestamp) -> Result<(), Fault> {
         let state = self.stream.state().await?;
         self.notes().is_stream_unsuitable = state.unsuitable.is_some();
@@ -119,17 +125,17 @@ impl Recorder {
             let Some(head) = self.journal.head().await?.filter(|head| head.created == state.created) else {
                 return Ok(());
             };
-            self.build(&head).await?;
+            self.build_missing_pages(&head).await?;
             known.head = Some(head);
         }
         if let Some(head) = &mut known.head {
-            self.follow_settings(head, &state).await?;
+            self.store_settings(head, &state).await?;
         }
         self.maintain_record(&state, now).await
     }
 
     /// Stores the stream's settings, for the stream that would replace it.
-    async fn follow_settings(&self, head: &mut Head, state: &StreamState) -> Result<(), Fault> {
+    async fn store_settings(&self, head: &mut Head, state: &StreamState) -> Result<(), Fault> {
         if let Some(settings) =
             state.settings.as_ref().filter(|now| **now != head.settings && head.created == state.created)
         {
@@ -183,7 +189,7 @@ impl Recorder {
         if (state.deleted <= LISTED || state.is_shared && lacks_last_event)
             && self.compared.lock().await.as_ref().is_none_or(|last| last.state.servers != state.servers)
         {
-            self.follow_removals(now).await.map(drop).or_else(|fault| self.continue_without_journal(fault))?;
+            self.reconcile_removals(now).await.map(drop).or_else(|fault| self.continue_without_journal(fault))?;
         }
         let holes = self.holes.borrow().clone();
         let (Some(holes), Some((stored_to, from))) = (holes, resume) else { return Ok(()) };
@@ -199,13 +205,15 @@ impl Recorder {
         if must_wait { Err(holes.into_fault()) } else { Ok(()) }
     }
 
-    /// Reads the state of the stream, and notes all that it lacks, as a hole or as removed on purpose.
-    pub(super) async fn follow_removals(&self, now: Timestamp) -> Result<StreamState, Fault> {
+    /// Reconciles the journal with the stream: records each absent message as a hole or as removed on purpose, and
+    /// raises the floor past expired ones. Returns the stream's state.
+    pub(super) async fn reconcile_removals(&self, now: Timestamp) -> Result<StreamState, Fault> {
         let mut compared = self.compared.lock().await;
         let mut state = self.stream.state().await?;
         let is_same_run =
             |last: &&Compared| (&last.state.servers, &last.state.created) == (&state.servers, &state.created);
         let last = compared.as_ref().filter(is_same_run);
+        // Until the next scan is due, ignore changes in the number of deleted messages.
         if let Some(last) = last.filter(|last| state.deleted > LISTED && Instant::now() < last.next_scan) {
             state.deleted = last.state.deleted;
         }
@@ -228,6 +236,7 @@ impl Recorder {
         if self.has_disk && removals::has_restarted(&head, &state) && last.is_none() {
             state = removals::verified(&*self.stream, &state).await?;
         }
+        // The deleted messages need no new listing if nothing has changed, or if a long list has not grown.
         let is_listed =
             is_unchanged || last.is_some_and(|last| (LISTED + 1..=last.state.deleted).contains(&state.deleted));
         let (mut deleted, mut next_scan) = (head.holes.clone(), last.map_or_else(Instant::now, |last| last.next_scan));
@@ -267,6 +276,7 @@ impl Recorder {
         Ok(state)
     }
 
+    /// Publishes the current holes, and warns if they have changed.
     fn report(&self, holes: Option<Holes>) {
         if self.holes.send_replace(holes.clone()) != holes
             && let Some(holes) = holes
@@ -280,7 +290,7 @@ impl Recorder {
     }
 
     /// Makes the missing pages from the stream, the newest first: those messages are the most likely to be lost.
-    async fn build(&self, head: &Head) -> Result<(), Fault> {
+    async fn build_missing_pages(&self, head: &Head) -> Result<(), Fault> {
         let mut built = 0;
         while let Some(missing) = self.journal.last_missing(self.written_up_to().await).await? {
             if built == 0 {

@@ -113,6 +113,7 @@ impl<'a> Attributes<'a> {
     }
 }
 
+/// Appends `"name":"value"` to a JSON object.
 fn member(body: &mut Vec<u8>, name: &str, value: &str) {
     body.push(b'"');
     body.extend_from_slice(name.as_bytes());

@@ -1,4 +1,5 @@
-//! Turns the columns of a row into the message that is published.
+//! Turns the columns of a row into the message that is published: reads the event, routes it to a subject, renders the
+//! body, and writes the headers. A text is *simple* if it can be sent in a header without encoding.
 
 use bytes::{Bytes, BytesMut};
 use bytestring::ByteString;
@@ -35,15 +36,17 @@ pub struct MessageOptions {
 /// Creates messages from rows of the source, and from dead letters that are retried.
 #[derive(Clone, Debug)]
 pub(crate) struct Composer {
-    /// The origins of events.
+    /// The origins of events: the outbox tables, and the logical messages.
     pub(crate) origins: Vec<EventOrigin>,
     route: Route,
     headers: HeaderOptions,
     /// Whether all texts that the configuration puts into headers are [simple](is_plain).
     simple: bool,
+    /// Writes the headers for position and commit time.
     stamp: Stamp,
     /// Subject and headers of the current event.
     text: String,
+    /// The arena into which `text` is copied.
     buffer: BytesMut,
 }
 
@@ -152,11 +155,13 @@ impl Composer {
             _ if route.write(&event, &origin.name, subject_by == SubjectBy::RouteAlways, text)? => {}
             _ => return Ok(ComposeOutcome::Dropped(event.id.to_owned())),
         }
+        // `text` now holds the subject. The header lines follow it.
         let subject = text.len();
         let column = &origin.columns.payload;
         if origin.json_only && event.payload.is_some_and(|payload| !json::is_valid(payload)) {
             return Err(EventError::NotJson(column.clone(), "outbox.payload_format is \"json\""));
         }
+        // The headers that come from additional columns, templates and CloudEvent attributes.
         let mut derived = column_headers(options, &event, &mut simple)?;
         if origin.body.is_some() || !options.templates.is_empty() {
             body = render_templates(origin, options, (row, &event), &mut derived, &mut simple)?;
@@ -187,6 +192,7 @@ impl Composer {
             FromColumn::Unclaimed => !is_claimed(name),
             FromColumn::Always => true,
         };
+        // Without an aggregate type, the event type is sent whole, and stands for both.
         let is_whole_type = event.aggregate_type.is_empty();
         let own = [
             (headers::AGGREGATE_ID, Some(event.aggregate_id)),
@@ -245,6 +251,7 @@ impl Composer {
             lines += 1;
         }
         let key = OrderingKey::of(event.aggregate_type, event.aggregate_id);
+        // The id is the value of the first header line.
         let id = headers::MSG_ID.len() + ": ".len();
         let id = id..id + event.id.len();
         let (subject, lines_of) = append_to_buffer(buffer, text).split_at(subject);
@@ -333,8 +340,8 @@ fn append_to_buffer(buffer: &mut BytesMut, text: &str) -> ByteString {
 /// # Errors
 ///
 /// The event would be rejected. Limits of NATS are not checked.
-pub fn preview(making: &MessageOptions, dead_letter: &DeadLetter) -> Result<Subject, EventError> {
-    let MessageOptions { outbox, route, headers } = making.clone();
+pub fn preview(options: &MessageOptions, dead_letter: &DeadLetter) -> Result<Subject, EventError> {
+    let MessageOptions { outbox, route, headers } = options.clone();
     let DeadLetter { event, position, commit_time, subject, .. } = dead_letter;
     let mut composer = Composer::new(&outbox, route, headers);
     composer.compose_dead_letter(event, *position, *commit_time, subject.as_deref()).map(|message| message.subject)
@@ -347,10 +354,10 @@ pub fn preview(making: &MessageOptions, dead_letter: &DeadLetter) -> Result<Subj
 ///
 /// One of the rows can never be published.
 pub fn samples<'a>(
-    making: &MessageOptions,
+    options: &MessageOptions,
     rows: impl IntoIterator<Item = (&'a RawEvent, Position, Timestamp)>,
 ) -> Result<Vec<OutboundMessage>, EventError> {
-    let MessageOptions { outbox, route, headers } = making.clone();
+    let MessageOptions { outbox, route, headers } = options.clone();
     let mut composer = Composer::new(&outbox, route, headers);
     let needs_column =
         composer.origins.first().is_some_and(|origin| composer.route.template_of(&origin.name).is_column());

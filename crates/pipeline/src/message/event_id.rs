@@ -8,8 +8,8 @@ use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 
-/// How the ids of one origin (a table, or the messages of a prefix) become the ids of its events. The journal stores
-/// the names of the variants.
+/// How the ids of one origin (a table, or the messages of a prefix) become the ids of its events. The names of the
+/// variants are stored in PostgreSQL, and must not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum EventIds {

@@ -14,7 +14,8 @@ pub(crate) use self::stamp::Stamp;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Headers {
     lines: ByteString,
-    /// The values that are sent as [encoded words](encoded), in order. Few messages have one.
+    /// The original values of the headers that are sent as RFC 2047 [encoded words](encoded), in order. Few messages
+    /// have one.
     values: Box<[String]>,
 }
 
@@ -69,7 +70,7 @@ impl Headers {
     /// Returns `None` if a value contains a line break, which would allow header injection. Names and values were
     /// checked before, but this second check costs almost nothing.
     pub(crate) fn written(lines: ByteString, count: usize, values: Values) -> Option<Self> {
-        (ends(lines.as_bytes()) == 2 * count).then(|| Self { lines, values: values.0.into() })
+        (count_line_ends(lines.as_bytes()) == 2 * count).then(|| Self { lines, values: values.0.into() })
     }
 }
 
@@ -91,7 +92,7 @@ impl<'a> FromIterator<(&'a str, &'a str)> for Headers {
 
 /// Counts the characters that end a line. It works in chunks whose count fits into a byte, so that the loop is
 /// vectorized.
-fn ends(text: &[u8]) -> usize {
+fn count_line_ends(text: &[u8]) -> usize {
     let of_piece = |piece: &[u8]| piece.iter().fold(0u8, |count, byte| count + u8::from(matches!(byte, b'\r' | b'\n')));
     text.chunks(224).map(|piece| usize::from(of_piece(piece))).sum()
 }

@@ -49,6 +49,7 @@ pub(crate) fn parse(content: &Bytes, origin: &EventOrigin) -> (PackedRow, Option
     (PackedRow::new(content, event), error)
 }
 
+/// Reads content in the form of a JSON object.
 fn object<'a>(content: &'a [u8], origin: &EventOrigin) -> Result<RawEvent<Cow<'a, [u8]>>, EventError> {
     let members: BTreeMap<Cow<'_, str>, &RawValue> = serde_json::from_slice(content)
         .map_err(|_| EventError::Message("is neither a JSON object nor a block of waljet/1"))?;
@@ -58,7 +59,7 @@ fn object<'a>(content: &'a [u8], origin: &EventOrigin) -> Result<RawEvent<Cow<'a
             .map_err(|error| EventError::Headers(name.to_owned(), error))
             .and_then(|text| text.map(|text| storable(bytes(text))).transpose()),
     };
-    // A missing member is SQL NULL; the member `null` is the JSON value null.
+    // A missing member is SQL NULL; the member `is_null` is the JSON value null.
     let written = |name: &str| members.get(name).map(|value| value.get().as_bytes());
     let mut further = Vec::new();
     for name in &origin.columns.further {
@@ -81,7 +82,7 @@ fn object<'a>(content: &'a [u8], origin: &EventOrigin) -> Result<RawEvent<Cow<'a
 /// Reads a block and the payload after it.
 fn block<'a>(mut rest: &'a [u8], origin: &EventOrigin) -> Result<RawEvent<Cow<'a, [u8]>>, EventError> {
     let mut event = RawEvent::default();
-    let (mut further, mut null) = (Vec::new(), false);
+    let (mut further, mut is_null) = (Vec::new(), false);
     loop {
         let end = rest.iter().position(|byte| *byte == b'\n');
         let end = end.ok_or(EventError::Message("has no empty line between its block and the payload"))?;
@@ -95,7 +96,7 @@ fn block<'a>(mut rest: &'a [u8], origin: &EventOrigin) -> Result<RawEvent<Cow<'a
         let name = std::str::from_utf8(&line[..colon]).unwrap_or_default();
         let value = line[colon + 1..].trim_ascii();
         if name == "payload" {
-            null = value == b"null";
+            is_null = value == b"null";
         } else if let Some(field) = event.text_field(name) {
             *field = Some(storable(value.into())?);
         } else if origin.columns.further.iter().any(|known| known == name) {
@@ -103,15 +104,16 @@ fn block<'a>(mut rest: &'a [u8], origin: &EventOrigin) -> Result<RawEvent<Cow<'a
         }
     }
     event.id = event.id.map(|id| origin.ids.of_row(id));
-    event.payload = (!null).then_some(rest.into());
+    event.payload = (!is_null).then_some(rest.into());
     event.context = origin.context_with(further).map(|context| context.to_vec().into());
     Ok(event)
 }
 
 /// Accepts a text that a table can store. With any other text, the dead letter could not be stored either.
 fn storable(text: Cow<'_, [u8]>) -> Result<Cow<'_, [u8]>, EventError> {
-    let good = !text.contains(&0) && std::str::from_utf8(&text).is_ok();
-    good.then_some(text)
+    let is_storable = !text.contains(&0) && std::str::from_utf8(&text).is_ok();
+    is_storable
+        .then_some(text)
         .ok_or(EventError::Message("has a member that PostgreSQL cannot store as text: invalid UTF-8, or a NUL"))
 }
 

@@ -41,9 +41,10 @@ impl OutboundMessage {
         self.id.as_bytes().last_chunk::<36>().is_some_and(|text| text.iter().enumerate().all(fits))
     }
 
-    /// Returns the bytes that count for the window: all memory that the message holds.
+    /// Returns all memory that the message holds, which counts for the limit of unacknowledged bytes.
     #[must_use]
     pub fn size(&self) -> usize {
+        // A payload that is a slice of the row is already counted in `received`.
         let made = if self.row.payload().is_some_and(|row| row.as_ptr() == self.payload.as_ptr()) {
             0
         } else {

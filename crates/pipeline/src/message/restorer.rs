@@ -1,4 +1,5 @@
-//! Rebuilds the message of an event from its row or its dead letter, to restore a message that the stream has lost.
+//! Rebuilds the message of an event from its row or its dead letter, to restore a message that the stream has lost. The
+//! position and the commit time come from the event's entry in the *journal*, the index of published events.
 
 use waljet_event::headers;
 use waljet_fault::Fault;
@@ -23,8 +24,8 @@ impl Restorer {
     /// # Errors
     ///
     /// A table lacks a column that every event needs.
-    pub fn new(making: MessageOptions, layouts: &[TableLayout]) -> Result<Self, Fault> {
-        let mut composer = Composer::new(&making.outbox, making.route, making.headers);
+    pub fn new(options: MessageOptions, layouts: &[TableLayout]) -> Result<Self, Fault> {
+        let mut composer = Composer::new(&options.outbox, options.route, options.headers);
         let mut mappings = Vec::new();
         for (origin, layout) in composer.origins.iter_mut().zip(layouts) {
             let mapping = Mapping::new(origin, layout).map_err(|error| {
@@ -73,6 +74,7 @@ impl Restorer {
     }
 }
 
+/// Adds the dead-letter header if the original had it. Returns `None` if the id is no longer that of the entry.
 fn finish(mut message: OutboundMessage, entry: &JournalEntry) -> Option<OutboundMessage> {
     if let Some(state) = entry.origin.header() {
         message.headers = message.headers.with(headers::DEAD_LETTER, state);

@@ -111,6 +111,7 @@ impl Route {
         }
         route.templates().try_for_each(Template::check_prefix)?;
         let space = route.template.subject_space();
+        // Another template is apart if its subjects do not begin with the same token as the main one's.
         let apart = |other: &&Template| {
             let (Some((a, _)), other) = (space.split_once('.'), other.subject_space()) else {
                 return space != other.subject_space();

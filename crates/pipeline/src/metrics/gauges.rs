@@ -1,4 +1,4 @@
-//! Sets the gauges from a status.
+//! Sets the Prometheus gauges from a snapshot of the pipeline's status, when the metrics are read.
 
 use super::Metrics;
 use crate::PipelineStatus;

@@ -4,7 +4,7 @@ use prometheus::{Error, GaugeVec, Opts, Registry};
 
 use super::registered::registered;
 
-/// A gauge without labels. An unknown value is not 0: the page then omits the gauge.
+/// A gauge without labels. An unknown value is not 0: the metrics page then omits the gauge.
 #[derive(Clone, Debug)]
 pub struct KnownGauge(GaugeVec);
 

@@ -1,4 +1,8 @@
-//! The polling loop: records each round in the database, and turns its rows into frames. It backs off while idle.
+//! The polling loop, for a database without a slot. A *round* has the outbox rows that became visible between two MVCC
+//! snapshots. The loop records each round in the database, and sends its rows to the pipeline as one transaction.
+//!
+//! A large round is read in *sections* (ranges of the sequence column), and each section in *pages*. While there are no
+//! events, the loop backs off.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -35,7 +39,7 @@ pub struct PollOptions {
     pub idle_interval: Duration,
     /// How many rows the server sorts at a time.
     pub section_rows: u64,
-    /// The size of a page. Up to three are in memory in addition to the window.
+    /// The size of a page. Up to three are in memory in addition to the unacknowledged events.
     pub page_bytes: usize,
 }
 
@@ -67,7 +71,9 @@ struct ReadState {
     frames: Vec<Frame>,
     /// The end of the round before this one.
     received: Lsn,
+    /// The table layout that was sent last.
     layout: Option<TableLayout>,
+    /// How many rows to request for the next page.
     page_rows: usize,
 }
 
@@ -88,12 +94,13 @@ impl<D: LeaseStore + Tables> RoundReader<D> {
         }
         // The first round shows the pipeline that it has received everything that an earlier relay may have sent.
         let (mut last_event, mut empty_round_at) = (Instant::now(), Instant::now());
-        let mut seen = String::new();
+        let mut last_snapshot = String::new();
         loop {
             let began = Instant::now();
             let when = if began >= empty_round_at { RoundRecording::Always } else { RoundRecording::WithRows };
             let is_busy = began < last_event + self.options.interval * 2;
-            if (is_busy || when == RoundRecording::Always || self.has_changed(&mut seen).await?)
+            // While busy, query the tables at once. While idle, first check whether any transaction has ended.
+            if (is_busy || when == RoundRecording::Always || self.has_changed(&mut last_snapshot).await?)
                 && let Some(round) = self.database.record(self.history, &last, when).await?
             {
                 self.ends.send_replace(round.end);
@@ -113,9 +120,9 @@ impl<D: LeaseStore + Tables> RoundReader<D> {
     }
 
     /// Returns whether any transaction has ended. That check is much cheaper than querying the tables.
-    async fn has_changed(&self, seen: &mut String) -> Result<bool, Fault> {
-        let before = std::mem::replace(seen, self.database.snapshot().await?);
-        Ok(before != *seen)
+    async fn has_changed(&self, last_snapshot: &mut String) -> Result<bool, Fault> {
+        let before = std::mem::replace(last_snapshot, self.database.snapshot().await?);
+        Ok(before != *last_snapshot)
     }
 
     /// Sends a round as one transaction. Its end is only sent if it still has the rows that were counted.
@@ -140,7 +147,7 @@ impl<D: LeaseStore + Tables> RoundReader<D> {
         Ok(())
     }
 
-    /// Returns `false` if the range does not have this many rows.
+    /// Reads one table's rows of a round. Returns `false` if the range does not have this many rows.
     async fn read_table(&self, range: Range<'_>, rows: u64, read_state: &mut ReadState) -> Result<bool, Fault> {
         if rows <= self.options.section_rows {
             return self.read_section(range, None, rows, read_state).await;
@@ -157,7 +164,7 @@ impl<D: LeaseStore + Tables> RoundReader<D> {
         Ok(true)
     }
 
-    /// Returns `false` if the section does not have the `expected` number of rows.
+    /// Reads a section, page by page. Returns `false` if it does not have the `expected` number of rows.
     async fn read_section(
         &self,
         range: Range<'_>,

@@ -1,5 +1,8 @@
 //! The traits through which a polling source accesses PostgreSQL and NATS. A lease elects one active relay, and its
 //! epoch provides fencing: a relay that has lost the lease can no longer record rounds or move the checkpoint.
+//!
+//! A *round* has the outbox rows that became visible between two MVCC snapshots. The *checkpoint* is the relay's saved
+//! position, and may record a *gap*: events may be missing from the stream.
 
 use std::future::Future;
 use std::ops::RangeInclusive;

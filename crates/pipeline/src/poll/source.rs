@@ -1,4 +1,7 @@
-//! The polling source, and the store of its checkpoint.
+//! The polling source, for a database without a slot, and the store of its checkpoint (the relay's saved position).
+//!
+//! To connect, it claims the lease that elects one active relay, checks the checkpoint against the database and the
+//! stream, and spawns a task that reads *rounds*: the rows that became visible between two MVCC snapshots.
 
 use std::future::pending;
 use std::panic::resume_unwind;
@@ -51,7 +54,7 @@ impl<D: LeaseStore + Tables, S: StreamStateReader> PollSource<D, S> {
         Self { database, stream, options, accept_gap: false, epoch: None, ends, connection: None }
     }
 
-    /// Lets the first connection continue despite a gap.
+    /// Lets the first connection continue despite a gap (events may be missing from the stream).
     #[must_use]
     pub fn accepting_gap(self) -> Self {
         Self { accept_gap: true, ..self }
@@ -69,6 +72,7 @@ impl<D: LeaseStore + Tables, S: StreamStateReader> PollSource<D, S> {
         Arc::clone(&self.database)
     }
 
+    /// Accepts a gap: logs it, and replaces the stored checkpoint and rounds with ones that polling can continue from.
     async fn accept(&self, claim: &mut LeaseClaim) -> Result<(), Fault> {
         let stream = self.stream.mark().await?;
         if let Err(gap) = claim.first().and_then(|_| claim.check_stream(&stream)) {

@@ -1,4 +1,8 @@
-//! Decides whether polling may continue at the stored checkpoint, and where it continues after a gap.
+//! Decides whether polling may continue at the stored checkpoint (the relay's saved position), and where it continues
+//! after an operator has accepted a *gap*: events may be missing from the stream.
+//!
+//! A *round* has the outbox rows that became visible between two MVCC snapshots. A `LeaseClaim` is what the relay found
+//! when it became the active one: the checkpoint, and the rounds recorded after it.
 
 use waljet_event::{History, Lsn, Timestamp};
 use waljet_fault::Remedy::{CatchUp, ConfirmOriginal, Init};
@@ -56,6 +60,7 @@ pub fn compare_checkpoint(checkpoint: &Checkpoint, now: History) -> Result<&str,
     Ok(snapshot)
 }
 
+/// Returns the snapshot of a checkpoint, if a polling relay has stored it.
 fn polled(checkpoint: &Checkpoint) -> Option<&str> {
     let visible = checkpoint.visible.as_ref().filter(|_| checkpoint.publication.as_deref() == Some(POLLED))?;
     Some(&visible.snapshot)
@@ -113,6 +118,7 @@ impl LeaseClaim {
         if may_be_of_another || self.checkpoint.stream.as_ref().is_some_and(was_seen) {
             return Ok(());
         }
+        // A round ends one byte after the commit LSN of its events.
         self.check_knows(Lsn(tail.position.commit_lsn.0.saturating_add(1)))
     }
 

@@ -1,4 +1,5 @@
 //! Decides when a relay starts a *catch-up* (publishing missed events from the outbox tables), and when it retries one.
+//! A catch-up closes a *gap*, a fault that says that events may be missing from the stream.
 
 use waljet_fault::{Action, Code, Fault};
 
@@ -40,6 +41,7 @@ pub enum Policy {
 fn closes(faults: &[Fault], policy: Policy) -> bool {
     let codes = if policy == Policy::Any { &CLOSABLE[..] } else { &[PUBLICATION_CHANGED][..] };
     let closable = |fault: &Fault| {
+        // A gap that an earlier run has stored comes as `GAP_PENDING`, with its own code in the message.
         let noted = |code: &Code| gap_text::has_code(&fault.message, *code);
         codes.contains(&fault.code) || fault.code == GAP_PENDING && codes.iter().any(noted)
     };
@@ -58,7 +60,7 @@ fn is_loss_of_stream(faults: &[Fault]) -> bool {
 pub struct CatchUps {
     policy: Policy,
     accepts_copy: bool,
-    /// The gap of the last catch-up, unless another relay did that one.
+    /// The fault messages of the last catch-up's gap, unless another relay did that one.
     last: Vec<String>,
 }
 
@@ -98,8 +100,8 @@ impl CatchUps {
         closes(faults, self.policy) || self.accepts_copy && faults.iter().any(|fault| fault.code == OTHER_CLUSTER)
     }
 
-    /// Returns whether a relay with a journal tries a refill after it has ended with these faults. A catch-up also
-    /// needs a refill first, so that it finds all events in the stream that the journal can restore.
+    /// Returns whether a relay tries a refill (restoring lost messages from its journal) after it has ended with these
+    /// faults. A catch-up also needs a refill first, so that the stream has all events that the journal can restore.
     #[must_use]
     pub fn needs_refill(&self, faults: &[Fault]) -> bool {
         is_loss_of_stream(faults) || self.may_close(faults)
@@ -117,9 +119,9 @@ impl CatchUps {
             self.last.clear();
             return NextStep::StandBy;
         }
-        let may_pass =
+        let is_transient =
             |fault: &Fault| fault.action == Action::Retry || fault.code == CATCH_UP && fault.action == Action::Gap;
-        if !faults.is_empty() && faults.iter().all(may_pass) { NextStep::Repeat } else { NextStep::GiveUp }
+        if !faults.is_empty() && faults.iter().all(is_transient) { NextStep::Repeat } else { NextStep::GiveUp }
     }
 }
 

@@ -1,4 +1,5 @@
-//! Counts the messages that a stream lost, and how many of them a recovery can restore.
+//! Tells the operator how many messages a stream has lost since the checkpoint (the relay's saved state), and how many
+//! of them a recovery can publish again from the outbox tables. It only logs, and decides nothing.
 
 use std::collections::HashSet;
 
@@ -22,8 +23,8 @@ pub(super) struct StreamLoss<'a> {
 }
 
 impl StreamLoss<'_> {
-    /// Logs how many of the lost messages have no row any more. The recovery does not read the rows that
-    /// are visible in `stored`.
+    /// Logs how many of the lost messages have no row any more. The recovery does not read the rows that are visible in
+    /// the snapshot `stored`. `kept` is the existing slot, if the relay continues with it.
     pub(super) async fn report(
         self,
         backend: &impl Rows,

@@ -1,4 +1,8 @@
-//! The dry run of a catch-up: counts the rows that it would publish, and changes nothing.
+//! The dry run of a *catch-up*, which publishes missing events from the outbox tables: counts the rows that it would
+//! publish, and changes nothing.
+//!
+//! A row is *settled* if it needs no publishing, and *in doubt* if nothing shows whether it was published. The evidence
+//! is the snapshot in the relay's checkpoint, the stream, and the *journal* (the index of published events).
 
 use std::collections::HashSet;
 
@@ -13,7 +17,7 @@ use crate::journal::{Head, Journal};
 use crate::{Checkpoint, IdDigest, Visible};
 
 impl Missing {
-    /// Counts the rows that `known` does not show, and that are neither `settled` nor stored.
+    /// Counts the rows that the snapshot `known` does not show, and that are neither `settled` nor stored.
     pub(super) async fn count(
         backend: &impl Rows,
         history: History,
@@ -50,7 +54,7 @@ pub struct Forecast<'a> {
     pub history: History,
     /// The stored checkpoint.
     pub stored: Option<Checkpoint>,
-    /// The journal, if the stream has all journaled events or will get them from a refill.
+    /// The journal and its metadata, if the stream has all journaled events or will have them restored first.
     pub journal: Option<(&'a dyn Journal, Head)>,
     /// Whether the stream has lost messages.
     pub stream_went_back: bool,
@@ -70,6 +74,7 @@ impl Forecast<'_> {
         let Self { history, stored, journal, .. } = self;
         let is_usable =
             |stored: &&Checkpoint| self.rows_have_xid && stored.confirmed.history.system_id == history.system_id;
+        // A snapshot whose rows all count as published, if there is one.
         let known = match stored.as_ref().filter(is_usable) {
             None => None,
             Some(stored) if journal.is_some() => rows::of_this_cluster(backend, stored, None).await?,
@@ -82,15 +87,15 @@ impl Forecast<'_> {
             rows::check_comparable(backend, known.as_ref()).await?;
             return Missing::count(backend, history, known.as_ref(), &HashSet::new()).await;
         };
-        let mut ledger = JournalEvidence::read(journal, head).await?;
+        let mut evidence = JournalEvidence::read(journal, head).await?;
         if let (Some(stored), None) = (&stored, &known) {
-            ledger.adopt(stored);
+            evidence.adopt(stored);
         }
-        let mut sorted = ledger.sort(backend, known.as_ref(), history).await?;
-        let rows_in_doubt = if self.in_doubt == InDoubt::Halt { sorted.in_doubt.len() as u64 } else { 0 };
+        let mut classified = evidence.classify_rows(backend, known.as_ref(), history).await?;
+        let rows_in_doubt = if self.in_doubt == InDoubt::Halt { classified.in_doubt.len() as u64 } else { 0 };
         if self.in_doubt != InDoubt::Publish {
-            sorted.settled.extend(sorted.in_doubt.into_keys());
+            classified.settled.extend(classified.in_doubt.into_keys());
         }
-        Ok(Missing { rows_in_doubt, ..Missing::count(backend, history, known.as_ref(), &sorted.settled).await? })
+        Ok(Missing { rows_in_doubt, ..Missing::count(backend, history, known.as_ref(), &classified.settled).await? })
     }
 }

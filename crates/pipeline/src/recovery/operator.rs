@@ -1,4 +1,5 @@
-//! How an operator's slot commands change the stored checkpoint. Each function returns the new checkpoint, if any.
+//! How an operator's slot commands change the stored checkpoint (the relay's saved position). Each function returns the
+//! new checkpoint, if any. A *gap* in it records that events may be missing from the stream.
 
 use waljet_event::{Lsn, Timestamp};
 

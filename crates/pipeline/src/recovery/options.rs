@@ -1,4 +1,5 @@
-//! What the operator and the settings allow a recovery to do.
+//! What the operator and the settings allow a recovery to do. A recovery, or *catch-up*, closes a *gap* (events may be
+//! missing from the stream) by publishing from the outbox tables. The *checkpoint* is the relay's saved position.
 
 use waljet_event::{History, Lsn};
 
@@ -70,12 +71,13 @@ impl RecoveryOptions {
             let gap = Some(gap_text::of("the database was restored into another cluster", DATABASE_CHANGED));
             return Checkpoint { confirmed: Confirmed { history, lsn: Lsn::ZERO }, visible: None, gap, ..stored };
         }
-        let counts = match self.compare {
+        // Whether the rows in the checkpoint's snapshot still count as published.
+        let keeps_snapshot = match self.compare {
             Compare::Unconfirmed | Compare::ChosenAfterExpiry => true,
             Compare::Chosen => false,
             // A backfill for a slot continues an interrupted catch-up, with its snapshot.
             Compare::Uncovered | Compare::All => server.publication.as_deref() != Some(POLLED),
         };
-        Checkpoint { visible: stored.visible.filter(|_| counts), ..stored }
+        Checkpoint { visible: stored.visible.filter(|_| keeps_snapshot), ..stored }
     }
 }

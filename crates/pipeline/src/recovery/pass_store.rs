@@ -1,4 +1,5 @@
-//! The checkpoint store of the passes of a recovery.
+//! The checkpoint store for the *passes* of a recovery. Each pass runs a pipeline that publishes missing events from
+//! the tables or the slot, and must not move the relay's real checkpoint (its saved position).
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -35,6 +36,7 @@ impl Checkpoints for PassStore {
     }
 
     fn own_wal(&self) -> u64 {
+        // No movement of the position needs a save.
         u64::MAX
     }
 

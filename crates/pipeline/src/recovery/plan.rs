@@ -1,5 +1,8 @@
-//! Plans a recovery, without I/O: decides from slot, checkpoint and stream whether events are missing, and whether the
-//! slot or the outbox tables have them.
+//! Plans a recovery, without I/O: decides from slot, checkpoint (the relay's saved position) and stream whether events
+//! are missing, and whether the slot or the outbox tables have them.
+//!
+//! A *gap* in the checkpoint records that an earlier run found such a loss. A *history* is a cluster and timeline, and
+//! the *tail* is the position of the stream's last event.
 
 use waljet_event::Lsn;
 use waljet_fault::Remedy::AcceptGap;
@@ -49,7 +52,7 @@ pub(super) enum RecoveryPlan {
     /// The tables contain the missing events.
     Tables {
         /// The part of the stored checkpoint that is still valid.
-        held: Option<Box<Checkpoint>>,
+        still_valid: Option<Box<Checkpoint>>,
         /// The existing slot, if the relay continues with it.
         kept: Option<KeptSlot>,
         /// Whether the check of the rows may show that nothing is missing.
@@ -95,7 +98,7 @@ pub(super) fn plan(
     }
     let Some(StoredCheckpoint { checkpoint, own_wal, in_database, same_tables }) = stored else {
         let history = if tail.is_some() { DatabaseHistory::Unknown } else { DatabaseHistory::Whole };
-        return Ok(RecoveryPlan::Tables { held: None, kept: None, may_be_nothing: false, history });
+        return Ok(RecoveryPlan::Tables { still_valid: None, kept: None, may_be_nothing: false, history });
     };
     let before = checkpoint.confirmed.history.system_id;
     if before != server.history.system_id {
@@ -118,22 +121,24 @@ pub(super) fn plan(
     if let Some(StreamMark { stream, .. }) = stream.filter(|_| stream_lost && policy == Policy::Publication) {
         return Err(stream_went_back(format!("stream {stream:?} was recreated, or has lost messages")));
     }
+    // Reduce the slot and the checkpoint to what is still valid.
     let mut slot = found.slot.filter(|slot| slot.usable).map(|slot| slot.confirmed);
-    let mut held = checkpoint.clone();
+    let mut still_valid = checkpoint.clone();
     if history_lost && !(in_database && server.includes(checkpoint.confirmed)) {
         slot = slot.filter(|position| may_have_confirmed(*position, checkpoint, server, own_wal));
         // New transactions may have reused the ids of the lost ones, so the snapshot is invalid. Everything up to the
         // slot's position is stored regardless.
-        held.confirmed = Confirmed { history: server.history, lsn: slot.unwrap_or(Lsn::ZERO) };
-        held.visible = None;
+        still_valid.confirmed = Confirmed { history: server.history, lsn: slot.unwrap_or(Lsn::ZERO) };
+        still_valid.visible = None;
     }
     if stream_lost {
-        held.visible = None;
+        still_valid.visible = None;
     }
-    let unmoved = slot.filter(|position| is_unmoved(*position, &held, server, own_wal));
-    let same = held.publication.is_none() || held.publication == server.publication;
+    // If slot, publication and stream are intact, the tables are not needed.
+    let unmoved = slot.filter(|position| is_unmoved(*position, &still_valid, server, own_wal));
+    let same_publication = still_valid.publication.is_none() || still_valid.publication == server.publication;
     let is_unfinished = checkpoint.gap.as_deref().is_some_and(gap_text::is_unfinished_catch_up);
-    if let Some(position) = unmoved.filter(|_| same && !stream_lost && !is_unfinished) {
+    if let Some(position) = unmoved.filter(|_| same_publication && !stream_lost && !is_unfinished) {
         if history_lost && policy == Policy::Any {
             let confirmed = Confirmed { history: server.history, lsn: position };
             let (stream, publication) = (stream.cloned(), server.publication.clone());
@@ -143,34 +148,35 @@ pub(super) fn plan(
                 stream,
                 publication,
                 gap: None,
-                ..held
+                ..still_valid
             })));
         }
-        if held.gap.is_none() {
+        if still_valid.gap.is_none() {
             return Ok(RecoveryPlan::Nothing);
         }
     }
-    let goes_on = held.gap.is_none() || SLOT_GOES_ON.iter().any(|code| held.has_gap(*code));
+    // Otherwise publish from the tables, and keep the slot if its gap allows that.
+    let goes_on = still_valid.gap.is_none() || SLOT_GOES_ON.iter().any(|code| still_valid.has_gap(*code));
     let kept = unmoved.filter(|_| goes_on).map(|position| KeptSlot {
-        from: position.max(held.confirmed.lsn),
+        from: position.max(still_valid.confirmed.lsn),
         other_tables: !same_tables,
         goes_past: policy == Policy::Any,
     });
     let may_be_nothing = kept.is_some()
         && !history_lost
-        && held.visible.is_some()
+        && still_valid.visible.is_some()
         && found.rows_have_xid
         && !found.standby
-        && held.gap.as_deref().is_none_or(may_be_nothing);
+        && still_valid.gap.as_deref().is_none_or(may_be_nothing);
     // A checkpoint in the database goes back with it, so it proves the history up to its own position.
     let verified =
         in_database && stream.is_some() && tail.is_none_or(|tail| tail.commit_lsn < checkpoint.confirmed.lsn);
     let history = match kept {
-        _ if history_lost || held.gap.as_deref().is_some_and(gap_text::follows_loss) => DatabaseHistory::Lost,
+        _ if history_lost || still_valid.gap.as_deref().is_some_and(gap_text::follows_loss) => DatabaseHistory::Lost,
         None if !verified => DatabaseHistory::Unknown,
         _ => DatabaseHistory::Whole,
     };
-    Ok(RecoveryPlan::Tables { held: Some(Box::new(held)), kept, may_be_nothing, history })
+    Ok(RecoveryPlan::Tables { still_valid: Some(Box::new(still_valid)), kept, may_be_nothing, history })
 }
 
 /// Returns whether the relay can have confirmed a position before the database went back. If not, the slot was created
@@ -254,9 +260,12 @@ mod tests {
             Ok(RecoveryPlan::Slot(next)) => {
                 format!("slot from {}, rows known: {}", next.confirmed.lsn, next.visible.is_some())
             }
-            Ok(RecoveryPlan::Tables { held, kept, .. }) => {
+            Ok(RecoveryPlan::Tables { still_valid, kept, .. }) => {
                 let kept = kept.map_or_else(|| "a new slot".into(), |kept| format!("the slot from {}", kept.from));
-                format!("tables and {kept}, rows known: {}", held.is_some_and(|held| held.visible.is_some()))
+                format!(
+                    "tables and {kept}, rows known: {}",
+                    still_valid.is_some_and(|still_valid| still_valid.visible.is_some())
+                )
             }
             Err(fault) => fault.code.to_string(),
         }
@@ -348,7 +357,7 @@ mod tests {
         // Detected without an earlier run.
         let (found, unnoted) = (found(1, Some(1000)), checkpoint(1000, None));
         let plan = plan(&found, Some(&mark(7)), true, stored(&unnoted, true), Policy::Any);
-        assert!(matches!(plan, Ok(RecoveryPlan::Tables { held: Some(held), .. }) if held.visible.is_none()));
+        assert!(matches!(plan, Ok(RecoveryPlan::Tables { still_valid: Some(valid), .. }) if valid.visible.is_none()));
     }
 
     #[test]

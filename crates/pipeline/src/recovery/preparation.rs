@@ -1,4 +1,10 @@
-//! The first half of a recovery: it finds out what is missing, and takes the snapshot of the tables.
+//! The first half of a recovery, which publishes missing events from the outbox tables. In order, it:
+//!
+//! 1. reads the slot, the checkpoint (the relay's saved position) and the stream, and makes a plan;
+//! 2. finds the rows that need no publishing: those in the `known` snapshot, and the `settled` ids, which mostly come
+//!    from the *journal* (the index of published events);
+//! 3. checks that the ids are unique and that the order is certain;
+//! 4. stores a *gap* in the checkpoint, so that a crash repeats the recovery, and takes the snapshot of the tables.
 
 use std::collections::HashSet;
 
@@ -24,6 +30,7 @@ use crate::{
 /// The state of PostgreSQL and NATS at the start of a recovery.
 struct InitialState {
     options: RecoveryOptions,
+    /// The server and its slot.
     found: ServerState,
     /// The checkpoint as it is in its store.
     stored: Option<Checkpoint>,
@@ -37,7 +44,9 @@ struct InitialState {
 
 /// The parameters of a [plan](RecoveryPlan::Tables) that publishes from the tables.
 struct TableCatchUp {
-    held: Option<Box<Checkpoint>>,
+    /// The part of the stored checkpoint that is still valid.
+    still_valid: Option<Box<Checkpoint>>,
+    /// The existing slot, if the relay continues with it.
     kept: Option<KeptSlot>,
     history: DatabaseHistory,
 }
@@ -50,46 +59,46 @@ impl Recovery {
     ///
     /// Any fault of the backend, or a gap that the tables cannot close.
     pub async fn prepare<S: RecoveryBackend>(backend: &mut S, options: RecoveryOptions) -> Result<Option<Self>, Fault> {
-        let situation = InitialState::read(backend, options).await?;
-        let (task, may_be_nothing) = match situation.plan(backend)? {
+        let initial = InitialState::read(backend, options).await?;
+        let (catch_up, may_be_nothing) = match initial.plan(backend)? {
             RecoveryPlan::Nothing => return Ok(None),
             RecoveryPlan::Slot(checkpoint) => {
-                rows::check_ids_in_slot(backend, &situation.found.server, checkpoint.visible.as_ref()).await?;
+                rows::check_ids_in_slot(backend, &initial.found.server, checkpoint.visible.as_ref()).await?;
                 let checkpoint = Checkpoint { at: backend.now(), ..*checkpoint };
                 backend.store().save(&checkpoint, Replace::Anything).await?;
                 info!(from = %checkpoint.confirmed.lsn, "the slot contains all missing events: continuing at its position");
                 return Ok(None);
             }
-            RecoveryPlan::Tables { held, kept, may_be_nothing, history } => {
-                (TableCatchUp { held, kept, history }, may_be_nothing)
+            RecoveryPlan::Tables { still_valid, kept, may_be_nothing, history } => {
+                (TableCatchUp { still_valid, kept, history }, may_be_nothing)
             }
         };
         let recorder = backend.recorder().await?;
-        let ledger = Box::pin(situation.ledger(recorder.as_ref(), backend.now())).await?;
-        let known = situation.known(backend, &task, ledger.as_ref()).await?;
+        let evidence = Box::pin(initial.evidence(recorder.as_ref(), backend.now())).await?;
+        let known = initial.known(backend, &catch_up, evidence.as_ref()).await?;
         rows::check_unique_ids(backend, known.as_ref()).await?;
-        if may_be_nothing && situation.close_if_complete(backend, &task, known.as_ref()).await? {
+        if may_be_nothing && initial.close_if_complete(backend, &catch_up, known.as_ref()).await? {
             return Ok(None);
         }
-        if task.kept.is_none() && options.policy == Policy::Publication {
-            return Err(gap::publication_changed(situation.stored.map_or(Lsn::ZERO, |stored| stored.confirmed.lsn)));
+        if catch_up.kept.is_none() && options.policy == Policy::Publication {
+            return Err(gap::publication_changed(initial.stored.map_or(Lsn::ZERO, |stored| stored.confirmed.lsn)));
         }
-        situation.reused_ids(&task).check(backend, known.as_ref()).await?;
-        let has_ledger = ledger.is_some();
-        let settled = match ledger {
-            Some(ledger) => Box::pin(situation.settled(backend, ledger, known.as_ref())).await?,
-            None => Box::pin(situation.settled_without_journal(backend, &task, known.as_ref())).await?,
+        initial.reused_ids(&catch_up).check(backend, known.as_ref()).await?;
+        let has_evidence = evidence.is_some();
+        let settled = match evidence {
+            Some(evidence) => Box::pin(initial.settled(backend, evidence, known.as_ref())).await?,
+            None => Box::pin(initial.settled_without_journal(backend, &catch_up, known.as_ref())).await?,
         };
         if !options.is_attended {
-            situation.check_order(backend, known.as_ref(), &settled).await?;
+            initial.check_order(backend, known.as_ref(), &settled).await?;
         }
-        if !has_ledger {
-            situation.report_loss(backend, &task, known.as_ref()).await;
+        if !has_evidence {
+            initial.report_loss(backend, &catch_up, known.as_ref()).await;
             if let Some(recorder) = &recorder {
                 recorder.remove_boundary().await?;
             }
         }
-        Box::pin(situation.begin(backend, &task, known.as_ref(), settled)).await.map(Some)
+        Box::pin(initial.begin(backend, &catch_up, known.as_ref(), settled)).await.map(Some)
     }
 }
 
@@ -132,6 +141,7 @@ impl InitialState {
         self.loss().is_some() || self.stored.as_ref().is_some_and(|stored| stored.has_gap(STREAM_WENT_BACK))
     }
 
+    /// Returns whether the database was moved to another cluster, together with its checkpoint.
     fn has_moved(&self) -> bool {
         self.stored.as_ref().is_some_and(|stored| self.options.is_move(stored, self.found.server.history))
     }
@@ -169,12 +179,13 @@ impl InitialState {
 
     /// Returns the journal if its events need not be published again: the stream has them, or had them until they were
     /// removed. A backfill asks only the stream.
-    async fn ledger<'a>(
+    async fn evidence<'a>(
         &self,
         recorder: Option<&'a Recorder>,
         now: Timestamp,
     ) -> Result<Option<JournalEvidence<'a>>, Fault> {
-        // A refill ran first. The gap is still open only if the refill failed, or if dead letters were lost, too.
+        // A refill (restoring lost messages from the journal) ran first. The gap is still open only if the refill
+        // failed, or if dead letters were lost, too.
         let may_ask = !matches!(self.options.compare, Compare::All | Compare::Chosen)
             && (!self.went_back() || self.has_lost_letters());
         let Some(recorder) = recorder.filter(|_| may_ask) else { return Ok(None) };
@@ -189,19 +200,21 @@ impl InitialState {
     async fn known(
         &self,
         backend: &impl RecoveryBackend,
-        task: &TableCatchUp,
-        ledger: Option<&JournalEvidence<'_>>,
+        catch_up: &TableCatchUp,
+        evidence: Option<&JournalEvidence<'_>>,
     ) -> Result<Option<Visible>, Fault> {
-        let Some(held) = task.held.as_deref().filter(|_| self.found.rows_have_xid) else { return Ok(None) };
-        if ledger.is_some() {
-            rows::of_this_cluster(backend, held, task.kept.as_ref()).await
-        } else if self.went_back() && task.history != DatabaseHistory::Lost {
+        let Some(still_valid) = catch_up.still_valid.as_deref().filter(|_| self.found.rows_have_xid) else {
+            return Ok(None);
+        };
+        if evidence.is_some() {
+            rows::of_this_cluster(backend, still_valid, catch_up.kept.as_ref()).await
+        } else if self.went_back() && catch_up.history != DatabaseHistory::Lost {
             retained_range::rows_that_count_as_published(backend, self.visible(), self.has_lost_letters()).await
         } else {
             rows::certainly_stored(
                 backend,
-                held,
-                task.history == DatabaseHistory::Unknown && !backend.store().in_database(),
+                still_valid,
+                catch_up.history == DatabaseHistory::Unknown && !backend.store().in_database(),
             )
             .await
         }
@@ -215,10 +228,12 @@ impl InitialState {
     async fn close_if_complete(
         &self,
         backend: &impl RecoveryBackend,
-        task: &TableCatchUp,
+        catch_up: &TableCatchUp,
         known: Option<&Visible>,
     ) -> Result<bool, Fault> {
-        let (Some(kept), Some(held), Some(known)) = (&task.kept, &task.held, known) else { return Ok(false) };
+        let (Some(kept), Some(still_valid), Some(known)) = (&catch_up.kept, &catch_up.still_valid, known) else {
+            return Ok(false);
+        };
         let has_all = rows::nothing_is_missing(backend, &self.found.server, kept, known).await?;
         // The steps before may have taken long.
         backend.check_alone().await?;
@@ -229,51 +244,54 @@ impl InitialState {
         }
         if has_all {
             let publication = self.found.server.publication.clone();
-            let good = Checkpoint { publication, gap: None, at: backend.now(), ..(**held).clone() };
+            let good = Checkpoint { publication, gap: None, at: backend.now(), ..(**still_valid).clone() };
             backend.store().save(&good, Replace::Anything).await?;
             info!("the publication was changed, and no row is missing");
         }
         Ok(has_all)
     }
 
-    fn reused_ids(&self, task: &TableCatchUp) -> rows::ReusedIds<'_> {
-        let verified_to = task.held.as_ref().map_or(Lsn::ZERO, |held| held.confirmed.lsn);
-        let history = if self.options.has_own_broker { DatabaseHistory::Whole } else { task.history };
+    /// Returns the check for rows that reuse the ids of events which the database has lost.
+    fn reused_ids(&self, catch_up: &TableCatchUp) -> rows::ReusedIds<'_> {
+        let verified_to = catch_up.still_valid.as_ref().map_or(Lsn::ZERO, |still_valid| still_valid.confirmed.lsn);
+        let history = if self.options.has_own_broker { DatabaseHistory::Whole } else { catch_up.history };
         rows::ReusedIds { server: &self.found.server, history, verified_to }
     }
 
+    /// Returns the ids of the rows to skip, according to the journal.
     async fn settled(
         &self,
         backend: &mut impl RecoveryBackend,
-        mut ledger: JournalEvidence<'_>,
+        mut evidence: JournalEvidence<'_>,
         known: Option<&Visible>,
     ) -> Result<HashSet<IdDigest>, Fault> {
         // A dump and restore changes the tables' OIDs, so after a move the snapshot never seems to cover them.
         let covering = if self.has_moved() { &self.stored } else { &self.start };
         if self.has_lost_letters() {
             // Each snapshot shows the rows of dead letters, too.
-            ledger.disinherit().await?;
+            evidence.disinherit().await?;
         } else if let (Some(stored), None) = (covering, known) {
-            ledger.inherit(stored).await?;
+            evidence.inherit(stored).await?;
         }
         let repeat = if self.has_moved() { Remedy::ConfirmOriginal } else { Remedy::CatchUp };
-        let sorted = ledger.sort(backend, known, self.found.server.history).await?;
-        sorted.decide(&backend.table_names(), self.options.in_doubt, repeat)
+        let classified = evidence.classify_rows(backend, known, self.found.server.history).await?;
+        classified.decide(&backend.table_names(), self.options.in_doubt, repeat)
     }
 
+    /// Returns the ids of the rows to skip if there is no journal. Fails if the stream cannot show what is missing.
     async fn settled_without_journal(
         &self,
         backend: &impl RecoveryBackend,
-        task: &TableCatchUp,
+        catch_up: &TableCatchUp,
         known: Option<&Visible>,
     ) -> Result<HashSet<IdDigest>, Fault> {
         match self.options.compare {
             Compare::Chosen => Ok(HashSet::new()),
             // Nothing else may run until this backfill has ended, so it needs a way forward.
             Compare::ChosenAfterExpiry if known.is_none() => {
-                let snapshot = task.held.as_ref().and_then(|held| held.visible.as_ref());
-                let sorted = ClassifiedRows::by_snapshot(backend, snapshot, self.found.server.history).await?;
-                sorted.decide(&backend.table_names(), self.options.in_doubt, Remedy::CatchUp)
+                let snapshot = catch_up.still_valid.as_ref().and_then(|still_valid| still_valid.visible.as_ref());
+                let classified = ClassifiedRows::by_snapshot(backend, snapshot, self.found.server.history).await?;
+                classified.decide(&backend.table_names(), self.options.in_doubt, Remedy::CatchUp)
             }
             _ => rows::check_comparable(backend, known).await.map(|()| HashSet::new()),
         }
@@ -297,10 +315,10 @@ impl InitialState {
     }
 
     /// Logs what the stream has lost. Saving the recovery's checkpoint overwrites the evidence, so this comes first.
-    async fn report_loss(&self, backend: &impl RecoveryBackend, task: &TableCatchUp, known: Option<&Visible>) {
+    async fn report_loss(&self, backend: &impl RecoveryBackend, catch_up: &TableCatchUp, known: Option<&Visible>) {
         if let (Some(seen), Some(BrokerComparison { now, .. })) = (&self.seen, self.loss()) {
             StreamLoss { seen, visible: self.visible(), now }
-                .report(backend, &self.found, (task.kept.as_ref(), known))
+                .report(backend, &self.found, (catch_up.kept.as_ref(), known))
                 .await;
         }
     }
@@ -309,26 +327,26 @@ impl InitialState {
     async fn begin(
         &self,
         backend: &mut impl RecoveryBackend,
-        task: &TableCatchUp,
+        catch_up: &TableCatchUp,
         known: Option<&Visible>,
         settled: HashSet<IdDigest>,
     ) -> Result<Recovery, Fault> {
-        let (server, kept) = (&self.found.server, task.kept);
+        let (server, kept) = (&self.found.server, catch_up.kept);
         // The next start repeats it for the same reason.
         let code = if kept.is_some() { PUBLICATION_CHANGED } else { CATCH_UP };
         let stream = self.compared.as_ref().map(|compared| &compared.now).or(self.seen.as_ref()).cloned();
         let unread = || Checkpoint::new(Confirmed { history: server.history, lsn: Lsn::ZERO }, backend.now());
         // Keep the time: events may be missing since then, however often the recovery is repeated. Events from the
         // tables have no position in the WAL, so the last known transaction proves nothing about them.
-        let held = task.held.as_deref().map_or_else(unread, Checkpoint::clone);
+        let still_valid = catch_up.still_valid.as_deref().map_or_else(unread, Checkpoint::clone);
         // The operator has decided about this stream. A repeated recovery must be able to tell it from another one.
         let is_accepted = self.loss().is_some() || self.has_moved();
         let pending = Checkpoint {
             last_commit: None,
-            stream: if is_accepted { stream.clone() } else { held.stream.clone() },
+            stream: if is_accepted { stream.clone() } else { still_valid.stream.clone() },
             visible: known.cloned(),
-            gap: Some(gap_text::unfinished_catch_up(task.history == DatabaseHistory::Lost, code)),
-            ..held
+            gap: Some(gap_text::unfinished_catch_up(catch_up.history == DatabaseHistory::Lost, code)),
+            ..still_valid
         };
         backend.store().save(&pending, Replace::Anything).await?;
         if self.has_lost_letters() {
@@ -340,7 +358,7 @@ impl InitialState {
         let snapshot = backend.snapshot(kept.is_some(), known).await?;
         // Services have written more rows meanwhile.
         rows::check_unique_ids(backend, known).await?;
-        self.reused_ids(task).check(backend, known).await?;
+        self.reused_ids(catch_up).check(backend, known).await?;
         let uncertainty = self.check_order(backend, known, &settled).await?;
         let confirmed = Confirmed { lsn: Lsn::ZERO, ..pending.confirmed };
         let pass_store =

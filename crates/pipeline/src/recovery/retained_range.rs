@@ -6,8 +6,8 @@
 //! published again. A row does not show which of the two happened to its event. It only has the id of its transaction.
 //!
 //! The events that *remain* in the stream lie between the two groups. So we look up their rows, and choose one of their
-//! transactions as the *line*. Rows of earlier transactions count as published. The other rows are compared with the
-//! stream by their event ids, and are published if it lacks them. In this example, each transaction wrote one event:
+//! transactions as the *line* (`Cutoff`). Rows of earlier transactions count as published. The other rows are compared
+//! with the stream by their event ids, and are published if it lacks them. Here, each transaction wrote one event:
 //!
 //! ```text
 //!   in the stream:     removed     │ older half │ newer half │   lost

@@ -1,7 +1,9 @@
-//! Decides which rows of the outbox tables count as stored.
+//! Decides which rows of the outbox tables count as stored, so that a *catch-up* (publishing missing events from the
+//! tables) skips them.
 //!
-//! A row counts as stored if the snapshot of the checkpoint shows it, or if the stream has its id. Both can be wrong: a
-//! database that went back uses transaction ids and serial numbers again, and a table may have the same id twice.
+//! A row counts as stored if the PostgreSQL snapshot in the relay's checkpoint (`stored` below) shows it, or if the
+//! stream has its id. Both can be wrong: a database that was restored uses transaction ids and serial numbers again,
+//! and a table may have the same id twice.
 
 use std::collections::HashSet;
 use std::future::Future;
@@ -64,7 +66,7 @@ pub struct Missing {
     pub uncertain_aggregates: u64,
     /// Additional rows that may or may not have been published. The catch-up stops until `postgres.in_doubt` is set.
     pub rows_in_doubt: u64,
-    /// The maximum number of messages that are first restored by a refill, or republished at new sequences.
+    /// The maximum number of lost messages that are first restored from the journal of published events.
     pub refill: u64,
 }
 
@@ -97,7 +99,7 @@ pub trait Rows {
         0
     }
 
-    /// Converts stored limits to those that apply to the currently configured columns.
+    /// Converts stored limits (the high watermarks of published rows) to those that apply to the configured columns.
     fn fit(&self, limits: TableLimits) -> TableLimits {
         limits
     }
@@ -217,7 +219,7 @@ pub(super) async fn nothing_is_missing(
     }
 }
 
-/// Rejects to compare all rows with a stream that has removed messages, because their events would be sent again.
+/// Refuses to compare all rows with a stream that has removed messages, because their events would be sent again.
 pub(super) async fn check_comparable(backend: &impl Rows, stored: Option<&Visible>) -> Result<(), Fault> {
     if stored.is_some() || backend.stream_has_all().await? {
         return Ok(());
@@ -249,7 +251,7 @@ pub(super) async fn check_unique_ids(backend: &impl Rows, stored: Option<&Visibl
         .asking_for(AcceptGap))
 }
 
-/// Rejects to continue with the slot of a database that went back, if new rows have the ids of lost events. Consumers
+/// Refuses to continue with the slot of a database that went back, if new rows have the ids of lost events. Consumers
 /// would take them for those events. Changing the rows does not help, because the slot sends them as they were
 /// inserted.
 pub(super) async fn check_ids_in_slot(
@@ -285,6 +287,7 @@ impl ReusedIds<'_> {
             .map_or(Ok(()), |fault| Err(fault.hint(hint!("{COMPARE}; {}", repeat())).asking_for(AcceptGap)))
     }
 
+    /// Returns the fault that names the first such row, and counts those of its table.
     async fn find(&self, backend: &impl Rows, stored: Option<&Visible>) -> Result<Option<Fault>, Fault> {
         if self.history == DatabaseHistory::Whole {
             return Ok(None);
@@ -305,6 +308,7 @@ impl ReusedIds<'_> {
         }))
     }
 
+    /// Returns whether a row seems to be another event than the one with its id in the stream.
     fn is_reused(&self, known: &KnownId) -> bool {
         let KnownId { created_at, position, committed_at, .. } = known;
         // The row of an event that came from the table may be much older than its position, and may have survived.
@@ -315,7 +319,7 @@ impl ReusedIds<'_> {
         }
         match created_at {
             Some(created_at) => created_at.0 > committed_at.0.saturating_add(MAX_CLOCK_SKEW_MICROS),
-            // Its round was lost, which says nothing about its row.
+            // Its polling round was lost, which says nothing about its row.
             None if position.is_polled() => {
                 self.history == DatabaseHistory::Lost && of_cluster && position.commit_lsn >= self.verified_to
             }

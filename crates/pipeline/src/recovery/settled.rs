@@ -1,8 +1,10 @@
-//! Uses the journal to decide which rows are *settled*: their events were published once, or were never meant to be.
+//! Decides which rows a *catch-up* (publishing missing events from the tables) skips as *settled*: their events were
+//! published once, or were never meant to be.
 //!
-//! The stream cannot show that for a message that has expired. The journal can: it has the id of the event, or the row
-//! is within its [boundary](Boundary). Weaker evidence is needed only for a table without numbered rows, and for pages
-//! that an older release has removed. A row for which the evidence is inconclusive is *in doubt* (undetermined).
+//! The stream cannot show that for a message that has expired. The *journal*, the index of published events, can: its
+//! *pages* have the id of the event, or the row is within its [boundary](Boundary), a high watermark for each table.
+//! Weaker evidence is needed only for a table without numbered rows, and for pages below the journal's *floor* that an
+//! older release has removed. A row for which the evidence is inconclusive is *in doubt* (undetermined).
 
 use std::collections::{HashMap, HashSet};
 
@@ -62,8 +64,9 @@ struct Evidence {
     has_all: bool,
     /// No event below the floor was stored after this time.
     below_floor_at: Option<i64>,
-    /// The inherited snapshot, with its time.
+    /// The snapshot that was copied from an earlier checkpoint, with its time.
     snapshot: Option<(Visible, i64)>,
+    /// Whether that snapshot is from this cluster.
     is_of_this_cluster: bool,
 }
 
@@ -99,7 +102,7 @@ impl<'a> JournalEvidence<'a> {
     }
 
     /// Classifies the rows that are not visible in `known` as settled, missing or in doubt.
-    pub(super) async fn sort(
+    pub(super) async fn classify_rows(
         self,
         backend: &mut impl Rows,
         known: Option<&Visible>,
@@ -116,17 +119,17 @@ impl<'a> JournalEvidence<'a> {
         let mut rows = HashMap::new();
         let add = |table: &str, id, age| _ = rows.insert(id, (limits.as_ref().and_then(|all| all.get(table)), age));
         backend.ages(known, local, add).await?;
-        let mut sorted = ClassifiedRows::default();
+        let mut classified = ClassifiedRows::default();
         if rows.is_empty() {
-            return Ok(sorted);
+            return Ok(classified);
         }
         // A snapshot of the checkpoint is newer than the boundary, and the rows that it does not show are new.
         let from = if known.is_some() { settled_to + 1 } else { 1 };
-        let forgotten_to = self.read_ids(from, |id| sorted.settled.extend(rows.remove(&id).map(|_| id))).await?;
+        let forgotten_to = self.read_ids(from, |id| classified.settled.extend(rows.remove(&id).map(|_| id))).await?;
         if known.is_some() {
-            return Ok(sorted);
+            return Ok(classified);
         }
-        sorted.settled.extend(backend.ids_before_edits().await?.into_iter().filter(|id| rows.remove(id).is_some()));
+        classified.settled.extend(backend.ids_before_edits().await?.into_iter().filter(|id| rows.remove(id).is_some()));
         // The journal has never had the expired messages of an earlier publisher, and needs none of them.
         let forgotten_to = if forgotten_to <= backend.sequence_before_relay(&self.head) { 0 } else { forgotten_to };
         let reaches_boundary = forgotten_to <= settled_to;
@@ -135,9 +138,9 @@ impl<'a> JournalEvidence<'a> {
         let evidence = Evidence { reaches_boundary, has_all, below_floor_at, snapshot, is_of_this_cluster };
         except.iter().for_each(|id| _ = rows.remove(&IdDigest::of(id)));
         for (id, (limit, age)) in rows {
-            sorted.add(id, &age, evidence.classify(limit, &age));
+            classified.add(id, &age, evidence.classify(limit, &age));
         }
-        sorted.without_stored(backend, history).await
+        classified.without_stored(backend, history).await
     }
 
     /// Reads the ids of the pages from a sequence on. Returns the last sequence below the floor that has no page. Above
@@ -169,12 +172,12 @@ impl ClassifiedRows {
         snapshot: Option<&Visible>,
         history: History,
     ) -> Result<Self, Fault> {
-        let mut sorted = Self::default();
+        let mut classified = Self::default();
         let add = |_: &str, id, age: RowAge| {
-            sorted.add(id, &age, if age.is_before_snapshot { RowClass::Settled } else { RowClass::InDoubt });
+            classified.add(id, &age, if age.is_before_snapshot { RowClass::Settled } else { RowClass::InDoubt });
         };
         backend.ages(None, snapshot, add).await?;
-        sorted.without_stored(backend, history).await
+        classified.without_stored(backend, history).await
     }
 
     /// Returns the rows that the catch-up leaves out.
@@ -182,10 +185,10 @@ impl ClassifiedRows {
     /// # Errors
     ///
     /// [`ROWS_IN_DOUBT`] unless the operator has decided about such rows.
-    pub(super) fn decide(self, tables: &str, choice: InDoubt, repeat: Remedy) -> Result<HashSet<IdDigest>, Fault> {
+    pub(super) fn decide(self, tables: &str, setting: InDoubt, repeat: Remedy) -> Result<HashSet<IdDigest>, Fault> {
         let Self { mut settled, in_doubt } = self;
         let newest = in_doubt.values().copied().flatten().max();
-        if !in_doubt.is_empty() && !publishes(choice, doubt(tables, in_doubt.len(), newest, repeat))? {
+        if !in_doubt.is_empty() && !publishes(setting, doubt(tables, in_doubt.len(), newest, repeat))? {
             settled.extend(in_doubt.into_keys());
         }
         Ok(settled)
@@ -199,6 +202,7 @@ impl ClassifiedRows {
         }
     }
 
+    /// Removes the rows that the stream or the dead letters have from those in doubt.
     async fn without_stored(mut self, backend: &impl Rows, history: History) -> Result<Self, Fault> {
         if !self.in_doubt.is_empty() {
             let stored = backend.ids_stored(&Position { history, commit_lsn: Lsn::ZERO, ordinal: 0 }).await?;
@@ -209,6 +213,8 @@ impl ClassifiedRows {
 }
 
 impl Evidence {
+    /// Classifies a row whose id is in no page: by its table's limit if that decides, or else by the snapshot and the
+    /// row's time.
     fn classify(&self, limit: Option<&Limit>, row: &RowAge) -> RowClass {
         let is_after = |time: Option<i64>| row.created_at.zip(time).map(|(row, time)| row > time);
         let is_beyond = match limit.copied() {
@@ -252,6 +258,7 @@ impl Evidence {
     }
 }
 
+/// Creates the fault that asks the operator to decide about the rows in doubt.
 fn doubt(tables: &str, rows: usize, newest: Option<i64>, repeat: Remedy) -> Fault {
     let newest = newest.and_then(|time| headers::commit_time(Timestamp::from_unix_micros(time)));
     let newest = newest.map(|time| format!("; the newest is from {time}")).unwrap_or_default();

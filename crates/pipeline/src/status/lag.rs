@@ -5,6 +5,8 @@
 //!     stored     │ in the window │ not received, or unknown
 //!                ▲ oldest        ▲ complete
 //! ```
+//!
+//! The *window* holds the events that were received and are not yet acknowledged by NATS.
 
 use std::collections::VecDeque;
 
@@ -72,6 +74,7 @@ impl Lag {
         }
         let end = end.max(self.ends.back().map_or(Lsn::ZERO, |(_, end)| *end));
         let age = |at: &Timestamp| now.0.saturating_sub(at.0);
+        // Replace the newest sample if it is too close to the one before.
         if let (Some((first, _)), Some((before, _))) = (self.ends.front(), self.ends.iter().rev().nth(1))
             && age(before) < age(first) / SAMPLE_SPACING_DIVISOR
         {
@@ -87,6 +90,7 @@ impl Lag {
         self.settle();
     }
 
+    /// Drops the samples that were received, and advances `complete` to their time.
     fn settle(&mut self) {
         while let Some((at, _)) = self.ends.front().copied().filter(|(_, end)| *end <= self.received) {
             self.ends.pop_front();

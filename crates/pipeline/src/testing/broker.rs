@@ -1,4 +1,5 @@
-//! A simulated broker with one stream. It loses, delays and rejects messages according to a seed.
+//! A simulated broker with one stream. It loses, delays and rejects messages according to a seed. A *generation* is one
+//! opening of the stream by a sink, which begins with a *read-back* of the stored events.
 
 mod journal;
 mod sink;
@@ -68,9 +69,13 @@ struct State {
     /// A message of a broken connection arrives within this time.
     max_delay: Duration,
     stream: Vec<StoredMessage>,
+    /// For deduplication: when each id was stored, and at which sequence.
     seen: HashMap<String, (Instant, u64)>,
+    /// The messages on their way to the broker.
     wire: Vec<PendingPublish>,
+    /// The responses on their way back, each with its generation and its arrival time.
     acks: Vec<(u64, Instant, Result<Ack, Rejection>)>,
+    /// The stream rejects everything until this time.
     full_until: Instant,
     generations: u64,
     /// How many messages all sinks have sent, also those that were lost or rejected.
@@ -353,6 +358,7 @@ fn fault(code: &'static str) -> Fault {
 }
 
 impl State {
+    /// Restarts the broker with only its first `kept` messages, and adds `others` messages of another publisher.
     fn restart(&mut self, kept: usize, others: usize) {
         self.lost.extend(self.stream.drain(kept..).map(|record| record.id));
         self.seen.retain(|_, (_, sequence)| *sequence <= kept as u64);
@@ -489,6 +495,7 @@ impl State {
         })
     }
 
+    /// Simulates a read-back: returns the ids of the events at or past `from`, up to the limit of one read-back.
     fn stored(&self, from: &Position) -> StoredIds {
         let placed = |record: &&StoredMessage| record.position.is_some() && !record.late && !record.removed;
         let is_past = |record: &StoredMessage| record.position.is_some_and(|position| from.at_or_before(&position));

@@ -1,4 +1,5 @@
-//! A store of checkpoints in memory that fails according to a seed.
+//! An in-memory store for checkpoints (the relay's saved position) that fails according to a seed. It can simulate a
+//! row of the database, which *goes back* to an earlier state when the database is restored.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,7 +15,7 @@ use crate::database_went_back;
 #[derive(Clone, Debug)]
 pub struct MemoryCheckpoints {
     state: Arc<Mutex<State>>,
-    /// The last row that this process saw.
+    /// The last version of the row that this process saw.
     known: Arc<AtomicUsize>,
     /// How often the database had gone back when this process connected.
     connected: Arc<AtomicUsize>,

@@ -71,6 +71,7 @@ pub(super) struct State {
     pub(super) slot_dropped: bool,
     /// How often the database went back to an earlier time. This number is in the transactions that were written since.
     went_back: i64,
+    /// The value of `went_back` for each transaction that replaced a lost one. It serves as the commit time.
     rewritten: HashMap<Lsn, i64>,
     /// The transactions that were committed while the publication did not contain the table.
     unpublished: HashSet<Lsn>,
@@ -335,6 +336,7 @@ impl State {
         self.went_back > 0
     }
 
+    /// Returns how many transactions have committed by now.
     pub(super) fn visible(&self) -> usize {
         let elapsed = self.started.elapsed();
         self.transactions.partition_point(|tx| tx.at <= elapsed)
@@ -371,8 +373,10 @@ pub struct ScriptedSource {
     first_at: Instant,
     /// The number of disconnects before the connection was made.
     disconnects: u64,
+    /// The index of the next transaction to send.
     next: usize,
     queue: VecDeque<Frame>,
+    /// The position of the last keepalive.
     reported: Lsn,
 }
 

@@ -27,7 +27,7 @@ struct State {
     slow: Duration,
     /// Whether another relay has taken over the dead letters since this one read them.
     taken: bool,
-    /// An injected bug: the store lists published dead letters among those that a catch-up must skip.
+    /// An injected bug: the store lists published dead letters among those that a recovery from the tables must skip.
     names_published: bool,
     /// An injected bug: the store keeps no mark of the stream.
     forgets_published: bool,

@@ -1,4 +1,5 @@
-//! A journal in memory that fails according to a seed, and the rows of a refill.
+//! An in-memory *journal* (the index of published events) that fails according to a seed, and the simulated outbox rows
+//! from which a *refill* restores lost messages.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::RangeInclusive;
@@ -77,7 +78,7 @@ impl MemoryJournal {
         self.lock().clone_from(&backup.lock());
     }
 
-    /// Returns its floor.
+    /// Returns its floor: the first sequence that it covers.
     #[must_use]
     pub fn floor(&self) -> u64 {
         self.lock().head.as_ref().map_or(1, |head| head.floor)
@@ -101,6 +102,7 @@ impl MemoryJournal {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Simulates one way over the network: waits, and may fail.
     async fn travel(&self) -> Result<(), Fault> {
         sleep(ONE_WAY_LATENCY).await;
         let mut state = self.lock();
@@ -116,6 +118,7 @@ impl MemoryJournal {
         })
     }
 
+    /// Updates the checkpoint's stream mark after a repair, and removes its gap if that is `closed_gap`.
     async fn continue_checkpoint(
         &self,
         update: impl FnOnce(&mut StreamMark),

@@ -1,4 +1,5 @@
-//! A source that yields a fixed list of frames, for one pass of a simulated catch-up.
+//! A source that yields a fixed list of frames, for one pass of a simulated catch-up (publishing missing events from
+//! the tables).
 
 use std::collections::VecDeque;
 
@@ -20,6 +21,7 @@ pub struct ListSource {
     pub(super) identity: Identity,
     frames: VecDeque<Frame>,
     to: Lsn,
+    /// Stops the pipeline once the position `to` is confirmed.
     done: watch::Sender<bool>,
 }
 

@@ -1,4 +1,5 @@
-//! The simulated servers of a recovery: a slot, the rows of a table, and a stream.
+//! Runs a recovery, which publishes missing events from the outbox, against simulated servers: a slot, the rows of a
+//! table, and a stream.
 
 use std::cell::Cell;
 use std::collections::HashSet;
@@ -36,7 +37,7 @@ pub enum Flaw {
     IgnoresRename,
 }
 
-/// Closes a gap, as the relay does on real servers.
+/// Closes a gap (events may be missing from the stream), as the relay does on real servers.
 #[derive(Debug)]
 pub struct Repair {
     /// The database.
@@ -47,7 +48,7 @@ pub struct Repair {
     pub checkpoints: MemoryCheckpoints,
     /// The dead letters.
     pub dead_letters: MemoryDeadLetters,
-    /// The copy of their count.
+    /// The copy of their write counter, which reveals a loss of dead letters.
     pub count_copy: MemoryCheckpoints,
     /// The journal, if the relay has one.
     pub journal: Option<MemoryJournal>,

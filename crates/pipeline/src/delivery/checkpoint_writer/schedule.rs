@@ -27,6 +27,7 @@ pub(super) struct SaveSchedule {
 }
 
 impl SaveSchedule {
+    /// Returns the time of the next save, if any. A save at a fixed time resets the backoff.
     pub(super) fn time_of(&mut self, due: Due) -> Option<Instant> {
         match due {
             Due::At(time) => {

@@ -1,4 +1,7 @@
-//! Chooses the snapshot for the checkpoint: the latest one whose rows are all stored.
+//! Chooses the PostgreSQL snapshot for the checkpoint: the latest one whose rows are all stored in the stream.
+//!
+//! The source takes snapshots, each with a WAL position. Once the sink task has stored everything up to that position,
+//! the snapshot is *reached*, and may be saved. Cleanup and recovery use it to tell published rows from the others.
 
 use waljet_event::Lsn;
 
@@ -33,17 +36,18 @@ impl SnapshotTracker {
         [&self.next, &self.reached].into_iter().flatten().find(|snapshot| snapshot.lsn <= confirmed)
     }
 
+    /// Notes that events up to `lsn` are stored, so that a snapshot that shows their rows is worth saving.
     pub(super) fn has_events_up_to(&mut self, lsn: Lsn) {
         self.not_shown = Some(lsn);
     }
 
-    /// Returns whether a snapshot justifies a save by itself. That is true once after the last events, because catch-up
+    /// Returns whether a snapshot justifies a save by itself. That is true once after the last events, because recovery
     /// and cleanup must learn that the rows of those events are stored.
     pub(super) fn is_worth_saving(&self, confirmed: Lsn) -> bool {
         self.reached(confirmed).zip(self.not_shown).is_some_and(|(snapshot, events)| snapshot.lsn >= events)
     }
 
-    /// Notes that a checkpoint was saved. A later snapshot may have come meanwhile.
+    /// Notes that a checkpoint was saved. If its snapshot shows the last events, no further save is needed for them.
     pub(super) fn saved(&mut self, saved: &Checkpoint) {
         let is_saved = |snapshot: &&SnapshotAtLsn| {
             saved.visible.as_ref().is_some_and(|visible| visible.snapshot == snapshot.visible.snapshot)

@@ -1,4 +1,7 @@
-//! The state of the checkpoint writer, without I/O. It decides when a checkpoint is due and what it contains.
+//! The state of the checkpoint writer, without I/O. It decides when a checkpoint (the saved position up to which all
+//! events are in the stream) is due, and what it contains.
+//!
+//! `own_wal` is the WAL that a save writes itself. A position that has moved no further than that needs no save.
 
 use std::time::Duration;
 
@@ -34,12 +37,13 @@ pub(crate) struct SinkProgress {
 }
 
 impl SinkProgress {
+    /// Returns whether the known state of the stream differs from the saved one, for example by new events.
     pub(super) fn has_other_stream_than(&self, saved: &Checkpoint) -> bool {
         self.stream.is_some() && self.stream != saved.stream
     }
 }
 
-/// What the store contains. Until it has a checkpoint, positions are reported at once.
+/// What the checkpoint store contains. Until it has a checkpoint, positions are reported to PostgreSQL at once.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "there is one value")]
 pub(super) enum StoreContent {
@@ -50,7 +54,7 @@ pub(super) enum StoreContent {
     Saved(Checkpoint),
 }
 
-/// What this process knows about a gap.
+/// What this process knows about a gap (events may be missing from the stream).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum GapState {
     None,
@@ -66,9 +70,11 @@ pub(super) enum GapState {
 #[derive(Debug)]
 struct Publication {
     settings: String,
+    /// Whether the publication may have skipped rows.
     may_skip: bool,
 }
 
+/// What the checkpoint writer knows about the store and the current connection.
 #[derive(Debug)]
 pub(super) struct State {
     pub(super) content: StoreContent,
@@ -78,12 +84,13 @@ pub(super) struct State {
     pub(super) snapshots: SnapshotTracker,
     publication: Option<Publication>,
     pub(super) gap: GapState,
-    /// Whether the database's history has been verified. Until then, no position may overwrite one that is still valid
-    /// in a restored database.
+    /// Whether the database is known to still have what the relay read before. Until then, no position may overwrite
+    /// one that is still valid in a restored database.
     pub(super) is_history_verified: bool,
     /// How many connections were made. Until the sink task has seen the last one, its position may be from a lost
     /// history.
     pub(super) connections: u64,
+    /// Rate-limits the logging of failed saves.
     pub(super) logged: FailureLog,
 }
 

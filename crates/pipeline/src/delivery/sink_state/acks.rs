@@ -1,5 +1,7 @@
 //! Handles the result of each message: acknowledged, already in the stream, or rejected. Finished entries leave the
-//! window, which advances the confirmed position (the low watermark).
+//! window (the queue of unacknowledged events), which advances the confirmed position (the low watermark).
+//!
+//! A *token* numbers a message within its *generation*, which lasts from opening the stream until the first failure.
 
 mod same_id;
 
@@ -53,6 +55,7 @@ impl SinkState {
     pub(crate) fn handle_ack(&mut self, ack: Ack) {
         self.status_tracker.mark_alive();
         let now = (Instant::now(), (self.clock)());
+        // An acknowledgement also covers all earlier messages in flight, except in `lanes` mode.
         let first = if self.generation.mode == PublisherMode::Lanes {
             ack.token
         } else {
@@ -66,6 +69,7 @@ impl SinkState {
             if !self.generation.has_independent_messages() {
                 self.slow_start = SlowStart::ONE;
             }
+            // The duplicate may be another event with the same id: see `same_id`.
             if first == ack.token && self.count_as_stored_if_removed(ack)
                 || self.end_generation_to_verify(first..=ack.token)
             {
@@ -76,16 +80,17 @@ impl SinkState {
         self.note_in_journal(first..=ack.token, ack, now.1);
         let in_flight = self.generation.in_flight.len();
         let acknowledged = self.generation.in_flight.entry_number(ack.token);
-        let settled = (first..=ack.token).filter_map(|token| self.mark_stored(token, ack, now)).last();
+        let last_stored = (first..=ack.token).filter_map(|token| self.mark_stored(token, ack, now)).last();
         if !ack.duplicate || self.generation.has_independent_messages() {
             self.slow_start.raise(in_flight - self.generation.in_flight.len());
         }
-        if let Some(number) = settled {
+        if let Some(number) = last_stored {
             if let Some(entry) = self.window.get(number) {
                 let event = StoredEvent { sequence: ack.sequence, position: entry.position };
-                // The position of a returned dead letter is not its position in the window.
-                let placed = acknowledged == settled && entry.dead_letter.is_none();
-                let is_new = |stream: &&mut StreamMark| placed && stream.last_sequence < ack.sequence;
+                // Remember the stream's last event, if the sequence is this entry's. A retried dead letter does not
+                // count: its position is not its position in the window.
+                let is_at_sequence = acknowledged == last_stored && entry.dead_letter.is_none();
+                let is_new = |stream: &&mut StreamMark| is_at_sequence && stream.last_sequence < ack.sequence;
                 if let Some(stream) = self.stream.as_mut().filter(is_new) {
                     stream.event = Some(event);
                 }
@@ -116,8 +121,9 @@ impl SinkState {
             }
             // The response to a batch does not say which of its events had a known id.
             let batch = self.generation.mode == PublisherMode::Fast;
-            let news = if batch { !self.generation.sent_again } else { entry.attempts == 1 };
-            if duplicate && news && self.same_id_logged.should_log(error::SAME_ID) {
+            // A duplicate is suspicious only if the event was not sent before.
+            let is_first_send = if batch { !self.generation.sent_again } else { entry.attempts == 1 };
+            if duplicate && is_first_send && self.same_id_logged.should_log(error::SAME_ID) {
                 let Position { commit_lsn, ordinal, .. } = entry.position;
                 let sequence = ack.sequence;
                 let at_or_before = if batch { " at or shortly before this position" } else { "" };
@@ -126,7 +132,7 @@ impl SinkState {
             }
         }
         if let Some(WindowEntry { dead_letter: Some(admission), message, .. }) = self.window.get(number) {
-            // Otherwise the sequence may be that of another message.
+            // The sequence is that of this message only if the acknowledgement is its own, and no duplicate.
             let is_own = token == ack.token && !ack.duplicate;
             let position = message.as_ref().map(|message| message.position).filter(|_| is_own);
             self.retry_stored(admission.dead_letter, ack.sequence, position);
@@ -174,7 +180,7 @@ impl SinkState {
         self.generation.free_key(number, &self.window);
     }
 
-    /// Removes an entry from the window. Its key must be free already.
+    /// Removes an entry from the window, and frees its capacity. Its ordering key must be free already.
     pub(super) fn remove_from_window(&mut self, number: u64) {
         self.note_in_record(number);
         let (events, bytes) = self.window.mark_done(number);
@@ -188,6 +194,7 @@ impl SinkState {
             self.slow_start = SlowStart::ONE;
         }
         match (fault.action, token.and_then(|token| self.generation.in_flight.entry_number(token))) {
+            // The entry is dealt with here, so the generation only needs a retry.
             (Action::DeadLetter, Some(number)) => {
                 let mut again = Fault::acting(fault.code, Action::Retry, fault.message.clone());
                 again.retry_within = fault.retry_within;
@@ -256,6 +263,7 @@ impl LatencyBuffer {
         Self { publish_to_ack, commit_to_ack, by_label: metrics.by_label.clone(), flushed_at: Instant::now() }
     }
 
+    /// Counts an event as stored or as a duplicate, and samples its latencies.
     fn observe(
         &mut self,
         status_tracker: &StatusTracker,

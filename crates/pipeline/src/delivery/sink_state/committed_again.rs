@@ -35,7 +35,7 @@ tracing::info!(%stored, %commit_lsn, "an event that the database had lost was co
         })))
     }
 
-    /// Returns the UUIDs that NATS reported as duplicates, although the read-back did not find their events.
+    /// Returns the UUIDs that NATS reported as duplicates, although reading the stream back did not find their events.
     fn unexplained_uuids(&self) -> Vec<(IdDigest, Lsn)> {
         (self.window.front()..self.window.end())
             .filter_map(|number| self.window.get(number))

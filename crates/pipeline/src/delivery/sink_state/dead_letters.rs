@@ -1,4 +1,8 @@
-//! Decides which events become dead letters, and sends them to the dead-letter store.
+//! Decides which events become dead letters, and schedules the requests to the dead-letter store.
+//!
+//! An event that can never be published becomes a dead letter. Later events with its ordering key are *parked*: they
+//! wait behind it in the store. Both leave the *window* (the sink task's queue of numbered entries) once the store has
+//! them. The way back, after an operator asks for a retry, is in `returning`.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -37,10 +41,13 @@ const MAX_BYTES: usize = 4 * 1024 * 1024;
 #[derive(Debug)]
 pub(crate) struct DeadLetterTracker {
     pub(super) options: DeadLetterOptions,
+    /// Builds the message of a retried dead letter.
     pub(super) composer: Composer,
+    /// The unresolved dead letters, and the keys that they block.
     pub(super) open: OpenLetters,
+    /// What the store contained when it was loaded. These events are skipped if the source sends them again.
     pub(super) known: KnownDeadLetters,
-    /// In a catch-up: what is known about the rows that it reads.
+    /// In a catch-up, which publishes from the tables: what is known about the rows that it reads.
     pub(crate) rows_to_come: KnownRows,
     /// The ordering keys of the open dead letters among `rows_to_come`.
     pub(super) keys_ahead: HashMap<IdDigest, OrderingKey>,
@@ -49,11 +56,15 @@ pub(crate) struct DeadLetterTracker {
     /// Pending work on dead letters since this relay last acquired the slot.
     pub(super) in_transit: InTransit,
     pub(super) backoff: Backoff,
+    /// When a failed request may be repeated.
     pub(super) not_before: Instant,
-    /// The kind of the last request.
+    /// The round-robin position among the kinds of requests: 0 is put, 1 is settle, 2 is take.
     last_kind: u8,
+    /// When the last poll for operators' decisions began.
     read_at: Instant,
+    /// When the next poll for decisions is due.
     read_next_at: Instant,
+    /// When old dead letters are removed next.
     forget_at: Instant,
     pub(super) logged: FailureLog,
 }
@@ -106,7 +117,7 @@ pub(crate) enum Handling {
     Wait,
     /// Do nothing: the entry is stored, or on its way to the dead-letter store.
     Done,
-    /// Remove the entry: it is a retried dead letter from an earlier generation, and will be added again.
+    /// Remove the entry: it is a retried dead letter from before the stream was reopened, and will be added again.
     Recalled,
 }
 
@@ -204,11 +215,12 @@ impl DeadLetterTracker {
         None
     }
 
-    /// Notes that the store has responded the request for decisions, or failed.
+    /// Schedules the next poll for decisions, after the last one has succeeded or failed.
     pub(super) fn decisions_read(&mut self, now: Instant) {
         self.read_next_at = now + DECISION_POLL_INTERVAL.max(now.duration_since(self.read_at));
     }
 
+    /// Returns a request that stores the next batch of new dead letters.
     fn next_put(&mut self) -> Option<StoreRequest> {
         let mut bytes_left = MAX_BYTES;
         let fits = |dead_letter: &&DeadLetter| {
@@ -226,6 +238,7 @@ impl DeadLetterTracker {
         (count > 0).then(next)
     }
 
+    /// Returns a request that stores the next batch of results.
     fn next_settle(&mut self) -> Option<StoreRequest> {
         let count = self.in_transit.settled.len().min(MAX_DEAD_LETTERS);
         let mark = self.in_transit.mark_to_store.take();
@@ -233,8 +246,9 @@ impl DeadLetterTracker {
             .then(|| StoreRequest::Settle(self.in_transit.settled.drain(..count).collect(), mark))
     }
 
+    /// Returns a request that reads the next dead letters to send, once the previous ones have left the window.
     fn next_take(&mut self, sequence: Option<u64>) -> Option<StoreRequest> {
-        let sequence = sequence.filter(|_| self.in_transit.returning.is_empty() && !self.open.in_lane())?;
+        let sequence = sequence.filter(|_| self.in_transit.returning.is_empty() && !self.open.in_window())?;
         let due = self.open.release(MAX_DEAD_LETTERS, MAX_BYTES);
         (!due.is_empty()).then_some(StoreRequest::Take(due, sequence))
     }
@@ -262,7 +276,7 @@ impl SinkState {
         }
         // Retried dead letters are behind this entry in the window, so they can free space only after it has left.
         let coming_back = |dead_letters: &DeadLetterTracker| {
-            dead_letters.open.in_lane()
+            dead_letters.open.in_window()
                 || !dead_letters.in_transit.returning.is_empty()
                 || dead_letters.open.has_ready()
         };
@@ -303,9 +317,9 @@ impl SinkState {
         let park_reason = entry.key.and_then(|key| open.park_reason(key, number));
         // A parked event that is not dead itself may have been sent, by this process or another, and may still arrive
         // in the stream.
-        let others =
+        let other_relay_may_have_sent =
             entry.position.commit_lsn < self.takeover.wal_end && entry.key.is_some_and(|key| open.is_free(key));
-        let sent = refusal.is_none() && (entry.attempts > 0 || others);
+        let sent = refusal.is_none() && (entry.attempts > 0 || other_relay_may_have_sent);
         let (state, reason, error) = match refusal {
             Some(refusal) => (DeadLetterState::Dead, refusal.fault.code.name(), refusal.fault.summary()),
             None => {

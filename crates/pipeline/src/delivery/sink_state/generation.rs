@@ -1,5 +1,6 @@
 //! The state of one generation (epoch) of publishing: what the stream held when it was opened, what is in flight, and
-//! which entry is sent next. Each time the sink opens the stream, a new generation replaces the old one.
+//! which entry of the window (the queue of unacknowledged events) is sent next. Each time the sink opens the stream, it
+//! reads the stream's end (the *read-back*), and a new generation replaces the old one.
 
 use std::collections::VecDeque;
 
@@ -48,11 +49,11 @@ pub(crate) struct Generation {
     /// The entries that are stored together; only used in mode `atomic`.
     grouping: Grouping,
     pub(super) in_flight: InFlightMessages,
-    /// The token of the first message of the latest atomic batch.
+    /// The token (the number in the order of sending) of the first message of the latest atomic batch.
     last_group: u64,
     /// Whether the sink is waiting for the rest of an atomic batch.
     pub(super) is_in_group: bool,
-    /// The entries that the journal's plan expects next.
+    /// The entries whose future sequences were written to the journal in advance (the *plan*), in sending order.
     pub(super) planned: VecDeque<u64>,
     /// Whether an entry was sent after the end of the last plan.
     pub(super) is_past_plan: bool,

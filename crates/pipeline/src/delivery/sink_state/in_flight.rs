@@ -1,8 +1,9 @@
-//! The entries that were sent and are not acknowledged yet, by token.
+//! Maps the token of each unacknowledged message to its entry in the window, the sink task's queue of events. A token
+//! is the number by which an acknowledgement refers to its message.
 
 use std::collections::VecDeque;
 
-/// The messages in flight in one generation. Their tokens are 0, 1, 2, … in the order of sending.
+/// The messages in flight since the stream was opened. Their tokens are 0, 1, 2, … in the order of sending.
 #[derive(Debug, Default)]
 pub(super) struct InFlightMessages {
     /// The numbers of the entries; `None` once acknowledged.

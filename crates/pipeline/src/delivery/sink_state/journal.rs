@@ -1,9 +1,10 @@
-//! Feeds the journal with the stream sequences of stored events, and writes ahead the sequences of some future ones.
+//! Feeds the *journal*: the index in PostgreSQL of which event is at which stream sequence, from which a lost stream
+//! can be refilled. A *record-only* journal lists the events without their sequences.
 //!
-//! If the stream loses the events after the checkpoint, the source resends them in the same order. That order is not
-//! repeatable for retried dead letters, for the rows of a catch-up, or while the dead-letter store lacks a change.
-//! Before it sends such events, the sink task waits until nothing is in flight, and writes a *plan*: a write-ahead
-//! record of the sequences that the events will get.
+//! Usually an event is noted after its acknowledgement. If the stream loses the events after the checkpoint, the source
+//! resends them in the same order. That order is not repeatable for retried dead letters, for the rows of a catch-up
+//! (which publishes from the tables), or while the dead-letter store lacks a change. Before it sends such events, the
+//! sink task waits until nothing is in flight, and writes a *plan*: a write-ahead record of their future sequences.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -27,9 +28,11 @@ impl SinkState {
         let has_lanes = opened.mode == PublisherMode::Lanes;
         let is_known = self.stream.as_ref().is_some_and(|known| known.created == opened.created);
         let is_attached = recorder.suits(has_lanes) && is_known && self.takeover.tail_checked;
+        // After an accepted gap and in a catch-up, differences between journal and stream are expected.
         let is_accepted = self.accept_gap || self.dead_letters.options.by_id;
         let stored_to = self.stream.as_ref().map_or(opened.last_sequence, |known| known.last_sequence);
         let (resume, now) = ((!is_accepted).then(|| (stored_to, self.publish_from())), (self.clock)());
+        // This relay has published since it acquired the slot, so it may have buffered entries.
         let has_own_notes = self.takeover.tail_checked;
         let known = self.stream.clone().filter(|known| known.stream == opened.stream);
         let last_event = known.as_ref().and_then(|known| known.event);
@@ -66,6 +69,7 @@ impl SinkState {
     /// Notes the messages with these tokens, if their acknowledgement shows the sequence of each.
     pub(super) fn note_in_journal(&self, tokens: RangeInclusive<u64>, ack: Ack, now: Timestamp) {
         let (Some(recorder), Some(stream)) = (&self.recorder, &self.stream) else { return };
+        // The sequences are known only if the stream has grown by exactly these messages.
         if ack.duplicate || ack.sequence + tokens.start() != stream.last_sequence + tokens.end() + 1 {
             return;
         }
@@ -114,9 +118,9 @@ impl SinkState {
     /// If the stream lost events that came before a new dead letter, and the journal lacked them, the source would send
     /// them again. They would then be parked behind that dead letter, although they are older.
     ///
-    /// With the built-in store, commands treat the end of the journal as the end of the stream, so a published dead
-    /// letter must be in the journal before it is closed. A record-only journal needs the same, since the source never
-    /// resends a dead letter.
+    /// If the stream is a cache (the built-in store of `waljet serve`), commands treat the end of the journal as the
+    /// end of the stream, so a published dead letter must be in the journal before it is closed. A record-only journal
+    /// needs the same, since the source never resends a dead letter.
     pub(crate) fn write_journal_before(&self, job: &StoreRequest) -> impl Future<Output = Result<(), Fault>> + use<> {
         let comes_first = |recorder: &Arc<Recorder>| match job {
             StoreRequest::Settle(..) => recorder.cache().is_some() || recorder.status() == JournalStatus::RecordOnly,
@@ -190,6 +194,7 @@ impl SinkState {
         }
     }
 
+    /// Returns whether the source could not resend this entry at the same point in the order, so that it needs a plan.
     fn is_unrepeatable(&self, entry: &WindowEntry) -> bool {
         entry.dead_letter.is_some()
             || self.dead_letters.options.by_id

@@ -1,5 +1,8 @@
 //! Handles a new source connection or a newly opened stream: checks that the stream's events belong to the database's
-//! history, and decides where publishing resumes.
+//! history (cluster and timeline), and decides where publishing resumes.
+//!
+//! Each opening of the stream begins a *generation* of publishing. The *tail* is the stream's last event, and the
+//! *window* is the sink task's queue of unacknowledged events.
 
 use std::time::Duration;
 
@@ -35,7 +38,8 @@ pub(super) struct Takeover {
 }
 
 impl SinkState {
-    /// Compares a new connection with the events that were received before.
+    /// Adopts a new source connection and its stored checkpoint. Fails if the database lacks events that were received
+    /// before. Clears the window if another relay had the slot meanwhile.
     pub(super) fn handle_connection(
         &mut self,
         identity: Identity,
@@ -151,7 +155,8 @@ impl SinkState {
         // In `lanes` mode, a later event may have overtaken the last one.
         let lacks_only_confirmed = *mode != PublisherMode::Lanes
             && expired_tail.is_some_and(|last| !self.publish_from().at_or_before(&last.position));
-        // A catch-up has asked the journal about the messages that the stream has removed.
+        // Removed messages do not matter if they were all confirmed, or if a catch-up (which publishes from the tables,
+        // by id) has looked them up in the journal of published events.
         let by_id = self.dead_letters.options.by_id;
         read_back.missing.take_if(|_| if by_id { self.has_journal() } else { lacks_only_confirmed });
         self.skipped.open(stream, &read_back);
@@ -168,7 +173,7 @@ impl SinkState {
             last_sequence: *last_sequence,
             event: opened.tail.or(expired_tail),
         };
-        // The operator accepted only the gaps detected so far.
+        // The operator accepted only the gaps (possible losses) detected so far.
         if std::mem::take(&mut self.accept_gap) && self.dead_letters.in_transit.published.is_some() {
             self.dead_letters.in_transit.published = Some(mark.clone());
             self.dead_letters.in_transit.mark_to_store = Some(mark.clone());
@@ -192,12 +197,13 @@ impl SinkState {
     }
 
     /// Returns the last event of a stream that has removed all its messages, if it is known. As in
-    /// [`StreamMark::check`], the creation time does not count then: the built-in store has a new one at each start.
+    /// [`StreamMark::check`], the creation time does not count then: the built-in NATS has a new one at each start.
     fn expired_tail(&self, opened: &Opened) -> Option<StoredEvent> {
         let last = self.stream.as_ref().filter(|known| known.stream == opened.stream)?.event?;
         (last.sequence == opened.last_sequence && last.sequence < opened.read_back.first_sequence).then_some(last)
     }
 
+    /// Fails if the stream's last event is not part of the database's history, unless the operator has accepted that.
     fn check_tail(&self, opened: &Opened) -> Result<(), Fault> {
         let (Some(tail), Some(identity)) = (&opened.tail, &self.identity) else { return Ok(()) };
         // The stream's content at the time of the checkpoint was compared then.

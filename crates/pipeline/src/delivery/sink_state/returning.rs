@@ -1,4 +1,9 @@
-//! Puts retried dead letters back into the window, and handles the responses of the dead-letter store.
+//! Puts retried dead letters back into the window (the sink task's queue of events to publish), and handles the
+//! responses of the dead-letter store.
+//!
+//! The store is loaded before anything is published, and its open (unresolved) dead letters are looked up in the
+//! stream. One that an operator retries is read from the store, looked up again if it was sent before, and queued. Its
+//! result then goes back to the store, which *settles* (closes) it.
 //!
 //! The store provides fencing: loading it makes this relay its only writer, and it rejects the previous relay's
 //! requests. A relay that is fenced off drops its window and reconnects.
@@ -66,7 +71,8 @@ impl SinkState {
                 if accepts_gap {
                     store.accept_loss().await?;
                 }
-                // A catch-up has compared the mark itself, and replaces it only at its end.
+                // A catch-up (which publishes from the tables, by id) has checked the stream against this state itself,
+                // and replaces it only at its end.
                 let published = if by_id { None } else { store.published().await? };
                 Ok::<_, Fault>((published, store.load(&from, by_id).await?))
             };
@@ -189,6 +195,7 @@ impl SinkState {
     /// expects. And if the stream has lost that message, a reader may have seen it at that sequence.
     fn has_caught_up(&self) -> bool {
         let received = self.last_position().commit_lsn.max(self.window.last_mark());
+        // Without a journal, this matters only in those modes.
         !matches!(self.generation.mode, PublisherMode::Chain | PublisherMode::Atomic) && !self.has_journal()
             || received >= self.takeover.wal_end
     }
@@ -339,6 +346,7 @@ impl SinkState {
         self.window.admit_dead_letter(Arc::new(message), at, admission, Instant::now());
     }
 
+    /// Builds the message that retries a dead letter.
     pub(super) fn message_of(&mut self, dead_letter: &DeadLetter) -> Result<OutboundMessage, Fault> {
         let DeadLetter { position, commit_time, event, subject, .. } = dead_letter;
         let made = self.dead_letters.composer.compose_dead_letter(event, *position, *commit_time, subject.as_deref());
@@ -351,7 +359,7 @@ impl SinkState {
         Ok(message)
     }
 
-    /// Notes that the retry of a dead letter failed.
+    /// Notes that the retry of a dead letter failed, and removes its entry `number` from the window.
     pub(super) fn retry_refused(&mut self, number: u64, dead_letter: u64, fault: &Fault) {
         self.retry_failed(dead_letter, fault);
         self.omit_entry(number);
@@ -368,6 +376,7 @@ impl SinkState {
         self.dead_letters.in_transit.settled.push((dead_letter, DeadLetterOutcome::Stored(None)));
     }
 
+    /// Logs a failed retry, makes the dead letter wait again, and queues that result for the store.
     fn retry_failed(&mut self, dead_letter: u64, fault: &Fault) {
         let hint = fault.printed_hint().map(display);
         warn!(dead_letter, code = %fault.code, error = fault.summary(), hint, "the retry of a dead letter failed");
@@ -396,6 +405,7 @@ impl SinkState {
         });
     }
 
+    /// Reports a fault of the dead-letter store in the status and the log.
     fn store_failed(&mut self, fault: &Fault) {
         self.status_tracker.dead_letters_fault(fault, self.dead_letters.blocks_events());
         if self.dead_letters.logged.should_log(fault.code) {

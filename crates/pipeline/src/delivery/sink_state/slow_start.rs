@@ -1,18 +1,18 @@
 //! Slow start, as in TCP: limits the messages in flight after NATS has rejected one or reported it as a duplicate.
 //!
-//! Either response usually ends the generation, and everything in flight is sent again. If that happened for many
-//! events, a full window would be resent for each of them. So the relay resumes with one message, and allows one more
-//! for each message that is stored. It then never wastes more messages than were stored since the last rejection or
-//! duplicate. The limit doubles with each round trip, so a window of 4,096 is full again after twelve.
+//! After either response, the relay usually reopens the stream (a new *generation*), and resends everything in flight.
+//! If that happened for many events, a full window would be resent for each of them. So the relay resumes with one
+//! message, and allows one more for each message that is stored. It then never wastes more messages than were stored
+//! since the last rejection or duplicate. The limit doubles with each round trip, and reaches 4,096 after twelve.
 
 /// The congestion window of slow start: how many messages may be in flight. It carries over between generations.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SlowStart(usize);
 
 impl SlowStart {
-    /// Only the window limits the messages in flight.
+    /// No limit: the state before the first rejection or duplicate.
     pub(super) const UNLIMITED: Self = Self(usize::MAX);
-    /// The next message, or the messages that are stored together with it, is sent alone.
+    /// The next message, or its atomic batch, is sent alone.
     pub(super) const ONE: Self = Self(1);
 
     /// Raises the limit by the number of messages that NATS has accepted.

@@ -1,4 +1,8 @@
-//! Opens a connection to the source: checks the slot against the checkpoint, and decides where reading resumes.
+//! Opens a connection to the source: checks the slot against the checkpoint (the relay's saved position), and decides
+//! where reading resumes. A mismatch is a *gap*: events may be missing from the stream.
+//!
+//! `handed_over` tells the sink task to drop what it has queued, usually because another relay had the slot. With a
+//! *replay window*, the slot stays behind the checkpoint on purpose, to retain WAL.
 
 use tokio::time::Instant;
 use tracing::{debug, info};
@@ -16,6 +20,7 @@ struct CheckedConnection {
     identity: Identity,
     /// Up to where this process, or the one before it, has confirmed.
     reached: Lsn,
+    /// The stored checkpoint.
     stored: Option<Checkpoint>,
 }
 
@@ -39,6 +44,7 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
         if identity.handed_over {
             self.assembler.forget_returned_changes();
         } else if start < reached {
+            // Reading resumes before the confirmed position, so everything after `start` must be handled again.
             self.checkpoint_writer.restart_from(start);
             self.assembler.forget_returned_changes();
             identity.handed_over = self.resume.is_some();
@@ -91,6 +97,7 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
                     }
                 },
                 Err(fault) if fault.action != Action::Gap => return Err(fault),
+                // The operator has accepted the gap: try again without the stored position.
                 Err(_) if self.accept_gap && trusted => {
                     trusted = false;
                     continue;
@@ -100,8 +107,8 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
                     fault
                 }
             };
-            // Reload the checkpoint: the slot's previous owner saves its position and any recovery before it moves the
-            // slot.
+            // The gap may come from a stale checkpoint: the slot's previous owner saves its position and any recovery
+            // before it moves the slot. So reload it, and try again if it has changed.
             let now = self.load_checkpoint().await?;
             let content = |stored: &Checkpoint| (stored.confirmed, stored.publication.clone(), stored.gap.clone());
             if now.as_ref().map(content) == stored.as_ref().map(content) {

@@ -1,4 +1,5 @@
-//! Backpressure for a cache: limits how much the sink task may publish before the cache's size is checked again.
+//! Backpressure for a stream that is a size-bounded cache: limits how much the sink task may publish before the cache's
+//! size is checked again.
 //!
 //! This is credit-based flow control. A *credit* is a number of bytes that the sink task may send without looking at
 //! the size of the stream. When it has sent them, it waits for their acknowledgements, and asks for the next credit.
@@ -39,6 +40,7 @@ impl Capacity {
         Self(bytes.saturating_sub(10 * MIB).max(bytes.saturating_sub(5 * MIB) / 3))
     }
 
+    /// Returns the size of one credit: an eighth of the capacity, up to a limit.
     pub(super) fn credit(self) -> u64 {
         (self.0 / 8).clamp(1, LARGEST_CREDIT)
     }
@@ -48,7 +50,7 @@ impl Capacity {
         state.bytes + 2 * self.credit() <= self.0 || state.first >= state.last
     }
 
-    /// Estimates up to which sequence a full stream should be evicted.
+    /// Estimates the first sequence to keep, so that a full stream gets space for four credits.
     pub(super) fn wanted_first(self, state: &StreamState) -> u64 {
         let excess = (state.bytes + 4 * self.credit()).saturating_sub(self.0);
         let average = (state.bytes / (state.last + 1 - state.first)).max(1);

@@ -1,4 +1,8 @@
-//! FIFO eviction: removes the oldest messages of a cache, unless a reader needs one that the database cannot provide.
+//! FIFO eviction: removes the oldest messages of a stream that is a size-bounded cache, unless a reader needs one that
+//! the database cannot provide. The database rebuilds a message from its outbox row and the *journal*, the index of
+//! published events. The journal's *head* is its metadata, and its *floor* the first sequence that it covers.
+//!
+//! Eviction runs when the sink task asks for a *credit*: a number of bytes that it may publish.
 //!
 //! Only the sink task evicts, and only while nothing is in flight. So no eviction can happen between reading the stream
 //! back and adding the evicted events to the result.
@@ -36,13 +40,13 @@ impl Recorder {
         let mut has_evicted = false;
         while self.status() == JournalStatus::On {
             // Record deletions first. After the eviction, readers would get a deleted message back from the journal.
-            let state = self.follow_removals(now).await?;
+            let state = self.reconcile_removals(now).await?;
             if cache.capacity.has_capacity(&state) {
                 cache.report(None);
                 return Ok(has_evicted);
             }
             let wanted = cache.capacity.wanted_first(&state);
-            let Some(head) = self.covering(&state, wanted - 1).await? else {
+            let Some(head) = self.head_if_complete(&state, wanted - 1).await? else {
                 let holder =
                     EvictionBlocker { kind: "journal".to_owned(), name: String::new(), reason: BlockerReason::NoPage };
                 cache.report((state.bytes > cache.capacity.0).then_some(holder));
@@ -56,6 +60,7 @@ impl Recorder {
                 cache.report(holder.filter(|_| state.bytes > cache.capacity.0));
                 break;
             }
+            // This is the first eviction, so the NATS consumers that exist now have found all events.
             if state.first <= head.floor {
                 cache.clients_known_until.store(now.0, Ordering::Relaxed);
             }
@@ -68,6 +73,7 @@ impl Recorder {
         Ok(false)
     }
 
+    /// Returns the first of these sequences that a durable consumer of NATS still needs.
     async fn held_by_durable(&self, among: Range<u64>) -> Result<Option<EvictionLimit>, Fault> {
         let Some((done_to, name)) = self.stream.slowest_durable().await? else { return Ok(None) };
         let holder = EvictionBlocker { kind: "consumer".to_owned(), name, reason: BlockerReason::Durable };
@@ -75,7 +81,7 @@ impl Recorder {
     }
 
     /// Writes the journal up to a sequence, and returns its head if no page is missing.
-    async fn covering(&self, state: &StreamState, last: u64) -> Result<Option<Head>, Fault> {
+    async fn head_if_complete(&self, state: &StreamState, last: u64) -> Result<Option<Head>, Fault> {
         self.write_up_to(last).await?;
         match self.journal.last_missing(last).await? {
             None => removals::head_of(&*self.journal, state).await,
@@ -85,6 +91,8 @@ impl Recorder {
 }
 
 impl Cache {
+    /// Returns the first of these sequences that a reader needs and cannot get from the database: it reads only the
+    /// stream, or the message is a replayed copy, or it has no row.
     async fn first_held(
         &self,
         journal: &dyn Journal,
@@ -122,8 +130,8 @@ impl Cache {
             let kept =
                 entries.iter().zip(has_rows).filter(|(entry, has_row)| *has_row || entry.origin != EntryOrigin::Row);
             sequences::extend(&mut backed, kept.map(|(entry, _)| entry.sequence));
-            let others = sequences::without(&[from..=reader.reached()], &backed);
-            if let Some(first) = sequences::without(&others, &head.deleted).first() {
+            let unbacked = sequences::without(&[from..=reader.reached()], &backed);
+            if let Some(first) = sequences::without(&unbacked, &head.deleted).first() {
                 return Ok(Some(*first.start()));
             }
             from = reader.reached() + 1;

@@ -1,5 +1,6 @@
-//! Warms a cache with only the newest events, so that the duration of a refill does not depend on how many are
-//! retained.
+//! Warms a stream that is a size-bounded cache with only the newest events. So the duration of a *refill*, which
+//! restores lost messages from the outbox and the journal of published events, does not depend on how many are
+//! retained. A *credit* is the part of the cache's capacity that may be published between two checks of its size.
 
 use std::ops::RangeInclusive;
 
@@ -31,6 +32,7 @@ impl Cache {
             Some(spare) if spare.bytes > self.capacity.credit() => spare.last,
             _ => return Ok(None),
         };
+        // Begin earlier for readers that cannot fall back to the database.
         let Some(readers) = self.unless_lasting(self.readers().await)? else { return Ok(None) };
         let first = self.database.lowest_ack_floor().await?.map_or(first, |floor| first.min(floor + 1));
         let embedded = readers.iter().filter(|reader| reader.reads_only_stream);
@@ -45,9 +47,9 @@ impl Cache {
         range: &RangeInclusive<u64>,
     ) -> Result<u64, Fault> {
         let (mut first, mut count, mut bytes) = (range.end() + 1, GROWTH, 0);
-        let least = first.saturating_sub(MAX_FILL_EVENTS).max(*range.start());
-        while first > least {
-            let from = first.saturating_sub(count).max(least);
+        let lowest = first.saturating_sub(MAX_FILL_EVENTS).max(*range.start());
+        while first > lowest {
+            let from = first.saturating_sub(count).max(lowest);
             let (mut reader, mut sizes) = (JournalReader::new(journal, None, from..=first - 1), Vec::new());
             while let Some((entry, message)) = reader.next_message(originals, &|_| true).await? {
                 sizes.extend(message.map(|message| (entry.sequence, stored_size(&message))));
@@ -60,6 +62,6 @@ impl Cache {
             }
             (first, count) = (from, count * GROWTH);
         }
-        Ok(least)
+        Ok(lowest)
     }
 }

@@ -1,4 +1,8 @@
-//! Detects readers that can read only the stream, and that need evicted events or have started without them.
+//! Detects readers of a size-bounded cache stream that need evicted events, or have started without them.
+//!
+//! Most readers get such events from the *journal*, the index of published events in PostgreSQL. But *embedded
+//! consumers* (services that use the Rust library without a dispatcher) and other NATS clients read only the stream.
+//! The journal's background upkeep runs these checks.
 
 use std::sync::atomic::Ordering;
 

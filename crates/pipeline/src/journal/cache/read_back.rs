@@ -1,7 +1,8 @@
-//! Completes a read-back with the evicted events.
+//! Completes a *read-back*, in which the relay reads the stream to learn which events are already stored, if the stream
+//! is a size-bounded cache that has evicted some of them.
 //!
 //! A transaction can be larger than the cache. If the relay starts again before its end, the source sends all of it
-//! again, and only the journal shows which events were stored.
+//! again, and only the *journal* (the index of published events in PostgreSQL) shows which events were stored.
 
 use std::collections::{HashMap, HashSet};
 
@@ -11,12 +12,12 @@ use waljet_fault::Fault;
 use crate::journal::{EntryOrigin, JournalEntry, JournalReader, JournalStatus, Recorder};
 use crate::{IdDigest, Missing, Opened};
 
-/// The maximum number of ids to add, about 5 MB. The next generation reads the rest.
+/// The maximum number of ids to add, about 5 MB. The next read-back adds the rest.
 const MAX_IDS: usize = 1 << 17;
 
 impl Recorder {
-    /// Adds the evicted events at or past `from` to the stored ones. A catch-up knows its events only `by_id`, and
-    /// needs all of them since its beginning.
+    /// Adds the evicted events at or past `from` to the stored ones. A catch-up, which publishes from the tables, knows
+    /// its events only `by_id`, and needs all of them since its beginning.
     pub(crate) async fn add_evicted(&self, opened: &mut Opened, from: Position, by_id: bool) -> Result<(), Fault> {
         let Some(cache) = self.cache.as_ref().filter(|_| self.status() == JournalStatus::On) else { return Ok(()) };
         let from = if by_id { *cache.first_from.get_or_init(|| from) } else { from };
@@ -27,7 +28,7 @@ impl Recorder {
             position.history.system_id == from.history.system_id && from.at_or_before(position)
         };
         let last = self.stream.state().await?.first - 1;
-        let first = self.in_front(last, &is_past).await?;
+        let first = self.search_backwards(last, &is_past).await?;
         let (mut reader, mut count) = (JournalReader::new(&*self.journal, None, first..=last), 0);
         'pages: while let Some(entries) = reader.next_entries().await? {
             for JournalEntry { id, position, origin, .. } in entries.into_iter().filter(is_past) {
@@ -42,6 +43,7 @@ impl Recorder {
             }
         }
         opened.read_back.found += count as u64;
+        // The read-back is complete if the journal knew every evicted sequence.
         opened.read_back.missing.take_if(|_| reader.unknown() == 0);
         Ok(())
     }
@@ -64,7 +66,11 @@ impl Recorder {
     }
 
     /// Searches backwards from `at` in doubling steps, and returns a sequence before which no event `is_past`.
-    async fn in_front(&self, mut at: u64, is_past: &(dyn Fn(&JournalEntry) -> bool + Sync)) -> Result<u64, Fault> {
+    async fn search_backwards(
+        &self,
+        mut at: u64,
+        is_past: &(dyn Fn(&JournalEntry) -> bool + Sync),
+    ) -> Result<u64, Fault> {
         let mut step = 1;
         while let Some(page) = self.journal.pages(at, 0).await?.pop().filter(|page| page.first() <= at) {
             // A dead letter is stored long after the events around it.

@@ -1,4 +1,8 @@
-//! Plans a refill: iterates over the lost sequences, and decides for each whether it gets a message or stays empty.
+//! Plans a *refill*, which restores a stream's lost messages at their old sequences. It iterates over these sequences
+//! in the *journal* (the index of published events), decides for each whether it gets a message or stays empty, and
+//! sends the resulting steps to the publisher.
+//!
+//! After the *checkpoint* (the relay's saved position), the source still has the events, so the walk may stop there.
 
 use std::sync::Arc;
 
@@ -18,8 +22,11 @@ const BATCH_BYTES: usize = 512 * 1024;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RefillCounts {
+    /// The events that are stored again.
     pub(super) events: u64,
+    /// The sequences that stay empty although nobody had deleted their messages.
     pub(super) missing: u64,
+    /// The events whose subject or headers have changed.
     pub(super) different: u64,
 }
 
@@ -39,7 +46,9 @@ impl From<Fault> for Stop {
 
 /// The state of one pass over the journal.
 pub(super) struct Walk<'a> {
+    /// The journal's metadata.
     head: &'a Head,
+    /// The first sequence to restore.
     floor: u64,
     /// Whether the sequences below the floor are known to be obsolete, so that they do not count as missing.
     begins_at_floor: bool,
@@ -52,6 +61,7 @@ pub(super) struct Walk<'a> {
     sent_missing: u64,
     batch: Vec<RefillStep>,
     batch_bytes: usize,
+    /// The channel to the publisher; `None` once it is closed.
     steps: Option<mpsc::Sender<Vec<RefillStep>>>,
     /// The last storage time, cached with its formatted text, because many events share one.
     time: (Timestamp, String),
@@ -154,6 +164,7 @@ impl<'a> Walk<'a> {
         Ok(())
     }
 
+    /// Queues the message of an entry, after a step for the empty sequences before it.
     async fn store(&mut self, entry: &JournalEntry, mut message: OutboundMessage) {
         self.decided = entry.sequence;
         if self.only_counts() {
@@ -174,6 +185,7 @@ impl<'a> Walk<'a> {
         }
     }
 
+    /// Queues a step that leaves the sequences after `sent` and up to `last` empty.
     fn leave_empty_up_to(&mut self, last: u64) {
         if self.sent < last {
             self.batch.push(RefillStep::LeaveEmpty(self.sent + 1..=last, self.counts.missing - self.sent_missing));

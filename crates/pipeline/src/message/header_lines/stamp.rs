@@ -10,6 +10,7 @@ use super::line;
 /// Writes the headers of position and commit time. It reuses as much as possible of the last event's headers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Stamp {
+    /// The transaction whose headers are cached.
     of: Option<(History, Lsn, Timestamp)>,
     /// The header up to the ordinal.
     position: String,

@@ -1,4 +1,5 @@
-//! Finds the columns of a row that make up an event.
+//! Maps the columns of an outbox table to the fields of an event. A `Mapping` is built once for each table layout, by
+//! column name, and then extracts the fields from each row.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -44,6 +45,7 @@ pub(crate) struct Mapping {
     headers: Option<FieldSource>,
     tenant_id: Option<FieldSource>,
     schema_version: Option<FieldSource>,
+    /// The additional columns that subjects and headers use, by name.
     further: Vec<(String, FieldSource)>,
     /// The columns that templates use. Those that are fields of the event come last.
     template_columns: Arc<[TemplateColumn]>,
@@ -95,6 +97,7 @@ impl Mapping {
             found: column_names(layout),
         };
         let required = |key, name: &str| source(name).ok_or_else(|| missing(Some(key), name));
+        // The rows lack this column of the table, but may have it under an earlier name that is not configured.
         let unclear = |name: &String| layout.unclear.contains(name) && earlier(name).is_empty();
         let optional = |key, name: &Option<String>| {
             let Some(name) = name else { return Ok(None) };
@@ -143,8 +146,8 @@ impl Mapping {
         })
     }
 
-    /// Returns what is known of a row that lacks a mapped column. With its id, the relay can skip the event if a
-    /// catch-up has already stored it.
+    /// Returns what is known of a row that lacks a mapped column. With its id, the relay can skip the event if it was
+    /// already published from the table.
     #[cold]
     pub(crate) fn incomplete(origin: &EventOrigin, id_column: Option<usize>, row: &Tuple) -> PackedRow {
         let id = id_column.and_then(|index| row.get(index)?.as_text()).map(|id| origin.ids.of_row(id.into()));
@@ -188,21 +191,21 @@ impl Mapping {
 
     /// Reads the mapped columns of a row, and returns what is wrong with them, if anything.
     pub(crate) fn pack<'a>(&'a self, origin: &EventOrigin, row: &'a Tuple) -> (PackedRow, Option<EventError>) {
-        let mut first = None;
+        let mut first_error = None;
         let names = &self.names;
         let mut event = RawEvent {
-            id: self.field(row, &self.id, &names.id, &mut first).map(|id| origin.ids.of_row(id)),
-            aggregate_type: self.field(row, &self.aggregate_type, &names.aggregate_type, &mut first),
-            aggregate_id: self.field(row, &self.aggregate_id, &names.aggregate_id, &mut first),
-            event_type: self.field(row, &self.event_type, &names.event_type, &mut first),
-            payload: self.field(row, &self.payload, &names.payload, &mut first),
-            headers: self.optional(row, self.headers.as_ref(), names.headers.as_deref(), &mut first),
-            tenant_id: self.optional(row, self.tenant_id.as_ref(), names.tenant_id.as_deref(), &mut first),
+            id: self.field(row, &self.id, &names.id, &mut first_error).map(|id| origin.ids.of_row(id)),
+            aggregate_type: self.field(row, &self.aggregate_type, &names.aggregate_type, &mut first_error),
+            aggregate_id: self.field(row, &self.aggregate_id, &names.aggregate_id, &mut first_error),
+            event_type: self.field(row, &self.event_type, &names.event_type, &mut first_error),
+            payload: self.field(row, &self.payload, &names.payload, &mut first_error),
+            headers: self.optional(row, self.headers.as_ref(), names.headers.as_deref(), &mut first_error),
+            tenant_id: self.optional(row, self.tenant_id.as_ref(), names.tenant_id.as_deref(), &mut first_error),
             schema_version: self.optional(
                 row,
                 self.schema_version.as_ref(),
                 names.schema_version.as_deref(),
-                &mut first,
+                &mut first_error,
             ),
             context: None,
         };
@@ -214,54 +217,54 @@ impl Mapping {
         }
         let (mut further, mut invalid) = (Vec::new(), None);
         for (name, source) in &self.further {
-            let Some(value) = self.field(row, source, name, &mut first) else { continue };
+            let Some(value) = self.field(row, source, name, &mut first_error) else { continue };
             match std::str::from_utf8(&value) {
                 Ok(text) => further.push((name.clone(), text.to_owned())),
                 Err(_) => drop(invalid.get_or_insert_with(|| EventError::NotUtf8(name.clone()))),
             }
         }
-        first = first.or(invalid);
+        first_error = first_error.or(invalid);
         let context = origin.context_with(further);
         event.context = context.as_deref().map(Cow::Borrowed);
         let in_text = matches!(self.payload, FieldSource::Column(index, BYTEA) if matches!(row.get(index), Some(ColumnValue::Text(_))));
         if let Some(text) = event.payload.as_ref().filter(|_| in_text) {
             match decode_hex(text) {
                 Some(bytes) => event.payload = Some(bytes.into()),
-                None => drop(first.get_or_insert_with(|| EventError::NotHex(names.payload.clone()))),
+                None => drop(first_error.get_or_insert_with(|| EventError::NotHex(names.payload.clone()))),
             }
         }
         let mut packed = PackedRow::new(row.data(), event);
         if !self.template_columns.is_empty() {
-            packed.template_values = Some(Box::new(self.template_values(row, &mut first)));
+            packed.template_values = Some(Box::new(self.template_values(row, &mut first_error)));
         }
-        (packed, first)
+        (packed, first_error)
     }
 
     /// Reads the template columns that are not fields of the event.
-    fn template_values(&self, row: &Tuple, first: &mut Option<EventError>) -> TemplateValues {
+    fn template_values(&self, row: &Tuple, first_error: &mut Option<EventError>) -> TemplateValues {
         let read = |(source, column): (&Option<FieldSource>, &TemplateColumn)| {
-            self.field(row, source.as_ref()?, &column.name, first).map(|value| shared(row.data(), value))
+            self.field(row, source.as_ref()?, &column.name, first_error).map(|value| shared(row.data(), value))
         };
         let values = self.template_sources.iter().zip(&*self.template_columns).map(read).collect();
         TemplateValues { columns: Arc::clone(&self.template_columns), values }
     }
 
-    /// Returns the value of a field. `first` keeps the first error of the row. It is inlined, because a call would cost
-    /// more than the common cases.
+    /// Returns the value of a field. `first_error` keeps the first error of the row. It is inlined, because a call
+    /// would cost more than the common cases.
     #[inline(always)]
     fn field<'a>(
         &self,
         row: &'a Tuple,
         source: &'a FieldSource,
         name: &str,
-        first: &mut Option<EventError>,
+        first_error: &mut Option<EventError>,
     ) -> Option<Cow<'a, [u8]>> {
         match source {
             FieldSource::Constant(value) => Some(Cow::Borrowed(value.as_bytes())),
             FieldSource::Column(index, type_oid) => match row.get(*index) {
                 Some(ColumnValue::Text(bytes)) if *type_oid != BPCHAR => Some(Cow::Borrowed(bytes)),
                 Some(ColumnValue::Null) => None,
-                found => self.converted(found, *type_oid, name, first),
+                found => self.converted(found, *type_oid, name, first_error),
             },
         }
     }
@@ -273,11 +276,11 @@ impl Mapping {
         row: &'a Tuple,
         source: Option<&'a FieldSource>,
         name: Option<&str>,
-        first: &mut Option<EventError>,
+        first_error: &mut Option<EventError>,
     ) -> Option<Cow<'a, [u8]>> {
         match source? {
             FieldSource::Constant(value) => Some(Cow::Borrowed(value.as_bytes())),
-            column @ FieldSource::Column(..) => self.field(row, column, name?, first),
+            column @ FieldSource::Column(..) => self.field(row, column, name?, first_error),
         }
     }
 
@@ -288,10 +291,10 @@ impl Mapping {
         found: Option<ColumnValue<'a>>,
         type_oid: Oid,
         name: &str,
-        first: &mut Option<EventError>,
+        first_error: &mut Option<EventError>,
     ) -> Option<Cow<'a, [u8]>> {
         let value = value(found, type_oid, name).unwrap_or_else(|error| {
-            first.get_or_insert(error);
+            first_error.get_or_insert(error);
             None
         });
         if type_oid == BPCHAR && name != self.names.payload { value.map(unpadded) } else { value }

@@ -1,4 +1,5 @@
-//! The origins of events: tables and logical messages.
+//! The origins of events: each outbox table, and the logical messages. Also the *context* of an event: a JSON object
+//! with its origin and its additional columns, which a dead letter keeps.
 
 use bytes::Bytes;
 

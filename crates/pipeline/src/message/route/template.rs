@@ -152,6 +152,7 @@ impl std::str::FromStr for Template {
             parts.push(SubjectPart::Literal(rest.to_owned()));
         }
         let template = Self { parts };
+        // Validate the literal parts, with a dummy token for each placeholder.
         let token = |part: &SubjectPart| {
             if let SubjectPart::Literal(literal) = part { literal.clone() } else { "x".to_owned() }
         };

@@ -40,6 +40,7 @@ pub(super) fn escape_tokens(text: &mut String, value: &str) {
     }
 }
 
+/// Appends a value, with each byte of an unsafe character as `%XX`.
 pub(super) fn escape(text: &mut String, value: &str) {
     for c in value.chars() {
         if is_unsafe(c) {

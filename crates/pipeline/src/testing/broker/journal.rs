@@ -1,4 +1,4 @@
-//! Implements the journal's stream operations for the simulated broker.
+//! Implements, for the simulated broker, the stream operations that the journal (the index of published events) needs.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -42,6 +42,7 @@ impl Broker {
         self.change_creation_time();
     }
 
+    /// Runs `work` as a request with latency, which may be refused.
     fn request<'a, T: Send>(&'a self, work: impl FnOnce(&mut State) -> Result<T, Fault> + Send + 'a) -> Call<'a, T> {
         Box::pin(async move {
             sleep(ONE_WAY_LATENCY).await;

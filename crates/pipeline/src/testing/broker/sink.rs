@@ -1,4 +1,4 @@
-//! The connection to a simulated broker.
+//! The connection to a simulated broker: a `Sink` whose messages may be lost, delayed or rejected.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -19,11 +19,15 @@ use crate::{
 #[derive(Debug)]
 pub struct SimulatedSink {
     broker: Broker,
+    /// Whether it identifies events by their ids alone.
     by_id: bool,
+    /// The number of the current opening of the stream; `None` after a failure.
     generation: Option<u64>,
+    /// The stream's last sequence when it was opened.
     last_sequence: u64,
     /// The number of messages, or batches.
     in_flight: usize,
+    /// Since when it has waited for a response.
     heard: Instant,
     /// Messages that wait for the last one of their batch; `None` for one that will be lost.
     batch: Vec<Option<SimulatedMessage>>,

@@ -2,10 +2,11 @@
 //! id?
 //!
 //! Within its duplicate window, NATS does not store a second message with the same id, and says so in its response.
-//! Usually the first message was the same event, sent by an earlier generation or process. But if two rows have the
-//! same id, only one of the two events is stored. The stream shows which one: it is read back when a generation begins,
-//! and each event is identified there by its id and its transaction. So a duplicate ends the generation, and an event
-//! that is not in the stream then becomes a dead letter. Without duplicates, this costs nothing.
+//! Usually the first message was the same event, sent by an earlier process or *generation* (the time from opening the
+//! stream until a failure). But if two rows have the same id, only one of the two events is stored. The stream shows
+//! which one: it is read back when a generation begins, and each event is identified there by its id and its
+//! transaction. So a duplicate ends the generation, and an event that is not in the stream then becomes a dead letter.
+//! Without duplicates, this costs nothing.
 //!
 //! A stream that removes messages, such as a work queue, may have neither of the two events. The event then counts as
 //! stored. After a restart, this can apply to every unconfirmed event, so the generation continues if its own read-back
@@ -36,8 +37,8 @@ pub(in crate::delivery::sink_state) fn same_id() -> Fault {
 }
 
 impl SinkState {
-    /// Returns whether an acknowledgement only reports the progress of a batch, which the stream's sequence shows. The
-    /// broker counts duplicates in it, too; only the end of the batch shows whether there were any.
+    /// Returns whether an acknowledgement only reports the progress of a batch in `fast` mode: its sequence is not new.
+    /// If so, notes the time. Only the end of the batch shows whether it had duplicates.
     pub(super) fn is_only_progress(&mut self, ack: &Ack) -> bool {
         let known = self.stream.as_ref().is_some_and(|stream| ack.sequence <= stream.last_sequence);
         let progress =
@@ -67,6 +68,7 @@ impl SinkState {
     pub(super) fn count_as_stored_if_removed(&mut self, ack: Ack) -> bool {
         let Some(number) = self.generation.in_flight.entry_number(ack.token) else { return false };
         let Some(entry) = self.window.get(number).filter(|entry| entry.dead_letter.is_none()) else { return false };
+        // This process, or a relay that had the slot before it, may have sent the event already.
         let may_be_repeated = entry.attempts > 1 || entry.position.commit_lsn < self.takeover.wal_end;
         let position = entry.position;
         let was_read_back = ack.sequence <= self.generation.opened_at;
