@@ -6,8 +6,8 @@
 //!
 //! ```text
 //!  sequences:  1 ········ floor ───────────── checkpoint ───── end of the pages ───── end of the plan
-//!              expired,         only the journal          the source also has         written ahead, because the
-//!              source or cleaned up    knows the order           them, in the same order     cannot repeat their order
+//!              expired,         only the journal          the source also has         written ahead, because the source
+//!              or cleaned up    knows the order           them, in the same order     cannot repeat their order
 //! ```
 //!
 //! - [`Recorder`] writes the journal while the relay publishes. A checkpoint is stored only after the journal has

@@ -30,7 +30,7 @@ enum SessionPurpose {
     /// No preparation.
     Any,
     /// The session is made read-only.
-    ReadPattern,
+    ReadOnly,
     /// The version of the webhook tables is checked.
     Webhooks,
     /// The version of the consumer tables is checked.
@@ -63,14 +63,14 @@ impl SqlSession {
 
     /// Connects with a session that can only read.
     pub fn read_only(options: &ConnectOptions) -> BoxFuture<'_, Result<Self, Fault>> {
-        Box::pin(Self::new(options, SessionPurpose::ReadPattern).connected())
+        Box::pin(Self::new(options, SessionPurpose::ReadOnly).connected())
     }
 
     /// Lets later requests use the [common connection](ConnectOptions::use_common_connection), if there is one.
     #[must_use]
     pub fn sharing(self) -> Self {
         match self.purpose {
-            SessionPurpose::ReadPattern => self,
+            SessionPurpose::ReadOnly => self,
             _ if self.options.has_common_connection() => {
                 Self { connection: LazyConnection::common(&self.options), ..self }
             }
@@ -149,7 +149,7 @@ impl SqlSession {
         static LOGGED: Once = Once::new();
         let control = self.connection.acquire(ControlConnection::connect(&self.options)).await?;
         match self.purpose {
-            SessionPurpose::ReadPattern if control.is_first_use("reading") => control.forbid_writes().await?,
+            SessionPurpose::ReadOnly if control.is_first_use("reading") => control.forbid_writes().await?,
             SessionPurpose::Consumers if control.is_first_use("consumers") => drop(usable(&control, CONSUMERS).await?),
             SessionPurpose::Webhooks
                 if control.is_first_use("webhooks") && usable(&control, WEBHOOKS).await?.is_older() =>
