@@ -1,5 +1,8 @@
 //! Builds a relay from its configuration: wires the source, the pipeline and the JetStream sink together, and creates
-//! the views that report their status.
+//! the views that report their status. Nothing connects to a server here.
+//!
+//! The same wiring serves a normal run, a catch-up (missing events are read from the outbox table) and a replay (copies
+//! of old events are published). Only the first two write the journal, PostgreSQL's index of the published events.
 
 mod reasons;
 mod views;
@@ -40,7 +43,7 @@ pub struct AssembledRelay<S = RelaySource> {
     pub views: Arc<StatusViews>,
 }
 
-/// Whether to start despite a detected gap.
+/// Whether to start despite a detected gap (events that may be missing from the stream).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Gap {
     /// Stop.
@@ -66,6 +69,7 @@ pub(crate) fn assemble_finite(
     run: RunMode,
     process: &ProcessState,
 ) -> Result<AssembledRelay<FiniteSource>, Fault> {
+    // A finite source reports no state, and takes no part in the handshake with replays: both values stay constant.
     let watch = watch::channel(SourceState::default()).1;
     let replays = watch::channel(false).1;
     assemble_with(config, RelayParts { source, watch, store, shared: None, replays, run }, Gap::Refuse, process)
@@ -143,6 +147,7 @@ fn assemble_with<S: ChangeSource>(
     if let Some(cache) = recorder.as_ref().and_then(Recorder::cache) {
         cache.trust_clients_until(process.consumers_restored_at());
     }
+    // The built-in store of `waljet serve` has a size limit, so a replay into it is subject to flow control.
     let replay_capacity = journal::capacity(config).filter(|_| !endless && !by_id);
     let replay_capacity = replay_capacity.map(|capacity| ReplayCreditSource::new(sink.stream_of_journal(), capacity));
     let views = StatusViews {

@@ -1,7 +1,8 @@
 //! Background task that advances the journal's [`Boundary`] when it is due.
 //!
-//! The boundary is a watermark over the outbox's sequence and time columns. It lets a catch-up tell old rows from
-//! missing events after the journal has dropped its expired entries.
+//! The journal is PostgreSQL's index of published events, and its floor is the lowest sequence that has not expired.
+//! The boundary is a watermark over the outbox's sequence and time columns. Once expired entries are dropped, it lets a
+//! catch-up (which publishes missing events from the table) tell old rows from missing events.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -45,6 +46,7 @@ pub(crate) async fn run(config: &RelayOptions, shared: SharedConnection, views: 
     let (mut logged, mut seen, mut unchanged_rounds) = (None, None, 0_u64);
     let mut settled = None;
     servers.checkpoint_changed().await;
+    // A round checks after 1, 2, 4, ... rounds without a change in the stream. A due boundary or a fault starts over.
     loop {
         let messages = views.sink.borrow().messages;
         let now = (views.is_reading(), views.checkpoint().stream_sequence, messages);
@@ -94,6 +96,7 @@ async fn is_left_to_clean_up(
     };
     settled.take_if(|(known, _)| *known != settled_to);
     let cleanup_timeout = journal::row_margin(config) + config.retention.interval + CLEANUP_ROUND_TIMEOUT;
+    // True if the cleanup has passed all expired events, or has not been stuck at its sequence for too long.
     Ok(floor <= settled_to + 1 || settled.get_or_insert((settled_to, Instant::now())).1.elapsed() < cleanup_timeout)
 }
 
@@ -103,7 +106,7 @@ struct ServerSurveyor<'a> {
     views: &'a StatusViews,
     /// How many checkpoints the relay had stored at the end of the last wait.
     writes: AtomicU64,
-    /// How long the last survey took.
+    /// How long the last survey (a scan of the outbox tables) took.
     survey_millis: AtomicU64,
 }
 

@@ -13,7 +13,7 @@ use crate::dead_letters::RelayDeadLetters;
 /// Implements [`BrokerView`] over one NATS connection, which is opened on first use.
 pub(crate) struct NatsStreamView<'a> {
     config: &'a RelayOptions,
-    /// What a polling relay found when it began a catch-up.
+    /// What a polling relay found when it took the lease (its exclusive right to publish) for a catch-up or a refill.
     claim: Option<&'a LeaseClaim>,
     client: OnceCell<Client>,
 }

@@ -3,6 +3,9 @@
 //!
 //! A catch-up reuses the relay's own components: a snapshot of the tables becomes a source, and each pass is a separate
 //! relay that ends when its source is exhausted.
+//!
+//! `prepare` takes the recovery lock, which makes this relay the owner of the catch-up, plans the work and takes the
+//! snapshot. `PreparedCatchUp::run` publishes, and releases the lock.
 
 mod backend;
 mod forecast;
@@ -38,10 +41,12 @@ use crate::{CheckpointStore, RelayOptions};
 
 /// A catch-up whose snapshot of the tables is taken, and which is ready to run.
 pub struct PreparedCatchUp {
+    /// The plan, and the logic that runs its passes.
     recovery: Recovery,
     servers: RecoveryServers,
     /// The relay that reads the tables.
     tables: AssembledRelay<FiniteSource>,
+    /// Receives the status of each pass that reads the old slot.
     on_slot_pass: Option<OnPass>,
     on_error: OnConfigurationError,
 }
@@ -76,6 +81,7 @@ pub fn prepare<'a>(
                 .hint(hint!("to continue without them: {}", AcceptGap))
                 .asking_for(AcceptGap));
         }
+        // Unless this catch-up is itself a backfill with a condition, an unfinished one blocks it.
         if !matches!(options.compare, Compare::Chosen | Compare::ChosenAfterExpiry) {
             backfill::block_reason(&config.source, &SharedControlConnection::default(), None)
                 .await?

@@ -1,4 +1,5 @@
-//! Selects the checkpoint store according to `checkpoint.store`, and dispatches calls to it.
+//! Selects the checkpoint store according to `checkpoint.store`, and dispatches calls to it. The checkpoint records the
+//! position up to which all events are in the stream.
 
 mod bucket;
 
@@ -22,7 +23,7 @@ pub enum RelayCheckpointStore {
     Nats(Box<NatsStore>),
     /// The checkpoint table, written by a polling relay while it holds the lease.
     Poll(PollCheckpoints<PolledDatabase>),
-    /// Memory, for a pass of a catch-up.
+    /// Memory, for one pass of a catch-up (which publishes missing events from the outbox table).
     Pass(PassStore),
     /// No checkpoint is stored.
     None(NoCheckpoints),
@@ -40,6 +41,7 @@ impl RelayCheckpointStore {
         Self::named(config, &format!("{}/dead-letters", config.source.slot), SharedControlConnection::default())
     }
 
+    /// Creates the configured store for the entry `name`, which is usually the slot's name.
     fn named(config: &RelayOptions, name: &str, control: SharedControlConnection) -> Self {
         match config.checkpoint.store {
             CheckpointStore::Postgres => {

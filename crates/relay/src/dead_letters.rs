@@ -1,4 +1,5 @@
-//! Selects the dead-letter store according to `dead_letter.store`, and dispatches calls to it.
+//! Selects the dead-letter store according to `dead_letter.store`, and dispatches calls to it. A dead letter is an
+//! event that the relay could not publish, and keeps until an operator retries or discards it.
 
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ use crate::{Call, DeadLetterStore, RelayOptions, boxed};
 pub enum RelayDeadLetters {
     /// Tables of the source database.
     Postgres(Box<DeadLetterTable>),
-    /// A JetStream bucket.
+    /// A JetStream bucket. A count in the checkpoint store reveals if NATS has lost some of its entries.
     Nats(Box<LossChecked<DeadLetterBucket, RelayCheckpointStore>>),
     /// No store: a replay skips events that cannot be published.
     None(NoDeadLetters),

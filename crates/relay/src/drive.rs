@@ -1,4 +1,5 @@
-//! Runs a relay with a finite source to completion. Catch-ups, backfills and replays use this.
+//! Runs a relay with a finite source to completion. Catch-ups and backfills (which publish rows of the outbox table)
+//! and replays (which publish copies of old events) use this.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,6 +83,7 @@ pub(crate) async fn drive(
                 let fault = halt(ABORTED, "aborted by a second signal before all events were stored");
                 return Err(fault.hint("nothing is lost: events that are already stored are not sent again").into());
             }
+            // The first signal and the end of the source both make the pipeline drain.
             () = shutdown.draining(), if !*stop.borrow() => drop(stop.send_replace(true)),
             _ = done.wait_for(|done| *done), if !*stop.borrow() => drop(stop.send_replace(true)),
             _ = ticks.tick() => {

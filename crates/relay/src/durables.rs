@@ -1,5 +1,6 @@
 //! Lets the stream's durable consumers survive the loss of the NATS store. The running relay records their settings and
-//! ack floors in PostgreSQL, and a refill of a new stream restores them.
+//! ack floors in PostgreSQL, with its journal (the index of published events). They are restored when the lost messages
+//! are stored again in a new stream (a refill).
 
 pub(crate) mod recording;
 pub(crate) mod restore;

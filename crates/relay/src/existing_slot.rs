@@ -42,7 +42,8 @@ pub fn assess_slot(relay: &RelayOptions) -> Call<'_, Result<SlotDecision, Fault>
         let Some(found) = found.filter(|found| found.configured != Configured::Fits) else {
             return Ok(SlotDecision::Ready);
         };
-        let (has_run, known) = match checkpoint::load_as_owner(relay).await {
+        // Whether a relay has run before, and the fingerprint of the publication that it used.
+        let (has_run, known_fingerprint) = match checkpoint::load_as_owner(relay).await {
             Ok(Some(stored)) => (true, stored.publication),
             Ok(None) if relay.checkpoint.store == CheckpointStore::None => {
                 (matches!(gap::last_stored(relay).await, Ok(Some(_))), None)
@@ -55,7 +56,7 @@ pub fn assess_slot(relay: &RelayOptions) -> Call<'_, Result<SlotDecision, Fault>
             return Ok(before_first_run(relay, &found).await);
         }
         // A relay that has run knows its position, so it can catch up after its own publication was dropped.
-        let earlier = found.others.into_iter().find(|other| Some(&other.fingerprint) == known.as_ref());
+        let earlier = found.others.into_iter().find(|other| Some(&other.fingerprint) == known_fingerprint.as_ref());
         Ok(match (found.configured, earlier) {
             (Configured::Missing, Some(earlier)) => SlotDecision::Use(earlier.name),
             (Configured::Missing, None) => {
@@ -71,12 +72,14 @@ pub fn assess_slot(relay: &RelayOptions) -> Call<'_, Result<SlotDecision, Fault>
     })
 }
 
+/// Decides for a slot that no relay has read yet, and whose configured publication is missing or may be too new.
 async fn before_first_run(relay: &RelayOptions, found: &ExistingSlot) -> SlotDecision {
     let SourceOptions { slot, publication, .. } = &relay.source;
     let may_have_events = found.has_had_rows || relay.outbox.message_prefix.is_some();
+    // How many unread events the slot sends through the configured publication, if it can use that.
     let sent = match found.configured {
         Configured::MaybeNewer if !may_have_events && found.others.is_empty() => return SlotDecision::Ready,
-        Configured::MaybeNewer => match count(relay, publication).await {
+        Configured::MaybeNewer => match count_unread_events(relay, publication).await {
             Ok(sent) => sent,
             // The relay will report it if the slot fails.
             Err(_) => return SlotDecision::Ready,
@@ -124,7 +127,7 @@ async fn better_publication(relay: &RelayOptions, found: &ExistingSlot, mut max_
     let mut best = None;
     for other in &found.others {
         // Counting fails while another client reads the slot, or if the slot has too much WAL.
-        let events = count(relay, &other.name).await.unwrap_or(Some(0));
+        let events = count_unread_events(relay, &other.name).await.unwrap_or(Some(0));
         if events > max_events {
             (best, max_events) = (Some(other.name.clone()), events);
         }
@@ -133,7 +136,7 @@ async fn better_publication(relay: &RelayOptions, found: &ExistingSlot, mut max_
 }
 
 /// Counts the unread events. `None` if the slot fails with this publication.
-async fn count(relay: &RelayOptions, publication: &str) -> Result<Option<u64>, Fault> {
+async fn count_unread_events(relay: &RelayOptions, publication: &str) -> Result<Option<u64>, Fault> {
     let source = SourceOptions { publication: publication.to_owned(), ..relay.source.clone() };
     match unread_events(&source, relay.outbox.message_prefix.as_deref(), Lsn::ZERO, None).await {
         Err(fault) if fault.code == PUBLICATION_MISSING => Ok(None),

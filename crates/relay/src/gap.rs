@@ -1,5 +1,9 @@
 //! Detects gaps (situations in which events may be missing from the stream) without running a relay. For example, a
 //! lost slot is a gap if the stream shows that a relay had been reading that slot.
+//!
+//! The checks compare the slot, the stream and the checkpoint (the relay's record of how far it has published). Their
+//! hints usually ask for a catch-up, which publishes the missing events from the outbox table. A history is a
+//! PostgreSQL cluster and timeline.
 
 use waljet_event::{Lsn, Position};
 use waljet_fault::Remedy::{AcceptGap, CatchUp};
@@ -54,6 +58,7 @@ pub async fn mark_lost_slot(config: &RelayOptions, checks: &mut [Check]) {
         && let Ok(Some(stored)) = checkpoint::load(config).await
         && (config.catches_up || stored.stream.as_ref().is_some_and(|stream| stream.last_sequence > 0))
     {
+        // The stream shows no event, but there is a checkpoint, and it counted messages or catch-ups are enabled.
         fault.action = Action::Gap;
         fault.message.push_str(&format!("; events that were committed after {} are in no slot", stored.confirmed.lsn));
         gap::add_time(fault, &stored);
@@ -93,6 +98,7 @@ pub(crate) async fn mark_lost_stream(config: &RelayOptions, checks: &mut [Check]
             )));
             fault.remedy = CatchUp;
         }
+        // The checkpoint could not be read, so the hint stays as it is.
         Err(unread) if unread.code != CHECKPOINT_MISSING => {}
         _ => fault.set_advice(Some(Remedy::Init.into())),
     }
@@ -261,6 +267,8 @@ pub fn unconfirmed<'a>(
             let is_same = stored.confirmed.history == history && !is_behind;
             return Ok(if is_same { Unconfirmed::Nothing } else { Unconfirmed::Unproven });
         };
+        // A round is one query of a polling relay. Without a record of a later one, the database may have been
+        // restored.
         let lacks_round = format!(
             "NOT EXISTS (SELECT FROM waljet.round WHERE lsn > '{0}') \
              AND NOT EXISTS (SELECT FROM waljet.checkpoint WHERE confirmed_lsn > '{0}')",

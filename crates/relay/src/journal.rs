@@ -1,6 +1,10 @@
 //! Connects the journal to PostgreSQL and NATS. The journal is the relay's record, in PostgreSQL, of the events it has
 //! published and their stream sequences. If NATS loses messages, a refill uses it to store them again at the same
 //! sequences. The logic itself is in [`waljet_pipeline::journal`].
+//!
+//! The journal's entries are stored in pages. Its head is a summary with the range of sequences: from the floor, below
+//! which events have expired or were removed on purpose, to the end. The checkpoint is the relay's record of how far it
+//! has published, and a gap means that events may be missing.
 
 mod archive;
 mod cache;
@@ -90,6 +94,7 @@ pub fn for_new_stream(config: &RelayOptions) -> Call<'_, Result<Option<Inherited
         let Some(journal) = table(config, None).map(JournalTable::read_as_owner) else { return Ok(None) };
         let head = usable_head(&journal).await?.filter(|head| head.stream == config.stream.stream);
         let Some(head) = head else { return Ok(Some(InheritedSettings::default())) };
+        // The last sequence that the checkpoint counts as stored.
         let until = checkpoint::load_as_owner(config)
             .await?
             .and_then(|stored| stored.stream)
@@ -256,6 +261,7 @@ async fn reaches_checkpoint(config: &RelayOptions, journal: &JournalTable, head:
     Ok(last == 0 || has_end && journal.last_missing(last).await?.is_none())
 }
 
+/// Returns the last stream sequence that the checkpoint counts as stored, or 0.
 async fn checkpointed_sequence(config: &RelayOptions) -> Result<u64, Fault> {
     Ok(checkpoint::load(config).await?.and_then(|checkpoint| checkpoint.stream).map_or(0, |mark| mark.last_sequence))
 }

@@ -10,13 +10,17 @@ use crate::readers::CleanupBlocker;
 /// Metrics for the slot, the cleanup, the build and the relay's identity.
 #[derive(Debug)]
 pub(crate) struct RelayMetrics {
+    /// The WAL that PostgreSQL retains for the slot, in bytes.
     retained: KnownGauge,
+    /// The age of the oldest catalog rows that the slot needs, in transactions.
     catalog_age: KnownGauge,
+    /// The WAL that can be written before the slot is invalidated, in bytes.
     safe: KnownGauge,
+    /// For each consumer or webhook endpoint that blocks the cleanup, the age of the oldest event that it needs.
     held: IntGaugeVec,
     /// Rows that the cleanup has deleted.
     pub deleted: IntCounter,
-    /// The events in the holes of the stream.
+    /// The events that NATS has lost from the middle of the stream.
     pub missing: IntGauge,
 }
 

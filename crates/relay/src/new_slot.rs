@@ -1,5 +1,6 @@
-//! Compares a newly created slot with a checkpoint stored in JetStream, to detect that the database was restored to an
-//! earlier state.
+//! Compares a newly created slot with a checkpoint (the relay's record of how far it has published) that is stored in
+//! JetStream, to detect that the database was restored to an earlier state. That is saved in the checkpoint as a gap:
+//! events may be missing, so the next relay stops or repairs.
 
 use waljet_fault::Remedy::CatchUp;
 use waljet_fault::hint::command;

@@ -1,4 +1,8 @@
 //! The options of a relay. The comments name the sections and keys of the configuration that set them.
+//!
+//! The checkpoint records how far the relay has published, and the journal is PostgreSQL's index of the published
+//! events. A refill restores messages that NATS has lost from the journal. A catch-up publishes missing events from the
+//! outbox table.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

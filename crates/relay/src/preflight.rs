@@ -1,4 +1,8 @@
 //! Preflight checks of PostgreSQL and NATS. `waljet check` prints them, and `waljet run` runs them before it starts.
+//!
+//! They cover both servers and the stores of the checkpoint (the relay's saved position) and of the dead letters.
+//! Afterwards, hints are corrected in the light of all findings: a missing slot, for example, may need `init`, or may
+//! be a gap (a possible loss of events).
 
 use waljet_fault::{Action, Check, Code, Fault, Finding, Hint, Remedy, hint};
 use waljet_jetstream::error::STREAM_MISSING;
@@ -62,7 +66,8 @@ impl Preflight {
         })
     }
 
-    /// Compares the slot with the stored checkpoint, for `waljet check`; a relay does so when it starts.
+    /// Compares the slot with the stored checkpoint, for `waljet check`; a relay does so when it starts. Also turns the
+    /// warnings that are listed in `strict` back into faults.
     pub async fn compare_checkpoint(&mut self, config: &RelayOptions) {
         for check in self.strict.drain(..) {
             if let Some(softened) = self.postgres.iter_mut().find(|other| other.name == check.name) {
@@ -173,7 +178,7 @@ async fn check_stores(
     tokio::join!(checkpoint, letters)
 }
 
-/// Without the table, no SQL statement can create its publication. So the hint is `waljet init`, which creates both.
+/// Changes the hint for a missing publication to `waljet init` if the table is missing too, since that creates both.
 fn hint_at_init(checks: &mut [Check]) {
     let is = |check: &Check, code: Code| matches!(&check.finding, Finding::Fault(fault) if fault.code == code);
     if !checks.iter().any(|check| is(check, TABLE_MISSING)) {

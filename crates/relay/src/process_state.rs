@@ -1,7 +1,7 @@
 //! State that lives as long as the process: the pause, and the recent history for `/status`.
 //!
-//! A process may run several relays, one after the other: a gap ends the first, the second is a catch-up, and then a
-//! normal relay follows.
+//! A process may run several relays, one after the other: the first ends because events may be missing, the second
+//! publishes them from the outbox table, and then a normal relay follows.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -35,7 +35,7 @@ pub struct ProcessState {
     /// Recent samples.
     samples: Arc<Mutex<VecDeque<StatusSample>>>,
     started: Timestamp,
-    /// When a refill last restored durable consumers.
+    /// When durable consumers were last restored after NATS had lost the stream, as a `Timestamp`; 0 if never.
     consumers_restored_at: Arc<AtomicI64>,
 }
 

@@ -61,6 +61,7 @@ pub struct Readers {
 }
 
 impl Readers {
+    /// No reader holds back the cleanup.
     const NOBODY: Self = Self { done_to: u64::MAX, hold: None };
 
     /// Reads the readers' positions for a dry run. Without `retention.stream`, readers are ignored.
@@ -89,10 +90,13 @@ impl Readers {
         })
     }
 
+    /// Returns the journal (PostgreSQL's index of published events), which knows their ages. `None` if readers are
+    /// ignored.
     fn journal(config: &RelayOptions) -> Option<JournalTable> {
         journal::table(config, None).filter(|_| config.retention.stream)
     }
 
+    /// Finds the slowest reader, and those that still need events older than `keep`.
     async fn of(mut all: Vec<ReaderPosition>, journal: &JournalTable, keep: Duration) -> Result<Self, Fault> {
         all.sort();
         let Some(done_to) = all.first().map(|slowest| slowest.done_to) else { return Ok(Self::NOBODY) };
@@ -121,7 +125,8 @@ impl Readers {
     }
 }
 
-/// Finds the checkpoints that all readers have passed. Under load, they may never have passed the latest one.
+/// Finds the checkpoints (the relay's saved positions) that all readers have passed. Under load, they may never have
+/// passed the latest one, so an older one is remembered until they have.
 #[derive(Debug, Default)]
 pub(crate) struct PassedCheckpoints {
     /// The last sequence of the newest checkpoint that all readers have passed.
@@ -133,6 +138,7 @@ pub(crate) struct PassedCheckpoints {
 impl PassedCheckpoints {
     /// Takes the latest checkpoint, and returns one that the readers have passed since the last call.
     pub(crate) fn advance(&mut self, latest: &Checkpoint, readers: &Readers) -> Option<Checkpoint> {
+        // The remembered checkpoint is void after a change of cluster, timeline or stream.
         let awaited = self.next.take().filter(|next| {
             next.confirmed.history == latest.confirmed.history
                 && next.stream.as_ref().map(|mark| &mark.created) == latest.stream.as_ref().map(|mark| &mark.created)

@@ -1,4 +1,5 @@
-//! The result of a standby's checks, which its readiness probe reports.
+//! The result of a standby's checks, which its readiness probe reports. A standby is a relay that waits to take over
+//! from the active one. The checks themselves run in `standby.rs`.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

@@ -6,6 +6,9 @@
 //!        └─► outbox table, otherwise          ──┘
 //! ```
 //!
+//! `prepare` chooses the source and counts the events, which is all that a dry run needs. `PreparedReplay::publish`
+//! then runs a separate relay over them. The journal is PostgreSQL's index of published events.
+//!
 //! See `docs/contributing/decisions/0008`.
 
 mod journal;
@@ -54,12 +57,13 @@ use crate::{Call, RelayOptions};
 pub struct PreparedReplay {
     /// The relay's options, with the replay's own route, stream and publisher mode.
     config: RelayOptions,
+    /// The name of this run, by which an interrupted replay is resumed.
     run: String,
     /// Whether the user named an earlier run.
     continued: bool,
     /// Keeps the relay in a mode that allows copies.
     lock: Option<HeldReplayLock>,
-    /// Set if the copies keep their original ids.
+    /// The events that may be copied because the relay has published them. Set if the copies keep their original ids.
     published: Option<PublishedEvents>,
     /// The duplicate window of the destination, if the copies keep their original ids.
     pub duplicate_window: Option<Duration>,
@@ -88,6 +92,7 @@ pub struct Found {
     pub unpublished: u64,
     /// The events of the WAL or the table, if the copies keep their original ids.
     candidates: Vec<CandidateEvent>,
+    /// Whether the slot's WAL reaches back to the beginning of the range.
     coverage: SlotCoverage,
 }
 
@@ -175,6 +180,7 @@ pub fn prepare_with_ids<'a>(
         let mut found =
             Box::pin(SourceSearch { relay, config: &config, request: &request, ids, reporter }.run()).await?;
         if let Some(named) = request.named_events() {
+            // The request names its events by id. Those that are neither found nor known to be deleted are omitted.
             let known = found.survey.events + found.removed.and_then(|removed| removed.events).unwrap_or(0);
             found.omitted.ids = named.saturating_sub(known);
         } else if found.source() == From::Table {
@@ -205,6 +211,7 @@ pub fn prepare_with_ids<'a>(
                 if relay.lane.mode == ModeChoice::Lanes { ModeChoice::Lanes } else { ModeChoice::Serial };
         }
         let (mut lock, mut conflict) = (None, None);
+        // Copies in the relay's own stream could disturb its order. A dry run only reports that.
         if config.stream.stream == relay.stream.stream && found.survey.events > 0 {
             if request.publish {
                 lock = relay::acquire_replay_lock(relay).await?;

@@ -1,4 +1,5 @@
-//! The handshake between a replay and a running relay that has automatically chosen `chain` mode.
+//! The handshake between a replay (which publishes copies of old events) and a running relay that has automatically
+//! chosen the publisher mode `chain`, in which each message names the stream sequence that it expects.
 //!
 //! In `chain` mode, a replayed copy could take the sequence meant for an event, which would then be stored after later
 //! events. So a replay first takes [`ReplayLock::Request`]. It publishes only after the relay has left `chain` mode and
@@ -29,6 +30,7 @@ pub struct ReplayHandshake {
     connection: SharedConnection,
     /// Whether the relay may choose its mode.
     is_automatic: bool,
+    /// Whether a replay held the request lock at the last poll.
     is_requested: watch::Sender<bool>,
 }
 

@@ -1,5 +1,9 @@
-//! Cleans up the outbox tables while the relay runs. A row is removed only if the stored checkpoint shows that it is in
-//! the stream, and the stream confirms that checkpoint.
+//! Cleans up the outbox tables while the relay runs. A row is removed only if the stored checkpoint (the relay's saved
+//! position) shows that it is in the stream, and the stream confirms that checkpoint.
+//!
+//! Each round checks the stream, finds out how far the readers (consumers and webhook endpoints) are, expires old
+//! events, removes their rows, and trims the journal (PostgreSQL's index of published events). Nothing is removed while
+//! events may be missing: after a gap, or with holes in the middle of the stream.
 
 mod large;
 mod schedule;
@@ -44,7 +48,9 @@ const SCANS_PER_RETENTION: u32 = 100;
 
 /// When the steps that can read whole tables are due.
 struct NextScans {
+    /// The next trimming of the journal.
     trim: Instant,
+    /// The next full scan of the large tables.
     walk: Instant,
 }
 
@@ -140,6 +146,7 @@ async fn follow_deletions(config: &RelayOptions, views: &StatusViews) -> Infalli
             continue;
         }
         match trim().await {
+            // The trimming had to scan a whole table.
             Ok(true) => sleep(SLOW_TRIM_INTERVAL).await,
             Ok(false) => {}
             // The relay reports an unreachable server, and `waljet check` reports a table that the role may not read.
@@ -148,7 +155,8 @@ async fn follow_deletions(config: &RelayOptions, views: &StatusViews) -> Infalli
     }
 }
 
-/// Runs one round of the cleanup.
+/// Runs one round of the cleanup. `cleaner` is the connection, with the options that fit the existing columns. `stored`
+/// collects the PostgreSQL snapshots whose visible rows are published, and no longer needed by any reader.
 async fn clean(
     config: &RelayOptions,
     (cleaner, deletes): (&mut Option<(Cleaner, RelayOptions)>, &mut Deletes),
@@ -191,6 +199,7 @@ async fn clean(
     let (readers, lock) = Readers::lock(config).await?;
     views.set_cleanup_blocker(readers.hold.clone());
     let round = async {
+        // Continue only if the readers have passed a checkpoint, and its snapshot can be used.
         if !passed.advance(&checkpoint, &readers).is_some_and(|passed| stored.add(&passed, Instant::now())) {
             return Ok(());
         }
@@ -209,14 +218,15 @@ async fn clean(
     lock.during(Box::pin(round)).await
 }
 
-/// Closes the cleaner's connection if the process minimizes connections. The cleaner cannot use the common connection,
-/// because it holds a lock and changes session settings.
+/// Closes the cleaner's connection if the process minimizes connections by sharing one among its tasks. The cleaner
+/// cannot use that one, because it holds a lock and changes session settings.
 fn close(config: &RelayOptions, (cleaner, deletes): (&mut Option<(Cleaner, RelayOptions)>, &mut Deletes)) {
     if let Some((idle, _)) = cleaner.take_if(|_| config.source.connect.has_common_connection()) {
         *deletes = idle.close();
     }
 }
 
+/// Trims the journal up to the sequence `last`. After a full scan or a lasting fault, postpones the next time.
 async fn trim(config: &RelayOptions, outbox: Tables<'_>, last: u64, next_trim: &mut Instant) {
     if Instant::now() < *next_trim {
         return;
@@ -283,7 +293,7 @@ pub fn check_broker<'a>(config: &'a RelayOptions, checkpoint: &'a Checkpoint) ->
     })
 }
 
-/// Returns the ids of the open dead letters, and of the events that wait for them.
+/// Returns the ids of the open dead letters, and of the events that wait for them. Their rows must stay.
 pub fn dead_letter_ids(config: &RelayOptions) -> Call<'_, Result<Vec<String>, Fault>> {
     Box::pin(async move {
         let mut dead = Vec::new();

@@ -1,5 +1,8 @@
-//! The relay's main loop, for the lifetime of a process. It publishes events, and when it finds a gap that it is
-//! allowed to repair, it refills the stream or catches up from the table, and then resumes.
+//! The relay's main loop, for the lifetime of a process. It publishes events until it finds a gap (events that may be
+//! missing from the stream). If it is allowed to, it repairs the gap in up to two steps, and then resumes:
+//!
+//! 1. A refill restores the messages that NATS has lost, from the journal (PostgreSQL's index of published events).
+//! 2. A catch-up publishes the remaining missing events from the outbox table.
 
 mod catching_up;
 mod notify;
@@ -116,6 +119,7 @@ impl<'a> RelayService<'a> {
         })
     }
 
+    /// The main loop. Returns after a shutdown, or with a failure that may not or cannot be repaired.
     async fn publish_and_catch_up(
         &self,
         shutdown: &mut Shutdown,
@@ -138,9 +142,11 @@ impl<'a> RelayService<'a> {
                 }
                 continue;
             }
+            // Why a refill was not possible. It is reported only if no catch-up closes the gap.
             let mut refusal = None;
             if self.config.why_no_journal().is_none() && catch_ups.needs_refill(&failure.faults) {
                 match Box::pin(self.refill(shutdown, reporter)).await? {
+                    // The stream is whole again, but the gap also needs a catch-up.
                     RefillOutcome::Completely if !CatchUps::is_closed_by_refill(&failure.faults) => {}
                     RefillOutcome::Completely | RefillOutcome::ByAnother => continue,
                     RefillOutcome::Not(why) => refusal = why,
@@ -169,6 +175,7 @@ impl<'a> RelayService<'a> {
         self.on_gap == OnGap::CatchUp && self.config.checkpoint.store == CheckpointStore::Postgres
     }
 
+    /// Returns which gaps a catch-up may repair: any, or only those from a changed publication.
     fn policy(&self) -> Policy {
         if self.on_gap == OnGap::CatchUp || self.config.catches_up { Policy::Any } else { Policy::Publication }
     }

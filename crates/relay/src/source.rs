@@ -1,4 +1,6 @@
 //! Selects the relay's source according to `postgres.source` (replication slot or polling), and dispatches calls to it.
+//!
+//! `FiniteSource` does the same for a catch-up (which publishes missing events) and a replay (copies of old events).
 
 pub(crate) mod events;
 
@@ -32,7 +34,7 @@ pub enum RelaySource {
 }
 
 impl RelaySource {
-    /// Makes the configured source, with its state and the store of its checkpoint.
+    /// Makes the configured source, with its state and the store of its checkpoint (the relay's saved position).
     pub fn new(config: &RelayOptions) -> (Self, watch::Receiver<SourceState>, RelayCheckpointStore) {
         if !config.polls() {
             let source = ReplicationSource::new(config.source.clone());
@@ -48,7 +50,7 @@ impl RelaySource {
         (Self::Poll(Box::new(source), replays), watch, store)
     }
 
-    /// Lets the first connection continue despite a gap. For a slot, the pipeline does that.
+    /// Lets the first connection continue although events may be missing (a gap). For a slot, the pipeline does that.
     pub fn accepting_gap(self) -> Self {
         match self {
             Self::Wal(..) => self,
@@ -140,7 +142,7 @@ pub(crate) enum FiniteSource {
     Wal(Box<ReplaySource>),
     /// Rows of the outbox tables.
     Table(Box<TableSource>),
-    /// Events of the journal.
+    /// Events of the journal, PostgreSQL's index of what was published.
     Journal(Box<EventSource>),
 }
 
@@ -174,7 +176,7 @@ impl ChangeSource for FiniteSource {
     }
 }
 
-/// The relay's stream.
+/// Lets a polling source read the state of the relay's stream. Each read opens a new connection.
 #[derive(Debug)]
 pub struct RelayStream(NatsOptions, StreamOptions);
 

@@ -24,7 +24,8 @@ const LOGIN_INTERVAL: Duration = Duration::from_secs(10);
 impl StandbyReadiness {
     /// Records the result of the preflight checks, and returns the fault that would prevent a takeover.
     pub(crate) fn record_preflight<'a>(&self, preflight: &'a Preflight) -> Option<&'a Fault> {
-        // A standby expects the slot to be in use, and only the active relay can close a gap.
+        // A standby expects the slot to be in use, and only the active relay can close a gap (a possible loss of
+        // events).
         let blocking_fault = preflight.checks().find_map(|(_, check)| match &check.finding {
             Finding::Fault(fault) if fault.code != postgres::SLOT_ACTIVE && fault.action != Action::Gap => Some(fault),
             _ => None,
@@ -69,7 +70,7 @@ impl StandbyReadiness {
     }
 }
 
-/// Logs in for SQL, for replication (unless the relay polls) and to NATS.
+/// Logs in for SQL, for replication (unless the relay polls) and to NATS. Returns the first rejection.
 async fn rejected_login(config: &RelayOptions) -> Option<Fault> {
     let (database, broker) =
         tokio::join!(waljet_postgres::identify(&config.source.connect), waljet_jetstream::connect(&config.nats));

@@ -1,5 +1,9 @@
 //! Takes over an existing outbox: decides which rows this relay must publish, and records all others as
 //! [earlier rows](EarlierRows), which are never published.
+//!
+//! `waljet init` does this. Without a backfill, the relay's own rows are those that the slot will send, or that polling
+//! will find. A backfill with a condition publishes the existing rows that match it, such as those that the service's
+//! old poller has not sent.
 
 use std::time::Duration;
 
@@ -31,6 +35,8 @@ pub fn record_existing(config: &RelayOptions, is_new_slot: bool) -> Call<'_, Res
         if !may_be_first || !EarlierRows::can_be_recorded(&config.source, &tables).await? {
             return Ok(0);
         }
+        // Continue only if no relay has published yet. With polling, the checkpoint has the snapshot at which it
+        // begins.
         let first_snapshot = match checkpoint::load_as_owner(config).await? {
             None if !config.polls() => None,
             Some(Checkpoint { stream: None, gap: None, visible: Some(first), .. }) if config.polls() => Some(first),
@@ -166,6 +172,8 @@ pub fn record_excluded<'a>(config: &'a RelayOptions, condition: &'a str) -> Call
     Box::pin(async move {
         let (source, tables) = (&config.source, Vec::from_iter(config.tables()));
         let (stored, now) = (checkpoint::load(config).await?, stream_state(config).await?);
+        // Where the messages from before this relay end: as recorded if a relay has run, and otherwise at the stream's
+        // end.
         let stream = if stored.is_some_and(|stored| stored.stream.is_some() || stored.gap.is_some()) {
             EarlierRows::read(source, &tables).await?.stream.unwrap_or_default()
         } else {
@@ -194,8 +202,9 @@ pub fn unfinished_backfill(config: &RelayOptions) -> Call<'_, Option<Fault>> {
 
 /// Returns whether a stream has removed only messages from before the relay.
 pub(crate) fn has_all_since(now: &StreamState, before: &StreamBefore) -> bool {
-    let others = if now.created == before.created { before.sequence } else { 0 };
-    now.last <= others || now.first <= others + 1 && now.deleted == 0
+    let last_before_relay = if now.created == before.created { before.sequence } else { 0 };
+    // Either the relay has added nothing, or its first message is still there and none was deleted.
+    now.last <= last_before_relay || now.first <= last_before_relay + 1 && now.deleted == 0
 }
 
 /// Reads the state of the relay's stream.

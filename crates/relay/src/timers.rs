@@ -1,4 +1,5 @@
-//! Moves due timers into the outbox, while this relay reads the source and is not paused.
+//! Moves due timers into the outbox, while this relay reads the source and is not paused. A timer is a row in
+//! PostgreSQL with an event that is to be published at a later time.
 //!
 //! The database does the work, and not on the connection of the source. Two relays that move timers at once do no
 //! harm, since each skips the rows that the other one has locked.
@@ -81,9 +82,11 @@ async fn move_timers(
     }
 }
 
+/// Plans and runs the statements that move timers.
 struct Mover<'a> {
     views: &'a StatusViews,
     last_events: &'a LastEvents,
+    /// Keeps a lasting fault from being logged at each attempt.
     repeats: Repeats,
 }
 
@@ -97,7 +100,8 @@ impl Mover<'_> {
             }
             self.views.note_timers();
             match timers.plan().await? {
-                TimerPlan::Move(statement) => self.follow(timers, &statement).await?,
+                TimerPlan::Move(statement) => self.move_as_due(timers, &statement).await?,
+                // Another relay moves the timers of this database.
                 TimerPlan::Yield => sleep(REPLAN_INTERVAL).await,
                 TimerPlan::Blocked(fault) => {
                     self.log(&fault);
@@ -109,7 +113,7 @@ impl Mover<'_> {
     }
 
     /// Moves timers as they come due, until the statement may be outdated.
-    async fn follow(&mut self, timers: &Timers, statement: &MoveStatement) -> Result<(), Fault> {
+    async fn move_as_due(&mut self, timers: &Timers, statement: &MoveStatement) -> Result<(), Fault> {
         let (planned, lasts) =
             (Instant::now(), if statement.awaits_upgrade() { BLOCKED_RETRY_DELAY } else { REPLAN_INTERVAL });
         while self.views.is_reading() && planned.elapsed() < lasts {
@@ -119,6 +123,7 @@ impl Mover<'_> {
                 TIMER_POLL_INTERVAL
             };
             sleep(pause).await;
+            // `next_due` returns its limit if no timer is due before that.
             if pause == TIMER_POLL_INTERVAL {
                 continue;
             }

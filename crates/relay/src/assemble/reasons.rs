@@ -1,5 +1,6 @@
-//! Reasons for not being ready that the pipeline cannot see itself: a catch-up, a refill, standby, a pause, or a
-//! stalled source. Each one overrides part of the pipeline's status.
+//! Reasons for not being ready that the pipeline cannot see itself: a catch-up (missing events are read from the outbox
+//! table), a refill (messages that NATS has lost are stored again), standby, a pause, or a stalled source. Each one
+//! overrides part of the pipeline's status.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,9 @@
 //! The state of a relay, as the admin endpoint, the metrics and progress reports see it.
+//!
+//! The relay's tasks write into `StatusViews`, and `snapshot` merges that with the pipeline's own status. It includes
+//! the two repairs: a catch-up publishes missing events from the outbox table, and a refill restores messages that NATS
+//! has lost from the journal (PostgreSQL's index of published events). A reader is a consumer or a webhook endpoint.
+//! The built-in store is the size-limited NATS storage of `waljet serve`.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,6 +36,7 @@ pub struct StatusViews {
     pub(crate) sink: watch::Receiver<SinkWatch>,
     /// The database's addresses, for messages.
     pub(super) database: String,
+    /// Whether the relay polls the outbox instead of reading a slot.
     pub(super) polling: bool,
     /// What is known about the missing events, during a catch-up.
     pub(super) catch_up: OnceLock<CatchingUp>,
@@ -44,10 +50,12 @@ pub struct StatusViews {
     pub(super) clean_up_fault: Mutex<Option<FaultSummary>>,
     /// `None` if the configuration allows no journal.
     pub(super) journal: Option<ModeView>,
+    /// The events that are missing from the middle of the stream. `None` without a journal.
     pub(super) holes: Option<watch::Receiver<Option<Holes>>>,
     /// The reader that keeps the built-in store above its size limit.
     pub(super) holder: Option<watch::Receiver<Option<EvictionBlocker>>>,
     pub(super) late_reader: Option<watch::Receiver<Option<LateReader>>>,
+    /// The result of `shortfall`. `None` unless the stream is in the built-in store.
     pub(super) shortfall: Option<watch::Receiver<Option<Shortfall>>>,
     pub(super) metrics: RelayMetrics,
     /// Holds all metrics.
@@ -56,6 +64,7 @@ pub struct StatusViews {
     pub process: ProcessState,
     /// Whether the source was connected but stalled at the last sample.
     pub(super) stalled: AtomicBool,
+    /// Whether this relay has seen that its database uses timers.
     pub(super) has_timers: AtomicBool,
 }
 
@@ -314,7 +323,7 @@ impl StatusViews {
         }
     }
 
-    /// Takes a snapshot and sets the gauges from it.
+    /// Returns the whole current state, and sets the gauges from it as a side effect.
     pub fn snapshot(&self) -> RelayStatus {
         let (mut status, postgres) = self.read_state();
         let stall = source_stall(&postgres, Instant::now(), &self.database).filter(|_| status.ready);

@@ -1,4 +1,7 @@
-//! The real backend of a catch-up: reads the state of PostgreSQL and NATS, and prepares the slot and the snapshot.
+//! The real backend of a catch-up, which publishes missing events from the outbox tables: reads the state of PostgreSQL
+//! and NATS, and prepares the slot and the snapshot. The decisions are made in `waljet_pipeline::recovery`.
+//!
+//! `read` creates a read-only backend, which is enough for a dry run. `owned_by` adds the recovery lock.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -47,8 +50,9 @@ impl Default for NewSlot {
 pub(super) struct RecoveryServers<O = Arc<RecoveryLock>> {
     pub(super) config: RelayOptions,
     new_slot: NewSlot,
+    /// The recovery lock, or `()` for read-only access.
     pub(super) owner: O,
-    /// What a polling relay found when it became the owner.
+    /// What a polling relay found when it took the lease, which is its recovery lock.
     pub(super) claim: Option<LeaseClaim>,
     /// `false` in the dry run of a repair that will replace the stream.
     pub(super) has_stream: bool,
@@ -81,6 +85,7 @@ impl RecoveryServers<()> {
         if compare == Compare::All && !by_condition {
             conditions.fill(None);
         }
+        // A row passes if it was written after the database was copied, and is neither unsent nor an earlier row.
         let filter = |((table, name), earlier): ((&OutboxTable, &TableName), Option<String>)| {
             let written = table.columns.created_at.as_deref().zip(copied_at.as_deref());
             let is_new = written.map(|(column, time)| format!("{} >= {time}", quote_ident(column)));
@@ -237,6 +242,8 @@ impl RecoveryBackend for RecoveryServers {
         Ok(())
     }
 
+    // If the relay's slot is `kept`, a temporary slot provides the snapshot. Otherwise the relay's slot is created
+    // anew.
     async fn snapshot(&mut self, kept: bool, stored: Option<&Visible>) -> Result<TableSnapshot, Fault> {
         let tables = self.table_rows(stored);
         let NewSlot { failover, wait } = self.new_slot;

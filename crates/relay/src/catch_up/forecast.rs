@@ -1,4 +1,7 @@
 //! Read-only predictions about a catch-up, for `waljet check` and the dry run of `waljet repair`.
+//!
+//! A repair has two steps. A refill restores the messages that NATS has lost from the journal (PostgreSQL's index of
+//! published events). A catch-up then publishes the remaining missing events from the outbox table.
 
 use waljet_fault::Remedy::CatchUp;
 use waljet_fault::{Check, Fault, hint};
@@ -35,13 +38,16 @@ pub fn forecast(config: &RelayOptions, stream: StreamFound, needs_table: bool) -
         servers.is_dry_run = true;
         servers.has_stream = stream != StreamFound::Replaced;
         let (stored, table) = (checkpoint::load(config).await?, journal::table(config, None));
-        let confirmed = stored.as_ref().and_then(|stored| stored.stream.as_ref()).map_or(0, |mark| mark.last_sequence);
+        let checkpoint_sequence =
+            stored.as_ref().and_then(|stored| stored.stream.as_ref()).map_or(0, |mark| mark.last_sequence);
+        // The journal's head has its range, `floor..=end`. A journal that ends before the checkpoint is ignored.
         let head = match &table {
-            Some(table) => journal::usable_head(table).await?.filter(|head| head.end >= confirmed),
+            Some(table) => journal::usable_head(table).await?.filter(|head| head.end >= checkpoint_sequence),
             None => None,
         };
-        let kept = if servers.has_stream { stream_state(config).await?.last } else { 0 };
+        let last_in_stream = if servers.has_stream { stream_state(config).await?.last } else { 0 };
         let history = identify(&config.source.connect).await?;
+        // Whether the lost events would get new sequences instead of their old ones.
         let republishes = stream != StreamFound::Intact
             && !config.has_own_broker
             && matches!(journal::how_to_restore(config).await?, Restore::Republish { .. });
@@ -50,7 +56,10 @@ pub fn forecast(config: &RelayOptions, stream: StreamFound, needs_table: bool) -
                 let history = servers.has_stream.then_some(history);
                 Box::pin(journal::count_lost_events(config, (table, head), history)).await?
             }
-            Some((_, head)) if !head.is_record_only => (head.end + 1).saturating_sub(head.floor.max(kept + 1)),
+            // A refill restores the journal's sequences after the stream's last one.
+            Some((_, head)) if !head.is_record_only => {
+                (head.end + 1).saturating_sub(head.floor.max(last_in_stream + 1))
+            }
             _ => 0,
         };
         let is_from_slot = !needs_table && head.is_some();

@@ -1,5 +1,6 @@
-//! Mutual exclusion for recovery: a lock (with a slot) or a lease (with polling) ensures that only one relay at a time
-//! runs a catch-up or a refill. The holder also writes its checkpoint through this type.
+//! Mutual exclusion for recovery: a lock (with a slot) or a lease (with polling) ensures that only one relay at a time,
+//! the owner, runs a catch-up (publishing missing events from the table) or a refill (restoring messages that NATS has
+//! lost). The owner also writes its checkpoint, the record of its position, through this type.
 
 use waljet_fault::Fault;
 use waljet_pipeline::poll::{LeaseClaim, LeaseStore, Tables, keep_lease};
@@ -13,7 +14,7 @@ use crate::checkpoint::RelayCheckpointStore;
 
 /// The exclusive right to run a catch-up or a refill.
 pub(crate) enum RecoveryLock {
-    /// A lock, for a relay with a slot.
+    /// A lock, for a relay with a slot, and the store of that relay's checkpoint.
     Slot(Box<CatchUpLock>, Box<RelayCheckpointStore>),
     /// The lease of a polling relay.
     Poll(Box<Leased>),
@@ -23,11 +24,13 @@ pub(crate) enum RecoveryLock {
 pub(crate) struct Leased {
     pub(super) database: PolledDatabase,
     server: Identity,
+    /// What the database held when the lease was taken, including the checkpoint.
     claim: LeaseClaim,
 }
 
 impl RecoveryLock {
-    /// Fails with [`SLOT_ACTIVE`](waljet_postgres::error::SLOT_ACTIVE) if another relay is the owner.
+    /// Takes the lock or the lease. Fails with [`SLOT_ACTIVE`](waljet_postgres::error::SLOT_ACTIVE) if another relay is
+    /// the owner.
     pub(crate) async fn acquire(config: &RelayOptions) -> Result<Self, Fault> {
         if !config.polls() {
             let lock = CatchUpLock::take(&config.source).await?;
@@ -65,7 +68,7 @@ impl RecoveryLock {
         matches!(self, Self::Slot(lock, _) if lock.is_on_standby())
     }
 
-    /// Returns the publication's row filter for each table.
+    /// Returns the publication's row filter for each table, followed by `None` without end. Polling has no filters.
     pub(super) fn filters(&self) -> impl Iterator<Item = &Option<String>> {
         let known = if let Self::Slot(lock, _) = self { lock.filters() } else { &[] };
         known.iter().chain(std::iter::repeat(&None))
@@ -76,7 +79,7 @@ impl RecoveryLock {
         if let Self::Poll(leased) = self { Some(&leased.claim) } else { None }
     }
 
-    /// Checks that this relay is still the owner.
+    /// Checks that this relay is still the owner. For a lease, this renews it.
     pub(super) async fn check(&self) -> Result<(), Fault> {
         match self {
             Self::Slot(lock, _) => lock.check().await,

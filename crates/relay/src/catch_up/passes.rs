@@ -1,4 +1,5 @@
-//! Runs the passes of a catch-up. Each pass is a relay with a finite source: the table snapshot, or a range of WAL.
+//! Runs the passes of a catch-up, which publishes the events that the stream lacks. Each pass is a relay with a finite
+//! source: the snapshot of the outbox tables, or a range of WAL. `waljet_pipeline::recovery` chooses the passes.
 
 use std::sync::Arc;
 
@@ -25,11 +26,13 @@ pub(super) struct PassPublisher<'a> {
     pub(super) servers: &'a RecoveryServers,
     /// The relay that reads the tables, and the number of rows to read.
     pub(super) tables: Option<(AssembledRelay<FiniteSource>, u64)>,
+    /// Holds the checkpoint of the passes in memory.
     pub(super) store: PassStore,
     pub(super) shutdown: &'a mut Shutdown,
     pub(super) progress: Box<dyn Progress>,
     /// The status of the relay that reads the tables. The admin endpoint shows this one.
     pub(super) views: Arc<StatusViews>,
+    /// Receives the status of each pass that reads the slot.
     pub(super) on_slot_pass: Option<OnPass>,
     pub(super) on_error: OnConfigurationError,
 }
@@ -40,6 +43,7 @@ impl PassPublisher<'_> {
         self.progress.finish(self.views.settled(), rows);
     }
 
+    /// Publishes the missing rows of the table snapshot. This can run only once.
     async fn tables(&mut self) -> Result<Passed, Failure> {
         let (relay, rows) = self.tables.take().ok_or_else(|| Fault::new(CATCH_UP, "the tables were read already"))?;
         let progress = &mut self.progress;
@@ -51,6 +55,7 @@ impl PassPublisher<'_> {
         Ok(if ended == RunOutcome::Stopped { Passed::Stopped } else { Passed::All })
     }
 
+    /// Publishes the missing events in a range of the slot's WAL.
     async fn slot(&mut self, slot: KeptSlot, source: ReplaySource) -> Result<Passed, Failure> {
         let (source, store) = (FiniteSource::Wal(Box::new(source)), RelayCheckpointStore::Pass(self.store.clone()));
         let relay = assemble_finite(&self.servers.config, source, store, RunMode::CatchUp, &self.views.process)?;
@@ -59,6 +64,7 @@ impl PassPublisher<'_> {
         match Box::pin(drive(relay, self.on_error, self.shutdown, &mut |_| views.mark_alive())).await {
             Ok((RunOutcome::Done, _)) => Ok(Passed::All),
             Ok((RunOutcome::Stopped, _)) => Ok(Passed::Stopped),
+            // The slot cannot decode this range, but the plan allows for moving it past the range.
             Err(failure) if slot.goes_past && failure.faults.iter().all(|fault| fault.code == PUBLICATION_MISSING) => {
                 Ok(Passed::Blocked)
             }

@@ -1,5 +1,5 @@
-//! Implements the queries of a catch-up against the real servers: which rows are in the outbox tables, and which of
-//! their events are in the stream, in the slot, or among the dead letters.
+//! Implements the queries of a catch-up (which publishes missing events from the outbox) against the real servers:
+//! which rows are in the tables, and which of their events are in the stream, in the slot, or among the dead letters.
 //!
 //! Nothing is decided here. [`waljet_pipeline::recovery`] calls the queries and draws the conclusions, so that the
 //! simulations can run the same rules. For example, it finds the missing events by taking the ids in the tables, and
@@ -81,6 +81,7 @@ impl<O> RecoveryServers<O> {
         self.list_dead_letters(scope, each).await
     }
 
+    /// Calls `each` for the dead letters in a scope. A store that does not exist has none.
     async fn list_dead_letters(&self, scope: &Scope, each: impl FnMut(DeadLetterRecord)) -> Result<(), Fault> {
         let store = RelayDeadLetters::new(&self.config);
         let is_warning = |check| matches!(check, Some(Check { finding: Finding::Warning { .. }, .. }));
@@ -122,6 +123,7 @@ impl<O> Rows for RecoveryServers<O> {
         Ok(missing)
     }
 
+    /// Returns whether the stream has removed no message, apart from those that predate this relay.
     async fn stream_has_all(&self) -> Result<bool, Fault> {
         if !self.has_stream || self.broker().is_whole().await? {
             return Ok(true);
@@ -130,11 +132,13 @@ impl<O> Rows for RecoveryServers<O> {
         Ok(has_all_since(&stream_state(&self.config).await?, before))
     }
 
+    /// Returns the last sequence that predates this relay in the journal's stream, or 0 if none is recorded.
     fn sequence_before_relay(&self, journal: &Head) -> u64 {
         let before = self.stream_before.as_ref().filter(|before| before.created == journal.history);
         before.map_or(0, |before| before.sequence)
     }
 
+    /// Keeps the limits that apply to the current age columns of the tables.
     fn fit(&self, limits: TableLimits) -> TableLimits {
         self.ages.iter().filter_map(|columns| Some((columns.key(), columns.limit_in(&limits)?))).collect()
     }
@@ -167,6 +171,7 @@ impl<O> Rows for RecoveryServers<O> {
         Ok(())
     }
 
+    /// Restricts all later queries to the rows beyond `limits`.
     fn leave_out(&mut self, limits: &TableLimits) {
         let conditions: Vec<_> = self.ages.iter().map(|columns| columns.is_beyond(limits)).collect();
         self.narrow(conditions);
@@ -253,6 +258,7 @@ impl<O> Rows for RecoveryServers<O> {
         Ok(ids)
     }
 
+    /// Returns the original ids of the dead letters whose id an operator has edited.
     async fn ids_before_edits(&self) -> Result<Vec<IdDigest>, Fault> {
         let mut ids = Vec::new();
         let each = |record: DeadLetterRecord| {

@@ -1,5 +1,6 @@
-//! Stores the checkpoint in a JetStream bucket. If NATS loses its data, the checkpoint disappears together with the
-//! events. That looks like a first start, so this module also checks whether the slot was read before.
+//! Stores the checkpoint (the position up to which all events are in the stream) in a JetStream bucket. If NATS loses
+//! its data, the checkpoint disappears together with the events. That looks like a first start, so this module also
+//! checks whether the slot was read before.
 
 use waljet_fault::{Action, Check, Fault};
 use waljet_jetstream::{CheckpointBucket, InitResult, StreamOptions};
@@ -35,7 +36,7 @@ impl NatsStore {
         self.bucket.forget().await
     }
 
-    /// Saves a checkpoint, unless the lock is lost.
+    /// Saves a checkpoint, unless the recovery lock is lost.
     pub(crate) async fn save_under(
         &self,
         lock: &CatchUpLock,
@@ -53,7 +54,9 @@ impl NatsStore {
 
 /// Returns the slot's position if the slot was read but the stream has never had any of its events, which means that
 /// NATS has lost them.
-async fn read_in_vain(RelayOptions { source, nats, stream, .. }: &RelayOptions) -> Result<Option<Confirmed>, Fault> {
+async fn slot_position_if_events_lost(
+    RelayOptions { source, nats, stream, .. }: &RelayOptions,
+) -> Result<Option<Confirmed>, Fault> {
     if !slot::was_read(&source.connect, &source.slot).await? {
         return Ok(None);
     }
@@ -78,7 +81,9 @@ impl Checkpoints for NatsStore {
         let stored = self.bucket.load().await?;
         let (None, Some(relay)) = (&stored, &self.relay) else { return Ok(stored) };
         // With any other action, the relay would treat the store as unusable and start without it.
-        let slot = Box::pin(read_in_vain(relay)).await.map_err(|fault| Fault { action: Action::Retry, ..fault })?;
+        let slot = Box::pin(slot_position_if_events_lost(relay))
+            .await
+            .map_err(|fault| Fault { action: Action::Retry, ..fault })?;
         let Some(slot) = slot else { return Ok(None) };
         // Another relay may just have begun.
         Ok(self.bucket.load().await?.or_else(|| Some(after_lost_checkpoint(slot, now()))))

@@ -1,4 +1,5 @@
-//! Keeps the record of the durable consumers up to date while the relay publishes.
+//! Keeps the record of the stream's durable consumers (settings and ack floors) up to date while the relay publishes.
+//! The record is in PostgreSQL, so that a refill (the restoring of messages that NATS has lost) can recreate them.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -29,15 +30,16 @@ pub(crate) async fn run(config: &RelayOptions, shared: SharedConnection, views: 
     let (mut interval, mut has_warned) = (STARTUP_INTERVAL, false);
     loop {
         sleep_until(next_aligned_tick(interval)).await;
-        // Consumers skip a hole, so its repair needs their earlier positions.
+        // Consumers skip a hole (a lost message in the middle of the stream), so its repair needs their earlier
+        // positions.
         let is_publishing = views.is_reading() && views.sink.borrow().connected && views.holes().is_none();
-        let Some(confirmed) = views.checkpoint().stream_sequence.filter(|_| is_publishing) else {
+        let Some(checkpoint_sequence) = views.checkpoint().stream_sequence.filter(|_| is_publishing) else {
             // Another relay may write the record meanwhile.
             (recorder.admin, recorder.stored, interval) = (None, None, STARTUP_INTERVAL);
             continue;
         };
         interval = RECORD_INTERVAL;
-        let Err(fault) = recorder.record(confirmed).await else { continue };
+        let Err(fault) = recorder.record(checkpoint_sequence).await else { continue };
         (recorder.admin, recorder.stored) = (None, None);
         if fault.code == PERMISSION || fault.action == Action::Halt {
             interval = DENIED_INTERVAL;
@@ -51,17 +53,19 @@ pub(crate) async fn run(config: &RelayOptions, shared: SharedConnection, views: 
     }
 }
 
+/// Lists the consumers in NATS, and writes them to PostgreSQL.
 struct ConsumerRecorder<'a> {
     config: &'a RelayOptions,
     journal: JournalTable,
+    /// The connection to NATS. It is opened on demand, and dropped after a fault.
     admin: Option<ConsumerAdmin>,
     /// The record that is currently in the database, if known.
     stored: Option<ConsumerRecord>,
 }
 
 impl ConsumerRecorder<'_> {
-    /// Stores the consumers if they have changed. `confirmed` is the stream sequence of the checkpoint.
-    async fn record(&mut self, confirmed: u64) -> Result<(), Fault> {
+    /// Stores the consumers if they have changed. The stream is known to have all events up to `checkpoint_sequence`.
+    async fn record(&mut self, checkpoint_sequence: u64) -> Result<(), Fault> {
         if self.stored.is_none() {
             self.stored = super::read(&self.journal).await?;
         }
@@ -70,7 +74,8 @@ impl ConsumerRecorder<'_> {
             None => ConsumerAdmin::connect(&self.config.nats, &self.config.stream.stream).await?,
         };
         let listing = self.admin.insert(admin).list(MAX_RECORDED_CONSUMERS).await?;
-        let Some(record) = next_record(listing, self.stored.as_ref(), confirmed, self.config.has_own_broker) else {
+        let Some(record) = next_record(listing, self.stored.as_ref(), checkpoint_sequence, self.config.has_own_broker)
+        else {
             return Ok(());
         };
         if self.stored.as_ref() == Some(&record)
@@ -90,20 +95,21 @@ impl ConsumerRecorder<'_> {
 fn next_record(
     listing: ConsumerListing,
     stored: Option<&ConsumerRecord>,
-    confirmed: u64,
+    checkpoint_sequence: u64,
     has_own_broker: bool,
 ) -> Option<ConsumerRecord> {
     let ConsumerListing { mut record, unavailable, last_sequence, .. } = listing;
-    if last_sequence < confirmed {
+    if last_sequence < checkpoint_sequence {
         return None;
     }
     for consumer in record.consumers.values_mut() {
         // A refill guarantees the old sequences only up to the checkpoint. And the built-in store is refilled from the
         // lowest ack floor, which a consumer with a rarely matching filter would otherwise hold back.
-        if consumer.ack_floor > confirmed || has_own_broker && consumer.is_caught_up {
-            consumer.ack_floor = confirmed;
+        if consumer.ack_floor > checkpoint_sequence || has_own_broker && consumer.is_caught_up {
+            consumer.ack_floor = checkpoint_sequence;
         }
     }
+    // A consumer that NATS cannot describe right now keeps its previous record.
     let last_seen = |name: String| Some((name.clone(), stored?.consumers.get(&name)?.clone()));
     record.consumers.extend(unavailable.into_iter().filter_map(last_seen));
     record.truncate(MAX_RECORDED_CONSUMERS);

@@ -1,5 +1,7 @@
-//! Recreates the recorded durable consumers on a new stream before the refill, so that no consumer receives a message
-//! that it has already acknowledged.
+//! Recreates the recorded durable consumers on a new stream before the refill (which stores the messages that NATS has
+//! lost at their old sequences), so that no consumer receives a message that it has already acknowledged.
+//!
+//! The steps are `prepare`, `position_consumers`, and then `finish`, or `abandon` if the refill has stopped.
 
 use std::collections::BTreeMap;
 
@@ -17,9 +19,11 @@ use crate::RelayOptions;
 pub(crate) struct ConsumerRestore<'a> {
     stream: &'a str,
     admin: ConsumerAdmin,
+    /// The consumers of the lost stream, as recorded in PostgreSQL.
     record: ConsumerRecord,
     /// The consumers that are at their recorded position.
     positioned: Vec<String>,
+    /// The consumers that could not be restored, each with the reason.
     skipped: Vec<ConsumerReport>,
 }
 
@@ -62,6 +66,7 @@ impl<'a> ConsumerRestore<'a> {
             };
             // A service that has recreated its consumer keeps the settings that it has now.
             let existing = present.record.consumers.get(name);
+            // The first message that the consumer has not acknowledged, and that the stream can have.
             let next = present.first_sequence.max(lost.ack_floor + 1);
             let positioned = match (existing, self.admin.restore_blocker(existing.unwrap_or(lost))) {
                 (Some(existing), _) if existing.continues(lost) => Ok(()),

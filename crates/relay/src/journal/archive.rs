@@ -1,5 +1,8 @@
-//! Implements [`Archive`]: lets readers fetch events that the built-in store has evicted, by rebuilding them from the
-//! journal and the outbox tables.
+//! Implements [`Archive`]: lets readers fetch events that the built-in store (the size-limited NATS storage of
+//! `waljet serve`) has evicted, by rebuilding them from the outbox tables and the journal.
+//!
+//! The journal is PostgreSQL's index of published events. Its head says which sequences it covers, from the floor to
+//! the end. An excerpt is the response to one request: the messages of a range of sequences.
 
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -31,6 +34,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an excerpt may take. Without an index on the id, the whole table is read for it.
 const EXCERPT_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// The sequences to read, which part of each message is wanted, and where to send the reply.
 type ExcerptRequest = (RangeInclusive<u64>, Part, oneshot::Sender<Result<Excerpt, Fault>>);
 
 /// Returns the archive, if the stream is in the built-in store of `waljet serve`.
@@ -53,6 +57,7 @@ pub struct OutboxArchive {
     requests: Mutex<Option<mpsc::Sender<ExcerptRequest>>>,
 }
 
+/// The database side of the archive, shared with the task that serves the requests.
 #[derive(Debug)]
 struct ArchiveReader {
     config: RelayOptions,
@@ -74,6 +79,7 @@ impl OutboxArchive {
         reply.await.map_err(|_| Fault::new(JOURNAL, "the task that reads the outbox has ended"))?
     }
 
+    /// Returns the request queue. Starts the serving task if none is running.
     fn queue(&self) -> mpsc::Sender<ExcerptRequest> {
         let mut requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
         requests.take_if(|queue| queue.is_closed());
@@ -110,7 +116,7 @@ impl Archive for OutboxArchive {
 
     fn ids(&self, range: RangeInclusive<u64>) -> Call<'_, Excerpt> {
         Box::pin(async move {
-            let (head, range) = self.database.kept_part(range, MAX_EXCERPT_IDS).await?;
+            let (head, range) = self.database.clamp_to_journal(range, MAX_EXCERPT_IDS).await?;
             let (mut reader, mut messages) =
                 (JournalReader::new(&self.database.journal, None, range.clone()), Vec::new());
             while let Some(entries) = reader.next_entries().await? {
@@ -122,12 +128,17 @@ impl Archive for OutboxArchive {
 }
 
 impl ArchiveReader {
+    /// Reads the journal's head. `None` if there is no journal of the configured stream.
     async fn head(&self) -> Result<Option<Head>, Fault> {
         Ok(self.journal.head().await?.filter(|head| head.stream == self.config.stream.stream))
     }
 
     /// Clamps `range` to the journal's floor and end, and to at most `limit` sequences.
-    async fn kept_part(&self, range: RangeInclusive<u64>, limit: u64) -> Result<(Head, RangeInclusive<u64>), Fault> {
+    async fn clamp_to_journal(
+        &self,
+        range: RangeInclusive<u64>,
+        limit: u64,
+    ) -> Result<(Head, RangeInclusive<u64>), Fault> {
         let head = self.head().await?.unwrap_or_default();
         let first = head.floor.max(*range.start()).max(1);
         let last = head.end.min(*range.end()).min(first.saturating_add(limit - 1));
@@ -157,7 +168,7 @@ impl ArchiveReader {
         range: RangeInclusive<u64>,
         outbox: &mut OriginalMessages<'a>,
     ) -> Result<Excerpt, Fault> {
-        let (head, mut range) = self.kept_part(range, MAX_EXCERPT_ROWS).await?;
+        let (head, mut range) = self.clamp_to_journal(range, MAX_EXCERPT_ROWS).await?;
         outbox.id_rules = Some(head.id_rules.clone());
         let (mut reader, mut messages, mut bytes) =
             (JournalReader::new(&self.journal, None, range.clone()), Vec::new(), 0);
@@ -177,6 +188,7 @@ impl ArchiveReader {
     }
 }
 
+/// Builds an excerpt. Sequences that have no message, and were not deleted on purpose, are merged into `lost` ranges.
 fn excerpt(head: &Head, range: RangeInclusive<u64>, messages: Vec<Message>) -> Excerpt {
     let (last, mut lost) = (*range.end(), Vec::<(u64, u64)>::new());
     let mut present = messages.iter().map(|message| message.position.sequence).peekable();
@@ -187,6 +199,7 @@ fn excerpt(head: &Head, range: RangeInclusive<u64>, messages: Vec<Message>) -> E
     Excerpt { messages, lost, last }
 }
 
+/// Turns a rebuilt message into a stream message, with a header that says when it was first stored.
 fn message(entry: &JournalEntry, original: &OutboundMessage) -> Message {
     let stored_at = commit_time(entry.stored_at).unwrap_or_default();
     let headers: Vec<_> = original.headers.iter().chain([(FIRST_STORED, &*stored_at)]).collect();
@@ -194,6 +207,7 @@ fn message(entry: &JournalEntry, original: &OutboundMessage) -> Message {
     Message::new(position(entry), subject, PackedHeaders::new(&headers), original.payload.clone())
 }
 
+/// Builds a message from the journal entry alone, without subject and payload.
 fn only_id(entry: &JournalEntry) -> Message {
     let (id, wal_position, time) = (encoded(&entry.id), entry.position.to_string(), commit_time(entry.commit_time));
     let mut headers =

@@ -1,5 +1,5 @@
-//! Treats the built-in store of `waljet serve` as a [`Cache`] of the newest events, and tells the eviction logic which
-//! events readers still need.
+//! Treats the built-in store (the size-limited NATS storage of `waljet serve`) as a [`Cache`] of the newest events, and
+//! tells the eviction logic which events the readers (consumers and webhook endpoints) still need.
 
 use std::time::Duration;
 
@@ -16,8 +16,8 @@ const OTHER_DATABASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the cache, if the stream is one.
 pub(super) fn cache(config: &RelayOptions) -> Option<Cache> {
-    let elsewhere = Mutex::new(vec![Vec::new(); config.reader_databases.len()]);
-    Some(Cache::new(capacity(config)?, CacheBacking { config: config.clone(), elsewhere }))
+    let other_databases = Mutex::new(vec![Vec::new(); config.reader_databases.len()]);
+    Some(Cache::new(capacity(config)?, CacheBacking { config: config.clone(), other_databases }))
 }
 
 /// Returns the stream's size limit, if the stream is a cache.
@@ -34,7 +34,7 @@ pub(crate) fn capacity(config: &RelayOptions) -> Option<Capacity> {
 struct CacheBacking {
     config: RelayOptions,
     /// The last known reader positions in each other database. They are used while that database does not respond.
-    elsewhere: Mutex<Vec<Vec<ReaderPosition>>>,
+    other_databases: Mutex<Vec<Vec<ReaderPosition>>>,
 }
 
 impl Backing for CacheBacking {
@@ -50,8 +50,8 @@ impl Backing for CacheBacking {
             let RelayOptions { source, stream, target_replays, reader_databases, .. } = &self.config;
             let targets = ReadTargets::ForEviction(target_replays);
             let mut all = reader_positions(&source.connect, &stream.stream, Some(targets)).await?;
-            let mut elsewhere = self.elsewhere.lock().await;
-            for (database, known) in reader_databases.iter().zip(elsewhere.iter_mut()) {
+            let mut other_databases = self.other_databases.lock().await;
+            for (database, known) in reader_databases.iter().zip(other_databases.iter_mut()) {
                 if let Ok(Ok(read)) =
                     timeout(OTHER_DATABASE_TIMEOUT, reader_positions(database, &stream.stream, None)).await
                 {

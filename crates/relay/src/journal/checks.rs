@@ -1,5 +1,9 @@
-//! The journal checks of `waljet check`: which mode the journal is in, and whether a refill could restore the stream
-//! if NATS lost messages.
+//! The journal checks of `waljet check`. The journal is PostgreSQL's index of published events. If NATS loses messages,
+//! a refill stores them again from the journal and the outbox rows. The checks report which mode the journal is in, and
+//! whether a refill could restore the stream.
+//!
+//! The journal's head says which sequences it covers, from the floor to the end. A note is stream metadata that tells
+//! readers to wait for a refill.
 
 use waljet_event::Timestamp;
 use waljet_fault::Remedy::Init;
@@ -48,6 +52,7 @@ fn off(reason: &str) -> Check {
     Check::good(NAME, format!("off, because {reason}: if NATS loses messages, the relay cannot refill the stream"))
 }
 
+/// Reports the journal's mode. If that allows a refill, also checks the stream's note and settings, and the rows.
 async fn check_stream(config: &RelayOptions) -> Result<Vec<Check>, Fault> {
     let client = waljet_jetstream::connect(&config.nats).await?;
     let stream = StreamOfJournal::on_client(&client, &config.nats, &config.stream);
@@ -182,6 +187,7 @@ async fn newest_entries(config: &RelayOptions, state: &StreamState) -> Result<Ve
     let keep = i64::try_from((config.retention.keep / 2).as_micros()).unwrap_or(i64::MAX);
     let kept_since = config.retention.mode.map(|_| Timestamp(waljet_job::now().0.saturating_sub(keep)));
     let young = pages.iter().filter(|page| page.oldest_row_at >= kept_since);
+    // If the stream has other publishers, only the pages of what this relay has sent count.
     let own = young.filter(|page| !head.is_shared || page.source() == PageSource::Sent);
     let needs_row = |entry: &JournalEntry| {
         entry.origin == EntryOrigin::Row && !entry.id.is_empty() && !head.is_deleted(entry.sequence)

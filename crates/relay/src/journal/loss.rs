@@ -1,4 +1,7 @@
 //! Read-only analysis of a stream that has lost messages, for commands that report before a repair begins.
+//!
+//! It compares the stream with the journal, PostgreSQL's index of published events. The journal's head says which
+//! sequences it covers, from the floor to the end. The checkpoint is the relay's record of how far it has published.
 
 use std::collections::HashSet;
 
@@ -93,7 +96,8 @@ pub(crate) async fn count_lost_events(
     Ok(lost)
 }
 
-/// Returns the gap of a stream that lacks its newest events, although it has reached the sequence that was `seen`.
+/// Returns the fault for a stream that lacks its newest events, although it has reached the sequence in `seen`, the
+/// checkpoint's record of the stream.
 pub(crate) async fn lost_end(
     config: &RelayOptions,
     seen: &StreamMark,

@@ -1,4 +1,7 @@
-//! Rebuilds lost messages for a refill, from outbox rows and dead letters.
+//! Rebuilds published messages from outbox rows and dead letters, for example after NATS has lost them. The journal
+//! (PostgreSQL's index of published events) has no payloads: each entry only identifies its event.
+//!
+//! `look_up` starts the query for a batch of entries, and `message` then rebuilds them one by one.
 
 use std::collections::{HashMap, HashSet};
 
@@ -13,12 +16,13 @@ use waljet_stream::Part;
 use crate::RelayOptions;
 use crate::dead_letters::RelayDeadLetters;
 
-/// The outbox tables and the store of dead letters.
+/// Rebuilds messages from the outbox tables and the store of dead letters.
 pub(crate) struct OriginalMessages<'a> {
     config: &'a RelayOptions,
-    /// With only the headers, no payload of a row leaves the database, and the messages get a placeholder.
+    /// Which part of a message is needed. With only the headers, no payload of a row is read, and the messages get a
+    /// placeholder.
     pub(super) part: Part,
-    /// The journal's id rules, if the caller has already read them.
+    /// How the journal's event ids were made from row ids, if the caller has already read that.
     pub(super) id_rules: Option<Vec<IdRule>>,
     /// Opened for the first lost event. Many refills have nothing to do, and need no access to the tables.
     tables: Option<(RowLookup, Restorer)>,
@@ -93,6 +97,7 @@ impl Originals for OriginalMessages<'_> {
         }
         let Some(mut record) = record else { return Ok(None) };
         record.letter.event.payload = self.dead_letters.payload(record.number).await?;
+        // A dead letter that had a payload, but no longer has it, cannot be rebuilt.
         let is_whole = record.letter.event.payload.is_some() || record.payload_bytes.is_none();
         Ok(restorer.of_dead_letter(&record.letter, entry).filter(|_| is_whole))
     }

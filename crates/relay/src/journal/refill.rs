@@ -1,4 +1,8 @@
 //! One attempt at a refill: storing the messages that NATS has lost again, while holding the recovery lock or lease.
+//! They are rebuilt from the journal (PostgreSQL's index of published events) and the outbox rows.
+//!
+//! The attempt restores the durable consumers of a replaced stream, and stores the messages at their old sequences. If
+//! that is impossible, it may publish them at new ones. Finally, a new stream gets the settings of the lost one.
 
 use waljet_fault::{Action, Fault};
 use waljet_jetstream::{JetStreamSink, Matching, ModeChoice, PublisherOptions, StreamOfJournal};
@@ -21,7 +25,8 @@ use crate::source::is_read;
 use crate::takeover::stream_state;
 use crate::{RelayOptions, checkpoint};
 
-/// Stores the lost messages again: at their old sequences if possible, and otherwise at new ones.
+/// Stores the lost messages again: at their old sequences if possible, and otherwise at new ones. The inner error says
+/// why neither is possible or allowed.
 ///
 /// # Errors
 ///
@@ -37,7 +42,8 @@ pub(crate) async fn refill(
     let owner = Box::pin(RecoveryLock::acquire(config)).await?;
     let repair = async {
         let Some(stored) = checkpoint::load(config).await? else { return Ok(Err(RefillBlockReason::NoJournal)) };
-        // With a slot, the recovery lock does not stop another relay from publishing. Only a stored gap does.
+        // With a slot, the recovery lock does not stop another relay from publishing. Only a gap (a possible loss of
+        // events) that is recorded in the checkpoint does.
         if stored.gap.is_none() && !config.polls() && is_read(config).await? {
             return Err(Fault::new(
                 SLOT_ACTIVE,
@@ -87,6 +93,7 @@ pub(crate) async fn refill(
             }
             repaired => repaired.map(drop),
         };
+        // If the stream was recreated, it still needs the remaining settings of the lost one.
         if repaired.is_ok()
             && !config.has_own_broker
             && stream
@@ -120,6 +127,7 @@ async fn restore_consumers<'a>(
     let state = stream.state().await?;
     let is_replaced = checkpoint.stream.as_ref().is_some_and(|lost| lost.created != state.created);
     // Unless the policy allows it, a refill of a new stream only resumes one that was interrupted.
+    // `first > last` means that the stream is empty, so no refill has begun.
     if !is_replaced || policy == RefillPolicy::None && state.first > state.last {
         return Ok(None);
     }

@@ -1,4 +1,5 @@
-//! Looks up whether the events in the journal still have their rows in the outbox tables.
+//! Looks up whether the events in the journal (PostgreSQL's index of published events) still have their rows in the
+//! outbox tables.
 
 use waljet_pipeline::journal::{Call, JournalEntry, OutboxRows};
 use waljet_postgres::RowLookup;
@@ -37,6 +38,7 @@ impl OutboxRows for Tables<'_> {
             let found = lookup.exist(entries).await?;
             // The events of logical messages and of other relays never had a row.
             let has_only_rows = self.config.outbox.message_prefix.is_none();
+            // An id with an unknown prefix cannot be looked up, so its row is assumed to exist.
             let may_exist =
                 |entry: &JournalEntry| has_only_rows && !entry.id.is_empty() && lookup.has_unknown_prefix(entry);
             Ok(entries.iter().zip(found).map(|(entry, is_found)| is_found || may_exist(entry)).collect())

@@ -1,5 +1,8 @@
-//! The warm standby stream of `waljet serve`: it is filled from the journal while the active relay publishes to a
-//! different NATS server.
+//! The warm standby stream of `waljet serve`. While the active relay publishes to a different NATS server, this stream
+//! is filled from the outbox rows and the journal (PostgreSQL's index of published events, with their sequences).
+//!
+//! The journal's head says which sequences it covers, from the floor to the end. Filling works like a refill, which
+//! restores the messages that NATS has lost.
 
 use waljet_fault::Fault;
 use waljet_jetstream::JetStreamSink;
@@ -51,11 +54,13 @@ impl<'a> StandbyStream<'a> {
         let stream = sink.stream_of_journal().of_built_in_server();
         let mut refill =
             Refill { journal, stream: &stream, sink, originals: OriginalMessages::new(config), cache: cache(config) };
+        // The journal is not empty, so rows will be needed.
         if head.end >= head.floor {
             refill.originals.open_ahead(head.id_rules.clone());
         }
         let filled = Box::pin(refill.fill_spare((head.end, now()), on_progress)).await?;
         let state = stream.state().await?;
+        // Messages that the stream already has belong to another numbering than the journal's.
         if filled == Err(RefillBlockReason::SequencesAreUsed) || state.history != head.history && state.last > 0 {
             return Ok(Filled::Outdated);
         }

@@ -1,5 +1,11 @@
 //! Replay from the journal: maps a range of LSNs to stream sequences, and counts the events of the range that the
 //! journal or the outbox no longer has.
+//!
+//! The journal is PostgreSQL's index of published events. Its head says which sequences it covers, from the floor to
+//! the end. A record-only journal does not know the stream's sequences. LSNs can repeat after a failover or a restore,
+//! so events are compared by their `Rank` instead. A gap is a period whose events may never have been published.
+//!
+//! `JournalSnapshot::find` locates the range, which is then counted, and finally read as the replay's source.
 
 use std::collections::HashSet;
 use std::ops::RangeInclusive;
@@ -66,8 +72,11 @@ pub(super) struct JournalSnapshot {
 /// The events of a request in a journal.
 pub(super) struct Range {
     snapshot: JournalSnapshot,
+    /// The sequences to read. They may include events outside the range.
     sequences: RangeInclusive<u64>,
+    /// Gives each event its rank.
     ranks: Locator,
+    /// The range is `from..to`. Without `to`, it has no upper bound.
     from: Rank,
     to: Option<Rank>,
     /// The request's filters other than its LSN bounds.
@@ -100,6 +109,7 @@ impl JournalSnapshot {
             Err(fault) if fault.code == STREAM_MISSING => None,
             state => Some((stream, state?)).filter(|(_, state)| state.created == head.created),
         };
+        // Whether the relay has stopped writing this journal, because its stream was changed or replaced.
         let is_abandoned = match &stream {
             Some((_, state)) => state.unsuitable.is_some() && !head.is_record_only,
             None => {
@@ -142,6 +152,7 @@ impl JournalSnapshot {
         self.scan(self.head.end + 1..=last, (&mut from, &mut to), reporter).await?;
 
         let (begin, end) = (from.locate()?, to.as_ref().map(Locator::locate).transpose()?);
+        // Whether the known events reach back to the beginning of the request, so that none of it has expired.
         let has_beginning = match from.first() {
             Some(oldest) => {
                 from.rank(oldest.sequence, &oldest.position) <= begin.rank
@@ -151,6 +162,7 @@ impl JournalSnapshot {
                 .and_then(|mark| mark.event)
                 .is_some_and(|newest| matches!(bound, Bound::Lsn(_)) && bound.is_after(&newest.position)),
         };
+        // Whether the relay has published everything up to the end of the request.
         let has_end = is_current || end.is_some_and(|end| end.next.is_some());
         let expired = if has_beginning { 0 } else { first - 1 };
         let mut gaps = self.journal.periods_given_up().await?;
@@ -200,6 +212,7 @@ impl JournalSnapshot {
         Ok(entries.iter().find(|entry| entry.origin == EntryOrigin::Row).map(|entry| entry.commit_time))
     }
 
+    /// Feeds the events at `sequences` to the locators of both bounds.
     async fn scan(
         &self,
         sequences: RangeInclusive<u64>,
@@ -298,10 +311,12 @@ impl Range {
         })
     }
 
+    /// Returns whether an entry is within the bounds, and passes the filters that need no row.
     fn has(&self, entry: &JournalEntry) -> bool {
         self.spans(entry.sequence, &entry.position) && self.selection.may_include(&entry.id, entry.commit_time)
     }
 
+    /// Returns whether an event is within the LSN bounds.
     fn spans(&self, sequence: u64, position: &Position) -> bool {
         let rank = self.ranks.rank(sequence, position);
         self.from <= rank && self.to.is_none_or(|to| rank < to)
@@ -318,6 +333,7 @@ impl Range {
         }
     }
 
+    /// Completes the omissions after `reader` has read the range: unknown sequences and open dead letters.
     async fn omitted(&self, config: &RelayOptions, reader: &JournalReader<'_>) -> Result<Omitted, Fault> {
         let mut dead_letters = 0;
         let add = |record: DeadLetterRecord| dead_letters += u64::from(self.spans(u64::MAX, &record.letter.position));

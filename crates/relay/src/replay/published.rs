@@ -1,7 +1,8 @@
 //! Limits a replay with the original ids to the events that the relay has already published.
 //!
-//! The WAL and the table also contain pending events, dead letters and rows that predate the relay. Only the journal
-//! and the stream prove that an event was published, so an event that has expired from both is not copied either.
+//! The WAL and the table also contain pending events, dead letters and rows that predate the relay. Only the stream and
+//! the journal (PostgreSQL's index of published events) prove that an event was published, so an event that has expired
+//! from both is not copied either.
 
 use std::collections::HashSet;
 

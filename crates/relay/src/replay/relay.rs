@@ -1,5 +1,8 @@
-//! Coordinates a replay with the running relay: finds the relay's settings, waits for its progress, and ensures that
-//! copies cannot disturb the order of its events.
+//! Coordinates a replay (which publishes copies of old events) with the running relay: finds the relay's settings,
+//! waits for its progress, and ensures that copies cannot disturb the order of its events.
+//!
+//! Settings and progress are read from the relay's checkpoint, its saved position. In the publisher mode `chain`, the
+//! relay has to be the only publisher of its stream.
 
 use std::time::{Duration, Instant};
 
@@ -137,6 +140,7 @@ pub(super) async fn acquire_replay_lock(relay: &RelayOptions) -> Result<Option<H
     let request = ReplayLock::Request.take(&relay.source).await?;
     let deadline =
         Instant::now() + if relay.lane.mode == ModeChoice::Auto { RELAY_WAIT_TIMEOUT } else { SLOT_RELEASE_TIMEOUT };
+    // Wait until the relay has consented, or no relay reads the source.
     while !request.sees(ReplayLock::Consent).await? && is_read(relay).await? {
         if Instant::now() >= deadline {
             return Err(exclusive_publisher_fault(relay));

@@ -62,7 +62,9 @@ impl Tally {
             || begin.deleted > 0
                 && begin.sequence > stream.bounds.first
                 && stream.clone().with_subjects(">").message(begin.sequence - 1, Detail::Ids).await?.is_none();
+        // The sequences of the range for which no message has been seen yet.
         let mut unseen = end.saturating_sub(begin.sequence);
+        // Shortcut: as many sequences as rows, so none seems to be missing.
         if unseen == rows && !lacks_beginning && !request.is_strict {
             return Ok(true);
         }
@@ -75,6 +77,7 @@ impl Tally {
                     batch.extend(entry.filter(|_| self.may_select(&message, &request.aggregates)));
                     unseen -= 1;
                 }
+                // These events are gone from the stream too, so filters cannot be applied to them.
                 Record::Absent(absent) => {
                     self.without_row += absent.to + 1 - absent.from;
                     self.is_upper_bound |= !request.ids.is_empty() || !request.aggregates.is_empty();
@@ -111,7 +114,8 @@ impl Tally {
     }
 }
 
-/// Describes a message, if it is an event. The copies of a replay have no position.
+/// Converts a message into the entry by which its row is looked up. `None` if it is no event, or a copy from a replay,
+/// which has no position.
 pub(super) fn entry(message: &Message) -> Option<JournalEntry> {
     Some(JournalEntry {
         sequence: message.position.sequence,

@@ -1,4 +1,5 @@
-//! The parameters of a replay, their validation, and the name that identifies a run.
+//! The parameters of a replay (which publishes copies of old events), their validation, and the name that identifies a
+//! run.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
@@ -23,7 +24,7 @@ const RUN_LETTERS: usize = 8;
 pub enum From {
     /// Whichever has the range
     Auto,
-    /// The journal, with the rows of the outbox table
+    /// The journal (PostgreSQL's index of published events), with the rows of the outbox table
     Journal,
     /// The WAL that the slot holds
     Wal,
@@ -149,6 +150,7 @@ pub(super) fn new_run() -> String {
     std::iter::repeat_with(fastrand::lowercase).take(RUN_LETTERS).collect()
 }
 
+/// Validates a run name that the user has given.
 pub(super) fn checked_run(run: String) -> Result<String, Fault> {
     let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if !run.is_empty() && run.len() <= MAX_RUN_LENGTH && run.chars().all(fits) {

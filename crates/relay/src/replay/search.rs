@@ -1,4 +1,8 @@
-//! Chooses the source of a replay, and counts its events there.
+//! Chooses the source of a replay (which publishes copies of old events), and counts its events there.
+//!
+//! The sources are the WAL that the slot retains, the outbox table, and the journal (PostgreSQL's index of published
+//! events). Unless `--from` names one, a range of LSNs is read from the WAL or the journal, and any other request from
+//! the WAL or the table.
 
 use waljet_event::{Timestamp, headers, pasted};
 use waljet_fault::hint::command;
@@ -19,6 +23,7 @@ use crate::error::REPLAY;
 /// The inputs for choosing a request's source and counting its events.
 #[derive(Clone, Copy)]
 pub(super) struct SourceSearch<'a> {
+    /// The options of the running relay.
     pub(super) relay: &'a RelayOptions,
     /// With the replay's own route and stream.
     pub(super) config: &'a RelayOptions,
@@ -66,23 +71,25 @@ impl SourceSearch<'_> {
         }
     }
 
+    /// Counts the events in the journal. If some are unavailable there, the WAL may be chosen instead.
     async fn in_journal(self, snapshot: JournalSnapshot) -> Result<Found, Fault> {
         let Self { relay, config, request, reporter, .. } = self;
         let range = Box::pin(snapshot.find(relay, request, reporter)).await?;
         // Even without `replay.window`, the slot retains the WAL that a stopped relay has not read.
-        let has_choice = request.from == From::Auto && wal::may_have(relay, request).await?;
+        let may_use_wal = request.from == From::Auto && wal::may_have(relay, request).await?;
         // The replay itself finds the rows that are gone, so it need not read each row twice.
-        let count = if request.publish && request.aggregates.is_empty() && !has_choice {
+        let count = if request.publish && request.aggregates.is_empty() && !may_use_wal {
             Box::pin(range.count_entries(config, reporter)).await?
         } else {
             Box::pin(range.count_rows(config, reporter)).await?
         };
-        if has_choice
+        if may_use_wal
             && !count.is_complete()
             && let Ok(Some(found)) = self.in_wal().await
         {
             return Ok(found);
         }
+        // Fix the source and the bounds, so that a resumed run selects the same events.
         let request = ReplayRequest {
             from: From::Journal,
             from_lsn: request.from_lsn.or_else(|| request.since.is_none().then_some(Bound::FIRST)),
@@ -147,6 +154,7 @@ impl SourceSearch<'_> {
     }
 }
 
+/// Explains why there is no journal to replay from.
 async fn no_journal(relay: &RelayOptions) -> Fault {
     if let Some(journal) = crate::journal::table(relay, None)
         && let Err(refusal) = waljet_pipeline::journal::Journal::head(&journal).await

@@ -1,4 +1,6 @@
-//! Replay from the WAL: checks that the slot still retains the requested range, and counts the events in it.
+//! Replay (publishing copies of old events) from the WAL: checks that the slot still retains the requested range, and
+//! counts the events in it. A range by time has no LSN to compare with the slot, so it is checked against the stream
+//! and, if that is not conclusive, against the rows of the outbox table.
 
 use std::collections::HashSet;
 
@@ -42,6 +44,8 @@ pub(super) fn find(search: SourceSearch<'_>) -> Call<'_, Result<Found, Fault>> {
         for bound in request.from_lsn.into_iter().chain(request.to_lsn) {
             check_history(relay, bound, request.from).await?;
         }
+        // `unseen_rows` has the table's rows in the range. Each event in the WAL removes its row, so none should
+        // remain.
         let (mut coverage, mut unseen_rows) = (SlotCoverage::Complete, HashSet::new());
         if let (None, Some(since)) = (request.from_lsn, request.since) {
             let begins = may_cover(relay, since).await?.ok_or_else(|| too_old(relay))?;
@@ -75,6 +79,7 @@ pub(super) fn find(search: SourceSearch<'_>) -> Call<'_, Result<Found, Fault>> {
             let first = *first.get_or_insert(at);
             progress.show(at.min(to).bytes_since(first), to.bytes_since(first));
         };
+        // This source counts, and then stays open to retain the WAL for the one that publishes.
         let mut kept = Box::new(ReplaySource::new(config.source.clone(), from, to));
         let mut candidates = Vec::new();
         let each = |found: SurveyedEvent<'_>| {
@@ -113,6 +118,7 @@ pub(super) async fn may_have(relay: &RelayOptions, request: &ReplayRequest) -> R
 pub(super) fn selection(request: &ReplayRequest, end: Lsn) -> ReplaySelection {
     let from = request.from_lsn.unwrap_or(Bound::FIRST).lsn_and_ordinal();
     let (to, ordinal) = request.to_lsn.map_or((end, 0), |to| to.lsn_and_ordinal().min((end, 0)));
+    // A bound inside a transaction needs that transaction, so the exclusive end is one LSN later.
     let after = Lsn(to.0 + u64::from(ordinal > 0));
     ReplaySelection { from: from.0, to: after, places: from..(to, ordinal), ..request.filters() }
 }
@@ -175,6 +181,7 @@ async fn may_cover(relay: &RelayOptions, since: Timestamp) -> Result<Option<Lsn>
     let found = seek(relay, SeekTarget::Time(since)).await?;
     // If this is the first message of the stream, earlier events may be gone. If messages were deleted, any event may
     // be gone.
+    // The built-in server of `waljet serve` is only a cache: the journal in PostgreSQL knows the earlier events.
     let journal_has_all = relay.has_own_broker && found.first_sequence <= 1;
     if found.sequence <= found.first_sequence && !journal_has_all || found.deleted > 0 {
         let client = waljet_jetstream::connect(&relay.nats).await?;
@@ -185,6 +192,7 @@ async fn may_cover(relay: &RelayOptions, since: Timestamp) -> Result<Option<Lsn>
     Ok(Some(begins).filter(|begins| found.first_commit.is_none_or(|first| first >= *begins)))
 }
 
+/// Returns the slot's confirmed position, from which it can still send changes.
 async fn beginning(relay: &RelayOptions) -> Result<Option<Lsn>, Fault> {
     Ok(slot::show(&relay.source.connect, &relay.source.slot).await?.and_then(|slot| slot.confirmed_flush))
 }

@@ -1,5 +1,6 @@
 //! Cleans up large tables at a cost proportional to the number of expired rows. Rows are deleted by the ids in the
-//! journal, and a daily full scan (the "walk") finds the rows that the journal does not have.
+//! journal (PostgreSQL's index of published events, kept in pages), and a daily full scan (the "walk") finds the rows
+//! that the journal does not have.
 
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
@@ -13,7 +14,7 @@ use crate::journal::{self, Tables};
 
 /// The maximum number of ids in one statement.
 const MAX_IDS_PER_STATEMENT: usize = 1000;
-/// The scan saves its progress after this many pages, so a restart repeats at most 32 MiB.
+/// The scan saves its progress after this many heap pages, so a restart repeats at most 32 MiB.
 const PAGES_PER_PROGRESS_SAVE: u64 = 4096;
 
 /// The large tables of one round.
@@ -48,9 +49,11 @@ impl LargeTables<'_> {
         };
         let lookup = outbox.lookup.insert(lookup.with_id_rules(&head.id_rules, &config.outbox));
         let by_age = Timestamp(waljet_job::now().0.saturating_sub(config.retention.keep.as_micros() as i64));
+        // The events below the journal's floor have expired. Their rows must also be old enough.
         let mut sweep = Sweep::new(last.min(head.floor.saturating_sub(1)), by_age.min(until.unwrap_or(by_age)));
         while let Some(entries) = sweep.next_entries(&journal).await? {
             for batch in entries.chunks(MAX_IDS_PER_STATEMENT) {
+                // If not all rows were deleted, tell the sweep which ones still exist.
                 if self.delete_rows_of(lookup, batch).await? != batch.len() as u64 {
                     let exist = lookup.exist(batch).await?;
                     let waiting = if exist.contains(&true) { self.count_waiting(lookup, batch).await? } else { 0 };
@@ -81,6 +84,7 @@ impl LargeTables<'_> {
         Ok(total)
     }
 
+    /// Scans the tables from the heap page `from` on, deletes their old rows, and saves its progress in the journal.
     async fn walk(&self, journal: &JournalTable, from: u64) -> Result<(), Fault> {
         let mut next = Some(from);
         while let Some(first) = next.take() {

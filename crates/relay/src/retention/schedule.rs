@@ -1,5 +1,9 @@
-//! Skips cleanup rounds in which nothing is old enough to remove. This matters when the process shares one connection,
-//! because each round then has to log in several times.
+//! Skips rounds of the outbox cleanup in which nothing is old enough to remove. This matters when the tasks of the
+//! process share one database connection (the "common connection"), because each round then has to log in several
+//! times.
+//!
+//! One query decides. It looks at the first rows of each table, and at the oldest page of the journal (PostgreSQL's
+//! index of published events).
 
 use std::time::Duration;
 
@@ -69,7 +73,8 @@ impl<'a> CleanupSchedule<'a> {
     }
 }
 
-/// Returns the condition that an event or a row is older than `retention.keep`, or that the daily walk is due.
+/// Returns the SQL condition that an event or a row is older than `retention.keep`, or that the daily full scan of a
+/// large table (the walk) is due.
 fn is_any_old(config: &RelayOptions) -> String {
     let limit = format!("now() - interval '1 second' * {}", config.retention.keep.as_secs_f64());
     let mut conditions = vec![format!(

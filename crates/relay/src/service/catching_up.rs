@@ -1,4 +1,8 @@
 //! Retries a catch-up until it completes, or until a fault needs an operator.
+//!
+//! A catch-up closes a gap (events that may be missing from the stream) by publishing rows of the outbox table. Each
+//! retry is preceded by a refill, which restores the messages that NATS has lost. Only one relay may do either: it
+//! holds the recovery lock or, with polling, the lease.
 
 use std::time::Duration;
 
@@ -30,7 +34,8 @@ const STANDBY_DELAY: Duration = Duration::from_secs(1);
 const LEASE_ATTEMPTS: u8 = 10;
 
 impl RelayService<'_> {
-    /// Publishes the events lost with the slot by reading the table, and retries as often as necessary.
+    /// Publishes the events lost with the slot by reading the table, and retries as often as necessary. `lost` has the
+    /// faults that revealed the gap. `Done` also means that another process has taken over the repair.
     pub(super) async fn catch_up(
         &self,
         mut lost: Vec<Fault>,
@@ -125,6 +130,7 @@ impl RelayService<'_> {
         waits::observe(CatchUpLock::released(&self.config.source), show).await.ok();
     }
 
+    /// Prepares and runs one catch-up, and shows its status through the handle.
     async fn catch_up_once(&self, shutdown: &mut Shutdown, reporter: &dyn Reporter) -> Result<RunOutcome, Failure> {
         let views = assemble(self.config, Gap::Refuse, &self.process)?.views;
         views.set_catching_up(CatchingUp { first: Some(PREPARING), ..CatchingUp::default() });

@@ -1,4 +1,7 @@
 //! One run of the relay: the preflight checks, the pipeline with its background tasks, and graceful shutdown.
+//!
+//! The run ends with an error if it finds a gap (events that may be missing from the stream), which the caller may
+//! repair. The temporary relay of `waljet repair` has no background tasks, and stops when it has reached its target.
 
 use std::panic::resume_unwind;
 
@@ -172,6 +175,7 @@ fn confirmed(stopped: Stopped, views: &StatusViews) -> Result<(), Failure> {
     let status = views.snapshot();
     if stopped.drained {
         // If another relay has the slot, that relay is responsible for confirming.
+        // Without the source's cluster and timeline, the relay has never reached the database.
         let knows = status.is_standby() || status.pipeline.source.history.is_some();
         return if knows { Ok(()) } else { Err(stopped_before_connecting()) };
     }

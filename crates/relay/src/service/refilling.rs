@@ -1,4 +1,7 @@
 //! Retries a refill (restoring the messages that NATS has lost) until it completes or proves impossible.
+//!
+//! A refill needs the journal, PostgreSQL's index of published events. If it is impossible, the caller may fall back to
+//! a catch-up, which publishes the missing events from the outbox table.
 
 use std::time::Duration;
 
@@ -21,7 +24,7 @@ const REFILL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// How a refill has ended.
 pub(super) enum RefillOutcome {
-    /// The stream has all that the checkpoint counts as stored.
+    /// The stream has all that the checkpoint (the relay's saved position) counts as stored.
     Completely,
     /// Another relay is doing the refill, or has done it.
     ByAnother,
@@ -82,6 +85,7 @@ impl RelayService<'_> {
         }
     }
 
+    /// Makes one attempt, and reports its progress. The inner error says why a refill is impossible or not allowed.
     async fn refill_once(
         &self,
         views: &StatusViews,
@@ -106,6 +110,7 @@ impl RelayService<'_> {
         refill(self.config, refill_policy, &self.process, &mut show).await
     }
 
+    /// Returns the fault for a refill that is impossible or not allowed, with a hint that fits the reason.
     fn refused(&self, block_reason: RefillBlockReason) -> Fault {
         let hint = match block_reason {
             RefillBlockReason::NewStream => {
@@ -132,6 +137,7 @@ impl RelayService<'_> {
             .hint(hint)
     }
 
+    /// Returns the fault for a refill that has failed, and that a retry cannot help.
     fn failed(&self, cause: Fault) -> Fault {
         let fault = Fault::new(REFILL_REFUSED, format!("stream {:?} could not be refilled", self.config.stream.stream));
         fault.with_advice(cause.advice.clone()).cause(cause)

@@ -1,4 +1,8 @@
 //! The temporary relay that `waljet repair` runs, and the logic by which other relays stand by during a repair.
+//!
+//! That relay closes a gap (events that may be missing from the stream) as any relay does: a refill restores what NATS
+//! has lost, and a catch-up publishes the rest from the outbox table. But it ends once everything committed before its
+//! start is stored, and gives up instead of retrying forever.
 
 use std::time::Duration;
 
@@ -29,7 +33,9 @@ const MAX_ATTEMPTS: u32 = 10;
 
 /// The point that a repair must reach: everything that was committed when it started.
 pub(super) enum RepairTarget {
+    /// For a relay that polls.
     Snapshot(String),
+    /// For a relay that reads the WAL.
     Position(Lsn),
 }
 
@@ -41,6 +47,7 @@ pub fn repair<'a>(config: &'a RelayOptions, on_gap: OnGap, reporter: &'a dyn Rep
             repair_target: Some(RepairTarget::read(config).await?),
             ..RelayService::new(config, on_gap)?
         };
+        // A shutdown signal that never fires: the caller stops a repair by dropping it.
         let (_, mut never) = Trigger::new();
         tokio::select! {
             ended = service.publish_and_catch_up(&mut never, None, reporter) => ended,
@@ -80,6 +87,7 @@ impl RepairTarget {
     }
 }
 
+/// Returns whether the saved position of a polling relay covers all rows that are visible in `snapshot`.
 async fn has_polled(config: &RelayOptions, snapshot: &str) -> Result<bool, Fault> {
     let Some(stored) = checkpoint::load(config).await?.and_then(|stored| stored.visible) else { return Ok(false) };
     Ok(!PolledDatabase::new(config.source.clone()).has_rows_between(&stored.snapshot, snapshot).await?)
@@ -129,6 +137,7 @@ impl RelayService<'_> {
     pub(super) async fn waits_for_repair(&self, failure: &Failure, shutdown: &mut Shutdown) -> Result<bool, Fault> {
         let control = SharedControlConnection::default();
         let found = if failure.exit == Exit::Gap { self.other_repair(&control).await } else { None };
+        // `publish` returns this fault if it finds a repair running before it starts.
         let at_start =
             failure.faults.first().filter(|fault| (fault.code, fault.action) == (SLOT_ACTIVE, Action::Retry));
         let Some(fault) = found.as_ref().or(at_start) else { return Ok(false) };

@@ -1,5 +1,5 @@
-//! A source of ready-made messages. A background task prefetches them into a bounded channel, which provides
-//! backpressure, while earlier messages are being published.
+//! A source of ready-made messages, for a replay of events that were published before. A background task prefetches
+//! them into a bounded channel, which provides backpressure, while earlier messages are being published.
 
 use std::sync::Arc;
 use std::vec;
@@ -67,6 +67,7 @@ impl ChangeSource for EventSource {
         // The task cannot be restarted, so the pipeline must not retry after its fault.
         let stopped = || Fault::new(REPLAY_TABLE, "the replay stopped: reading the events failed");
         match self.task.join_next().await {
+            // All messages are handed out. Once they are stored, the pipeline reports `END`, which sets `done`.
             Some(Ok(Ok(()))) => Ok(Frame::Keepalive { wal_end: END }),
             Some(Ok(Err(fault))) => Err(stopped().with_advice(fault.advice.clone()).cause(fault)),
             Some(Err(error)) => Err(stopped().cause(error)),

@@ -27,12 +27,13 @@ pub(super) struct TraceContext {
 impl TraceContext {
     /// Parses the value of the header. An invalid value counts as missing.
     pub(super) fn parse(text: &str) -> Option<Self> {
-        let (common, further) = text.trim().as_bytes().split_at_checked(LEN)?;
+        let (common, rest) = text.trim().as_bytes().split_at_checked(LEN)?;
         let mut fields = common.split(|byte| *byte == b'-');
         let [version] = hex(fields.next()?)?;
         let (trace_id, span_id) = (hex(fields.next()?)?, hex(fields.next()?)?);
         let [flags] = hex(fields.next()?)?;
-        let ends = further.is_empty() || version > 0 && further.starts_with(b"-");
+        // Version 0 ends after the flags. Later versions may continue after a dash.
+        let ends = rest.is_empty() || version > 0 && rest.starts_with(b"-");
         let context = Self { trace_id, span_id, flags };
         (ends && version != 0xff && trace_id != [0; 16] && span_id != [0; 8]).then_some(context)
     }

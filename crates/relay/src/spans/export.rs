@@ -31,7 +31,7 @@ const RECOVERY_PERIOD: Duration = Duration::from_secs(30);
 /// Takes spans from the queue until the queue is closed.
 pub(super) struct Exporter {
     records: mpsc::Receiver<Queued>,
-    /// Fails once the process is about to end.
+    /// Carries no value: its sender is dropped when the process is about to end.
     open: watch::Receiver<()>,
     collector: Collector,
     requests: Requests,

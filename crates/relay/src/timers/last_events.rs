@@ -24,6 +24,7 @@ pub(super) struct LastEvents(Mutex<State>);
 #[derive(Clone, Copy, Default)]
 struct State {
     is_stopping: bool,
+    /// Whether a statement that moves timers is running.
     is_moving: bool,
     /// When timers were last moved, and the count of settled events that includes theirs if nobody else writes.
     expected: Option<(Instant, u64)>,
@@ -75,6 +76,7 @@ impl LastEvents {
 }
 
 impl State {
+    /// Returns the count of settled (stored) events to wait for, or 0 if no timers were moved recently.
     fn awaited(&self) -> u64 {
         self.expected.filter(|(at, _)| at.elapsed() < BACKLOG_AGE).map_or(0, |(_, count)| count)
     }
