@@ -1,5 +1,5 @@
 //! Runs the deliverer (the webhook sender) for the lifetime of a process: waits for the servers, reloads the
-//! configuration when it changes, and sends webhooks.
+//! configuration when it changes, and sends webhooks to the targets (the configured endpoints).
 
 mod handle;
 mod master_key;
@@ -36,7 +36,9 @@ pub(crate) struct DelivererService {
     config: Arc<Config>,
     /// The sources from which the configuration is reloaded.
     inputs: Inputs,
+    /// What to do at a gap: when events have left the stream before they were delivered.
     on_gap: OnGap,
+    /// The current settings. Each reload of the configuration replaces them.
     settings: watch::Sender<Arc<PreparedSettings>>,
     observer: Arc<ProcessObserver>,
 }
@@ -69,7 +71,8 @@ impl DelivererService {
         DelivererHandle::new(&self.config, &self.observer, self.settings.subscribe())
     }
 
-    /// Runs until shutdown. A standalone deliverer also exits at a gap, and if it cannot start.
+    /// Runs until shutdown. A standalone deliverer also exits at a gap, and if it cannot start. `company` says whether
+    /// a relay runs in the same process.
     pub(crate) fn run(self, company: ColocatedComponents, mut shutdown: Shutdown) -> Job<'static, ()> {
         Box::pin(async move {
             let Self { config, inputs, on_gap, settings: changes, observer } = self;
@@ -113,6 +116,7 @@ impl DelivererService {
     }
 }
 
+/// Connects, and retries after temporary faults. Alongside a relay, it retries after any fault.
 async fn wait_for_servers(
     config: &Config,
     company: ColocatedComponents,
@@ -134,6 +138,7 @@ async fn wait_for_servers(
     }
 }
 
+/// Creates the webhook tables if they are missing, registers the configured targets, and opens the stream.
 async fn connect(config: &Config, targets: &TargetStore) -> Result<EventSource, Fault> {
     match targets.overview().await {
         Err(fault) if fault.code == TABLES => {

@@ -1,8 +1,10 @@
-//! `waljet dev`: runs all parts on a developer's machine, against a database that may be dropped and migrated again at
-//! any time.
+//! `waljet dev`: runs all parts (relay, dispatcher and webhook sender) on a developer's machine, against a database
+//! that may be dropped and migrated again at any time.
 //!
 //! The relay uses polling, so PostgreSQL needs no configuration changes, and no slot retains WAL or blocks
 //! `DROP DATABASE`.
+//!
+//! `Dev::open` completes the configuration, and `Dev::run` hands a plan to the supervisor.
 
 mod admission;
 mod cycle;
@@ -57,7 +59,9 @@ pub trait Host: process::Host {
 pub struct Dev {
     /// The configuration, including the settings that `waljet dev` adds.
     pub config: Arc<Config>,
+    /// The sources from which the configuration is reloaded.
     inputs: Inputs,
+    /// The locked `.waljet` directory.
     directory: Directory,
     /// The port of the NATS server, if this process has to start it.
     nats_port: Option<u16>,

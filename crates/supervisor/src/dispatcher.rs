@@ -1,4 +1,6 @@
-//! The health and the metrics of the dispatcher.
+//! The health and the metrics of the dispatcher, which gives the stream's events to the workers of each consumer.
+//!
+//! Several processes can run a dispatcher. The one that holds a consumer's lease is its owner.
 
 pub(crate) mod beside_relay;
 
@@ -67,13 +69,13 @@ fn of_owner(consumer: &ConsumerStatus, value: f64) -> Option<f64> {
     (consumer.state == ConsumerState::Owner).then_some(value)
 }
 
-pub(crate) fn health(monitor: &DispatchStatusTracker) -> Health {
-    let status = monitor.status();
+pub(crate) fn health(tracker: &DispatchStatusTracker) -> Health {
+    let status = tracker.status();
     let of_consumers = status.consumers.iter().filter_map(|consumer| consumer.problem.as_ref());
     let problem = status.problems.iter().chain(of_consumers).next();
     let reason = problem.map_or("starting".into(), |problem| with_hint(&problem.message, problem.hint.as_ref()));
     Health {
-        dead: (!monitor.is_alive()).then_some("the dispatcher does not respond"),
+        dead: (!tracker.is_alive()).then_some("the dispatcher does not respond"),
         not_ready: (!status.ready).then_some(reason),
         code: problem.map(|problem| problem.code.clone()),
         standby: false,
@@ -82,20 +84,21 @@ pub(crate) fn health(monitor: &DispatchStatusTracker) -> Health {
 
 /// Returns whether the dispatcher can reach NATS and at least one database. Other databases may be down, and consumers
 /// may have stopped.
-pub(crate) fn can_serve(monitor: &DispatchStatusTracker) -> bool {
-    let DispatcherStatus { databases, problems, .. } = monitor.status();
+pub(crate) fn can_serve(tracker: &DispatchStatusTracker) -> bool {
+    let DispatcherStatus { databases, problems, .. } = tracker.status();
     let unreadable = databases.values().filter(|is_readable| !**is_readable).count();
     // Each unreadable database has one problem, so any additional problem is about NATS.
     unreadable < databases.len() && problems.len() == unreadable
 }
 
 /// Returns `false` if it is certain that no consumer has a worker.
-pub(crate) fn may_have_workers(monitor: &DispatchStatusTracker) -> bool {
-    monitor.status().consumers.iter().any(|consumer| consumer.state != ConsumerState::Owner || consumer.workers > 0)
+pub(crate) fn may_have_workers(tracker: &DispatchStatusTracker) -> bool {
+    tracker.status().consumers.iter().any(|consumer| consumer.state != ConsumerState::Owner || consumer.workers > 0)
 }
 
-pub(crate) fn write_metrics(monitor: &DispatchStatusTracker, text: &mut String) {
-    let status = monitor.status();
+/// Appends all metrics of the dispatcher to `text`, in Prometheus' format.
+pub(crate) fn write_metrics(tracker: &DispatchStatusTracker, text: &mut String) {
+    let status = tracker.status();
     let (mut process, mut consumers) = (Families::new(&OF_PROCESS), Families::new(&OF_CONSUMER));
     let (mut failing, mut handlers) = (Families::new(&OF_FAILING_TYPE), Families::new(&OF_HANDLER));
     let (mut unserved, mut paused) = (Families::new(&OF_UNSERVED_TYPE), Families::new(&OF_PAUSED_TYPE));

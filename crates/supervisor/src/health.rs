@@ -1,4 +1,4 @@
-//! The liveness and readiness of a part (relay, dispatcher or deliverer), as the probes report them.
+//! The liveness and readiness of a part (relay, dispatcher or webhook sender), as the probes report them.
 
 use waljet_fault::{Fault, Hint, hint};
 

@@ -1,4 +1,5 @@
-//! Starts, monitors and stops the parts of a process: the relay, the dispatcher and the deliverer.
+//! Starts, monitors and stops the parts of a process: the relay (outbox to stream), the dispatcher (stream to workers)
+//! and the deliverer (stream to webhooks).
 //!
 //! 1. [`servers`] determines which database and which NATS server the process uses.
 //! 2. [`run`], [`dev`] or [`serve`] builds a `plan`, which also says how to set up and monitor the database.

@@ -1,4 +1,6 @@
 //! Manages the NATS server that a process uses: an external one, or a built-in one that the process starts.
+//!
+//! A server's store is its data directory. A cycle is one pass of the supervisor, from the setup to the stop.
 
 mod failure_detector;
 mod temporary;

@@ -1,4 +1,5 @@
-//! Starts and stops the parts (relay, dispatcher, deliverer) for one cycle of the supervisor.
+//! Starts and stops the parts for one cycle (setup, run and stop) of the supervisor. The parts are the relay, the
+//! dispatcher, which gives events to workers, and the deliverer, which sends webhooks.
 //!
 //! The main part runs on the supervisor's thread. Each part co-located with a relay has its own thread, and never exits
 //! before the relay: after a fault, it reports the fault and keeps retrying.
@@ -30,19 +31,26 @@ use crate::{deliverer, dispatcher};
 /// The delay before restarting a relay that has stopped. An operator may have fixed the cause meanwhile.
 const RESTART_DELAY: Duration = Duration::from_secs(10);
 
+/// The parts of one cycle, and the signals that stop them.
 pub(crate) struct CycleParts<'a> {
     plan: &'a SupervisorPlan<'a>,
     prepared: &'a CycleConfig,
+    /// What each part does at a gap (events that may be missing).
     gaps: Gaps,
     main: Main<'a>,
-    monitor: DispatchStatusTracker,
+    /// The status of the dispatcher, whether it is the main part or runs alongside the relay.
+    tracker: DispatchStatusTracker,
+    /// Stops the main part: `drain` asks it to finish, and a following `advance` aborts it.
     stop_main: (Trigger, Shutdown),
+    /// Fired (drained) when the main part has ended.
     main_ended: (Trigger, Shutdown),
-    /// The dispatcher can stay longer than the `others`.
+    /// The dispatcher's thread. It can stay longer than the `others`, for jobs that are still running.
     dispatcher: Threads,
+    /// The threads of the deliverer and of the consumers' cleanup.
     others: Threads,
     /// The parts alongside the relay, once they are started.
     pub(crate) companions: OnceCell<CompanionHandles>,
+    /// Keeps the admin endpoint running until it is dropped.
     admin: Cell<Option<Box<dyn Any>>>,
 }
 
@@ -66,7 +74,7 @@ impl<'a> CycleParts<'a> {
             prepared,
             gaps,
             main,
-            monitor: DispatchStatusTracker::default(),
+            tracker: DispatchStatusTracker::default(),
             stop_main: Trigger::new(),
             main_ended: Trigger::new(),
             dispatcher: Threads::new(),
@@ -95,12 +103,12 @@ impl<'a> CycleParts<'a> {
 
     /// Tells the dispatcher that the user's worker has exited, possibly because an event crashed it.
     pub(crate) fn note_worker_exit(&self) {
-        self.monitor.note_worker_exit();
+        self.tracker.note_worker_exit();
     }
 
     /// Waits until the parts have stopped, and until the dispatcher has only long jobs left.
     pub(crate) async fn hand_over(&self) {
-        tokio::join!(self.drained(), self.unless_aborted(self.monitor.hand_over()));
+        tokio::join!(self.drained(), self.unless_aborted(self.tracker.hand_over()));
         // The next process may need the address.
         self.admin.set(None);
     }
@@ -116,6 +124,7 @@ impl<'a> CycleParts<'a> {
     /// Cancels the main part's work, and stops waiting for the threads.
     pub(crate) fn abort(&self) {
         self.drain();
+        // The stage after draining is the abort.
         self.stop_main.0.advance();
     }
 
@@ -130,8 +139,8 @@ impl<'a> CycleParts<'a> {
                 }
             }
             Main::Dispatcher => {
-                self.start_admin_endpoint(MainPart::Dispatcher(self.monitor.clone()), CompanionHandles::default())?;
-                Ok(waljet_dispatch::run(&self.prepared.config.dispatch.options, &self.monitor, shutdown).await?)
+                self.start_admin_endpoint(MainPart::Dispatcher(self.tracker.clone()), CompanionHandles::default())?;
+                Ok(waljet_dispatch::run(&self.prepared.config.dispatch.options, &self.tracker, shutdown).await?)
             }
             Main::Deliverer => {
                 let deliverer = self.deliverer()?;
@@ -144,6 +153,7 @@ impl<'a> CycleParts<'a> {
         }
     }
 
+    /// Starts the threads of the parts that run alongside the relay, and returns their handles.
     fn start_beside_relay(&self, with: Parts) -> Result<CompanionHandles, Failure> {
         let (CycleConfig { config, without_workers, .. }, gaps) = (self.prepared, self.gaps);
         let mut handles = CompanionHandles { without_workers: without_workers.clone(), ..CompanionHandles::default() };
@@ -153,10 +163,10 @@ impl<'a> CycleParts<'a> {
             self.others.spawn("deliverer", async move |shutdown| deliverer.run(gaps.company, shutdown).await)?;
         }
         if with.dispatch {
-            let (config, monitor) = (Arc::clone(config), self.monitor.clone());
-            handles.dispatcher = Some(monitor.clone());
+            let (config, tracker) = (Arc::clone(config), self.tracker.clone());
+            handles.dispatcher = Some(tracker.clone());
             self.dispatcher.spawn("dispatcher", async move |shutdown| {
-                dispatcher::beside_relay::run(&config.dispatch.options, &monitor, gaps.relay, shutdown).await;
+                dispatcher::beside_relay::run(&config.dispatch.options, &tracker, gaps.relay, shutdown).await;
                 Ok(())
             })?;
         }
@@ -189,7 +199,7 @@ impl<'a> CycleParts<'a> {
     async fn keep_relay_running(&self, relay: &RelayService<'_>, mut shutdown: Shutdown) -> Result<(), Fault> {
         let (SupervisorPlan { traces, probes, .. }, mut logged) = (self.plan, Vec::new());
         while let Err(Failure { mut faults, .. }) = relay.run(shutdown.clone(), *traces, probes.host).await {
-            // The next process continues where the checkpoint is.
+            // The next process continues at the relay's saved position, so unconfirmed events are no error.
             faults.retain(|fault| fault.code != NOT_DRAINED);
             for fault in faults.iter().filter(|fault| !logged.contains(&fault.code)) {
                 log_fault!(error, fault, "the relay has stopped");
@@ -206,6 +216,7 @@ impl<'a> CycleParts<'a> {
         Ok(())
     }
 
+    /// Waits until the main part and the `others` have ended.
     async fn drained(&self) {
         self.main_ended.1.clone().draining().await;
         self.unless_aborted(self.others.ended()).await;

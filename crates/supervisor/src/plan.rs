@@ -1,5 +1,8 @@
 //! The [`SupervisorPlan`] that the supervisor executes. It captures everything that differs between `run`, `dispatch`,
 //! `deliver`, `dev` and `serve`.
+//!
+//! The parts are the relay, the dispatcher (which gives events to workers) and the deliverer (which sends webhooks).
+//! They run in cycles: set up the database, stand by, lead, and stop. A gap means that events may be missing.
 
 use std::cell::OnceCell;
 use std::future::{pending, ready};
@@ -93,7 +96,8 @@ pub(crate) trait Cycle {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Waited {
     MayLead,
-    /// The store may hold events to which the journal assigns other sequences, or the database was replaced.
+    /// The data of the built-in NATS server may no longer match the sequences that the database has recorded, or the
+    /// database was replaced.
     Outdated,
 }
 
@@ -126,6 +130,7 @@ pub(crate) struct Gaps {
 }
 
 impl AtGap {
+    /// Combines the command line's choice with that of the setup.
     pub(crate) fn for_parts(self, prepared: &CycleConfig) -> Gaps {
         let (relay, deliverer) = match self {
             Self::AsConfigured => (prepared.on_gap, waljet_deliver::OnGap::Stop),

@@ -1,4 +1,7 @@
-//! Serves the admin endpoint (status page and health probes), even while the process's parts cannot start.
+//! Serves the admin endpoint (status page and health probes), even while the process's parts (relay, dispatcher and
+//! webhook sender) cannot start.
+//!
+//! While a startup step is being retried, a part that never runs stands in for the real one, and reports the fault.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -28,20 +31,24 @@ use crate::role::{AtFailure, Role};
 /// The delay before retrying a step.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// Starts the admin endpoint. Each start returns a value that keeps it running until it is dropped.
 pub(crate) struct Probes<'a> {
     pub(crate) host: &'a dyn Host,
     /// Reserves the port against another process that starts at the same moment.
     reserved: Cell<Option<TcpListener>>,
+    /// The relay that the endpoint shows.
     shown: RefCell<Option<RelayHandle>>,
-    late: RefCell<Weak<DeferredEndpoint>>,
-    is_late: Notify,
+    /// The endpoint that is waiting for its address, if any.
+    deferred: RefCell<Weak<DeferredEndpoint>>,
+    /// Wakes `keep_trying`.
+    retry_deferred: Notify,
 }
 
 /// An admin endpoint that is waiting for its address to become free.
 struct DeferredEndpoint {
     config: Arc<Config>,
     main: MainPart,
-    others: CompanionHandles,
+    companions: CompanionHandles,
     admin: Cell<Option<Box<dyn Any>>>,
 }
 
@@ -51,19 +58,19 @@ impl<'a> Probes<'a> {
             host,
             reserved: Cell::new(reserved),
             shown: RefCell::default(),
-            late: RefCell::default(),
-            is_late: Notify::new(),
+            deferred: RefCell::default(),
+            retry_deferred: Notify::new(),
         }
     }
 
     /// Serves the endpoint until the result is dropped.
-    fn start(&self, config: &Arc<Config>, main: MainPart, others: CompanionHandles) -> Result<Box<dyn Any>, Fault> {
+    fn start(&self, config: &Arc<Config>, main: MainPart, companions: CompanionHandles) -> Result<Box<dyn Any>, Fault> {
         self.reserved.set(None);
-        self.late.take();
+        self.deferred.take();
         if let MainPart::Relay(relay) = &main {
             self.shown.replace(Some(relay.clone()));
         }
-        self.host.start_admin(config, main, others)
+        self.host.start_admin(config, main, companions)
     }
 
     /// Like `start`, but if the address is in use, continues without the endpoint and retries in the background. The
@@ -72,29 +79,30 @@ impl<'a> Probes<'a> {
         &self,
         config: &Arc<Config>,
         main: MainPart,
-        others: CompanionHandles,
+        companions: CompanionHandles,
     ) -> Box<dyn Any> {
-        self.start(config, main.clone(), others.clone()).unwrap_or_else(|fault| {
+        self.start(config, main.clone(), companions.clone()).unwrap_or_else(|fault| {
             log_fault!(warn, fault, "continuing without the status page and the health probes");
-            let late = Rc::new(DeferredEndpoint { config: Arc::clone(config), main, others, admin: Cell::new(None) });
-            self.late.replace(Rc::downgrade(&late));
-            self.is_late.notify_one();
-            Box::new(late)
+            let deferred =
+                Rc::new(DeferredEndpoint { config: Arc::clone(config), main, companions, admin: Cell::new(None) });
+            self.deferred.replace(Rc::downgrade(&deferred));
+            self.retry_deferred.notify_one();
+            Box::new(deferred)
         })
     }
 
     /// Starts a deferred endpoint once its address is free, unless it was dropped meanwhile. Never completes.
     pub(crate) async fn keep_trying(&self) {
         loop {
-            self.is_late.notified().await;
+            self.retry_deferred.notified().await;
             sleep(RETRY_DELAY).await;
-            let Some(late) = self.late.borrow().upgrade() else { continue };
-            match self.host.start_admin(&late.config, late.main.clone(), late.others.clone()) {
+            let Some(deferred) = self.deferred.borrow().upgrade() else { continue };
+            match self.host.start_admin(&deferred.config, deferred.main.clone(), deferred.companions.clone()) {
                 Ok(admin) => {
-                    late.admin.set(Some(admin));
-                    self.late.take();
+                    deferred.admin.set(Some(admin));
+                    self.deferred.take();
                 }
-                Err(_) => self.is_late.notify_one(),
+                Err(_) => self.retry_deferred.notify_one(),
             }
         }
     }
@@ -104,11 +112,11 @@ impl<'a> Probes<'a> {
         &self,
         (config, at_failure): (&Arc<Config>, AtFailure),
         main: MainPart,
-        others: CompanionHandles,
+        companions: CompanionHandles,
     ) -> Result<Option<Box<dyn Any>>, Fault> {
         match at_failure {
-            AtFailure::Wait => Ok(Some(self.start_if_possible(config, main, others))),
-            AtFailure::Exit | AtFailure::Recover => self.start(config, main, others).map(Some),
+            AtFailure::Wait => Ok(Some(self.start_if_possible(config, main, companions))),
+            AtFailure::Exit | AtFailure::Recover => self.start(config, main, companions).map(Some),
         }
     }
 
@@ -161,6 +169,7 @@ impl<'a> Probes<'a> {
             Err(failure) if failure.faults.iter().all(may_heal) => Some(failure),
             ended => return ended,
         };
+        // The failure that has just occurred counts as the first attempt of the loop.
         let step = async || if let Some(failure) = first.take() { Err(failure) } else { step().await };
         let main = match role {
             Role::Relay(_) => return self.repeat_as_relay(planned, step, may_heal).await,
@@ -176,9 +185,9 @@ impl<'a> Probes<'a> {
                 MainPart::Deliverer(Box::new(idle.handle()))
             }
         };
-        let others = CompanionHandles::default();
-        let start_failure = others.start_failure.clone();
-        let _admin = self.start_as_planned(planned, main, others)?;
+        let companions = CompanionHandles::default();
+        let start_failure = companions.start_failure.clone();
+        let _admin = self.start_as_planned(planned, main, companions)?;
         let show = |fault: &Fault| -> Result<(), Fault> {
             start_failure.send_replace(Some(fault.into()));
             Ok(())
@@ -187,6 +196,7 @@ impl<'a> Probes<'a> {
     }
 }
 
+/// Runs `step` until it succeeds, or until `waits_for` rejects its worst fault. Reports each such fault to `show`.
 async fn repeat<T>(
     mut step: impl AsyncFnMut() -> Result<T, Failure>,
     waits_for: impl Fn(&Fault) -> bool,

@@ -1,4 +1,7 @@
 //! The parts that run in this process: their health, status and metrics, and the pause of the relay.
+//!
+//! The parts are the relay, the dispatcher (which gives events to workers) and the deliverer (which sends webhooks to
+//! targets). One is the main part, and the others, its companions, can run alongside a relay.
 
 mod companions;
 
@@ -66,6 +69,7 @@ pub struct RunningProcess {
     /// The part that the process was started for.
     pub main: MainPart,
     companions: CompanionHandles,
+    /// The cached status of the consumers and targets, as read from the servers.
     samples: StatusCaches,
     /// The log of rejected admin requests, for a process without a relay.
     refusals: StatusHistory,
@@ -155,15 +159,16 @@ impl RunningProcess {
     }
 
     fn dispatcher(&self) -> Option<&DispatchStatusTracker> {
-        if let MainPart::Dispatcher(monitor) = &self.main { Some(monitor) } else { self.companions.dispatcher() }
+        if let MainPart::Dispatcher(tracker) = &self.main { Some(tracker) } else { self.companions.dispatcher() }
     }
 
     /// Returns the combined health of all parts, from memory and without I/O.
     pub fn health(&self, readiness: Readiness) -> Health {
         let main = self.health_of_main_part();
+        // Whether the probe's strictness lets the main part count as ready despite its reason.
         let is_excused = match (readiness, &self.main) {
             (Readiness::StandbyToo, _) => main.standby,
-            (Readiness::StoppedToo, MainPart::Dispatcher(monitor)) => dispatcher::can_serve(monitor),
+            (Readiness::StoppedToo, MainPart::Dispatcher(tracker)) => dispatcher::can_serve(tracker),
             (Readiness::StoppedToo | Readiness::Working, _) => main.standby && self.config.standby_is_ready,
         };
         self.companions.add_to(if is_excused { main.excused() } else { main }, readiness).not_ready_if_dead()
@@ -179,7 +184,7 @@ impl RunningProcess {
                 let (dead, not_ready, standby) = (status.dead(), status.not_ready(), status.can_take_over());
                 Health { dead, not_ready, code: status.pipeline.code, standby }
             }
-            MainPart::Dispatcher(monitor) => dispatcher::health(monitor),
+            MainPart::Dispatcher(tracker) => dispatcher::health(tracker),
             MainPart::Deliverer(deliverer) => deliverer.health(),
         }
     }
@@ -197,9 +202,9 @@ impl RunningProcess {
                         actions: self.config.allows_actions(),
                     }
                 }
-                MainPart::Dispatcher(monitor) => {
+                MainPart::Dispatcher(tracker) => {
                     let (Health { not_ready: reason, code, .. }, dispatch) =
-                        (self.health_of_main_part(), monitor.status());
+                        (self.health_of_main_part(), tracker.status());
                     let version = env!("CARGO_PKG_VERSION");
                     MainStatus::Dispatcher { version, ready: reason.is_none(), reason, code, dispatch }
                 }
@@ -256,13 +261,13 @@ impl RunningProcess {
                 views.snapshot();
                 families = views.registry.gather();
             }
-            if let Some(monitor) = self.dispatcher() {
-                dispatcher::write_metrics(monitor, &mut text);
+            if let Some(tracker) = self.dispatcher() {
+                dispatcher::write_metrics(tracker, &mut text);
             }
             if let Some(deliverer) = self.deliverer() {
                 let mut own = deliverer.metrics(&mut text).await;
                 // Both count the spans of traces, with one counter.
-                own.retain(|process_tree| families.iter().all(|known| known.name() != process_tree.name()));
+                own.retain(|family| families.iter().all(|known| known.name() != family.name()));
                 families.extend(own);
             }
             TextEncoder::new().encode_utf8(&families, &mut text)?;

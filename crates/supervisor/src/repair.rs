@@ -1,4 +1,8 @@
 //! `waljet repair`: runs the steps that [`waljet_ops::repair`] has planned, and ends.
+//!
+//! It takes the repair lock, diagnoses, repairs the relay and its stream, and then lets consumers and webhooks
+//! continue. A gap means that events may be missing. A refill restores the messages that NATS has lost, and a catch-up
+//! publishes missing events from the outbox table. The built-in store is the temporary NATS server of `waljet serve`.
 
 use waljet_config::{Config, Inputs};
 use waljet_fault::{Action, Fault, Remedy, hint};
@@ -68,6 +72,7 @@ impl RepairCommand<'_> {
         })
     }
 
+    /// Runs the steps that concern the relay and the stream, and marks each as done in `plan`.
     async fn repair_relay(&self, plan: &mut Repair, lock: &RepairLock) -> Result<(), Failure> {
         let (config, relay) = (self.config, &self.config.relay);
         repair::require_no_relay(config).await?;
@@ -113,7 +118,8 @@ impl RepairCommand<'_> {
         Ok(())
     }
 
-    /// Accepts the relay's gap only if the catch-up itself says that it cannot close it.
+    /// Runs a relay until it has caught up. Accepts its gap instead only if the request allows that, and the catch-up
+    /// itself says that it cannot close it.
     async fn catch_up(&self, relay: &RelayOptions, lock: &RepairLock, losses: &mut Losses) -> Result<(), Failure> {
         let Err(mut failure) = service::repair(relay, OnGap::CatchUp, self.reporter).await else { return Ok(()) };
         let Some(refusal) = failure.faults.last_mut() else { return Err(failure) };

@@ -1,4 +1,5 @@
-//! What a process runs, and whether a fault ends it. Its probes need both before it has a plan.
+//! Which parts (relay, dispatcher, and the deliverer of webhooks) a process runs, and whether a fault ends it. Its
+//! health probes need both before the supervisor has a plan.
 
 use waljet_ops::init::Parts;
 

@@ -1,5 +1,7 @@
-//! `waljet run`, `waljet dispatch` and `waljet deliver`: runs parts against servers that an operator has already set
-//! up.
+//! `waljet run`, `waljet dispatch` and `waljet deliver`: runs parts (relay, dispatcher, webhook sender) against servers
+//! that an operator has already set up.
+//!
+//! The only setup is admission: a check that the database is not an unprepared copy, or otherwise off limits.
 
 use std::cell::{Cell, OnceCell};
 use std::sync::Arc;
@@ -37,7 +39,7 @@ pub struct RunCommand {
     pub inputs: Inputs,
     /// The parts.
     pub role: Role,
-    /// What the parts do at a gap.
+    /// What the parts do at a gap (events that may be missing).
     pub at_gap: AtGap,
 }
 
@@ -72,7 +74,7 @@ impl RunCommand {
 struct SetUp<'a> {
     run: &'a RunCommand,
     host: &'a dyn Host,
-    /// The timeout for the next attempt.
+    /// The timeout for the next attempt. Only the first attempt has one.
     limit: Cell<Duration>,
     /// The flags of the installation, once the process is admitted.
     admitted: OnceCell<Invocation>,
@@ -81,11 +83,12 @@ struct SetUp<'a> {
 impl Installation for SetUp<'_> {
     fn set_up(&self) -> Job<'_, Box<dyn Cycle + '_>> {
         Box::pin(async move {
-            let mut choice = Choice { config: Config::clone(&self.run.config), inputs: self.run.inputs.clone() };
-            self.admit(&mut choice).await?;
-            let Choice { config, inputs } = &choice;
+            let mut server_choice = Choice { config: Config::clone(&self.run.config), inputs: self.run.inputs.clone() };
+            self.admit(&mut server_choice).await?;
+            let Choice { config, inputs } = &server_choice;
+            // If `waljet serve` has chosen polling for this installation, the relay polls too.
             let polling = if self.run.has_relay() { with_source_of_serve(config, inputs).await } else { None };
-            let Choice { config, inputs } = polling.unwrap_or(choice);
+            let Choice { config, inputs } = polling.unwrap_or(server_choice);
             self.admitted.get_or_init(|| inputs.invocation.clone());
             Ok(Box::new(SingleCycle(CycleConfig::new(Arc::new(config), inputs, OnGap::AsConfigured))) as Box<dyn Cycle>)
         })
@@ -103,7 +106,7 @@ impl SetUp<'_> {
         failure
     }
 
-    async fn admit(&self, choice: &mut Choice) -> Result<(), Failure> {
+    async fn admit(&self, server_choice: &mut Choice) -> Result<(), Failure> {
         let RunCommand { config, role, .. } = self.run;
         // A dispatcher with its own list of databases does not need the outbox's database.
         if matches!(role, Role::Dispatcher) && config.dispatch.names_databases {
@@ -111,7 +114,7 @@ impl SetUp<'_> {
         }
         let admitted = async {
             match role {
-                Role::Relay(_) => admission::admit_run(choice, self.host).await,
+                Role::Relay(_) => admission::admit_run(server_choice, self.host).await,
                 Role::Dispatcher | Role::Deliverer => admission::admit(config, Applicant::Other).await,
             }
         };
@@ -123,8 +126,8 @@ impl SetUp<'_> {
             Ok(Err(fault)) if fault.action == Action::Retry => Err(fault.into()),
             // The checks of the parts report any other fault, together with those of NATS.
             Ok(Err(_)) => Ok(()),
-            Ok(Ok(standing)) => {
-                if let Some((what, hint)) = admission::warning(&standing) {
+            Ok(Ok(status)) => {
+                if let Some((what, hint)) = admission::warning(&status) {
                     warn!(hint, "{what}");
                 }
                 Ok(())

@@ -1,4 +1,5 @@
-//! `waljet serve`: runs all parts in production, with PostgreSQL as the only durable state.
+//! `waljet serve`: runs all parts (relay, dispatcher and webhook sender) in production, with PostgreSQL as the only
+//! durable state. By default, each process starts its own NATS server, whose temporary data is called its store.
 //!
 //! A process sets up the database and starts the user's command. Leader election uses a lease in PostgreSQL: the
 //! process stands by until no other NATS store is in use, and then leads by running the parts. If it loses the lease,
@@ -39,13 +40,14 @@ use crate::supervisor::supervise;
 pub struct ServeRequest {
     /// The program that runs alongside the parts, with its arguments. It is empty if there is none.
     pub command: Vec<OsString>,
-    /// Whether the parts start despite a gap.
+    /// Whether the parts start despite a gap (events that may be missing).
     pub accepts_gap: bool,
 }
 
 /// The settings of a process. Nothing is connected yet.
 pub struct Serve {
     base: BaseSettings,
+    /// The installation's record and lease in PostgreSQL.
     database: Served,
 }
 
@@ -70,8 +72,9 @@ impl Serve {
         Ok(Self { base, database })
     }
 
-    /// Like [`open`](Self::open), for a command that acts on behalf of the service. It adopts the stored location,
-    /// because it may reach the database through a tunnel, or lack `serve.name`.
+    /// Like [`open`](Self::open), for a command that acts on behalf of the service. It adopts the stored location (the
+    /// name or address that tells the original database from a copy), because it may reach the database through a
+    /// tunnel, or lack `serve.name`.
     pub(crate) async fn on_behalf_of_service(inputs: Inputs) -> Result<Self, Failure> {
         let mut serve = Self::open(inputs)?;
         serve.database.inherit_record().await?;

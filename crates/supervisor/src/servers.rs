@@ -12,7 +12,8 @@ use crate::process::Host;
 use crate::role::{AtFailure, Role};
 use crate::supervisor::beside;
 
-/// Makes the final choice of servers. While a server does not respond, the process's probes report that.
+/// Makes the final choice of servers, and updates the configuration in `choice`. While a server does not respond, the
+/// process's health probes report that.
 pub fn settle<'a>(choice: &'a mut Choice, load: Load<'a>, role: Role, host: &'a dyn Host) -> Job<'a, ()> {
     Box::pin(async move {
         let (probes, preliminary) = (Probes::new(host, None), Arc::new(choice.config.clone()));

@@ -1,5 +1,5 @@
-//! The rules of a standby process: when to run its checks, and when to take a free lease. This is pure logic without
-//! I/O.
+//! The rules of a standby process of `waljet serve`: when to run its checks, and when to take a free lease. The lease
+//! says which process's NATS data (its store) is in use. This is pure logic without I/O.
 //!
 //! All times are relative to the moment at which the process began to stand by.
 
@@ -8,7 +8,7 @@ use std::time::Duration;
 use waljet_postgres::installation::served::STORE_LEASE;
 
 /// How long a standby that failed its checks leaves a free lease to one that passed them. If no other standby takes the
-/// lease, it does so itself, since some of its parts may still work.
+/// lease, it does so itself, since some of its components may still work.
 const YIELD_DELAY: Duration = Duration::from_secs(2);
 /// The delay before repeating failed checks.
 const CHECK_RETRY_DELAY: Duration = Duration::from_secs(3);
@@ -32,6 +32,7 @@ pub(crate) enum StandbyAction {
 #[derive(Debug, Default)]
 pub(crate) struct Standby {
     last_poll_failed: bool,
+    /// A free lease is not taken before this time.
     waits_until: Duration,
     next_check: Duration,
     has_failed_checks: bool,

@@ -7,6 +7,9 @@
 //! ```
 //!
 //! One pass from `Starting` to `Recovering` is a *cycle*. A process that is asked to stop begins no further cycle.
+//!
+//! The parts are the relay, the dispatcher (which gives events to workers) and the webhook sender. With `waljet serve`,
+//! only the process that holds the lease runs them.
 
 /// What a process is doing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -96,7 +99,7 @@ impl LifecycleState {
 #[derive(Debug, Default)]
 pub(crate) struct Lifecycle {
     state: LifecycleState,
-    lasting: Vec<LifecycleEvent>,
+    sticky_events: Vec<LifecycleEvent>,
 }
 
 impl Lifecycle {
@@ -106,11 +109,12 @@ impl Lifecycle {
 
     /// Takes all steps that follow from an event.
     pub(crate) fn handle(&mut self, event: LifecycleEvent) {
-        if matches!(event, LifecycleEvent::Stop | LifecycleEvent::CommandEnded) && !self.lasting.contains(&event) {
-            self.lasting.push(event);
+        if matches!(event, LifecycleEvent::Stop | LifecycleEvent::CommandEnded) && !self.sticky_events.contains(&event)
+        {
+            self.sticky_events.push(event);
         }
         self.state = self.state.step(event).unwrap_or(self.state);
-        while let Some(next) = self.lasting.iter().find_map(|event| self.state.step(*event)) {
+        while let Some(next) = self.sticky_events.iter().find_map(|event| self.state.step(*event)) {
             self.state = next;
         }
     }

@@ -1,5 +1,9 @@
 //! Executes a [`SupervisorPlan`]: performs the work of each [`LifecycleState`], and feeds events to the [`Lifecycle`]
 //! state machine.
+//!
+//! Each cycle starts NATS if necessary, sets up the database, waits for the lease, and runs the parts (relay,
+//! dispatcher and webhook sender) until they have to stop. The steps are written in sequence: `during` skips or cancels
+//! one as soon as the state machine is in another state.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -40,9 +44,12 @@ pub(crate) fn supervise(plan: SupervisorPlan<'_>, signals: Shutdown) -> Job<'_, 
 
 struct Supervisor<'a> {
     plan: &'a SupervisorPlan<'a>,
+    /// The signals that are exchanged with the user's command.
     phases: Phases,
+    /// The shutdown signals of the process itself.
     signals: &'a Shutdown,
-    life: watch::Sender<Lifecycle>,
+    lifecycle: watch::Sender<Lifecycle>,
+    /// What this cycle does if events may be missing. Accepting that applies only to the first cycle that leads.
     at_gap: Cell<AtGap>,
     has_started_command: Cell<bool>,
 }
@@ -53,8 +60,8 @@ impl<'a> Supervisor<'a> {
         if plan.command.as_ref().is_some_and(|command| command.beside == ProcessCommand::Dev) {
             phases.stop = phases.command_ended.clone();
         }
-        let (life, at_gap) = (watch::Sender::default(), Cell::new(plan.at_gap));
-        Self { plan, phases, signals, life, at_gap, has_started_command: Cell::new(false) }
+        let (lifecycle, at_gap) = (watch::Sender::default(), Cell::new(plan.at_gap));
+        Self { plan, phases, signals, lifecycle, at_gap, has_started_command: Cell::new(false) }
     }
 
     async fn run(&self, server: &mut ManagedNats<'_>) -> Result<(), Failure> {
@@ -65,7 +72,8 @@ impl<'a> Supervisor<'a> {
             self.send_event(LifecycleEvent::CommandEnded);
         };
         let ended = beside(beside(Box::pin(self.run_cycles(server)), requests), self.plan.probes.keep_trying()).await;
-        // The next start continues where the checkpoint is, so only an operator of `waljet run` may have to know.
+        // The next start continues at the saved position, so only an operator of `waljet run` has to know of
+        // unconfirmed events.
         let is_harmless = |fault: &Fault| fault.code == NOT_DRAINED && self.plan.at_failure != AtFailure::Exit;
         ended.or_else(|failure| if failure.faults.iter().all(is_harmless) { Ok(()) } else { Err(failure) })
     }
@@ -114,6 +122,7 @@ impl<'a> Supervisor<'a> {
         Ok(parts)
     }
 
+    /// Runs the parts, watches the database, and stops the parts in order once the state is no longer `Leading`.
     async fn lead(&self, cycle: &dyn Cycle, parts: &CycleParts<'_>) -> Result<(), Failure> {
         self.at_gap.set(self.at_gap.get().afterwards());
         let main = async {
@@ -161,6 +170,7 @@ impl<'a> Supervisor<'a> {
     /// Runs a startup step, and retries it if the plan says so.
     async fn attempt<T>(&self, mut step: impl AsyncFnMut() -> Result<T, Failure>) -> Result<T, Failure> {
         let (probes, planned) = (&self.plan.probes, (self.plan.config, self.plan.at_failure));
+        // Once the user's command runs, no fault ends the process.
         let waits_for = |fault: &Fault| {
             // The operator's decision can take days, and the command may have work other than events.
             if fault.code == MAY_BE_COPY {
@@ -175,6 +185,7 @@ impl<'a> Supervisor<'a> {
         }
     }
 
+    /// Signals that the user's command may start.
     fn start_command(&self) {
         self.phases.tables_exist.drain();
         self.has_started_command.set(true);
@@ -208,15 +219,15 @@ impl<'a> Supervisor<'a> {
 
     async fn until(&self, is_reached: impl Fn(LifecycleState) -> bool) {
         // This cannot fail, because `self` has the sender.
-        let _ = self.life.subscribe().wait_for(|life| is_reached(life.state())).await;
+        let _ = self.lifecycle.subscribe().wait_for(|lifecycle| is_reached(lifecycle.state())).await;
     }
 
     fn send_event(&self, event: LifecycleEvent) {
-        self.life.send_modify(|life| life.handle(event));
+        self.lifecycle.send_modify(|lifecycle| lifecycle.handle(event));
     }
 
     fn state(&self) -> LifecycleState {
-        self.life.borrow().state()
+        self.lifecycle.borrow().state()
     }
 }
 

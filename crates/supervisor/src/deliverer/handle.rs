@@ -1,4 +1,5 @@
-//! Exposes this process's deliverer to the admin endpoint: its health, its targets and its metrics.
+//! Exposes this process's deliverer (the webhook sender) to the admin endpoint: its health, its targets (the webhook
+//! endpoints) and its metrics.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,6 +26,7 @@ pub struct DelivererHandle {
     config: Arc<Config>,
     observer: Arc<ProcessObserver>,
     targets: TargetStore,
+    /// The stream of events, opened on first use.
     source: Arc<OnceCell<EventSource>>,
     settings: watch::Receiver<Arc<PreparedSettings>>,
 }
@@ -78,10 +80,11 @@ impl DelivererHandle {
     pub(crate) async fn metrics(&self, text: &mut String) -> Vec<MetricFamily> {
         // A standby omits them, or every series would be exported once per process.
         if self.observer.current() != Some(DelivererState::Standby) {
-            let keeps = async { self.source.get_or_try_init(|| source(&self.config)).await?.keeps_for().await };
-            let keeps = timeout(SERVER_TIMEOUT / 4, keeps).await.ok().and_then(Result::ok).flatten();
+            // How long the stream keeps a message, if that is limited and can be read in time.
+            let max_age = async { self.source.get_or_try_init(|| source(&self.config)).await?.keeps_for().await };
+            let max_age = timeout(SERVER_TIMEOUT / 4, max_age).await.ok().and_then(Result::ok).flatten();
             // Without the database, `waljet_deliver_active` is 0.
-            let _ = timeout(SERVER_TIMEOUT, metrics::write(&self.targets, keeps, text)).await;
+            let _ = timeout(SERVER_TIMEOUT, metrics::write(&self.targets, max_age, text)).await;
         }
         self.observer.registry.gather()
     }

@@ -1,8 +1,8 @@
-//! Checks, at startup and after each configuration change, that the master key is the one from which the targets'
-//! signing secrets were derived.
+//! Checks, at startup and after each configuration change, that the master key is the one from which the signing
+//! secrets of the targets (the webhook endpoints) were derived.
 //!
-//! A different key does not stop the deliverer. The change may be intended, and events that a receiver rejects are
-//! retried.
+//! A different key does not stop the sending of webhooks. The change may be intended, and events that a receiver
+//! rejects are retried.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,6 +33,7 @@ pub(super) async fn watch(database: ConnectOptions, mut settings: watch::Receive
     }
 }
 
+/// Logs an error if the database knows another key. Otherwise records this key's fingerprint.
 async fn compare(targets: &TargetStore, prepared: &PreparedSettings) -> Result<(), Fault> {
     let Some(fault) = targets.other_key(prepared).await? else { return targets.record_key(prepared).await };
     log_fault!(error, fault, "the master key has changed");

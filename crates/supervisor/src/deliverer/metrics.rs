@@ -1,4 +1,5 @@
-//! Per-target metrics. They are read from the database, so the counters do not reset to 0 after a takeover.
+//! The metrics of each target (a webhook endpoint). They are read from the database, so the counters do not reset to 0
+//! when another process takes over.
 
 use std::time::{Duration, SystemTime};
 
@@ -33,10 +34,12 @@ const METRICS: [Metric<TargetSample>; 9] = [
     }),
 ];
 
+/// Returns the age of the target's oldest waiting event, in seconds.
 fn lag(of: &TargetStatus) -> Option<f64> {
     Some(Time::from(SystemTime::now()).since(of.waiting_since?).as_secs_f64())
 }
 
+/// Appends the metrics of all targets to `text`. `stream_keeps` is how long the stream keeps a message.
 pub(super) async fn write(
     targets: &TargetStore,
     stream_keeps: Option<Duration>,

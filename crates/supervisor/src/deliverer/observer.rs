@@ -1,4 +1,4 @@
-//! The state, the metrics and the traces of the deliverer's process.
+//! The state, the metrics and the traces of the deliverer (the webhook sender) in this process.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -14,10 +14,12 @@ const LIVENESS_TIMEOUT: Duration = Duration::from_secs(30);
 /// The values of the label `attempt`.
 const ATTEMPT_LABELS: [&str; 10] = ["1", "2", "3", "4", "5", "6", "7", "8", "9", "10+"];
 
+/// Receives the deliverer's reports, and keeps them for the health probes and for Prometheus.
 pub(crate) struct ProcessObserver {
     pub(crate) registry: Registry,
     /// `None` during startup.
     state: Mutex<Option<DelivererState>>,
+    /// The time of the last heartbeat.
     alive_at: Mutex<Instant>,
     active: IntGauge,
     ready: IntGauge,
@@ -26,6 +28,7 @@ pub(crate) struct ProcessObserver {
     /// For each attempt number, the counters of delivered and of failed requests.
     attempts: [[IntCounter; 2]; ATTEMPT_LABELS.len()],
     dead_letters: IntCounter,
+    /// The durations of the requests.
     seconds: Histogram,
     traces: Option<Arc<Recorder>>,
 }
@@ -109,6 +112,7 @@ impl Observer for ProcessObserver {
             None => self.delivered.inc(),
             Some(reason) => self.requests.with_label_values(&[reason.to_string()]).inc(),
         }
+        // Attempts count from 1, and the last label collects all later ones.
         let counters = &self.attempts[(request.attempt.attempt as usize).clamp(1, ATTEMPT_LABELS.len()) - 1];
         counters[usize::from(request.attempt.reason.is_some())].inc();
         if let Some((traces, (parent, traceparent))) = self.traces.as_ref().zip(request.trace) {

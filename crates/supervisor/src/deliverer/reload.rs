@@ -1,4 +1,4 @@
-//! Hot reload: polls the configuration files, and reloads the webhook targets when one changes.
+//! Hot reload: polls the configuration files, and reloads the settings of webhooks when one changes.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -18,11 +18,13 @@ const FILE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Runs until the future is dropped. An invalid configuration is logged, and the previous one stays in effect.
 pub(crate) async fn follow(inputs: Inputs, mut current: Deliver, settings: watch::Sender<Arc<PreparedSettings>>) {
+    // `read` has the fingerprints of the last reload, and `seen` those of the last poll.
     let mut read = file_fingerprints(&inputs, &current);
     let mut seen = read.clone();
     loop {
         tokio::time::sleep(FILE_POLL_INTERVAL).await;
         let before = std::mem::replace(&mut seen, file_fingerprints(&inputs, &current));
+        // Reload only if the files have stopped changing, and differ from those that were loaded.
         if seen != before || seen == read {
             continue;
         }

@@ -1,6 +1,7 @@
 //! Keeps `waljet dev` out of the database of another installation, and out of an unprepared copy of one.
 //!
-//! In such a database, it would publish all outbox rows, send them to customers' webhook targets, and take leases.
+//! In such a database, it would publish all outbox rows, send them to customers' webhook endpoints, and take leases.
+//! So the database is checked before the parts (relay, dispatcher and webhook sender) start, and while they run.
 
 use std::time::Duration;
 
@@ -21,9 +22,9 @@ const ADMISSION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Checks that the databases may be used. No part of this process may run meanwhile.
 pub(super) async fn admit(config: &Config, reporter: &dyn Reporter) -> Result<DatabaseStatus, Fault> {
     let (source, name) = (&config.relay.source, database_name(&config.relay.source.connect));
-    let (installation, standing) = restored(config, reporter).await?;
+    let (installation, status) = wait_for_restore(config, reporter).await?;
     // Another `waljet dev` leaves the same traces as this one.
-    match (installation.running_process(Counted::Program).await, refusal(&standing, config)) {
+    match (installation.running_process(Counted::Program).await, refusal(&status, config)) {
         (Ok(Some(process)), _) => return Err(in_use(&name, &process).hint(hint_for_dev())),
         (_, Some(fault)) | (Err(fault), None) => return Err(fault),
         (Ok(None), None) => {}
@@ -35,7 +36,7 @@ pub(super) async fn admit(config: &Config, reporter: &dyn Reporter) -> Result<Da
             return Err(in_use(&database_name(database), &process).hint("remove it from dispatch.databases"));
         }
     }
-    Ok(standing)
+    Ok(status)
 }
 
 /// Completes when another installation starts using the database.
@@ -55,13 +56,13 @@ pub(super) async fn until_used_by_another(config: &Config) {
 }
 
 /// Waits for the end of a restore. Until then, the database of another installation may look unused.
-async fn restored(config: &Config, reporter: &dyn Reporter) -> Result<(Installation, DatabaseStatus), Fault> {
+async fn wait_for_restore(config: &Config, reporter: &dyn Reporter) -> Result<(Installation, DatabaseStatus), Fault> {
     let (source, mut has_said) = (&config.relay.source, false);
     loop {
         let installation = Installation::open(&source.connect, source).await?;
-        let standing = database_status(&installation, config, Applicant::Dev).await?;
-        if standing != DatabaseStatus::BeingRestored {
-            return Ok((installation, standing));
+        let status = database_status(&installation, config, Applicant::Dev).await?;
+        if status != DatabaseStatus::BeingRestored {
+            return Ok((installation, status));
         }
         if !std::mem::replace(&mut has_said, true) {
             reporter.remark("waiting: a restore is not finished; primary keys are missing in schema waljet");

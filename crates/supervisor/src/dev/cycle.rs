@@ -1,4 +1,8 @@
 //! The setup-and-run cycles of `waljet dev`. A new cycle starts whenever the database is recreated or reset.
+//!
+//! A cycle sets up the database, and shows the events while the parts (relay, dispatcher and webhook sender) run. At a
+//! gap (events that may be missing), the relay first tries a catch-up from the outbox table. If that fails, the next
+//! cycle accepts the gap.
 
 use std::cell::OnceCell;
 use std::cell::{Cell, RefCell};
@@ -32,9 +36,11 @@ pub(super) struct DevCycles<'a> {
     dev: &'a Dev,
     host: &'a dyn Host,
     database: DevDatabase<'a>,
+    /// The object ids of the database and its tables as last seen. They show whether it was recreated.
     known: RefCell<Identity>,
     /// Whether the project's migrations create the outbox.
     is_migrated: bool,
+    /// Why the current or the next cycle starts.
     cause: Cell<CycleCause>,
 }
 
@@ -43,6 +49,7 @@ pub(super) struct DevCycles<'a> {
 enum CycleCause {
     /// The process has started, or the database is back.
     NewDatabase,
+    /// `waljet reset` has asked the parts to stop.
     Reset,
     /// A catch-up cannot close a gap, so the parts accept it.
     Gap,
@@ -64,15 +71,15 @@ impl Installation for DevCycles<'_> {
             if follows_reset {
                 self.cause.set(CycleCause::NewDatabase);
             }
-            let (database::PreparedDatabase { identity, standing, is_stream_new, .. }, locks) =
+            let (database::PreparedDatabase { identity, status, is_stream_new, .. }, locks) =
                 Box::pin(self.prepare()).await?;
             self.known.replace(identity);
-            if standing.is_declared_copy() {
+            if status.is_declared_copy() {
                 // In a table without times, a catch-up cannot tell the original's rows from new ones.
                 self.cause.set(CycleCause::Gap);
             }
             if !follows_reset {
-                Box::pin(self.greet(&standing)).await;
+                Box::pin(self.greet(&status)).await;
             } else if is_stream_new && !self.host.is_quiet() {
                 self.host.remark("reset: all events, timers and dead letters are forgotten");
             }
@@ -89,6 +96,7 @@ impl Installation for DevCycles<'_> {
                 return Ok(());
             }
             let is_same = self.database.identity().await.is_ok_and(|now| now.continues(&self.known.borrow()));
+            // A failure counts only if the database is still the same. Otherwise wait until it is back.
             match ended.err().filter(|_| is_same) {
                 Some(failure) if failure.exit != Exit::Gap || self.cause.get() == CycleCause::Gap => {
                     return Err(failure);
@@ -116,23 +124,24 @@ impl<'a> DevCycles<'a> {
         Ok(Self { dev, host, database, known: RefCell::new(known), is_migrated, cause })
     }
 
-    /// Changes nothing until it is known that no other installation has the database.
+    /// Takes the advisory locks, and sets up the database. Changes nothing until it is known that no other installation
+    /// has the database.
     async fn prepare(&self) -> Result<(database::PreparedDatabase, Locks), Failure> {
         let (Self { dev, database, .. }, host) = (self, self.host);
         let locks = Locks::connect(&dev.config.relay.source.connect).await?;
-        let standing = loop {
+        let status = loop {
             while database.is_reset_wanted().await? {
                 sleep(LOCK_POLL_INTERVAL).await;
             }
             // If a `waljet dev` in another directory holds the lock, admission rejects the database.
             let has_lock = locks.try_take(Lock::Work).await?;
-            let standing = Box::pin(admit(&dev.config, host)).await?;
+            let status = Box::pin(admit(&dev.config, host)).await?;
             if has_lock {
-                break standing;
+                break status;
             }
             sleep(LOCK_POLL_INTERVAL).await;
         };
-        let prepared = Box::pin(database.prepare(standing, dev.starts_nats(), no_shutdown(), host)).await?;
+        let prepared = Box::pin(database.prepare(status, dev.starts_nats(), no_shutdown(), host)).await?;
         if !prepared.is_stream_own {
             locks.take(Lock::ForeignStream).await?;
         }
@@ -140,8 +149,9 @@ impl<'a> DevCycles<'a> {
         Ok((prepared, locks))
     }
 
-    async fn greet(&self, standing: &DatabaseStatus) {
-        if standing.is_declared_copy() {
+    /// Tells the developer about the state of the database, and that the parts are starting.
+    async fn greet(&self, status: &DatabaseStatus) {
+        if status.is_declared_copy() {
             self.host.advise(&hint!(
                 "this database is a copy: {} shows what is paused, and how to resume it",
                 command("status")

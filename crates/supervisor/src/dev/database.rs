@@ -1,4 +1,5 @@
-//! Prepares a developer's database, and notices when it is replaced.
+//! Prepares a developer's database for `waljet dev`, and notices when it is replaced, truncated or about to be reset.
+//! The parts (relay, dispatcher and webhook sender) have to stop for a replacement or a reset.
 
 use std::time::Duration;
 
@@ -28,7 +29,7 @@ pub(super) struct DevDatabase<'a> {
     session: SqlSession,
 }
 
-/// The object ids of the database, of our own tables, and of the outbox tables. A missing table has none.
+/// The object ids of the database, of our own tables, and of the outbox tables. A missing table has an empty string.
 #[derive(Clone)]
 pub(super) struct Identity {
     own: Vec<String>,
@@ -38,7 +39,9 @@ pub(super) struct Identity {
 /// The result of setting up the database.
 pub(super) struct PreparedDatabase {
     pub(super) identity: Identity,
-    pub(super) standing: DatabaseStatus,
+    /// Whose database it was before the setup.
+    pub(super) status: DatabaseStatus,
+    /// Whether the setup has started with an empty stream.
     pub(super) is_stream_new: bool,
     /// Whether a reset may remove the stream.
     pub(super) is_stream_own: bool,
@@ -76,9 +79,12 @@ impl<'a> DevDatabase<'a> {
     }
 
     /// Creates what is missing. In a database that is new to us, the rows of waljet's own outbox are published, too.
+    ///
+    /// After a reset, the stream is deleted first. That also happens for a new database if this process runs the NATS
+    /// server (`owns_server`).
     pub(super) async fn prepare(
         &self,
-        standing: DatabaseStatus,
+        status: DatabaseStatus,
         owns_server: bool,
         shutdown: Shutdown,
         reporter: &dyn StepReporter,
@@ -86,7 +92,7 @@ impl<'a> DevDatabase<'a> {
         let (config, source) = (self.config, &self.config.relay.source);
         let installation = Installation::open(&source.connect, source).await?;
         let is_reset = installation.is_reset().await?;
-        let is_new = is_reset || standing.is_new();
+        let is_new = is_reset || status.is_new();
         // `init` reports an unresponsive server.
         let owner = async { DevStream::connect(config).await?.owner().await };
         let owner = if owns_server { Ok(StreamOwner::Dev) } else { owner.await };
@@ -107,11 +113,12 @@ impl<'a> DevDatabase<'a> {
         let host: &dyn StepReporter = if is_reset { &Silent } else { reporter };
         let warnings = Warnings(host);
         let reporter = &ChangesOnlyReporter(if is_new { &warnings } else { host });
+        // A table whose columns differ from those of our own outbox had another reader, which may have sent its rows.
         let mut has_sent_rows = false;
         for (_, table) in config.relay.tables().filter(|_| !is_reset) {
             has_sent_rows |= installation.has_other_columns(table).await?;
         }
-        let backfill = is_new && !standing.is_declared_copy() && !has_sent_rows;
+        let backfill = is_new && !status.is_declared_copy() && !has_sent_rows;
         let request = InitRequest { backfill, has_sent_rows, without_index: true, ..InitRequest::default() };
         init::init(config, &request, reporter).await?;
         for database in &config.dispatch.options.databases {
@@ -129,7 +136,7 @@ impl<'a> DevDatabase<'a> {
         if is_new {
             host.step(InitStep::Created("the tables of waljet"));
         }
-        Ok(PreparedDatabase { identity, standing, is_stream_new, is_stream_own })
+        Ok(PreparedDatabase { identity, status, is_stream_new, is_stream_own })
     }
 
     /// Returns whether `waljet reset` wants the parts to stop.

@@ -1,5 +1,5 @@
 //! The `.waljet` directory, which holds the settings for other commands, the master key for webhook secrets, and the
-//! NATS stores.
+//! NATS stores (the servers' data directories).
 //!
 //! One `waljet dev` can run per database, so that tests can run alongside the instance used for development. Commands
 //! find all instances. Workers without `NATS_URL` find only the first one.
@@ -34,11 +34,14 @@ const MAX_NAME_BYTES: usize = 240;
 
 /// The directory of one database, locked by this process.
 pub(super) struct Directory {
+    /// The directory of this database, below `.waljet`.
     path: PathBuf,
     settings: Settings,
+    /// The data directory of the NATS server.
     store: PathBuf,
-    /// Set while workers find this process.
+    /// The lock on `.waljet` itself, while this is the first instance: the one that workers find.
     first: OnceCell<DirectoryLock>,
+    /// The lock on `path`.
     _own: DirectoryLock,
 }
 
@@ -61,7 +64,7 @@ impl Directory {
                 .hint("stop it with Ctrl-C, and start it again"));
         }
         let path = Path::new(Settings::DATABASES).join(file_name(&database.to_string()));
-        let Some(own) = claim(&path, &settings).map_err(failed)? else {
+        let Some(own) = lock_directory(&path, &settings).map_err(failed)? else {
             return Err(halt(
                 DEV,
                 format!("waljet dev is already running in this directory, with the database {database}"),
@@ -77,8 +80,10 @@ impl Directory {
         let by_name =
             || Path::new(Settings::FOLDER).join("nats").join(file_name(database.name.as_deref().unwrap_or_default()));
         let store = Some(path.join("nats")).filter(|store| has_namesake || store.exists()).unwrap_or_else(by_name);
-        let first =
-            claim(Path::new(Settings::FOLDER), &settings).map_err(failed)?.map(OnceCell::from).unwrap_or_default();
+        let first = lock_directory(Path::new(Settings::FOLDER), &settings)
+            .map_err(failed)?
+            .map(OnceCell::from)
+            .unwrap_or_default();
         Ok(Self { path, settings, store, first, _own: own })
     }
 
@@ -91,8 +96,8 @@ impl Directory {
     pub(super) async fn promote_when_first_exits(&self) -> Infallible {
         while !self.is_first() {
             sleep(PROMOTION_POLL_INTERVAL).await;
-            if let Ok(Some(claim)) = claim(Path::new(Settings::FOLDER), &self.settings) {
-                self.first.get_or_init(|| claim);
+            if let Ok(Some(lock)) = lock_directory(Path::new(Settings::FOLDER), &self.settings) {
+                self.first.get_or_init(|| lock);
             }
         }
         std::future::pending().await
@@ -112,7 +117,7 @@ impl Directory {
 }
 
 /// Locks a directory and writes the settings into it. `None` if another process holds the lock.
-fn claim(directory: &Path, settings: &Settings) -> io::Result<Option<DirectoryLock>> {
+fn lock_directory(directory: &Path, settings: &Settings) -> io::Result<Option<DirectoryLock>> {
     create_private(directory)?;
     let lock = File::create(directory.join("lock"))?;
     match lock.try_lock() {

@@ -34,6 +34,7 @@ type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
 #[derive(Default)]
 pub(super) struct EnvFile(Vec<Assignment>);
 
+/// One assignment of a variable, with its place for error messages.
 struct Assignment {
     file: &'static str,
     line: usize,
@@ -63,6 +64,8 @@ impl EnvFile {
         Ok(all)
     }
 
+    /// Collects the assignments in a file. A value that cannot be read is recorded as such, and fails only when it is
+    /// used.
     fn parse(file: &'static str, text: &str) -> Self {
         let text = text.replace("\r\n", "\n").replace('\r', "\n");
         let (mut assignments, mut rest, mut line) = (Vec::new(), text.as_str(), 1);
@@ -83,6 +86,7 @@ impl EnvFile {
                 let (text, length) = unquote(&rest[start..]);
                 let text = text.ok_or("has no closing quote at the end of its value");
                 let is_ambiguous = text.is_ok_and(|text| other_meaning(value, text).is_some());
+                // Ambiguous syntax is an error only outside the password of a URL.
                 let text = text.and_then(|text| {
                     let Range { start, end } = password(text).unwrap_or_default();
                     other_meaning(value, &[&text[..start], &text[end..]].concat()).map_or(Ok(text.to_owned()), Err)
@@ -218,6 +222,7 @@ fn without_comment(text: &str) -> &str {
 struct Expansion<'a> {
     environment: Environment<'a>,
     file: &'a EnvFile,
+    /// How many references were replaced so far.
     references: usize,
     warnings: &'a mut Vec<String>,
 }
@@ -228,6 +233,8 @@ impl Expansion<'_> {
         index.map(|index| self.value(&assignments[index], &assignments[..index])).transpose()
     }
 
+    /// Returns the value of an assignment with its references replaced. They can refer only to the `earlier`
+    /// assignments.
     fn value(&mut self, assignment: &Assignment, earlier: &[Assignment]) -> Result<String, Fault> {
         // Messages never include the value, which may be a password.
         let Assignment { file, line, name, text, is_literal, is_ambiguous } = assignment;
@@ -251,6 +258,7 @@ impl Expansion<'_> {
                 if reference.has_braces {
                     return Err(wrong(&format!("refers to ${{{}}}, which is not set", reference.name)).hint(hint));
                 } else if reference.is_part_of_url(before) || self.file.names().any(|name| name == reference.name) {
+                    // `length - after.len() - 1` is the offset of this `$` in the whole text.
                     if !password.contains(&(length - after.len() - 1)) {
                         // The name is not repeated, since it may be a password after all.
                         let hint = format!("{hint}; if the $ is a part of the value, write \\$");
@@ -320,6 +328,7 @@ impl<'a> Reference<'a> {
         is_usual_name(self.name) && is_border(before.chars().next_back()) && is_border(self.rest.chars().next())
     }
 
+    /// Parses the reference at the start of `text`, which follows a `$`.
     fn at(text: &'a str) -> Self {
         let split = |text: &'a str| text.split_at(text.find(|c| !is_in_name(c)).unwrap_or(text.len()));
         if let Some((inner, rest)) = text.strip_prefix('{').and_then(|text| text.split_once('}')) {

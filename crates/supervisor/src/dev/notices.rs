@@ -1,5 +1,5 @@
-//! Explains why an event has not been processed after a few seconds. Without these notices, a developer would see an
-//! event and then nothing.
+//! Explains, in the output of `waljet dev`, why an event has not been processed by a consumer or a target (a webhook
+//! endpoint) after a few seconds. Without these notices, a developer would see an event and then nothing.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -58,7 +58,7 @@ impl Watch {
             let count = self.0.borrow().iter().take_while(|event| event.since.elapsed() >= FIRST_CHECK_DELAY).count();
             let due: Vec<Watched> = self.0.borrow_mut().drain(..count).collect();
             let sequences: Vec<u64> = due.iter().map(|event| event.sequence).collect();
-            // The parts report an unresponsive server. The events are then kept for the next poll.
+            // Other tasks report an unresponsive server. The events are then kept for the next poll.
             let found = trace::stored(config, &sequences).await.unwrap_or_default();
             let mut unexplained = Vec::new();
             for mut event in due {

@@ -1,4 +1,5 @@
-//! Reads a project's `DATABASE_URL` and `NATS_URL`, from the environment or from `.env` and `.env.local`.
+//! Reads a project's `DATABASE_URL` and `NATS_URL` for `waljet dev`, from the environment or from `.env` and
+//! `.env.local`.
 
 use waljet_config::database_url::{DATABASE_URL, DatabaseUrl, exported};
 use waljet_config::error::CONFIG_MISSING;
@@ -27,8 +28,8 @@ impl Project {
     /// Reads the variables. An exported one and waljet's own configuration have priority over the file.
     pub(super) fn read(given: &Effective) -> Result<Self, Fault> {
         let mut project = Self { database_origin: given.database_origin(), ..Self::default() };
-        let has_parts = given.is_given("postgres.host");
-        let has_database = has_parts || given.is_given("postgres.url");
+        let has_host = given.is_given("postgres.host");
+        let has_database = has_host || given.is_given("postgres.url");
         let file = match EnvFile::read() {
             Ok(file) => file,
             Err(fault) if has_database || exported(DATABASE_URL).is_some() => {
@@ -45,8 +46,10 @@ impl Project {
             ));
         }
 
+        // In order of priority: a host or URL file in waljet's settings, its own variable, an exported `DATABASE_URL`,
+        // `postgres.url`, and the dotenv files.
         project.database_url = match (exported("WALJET_POSTGRES__URL"), exported(DATABASE_URL)) {
-            _ if has_parts || exported("WALJET_POSTGRES__URL_FILE").is_some() => None,
+            _ if has_host || exported("WALJET_POSTGRES__URL_FILE").is_some() => None,
             (Some(own), _) => Some(own),
             (None, Some(url)) => {
                 // The file may have been written for a server, and tests name their own database in this variable.
@@ -87,6 +90,7 @@ impl Project {
         Ok(value)
     }
 
+    /// Converts a URL that was written for another client, and notes which of its options are dropped.
     fn translate(&mut self, url: &str, given: &Effective) -> Result<String, Fault> {
         let DatabaseUrl { text, ignored } = DatabaseUrl::of_project(url, given.is_given("postgres.user"))?;
         if !ignored.is_empty() {

@@ -1,7 +1,8 @@
 //! `waljet reset`: removes all events from an installation of `waljet dev`.
 //!
-//! The command itself changes only the outbox's database. A running `waljet dev` stops its parts during the reset, and
-//! then replaces the stream. If it is not running, it replaces the stream at its next start.
+//! The command itself changes only the outbox's database. A running `waljet dev` stops its parts (relay, dispatcher and
+//! webhook sender) during the reset, and then replaces the stream. If it is not running, it replaces the stream at its
+//! next start. The two processes coordinate through advisory locks.
 
 use std::time::Duration;
 
@@ -35,7 +36,7 @@ pub struct Reset {
     pub events: u64,
     /// The number of timers.
     pub timers: u64,
-    /// The dead letters of its relay, consumers and targets.
+    /// The dead letters of its relay, consumers and targets (webhook endpoints).
     pub dead_letters: u64,
     /// The other events that are waiting in the database for a consumer or target.
     pub waiting: u64,
@@ -72,14 +73,14 @@ pub fn reset<'a>(config: &'a Config, effect: Effect, reporter: &'a dyn Reporter)
         let installation = Installation::open(&source.connect, source).await?;
         let locks = Locks::connect(&source.connect).await?;
         // Between the end of another reset and the new checkpoint, the database does not look like that of dev.
-        step(reporter, "the end of another reset", locks.take(Lock::Reset)).await?;
+        wait_for(reporter, "the end of another reset", locks.take(Lock::Reset)).await?;
         let is_set_up = async {
             while locks.held().await?.shows_set_up() {
                 sleep(LOCK_POLL_INTERVAL).await;
             }
             Ok(())
         };
-        step(reporter, "the start of waljet dev", is_set_up).await?;
+        wait_for(reporter, "the start of waljet dev", is_set_up).await?;
         admit(config, &installation).await?;
         refuse_other_databases(config).await?;
         let held = locks.held().await?;
@@ -103,18 +104,20 @@ pub fn reset<'a>(config: &'a Config, effect: Effect, reporter: &'a dyn Reporter)
             return Ok(outcome.and(effect.confirm(&would)));
         }
 
+        // `Stop` asks a running `waljet dev` to stop its parts, and it releases `Work` when they have stopped.
         locks.take(Lock::Stop).await?;
-        step(reporter, "the parts of waljet dev to stop", locks.take(Lock::Work)).await?;
+        wait_for(reporter, "the parts of waljet dev to stop", locks.take(Lock::Work)).await?;
         remove(config, &installation, &outbox).await?;
         locks.release(Lock::Stop).await?;
         locks.release(Lock::Work).await?;
         let is_back = async {
+            // If a `waljet dev` was running before, wait until it is ready again.
             while held.has(Lock::Work) && !locks.held().await?.has(Lock::Ready) {
                 sleep(LOCK_POLL_INTERVAL).await;
             }
             Ok(())
         };
-        Ok(outcome.and(step(reporter, "waljet dev to start its parts again", is_back).await))
+        Ok(outcome.and(wait_for(reporter, "waljet dev to start its parts again", is_back).await))
     })
 }
 
@@ -171,7 +174,11 @@ fn with_hint(fault: Fault) -> Fault {
 }
 
 /// Waits for another process, and says so if that takes long.
-async fn step(reporter: &dyn Reporter, what: &str, done: impl Future<Output = Result<(), Fault>>) -> Result<(), Fault> {
+async fn wait_for(
+    reporter: &dyn Reporter,
+    what: &str,
+    done: impl Future<Output = Result<(), Fault>>,
+) -> Result<(), Fault> {
     let mut progress = reporter.begin("reset");
     let show = async {
         loop {

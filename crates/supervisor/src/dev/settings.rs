@@ -1,4 +1,4 @@
-//! What `waljet dev` adds to the configuration.
+//! What `waljet dev` adds to the configuration: fixed settings, defaults, and free ports for NATS and the status page.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -12,7 +12,8 @@ use super::directory::MASTER_KEY;
 use super::project::Project;
 use crate::machine::ports::{ADMIN_PORT, candidates, reserve, reserve_from};
 
-/// The name of the checkpoint. It tells a developer's database from that of a server, in all releases.
+/// The name under which the relay saves its position (its checkpoint). It tells a developer's database from that of a
+/// server, in all releases.
 pub(crate) const CHECKPOINT: &str = "waljet_dev";
 /// The `application_name` of the sessions. Commands in a second terminal use it too, so that they do not look like
 /// another installation.
@@ -28,6 +29,7 @@ const FIXED: [(&str, &str); 6] = [
     ("postgres.application_name", APPLICATION_NAME),
 ];
 
+/// Settings that apply unless the developer has set the key.
 const DEFAULTS: [(&str, &str); 7] = [
     // `waljet wait` reads the checkpoint, so each test waits for the next one.
     ("checkpoint.interval", "50ms"),
@@ -87,15 +89,16 @@ pub(super) fn complete(inputs: &Inputs, given: &Effective, project: &Project) ->
 /// variables and files, but two databases cannot share a stream. Returns a port if this instance must start its own
 /// NATS server.
 pub(super) fn avoid_other_instances(settings: &mut Settings, others: &[Settings]) -> Option<u16> {
-    let pages: Vec<String> = others.iter().filter_map(|other| other.values.get("admin.listen").cloned()).collect();
+    let admin_addresses: Vec<String> =
+        others.iter().filter_map(|other| other.values.get("admin.listen").cloned()).collect();
     let brokers: Vec<String> = others.iter().flat_map(|other| other.nats_url.split(',')).map(nats_server).collect();
     // A process does not listen while it starts or resets.
     let unused = |first: u16, taken: &[String]| {
         let is_unused = |port: &u16| !taken.contains(&format!("127.0.0.1:{port}")) && reserve(*port).is_some();
         candidates(first).find(is_unused).unwrap_or(first)
     };
-    if settings.values.get("admin.listen").is_some_and(|listen| listen != "off" && pages.contains(listen)) {
-        settings.set("admin.listen", &format!("127.0.0.1:{}", unused(ADMIN_PORT + 1, &pages)));
+    if settings.values.get("admin.listen").is_some_and(|listen| listen != "off" && admin_addresses.contains(listen)) {
+        settings.set("admin.listen", &format!("127.0.0.1:{}", unused(ADMIN_PORT + 1, &admin_addresses)));
         settings.fixed.push("admin.listen".to_owned());
     }
     let is_shared = settings.nats_url.split(',').any(|url| brokers.contains(&nats_server(url)));

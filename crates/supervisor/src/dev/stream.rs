@@ -56,12 +56,12 @@ impl<'a> DevStream<'a> {
         Ok(self.request("empty", "DELETE", String::new()).await?.is_some())
     }
 
-    /// **Stored data**, which must never be reworded.
+    /// Returns the text that marks a stream as ours. It is **stored data**, which must never be reworded.
     fn mark(&self) -> String {
         format!("[waljet.dev: {}]", self.config.relay.source.connect.dbname())
     }
 
-    /// Returns `None` if there is no stream.
+    /// Sends `action` to the JetStream API; `verb` describes it in errors. Returns `None` if there is no stream.
     async fn request(&self, verb: &str, action: &str, body: String) -> Result<Option<Value>, Fault> {
         let (nats, stream) = (&self.config.relay.nats, &self.config.relay.stream.stream);
         let failed = || halt(DEV, format!("could not {verb} stream {stream:?}"));

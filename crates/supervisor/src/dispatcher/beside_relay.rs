@@ -1,5 +1,5 @@
-//! Runs the dispatcher inside a relay's process. It is restarted here, since no process manager would do that, and it
-//! honours the relay's `--accept-gap`.
+//! Runs the dispatcher (which gives events to workers) inside a relay's process. It is restarted here, since no process
+//! manager would do that. With the relay's `--accept-gap`, consumers that have missed events at the start continue.
 
 use std::time::Duration;
 
@@ -16,25 +16,25 @@ const RESTART_DELAY: Duration = Duration::from_secs(2);
 /// Serves the consumers until the shutdown.
 pub(crate) async fn run(
     options: &DispatcherOptions,
-    monitor: &DispatchStatusTracker,
+    tracker: &DispatchStatusTracker,
     on_gap: OnGap,
     shutdown: Shutdown,
 ) {
     let accept = async {
         if on_gap == OnGap::Accept {
-            join_all(options.databases.iter().map(|database| gaps_at_start::accept(database, monitor))).await;
+            join_all(options.databases.iter().map(|database| gaps_at_start::accept(database, tracker))).await;
         }
         std::future::pending::<()>().await;
     };
     tokio::select! {
-        () = keep_running(options, monitor, shutdown) => {}
+        () = keep_running(options, tracker, shutdown) => {}
         () = accept => {}
     }
 }
 
-async fn keep_running(options: &DispatcherOptions, monitor: &DispatchStatusTracker, mut shutdown: Shutdown) {
-    while let Err(fault) = waljet_dispatch::run(options, monitor, shutdown.clone()).await {
-        monitor.not_connected(&fault);
+async fn keep_running(options: &DispatcherOptions, tracker: &DispatchStatusTracker, mut shutdown: Shutdown) {
+    while let Err(fault) = waljet_dispatch::run(options, tracker, shutdown.clone()).await {
+        tracker.not_connected(&fault);
         if timeout(RESTART_DELAY, shutdown.draining()).await.is_ok() {
             return;
         }

@@ -1,4 +1,5 @@
-//! Child processes that terminate with this process, even if it is killed.
+//! Child processes that terminate with this process, even if it is killed. A watchdog shell in each child's process
+//! group sees to that.
 
 use std::convert::Infallible;
 use std::ffi::OsStr;

@@ -1,4 +1,7 @@
-//! The user's command after `--`, such as a worker or the tests.
+//! Runs the user's command after `--`, such as a worker or the tests, alongside the parts (relay, dispatcher and
+//! webhook sender). When either side ends, the other one is stopped.
+//!
+//! A `Trigger` and its `Shutdown` serve as a signal with two stages: `drain` begins it, and `advance` then aborts.
 
 use std::convert::Infallible;
 use std::ffi::{OsStr, OsString};
@@ -26,6 +29,7 @@ pub(crate) struct UserCommand<'a> {
     /// The program and its arguments. It is empty if there is no command.
     pub(crate) line: &'a [OsString],
     pub(crate) nats_url: &'a str,
+    /// Whether `waljet dev` or `waljet serve` runs it.
     pub(crate) beside: ProcessCommand,
 }
 
@@ -64,6 +68,7 @@ impl UserCommand<'_> {
             signals.draining().await;
             stopping.drain();
             signals.aborting().await;
+            // The second signal aborts both `stop` and `command_ended`.
             stopping.advance();
             ending.drain();
             ending.advance();

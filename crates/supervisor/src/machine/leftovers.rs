@@ -11,10 +11,12 @@ use rustix::process::RawPid;
 /// How long leftovers may take after the end of the command and of the last worker.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
+/// Tells leftovers from workers, and times their grace period.
 pub(super) struct Leftovers {
     command: RawPid,
     /// The processes that have had a socket. A worker may be without one while it reconnects.
     workers: BTreeSet<RawPid>,
+    /// Since when only leftovers have been running.
     alone_since: Option<Instant>,
 }
 

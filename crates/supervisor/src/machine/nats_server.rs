@@ -25,8 +25,10 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Where a server listens, and where it has its files.
 pub(crate) struct NatsServerOptions {
     pub(crate) port: u16,
+    /// The data directory of JetStream.
     pub(crate) store: PathBuf,
     pub(crate) log: PathBuf,
+    /// How the server is terminated if this process is killed.
     pub(crate) ending: Ending,
     /// The error code to use for the server's faults.
     pub(crate) code: Code,
@@ -48,7 +50,7 @@ impl NatsServer {
         })?;
         let started = timeout(START_STOP_TIMEOUT, async {
             let failed = |error| halt(*code, format!("could not start {}", program.display())).cause(error);
-            let output = locked(log).await.map_err(failed)?;
+            let output = open_locked_log(log).await.map_err(failed)?;
             let child = Child::start(program.as_os_str(), *ending, |command| {
                 command.arg("--store_dir").arg(store).args(["--jetstream", "--addr", "127.0.0.1"]);
                 prepare(command.args(["--port", &port.to_string()]).stdout(Stdio::null()).stderr(output));
@@ -88,7 +90,7 @@ fn read_the_log(log: &Path) -> String {
 }
 
 /// Opens, locks and truncates the log. The server inherits the lock, so this waits for a previous server to exit.
-async fn locked(log: &Path) -> io::Result<File> {
+async fn open_locked_log(log: &Path) -> io::Result<File> {
     let file = File::options().create(true).append(true).open(log)?;
     loop {
         match file.try_lock() {

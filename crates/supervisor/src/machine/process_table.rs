@@ -75,7 +75,9 @@ fn from_proc(directory: &Path) -> Option<ProcessInfo> {
 /// Parses `/proc/PID/stat`. Field numbers are as in `man proc_pid_stat`.
 fn from_stat(id: RawPid, line: &str) -> Option<ProcessInfo> {
     let (name, rest) = line.split_once('(')?.1.rsplit_once(')')?;
+    // The text after the name begins with field 3.
     let field = |number: usize| rest.split_ascii_whitespace().nth(number - 3);
+    // Fields 33 and 34 are the bit masks of the ignored and the caught signals.
     let has_sigterm = |number| Some(field(number)?.parse::<u64>().ok()? & (1 << (Signal::TERM.as_raw() - 1)) != 0);
     let sigterm = match (has_sigterm(33)?, has_sigterm(34)?) {
         (true, _) => Disposition::Ignores,

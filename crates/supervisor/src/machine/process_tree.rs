@@ -23,15 +23,18 @@ pub(super) struct ProcessTree {
 struct Member {
     process: ProcessInfo,
     first_seen: Instant,
+    /// What it did with SIGTERM when it was first seen. A process that catches it is taken for a worker.
     first_disposition: Disposition,
-    /// Whether it had no parent in the family from the beginning, like a process that a handler has left running.
+    /// Whether it had no parent in the tree from the beginning, like a process that a handler has left running.
     is_stray: bool,
     signal_state: SignalState,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SignalState {
+    /// Not to be signalled yet.
     Later,
+    /// To be signalled after `SIGNAL_DELAY`, unless somebody else does it first.
     DueSince(Instant),
     SignalledAt(Instant),
 }
@@ -112,6 +115,8 @@ impl ProcessTree {
         process.group == self.command || self.members.get(&process.parent).is_some_and(is_inherited)
     }
 
+    /// Returns whether the shutdown waits for a process. Apart from the command, those that ignore SIGTERM do not
+    /// count.
     fn is_awaited(&self, member: &Member) -> bool {
         member.process.id == self.command || member.first_disposition != Disposition::Ignores
     }

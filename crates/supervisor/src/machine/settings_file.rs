@@ -31,8 +31,9 @@ impl SettingsFile {
 
 impl Drop for SettingsFile {
     fn drop(&mut self) {
-        let number = |found: io::Result<fs::Metadata>| found.ok().map(|found| found.ino());
-        if number(self.path.metadata()) == number(self.file.metadata()) {
+        let inode = |found: io::Result<fs::Metadata>| found.ok().map(|found| found.ino());
+        // Remove the file only if it is still ours: a successor may have replaced it.
+        if inode(self.path.metadata()) == inode(self.file.metadata()) {
             // Without its lock, the file has no effect anyway.
             let _ = fs::remove_file(&self.path);
         }

@@ -48,6 +48,7 @@ pub(super) async fn wait_or_terminate(child: &mut Child, stop: &mut Shutdown) ->
     child.ended().await
 }
 
+/// Sends SIGTERM to the processes as they become due, until all have ended or only overdue leftovers remain.
 async fn terminate(child: &mut Child, process_tree: &mut ProcessTree) {
     let (mut reported, mut pause, mut leftovers) = (Instant::now(), PROCESS_POLL_INTERVAL, Leftovers::new(child.id()));
     loop {

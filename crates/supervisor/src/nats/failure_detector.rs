@@ -31,7 +31,7 @@ const MAX_DOUBLINGS: u32 = 5;
 /// A replacement has helped, and the backoff is reset, once the relay was ready in this many polls.
 const RECOVERY_THRESHOLD: u32 = 60;
 
-/// The free bytes of the store's file system.
+/// The free bytes of the file system that holds the server's data.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FreeSpace {
     pub(super) at_start: u64,
@@ -40,8 +40,11 @@ pub(super) struct FreeSpace {
 
 #[derive(Debug, Default)]
 pub(crate) struct FailureDetector {
+    /// The polls with a fault of a broken server, since the relay was last ready.
     faulty_polls: u32,
+    /// The polls in which the relay was ready, since the last replacement.
     ready_polls: u32,
+    /// How often `FAILURE_THRESHOLD` is currently doubled.
     doublings: u32,
 }
 

@@ -1,4 +1,5 @@
-//! The built-in NATS server of `waljet serve`. Its store is in a temporary directory, and is discarded on exit.
+//! The built-in NATS server of `waljet serve`. Its store (the JetStream data) is in a temporary directory, and is
+//! discarded on exit. A server that exits is restarted. One that is broken is replaced, and filled from the database.
 
 use std::fs::{self, File};
 use std::io;
@@ -105,7 +106,7 @@ impl<'a> TemporaryServer<'a> {
     /// Returns the code and the text of the fault that keeps the relay from working, if there is one.
     async fn symptom<'r>(&self, relay: &'r RelayStatus) -> Option<(&'r str, &'r str)> {
         let address = (Ipv4Addr::LOCALHOST, self.login.port.number);
-        // A standby uses its server only when the journal grows, so probe it: NATS greets every new connection.
+        // A standby uses its server only when there are new events, so probe it: NATS greets every new connection.
         let greeting = async { TcpStream::connect(address).await?.read_u8().await };
         if relay.is_standby() && !matches!(timeout(HEALTH_POLL_INTERVAL, greeting).await, Ok(Ok(_))) {
             return Some((UNREACHABLE.name(), "it does not respond"));

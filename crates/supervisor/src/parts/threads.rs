@@ -1,4 +1,5 @@
-//! A group of parts that each run on their own thread and Tokio runtime, and stop together.
+//! A group of parts (components such as the dispatcher) that each run on their own thread and Tokio runtime, and stop
+//! together.
 
 use tokio::sync::watch;
 use waljet_fault::Fault;
@@ -19,6 +20,7 @@ impl Threads {
         Self { trigger, shutdown, running: watch::Sender::new(()) }
     }
 
+    /// Runs `part` on a new thread. A failure of the part is only logged.
     pub(super) fn spawn(
         &self,
         name: &'static str,
@@ -40,6 +42,7 @@ impl Threads {
         std::thread::Builder::new().name(name.to_owned()).spawn(work).map(drop).map_err(failed)
     }
 
+    /// Asks all parts to stop, without waiting for them.
     pub(super) fn drain(&self) {
         self.trigger.drain();
     }

@@ -1,4 +1,5 @@
-//! Reports the health and status of the dispatcher and the deliverer when they are co-located with a relay.
+//! Reports the health and status of the dispatcher (which gives events to workers) and the deliverer (which sends
+//! webhooks) when these parts are co-located with a relay.
 
 use serde::Serialize;
 use tokio::sync::watch;
@@ -42,13 +43,14 @@ impl CompanionHandles {
 
     /// Merges these parts' health into the relay's. A part that is starting or standing by does not make it unready.
     pub(super) fn add_to(&self, mut relay: Health, readiness: Readiness) -> Health {
-        let dispatcher = self.dispatcher().map(|monitor| match self.health_of_dispatcher(monitor) {
-            health if readiness != Readiness::Working && dispatcher::can_serve(monitor) => health.excused(),
+        let dispatcher = self.dispatcher().map(|tracker| match self.health_of_dispatcher(tracker) {
+            health if readiness != Readiness::Working && dispatcher::can_serve(tracker) => health.excused(),
             health => health,
         });
         for (name, part) in [("dispatcher", dispatcher), ("deliverer", self.deliverer().map(DelivererHandle::health))] {
             let Some(Health { dead, not_ready, code, .. }) = part else { continue };
             relay.dead = relay.dead.or(dead);
+            // Only a reason with an error code counts, and the first one wins.
             if let Some(reason) = not_ready.filter(|_| code.is_some() && relay.not_ready.is_none()) {
                 (relay.not_ready, relay.code) = (Some(hint!("the {name} beside the relay: {}", reason)), code);
             }
@@ -56,12 +58,12 @@ impl CompanionHandles {
         relay
     }
 
-    fn health_of_dispatcher(&self, monitor: &DispatchStatusTracker) -> Health {
-        let health = dispatcher::health(monitor);
+    fn health_of_dispatcher(&self, tracker: &DispatchStatusTracker) -> Health {
+        let health = dispatcher::health(tracker);
         // Without any consumer, the installation may only send webhooks.
-        let needs_workers = || self.deliverer.is_none() || !monitor.status().consumers.is_empty();
+        let needs_workers = || self.deliverer.is_none() || !tracker.status().consumers.is_empty();
         match &self.without_workers {
-            Some(reason) if health.not_ready.is_none() && needs_workers() && !dispatcher::may_have_workers(monitor) => {
+            Some(reason) if health.not_ready.is_none() && needs_workers() && !dispatcher::may_have_workers(tracker) => {
                 Health { not_ready: Some(reason.into()), code: Some(TWO_SERVERS.to_string()), ..health }
             }
             _ => health,
@@ -80,7 +82,7 @@ impl CompanionHandles {
             reason,
             code,
         };
-        let dispatcher = self.dispatcher.iter().map(|monitor| part("dispatch", self.health_of_dispatcher(monitor)));
+        let dispatcher = self.dispatcher.iter().map(|tracker| part("dispatch", self.health_of_dispatcher(tracker)));
         let deliverer = self.deliverer.iter().map(|deliverer| part("deliver", deliverer.health()));
         dispatcher.chain(deliverer).collect()
     }

@@ -2,7 +2,7 @@
 //! production command.
 //!
 //! The consumers there have their positions in the stream of `waljet dev`. A new installation would have another
-//! stream, and they would stop at a gap.
+//! stream, and they would stop because events seem to be missing.
 
 use tracing::info;
 use waljet_fault::{Action, Fault};
@@ -16,7 +16,8 @@ use waljet_relay::journal;
 use super::settings::BaseSettings;
 use crate::dev::CHECKPOINT;
 
-/// Adopts the checkpoint of `waljet dev` for this process. Does nothing in any other database.
+/// Adopts the checkpoint (the relay's saved position) of `waljet dev` for this process. Does nothing in any other
+/// database, or if the stream could not be rebuilt from the journal (PostgreSQL's index of published events).
 pub(super) async fn take_over(base: &BaseSettings, database: &Served) -> Result<(), Failure> {
     let mut of_dev = base.config.relay.clone();
     CHECKPOINT.clone_into(&mut of_dev.source.slot);

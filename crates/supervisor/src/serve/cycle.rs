@@ -1,5 +1,9 @@
 //! Lease-based leader election for `waljet serve`: how a process acquires, renews and releases the lease for its store
 //! during one cycle. While it waits, it keeps its store filled as a warm standby.
+//!
+//! A store is the temporary data of a process's built-in NATS server. It is filled from the outbox rows and the journal
+//! (PostgreSQL's index of published events). Only the leader runs the parts: relay, dispatcher and webhook sender. The
+//! fence stops them from connecting to a database that was restarted or restored since the store was filled.
 
 use std::cell::{Cell, OnceCell};
 use std::path::Path;
@@ -43,6 +47,7 @@ const SMALL_STORE: u64 = 12 << 20;
 pub(super) struct ServeCycle<'a> {
     context: &'a Context<'a>,
     prepared: CycleConfig,
+    /// The name or address under which the installation is recorded. A copy of the database has another one.
     location: String,
     has_lease: Cell<bool>,
     /// Whether commands take the state of this process from the database.
@@ -52,13 +57,15 @@ pub(super) struct ServeCycle<'a> {
 /// The state of a process while it stands by.
 struct StandbyState<'a> {
     views: &'a StatusViews,
+    /// Fills the built-in store. `None` with an external NATS server.
     spare: Option<StandbyStream<'a>>,
+    /// When the process began to stand by.
     since: Instant,
     rules: Standby,
     checks: StandbyChecks,
-    /// Set if the last poll found another store in use, and filled this process's store. It holds the leader's progress
-    /// from before that poll, or is empty.
-    followed: Option<String>,
+    /// The leader's progress from before the last poll, if that poll found a leader and filled this process's store. It
+    /// is an empty string if the progress was not read then. While it stays the same, there is nothing new to fill in.
+    last_progress: Option<String>,
     /// The result of the last standby checks.
     checked: Option<Result<(), Fault>>,
 }
@@ -130,8 +137,9 @@ impl<'a> ServeCycle<'a> {
     /// Keeps the store filled until the process acquires the lease, or has to start over.
     async fn wait_for_lease(&self, views: &StatusViews) -> Waited {
         let (Context { base, database, .. }, relay) = (self.context, &self.prepared.config.relay);
-        // Avoid the common connection, where the admin endpoint's first queries would slow the filling down. This
-        // bypasses the fence, but an outdated store is still never used, because no part could log in.
+        // Avoid the connection that the tasks of this process share, where the admin endpoint's first queries would
+        // slow the filling down. This bypasses the fence, but an outdated store is still never used: no part could log
+        // in.
         let common = &relay.source.connect;
         let of_journal = if database.has_settings_of(common) { database.options(None) } else { common.clone() };
         let spare = base.own_nats.is_some().then(|| StandbyStream::new(relay, of_journal));
@@ -146,7 +154,7 @@ impl<'a> ServeCycle<'a> {
             since: Instant::now(),
             rules: Standby::default(),
             checks: StandbyChecks::default(),
-            followed: None,
+            last_progress: None,
             checked: None,
         };
         let mut logged = None;
@@ -179,16 +187,17 @@ impl<'a> ServeCycle<'a> {
     /// Polls the lease once, and fills the store. Returns `None` if the process remains a standby.
     async fn poll_lease(&self, waiting: &mut StandbyState<'_>) -> Result<Option<Waited>, Fault> {
         let Context { base, database, .. } = self.context;
-        let (relay, followed) = (&self.prepared.config.relay, waiting.followed.take());
+        let (relay, last_progress) = (&self.prepared.config.relay, waiting.last_progress.take());
         let database = database.sharing(&relay.source.connect);
-        let progress = match followed {
+        let progress = match last_progress {
             Some(_) => database.leader_progress(base.store(), &self.location).await?,
             None => None,
         };
         // While the leader is idle, a poll costs only that one query.
-        let is_unchanged = progress.is_some() && progress == followed;
+        let is_unchanged = progress.is_some() && progress == last_progress;
         let mut has_leader = true;
         if !is_unchanged {
+            // `None` if the database no longer has this installation, and otherwise whether another store leads.
             let leader = async {
                 let is_installed = database.is_installed_at(&self.location).await?;
                 if is_installed { database.is_used_by_another(base.store()).await.map(Some) } else { Ok(None) }
@@ -200,7 +209,7 @@ impl<'a> ServeCycle<'a> {
             }
             has_leader = is_used;
         }
-        waiting.followed = (has_leader && waiting.spare.is_some()).then(|| progress.unwrap_or_default());
+        waiting.last_progress = (has_leader && waiting.spare.is_some()).then(|| progress.unwrap_or_default());
         // `waljet run` takes no such lease, and its NATS server is another one.
         let is_taken = has_leader || base.own_nats.is_some() && RepairLock::reader(&relay.source).await?.is_some();
         let now = waiting.since.elapsed();
@@ -232,6 +241,7 @@ impl<'a> ServeCycle<'a> {
         spare.fill(&mut show).await
     }
 
+    /// Checks whether this process could lead, and logs the result if it has changed.
     async fn check(&self, waiting: &mut StandbyState<'_>) {
         let result = waiting.checks.could_lead(&self.prepared.config).await;
         let code = |result: &Result<(), Fault>| result.as_ref().err().map(|fault| fault.code);
@@ -246,6 +256,7 @@ impl<'a> ServeCycle<'a> {
         waiting.checked = Some(result);
     }
 
+    /// Tries to take the lease, and then fills the store a last time. Returns `None` if another process was faster.
     async fn take_lease(&self, waiting: &mut StandbyState<'_>) -> Result<Option<Waited>, Fault> {
         // A repair needs the lease for a store of its own. With a shared server, only the relay stands by for it.
         let source = &self.prepared.config.relay.source;
@@ -287,6 +298,7 @@ impl<'a> ServeCycle<'a> {
     async fn complete_journal(&self) {
         let mut relay = self.prepared.config.relay.clone();
         let (database, connect) = (&self.context.database, &mut relay.source.connect);
+        // Only a built-in store has a fence. It is removed here, since it may already reject all connections.
         if connect.fence.take().is_none() {
             return;
         }

@@ -1,4 +1,6 @@
-//! Gives `waljet repair` a built-in NATS server. What it publishes there stays in the journal, for the next store.
+//! Gives `waljet repair` a built-in NATS server, like that of `waljet serve`. Its store (its data) is temporary, but
+//! what the repair publishes stays in the journal, PostgreSQL's index of published events, from which the next store is
+//! filled.
 
 use tokio::time::sleep;
 use waljet_fault::Fault;

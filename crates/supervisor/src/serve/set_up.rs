@@ -1,5 +1,11 @@
 //! The setup of `waljet serve`: checks that the database belongs to this installation, and creates or upgrades whatever
 //! is missing.
+//!
+//! A restart takes the fast path, `resume`. Otherwise `install` takes the setup lock, chooses between a slot and
+//! polling, runs `init`, and records the installation's location, which tells the original database from a copy.
+//!
+//! The built-in store is the temporary data of the process's own NATS server. It is filled from the journal
+//! (PostgreSQL's index of published events), and a fence ties it to the database instance that it was filled from.
 
 use tracing::info;
 use waljet_config::Config;
@@ -27,6 +33,7 @@ pub(super) struct SetUp<'a> {
 }
 
 impl SetUp<'_> {
+    /// Sets up once, and returns the configuration for the parts (relay, dispatcher and webhook sender).
     pub(super) async fn attempt(&self) -> Result<CycleConfig, Failure> {
         match Box::pin(self.resume()).await {
             Ok(Some(prepared)) => Ok(prepared),
@@ -80,12 +87,14 @@ impl SetUp<'_> {
         Ok(Some(prepared))
     }
 
+    /// Runs the full setup while holding the setup lock.
     async fn install(&self) -> Result<CycleConfig, Failure> {
         let Context { base, database, .. } = self.context;
-        set_up_alone(&database.options(None), &base.config.relay.source.slot, Box::pin(self.install_alone())).await
+        set_up_alone(&database.options(None), &base.config.relay.source.slot, Box::pin(self.install_under_lock())).await
     }
 
-    async fn install_alone(&self) -> Result<CycleConfig, Failure> {
+    /// The full setup. The caller holds the setup lock.
+    async fn install_under_lock(&self) -> Result<CycleConfig, Failure> {
         let Context { base, database, host, .. } = self.context;
         if let Err(refusal) = Box::pin(admit(&base.config, Applicant::Serve)).await {
             if refusal.code == MAY_BE_COPY {
@@ -101,8 +110,8 @@ impl SetUp<'_> {
         let gives_up_slot = matches!(source, SourceChoice::NoSlotHere(_)) && base.own_nats.is_some();
         let polls = gives_up_slot || matches!(source, SourceChoice::Kept { polls: true } | SourceChoice::Polling(_));
         let is_new = matches!(source, SourceChoice::Slot | SourceChoice::Polling(_));
-        // After a lost connection, the next attempt finds the checkpoint. Without the record, nothing is ever cleaned
-        // up.
+        // Remember the creation across attempts: after a lost connection, the next one no longer sees a new database.
+        // Without a record of the creation, the outbox would never be cleaned up.
         base.is_creating.set(is_new || base.is_creating.get());
         // A configuration that is read again needs a new login.
         let config = if polls { base.complete(Installed { polls, ..Installed::default() })?.config } else { with_slot };
@@ -111,6 +120,7 @@ impl SetUp<'_> {
         }
 
         let with = Parts { dispatch: !config.dispatch.names_databases, deliver: false };
+        // Whether the first start publishes the rows that are already in the outbox.
         let backfill = is_new && Box::pin(first_start::is_due(&config.relay)).await?;
         let request = InitRequest {
             backfill,
@@ -139,7 +149,7 @@ impl SetUp<'_> {
             Installation::inspect(&config.relay.source).await?.note_unsent_rows().await?;
         }
         if (is_new || gives_up_slot) && !base.is_given("postgres.source") {
-            report(&source);
+            log_source_choice(&source);
         }
         let created_at = database.record().await?.and_then(|record| record.created_at);
         let fence = if base.own_nats.is_some() { Some(database.fence().await?) } else { None };
@@ -220,7 +230,8 @@ fn explain_slot_without_checkpoint(fault: Fault) -> Fault {
     ))
 }
 
-fn report(source: &SourceChoice) {
+/// Logs which source was chosen, and what follows from that.
+fn log_source_choice(source: &SourceChoice) {
     match source {
         SourceChoice::Polling(reason) | SourceChoice::NoSlotHere(reason) => info!(
             reason,

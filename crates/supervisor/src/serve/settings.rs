@@ -1,4 +1,8 @@
 //! What `waljet serve` adds to the configuration. All of it is a default: the user's own values have priority.
+//!
+//! `BaseSettings::read` runs at the start, and `complete` after the setup has inspected the database. Without an
+//! external NATS server, the process starts a built-in one. Its store (its data) is temporary, and is refilled from
+//! PostgreSQL at each start.
 
 use std::cell::Cell;
 use std::net::TcpListener;
@@ -40,6 +44,7 @@ const SLOT_LEASE: Duration = waljet_pipeline::poll::LEASE;
 /// The settings that do not depend on the database.
 pub(super) struct BaseSettings {
     pub(super) config: Arc<Config>,
+    /// The address and password of the built-in NATS server. `None` with an external one.
     pub(super) own_nats: Option<Login>,
     /// A name that no other process has, also not in another container.
     pub(super) process: String,
@@ -49,8 +54,10 @@ pub(super) struct BaseSettings {
     pub(super) is_creating: Cell<bool>,
     /// The events that were missing from the last store that was replaced for a consumer.
     pub(super) last_shortfall: Cell<Option<Shortfall>>,
+    /// What the user has set.
     given: Effective,
     inputs: Inputs,
+    /// What this command adds.
     settings: Settings,
 }
 
@@ -75,6 +82,7 @@ impl BaseSettings {
         // This hides the settings of another process in the same directory. Faults are reported by `load` below.
         inputs.settings = Some(settings.clone());
         let (given, _) = waljet_config::read(&inputs);
+        // 2 bytes choose the NATS port, 16 are its password, and 8 make the process's name unique.
         let random: [u8; 26] =
             random_bytes().map_err(|error| halt(SERVE, "could not read random bytes").cause(error))?;
         let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
@@ -167,6 +175,7 @@ impl BaseSettings {
     pub(super) fn complete(&self, installed: Installed) -> Result<CycleConfig, Failure> {
         let mut defaults = vec![("postgres.source", if installed.polls { "poll" } else { "wal" })];
         let (relay, mut rows_since) = (&self.config.relay, None);
+        // Only an installation that `waljet serve` has created gets a cleanup by default.
         if installed.created_at.is_some() && relay.why_no_refill().is_none() {
             defaults.extend([("retention.stream", "true"), ("retention.keep", "7d")]);
             let keeps_for_readers = relay.retention.stream || !self.is_given("retention.stream");
@@ -240,6 +249,7 @@ fn add_variables(settings: &mut Settings, given: &Effective) -> Result<(), Failu
     Ok(())
 }
 
+/// Rejects the settings with which the built-in store could not be refilled from PostgreSQL.
 fn refuse_what_a_refill_lacks(relay: &RelayOptions) -> Result<(), Failure> {
     let reasons = [
         relay.why_no_refill(),

@@ -1,5 +1,5 @@
-//! Publishes the leader's status to the database, for `waljet status` on other machines. The status is piggybacked on
-//! lease renewals.
+//! Publishes the status of the leading `waljet serve` to the database, for `waljet status` on other machines. The
+//! status is piggybacked on lease renewals.
 
 use std::cell::OnceCell;
 use std::time::Duration;
@@ -20,7 +20,9 @@ const SIGNIFICANT_MEMBERS: [&str; 5] = ["ready", "reason", "events", "dead_lette
 /// Decides which renewals carry the state.
 pub(super) struct StatusPublisher<'a> {
     relay: &'a RelayService<'a>,
+    /// The dispatcher and the webhook sender, once they run.
     companions: &'a OnceCell<CompanionHandles>,
+    /// The status that was last stored, and when.
     stored: Option<(Value, Instant)>,
     was_ready: bool,
 }
