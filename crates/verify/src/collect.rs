@@ -1,4 +1,5 @@
-//! Converts outbox rows and stream messages into the compact entries that are sorted and compared.
+//! The first step of `waljet verify`: converts outbox rows and stream messages into compact entries, which are then
+//! sorted by event id and compared. An entry has digests instead of the payload, the subject and the headers.
 
 use std::borrow::Cow;
 
@@ -19,6 +20,7 @@ use super::subjects::Subjects;
 pub(super) struct Collector {
     /// The entries, by the digest of their id.
     pub(super) entries: Sorter,
+    /// The JSON Schemas that payloads are validated against, if any were given.
     pub(super) schemas: Option<Schemas>,
     /// The messages by subject, if the stream has a limit for each subject.
     pub(super) subjects: Option<Subjects>,
@@ -44,9 +46,11 @@ pub(super) struct Collector {
 #[derive(Default)]
 struct EventHeaders<'a> {
     id: Option<&'a str>,
+    /// The id of the original event, if the message is a copy from a replay.
     copy_of: Option<&'a str>,
     position: Option<Position>,
     commit_time: Option<&'a str>,
+    /// Whether the event was published by the retry of a dead letter.
     retried: bool,
     aggregate_type: Option<&'a str>,
     event_type: Option<&'a str>,
@@ -170,6 +174,7 @@ impl Collector {
         })
     }
 
+    /// Finds the event id of a message. That of another relay may be in one of several headers.
     fn event_id<'a>(&self, event: &EventHeaders<'a>, block: &'a str) -> Option<Cow<'a, str>> {
         if event.position.is_some() {
             return event.id.map(headers::decoded);
@@ -192,6 +197,7 @@ impl Collector {
         self.push(&SortEntry { id: id.to_owned(), kind: kind.into(), time: Some(time.0), ..SortEntry::default() })
     }
 
+    /// Computes the digests that are compared. For another relay, only the payload counts.
     fn content(&self, data: &[u8], subject_and_headers: Option<(Option<&[u8]>, HeaderDigest)>) -> Content {
         let payload =
             if self.compares_json() || self.follows_other_relay { digest::of_json(data) } else { digest::of(data) };
@@ -207,6 +213,7 @@ impl Collector {
     }
 
     fn push(&mut self, entry: &SortEntry) -> Result<(), Fault> {
+        // The sort key is a 128-bit digest of the id, made of two salted 64-bit hashes, so that ids do not collide.
         let half = |salt: u8| u128::from(digest::of((salt, &entry.id)));
         self.entries.push(half(1) << 64 | half(2), entry)
     }

@@ -1,5 +1,5 @@
-//! The merge step of a sort-merge join: groups the sorted entries by event id, and compares each group's rows with its
-//! messages.
+//! The merge step of `waljet verify`, a sort-merge join: groups the sorted entries by event id, and compares each
+//! group's rows with its messages. A row without a message is missing, unless another entry or a limit explains it.
 
 use std::ops::Range;
 
@@ -39,7 +39,8 @@ pub(super) struct ComparisonLimits {
     pub(super) requires_same_metadata: bool,
     /// How far the times in the rows may be ahead of UTC.
     pub(super) zone_margin: i64,
-    /// The digest of each earlier history, with the LSN from which the database lacks its commits.
+    /// The digest of each earlier history (cluster and timeline), with the LSN from which the database lacks its
+    /// commits.
     pub(super) lost_from: Vec<(u32, Lsn)>,
 }
 
@@ -58,7 +59,7 @@ pub(super) fn compare(
         order: Order::default(),
         rows: Vec::new(),
         messages: Vec::new(),
-        others: Vec::new(),
+        explanations: Vec::new(),
     };
     let mut current = None;
     entries.drain(&mut *reporter.begin("comparing rows and messages"), |key, entry| {
@@ -79,11 +80,14 @@ pub(super) fn compare(
 struct GroupComparison<'a> {
     limits: &'a ComparisonLimits,
     report: &'a mut VerifyReport,
+    /// Collects the rows without a message, if the stream has a limit for each subject.
     subjects: Option<Subjects>,
+    /// Collects the matched events, whose order is checked at the end.
     order: Order,
     rows: Vec<SortEntry>,
     messages: Vec<SortEntry>,
-    others: Vec<SortEntry>,
+    /// The entries that may explain an absence or a difference, such as dead letters and replayed copies.
+    explanations: Vec<SortEntry>,
 }
 
 impl GroupComparison<'_> {
@@ -94,7 +98,7 @@ impl GroupComparison<'_> {
             EntryKind::Row | EntryKind::DroppedRow | EntryKind::RefusedRow => &mut self.rows,
             EntryKind::Message | EntryKind::Retried => &mut self.messages,
             EntryKind::OtherRow | EntryKind::Copy | EntryKind::InSlot | EntryKind::DeadLetter | EntryKind::Edited => {
-                &mut self.others
+                &mut self.explanations
             }
         };
         if list.iter().filter(|other| other.kind == entry.kind).count() < MAX_OF_KIND {
@@ -102,6 +106,7 @@ impl GroupComparison<'_> {
         }
     }
 
+    /// Compares the rows and messages of the current id, and clears them.
     fn finish_id(&mut self) -> Result<(), Fault> {
         // A row from before the relay is not compared.
         if !self.report.other_relay && self.other(EntryKind::OtherRow).is_some() {
@@ -134,14 +139,15 @@ impl GroupComparison<'_> {
             }
         }
         self.messages.clear();
-        self.others.clear();
+        self.explanations.clear();
         Ok(())
     }
 
     fn other(&self, kind: EntryKind) -> Option<&SortEntry> {
-        self.others.iter().find(|other| other.kind() == kind)
+        self.explanations.iter().find(|other| other.kind() == kind)
     }
 
+    /// Compares a message with its row, unless an operator has edited the event, and checks its schema.
     fn check_content(&mut self, row: &SortEntry, message: &SortEntry) {
         let difference = row.content.zip(message.content).and_then(|(row, message)| row.difference(&message));
         if self.other(EntryKind::Edited).is_none() {
@@ -152,10 +158,12 @@ impl GroupComparison<'_> {
                 self.report.add(Difference::Changed, &row.id, message.sequence, || detail);
             }
         }
+        // If both have the same content, use the row's result: only the row is sure to know the schema's version.
         let validated = if difference.is_none() && row.content.is_some() { row } else { message };
         self.check_schema(validated.violation.as_deref(), message);
     }
 
+    /// Counts the result of a validation. An empty `violation` means valid, and `None` that there is no schema.
     fn check_schema(&mut self, violation: Option<&str>, message: &SortEntry) {
         let Some(counts) = &mut self.report.schemas else { return };
         match violation {
@@ -174,6 +182,7 @@ impl GroupComparison<'_> {
         self.report.add(Difference::Duplicated, &first.id, second.sequence, detail);
     }
 
+    /// Counts a row without a message under the first reason that explains it, or else as missing.
     fn without_message(&mut self, row: &SortEntry) -> Result<(), Fault> {
         if let Some(copy) = self.other(EntryKind::Copy).cloned() {
             self.report.rows.replayed += 1;
@@ -204,6 +213,7 @@ impl GroupComparison<'_> {
         Ok(())
     }
 
+    /// Handles messages without a row. That is normal after a cleanup, and a difference only where a row is required.
     fn without_row(&mut self) {
         let in_span = |message: &&SortEntry| message.time.is_none_or(|stored| self.limits.span.contains(&stored));
         let Some(message) = self.messages.iter().find(in_span).cloned() else { return };

@@ -1,4 +1,5 @@
-//! Digests of payloads and headers. They omit what a row cannot know, such as the time of its commit.
+//! Digests of payloads and headers, by which `waljet verify` compares a message with its outbox row. They omit what a
+//! row cannot know, such as the time of its commit.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -26,6 +27,7 @@ pub(super) fn header_lines(block: &str) -> impl Iterator<Item = (&str, &str)> {
 /// The digest of headers, in any order.
 #[derive(Debug, Default)]
 pub(super) struct HeaderDigest {
+    /// The sum of the digests of all headers that are not optional.
     pub(super) required: u64,
     /// 16 bits for each of [`OPTIONAL`].
     pub(super) optional: u64,
@@ -39,6 +41,7 @@ impl HeaderDigest {
         }
         let value = headers::decoded(value);
         match OPTIONAL.iter().position(|optional| *optional == name) {
+            // 0 means that the header is absent, so a digest is at least 1.
             Some(index) => self.optional |= (of(value) & 0xffff).max(1) << (16 * index),
             None => self.required = self.required.wrapping_add(of((name, value))),
         }
@@ -77,6 +80,7 @@ pub(super) fn of_json(payload: &[u8]) -> u64 {
     serde_json::from_slice(json).ok().and_then(|value| of_value(value, 0)).unwrap_or_else(|| of(payload))
 }
 
+/// Hashes a JSON value recursively. The constants 1, 2 and 3 keep objects, arrays and strings apart.
 fn of_value(value: &RawValue, depth: usize) -> Option<u64> {
     let text = value.get();
     let inner = |value| of_value(value, depth + 1);
@@ -102,6 +106,7 @@ fn of_number(text: &str) -> Option<u64> {
     let digits = [whole, fraction].concat();
     let digits = digits.trim_start_matches(['-', '0']);
     let magnitude = i64::from(exponent.parse::<i32>().ok()?) + digits.len() as i64 - fraction.len() as i64;
+    // Sign, significant digits and order of magnitude identify a number: `1.50`, `15e-1` and `1.5` are equal.
     Some(if digits.is_empty() { 0 } else { of((text.starts_with('-'), digits.trim_end_matches('0'), magnitude)) })
 }
 

@@ -1,5 +1,5 @@
 //! Reads the output of another relay from a JSON Lines file, such as that of `waljet tail --json --raw`, `kcat -J` or
-//! the `nats` command.
+//! the `nats` command. `waljet verify --against FILE` compares these messages with the outbox rows.
 
 mod line;
 #[cfg(test)]

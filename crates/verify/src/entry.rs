@@ -1,5 +1,5 @@
-//! The compact record that represents a row or a message during the comparison. It holds digests instead of payloads.
-//! Its protobuf encoding is used only for the temporary sort file.
+//! The compact record that represents a row or a message while `waljet verify` compares the outbox with the stream. It
+//! holds digests instead of payloads. Its protobuf encoding is used only for the temporary sort file.
 
 use prost::{Enumeration, Message};
 
@@ -118,7 +118,7 @@ impl Content {
     }
 }
 
-/// A [`Position`](waljet_event::Position), with a digest in place of its history.
+/// A [`Position`](waljet_event::Position), with a digest in place of its history (cluster and timeline).
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(super) struct WalPosition {
     #[prost(fixed32, tag = "1")]
@@ -127,7 +127,8 @@ pub(super) struct WalPosition {
     pub(super) commit_lsn: u64,
     #[prost(uint64)]
     pub(super) ordinal: u64,
-    /// Whether a catch-up published the event. Then the position is that of the catch-up, and not of the commit.
+    /// Whether a catch-up published the event from the table. Then the position is the catch-up's, and not the
+    /// commit's.
     #[prost(bool)]
     pub(super) from_table: bool,
 }

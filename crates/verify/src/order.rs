@@ -1,4 +1,5 @@
-//! Checks the order of the events of each aggregate. Different aggregates may overtake each other, as in mode `lanes`.
+//! The last step of `waljet verify`: checks that the events of each aggregate are stored in order. Different aggregates
+//! may overtake each other, as in the publisher mode `lanes`.
 
 use waljet_fault::Fault;
 use waljet_job::Reporter;
@@ -15,6 +16,7 @@ impl Order {
     /// Adds a row with its message.
     pub(super) fn add(&mut self, row: SortEntry, message: &SortEntry) -> Result<(), Fault> {
         let SortEntry { id, key, table, sequence, .. } = row;
+        // The high half of the sort key is the aggregate's digest, and the low half the stream sequence.
         let key = u128::from(key) << 64 | u128::from(message.sequence.unwrap_or_default().unsigned_abs());
         self.0.push(key, &SortEntry { id, table, sequence, position: message.position, ..SortEntry::default() })
     }
@@ -39,7 +41,8 @@ impl Order {
 fn is_earlier(event: &SortEntry, other: &SortEntry) -> bool {
     let inserted_first = event.table == other.table && event.sequence.is_some() && event.sequence < other.sequence;
     match (event.position, other.position) {
-        // A catch-up restores events of any age. Only the rows show whether a later one was stored before.
+        // A catch-up publishes rows of any age from the table. Only the rows show whether a later one was stored
+        // before.
         (Some(one), _) if one.from_table && inserted_first => true,
         // Positions of different clusters or timelines cannot be compared.
         (Some(one), Some(other)) if one.history != other.history => false,

@@ -1,5 +1,6 @@
 //! Finds the events that are absent from the stream for a good reason: they wait in the slot or for a polling relay,
-//! are dead letters, or are from before the relay.
+//! are dead letters, or are from before the relay. Each is added to the comparison of `waljet verify`, so that its row
+//! does not count as missing. The checkpoint is the relay's saved position.
 
 use std::time::Duration;
 
@@ -71,6 +72,7 @@ async fn behind_at(config: &RelayOptions, end: Lsn, wait: Duration) -> Result<Op
         let Some(slot) = slot.filter(|slot| slot.invalidated().is_none()) else { return Ok(None) };
         // With `replay.window`, the slot is far behind the checkpoint.
         let checkpoint = store.load().await?.filter(|checkpoint| checkpoint.confirmed.history == history);
+        // A relay that has recorded a gap (a possible loss of events) does not continue from this position.
         if checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.gap.is_some()) {
             return Ok(None);
         }
@@ -174,6 +176,7 @@ pub(super) async fn dead_letters(config: &RelayOptions, collector: &mut Collecto
     }
 }
 
+/// Adds what a dead letter explains: that its event is not in the stream, or differs from its row.
 fn dead_letter(record: &DeadLetterRecord, collector: &mut Collector) -> Result<(), Fault> {
     let (id, at) = (String::from_utf8_lossy(record.letter.event.id.as_deref().unwrap_or_default()), record.letter.at);
     if record.letter.state != DeadLetterState::Stored {

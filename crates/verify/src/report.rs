@@ -1,4 +1,4 @@
-//! The result of a comparison, as text and as JSON.
+//! The result of `waljet verify`, which compares the outbox rows with the messages of a stream, as text and as JSON.
 
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -15,12 +15,19 @@ pub use crate::compat::report::*;
 /// A kind of difference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Difference {
+    /// A row has no message, and nothing explains that.
     Missing,
+    /// An id has more messages than rows.
     Duplicated,
+    /// A message differs from its row.
     Changed,
+    /// An event is stored after a later one of its aggregate.
     Reordered,
+    /// A message of another relay has no row.
     Unexpected,
+    /// A payload violates its schema.
     Invalid,
+    /// A message has no row, because a failover or a restore has lost its transaction.
     LostCommit,
 }
 
@@ -65,7 +72,7 @@ pub struct VerifyReport {
     /// The messages without a row that were stored during the comparison.
     #[serde(skip)]
     pub(super) new_messages: u64,
-    /// The events of the journal that have neither a message in the built-in store nor a row.
+    /// The published events that the built-in NATS server of `waljet serve` has evicted, and whose rows are gone.
     pub(super) events_not_compared: u64,
     pub(super) schemas: Option<SchemaCounts>,
     /// What the comparison could not check.
@@ -84,6 +91,7 @@ pub struct VerifyReport {
     /// How many of the missing events are still in the slot.
     #[serde(skip)]
     pub(super) overdue: u64,
+    /// Whether the messages come from another relay.
     #[serde(skip)]
     pub(super) other_relay: bool,
     /// Whether any message has an id, also outside the time span.
@@ -201,6 +209,8 @@ impl VerifyReport {
         let without_id = self.messages_without_id;
         // With waljet's own cleanup, it is normal that all rows are gone.
         let is_cleaned = missing + unexpected == 0 && self.messages_without_row + self.new_messages > 0;
+        // Without a single matching id, "missing" and "unexpected" mean nothing, so they are counted as unknown
+        // instead.
         if !self.has_common_id && (self.has_ids && !is_cleaned || without_id > 0) {
             let why = if self.has_ids {
                 "no message has the id of a row. Either that relay sends other ids than outbox.columns.id, or it \

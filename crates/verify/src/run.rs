@@ -1,7 +1,11 @@
-//! Runs a comparison: reads the outbox tables, the pending events and the stream (or a file), then compares them.
+//! Runs the comparison of `waljet verify`: reads the outbox tables, the pending events and the stream (or a file), then
+//! compares them.
 //!
 //! An event moves from its row to the slot, from there perhaps to the dead letters, and then to the stream. They are
 //! read in this order, so an event that moves meanwhile is found at least once.
+//!
+//! The built-in store is the size-limited NATS storage of `waljet serve`. The events that it has evicted are read from
+//! PostgreSQL instead.
 
 use std::time::Duration;
 
@@ -150,6 +154,7 @@ async fn is_set_up(config: &RelayOptions) -> Result<bool, Fault> {
     Ok(config.checkpoint.store != CheckpointStore::Postgres || found.has_relay && found.has_tables)
 }
 
+/// The reading phase of a comparison. It fills the collector, and determines the limits.
 struct VerifyRun<'a> {
     config: &'a RelayOptions,
     reporter: &'a dyn Reporter,
@@ -170,6 +175,7 @@ struct StreamCursor {
 }
 
 impl VerifyRun<'_> {
+    /// Reads everything for a comparison with the relay's own stream.
     async fn own_stream(&mut self) -> Result<(), Fault> {
         let config = self.config;
         let mut reader = self.open(&config.stream.stream, &config.stream.subject_space).await?;
@@ -206,6 +212,7 @@ impl VerifyRun<'_> {
         let note = Box::pin(pending::earlier_rows(config, &mut self.collector)).await?;
         self.report.notes.extend(note);
         Box::pin(pending::dead_letters(config, &mut self.collector)).await?;
+        // Read the stream again, for the events that were published meanwhile.
         self.read_stream(&mut reader).await?;
         if let Err(fault) = self.find_lost_commits().await {
             self.report.notes.push(format!("the events of lost commits cannot be found: {}", fault.summary()));
@@ -254,6 +261,7 @@ impl VerifyRun<'_> {
         self.find_expired(&reader).await
     }
 
+    /// Reads everything for a comparison with a file.
     async fn file(&mut self, dump: Dump) -> Result<(), Failure> {
         self.report.against = format!("file {}", dump.path().display());
         dump.read(self.reporter, &mut |message| self.collector.message(message))?;
@@ -261,6 +269,7 @@ impl VerifyRun<'_> {
         Ok(self.expect_rows(i64::MAX).await?)
     }
 
+    /// Opens a stream at its first message, and notes its settings for the comparison.
     async fn open(&mut self, stream: &str, subjects: &SubjectSpace) -> Result<StreamCursor, Fault> {
         self.report.against = format!("stream {stream}");
         let (nats, client) = (&self.config.nats, Box::pin(waljet_jetstream::connect(&self.config.nats)).await?);
@@ -335,6 +344,7 @@ impl VerifyRun<'_> {
     async fn read_stream(&mut self, reader: &mut StreamCursor) -> Result<(), Fault> {
         reader.stream.measure(reader.next - 1).await?;
         let (first_in_store, last) = (reader.stream.bounds.first_in_store, reader.stream.bounds.last);
+        // First the evicted events, then as much as possible in bulk, and then whatever is left.
         self.read_before(first_in_store, reader).await?;
         Box::pin(self.read_fast(last, reader)).await?;
         self.read_before(last + 1, reader).await
@@ -366,6 +376,7 @@ impl VerifyRun<'_> {
         result
     }
 
+    /// Reads the messages before the sequence `end` with the normal reader, and retries after temporary faults.
     async fn read_before(
         &mut self,
         end: u64,

@@ -1,4 +1,5 @@
-//! Validates payloads against the JSON Schemas in a directory: `<aggregate_type>/<event_type>/<version>.json`.
+//! For `waljet verify --schemas`: validates payloads against the JSON Schemas in a directory, which are named
+//! `<aggregate_type>/<event_type>/<version>.json`.
 
 mod hyphens;
 mod schema;

@@ -26,12 +26,14 @@ const BUFFER: usize = 64 * 1024;
 /// Takes records in any order, and returns them in the order of their keys.
 #[derive(Debug)]
 pub(super) struct Sorter {
+    /// The size in bytes at which the current run is written to the file.
     memory: usize,
     /// The encoded records of the current run, and their keys.
     records: Vec<u8>,
     index: Vec<(u128, Range<usize>)>,
     /// Created with the first full run, so that a small comparison needs no disk.
     file: Option<File>,
+    /// The byte range of each run in the file.
     runs: Vec<Range<u64>>,
     count: u64,
 }

@@ -1,5 +1,8 @@
 //! Decides which missing events were removed by the stream's per-subject limit (`max_msgs_per_subject`). That is the
 //! case if the subject is full and all of its messages are newer than the event.
+//!
+//! `waljet verify` sorts the messages and the rows without a message by one key. Its high half is the subject's digest,
+//! and its low half the stream sequence.
 
 use waljet_fault::Fault;
 use waljet_job::Silent;
@@ -38,6 +41,7 @@ impl Subjects {
         let Self { max_per_subject, entries } = self;
         let (mut subject, mut count, mut oldest) = (None, 0_u64, None);
         entries.drain(&mut Silent, |key, entry| {
+            // A new subject begins. Its first entry is its oldest message, if it has any.
             if subject.replace(key >> 64) != Some(key >> 64) {
                 (count, oldest) = (0, entry.time);
             }

@@ -1,4 +1,4 @@
-//! Parses one line of a dump file, in the formats that common tools write.
+//! Parses one line of a dump file (another relay's messages as JSON Lines), in the formats that common tools write.
 
 use std::collections::BTreeMap;
 
@@ -47,6 +47,7 @@ pub(super) fn parse(line: &[u8]) -> Result<Option<(String, Vec<u8>)>, String> {
     let id = id
         .filter(|id| !id.is_empty())
         .ok_or("has no event id: expected a member \"id\", or a header Nats-Msg-Id or id")?;
+    // The id is appended as `Nats-Msg-Id`, wherever it was found.
     let lines = given.iter().copied().chain([(headers::MSG_ID, id.as_str())]);
     let block = lines.map(|(name, value)| format!("{name}: {value}").replace('\n', "\\n") + "\r\n").collect();
 

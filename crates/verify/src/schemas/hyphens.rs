@@ -28,19 +28,20 @@ pub(super) fn escape_in(schema: &mut Value) {
     }
 }
 
+/// Escapes each hyphen in a character class that is next to a set such as `\w`.
 fn escaped(pattern: &str) -> String {
     let is_set = |text: &str| matches!(text.as_bytes(), [b'\\', b'd' | b'D' | b's' | b'S' | b'w' | b'W', ..]);
     let (mut result, mut in_class, mut after_set) = (String::new(), false, false);
-    let mut signs = pattern.char_indices();
-    while let Some((at, sign)) = signs.next() {
-        if sign == '-' && in_class && (after_set || is_set(&pattern[at + 1..])) {
+    let mut characters = pattern.char_indices();
+    while let Some((at, character)) = characters.next() {
+        if character == '-' && in_class && (after_set || is_set(&pattern[at + 1..])) {
             result.push('\\');
         }
-        result.push(sign);
+        result.push(character);
         after_set = is_set(&pattern[at..]);
-        match sign {
-            '\\' => result.extend(signs.next().map(|(_, next)| next)),
-            '[' | ']' => in_class = sign == '[',
+        match character {
+            '\\' => result.extend(characters.next().map(|(_, next)| next)),
+            '[' | ']' => in_class = character == '[',
             _ => {}
         }
     }

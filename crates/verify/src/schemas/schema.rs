@@ -64,8 +64,9 @@ impl Schema {
         let draft = Draft::default().detect(schema);
         let registry = Registry::new().retriever(files).draft(draft).add(url, schema)?.prepare()?;
         let graph = SchemaGraph::build(registry.resolver(jsonschema::uri::from_str(url)?).lookup("#")?)?;
-        let circles = graph.components_by(|edge| edge.position == Position::Instance);
-        if let Some(node) = graph.nodes().find(|node| circles.is_cyclic(circles.of(*node))) {
+        // A cycle of references that never descends into the value would make validation recurse forever.
+        let cycles = graph.components_by(|edge| edge.position == Position::Instance);
+        if let Some(node) = graph.nodes().find(|node| cycles.is_cyclic(cycles.of(*node))) {
             let (file, location) = (graph.node(node).resource(), graph.node(node).pointer());
             return Err(format!("{file}#{location} refers to itself for the same value, which has no end").into());
         }
@@ -99,9 +100,9 @@ impl Schema {
         }
     }
 
-    /// Returns whether all subschemas can be applied in this many steps. The validator memoizes results when it only
-    /// decides validity. To explain a violation, it follows every alternative: with a recursive `oneOf`, each level of
-    /// the payload multiplies its time and memory.
+    /// Returns whether all subschemas can be applied in this many steps, by a depth-first walk over pairs of a
+    /// subschema and a value. The validator memoizes results when it only decides validity. To explain a violation, it
+    /// follows every alternative: with a recursive `oneOf`, each level of the payload multiplies its time and memory.
     fn is_searched_within(&self, payload: &Value, steps: usize) -> bool {
         let (mut open, mut taken) = (vec![(0, payload)], 0);
         while let Some((node, value)) = open.pop() {
