@@ -1,4 +1,8 @@
 //! The command-line interface: defines all commands and global flags with clap, and calls the function of each command.
+//!
+//! `dispatch` first notes in `Global` what the command needs. Most commands then load the configuration, resolve which
+//! servers they use (a `Choice`), run an operation of `waljet_ops`, and print its outcome. A hint is the advice under
+//! an error. The commands in it have to repeat the user's global flags.
 
 mod check;
 mod config;
@@ -94,11 +98,13 @@ pub(crate) struct Global {
     /// Whether the command reads, writes or deletes data on its servers.
     #[arg(skip)]
     access: ServerAccess,
+    // Whether a second SIGTERM aborts the shutdown.
     #[arg(skip)]
     repeated_sigterm: signal::RepeatedSigterm,
     /// Whether hints may need to name the command that runs the relay, which then has to be looked up.
     #[arg(skip)]
     needs_runner: bool,
+    // What the command needs from an installation that `waljet serve` runs.
     #[arg(skip)]
     needs_of_serve: OfServe,
     /// The command that runs the relay (`run`, `serve` or `dev`), as far as it is known so far.
@@ -171,6 +177,7 @@ impl Global {
     /// Decides which servers the command uses, applying any settings that a running installation has stored.
     async fn resolve_servers(&self, mut choice: Choice) -> Result<Choice, Failure> {
         choice.settle(self.access, &load, &self.terminal()).await?;
+        // Whether `waljet serve` runs this installation. Hints then name that command.
         let is_served = choice.follow(self.needs_of_serve, self.unnamed_slot, &self.terminal()).await?;
         if is_served && (self.needs_runner || choice.config.servers.is_store_elsewhere) {
             self.runner.set(Runner::Serve { has_command: false });
@@ -359,6 +366,8 @@ impl Command {
         }
     }
 
+    /// Returns whether the command's hints may name the command that runs the relay, and its arguments do not reveal
+    /// it.
     fn needs_runner(&self) -> bool {
         match self {
             Self::Check(args) => args.with.is_empty(),
@@ -368,6 +377,8 @@ impl Command {
         }
     }
 
+    /// Returns what the command needs from an installation that `waljet serve` runs. `Store` means that it needs that
+    /// process's NATS server, and has the command's name for the error message.
     fn needs_of_serve(&self) -> OfServe {
         match self {
             Self::Status(_) => OfServe::Status,
@@ -387,6 +398,7 @@ impl Command {
         }
     }
 
+    /// Returns which slot the command uses if none is specified.
     fn unnamed_slot(&self) -> UnnamedSlot {
         match self {
             Self::Init(_) => UnnamedSlot::OfOnlyRun,
@@ -396,6 +408,7 @@ impl Command {
         }
     }
 
+    /// Returns whether the command needs no more than `SELECT` in PostgreSQL.
     fn only_reads(&self) -> bool {
         match self {
             // `check` tests the relay's privileges, so it needs all of them.
@@ -407,6 +420,7 @@ impl Command {
         }
     }
 
+    /// Returns whether the command reads, writes or deletes data on its servers.
     fn access(&self) -> ServerAccess {
         match self {
             Self::Check(_) | Self::Status(_) | Self::Tail(_) | Self::Route(_) | Self::Trace(_) | Self::Config(_) => {
@@ -511,6 +525,7 @@ fn until_stopped<T>(work: impl AsyncFnOnce(Shutdown) -> Result<T, Failure>) -> R
     with_signals(signal::RepeatedSigterm::Aborts, work)
 }
 
+/// Like `until_stopped`, with a choice of what a repeated SIGTERM does.
 fn with_signals<T>(
     repeated: signal::RepeatedSigterm,
     work: impl AsyncFnOnce(Shutdown) -> Result<T, Failure>,

@@ -89,6 +89,7 @@ impl StepReporter for LogReporter {
 /// Displays the progress of one long-running step.
 #[derive(Debug)]
 struct ProgressDisplay {
+    /// The name of the step.
     what: &'static str,
     /// Whether lines go to the log, which already reports what the relay waits for.
     logs: bool,
@@ -99,6 +100,7 @@ struct ProgressDisplay {
     last_line_at: Instant,
     /// What the step is waiting for, since when, and whether the wait has been reported.
     current_wait: Option<(Hint, Instant, bool)>,
+    /// The global flags that commands in hints must repeat.
     invocation: Invocation,
 }
 

@@ -36,7 +36,7 @@ pub(crate) fn print<R: Serialize>(
     if faults.is_empty() { Ok(exit) } else { Err(Failure { exit, faults }) }
 }
 
-/// Formats a hint, adding the current invocation's flags to the commands in it.
+/// Formats a hint (advice for the user), adding the current invocation's flags to the commands in it.
 pub(crate) fn printed(hint: &Hint) -> String {
     hint.printed().to_string()
 }
@@ -46,7 +46,7 @@ pub(crate) fn command(arguments: impl Into<String>) -> String {
     printed(&hint::command(arguments))
 }
 
-/// Writes data to standard output. A closed pipe counts as success.
+/// Writes data to standard output. A closed pipe gives a `Failure` without faults, which ends the command successfully.
 pub(crate) fn print_data(text: &str) -> Result<(), Failure> {
     print_verbatim(&plain_output(text))
 }

@@ -1,4 +1,5 @@
-//! The log: lines for a person or for a machine, on standard error.
+//! Sets up the log on standard error: text for a person or JSON for a machine, filtered by `log.level` or `RUST_LOG`.
+//! Also installs a panic hook that ends the process.
 
 mod hints;
 mod targets;
@@ -57,6 +58,7 @@ pub(crate) fn start_with_results(config: &Config, destination: Results) -> Resul
     install(lines(config)?.and_then(results))
 }
 
+/// Builds the layer that writes the log, as JSON or as text, with its filter.
 fn lines(config: &Config) -> Result<impl Layer<Registry> + Send + Sync + use<>, Fault> {
     let (log, invocation) = (&config.log, config.relay.invocation.clone());
     let layer = tracing_subscriber::fmt::layer().with_timer(Utc);
@@ -104,14 +106,14 @@ fn is_json(format: &str, terminal: bool) -> bool {
 
 /// Added if only a level is given. The NATS client logs each connection in detail, and logs an error when it gives up.
 /// The relay handles reconnects itself, and our crates already log them.
-const QUIETER: &str = "async_nats=warn,async_nats::connector=off";
+const QUIET_NATS_CLIENT: &str = "async_nats=warn,async_nats::connector=off";
 
 /// Reads the filter. `RUST_LOG` has priority over the setting, as in other programs.
 fn filter(log: &LogConfig, variable: Option<String>) -> Result<EnvFilter, Fault> {
     let variable = variable.filter(|text| !text.trim().is_empty());
     let (name, text) = variable.as_ref().map_or(("log.level", &log.level), |text| ("RUST_LOG", text));
     let chatty = matches!(text.parse(), Ok(LevelFilter::INFO | LevelFilter::DEBUG | LevelFilter::TRACE));
-    let full = if chatty { format!("{text},{QUIETER}") } else { text.clone() };
+    let full = if chatty { format!("{text},{QUIET_NATS_CLIENT}") } else { text.clone() };
     EnvFilter::try_new(targets::with_current_paths(&full)).map_err(|error| {
         halt(CONFIG_VALUE, format!("{name}: expected a level or a filter, found {text:?}"))
             .cause(error)
@@ -139,7 +141,8 @@ fn panic_reason<'a>(info: &'a PanicHookInfo<'_>) -> &'a str {
         .unwrap_or("hidden, because it may contain data; set RUST_BACKTRACE to see it")
 }
 
-/// Writes the message and the fields of a line of text. Any of them may contain text of users.
+/// Writes the message and the fields of a line of text. Any of them may contain user data, so the text is redacted and
+/// its control characters are escaped.
 #[derive(Default)]
 struct PlainFields(Redaction);
 
@@ -153,7 +156,8 @@ impl<'writer> FormatFields<'writer> for PlainFields {
     }
 }
 
-/// Takes whole lines of JSON. People read these on a terminal, too, and JSON itself escapes only ASCII controls.
+/// Writes whole lines of JSON, and escapes the control characters that JSON leaves alone, since people read these lines
+/// on a terminal too.
 struct JsonLines;
 
 impl Write for JsonLines {

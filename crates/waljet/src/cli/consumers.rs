@@ -1,4 +1,7 @@
 //! `waljet consumers`: lists and changes the consumers that use workers or the `waljet-consumer` crate.
+//!
+//! A consumer is a named receiver of events with its own position in the stream. This file has only the flags and the
+//! text output. The operations are in `waljet_ops::consumers`.
 
 use std::time::Duration;
 
@@ -170,6 +173,7 @@ impl PauseArgs {
 }
 
 impl Consumers {
+    /// Returns whether the subcommand reads, writes or deletes data.
     pub(super) fn access(&self) -> ServerAccess {
         match &self.command {
             None | Some(Command::List) => ServerAccess::Reads,
@@ -189,6 +193,7 @@ impl Consumers {
 pub(crate) fn run(global: &Global, args: &Consumers) -> Result<Exit, Failure> {
     let (config, consumers) = load(global, args.database.as_deref())?;
     match &args.command {
+        // Without `--database`, the list also has the durable consumers of JetStream.
         None | Some(Command::List) if args.database.is_none() => global.print(
             block_on(waljet_ops::durable::add_to(block_on(consumers.list())?, &config))?,
             args.json,
@@ -267,6 +272,7 @@ pub(super) fn load(global: &Global, url: Option<&str>) -> Result<(Config, consum
     let mut database = url.map(typed_database).transpose().map_err(|fault| Failure::usage([fault]))?;
     database.iter_mut().filter(|_| global.only_reads).for_each(|database| database.use_for_reading());
     let mut inputs = global.inputs();
+    // If the configuration is invalid, try again with `--database` as its database.
     let choice = read_quietly(inputs.clone()).or_else(|failure| {
         inputs.flags.push(("postgres.url", "--database", url.ok_or(failure)?.to_owned()));
         read_quietly(inputs)
@@ -278,6 +284,7 @@ pub(super) fn load(global: &Global, url: Option<&str>) -> Result<(Config, consum
 
 const NOT_RUNNING: &str = "not running";
 
+/// Formats the table of consumers, followed by that of their handlers.
 fn list(all: &[ConsumerState]) -> String {
     let handlers = handler_table(all);
     consumer_table(all) + if handlers.is_empty() { "" } else { "\n" } + &handlers
@@ -367,6 +374,7 @@ fn removal_text(of: &consumers::Removal) -> String {
     labelled_lines(rows.into_iter().chain(timers(of.timers)))
 }
 
+/// Returns the line about pending timers, if there are any.
 fn timers(count: Option<u64>) -> Option<(&'static str, String)> {
     count.filter(|count| *count > 0).map(|count| ("timers", format!("{count} have not fired yet")))
 }

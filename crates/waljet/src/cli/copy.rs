@@ -1,4 +1,6 @@
 //! `waljet copy`: marks a database as a copy, such as staging, and detaches it from the original's stream and work.
+//!
+//! The configuration depends on what runs the copy: `waljet dev`, `waljet serve`, or the plain relay.
 
 use clap::Args;
 use waljet_config::{Inputs, typed_database};
@@ -52,6 +54,7 @@ pub(crate) fn run(global: &Global, args: &CopyArgs) -> Result<Exit, Failure> {
     global.print(outcome?, args.json, separation_text)
 }
 
+/// Formats what was paused and removed, or would be. Targets are webhook endpoints.
 fn separation_text(of: &Separation) -> String {
     let [paused, removed, dropped, begins] = if of.done {
         ["paused", "removed", "dropped", "begins"]

@@ -1,5 +1,5 @@
-//! `waljet dead-letters`: events that the relay cannot publish, that a consumer cannot process, or that a target does
-//! not accept.
+//! `waljet dead-letters`: events that the relay cannot publish, that a consumer cannot process, or that a target (a
+//! webhook endpoint) does not accept. Later events that wait behind a dead letter are *parked*.
 
 mod arguments;
 
@@ -55,6 +55,7 @@ enum Command {
 }
 
 impl DeadLetters {
+    /// Returns whether the subcommand reads, writes or deletes data.
     pub(super) fn access(&self) -> ServerAccess {
         match &self.command {
             Command::List(_) | Command::Show(_) => ServerAccess::Reads,
@@ -137,6 +138,7 @@ fn list(letters: &[Summary], owner: DeadLetterOwner<'_>) -> String {
                 DeadLetterOwner::Consumer(..) => truncate(&of.error),
                 DeadLetterOwner::Relay | DeadLetterOwner::Target(_) => truncate(&of.reason),
             },
+            // The date and the time, to the second.
             of.set_aside_at.chars().take(19).collect(),
             format!("{}/{}", text(&of.aggregate_type), text(&of.aggregate_id)),
             text(&of.event_type),
@@ -151,6 +153,7 @@ fn truncate(text: &str) -> String {
     text.char_indices().nth(40).map_or_else(|| text.to_owned(), |(end, _)| format!("{}…", &text[..end]))
 }
 
+/// Formats one dead letter for `show`, followed by its payload if that was requested.
 fn details(ExplainedDeadLetter { details, columns, hint, .. }: &ExplainedDeadLetter) -> String {
     let of = &details.summary;
     let [kind, aggregate_type, aggregate_id, id] =

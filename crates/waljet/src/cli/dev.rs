@@ -1,4 +1,5 @@
-//! `waljet dev`: runs all components on a developer's machine, and prints a line for each event and each result.
+//! `waljet dev`: runs all components on a developer's machine, and prints a line for each event and each result. The
+//! work is done by `waljet_supervisor::dev`, which calls back into `Console` for all output.
 
 use std::any::Any;
 use std::ffi::OsString;
@@ -58,6 +59,7 @@ pub(crate) fn run(global: &Global, args: &Arguments) -> Result<ExitCode, Failure
 }
 
 impl Console {
+    /// Prints a line: to standard error if the user's program has standard output.
     fn line(&self, text: &str) {
         if self.has_command {
             print_note(text.trim_end());
@@ -88,9 +90,9 @@ impl process::Host for Console {
         &self,
         config: &Arc<Config>,
         main: MainPart,
-        others: CompanionHandles,
+        companions: CompanionHandles,
     ) -> Result<Box<dyn Any>, Fault> {
-        Ok(Box::new(Admin::start(config, main, others)?))
+        Ok(Box::new(Admin::start(config, main, companions)?))
     }
 }
 

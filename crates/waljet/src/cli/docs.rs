@@ -136,7 +136,8 @@ fn errors_page() -> String {
 /// Returns how a running relay handles this code, and which JetStream error codes map to it. Returns `None` if the
 /// relay does not act on the code: errors of other commands, and errors of a relay that is already shutting down.
 fn effect(code: Code) -> Option<String> {
-    // Only the process that started a catch-up retries it. The next process sees an unfinished catch-up as a gap.
+    // Only the process that started a catch-up (publishing missing events from the table) retries it. The next process
+    // sees an unfinished one as a gap (events may be missing).
     let action = if code == CATCH_UP { Action::Gap } else { code.action() };
     let [(_, of_commands), .., (_, of_workers), (_, of_webhooks)] = codes();
     if code == NOT_DRAINED || [of_commands, of_workers, of_webhooks].concat().iter().any(|(own, _)| *own == code) {

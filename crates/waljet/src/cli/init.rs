@@ -1,4 +1,5 @@
-//! `waljet init`: creates what is missing, or prints the SQL for it.
+//! `waljet init`: creates what is missing, or prints the SQL for it. By default, it sets up the relay. With
+//! `--consumer` or `--deliver`, it sets up only the tables of a consumer or of webhooks.
 
 use clap::Args;
 use waljet_config::{Config, Inputs, typed_database};
@@ -81,11 +82,13 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
     let needs_nats = args.print || args.backfill || choice.names_nats();
     let config = if args.print { choice.config } else { block_on(resolve_own_database(global, choice))? };
     let Init { partitioned, failover, backfill, .. } = *args;
+    // If the first start of `waljet serve` has left rows unsent, a plain backfill only publishes those.
     if backfill && args.condition.is_none() && block_on(first_start::publish_unsent(&config.relay, &global.terminal()))?
     {
         return Ok(Exit::Done);
     }
     let with = CompanionPart::all(&args.with);
+    // The built-in NATS server of `waljet serve` gets its stream from that process.
     let without_stream = !needs_nats && block_on(async { Ok(init::is_stream_built_in(&config.relay).await) })?;
     let request = InitRequest {
         partitioned,

@@ -1,4 +1,7 @@
 //! `waljet repair`: plans and runs the recovery steps after an incident, such as a lost slot or stream.
+//!
+//! This file has the flags and the text of the report. In the report, a refill stores the messages that NATS has lost
+//! at their old sequences, and rows are *in doubt* if it is unknown whether they were published.
 
 use clap::Args;
 use waljet_config::Inputs;

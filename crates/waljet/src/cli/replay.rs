@@ -1,4 +1,5 @@
-//! `waljet replay`: republishes a range of past events, while the relay keeps running.
+//! `waljet replay`: republishes a range of past events, while the relay keeps running. It first counts the events and
+//! prints that plan. Only with `--yes` does it then publish them.
 
 use std::num::NonZeroU32;
 
@@ -143,6 +144,7 @@ pub(crate) fn run(global: &Global, args: &Replay) -> Result<Exit, Failure> {
     })
 }
 
+/// Formats the plan. `run` is the name to show for this replay.
 fn text(plan: &ReplayPlan, run: &str) -> String {
     let size = match plan.bytes {
         Some(bytes) => format!(" ({})", human_bytes(bytes)),

@@ -1,4 +1,7 @@
 //! `waljet run`, `waljet dispatch` and `waljet deliver`: the processes that run until a signal stops them.
+//!
+//! They run the relay (outbox to stream), the dispatcher (stream to workers) and the deliverer (stream to webhooks). A
+//! gap means that events may be missing.
 
 use std::sync::Arc;
 
@@ -79,6 +82,7 @@ pub(crate) fn deliver(global: &Global, args: &Deliver) -> Result<Exit, Failure> 
     )
 }
 
+/// Runs the components of `role` under the supervisor. `name` is the process's name in log messages.
 fn run_role(global: &Global, name: &str, role: Role, at_gap: AtGap) -> Result<Exit, Failure> {
     let ended =
         run_process(global, ProcessKind { name, load: &load, role }, async |config, inputs, traces, shutdown| {
@@ -93,6 +97,7 @@ fn run_role(global: &Global, name: &str, role: Role, at_gap: AtGap) -> Result<Ex
 pub(super) struct ProcessKind<'a> {
     /// The name of the process in log messages.
     pub(super) name: &'a str,
+    /// Loads the configuration.
     pub(super) load: Load<'a>,
     /// The role whose health probes the process serves until its servers are resolved.
     pub(super) role: Role,

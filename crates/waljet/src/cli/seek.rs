@@ -75,6 +75,7 @@ fn text(location: &SeekPosition) -> String {
         ("event", event),
         ("messages", format!("{} from there on", location.messages)),
     ];
+    // The built-in store is the size-limited NATS storage of `waljet serve`.
     let evicted = location.evicted_before.map(|first| {
         let replay = command("replay --since TIME");
         ("attention", format!("the built-in store begins at sequence {first}; for earlier events: {replay}"))

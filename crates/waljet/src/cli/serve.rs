@@ -51,6 +51,7 @@ pub(crate) fn run(global: &Global, args: &Arguments) -> Result<ExitCode, Failure
     ended.map(ExitCode::from)
 }
 
+/// Loads the configuration, with the defaults that `waljet serve` adds.
 fn load(inputs: &Inputs) -> Result<Config, Failure> {
     Ok(Config::clone(Serve::open(inputs.clone())?.config()))
 }
@@ -60,8 +61,8 @@ impl Host for LogReporter {
         &self,
         config: &Arc<Config>,
         main: MainPart,
-        others: CompanionHandles,
+        companions: CompanionHandles,
     ) -> Result<Box<dyn Any>, Fault> {
-        Ok(Box::new(Admin::start(config, main, others)?))
+        Ok(Box::new(Admin::start(config, main, companions)?))
     }
 }

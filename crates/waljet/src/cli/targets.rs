@@ -1,4 +1,6 @@
 //! `waljet targets`: lists, tests and changes targets, which are the HTTP endpoints that receive webhooks.
+//!
+//! This file has only the flags and the text output. The operations are in `waljet_ops::targets`.
 
 use std::path::{Path, PathBuf};
 
@@ -127,6 +129,7 @@ struct TargetName {
 }
 
 impl TargetsArgs {
+    /// Returns whether the subcommand reads, writes or deletes data.
     pub(super) fn access(&self) -> ServerAccess {
         match &self.command {
             None | Some(Command::List | Command::Show { .. } | Command::Attempts { .. }) => ServerAccess::Reads,
@@ -271,6 +274,7 @@ fn credentials(TargetState { target, credentials }: &TargetState) -> String {
     ])
 }
 
+/// Returns the target's state for display, with the cause if it was paused automatically.
 fn state(target: &TargetReport) -> &str {
     match target.status.pause_cause.filter(|_| target.paused) {
         _ if target.options.url.is_none() => "not in this configuration",

@@ -1,4 +1,5 @@
-//! `waljet timers`: lists pending timers, and resumes the timers that `waljet copy` paused.
+//! `waljet timers`: lists pending timers (events that are scheduled for later), and resumes the timers that
+//! `waljet copy` paused.
 
 use clap::Subcommand;
 use waljet_job::{Exit, Failure};

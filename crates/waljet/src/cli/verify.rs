@@ -64,6 +64,7 @@ pub(crate) fn run(global: &Global, args: &Verify) -> Result<Exit, Failure> {
     global.print(OperationOutcome::of(json).shows_fault(!report.is_ok()), args.json, |_| text(&report))
 }
 
+/// Parses `--against`: `stream:NAME`, or else the path of a file, which is opened.
 fn against(argument: Option<&str>) -> Result<Against, Fault> {
     let Some(argument) = argument else { return Ok(Against::Own) };
     let is_forbidden = |c: char| c.is_whitespace() || c.is_control() || ".*>/\\".contains(c);

@@ -1,4 +1,4 @@
-//! Formats the `hint` field of log lines.
+//! Formats the `hint` field of log lines, which says how to fix a problem and often contains a command.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! Keeps log filters working that name a module by an earlier path.
+//! Keeps log filters working that name a module (a `tracing` target) by the path that it had before it was renamed.
 
 /// The earlier and the current path of each renamed module that writes to the log.
 const RENAMED: &[(&str, &str)] = &[

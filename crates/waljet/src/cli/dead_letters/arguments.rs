@@ -182,6 +182,7 @@ impl FilterArgs {
 }
 
 impl List {
+    /// Returns the states to list: that of `--state`, all with `--all`, and otherwise the open ones.
     pub(super) fn states(&self) -> Vec<DeadLetterState> {
         use DeadLetterState::{Dead, Discarded, Parked, Retry, Stored};
         let is_wanted = |state: &_| self.state.map_or(self.all || is_open(*state), |wanted| wanted == *state);
@@ -190,6 +191,7 @@ impl List {
 }
 
 impl SelectionArgs {
+    /// Converts the flags into a selection. Fails if they select nothing, so that `--all` is never implied.
     pub(super) fn selection(&self, only_dead: bool) -> Result<dead_letters::DeadLetterSelection, Failure> {
         let filter = Filter { only_dead, ..self.like.filter(self.code.as_ref()) };
         if !self.numbers.is_empty() {

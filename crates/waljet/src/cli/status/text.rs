@@ -1,4 +1,7 @@
 //! Formats the report of `waljet status` as text, with one labelled line for each item.
+//!
+//! Problems come first. The rest is the status of a running relay or, if none responds, what PostgreSQL and NATS show.
+//! The checkpoint is the relay's saved position, and a gap means that events may be missing.
 
 use waljet_fault::Hint;
 use waljet_job::units::human_bytes;
@@ -12,10 +15,12 @@ use waljet_pipeline::error::SLOT_ACTIVE;
 
 use crate::render::{Style, command, labelled_lines, printed, value_text};
 
+/// A label and its text. An empty label continues the previous item.
 type StatusLine = (&'static str, String);
 
 const UNREADABLE: &str = "does not exist, or cannot be read";
 
+/// Formats the whole report.
 pub(super) fn text(status: &StatusReport, style: Style) -> String {
     let problem = |problem: &Problem| {
         let title = if problem.condition == Condition::Stuck { "STUCK" } else { "attention" };
@@ -30,17 +35,17 @@ pub(super) fn text(status: &StatusReport, style: Style) -> String {
     let (of_relay, others): (Vec<_>, Vec<_>) =
         status.problems.iter().partition(|problem| problem.part == SystemPart::Relay);
     let mut rows: Vec<StatusLine> = of_relay.into_iter().flat_map(problem).collect();
-    let mut of_others: Vec<StatusLine> = others.into_iter().flat_map(problem).collect();
+    let mut other_problems: Vec<StatusLine> = others.into_iter().flat_map(problem).collect();
     // If the relay is not ready, the reason is also printed before the problems of other components.
     if !matches!(&status.answer, StatusResponse::Relay(relay) if !relay.ready) {
-        rows.append(&mut of_others);
+        rows.append(&mut other_problems);
     }
     rows.push(("from", status.from.clone()));
     rows.extend((status.ready == Some(false)).then(|| ("ready", "no".to_owned())));
     match &status.answer {
         StatusResponse::Relay(relay) => {
             rows.extend(readiness(relay));
-            rows.append(&mut of_others);
+            rows.append(&mut other_problems);
             rows.extend(relay.details.consumers.iter().map(consumer));
             rows.extend(details(&relay.details));
         }
@@ -99,6 +104,7 @@ fn readiness(RunningRelay { ready, details, .. }: &RunningRelay) -> Vec<StatusLi
     rows
 }
 
+/// Formats the connections, positions and counts of a running relay.
 fn details(relay: &RelayDetails) -> Vec<StatusLine> {
     let RelayDetails { source, sink, window, events, postgres, nats, .. } = relay;
     let (lag, behind) =

@@ -50,15 +50,18 @@ impl Screen {
 /// Refreshes until Ctrl-C, which counts as success.
 pub(super) async fn watch(config: &Config, args: &super::StatusArgs, mut shutdown: Shutdown) -> Result<Exit, Failure> {
     let (screen, interval) = (Screen::new(args.json), args.interval);
+    // The relay's count of events at the previous refresh, for the rate.
     let mut before = None;
-    let mut others: Option<(Instant, Vec<Problem>, Vec<GivenUp>)> = None;
+    // The time of the last full refresh, with what it found.
+    let mut last_full_refresh: Option<(Instant, Vec<Problem>, Vec<GivenUp>)> = None;
     loop {
         let refresh = async {
             // The state of consumers and webhooks needs new server connections, so it is refreshed less often.
-            let is_full_refresh = others.as_ref().is_none_or(|(at, ..)| at.elapsed() >= SERVER_POLL_INTERVAL);
+            let is_full_refresh =
+                last_full_refresh.as_ref().is_none_or(|(at, ..)| at.elapsed() >= SERVER_POLL_INTERVAL);
             let read = if is_full_refresh { status(config) } else { relay_status(config) };
             let OperationOutcome { report: mut status, faults, .. } = read.await?;
-            match &others {
+            match &last_full_refresh {
                 Some((_, problems, given_up)) if !is_full_refresh => {
                     status.problems.retain(|problem| problem.part == SystemPart::Relay);
                     status
@@ -66,7 +69,7 @@ pub(super) async fn watch(config: &Config, args: &super::StatusArgs, mut shutdow
                         .extend(problems.iter().filter(|problem| problem.part != SystemPart::Relay).cloned());
                     status.given_up.clone_from(given_up);
                 }
-                _ => others = Some((Instant::now(), status.problems.clone(), status.given_up.clone())),
+                _ => last_full_refresh = Some((Instant::now(), status.problems.clone(), status.given_up.clone())),
             }
             let settled = settled(&status).map(|settled| (settled, Instant::now()));
             let rate = rate(before, settled);
@@ -86,6 +89,7 @@ pub(super) async fn watch(config: &Config, args: &super::StatusArgs, mut shutdow
                 }
             })?;
             before = settled;
+            // Without a running relay, each refresh queries the servers, so it waits longer.
             tokio::time::sleep(if settled.is_some() { interval } else { interval.max(SERVER_POLL_INTERVAL) }).await;
             Ok::<_, Failure>(())
         };

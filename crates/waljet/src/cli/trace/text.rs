@@ -1,4 +1,5 @@
-//! Formats the results of `waljet trace` as human-readable text.
+//! Formats the results of `waljet trace` as human-readable text: how far an event has come on its way from the outbox,
+//! through the stream, to the consumers and the targets (webhook endpoints).
 
 use waljet_fault::shell_option;
 use waljet_ops::HOW_TO_ASK;
@@ -105,6 +106,7 @@ fn of_timer(Timer { due_at, every, zone, refusal, paused, .. }: &Timer) -> Rows 
     rows
 }
 
+/// Formats the event's dead letter at the relay.
 fn of_letter(Letter { letter, state, reason, error }: &Letter) -> Rows {
     let what = format!("{letter}, {}: {error} [{reason}]", value_text(state));
     vec![("dead letter", what), ("hint", command(format!("dead-letters show {letter}")))]
@@ -119,6 +121,7 @@ fn of_relay(RelayResponse { reason, readiness, .. }: &RelayResponse) -> Rows {
     [("relay", summary)].into_iter().chain(hint.map(|hint| ("hint", hint))).collect()
 }
 
+/// Formats the event's state at each consumer and target, and why others have passed it over.
 fn of_effects(Effects { consumers, targets, passed_over, more_passed_over, unwanted }: &Effects) -> Rows {
     let mut rows = Rows::new();
     for (part, steps) in [("consumer", consumers), ("target", targets)] {
@@ -140,6 +143,7 @@ fn of_effects(Effects { consumers, targets, passed_over, more_passed_over, unwan
     rows
 }
 
+/// Formats how much of the stream was searched.
 fn search_extent(Searched { back_to, messages, of, before, whole_outbox }: &Searched) -> (&'static str, String) {
     let part = if before.is_some() {
         format!("the newest {messages} of the stream's {of} messages")
