@@ -200,7 +200,7 @@ fn a_probe_without_a_relay_is_a_no() {
     let (code, out, err) =
         run_to_exit(unreachable("status --probe live").env("WALJET_ADMIN__LISTEN", format!("127.0.0.1:{port}")));
     assert_eq!((code, err.as_str()), (3, ""));
-    assert!(out.starts_with(&format!("no relay answers at 127.0.0.1:{port}: ")), "{out}");
+    assert!(out.starts_with(&format!("no relay responds at 127.0.0.1:{port}: ")), "{out}");
     assert_eq!(
         run_to_exit(&mut unreachable("status --probe ready")),
         (3, "admin.listen is \"off\"\n".into(), String::new())
