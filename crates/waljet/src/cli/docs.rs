@@ -283,7 +283,7 @@ mod tests {
 
     #[test]
     fn a_code_leads_to_what_it_means() {
-        assert!(meaning("[stream-full]").is_ok_and(|text| text.starts_with("The stream has reached")));
+        assert!(meaning("[stream-full]").is_ok_and(|text| text.starts_with("The stream rejects new messages")));
         assert!(meaning("stream-empty").is_err_and(|failure| failure.exit == Exit::Usage));
     }
 
