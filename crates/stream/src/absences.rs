@@ -40,27 +40,31 @@ pub struct Absences {
 }
 
 impl Absences {
-    /// Returns the first sequence in the empty range `from..=to` whose event may still be restored.
+    /// Returns the first sequence in the empty range `from..=to` whose event may still be restored: it is neither below
+    /// the floor nor deleted on purpose.
     pub(crate) fn first_awaited(&self, (from, to): (u64, u64)) -> Option<u64> {
         let from = from.max(self.floor);
         Some(around(&self.deleted, from).map_or(from, |deleted| deleted.end() + 1)).filter(|first| *first <= to)
     }
 }
 
-/// Returns the range that contains `sequence`.
+/// Returns the range that contains `sequence`. Like the two functions below, it needs `ranges` in ascending order.
 pub(crate) fn around(ranges: &[RangeInclusive<u64>], sequence: u64) -> Option<&RangeInclusive<u64>> {
     ranges.get(ranges.partition_point(|range| *range.end() < sequence)).filter(|range| range.contains(&sequence))
 }
 
 /// Returns the parts of the ranges that are within `from..=to`.
 pub(crate) fn within(ranges: &[RangeInclusive<u64>], (from, to): (u64, u64)) -> impl Iterator<Item = (u64, u64)> {
-    let later = ranges.iter().skip(ranges.partition_point(|range| *range.end() < from));
-    later.map(move |range| (from.max(*range.start()), to.min(*range.end()))).take_while(|(first, last)| first <= last)
+    let not_before = ranges.iter().skip(ranges.partition_point(|range| *range.end() < from));
+    not_before
+        .map(move |range| (from.max(*range.start()), to.min(*range.end())))
+        .take_while(|(first, last)| first <= last)
 }
 
 /// Returns the parts of `from..=to` that are in none of the ranges.
 pub(crate) fn outside(ranges: &[RangeInclusive<u64>], (mut from, to): (u64, u64)) -> Vec<(u64, u64)> {
     let mut parts = Vec::new();
+    // The extra range just past `to` makes the loop also emit the part after the last real range.
     for (first, last) in within(ranges, (from, to)).chain([(to + 1, to)]) {
         parts.extend((from < first).then(|| (from, first - 1)));
         from = last + 1;

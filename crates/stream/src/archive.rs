@@ -51,7 +51,8 @@ pub trait Archive: Debug + Send + Sync {
     }
 }
 
-/// Reads the id of the first event at or after a sequence.
+/// Reads the id of the first event at or after a sequence. It tries that one sequence first, and then reads on until it
+/// finds an event or the archive ends.
 pub(crate) async fn first_id(archive: &(impl Archive + ?Sized), sequence: u64) -> Result<Option<Message>, Fault> {
     let mut range = sequence..=sequence;
     loop {
@@ -79,8 +80,8 @@ pub struct Extent {
 pub struct Excerpt {
     /// The messages in order, in the form in which the relay would restore them. Deleted messages are never included.
     pub messages: Vec<Message>,
-    /// Ranges that have no message for a reason not listed in the [`Extent`], usually because the outbox rows were
-    /// deleted.
+    /// Inclusive ranges that have no message for a reason not listed in the [`Extent`], usually because the outbox rows
+    /// were deleted.
     pub lost: Vec<(u64, u64)>,
     /// The last sequence that this excerpt covers. It is below the requested range if the archive ends before that
     /// range.
@@ -91,7 +92,7 @@ pub struct Excerpt {
 #[derive(Debug)]
 pub(crate) struct SharedArchive {
     pub(crate) archive: Arc<dyn Archive>,
-    /// A cached lower bound of the archive's floor.
+    /// A cached lower bound of the archive's floor. It saves a query if the floor cannot matter to a reader.
     pub(crate) floor: AtomicU64,
     /// The last [lost](Excerpt::lost) sequence that a search has found.
     pub(crate) last_lost: AtomicU64,

@@ -157,13 +157,14 @@ impl Info {
         self.created == earlier.created && (has_same_end || now.last_seq > then.last_seq)
     }
 
-    /// Implements `Broker::has_lost_only_older`.
+    /// Returns whether only `max_age` has removed messages, and only ones that were stored before `since`.
     fn has_lost_only_older(&self, since: i64, now: i64) -> bool {
         let Self { created, config, state } = self;
         let expired_before = now - config.max_age / 1000;
         // If a size or count limit had removed a recent message, the stream would still be full of newer ones.
         let has_capacity = |used: u64, limit: i64| limit <= 0 || used < limit.cast_unsigned() / 2;
         config.max_age > 0
+            // The age limit must have been reached since the stream was created, but not by a message from `since` on.
             && (micros(created)..since).contains(&expired_before)
             && has_capacity(state.messages, config.max_msgs)
             && has_capacity(state.bytes, config.max_bytes)
@@ -176,6 +177,7 @@ impl State {
     /// damaged file.
     fn complete_list(self) -> Option<Vec<u64>> {
         let listed = self.deleted.unwrap_or_default();
+        // The list is complete if the present and the deleted messages together fill the whole range of sequences.
         (self.messages == 0 || self.first_seq + self.messages + listed.len() as u64 > self.last_seq).then_some(listed)
     }
 
@@ -287,8 +289,8 @@ impl Broker {
         self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Fails if the stream stores wanted messages under subjects that are not read. They would be skipped as messages
-    /// for others.
+    /// Fails if the stream's subject transform moves wanted messages to subjects that the reader does not read. The
+    /// reader would silently skip them.
     fn check_transform(&self, config: &Config) -> Result<(), Fault> {
         let Some((from, to)) = transformed(config.subject_transform.as_ref()) else { return Ok(()) };
         let is_read = |filter: &str| self.subjects.iter().any(|subject| overlap(subject, filter));
@@ -340,8 +342,8 @@ impl Broker {
         Ok(info)
     }
 
-    /// Reads the refill note from the journal. Call it after querying NATS: a refill registers a new stream in the
-    /// journal before it stores anything.
+    /// Reads the refill note from the journal. Call it after querying NATS. A refill registers a new stream in the
+    /// journal before it stores anything, so in this order the note is never older than the state from NATS.
     async fn note_of_journal(&self, Info { created, config, state }: &Info) -> Option<RefillNote> {
         let allows_journal = config.retention == "limits" && config.max_msgs_per_subject <= 0;
         self.journal.as_ref().filter(|_| allows_journal)?.note(&self.stream, created, state.last_seq).await
@@ -392,10 +394,12 @@ impl Broker {
         }
     }
 
+    /// Reads the message at exactly this sequence from NATS, not from the archive. A filler counts as no message.
     async fn stored_message(&self, sequence: u64, part: Part) -> Result<Option<Message>, Refused> {
         Ok(self.message_or_filler(sequence, part).await?.filter(|message| !message.is_filler()))
     }
 
+    /// Like `stored_message`, but also returns a filler.
     async fn message_or_filler(&self, sequence: u64, part: Part) -> Result<Option<Message>, Refused> {
         if sequence == 0 {
             return Ok(None);
@@ -428,6 +432,7 @@ impl Broker {
     /// before the first message do not count as missing.
     pub async fn inspect_to_begin(&self, position: StreamPosition) -> Result<Seen, Refused> {
         let (info, seen) = self.read_snapshot(position).await?;
+        // `before_store` returns the first sequence that counts as retained, and the deleted ranges.
         Ok(Seen { first: Box::pin(self.before_store(&info, position.sequence)).await?.0, ..seen })
     }
 
@@ -441,7 +446,7 @@ impl Broker {
     /// Reads the stream's information, and identifies both its last message and the one at `position`.
     async fn read_snapshot(&self, position: StreamPosition) -> Result<(Info, Seen), Refused> {
         let info = self.refilled_info(position).await?;
-        let mut seen = self.describe(&info, position).await?;
+        let mut seen = self.basic_snapshot(&info, position).await?;
         self.identify_evicted(position, &mut seen).await?;
         self.identify_last(&mut seen).await?;
         Ok((info, seen))
@@ -454,8 +459,8 @@ impl Broker {
         if info.state.last_seq >= position.sequence || !self.can_be_refilled() {
             return Ok(info);
         }
-        // The last message looks too new to come from a refill. That can be wrong briefly if the database's clock is
-        // ahead, so check again.
+        // The stream ends before the reader's position, and its last message looks too new to come from a refill. That
+        // would be a gap. But it can look like this briefly if the database's clock is ahead, so check again.
         sleep(RECHECK_DELAY).await;
         let info = self.info().await?;
         self.check_refilled(&info, position).await.map(|()| info)
@@ -468,15 +473,16 @@ impl Broker {
         if last >= position.sequence.max(note.until) {
             return Ok(());
         }
-        // The refill is still running if the newest message is one that it stored, or if there is none.
-        let is_awaited = self.message_or_filler(last, Part::Headers).await?.is_none_or(|newest| {
+        // The refill is still to come or running if the last sequence is empty, if a refill stored its message, or if
+        // that message is an event from before the reader's position.
+        let is_refill_pending = self.message_or_filler(last, Part::Headers).await?.is_none_or(|newest| {
             is_refilled(&newest) || last < position.sequence && may_be_older_than(&newest, position.stored_at)
         });
-        if is_awaited { Err(Refused::NotRefilled(position.sequence.max(note.until))) } else { Ok(()) }
+        if is_refill_pending { Err(Refused::NotRefilled(position.sequence.max(note.until))) } else { Ok(()) }
     }
 
     /// Builds the basic snapshot from `info`, and looks up the message at `position` in the store.
-    async fn describe(&self, info: &Info, position: StreamPosition) -> Result<Seen, Refused> {
+    async fn basic_snapshot(&self, info: &Info, position: StreamPosition) -> Result<Seen, Refused> {
         self.check_transform(&info.config).map_err(|fault| Refused::failed(fault.summary()))?;
         let last = StreamPosition::new(info.state.last_seq, micros(&info.state.last_ts));
         // A reader at the end of the stream needs no request for its own message.
@@ -489,7 +495,8 @@ impl Broker {
         Ok(Seen { created: micros(&info.history()), first: info.first(), last, message, ..Seen::default() })
     }
 
-    /// Adds the fingerprint to the last position. A reader that moves there needs it after a refill.
+    /// Adds the fingerprint of the stream's last message to `seen.last`. An idle reader adopts that position, and needs
+    /// the fingerprint to recognize the message after a refill has changed its timestamp.
     async fn identify_last(&self, seen: &mut Seen) -> Result<(), Refused> {
         if seen.message != Some(seen.last) {
             match self.message_or_filler(seen.last.sequence, Part::Headers).await? {
@@ -510,11 +517,13 @@ impl Broker {
     /// message follows after `read`, and which ones were removed after `checked`.
     pub async fn inspect_ahead(&self, position: StreamPosition, checked: u64, read: u64) -> Result<Seen, Refused> {
         let mut info = self.refilled_info(position).await?;
-        let mut seen = self.describe(&info, position).await?;
+        let mut seen = self.basic_snapshot(&info, position).await?;
         if read < info.state.last_seq {
-            // Not the last message of a subject: 2.9 finds none after the newest one was deleted.
+            // Search forwards for an unread message. Asking for the last message of a subject would be unreliable:
+            // nats-server 2.9 finds none after the newest one was deleted.
             seen.unread = self.first(read + 1, Part::Headers).await?.map(|next| next.position.sequence);
         }
+        // If nothing is unread, the reader will move on to the stream's last message.
         if read <= info.state.last_seq && seen.unread.is_none() {
             self.identify_last(&mut seen).await?;
         }
@@ -531,7 +540,8 @@ impl Broker {
         let removed = Box::pin(self.removed(&info, checked)).await;
         let mut removed = removed.map_err(|refused| self.retry_if_refillable(refused))?;
         if self.has_archive() && info.state.num_deleted > 0 {
-            // The store may have evicted some of them before it has listed them.
+            // NATS does not list deletions in the range that it has evicted meanwhile. Read the store's first sequence
+            // again, so that the archive is asked about that range below.
             info = self.info().await?;
         }
         // Check this before reading the floor: anything that the reader skipped for being below the floor must be

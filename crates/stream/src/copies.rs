@@ -14,9 +14,9 @@ use crate::note;
 
 const NAME: &str = "waljet.copies";
 /// The maximum size of the note in `metadata`. Every `STREAM.INFO` response includes it.
-const IN_METADATA: usize = 32 * 1024;
+const MAX_LEN_IN_METADATA: usize = 32 * 1024;
 /// The maximum size of the note in `description`, which is limited to 4 KiB and also holds the user's text.
-const IN_DESCRIPTION: usize = 2 * 1024;
+const MAX_LEN_IN_DESCRIPTION: usize = 2 * 1024;
 
 /// The sequences of the copies of each replay, in rising order, by its name. The name is empty if it is not known.
 pub type Copies = BTreeMap<String, Vec<RangeInclusive<u64>>>;
@@ -27,7 +27,8 @@ pub fn note_copies(copies: &Copies, settings: &mut Value, has_metadata: bool) {
         copies.iter().flat_map(|(replay, ranges)| ranges.iter().map(move |range| (range, replay))).collect();
     all.sort_unstable_by_key(|(range, _)| *range.start());
     let (mut kept, mut capacity) =
-        (BTreeMap::<_, Vec<_>>::new(), if has_metadata { IN_METADATA } else { IN_DESCRIPTION });
+        (BTreeMap::<_, Vec<_>>::new(), if has_metadata { MAX_LEN_IN_METADATA } else { MAX_LEN_IN_DESCRIPTION });
+    // Keep ranges from the newest backwards while they fit. Each takes a separator, and each replay its name.
     for (range, replay) in all.into_iter().rev() {
         let text = format!("{}-{}", range.start(), range.end());
         let size = text.len() + 1 + if kept.contains_key(replay) { 0 } else { replay.len() + 1 };
@@ -71,7 +72,7 @@ mod tests {
     fn the_note_has_the_newest_copies_that_fit() {
         let many: Vec<_> = (1..=10_000).map(|run| 2 * run..=2 * run).collect();
         let copies = Copies::from([("old".to_owned(), many.clone()), (String::new(), vec![30_000..=30_009])]);
-        for (has_metadata, limit) in [(true, IN_METADATA), (false, IN_DESCRIPTION)] {
+        for (has_metadata, limit) in [(true, MAX_LEN_IN_METADATA), (false, MAX_LEN_IN_DESCRIPTION)] {
             let mut settings = json!({});
             note_copies(&copies, &mut settings, has_metadata);
             let found = noted(&settings["metadata"], settings["description"].as_str().unwrap_or_default());

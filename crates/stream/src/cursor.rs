@@ -38,7 +38,7 @@ struct CreatedConsumer {
 
 #[derive(Deserialize)]
 struct ConsumerLimits {
-    /// The server enters its `max_request_batch` here.
+    /// The largest batch that a pull request may ask for, from the server's `max_request_batch`; 0 means unlimited.
     #[serde(default)]
     max_batch: u64,
 }
@@ -60,7 +60,7 @@ impl Error for ConnectionLost {}
 #[derive(Debug)]
 pub struct Cursor {
     requests: Requests<()>,
-    /// Stream and consumer, as in the subjects of requests.
+    /// `<stream>.<consumer>`, as it appears in the subjects of API requests.
     name: String,
     filters: Vec<String>,
     from: u64,
@@ -72,6 +72,7 @@ pub struct Cursor {
     left: u64,
     /// How many messages have arrived, which must equal the consumer sequence of the last one.
     delivered: u64,
+    /// How many more messages the consumer reported as available, in its last response.
     pending: u64,
     /// The client's connection count when the cursor was opened, to detect a reconnect.
     connects: u64,
@@ -117,7 +118,7 @@ impl Cursor {
         self.max_bytes = bytes;
     }
 
-    /// Returns whether the next call asks the server for more messages.
+    /// Returns whether the next read sends a new pull request, because the previous one is used up.
     pub(crate) fn will_ask(&self) -> bool {
         self.left == 0
     }
@@ -144,7 +145,8 @@ impl Cursor {
         self.next_wanted(Some(last)).await
     }
 
-    /// Returns the next message that matches the filters, and sends pull requests as needed.
+    /// Returns the next message that matches the filters, and sends pull requests as needed. With `last`, it behaves
+    /// like `next_up_to`, and otherwise like `next`.
     pub(crate) async fn next_wanted(&mut self, last: Option<u64>) -> Result<Option<Message>, Refused> {
         let mut skipped = 0;
         loop {
@@ -165,13 +167,14 @@ impl Cursor {
                     COMPLETED => {}
                     // Even the first message did not fit, so ask again with a higher limit.
                     TOO_LARGE if self.left == self.batch => (self.max_bytes, self.left) = (2 * self.max_bytes, 0),
+                    // The byte limit has ended this request early. The next iteration sends another one.
                     TOO_LARGE => self.left = 0,
                     text => return Err(Refused::failed(format!("the consumer ended with {status} {text}"))),
                 },
                 PullResponse::Message { metadata, subject, headers, payload } => {
                     (self.left, self.delivered, self.pending) = (self.left - 1, self.delivered + 1, metadata.pending);
                     check(metadata, self.delivered, self.from)?;
-                    // The server applies a single filter; see `Selection::consumer`.
+                    // With one filter, the server has already applied it. With several, it sends all subjects.
                     if self.filters.len() <= 1 || self.filters.iter().any(|filter| covers(filter, &subject)) {
                         return Ok(Some(Message::new(metadata.position, subject, headers, payload)));
                     }
@@ -220,8 +223,8 @@ fn check(metadata: DeliveryMetadata, number: u64, from: u64) -> Result<(), Refus
     if metadata.number != number {
         return Err(Refused::failed(format!("message {number} of the JetStream consumer was lost in transit")));
     }
-    // On nats-server 2.9, a lagging replica starts the consumer at its own last sequence, and delivers everything that
-    // it catches up on.
+    // On nats-server 2.9, a replica that has not reached `from` yet starts the consumer at its own last sequence. It
+    // then delivers messages from before `from` as it catches up.
     if metadata.position.sequence < from {
         return Err(Refused::failed("the consumer's replica is behind the stream's leader"));
     }
@@ -240,6 +243,7 @@ impl<C> Requests<C> {
         }
     }
 
+    /// Like `peek`, for a selection with at most one filter. It creates a consumer, reads one message, and deletes it.
     pub(crate) async fn peek_single(&self, selection: Selection<'_>) -> Result<Option<Message>, Refused> {
         let mut cursor = match Cursor::open(self, selection, 1).await {
             Ok(cursor) => cursor,

@@ -59,7 +59,8 @@ impl Event {
     /// Returns the id that an event shares with its copies by `waljet replay`. Use it as an idempotency key.
     #[must_use]
     pub fn original_id(&self) -> &str {
-        // Only the end is cut off: the id of the event itself may contain the separator.
+        // A copy's id is the original id plus a suffix with the replay's name. Strip exactly that suffix, because the
+        // original id may itself contain the separator.
         self.replay().and_then(|run| self.id.strip_suffix(&waljet_event::replayed_id("", &run))).unwrap_or(&self.id)
     }
 

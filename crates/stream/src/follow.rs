@@ -33,7 +33,8 @@ struct Follower<T, F> {
     created: i64,
     /// The last message that is known to have been read.
     last: StreamPosition,
-    /// The ranges ahead that were empty at the last check, in descending order.
+    /// The inclusive ranges ahead of the reader that had no message at the last check. They are in descending order, so
+    /// that the next one can be popped.
     empty: Vec<(u64, u64)>,
     messages: mpsc::Sender<Result<T, Gap>>,
     convert: F,
@@ -81,6 +82,7 @@ impl Broker {
                         if follower.reader.after > before { RETRY_BACKOFF.0 } else { (backoff * 2).min(max_backoff) };
                 }
             }
+            // Back off only after a round without progress.
             if follower.reader.after == before {
                 tokio::select! {
                     () = sleep(backoff) => {}
@@ -92,28 +94,31 @@ impl Broker {
 }
 
 impl<T: Send, F: Fn(Message) -> T + Send + Sync> Follower<T, F> {
-    /// Reads one round. Breaks at a gap, or if the receiver was dropped.
+    /// Checks the stream, and then reads until the reader's round ends. Breaks at a gap, or if the receiver was
+    /// dropped.
     async fn round(&mut self) -> Result<ControlFlow<()>, Refused> {
         let mut outcome = self.check().await?;
         while outcome.is_continue() && !self.messages.is_closed() {
             let (before, cursor) = (self.reader.after, self.reader.cursor());
-            let (may_wait, batch) = (cursor.is_some(), self.reader.plan.batch as usize);
-            // Messages that arrive while the channel is full wait in the client, where they take several times the
-            // memory.
+            let (has_consumer, batch) = (cursor.is_some(), self.reader.plan.batch as usize);
+            // Before the next pull request, wait until the channel has room for a whole batch. Otherwise the messages
+            // would queue up in the NATS client, where they take several times the memory.
             if cursor.is_some_and(Cursor::will_ask) && self.messages.reserve_many(batch).await.is_err() {
                 break;
             }
-            // Do not cancel a request that creates a consumer: nothing would delete that consumer.
+            // Stop early for a dropped receiver only if a consumer already exists. Cancelling the request that creates
+            // one would leave it behind on the server.
             let step = tokio::select! {
                 biased;
                 step = self.reader.step() => step?,
-                () = self.messages.closed(), if may_wait => break,
+                () = self.messages.closed(), if has_consumer => break,
             };
             let after = self.reader.after;
             // Report the empty ranges that the reader has now passed to the gap detection.
             while let Some(empty) = self.empty.pop_if(|(first, _)| *first < after) {
                 self.reader.broker.progress().pass_over([empty]);
             }
+            // A reader that has advanced or caught up is no longer blocked.
             self.block_reason.take_if(|_| after > before || matches!(step, ReadStep::CaughtUp));
             match step {
                 ReadStep::Record(Record::Message(message)) => outcome = self.send(message).await,
@@ -144,8 +149,9 @@ impl<T: Send, F: Fn(Message) -> T + Send + Sync> Follower<T, F> {
             Err(refused) => return Err(refused),
         };
         let Some(gap) = gap else {
-            // Only a server restart leaves holes (lost messages) that a repair can fill, and every restart leads here.
-            // With an archive, NATS is only a cache, which is replaced instead.
+            // Remember which sequences are empty now: a repair may fill them after the reader has passed them, and the
+            // gap detection would then miss the loss. Such holes appear only when a server restarts, which always leads
+            // to this check. With an archive, NATS is only a cache, and is replaced instead of repaired.
             if broker.can_be_refilled() && !broker.has_archive() {
                 self.empty = Box::pin(broker.empty_after(self.last.sequence.max(*after))).await?;
             }

@@ -42,7 +42,8 @@ pub enum Gap {
     },
 }
 
-/// Checks that the stream still is the one that was read up to a position.
+/// Checks that the stream in `seen` is still the one that a reader has read up to `position`. `created` is the creation
+/// time that the reader knows.
 pub fn same_stream(created: i64, position: Position, seen: &Seen) -> Result<(), Gap> {
     // A matching message is stronger evidence than the creation time: older servers change that time when the stream is
     // edited, and a relay may have refilled a new stream.
@@ -52,27 +53,28 @@ pub fn same_stream(created: i64, position: Position, seen: &Seen) -> Result<(), 
         return Err(Gap::Recreated);
     }
     // A position without a time cannot show that the stream has a different message there.
-    let is_other = position.stored_at != 0 && seen.message.is_some() && !has_message;
-    if seen.last.sequence < position.sequence || is_other { Err(Gap::WentBack) } else { Ok(()) }
+    let has_other_message = position.stored_at != 0 && seen.message.is_some() && !has_message;
+    if seen.last.sequence < position.sequence || has_other_message { Err(Gap::WentBack) } else { Ok(()) }
 }
 
 /// Checks that reading can begin after a position, because nothing after it is missing.
 pub fn can_begin(created: i64, position: Position, seen: &Seen) -> Result<(), Gap> {
     same_stream(created, position, seen)?;
-    nothing_gone(position.sequence, seen.first)
+    check_none_expired(position.sequence, seen.first)
 }
 
-/// Checks that the message after `read` is there, or will be.
-fn nothing_gone(read: u64, first: u64) -> Result<(), Gap> {
+/// Fails if the stream's `first` sequence is beyond the one after `read`, so that unread messages have expired.
+fn check_none_expired(read: u64, first: u64) -> Result<(), Gap> {
     if first > read + 1 { Err(Gap::Expired { from: read + 1, to: first - 1 }) } else { Ok(()) }
 }
 
-/// Returns the first and the last removed message between two sequences.
+/// Returns the first and the last removed sequence that lie strictly between `before` and `after`.
 fn removed_between(before: u64, after: u64, seen: &Seen) -> Option<(u64, u64)> {
     let inside = seen.removed.iter().map(|(from, to)| ((*from).max(before + 1), (*to).min(after - 1)));
     inside.filter(|(from, to)| from <= to).fold(None, |all, range| join(all, Some(range)))
 }
 
+/// Returns the smallest inclusive range that covers both ranges.
 fn join(a: Option<(u64, u64)>, b: Option<(u64, u64)>) -> Option<(u64, u64)> {
     a.into_iter().chain(b).reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))
 }
@@ -89,7 +91,7 @@ pub struct GapDetector {
     holes: Vec<(u64, u64)>,
     /// The read position at which the last check found missing messages while nothing was left to read. The next check
     /// confirms the loss.
-    idle_at: Option<u64>,
+    suspected_loss_at: Option<u64>,
     /// The first and last deleted sequence found in holes, until [`take_removed`](Self::take_removed) is called.
     removed: Option<(u64, u64)>,
 }
@@ -97,7 +99,7 @@ pub struct GapDetector {
 impl GapDetector {
     /// Begins after a position.
     pub fn new(position: Position) -> Self {
-        Self { read: position.sequence, holes: Vec::new(), idle_at: None, removed: None }
+        Self { read: position.sequence, holes: Vec::new(), suspected_loss_at: None, removed: None }
     }
 
     /// Returns the sequence up to which everything was read.
@@ -105,7 +107,7 @@ impl GapDetector {
         self.read
     }
 
-    /// Returns the sequence up to which no hole has to be checked.
+    /// Returns the sequence up to which all holes have been checked.
     #[must_use]
     pub fn checked(&self) -> u64 {
         self.holes.first().map_or(self.read, |(before, _)| *before)
@@ -133,7 +135,8 @@ impl GapDetector {
     /// Messages of a hole have expired.
     pub fn check_holes(&mut self, read: u64, seen: &Seen) -> Result<(), Gap> {
         for (before, after) in self.holes.iter().filter(|(_, after)| *after <= read) {
-            nothing_gone(*before, seen.first.min(*after))?;
+            // If the stream now begins after the start of a hole, the skipped messages may have been for this reader.
+            check_none_expired(*before, seen.first.min(*after))?;
         }
         for (before, after) in self.holes.iter().filter(|(_, after)| *after <= read) {
             self.removed = join(self.removed, removed_between(*before, *after, seen));
@@ -156,18 +159,19 @@ impl GapDetector {
         if self.read > read || seen.unread.is_some_and(|last| last > read) {
             return Ok(None);
         }
-        if let Err(gap) = nothing_gone(read, seen.first) {
-            // The messages may still be in flight to this reader. They will have arrived by the next check.
-            return if self.idle_at.replace(read) == Some(read) { Err(gap) } else { Ok(None) };
+        if let Err(gap) = check_none_expired(read, seen.first) {
+            // The expired messages may have been delivered in time, and still be in flight to this reader. So remember
+            // the position, and report the gap only if the next check finds the reader still there.
+            return if self.suspected_loss_at.replace(read) == Some(read) { Err(gap) } else { Ok(None) };
         }
         if let Some(removed) = removed_between(read, seen.last.sequence + 1, seen) {
-            // These may be in flight, too.
-            if self.idle_at.replace(read) != Some(read) {
+            // Deleted messages may be in flight too, so these also count only at the second check.
+            if self.suspected_loss_at.replace(read) != Some(read) {
                 return Ok(None);
             }
             self.removed = join(self.removed, Some(removed));
         }
-        self.idle_at = None;
+        self.suspected_loss_at = None;
         self.read = self.read.max(seen.last.sequence);
         Ok(Some(seen.last))
     }

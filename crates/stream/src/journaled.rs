@@ -13,8 +13,8 @@ use waljet_fault::Fault;
 
 use crate::StreamPosition;
 
-/// With an external NATS server, how long to wait for a stalled journal. The journal may be turned off, and the
-/// messages after its end would expire before the position reached them.
+/// With an external NATS server, how long to wait for a journal that does not advance. It may have been turned off, and
+/// the position would then stay behind until the messages after it expire.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of polls and the poll interval with which a new position waits for the journal, which usually lags by a
 /// second.
@@ -59,7 +59,7 @@ pub struct Journaled {
     position: StreamPosition,
     /// The positions that the reader has reached and the journal does not cover yet, oldest first.
     waiting: VecDeque<StreamPosition>,
-    /// The journal end at which positions have been waiting, and since when.
+    /// While the journal is stuck behind the reader: its last sequence, and the time at which that was first seen.
     stall: Option<(u64, Duration)>,
 }
 
@@ -76,7 +76,7 @@ impl Journaled {
         self.position
     }
 
-    /// Returns whether the reader is ahead of this position.
+    /// Returns whether the reader has reached positions that the journal does not cover yet.
     #[must_use]
     pub fn is_behind(&self) -> bool {
         !self.waiting.is_empty()
@@ -102,6 +102,7 @@ impl Journaled {
     /// `STALL_TIMEOUT` with an external NATS server.
     fn limit(&mut self, JournalEnd { sequence, is_built_in }: JournalEnd, now: Duration) -> u64 {
         let has_to_wait = self.waiting.back().is_some_and(|last| last.sequence > sequence);
+        // Keep the start time of the stall for as long as the journal's end does not move.
         self.stall = self.stall.filter(|(at, _)| *at == sequence).or(has_to_wait.then_some((sequence, now)));
         let is_overdue = self.stall.is_some_and(|(_, since)| now >= since + STALL_TIMEOUT);
         if is_overdue && !is_built_in { u64::MAX } else { sequence }

@@ -50,7 +50,8 @@ impl StreamPosition {
     }
 }
 
-/// Computes FNV-1a. Databases store the result, so it must never change. It is positive, and not 0.
+/// Hashes an event's sequence, id and WAL position with FNV-1a. Databases store the result, so it must never change. It
+/// is positive, because 0 means "no fingerprint".
 ///
 /// A catch-up (publishing from the outbox table) gives an event another WAL position, so it has another fingerprint
 /// even if it gets its old sequence by chance. The timeline is left out: after a failover, a slot sends the same event
@@ -116,6 +117,7 @@ impl DeliveryMetadata {
     #[must_use]
     pub fn parse(reply: &[u8]) -> Option<Self> {
         let tokens = reply.split(|byte| *byte == b'.');
+        // The short form has 9 tokens, and the long form has two more before the sequence.
         let before = if tokens.clone().count() == 9 { 5 } else { 7 };
         let mut tokens = tokens.skip(before);
         let mut next = || std::str::from_utf8(tokens.next()?).ok()?.parse::<u64>().ok();

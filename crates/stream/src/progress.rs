@@ -4,10 +4,10 @@
 /// What one reader has seen and skipped. The stream's current state may no longer show it.
 #[derive(Debug, Default)]
 pub(crate) struct ReadProgress {
-    /// The ranges that were empty when they were read. A repair may fill them before the next check, and only reading
-    /// reveals that the row of an evicted event was deleted.
+    /// The inclusive ranges that were empty when the reader passed them. A later check could not find them: a repair
+    /// may have filled them by then, and only reading reveals that the row of an evicted event was deleted.
     empty: Vec<(u64, u64)>,
-    /// The last message that was for this reader.
+    /// The sequence of the last message that was passed on to this reader.
     sent: u64,
     /// The highest sequence examined. No message after `sent`, up to this sequence, was for this reader.
     examined: u64,
@@ -19,7 +19,7 @@ impl ReadProgress {
         self.empty.extend(empty);
     }
 
-    /// Returns the empty ranges after a sequence, and forgets the others.
+    /// Returns the empty ranges that end after `checked`, and forgets the earlier ones.
     pub(crate) fn empty_after(&mut self, checked: u64) -> Vec<(u64, u64)> {
         self.empty.retain(|(_, last)| *last > checked);
         self.empty.clone()

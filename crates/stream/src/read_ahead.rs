@@ -24,8 +24,9 @@ const TRACKED_QUERIES: usize = 64;
 #[derive(Debug, Default)]
 pub(crate) struct ReadAhead {
     messages: BTreeMap<u64, Message>,
-    /// When the oldest cached message was read, and how many bytes were read since.
-    since: Option<Instant>,
+    /// When the oldest cached message was read; `None` after the cache was cleared.
+    cached_since: Option<Instant>,
+    /// The total size of the messages that were read since then.
     bytes: u64,
     /// For each recent query, newest first: its first sequence, and the length of the next query in its series.
     queries: VecDeque<(u64, u64)>,
@@ -35,8 +36,9 @@ impl ReadAhead {
     /// Returns a cached message. It stays in the cache, because a reader requests a message twice if its timestamp has
     /// changed.
     pub(crate) fn get(&mut self, sequence: u64) -> Option<Message> {
-        let age = self.since.map(|since| since.elapsed()).unwrap_or_default();
-        // A pause ends all series, so that the probes of a target that is down read only their own rows.
+        let age = self.cached_since.map(|since| since.elapsed()).unwrap_or_default();
+        // After a long pause, forget the series too. A target that is down retries one event now and then, and each
+        // such request should read only that event's row.
         if age >= 2 * CACHE_TTL {
             *self = Self::default();
         } else if age >= CACHE_TTL {
@@ -48,9 +50,10 @@ impl ReadAhead {
     /// Returns how many sequences to read from this one on. A request that is not part of a series costs only its own
     /// row.
     pub(crate) fn length_from(&self, sequence: u64) -> u64 {
-        // The next request of a series comes after the end of its last query.
-        let near = self.queries.iter().find(|(start, _)| sequence.abs_diff(*start) <= 2 * MAX_SEQUENCES);
-        near.filter(|(start, _)| *start != sequence).map_or(1, |(_, next_length)| (*next_length).max(1))
+        // A request continues a series if a recent query began nearby. It usually lies just past the end of that query,
+        // hence twice the maximum length. A repeated request for the same sequence does not count.
+        let nearby_query = self.queries.iter().find(|(start, _)| sequence.abs_diff(*start) <= 2 * MAX_SEQUENCES);
+        nearby_query.filter(|(start, _)| *start != sequence).map_or(1, |(_, next_length)| (*next_length).max(1))
     }
 
     /// Caches the result of a query that began at `sequence`, and returns the message at that sequence.
@@ -64,13 +67,13 @@ impl ReadAhead {
         self.queries.push_front((sequence, next_length));
         self.queries.truncate(TRACKED_QUERIES);
         self.bytes += bytes;
-        self.since.get_or_insert_with(Instant::now);
+        self.cached_since.get_or_insert_with(Instant::now);
         self.messages.extend(messages.into_iter().map(|message| (message.position.sequence, message)));
         self.messages.get(&sequence).cloned()
     }
 
     fn drop_messages(&mut self) {
-        (self.messages, self.since, self.bytes) = (BTreeMap::new(), None, 0);
+        (self.messages, self.cached_since, self.bytes) = (BTreeMap::new(), None, 0);
     }
 }
 

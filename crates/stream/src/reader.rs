@@ -33,7 +33,7 @@ use crate::{Archive, Broker, Event, Message, Part, Refused};
 pub use crate::{Requests, StreamPosition as Position};
 
 /// The maximum messages and bytes per page. The bytes are estimated from the stream's average message size.
-const PAGE: u64 = 256;
+const MAX_PAGE_EVENTS: u64 = 256;
 const PAGE_BYTES: u64 = 1 << 20;
 /// The poll interval while the stream's state cannot be read, or while the reader waits at a hole.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -41,7 +41,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const POLLS_UNTIL_WARNING: u64 = 6;
 
 /// How many microseconds the clock of the database may be ahead of the NATS server's.
-const CLOCKS_MAY_DIFFER: i64 = 3_600_000_000;
+const MAX_CLOCK_SKEW_MICROS: i64 = 3_600_000_000;
 
 /// Converts a read error into a command's fault. The second argument is the stream's name.
 pub type Explain = fn(Refused, &str) -> Fault;
@@ -114,7 +114,7 @@ impl Stream {
         Ok(message.filter(|message| message.is_same_message(position)).unwrap_or(position))
     }
 
-    /// Returns the position after which the stream has the messages that were stored after a time.
+    /// Returns the position from which a reader gets all messages that were stored after the time `stored_at`.
     pub async fn position_at(&self, stored_at: i64) -> Result<Position, Fault> {
         let found = self.broker.position_at(Position::new(0, stored_at)).await.map_err(state_fault)?;
         let first = self.broker.inspect(Position::default()).await.map_err(state_fault)?.first;
@@ -140,17 +140,20 @@ impl Stream {
         let mut found = self.whole(position.sequence).await?.filter(|found| found.position.is_same_message(position));
         let furthest = *self.furthest.lock().unwrap_or_else(PoisonError::into_inner);
         if found.is_none() && (self.broker.can_be_refilled() || furthest.sequence >= position.sequence) {
-            // A refill changes the time of a message. And a message that is missing may be about to come back.
+            // No message has the expected timestamp, but a refill may have restored the event with a new one. Accept
+            // the message at that sequence if the stream is still the same, and the event is old enough to be the
+            // wanted one.
             let seen = self.broker.inspect(furthest).await.map_err(state_fault)?;
             if same_stream(self.created, furthest, &seen).is_ok() {
-                let latest = position.stored_at.saturating_add(CLOCKS_MAY_DIFFER);
+                let latest = position.stored_at.saturating_add(MAX_CLOCK_SKEW_MICROS);
                 found = self.whole(position.sequence).await?.filter(|found| may_be_older_than(found, latest));
             }
         }
         if found.is_none() {
+            // If the relay may still restore the event, fail so that the caller retries. `None` would give it up.
             let only = (position.sequence, position.sequence);
             let awaited = Box::pin(self.first_awaited(only, &[only])).await.map_err(state_fault)?;
-            // The sequence may also have another event by now.
+            // There is nothing to wait for if another event has taken the sequence meanwhile.
             if awaited.is_some() && self.whole(position.sequence).await?.is_none() {
                 return Err(Refused::failed(missing_message_fault(position.sequence)).fault("read a message"));
             }
@@ -170,7 +173,7 @@ impl Stream {
     }
 
     /// Advances the high watermark `furthest`.
-    fn note_read(&self, position: Position) {
+    fn advance_furthest(&self, position: Position) {
         let mut furthest = self.furthest.lock().unwrap_or_else(PoisonError::into_inner);
         *furthest = furthest.max(known(position));
     }
@@ -204,14 +207,14 @@ impl Stream {
     /// Starts reading after a position, and prefetches up to `ahead` pages. Whenever nothing arrives for `idle`, the
     /// reader checks the stream for gaps.
     pub async fn pages(&self, after: Position, ahead: usize, idle: Duration) -> Pages {
-        let size = (PAGE_BYTES / self.broker.average_size().await.unwrap_or(1)).clamp(2, PAGE) as usize;
+        let size = (PAGE_BYTES / self.broker.average_size().await.unwrap_or(1)).clamp(2, MAX_PAGE_EVENTS) as usize;
         let (sender, messages) = mpsc::channel(ahead * size);
         let stream = self.broker.stream.clone();
         let convert = move |message: Message| (message.position, Event::new(message, &stream));
         let broker = self.broker.for_reader(&self.replays);
         // The task ends when the receiver is dropped.
         tokio::spawn(broker.clone().read(self.created, known(after), after.sequence, sender, convert));
-        self.note_read(after);
+        self.advance_furthest(after);
         Pages {
             stream: Self { broker, ..self.clone() },
             messages,
@@ -257,10 +260,12 @@ pub struct Page {
 #[derive(Debug)]
 pub struct Pages {
     stream: Stream,
-    /// The maximum number of events per page.
+    /// The events from the task that reads the stream. A gap is the last item.
     messages: mpsc::Receiver<Result<(Position, Event), Gap>>,
+    /// The maximum number of events per page.
     size: usize,
     detector: GapDetector,
+    /// The position up to which the stream has been read.
     last: Position,
     /// How long nothing may arrive before the stream is checked for gaps.
     idle: Duration,
@@ -306,6 +311,7 @@ impl Pages {
                 let seen = self.poll_state().await?;
                 let checked = self.advance(&seen);
                 removed = self.detector.take_removed();
+                // The range that was skipped because its messages expired or were deleted. The relay may restore them.
                 let missed = if let Err(Gap::Expired { from, .. }) = checked {
                     Some((from, self.last.sequence.max(seen.first - 1)))
                 } else {
@@ -319,6 +325,7 @@ impl Pages {
                     continue;
                 }
                 if let Err(Gap::Expired { to, .. }) = checked {
+                    // Report the gap now. The events that follow it are kept for the next call.
                     events.retain(|(position, _)| position.sequence > to);
                     self.last = self.last.max(Position::new(to, 0));
                     (self.detector, self.expired_to) = (GapDetector::new(self.last), to);
@@ -332,7 +339,7 @@ impl Pages {
                 checked?;
             }
             if self.last.sequence > after {
-                self.stream.note_read(self.last);
+                self.stream.advance_furthest(self.last);
                 return Ok(Page { after, events, to: self.last, removed });
             }
         }
@@ -363,7 +370,8 @@ impl Pages {
     /// Waits until a missed message in `from..=to` is restored (`true`), or until none of them can be restored
     /// (`false`).
     async fn wait_for_restore(&self, (from, to): (u64, u64), seen: &Seen) -> Result<bool, Gap> {
-        // Only a range of one sequence is certainly empty; a longer one may merely contain deletions.
+        // Collect the sequences that are certainly empty: those before the stream's first one, and removed ranges of
+        // one sequence. A longer removed range only means that some of its messages are missing.
         let singles = seen.removed.iter().copied().filter(|(first, last)| first == last && (from..=to).contains(first));
         let mut empty: Vec<_> = [(from, seen.first - 1)].into_iter().chain(singles).collect();
         let (broker, mut block_reason, mut waited) = (&self.stream.broker, None, 0_u64);
@@ -372,14 +380,16 @@ impl Pages {
                 Ok(None) => return Ok(false),
                 Ok(Some(sequence)) if matches!(self.stream.whole(sequence).await, Ok(Some(_))) => return Ok(true),
                 Ok(Some(sequence)) => {
-                    // After a repair, the journal no longer has it among its holes.
+                    // Remember the sequence. A repair takes it off the journal's list of holes, and the next poll must
+                    // still look at it to notice that the message is back.
                     empty.extend((!empty.contains(&(sequence, sequence))).then_some((sequence, sequence)));
                     missing_message_fault(sequence)
                 }
                 Err(Refused::NotFound) => return Err(Gap::Recreated),
                 Err(refused) => state_fault(refused),
             };
-            // The relay notes a deletion within seconds.
+            // A deliberate deletion also looks like a hole until the relay records it, which takes a few seconds. So
+            // warn only after several polls.
             waited += 1;
             if waited == POLLS_UNTIL_WARNING {
                 tracing::warn!(

@@ -17,10 +17,10 @@ use crate::{Broker, Cursor, Message, Part, Refused};
 /// The maximum number of bytes that are asked for at once.
 pub(crate) const BATCH_BYTES: u64 = 2 << 20;
 /// The maximum number of messages that are requested singly before a consumer is tried again.
-const SINGLY: u64 = 500;
-/// Replaces `SINGLY` after a request to create a consumer has timed out, because each further attempt would take
-/// seconds.
-const SINGLY_AFTER_TIMEOUT: u64 = 50_000;
+const MAX_LEADER_READS: u64 = 500;
+/// Replaces `MAX_LEADER_READS` after a request to create a consumer has timed out, because each further attempt would
+/// take seconds.
+const MAX_LEADER_READS_AFTER_TIMEOUT: u64 = 50_000;
 
 /// What a stream has at its next sequences.
 #[derive(Clone, Debug)]
@@ -70,6 +70,7 @@ pub(crate) enum ReadStep {
 /// Where the next step reads.
 #[derive(Debug)]
 enum ReadSource {
+    /// No source is chosen: the next step begins a round.
     Undecided,
     Archive(EvictedReader),
     Consumer,
@@ -97,25 +98,36 @@ pub(crate) struct OrderedReader {
     /// All sequences up to this one were returned, or have nothing for the reader.
     pub(crate) after: u64,
     pub(crate) plan: ReadPlan,
-    /// The filters of the reader, if the broker reads all subjects.
+    /// The reader's own subject filters, which it applies itself if the broker reads all subjects (with an archive).
+    /// `None` if the broker filters.
     filters: Option<Vec<String>>,
     source: ReadSource,
     /// What has come from the archive or the leader, and was not yet returned.
     ready: VecDeque<Record>,
     cursor: Option<Cursor>,
     /// Whether the leader has a message that the consumer has not sent.
-    is_behind: bool,
+    is_consumer_behind: bool,
     /// How many messages are requested from the leader after a consumer has failed. It doubles while consumers deliver
     /// nothing.
-    singly: u64,
+    fallback_reads: u64,
 }
 
 impl OrderedReader {
     pub(crate) fn new(mut broker: Broker, after: u64, plan: ReadPlan) -> Self {
         let filters = broker.has_archive().then(|| std::mem::replace(&mut broker.subjects, vec![">".to_owned()]));
-        // A range with at most one message needs no consumer.
+        // For a bounded range, ask the leader for the first message. If that is the only one, no consumer is needed.
         let source = if plan.last.is_some() { ReadSource::Leader(1) } else { ReadSource::Undecided };
-        Self { broker, after, plan, filters, source, ready: VecDeque::new(), cursor: None, is_behind: false, singly: 1 }
+        Self {
+            broker,
+            after,
+            plan,
+            filters,
+            source,
+            ready: VecDeque::new(),
+            cursor: None,
+            is_consumer_behind: false,
+            fallback_reads: 1,
+        }
     }
 
     /// Performs the next read. It can be called again after an error.
@@ -137,7 +149,7 @@ impl OrderedReader {
                     ReadStep::Interrupted
                 });
                 self.source = if let ReadStep::Interrupted = step {
-                    ReadSource::Leader(self.singly)
+                    ReadSource::Leader(self.fallback_reads)
                 } else {
                     ReadSource::Consumer
                 };
@@ -177,14 +189,15 @@ impl OrderedReader {
                     cursor.limit_bytes(BATCH_BYTES);
                 }
                 let is_empty = cursor.pending() == 0;
-                (self.cursor, self.source, self.is_behind) = (Some(cursor), ReadSource::Consumer, false);
+                (self.cursor, self.source, self.is_consumer_behind) = (Some(cursor), ReadSource::Consumer, false);
                 if found_nothing || is_empty && matches!(self.broker.first(from, Part::Headers).await, Ok(None)) {
                     return Ok(ReadStep::CaughtUp);
                 }
             }
-            Err(Refused::Answered(..)) => self.source = ReadSource::Leader(SINGLY),
-            // A user who only looks for events need not have the permission for consumers.
-            Err(_) if self.plan.last.is_some() => self.source = ReadSource::Leader(SINGLY_AFTER_TIMEOUT),
+            // The server has rejected the consumer, for example because of a consumer limit.
+            Err(Refused::Answered(..)) => self.source = ReadSource::Leader(MAX_LEADER_READS),
+            // A missing permission for consumers shows as a timeout. A bounded read must work without that permission.
+            Err(_) if self.plan.last.is_some() => self.source = ReadSource::Leader(MAX_LEADER_READS_AFTER_TIMEOUT),
             Err(refused) => return Err(refused),
         }
         Ok(ReadStep::Nothing)
@@ -207,6 +220,7 @@ impl OrderedReader {
     /// Queues the archive's next excerpt in `ready`, with its absent ranges.
     async fn read_archive(&mut self, mut evicted: EvictedReader) -> Result<ReadStep, Refused> {
         if self.after < evicted.reached() {
+            // Move past the sequences that the archive has covered without returning a record for them.
             (self.after, self.source) = (evicted.reached(), ReadSource::Archive(evicted));
             return Ok(ReadStep::Nothing);
         }
@@ -215,7 +229,8 @@ impl OrderedReader {
             _ => (self.plan.detail, self.last()),
         };
         if let Some(excerpt) = evicted.next(detail, up_to).await? {
-            // The archive also silently skips whatever has expired since the round began.
+            // If the excerpt starts later than requested, the archive may have silently skipped events that expired
+            // since the round began. Report those below the stream's current start.
             let first = excerpt.messages.first().map_or(excerpt.last + 1, |message| message.position.sequence);
             let (from, first) = (self.after + 1, excerpt.lost.first().map_or(first, |(lost, _)| first.min(*lost)));
             if from < first {
@@ -237,22 +252,25 @@ impl OrderedReader {
 
     /// Takes the next message from the consumer. `Interrupted` or an error means that the leader must be asked.
     async fn consume(&mut self) -> Result<ReadStep, Refused> {
-        // The consumer's replica may be behind, so only the leader says that a range has no more messages.
-        let is_of_use = |cursor: &&mut Cursor| self.plan.last.is_none() || cursor.pending() > 0;
-        let Some(cursor) = self.cursor.as_mut().filter(is_of_use) else { return Ok(ReadStep::Interrupted) };
+        // In a bounded read, leave a consumer that has nothing pending. Its replica may be behind, so only the leader
+        // can confirm that the range has no more messages.
+        let may_deliver = |cursor: &&mut Cursor| self.plan.last.is_none() || cursor.pending() > 0;
+        let Some(cursor) = self.cursor.as_mut().filter(may_deliver) else { return Ok(ReadStep::Interrupted) };
         let message = cursor.next_wanted(self.plan.last).await?;
         let is_next = message.as_ref().is_some_and(|message| message.position.sequence == self.after + 1);
+        // If the consumer has skipped sequences that NATS has evicted, they must be read from the archive first.
         if !is_next && self.is_next_evicted().await? {
             return Ok(ReadStep::Interrupted);
         }
         if let Some(message) = message {
-            (self.singly, self.is_behind) = (1, false);
+            (self.fallback_reads, self.is_consumer_behind) = (1, false);
             return Ok(self.pass(Record::Message(message)));
         }
-        if self.is_behind || self.plan.last.is_some() {
+        // The consumer has delivered nothing. When tailing, give it one more wait after the leader has shown a message.
+        if self.is_consumer_behind || self.plan.last.is_some() {
             return Err(Refused::failed("the consumer does not deliver messages that the stream's leader has"));
         }
-        self.is_behind = self.broker.first(self.after + 1, Part::Headers).await?.is_some();
+        self.is_consumer_behind = self.broker.first(self.after + 1, Part::Headers).await?.is_some();
         Ok(ReadStep::Nothing)
     }
 
@@ -261,19 +279,21 @@ impl OrderedReader {
         let count = left.min(self.plan.at_once).min(self.last() - self.after);
         let responses = try_join_all((1..=count).map(|n| self.broker.first(self.after + n, self.plan.detail.part())));
         let mut found: Vec<Message> = responses.await?.into_iter().map_while(|response| response).collect();
-        // The requests for empty sequences have all found the next message.
+        // A request for an empty sequence returns the next existing message, so several may have returned the same one.
         found.dedup_by(|next, before| next.position.sequence <= before.position.sequence);
         let are_consecutive =
             found.last().is_some_and(|last| last.position.sequence == self.after + found.len() as u64);
+        // Use the result unless it skips evicted sequences, which the next round reads from the archive.
         if count > 0 && (are_consecutive || !self.is_next_evicted().await?) {
             if !found.is_empty() {
                 self.ready.extend(found.into_iter().map(Record::Message));
                 self.source = ReadSource::Leader(left - count);
                 return Ok(ReadStep::Nothing);
             }
+            // The leader has no more messages, so a bounded read is complete.
             self.after = self.plan.last.unwrap_or(self.after);
         }
-        self.singly = (self.singly * 2).min(SINGLY);
+        self.fallback_reads = (self.fallback_reads * 2).min(MAX_LEADER_READS);
         Ok(ReadStep::RoundEnded)
     }
 

@@ -47,8 +47,9 @@ pub(crate) fn is_refilled(message: &Message) -> bool {
     message.is_filler() || message.headers.get(FIRST_STORED).is_some()
 }
 
-/// Returns whether `message` may be a restored version of one that the stream had before `time`. The events of the last
-/// second are restored from the relay's source, not from its journal, so only their commit time shows this.
+/// Returns whether `message` may be a restored version of one that the stream had before `time`. A refill marks its
+/// messages with a header. But the journal lags by about a second, and the relay publishes those last events again as
+/// ordinary ones, so only their commit time shows that they are old.
 pub(crate) fn may_be_older_than(message: &Message, time: i64) -> bool {
     let committed = message.headers.get(COMMIT_TIME).filter(|_| message.position.fingerprint != 0);
     is_refilled(message) || committed.and_then(parse_commit_time).is_some_and(|committed| committed.0 <= time)

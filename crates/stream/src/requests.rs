@@ -108,8 +108,8 @@ impl<C> Requests<C> {
         Ok(Some(Message::new(StreamPosition::new(found.seq, micros(&found.time)), found.subject, headers, payload)))
     }
 
-    /// Reads the first message of a selection without a consumer, which would count as a real one in a stream that
-    /// removes consumed messages.
+    /// Reads the first message of a selection from the leader, never through a consumer. On a stream that removes
+    /// consumed messages, even a temporary consumer would affect which messages are kept.
     pub async fn first_of_leader(&self, selection: Selection<'_>) -> Result<Option<Message>, Refused> {
         self.earliest(selection, false).await
     }
@@ -124,8 +124,9 @@ impl<C> Requests<C> {
         let mut found = Vec::new();
         // A message for an earlier filter may arrive while a later filter is queried, so the earlier filters are
         // queried again.
-        let again = selection.filters.split_last().map_or(&[][..], |(_, earlier)| earlier);
-        for (index, filter) in selection.filters.iter().chain(again).enumerate() {
+        let second_pass = selection.filters.split_last().map_or(&[][..], |(_, earlier)| earlier);
+        for (index, filter) in selection.filters.iter().chain(second_pass).enumerate() {
+            // If the first pass found nothing, no earlier message can have been overtaken, so skip the second pass.
             if index == selection.filters.len() && found.is_empty() {
                 break;
             }

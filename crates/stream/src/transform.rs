@@ -16,7 +16,8 @@ pub fn stored_subjects(space: impl Into<SubjectSpace>, transform: Option<&Value>
     filters
 }
 
-/// Returns filters for the subjects that a transform changes, and for its results.
+/// Returns the filter for the subjects that a transform changes, and the filter for what it turns them into. `None` if
+/// there is no transform.
 pub(crate) fn transformed(transform: Option<&Value>) -> Option<(&str, String)> {
     let text = |name: &str| transform?[name].as_str().filter(|text| !text.is_empty());
     Some((text("src").unwrap_or(">"), of_destination(text("dest")?)))

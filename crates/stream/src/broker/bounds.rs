@@ -60,7 +60,8 @@ impl Broker {
         broker.awaits_refill = false;
         broker.journal.clone_from(&requests.journal);
         info.config.note_of_journal = broker.note_of_journal(&info).await;
-        // Query the database, which may be down, only if the journal is the source of the refill note.
+        // Keep the journal only if the refill note came from it. Otherwise the command does not need the database,
+        // which may be down.
         broker.journal.take_if(|_| info.config.note_of_journal.is_none());
         let bounds = broker.bounds(info, after).await?;
         Ok((broker, bounds))
@@ -89,9 +90,11 @@ impl Broker {
         self.bounds(self.info().await?, after).await
     }
 
-    /// Computes the bounds from `info` and the archive, and caches which sequences are evicted.
+    /// Computes the bounds from `info` and the archive, and caches which sequences are evicted. `after` is as in
+    /// `measure`.
     async fn bounds(&mut self, info: Info, after: u64) -> Result<Bounds, Refused> {
         let (mut first, mut removed) = (info.first(), info.state.num_deleted);
+        // Only if the message that follows `after` is no longer in NATS does the archive matter.
         if after < first - 1
             && let Some(extent) = self.extent(&info).await?
         {

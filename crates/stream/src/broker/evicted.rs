@@ -30,6 +30,7 @@ const GROWTH: u64 = 4;
 #[derive(Debug)]
 pub(crate) struct EvictedReader {
     archive: Arc<dyn Archive>,
+    /// The evicted sequences that are still to be read.
     unread: Range<u64>,
     /// How many sequences the next excerpt of whole messages covers.
     length: u64,
@@ -41,7 +42,7 @@ impl EvictedReader {
         self.unread.start - 1
     }
 
-    /// Reads the next sequences, at most up to this one.
+    /// Reads the next excerpt, which ends at `up_to` or earlier. Returns `None` if nothing is left to read up to there.
     pub(crate) async fn next(&mut self, detail: Detail, up_to: u64) -> Result<Option<Excerpt>, Refused> {
         let (first, last) = (self.unread.start, up_to.min(self.unread.end - 1));
         let query = match detail {
@@ -88,7 +89,7 @@ impl Broker {
         Ok(self.evicted_id(sequence).await?.into_iter().chain(stored).min_by_key(|message| message.position))
     }
 
-    /// Reads the headers of the next sequences, if they are evicted.
+    /// Reads the headers of one excerpt after `sequence` from the archive; `None` if those messages are not evicted.
     pub(crate) async fn excerpt_after(&self, sequence: u64) -> Result<Option<Excerpt>, Refused> {
         let Some(mut evicted) = self.evicted_after(sequence).await? else { return Ok(None) };
         evicted.next(Detail::Headers, u64::MAX).await
@@ -105,11 +106,11 @@ impl Broker {
         Ok(lost)
     }
 
-    /// Returns the last lost sequence at or after `found`, so that an operator can accept the whole loss in one
-    /// decision.
+    /// Given a sequence (`found`) whose outbox row was deleted, returns the last such sequence, so that an operator can
+    /// accept the whole loss in one decision.
     pub async fn end_of_loss(&self, found: u64) -> u64 {
         let Some(shared) = &self.archive else { return found };
-        // The reader finds the same loss again every few seconds.
+        // A blocked reader asks about the same loss every few seconds, and the search is expensive, so it is cached.
         if shared.last_lost.load(Relaxed) < found
             && let Ok(lost) = self.lost_after(found).await
         {
@@ -123,6 +124,7 @@ impl Broker {
     pub(crate) async fn evicted_after(&self, after: u64) -> Result<Option<EvictedReader>, Refused> {
         let Some(shared) = &self.archive else { return Ok(None) };
         let mut unread = after + 1..self.known_evicted.end;
+        // Unless the cache shows that the next message is evicted, ask where the archive and the store begin.
         if !self.known_evicted.contains(&unread.start) {
             let info = Box::pin(self.info()).await?;
             unread = self.floor(&info, after).await?.max(after + 1)..info.first();
@@ -160,7 +162,7 @@ impl Broker {
         Ok(found.filter(|found| evicted.unread.contains(&found.position.sequence)))
     }
 
-    /// Adds the event at a reader's position, if the store has evicted it.
+    /// If NATS has evicted the message at the reader's position, fills `seen.message` from the archive.
     pub(super) async fn identify_evicted(&self, position: StreamPosition, seen: &mut Seen) -> Result<(), Refused> {
         if seen.message.is_none() && position.sequence > 0 {
             // Timestamps in the journal differ slightly from those in NATS, so only a fingerprint can show that this is
@@ -173,11 +175,11 @@ impl Broker {
         Ok(())
     }
 
-    /// Returns the first readable sequence. It is above the floor while the cleanup has not yet passed events whose
-    /// rows were deleted.
+    /// Returns the first sequence whose message can be read. That is later than the floor if the outbox rows of the
+    /// oldest events are already deleted, but the journal's cleanup has not raised the floor yet.
     pub(super) async fn beginning(&self, info: &Info) -> Result<u64, Refused> {
         let Some(mut evicted) = self.evicted_after(0).await? else { return Ok(info.first()) };
-        // Usually the very first event has its row.
+        // Usually the very first event still has its row, so the first query asks only for that one.
         let mut up_to = evicted.unread.start;
         while let Some(excerpt) = evicted.next(Detail::Headers, up_to).await? {
             up_to = u64::MAX;
@@ -192,13 +194,15 @@ impl Broker {
     /// this never queries the archive.
     pub(super) async fn floor(&self, info: &Info, after: u64) -> Result<u64, Refused> {
         let first = info.first();
+        // The store's first sequence is the answer if the reader needs nothing earlier, or the archive has nothing.
         if self.archive.as_ref().is_none_or(|shared| shared.floor.load(Relaxed).max(after + 1) >= first) {
             return Ok(first);
         }
         Ok(self.extent(info).await?.map_or(first, |extent| extent.absences.floor.min(first)))
     }
 
-    /// Reads the extent, if there is an archive with the sequences of this stream.
+    /// Reads which sequences the archive covers, and caches its floor. Returns `None` if there is no archive, or if it
+    /// describes an earlier stream of this name.
     pub(super) async fn extent(&self, info: &Info) -> Result<Option<Extent>, Refused> {
         let Some(shared) = &self.archive else { return Ok(None) };
         let extent = shared.archive.extent().await.map_err(Refused::of_archive)?;

@@ -33,9 +33,11 @@ impl Broker {
             }
             None => self.unwanted_copies(info).await,
         };
+        // Unwanted copies directly before the first sequence are no loss, so treat the stream as starting before them.
         while let Some(range) = copies.values().find_map(|ranges| around(ranges, first - 1)).filter(|_| first > 1) {
             first = (*range.start()).max(1);
         }
+        // For the same reason, cut them out of the deleted ranges.
         for ranges in copies.values() {
             removed = removed.into_iter().flat_map(|range| outside(ranges, range)).collect();
         }
@@ -50,12 +52,13 @@ impl Broker {
             return Ok(Vec::new());
         }
         if info.state.num_deleted > MAX_LISTED {
+            // There are too many deletions to list. If any of them matters, report the whole range.
             return Ok(Vec::from_iter(self.lacks_any(info, (from, to)).await?.then_some((from, to))));
         }
         let details = self.store.info(&self.stream, json!({ "deleted_details": true })).await?;
         let mut listed = match details.state.complete_list() {
             Some(listed) => listed,
-            None => Box::pin(self.read_for_empty((from, to))).await?,
+            None => Box::pin(self.scan_for_empty_sequences((from, to))).await?,
         };
         listed.retain(|sequence| (from..=to).contains(sequence));
         if !listed.is_empty() {
@@ -66,7 +69,7 @@ impl Broker {
     }
 
     /// Reads the headers of a range, and returns the sequences that have no message.
-    async fn read_for_empty(&self, (mut next, to): (u64, u64)) -> Result<Vec<u64>, Refused> {
+    async fn scan_for_empty_sequences(&self, (mut next, to): (u64, u64)) -> Result<Vec<u64>, Refused> {
         let (all, mut empty) = ([">".to_owned()], Vec::new());
         let open = |from| self.store.cursor(Selection { filters: &all, ..self.selection(from, Part::Headers) }, BATCH);
         let mut cursor = open(next).await?;
@@ -82,6 +85,7 @@ impl Broker {
                     found
                 }
             };
+            // All sequences before the next existing message are empty.
             let present = found.map_or(to + 1, |message| message.position.sequence);
             empty.extend(next..present);
             next = next.max(present + 1);
@@ -90,13 +94,13 @@ impl Broker {
         Ok(empty)
     }
 
-    /// Returns whether `from..=to`, at the end of the stream, has more empty sequences than unwanted copies account
-    /// for.
+    /// Returns whether a message that matters is missing from `from..=to`, where `to` is the stream's last sequence. It
+    /// compares counts: every sequence must either have a message, or have held an unwanted copy.
     async fn lacks_any(&self, info: &Info, (from, to): (u64, u64)) -> Result<bool, Refused> {
         // A new consumer tells how many messages there are from its start on.
         let all = [">".to_owned()];
         let selection = Selection { filters: &all, ..self.selection(from, Part::Headers) };
-        let mut explained = match self.store.cursor(selection, 1).await {
+        let mut accounted_for = match self.store.cursor(selection, 1).await {
             Ok(cursor) => {
                 let present = cursor.pending();
                 cursor.close().await;
@@ -106,33 +110,35 @@ impl Broker {
             Err(refused) => return Err(refused),
         };
         // The range has `to - from + 1` sequences. If the present messages are fewer, lost copies may explain the rest.
-        if explained <= to - from {
+        if accounted_for <= to - from {
             for ranges in self.unwanted_copies(info).await.values() {
-                explained += self.count_lost(ranges, (from, to)).await?;
+                accounted_for += self.count_lost(ranges, (from, to)).await?;
             }
         }
-        Ok(explained <= to - from)
+        Ok(accounted_for <= to - from)
     }
 
     /// Counts the lost copies of one replay, by binary search. A stream loses its newest messages, so the lost copies
     /// follow the surviving ones.
     async fn count_lost(&self, copies: &[RangeInclusive<u64>], (from, to): (u64, u64)) -> Result<u64, Refused> {
         let (mut low, mut high) = (from, to + 1);
-        // Usually all are lost, so the search begins with the first.
-        let mut tried = low;
+        // Usually all copies are lost, so the first probe is at the start of the range, not in its middle.
+        let mut probe = low;
         while low < high {
-            let next = within(copies, (tried, high - 1)).next();
+            let next = within(copies, (probe, high - 1)).next();
             match next {
                 Some((copy, _)) if self.stored_message(copy, Part::Headers).await?.is_some() => low = copy + 1,
-                _ => high = tried,
+                _ => high = probe,
             }
-            tried = low.midpoint(high);
+            probe = low.midpoint(high);
         }
         Ok(within(copies, (low, to)).map(|(first, last)| last + 1 - first).sum())
     }
 
+    /// Returns the sequences of the replay copies that this reader does not want.
     async fn unwanted_copies(&self, info: &Info) -> Copies {
-        // An unresponsive database must not keep a reader from reporting its gap.
+        // If the journal cannot be read, go on without it: a database outage must not keep a reader from reporting a
+        // gap.
         self.unwanted(info, self.ask_journal(info).await.ok().flatten().unwrap_or_default().copies)
     }
 
@@ -157,20 +163,22 @@ impl Broker {
         }
     }
 
+    /// Reads why sequences are empty, from the archive or else from the journal; `None` if neither knows the stream.
     async fn ask_journal(&self, info: &Info) -> Result<Option<Absences>, Refused> {
         if let Some(Extent { absences, .. }) = self.extent(info).await? {
-            // A message that was evicted and is missing from the archive cannot be repaired.
+            // With an archive, a repair restores nothing below the store's first sequence, so that counts as the floor.
             return Ok(Some(Absences { floor: absences.floor.max(info.first()), ..absences }));
         }
         let Some(journal) = &self.journal else { return Ok(None) };
         journal.absences(&self.stream, &info.history()).await.map_err(|fault| Refused::failed(fault.summary()))
     }
 
-    /// Returns the ranges after a sequence that the stream lacks now, the last one first.
+    /// Returns the inclusive ranges after a sequence that have no message now, in descending order.
     pub(crate) async fn empty_after(&self, after: u64) -> Result<Vec<(u64, u64)>, Refused> {
         let info = self.info().await?;
         let (first, mut empty) = (self.before_store(&info, after).await?.0, self.removed(&info, after).await?);
-        // One sequence represents everything before the first message: the highest, because it is the last to expire.
+        // If messages before the stream's first one were missed, list only the highest of those sequences. It is the
+        // last to expire, so it can stand for all of them.
         empty.extend((first > after + 1).then(|| (first - 1, first - 1)));
         empty.sort_unstable_by(|one, other| other.cmp(one));
         Ok(empty)

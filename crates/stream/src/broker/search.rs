@@ -16,8 +16,8 @@ impl Broker {
     pub async fn position_at(&self, position: StreamPosition) -> Result<StreamPosition, Refused> {
         let info = self.refilled_info(StreamPosition::default()).await?;
         let low = StreamPosition::new(self.beginning(&info).await? - 1, position.stored_at);
-        // A refilled message (one that the relay restored after a loss) has its original time. In a merged stream, it
-        // can follow new events of another source, which a search by that time would skip.
+        // A refilled message (one that the relay restored after a loss) has its original, old time. In a merged stream,
+        // it can follow newer events of another source. Counting it as "before" would make the reader skip those.
         let is_before = |message: &Message| {
             message.position.stored_at <= position.stored_at && !(info.is_merged() && is_refilled(message))
         };
@@ -34,6 +34,7 @@ impl Broker {
     ) -> Result<StreamPosition, Refused> {
         let mut step = FIRST_STEP;
         while low.sequence + 1 < end {
+            // Probe `step` sequences before the end, until that is further back than the middle. Then bisect.
             let middle = low.sequence.midpoint(end).max(end.saturating_sub(step));
             match self.first_id(middle).await? {
                 Some(found) if found.position.sequence < end && is_before(&found) => low = found.position,

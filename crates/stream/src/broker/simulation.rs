@@ -42,17 +42,25 @@ enum Losses {
     Oldest,
 }
 
+/// The combined state of NATS (the store) and PostgreSQL (the journal and the outbox).
 #[derive(Debug, Default)]
 struct SimulatedServers {
     random: fastrand::Rng,
     /// Whether each message is for the reader.
     wanted: Vec<bool>,
+    /// The first sequence that the archive retains.
     floor: u64,
+    /// The first sequence that NATS still holds.
     store_first: u64,
+    /// The last sequence that the journal has recorded.
     journal_end: u64,
+    /// Messages that were deleted from the middle of the stream.
     deleted: BTreeSet<u64>,
+    /// Events whose outbox rows were deleted.
     rowless: BTreeSet<u64>,
+    /// Messages that a replay published, which the reader does not want.
     copies: BTreeSet<u64>,
+    /// Whether one in a hundred requests fails.
     fails: bool,
     archive_requests: usize,
     rows_read: usize,
@@ -71,7 +79,7 @@ impl SimulatedServers {
         self.deleted.contains(&sequence) || self.rowless.contains(&sequence)
     }
 
-    /// The journal's time is a little later than the store's.
+    /// Builds the message at a sequence. NATS stores it at the time `10 * sequence`, and the archive reports one more.
     fn message(&self, sequence: u64, is_archived: bool) -> Message {
         let id = sequence.to_string();
         let mut headers = vec![(MSG_ID, &*id), (POSITION, &*id)];
@@ -81,6 +89,7 @@ impl SimulatedServers {
         Message::new(position, subject.to_owned(), PackedHeaders::new(&headers), Bytes::new())
     }
 
+    /// Answers a query of the archive with a random number of sequences from the start of `range`.
     fn excerpt(&mut self, range: &RangeInclusive<u64>, needs_rows: bool) -> Excerpt {
         let first = self.floor.max(*range.start());
         let last = self.journal_end.min(*range.end()).min(first + self.random.u64(..12));
@@ -91,15 +100,19 @@ impl SimulatedServers {
         Excerpt { messages, lost: lost.into_iter().map(|at| (at, at)).collect(), last }
     }
 
+    /// Makes one random change to the servers.
     fn step(&mut self, losses: Losses) {
         let last = self.last();
         match self.random.u8(..12) {
+            // Publish a few messages: replay copies (`kind` 0), other subjects (1), or wanted events.
             0..3 => {
                 let (kind, to) = (self.random.u8(..6), MESSAGES.min(last + self.random.u64(1..8)));
                 self.wanted.resize(to as usize, kind > 1);
                 self.copies.extend((last + 1..=to).filter(|_| kind == 0));
             }
+            // The journal catches up.
             3..7 => self.journal_end = last,
+            // NATS evicts messages, but only those that the journal has.
             7..10 => {
                 self.store_first = self.store_first.max((self.journal_end + 1).saturating_sub(self.random.u64(..9)));
             }
@@ -263,6 +276,8 @@ async fn read(simulation: &Simulation, stream: &Stream, mut position: StreamPosi
     received
 }
 
+/// Runs one seed, and checks that each wanted event arrives in order or is reported, and that no false loss is
+/// reported.
 async fn run(seed: u64) -> Received {
     let (simulation, losses) =
         (Simulation::new(seed), [Losses::None, Losses::Single, Losses::Oldest][(seed % 3) as usize]);
@@ -316,6 +331,7 @@ async fn a_reader_that_keeps_up_never_asks_the_archive() {
     simulation.servers().archive_requests = 0;
     simulation.servers().wanted.push(false);
     let position = simulation.servers().message(85, false).position;
+    // The reader starts after message 85, inside the store, so it gets events 86 to 100. Message 101 is unwanted.
     assert_eq!(read(&simulation, &stream, position, 101).await.events.len(), 15);
     assert_eq!(simulation.servers().archive_requests, 0);
 }
@@ -327,6 +343,7 @@ async fn events_are_found_by_sequence_and_by_time_also_without_a_store() {
     simulation.servers().rowless = [11, 12, 30].into();
     for (broker, last) in [(simulation.broker(), 100), (Broker::archived(simulation.clone(), vec![">".to_owned()]), 90)]
     {
+        // Events 11 and 12 have no rows, so a new reader starts at 13. The last event without a row is 30.
         assert_eq!((broker.inspect_for_new_reader().await.unwrap().first, broker.end_of_loss(12).await), (13, 30));
         let stream = Stream::inspecting(broker).await.unwrap().waiting_at_holes(&[]);
         assert_eq!(stream.sequences().await.unwrap(), 11..last + 1);
@@ -374,5 +391,6 @@ async fn the_ids_before_a_position_need_no_rows() {
     for sequence in 1..=100 {
         assert_eq!(messages.recv().await, Some(Ok(sequence)));
     }
+    // Only events 71 to 80 need rows: those up to 70 are read as ids, and those from 81 on are still in NATS.
     assert_eq!(simulation.servers().rows_read, 10);
 }

@@ -66,17 +66,18 @@ pub(super) struct ReadOnlyStore {
     requests: Requests<()>,
     /// Whether the stream removes consumed messages. Such a stream would reject a temporary consumer, or retain
     /// messages for it.
-    is_queue: bool,
-    /// Whether none of its messages was too large for a leaf node's connection. Half of the limit is safe.
+    removes_consumed: bool,
+    /// Whether the whole stream was smaller than half of `max_payload` when it was opened. Then no response from the
+    /// leader can be too large for a leaf node's connection.
     was_small: bool,
 }
 
 impl ReadOnlyStore {
     pub(super) async fn open(requests: Requests<()>, stream: &str) -> Result<(Self, Info), Refused> {
         let info = requests.info(stream, Value::Null).await?;
-        let is_queue = !matches!(info.config.retention.as_str(), "" | "limits");
+        let removes_consumed = !matches!(info.config.retention.as_str(), "" | "limits");
         let was_small = info.state.bytes < requests.connection.server().max_payload as u64 / 2;
-        Ok((Self { requests, is_queue, was_small }, info))
+        Ok((Self { requests, removes_consumed, was_small }, info))
     }
 }
 
@@ -88,8 +89,8 @@ impl StreamStore for ReadOnlyStore {
     fn first<'a>(&'a self, selection: Selection<'a>) -> StoreFuture<'a, Option<Message>> {
         Box::pin(async move {
             // Behind a leaf node, prefer a consumer: the leader's response could be too large for the connection.
-            let needs_no_consumer = self.is_queue || self.was_small && selection.part == Part::Headers;
-            // The user may lack the permission for consumers, so a failure also leads to the leader.
+            let needs_no_consumer = self.removes_consumed || self.was_small && selection.part == Part::Headers;
+            // If the consumer finds nothing or fails (the user may not be allowed to create one), ask the leader.
             if !needs_no_consumer
                 && self.requests.is_remote()
                 && let Ok(Some(found)) = self.requests.peek(selection).await
@@ -101,10 +102,11 @@ impl StreamStore for ReadOnlyStore {
     }
 
     fn cursor<'a>(&'a self, selection: Selection<'a>, batch: u64) -> StoreFuture<'a, Cursor> {
-        if self.is_queue { no_cursor() } else { self.requests.cursor(selection, batch) }
+        if self.removes_consumed { no_cursor() } else { self.requests.cursor(selection, batch) }
     }
 }
 
+/// Returns the error that makes a reader request each message singly, as if the server had rejected a consumer.
 fn no_cursor<'a>() -> StoreFuture<'a, Cursor> {
     Box::pin(ready(Err(Refused::Answered(0, "the store has no consumers".to_owned()))))
 }
@@ -117,6 +119,7 @@ impl StreamStore for EmptyStore {
     fn info<'a>(&'a self, _stream: &'a str, _options: Value) -> StoreFuture<'a, Info> {
         Box::pin(async move {
             let extent = self.0.extent().await.map_err(Refused::of_archive)?.ok_or(Refused::NotFound)?;
+            // The archive belongs to a relay with a journal, so give the simulated settings that relay's refill note.
             let mut settings = json!({});
             RefillNote::set(Some(&RefillNote::default()), &mut settings, true);
             Ok(Info {

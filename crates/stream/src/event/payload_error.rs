@@ -2,7 +2,7 @@
 //! quote the payload.
 
 /// The prefixes of the serde errors that quote a value. serde offers no other way to tell its errors apart.
-const QUOTING: [&str; 3] = ["invalid type: ", "invalid value: ", "unknown variant"];
+const VALUE_QUOTING_PREFIXES: [&str; 3] = ["invalid type: ", "invalid value: ", "unknown variant"];
 
 /// Returns the error with the path of the field, and without the value that was rejected.
 pub(super) fn without_value(error: &serde_path_to_error::Error<serde_json::Error>) -> serde_json::Error {
@@ -13,8 +13,8 @@ pub(super) fn without_value(error: &serde_path_to_error::Error<serde_json::Error
 
 /// Turns `invalid type: string "abc", expected u32` into `invalid type: string, expected u32`.
 fn leave_out_value(message: &str) -> String {
-    let is_quoting = QUOTING.iter().any(|beginning| message.starts_with(beginning));
-    // The value may contain these words, too. So the last occurrence counts.
+    let is_quoting = VALUE_QUOTING_PREFIXES.iter().any(|beginning| message.starts_with(beginning));
+    // The quoted value may itself contain ", expected ", so split at the last occurrence.
     let Some((found, expected)) = message.rsplit_once(", expected ").filter(|_| is_quoting) else {
         return message.to_owned();
     };

@@ -61,7 +61,7 @@ impl<Text: Serialize> StoredHead<Text> {
     /// Returns the value for the column.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
-        // Texts have no values that JSON cannot hold.
+        // Serializing strings cannot fail.
         serde_json::to_vec(self).unwrap_or_default()
     }
 }

@@ -18,6 +18,7 @@ pub struct WrittenRow {
     pub at: i64,
     /// The system identifier of the PostgreSQL cluster. The transaction id is meaningful only within that cluster.
     pub cluster: Option<u64>,
+    /// The id of the transaction that wrote the row, if the event has that header.
     transaction: Option<i64>,
     /// When the catch-up found the row. Unlike the transaction id, this time remains meaningful in another cluster.
     found_at: Option<i64>,
@@ -34,13 +35,13 @@ impl WrittenRow {
         Some(Self { at, cluster, transaction, found_at: event.commit_time() })
     }
 
-    /// Returns whether the row was committed at or after a time, or may have been. All transactions below
-    /// `oldest_running` had ended at that time.
+    /// Returns whether the row may have been committed at or after `time`. `oldest_running` is the id of the oldest
+    /// transaction that was still open at `time`, if it is known.
     #[must_use]
     pub fn may_be_committed_since(self, time: i64, oldest_running: Option<i64>) -> bool {
-        let has_ended = self.transaction.zip(oldest_running).is_some_and(|(own, running)| own < running)
+        let had_committed_before = self.transaction.zip(oldest_running).is_some_and(|(own, running)| own < running)
             || self.found_at.is_some_and(|found| found < time);
         // A row that was written earlier may have been committed later, if its transaction was still open.
-        self.at >= time || !has_ended && self.at.saturating_add(MAX_TRANSACTION_MICROS) >= time
+        self.at >= time || !had_committed_before && self.at.saturating_add(MAX_TRANSACTION_MICROS) >= time
     }
 }

@@ -16,7 +16,7 @@ use crate::{Message, Part, Refused};
 const BATCH_OF_HEADERS: u64 = 1024;
 const BATCH_OF_WHOLE: u64 = 256;
 /// The maximum number of requests to the leader at the same time.
-const AT_ONCE: u64 = 64;
+const MAX_CONCURRENT_REQUESTS: u64 = 64;
 /// The polling interval if there is no consumer, and the pause before a lost consumer is recreated.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a new leader may take to apply its log.
@@ -30,7 +30,7 @@ pub struct Records {
     /// The sequence at which the reader's last round ended. If a round makes no progress, tailing pauses.
     round_end: u64,
     /// Whether the stream may have been replaced since it was last checked.
-    is_in_doubt: bool,
+    may_be_replaced: bool,
 }
 
 impl Stream {
@@ -38,7 +38,7 @@ impl Stream {
     #[must_use]
     pub fn records(&self, range: Range<u64>, detail: Detail) -> Box<Records> {
         let batch = if detail == Detail::Whole { BATCH_OF_WHOLE } else { BATCH_OF_HEADERS };
-        let at_once = (BATCH_BYTES / self.bounds.average_size.max(1)).clamp(1, AT_ONCE);
+        let at_once = (BATCH_BYTES / self.bounds.average_size.max(1)).clamp(1, MAX_CONCURRENT_REQUESTS);
         self.begin(range.start, ReadPlan { last: Some(range.end.saturating_sub(1)), detail, batch, at_once })
     }
 
@@ -69,7 +69,7 @@ impl Stream {
 
     fn begin(&self, from: u64, plan: ReadPlan) -> Box<Records> {
         let reader = OrderedReader::new(self.broker.clone(), from.saturating_sub(1), plan);
-        Box::new(Records { stream: self.clone(), round_end: reader.after, reader, is_in_doubt: false })
+        Box::new(Records { stream: self.clone(), round_end: reader.after, reader, may_be_replaced: false })
     }
 }
 
@@ -85,7 +85,7 @@ impl Records {
     /// After a cancelled call, it can only be closed.
     pub async fn next(&mut self) -> Result<Option<Record>, Fault> {
         let read = self.read_on().await;
-        self.is_in_doubt |= read.is_err();
+        self.may_be_replaced |= read.is_err();
         read.map_err(|refused| self.stream.fault(refused))
     }
 
@@ -106,13 +106,14 @@ impl Records {
 
     /// Steps the reader until it returns a record, or the range ends.
     async fn read_on(&mut self) -> Result<Option<Record>, Refused> {
-        let is_endless = self.reader.plan.last.is_none();
+        let is_tailing = self.reader.plan.last.is_none();
         while self.reader.after < self.reader.last() {
-            if is_endless && self.is_in_doubt {
-                Box::pin(self.follow_reset()).await?;
+            if is_tailing && self.may_be_replaced {
+                Box::pin(self.rewind_if_reset()).await?;
             }
             let (from, first) = (self.reader.after + 1, self.stream.bounds.first);
-            // With an archive (the evicted events in PostgreSQL), the reader itself finds the first retained event.
+            // Report the sequences before the stream's first one as expired. With an archive (the evicted events in
+            // PostgreSQL), `OrderedReader` does that itself.
             if from < first && !self.reader.broker.has_archive() {
                 self.reader.after = self.reader.last().min(first - 1);
                 return Ok(Some(Record::Absent(Absent { from, to: self.reader.after, reason: Absence::Expired })));
@@ -121,29 +122,34 @@ impl Records {
                 ReadStep::Record(record) => return Ok(Some(record)),
                 ReadStep::Nothing | ReadStep::CaughtUp => continue,
                 ReadStep::Interrupted => self.reader.close().await,
-                ReadStep::RoundEnded if is_endless && self.round_end == self.reader.after => sleep(POLL_INTERVAL).await,
+                ReadStep::RoundEnded if is_tailing && self.round_end == self.reader.after => sleep(POLL_INTERVAL).await,
                 ReadStep::RoundEnded => self.round_end = self.reader.after,
             }
-            self.is_in_doubt = true;
+            // The consumer was lost or a round has ended, so the stream may have been replaced meanwhile.
+            self.may_be_replaced = true;
         }
         self.reader.close().await;
         Ok(None)
     }
 
     /// Rewinds the reader if the stream was recreated or rolled back, so that sequences already read are being reused.
-    async fn follow_reset(&mut self) -> Result<(), Refused> {
+    async fn rewind_if_reset(&mut self) -> Result<(), Refused> {
         let OrderedReader { broker, after, .. } = &mut self.reader;
+        // With `u64::MAX`, the bounds are read without a query of the archive.
         let mut now = broker.measure(u64::MAX).await?;
         if now.last < *after {
+            // The stream seems to have gone back, but a new leader may only be late. Look again before rewinding.
             sleep(LEADER_CATCH_UP_DELAY).await;
             now = broker.measure(u64::MAX).await?;
         }
-        // If a message is older than the stream, the server has only changed the time of its creation.
-        let is_older = |first: Message| now.created.is_some_and(|created| first.position.stored_at < created.0);
+        // Older servers change the creation time when a stream is edited. If the first message is older than that
+        // time, it is still the same stream.
+        let predates_creation =
+            |first: Message| now.created.is_some_and(|created| first.position.stored_at < created.0);
         let is_same = now.created == self.stream.bounds.created
-            || broker.first_of_all(1, Part::Headers).await?.is_some_and(is_older);
+            || broker.first_of_all(1, Part::Headers).await?.is_some_and(predates_creation);
         *after = if is_same { now.last.min(*after) } else { 0 };
-        (self.stream.bounds, self.is_in_doubt) = (now, false);
+        (self.stream.bounds, self.may_be_replaced) = (now, false);
         Ok(())
     }
 }

@@ -102,7 +102,8 @@ impl Stream {
     ) -> LookupFuture<'_, Option<(u64, Timestamp)>> {
         let space = space.into();
         self.with_fault(async move {
-            // In the archive, subjects are known only from the outbox rows.
+            // The archive cannot filter by subject, because subjects are known only from the outbox rows. So if only
+            // some subjects are wanted, read one excerpt with its rows, and skip the unwanted events in it.
             if !self.bounds.subjects.iter().all(|subjects| space.covers(subjects))
                 && let Some(excerpt) = self.broker.excerpt_after(sequence.saturating_sub(1)).await?
             {
@@ -145,11 +146,13 @@ impl Stream {
             return Ok(None);
         };
         let is_evicted = !has_store || self.broker.has_archive() && position.sequence < first_in_store;
-        // A timestamp from the journal cannot prove that a message differs. But a matching event does prove that a
-        // stream with a different creation time is still the same stream.
+        // Do not look up an evicted message if the creation time matches: the journal's timestamps differ slightly from
+        // those in NATS, so it would look like another message. If the creation time differs, a matching event can
+        // still prove that this is the same stream.
         let found = if is_evicted && history == created { None } else { self.next_id(position.sequence).await? };
         let message = found.map(|found| found.position).filter(|found| found.sequence == position.sequence);
-        // A reader of the store can be ahead of the journal.
+        // Without NATS, the stream ends where the journal ends. A position beyond that is no gap: readers of NATS can
+        // be ahead of the journal.
         let last = if has_store { last } else { last.max(position.sequence) };
         let last = StreamPosition::new(last, last_at.unwrap_or_default().0);
         Ok(can_begin(created.0, position, &Seen { created: history.0, first, last, message, ..Seen::default() }).err())

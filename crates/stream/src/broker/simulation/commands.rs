@@ -20,6 +20,7 @@ enum Sources {
     Both,
 }
 
+/// Returns each combination of sources with eight seeds.
 fn cases() -> impl Iterator<Item = (Sources, u64)> {
     [Sources::StreamStore, Sources::Archive, Sources::Both]
         .into_iter()
@@ -30,6 +31,7 @@ fn is_wanted(sequence: u64) -> bool {
     (FIRST..=MESSAGES).contains(&sequence) && sequence != DELETED && !sequence.is_multiple_of(3)
 }
 
+/// Opens a stream whose messages from `FIRST` on are in both NATS and the archive, reading only from `sources`.
 async fn open((sources, seed): (Sources, u64)) -> (Arc<Simulation>, Stream) {
     let simulation = Simulation::new(seed);
     {
@@ -51,6 +53,7 @@ async fn open((sources, seed): (Sources, u64)) -> (Arc<Simulation>, Stream) {
     (simulation, stream)
 }
 
+/// Evicts the oldest messages from NATS in random steps, until only a few are left.
 async fn evict(simulation: Arc<Simulation>) {
     while simulation.servers().store_first < MESSAGES - 20 {
         simulation.pause(100).await;
