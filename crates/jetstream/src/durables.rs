@@ -110,7 +110,8 @@ impl ConsumerAdmin {
         created.map_err(|error| error.fault("create the consumer", &self.stream))?;
         let moved = self.move_to(name, consumer, sequence).await;
         if moved.is_err() {
-            // Otherwise it would look restored, and deliver the whole stream again.
+            // Delete the consumer again. Left at the wrong position, it would look restored, and deliver the whole
+            // stream.
             self.api.delete_consumer(&self.stream, name).await.ok();
         }
         moved

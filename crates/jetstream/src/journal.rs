@@ -35,10 +35,11 @@ const MAX_FILLERS: u64 = 64;
 /// For how many microseconds a message may remain unsynced, and so be lost in a power failure. NATS syncs every two
 /// minutes.
 const MAX_UNSYNCED_MICROS: i64 = 300_000_000;
-/// NATS detects a damaged block file only when it opens it. One message is read per this many bytes, which touches
-/// every file, up to `MAX_PROBES` messages. Only a small stream has smaller files, each of which holds a quarter of the
-/// stream.
+/// The distance between two probes for damaged data. NATS notices a damaged block file only when it opens it, so
+/// `verified_state` reads one message per this many bytes, which touches every file. Only a small stream has smaller
+/// files, each of which holds a quarter of the stream.
 const BYTES_BETWEEN_PROBES: u64 = 1 << 20;
+/// The maximum number of such probes in one check.
 const MAX_PROBES: usize = 256;
 
 /// The stream that a journal describes, usually accessed over the connection of the sink (the relay's publisher).
@@ -130,7 +131,8 @@ impl StreamOfJournal {
         match leader_since {
             Some(since) => format!("{leader} since {since}"),
             None if is_leader => server.server_id,
-            // Only an unbroken series of responses on one connection shows that the leader has not restarted.
+            // The leader's start time is unknown. Only an unbroken series of responses on one connection shows that it
+            // has not restarted, so the string includes the connection and the number of failed requests.
             None => {
                 let failures = self.failures.load(Ordering::Relaxed);
                 format!("{leader} behind {} {} {failures}", server.server_id, server.client_id)
@@ -146,6 +148,7 @@ impl StreamOfJournal {
         &self.options.stream
     }
 
+    /// Returns a converter from an API error to the fault "could not `what`".
     fn failed(&self, what: &'static str) -> impl Fn(ApiError) -> Fault {
         move |error| error.fault(what, self.name())
     }
@@ -162,7 +165,7 @@ impl StreamOfJournal {
     }
 
     /// Finds the first sequence before `end` whose message was stored at this time or later, by a binary search.
-    async fn first_since(
+    async fn first_stored_since(
         &self,
         api: &JetStreamApi,
         info: &StreamInfo,
@@ -180,8 +183,8 @@ impl StreamOfJournal {
         Ok(end)
     }
 
-    /// Deletes fillers, the last one last: after an interruption, the next refill checks only the end of the stream for
-    /// leftover fillers.
+    /// Deletes fillers, and the one with the highest sequence after all others. If this is interrupted, the stream
+    /// still ends with a filler, which is how `remove_fillers` notices leftovers.
     async fn delete_fillers(&self, api: &JetStreamApi, sequences: &[u64]) -> Result<(), Fault> {
         let Some((last, others)) = sequences.split_last() else { return Ok(()) };
         let failed = self.failed("skip the sequence of an event that cannot be restored");
@@ -208,8 +211,8 @@ impl JournaledStream for StreamOfJournal {
                 true => format!("the retention {}", config.retention),
                 false => "a limit for each subject".to_owned(),
             });
-            let takes_events = check_accepts(&info, self.name(), &self.options.subject_space).is_ok();
-            let compare = if self.options.notes { edits::of } else { edits::of_service };
+            let accepts_events = check_accepts(&info, self.name(), &self.options.subject_space).is_ok();
+            let find_edits = if self.options.notes { edits::of } else { edits::of_service };
             Ok(StreamState {
                 name: self.name().to_owned(),
                 created: info.created.clone(),
@@ -221,7 +224,7 @@ impl JournaledStream for StreamOfJournal {
                 max_age: Some(nanos(config.max_age)).filter(|age| !age.is_zero()),
                 is_full: is_full(&info, api.server().max_payload as u64),
                 servers: self.servers(&api, &info),
-                settings: takes_events.then(|| compare(settings, &planned(&api, &self.options))),
+                settings: accepts_events.then(|| find_edits(settings, &planned(&api, &self.options))),
                 unsuitable,
                 removes_consumed: info.removes_consumed(),
                 is_shared: self.is_shared(&info),
@@ -249,7 +252,8 @@ impl JournaledStream for StreamOfJournal {
                 };
                 let Some(found) = found else { continue };
                 let written_at = headers::parse_commit_time(&found.time).unwrap_or_default();
-                // A refill may have stored the newest message long after the power failure.
+                // Stop at a message that is so much older than the newest one that it must have been synced. For the
+                // newest, use its original storage time: a refill may have stored it long after the power failure.
                 if written_at.0 < *newest.get_or_insert(Message::from(found).position.stored_at) - MAX_UNSYNCED_MICROS {
                     break;
                 }
@@ -266,7 +270,8 @@ impl JournaledStream for StreamOfJournal {
             let mut take = |head: ScannedMessage| {
                 let message = Message::from(head);
                 let row_time = message.headers.get(headers::ROW_TIME).and_then(headers::parse_commit_time);
-                // Any publisher can set this header, and not every database encoding can store every character.
+                // Sanitize the replay's name: any publisher can set this header, and the database's encoding may not be
+                // able to store every character.
                 let replay =
                     message.headers.get(headers::REPLAY).map(|name| name.replace(|c: char| !c.is_ascii_graphic(), "_"));
                 found.copies.extend(replay.map(|name| (message.position.sequence, name)));
@@ -278,6 +283,7 @@ impl JournaledStream for StreamOfJournal {
         })
     }
 
+    /// Returns `None` if the sequence is empty or has a filler, and `Some(None)` if its message is not an event.
     fn entry_at(&self, sequence: u64) -> Call<'_, Option<Option<JournalEntry>>> {
         Box::pin(async move {
             let api = self.api()?;
@@ -299,7 +305,8 @@ impl JournaledStream for StreamOfJournal {
                 let mut listed =
                     api.removed(self.name()).await.map_err(self.failed("read which messages were removed"))?;
                 listed.sort_unstable();
-                // nats-server 2.9 counts the messages of a damaged file, but does not list them.
+                // Use the list only if it is complete: nats-server 2.9 counts the messages of a damaged file as
+                // deleted, but does not list them.
                 if listed.len() as u64 >= info.state.num_deleted.min(api.state(self.name()).await?.state.num_deleted) {
                     return Ok(listed
                         .chunk_by(|one, next| one + 1 == *next)
@@ -317,7 +324,8 @@ impl JournaledStream for StreamOfJournal {
                 ControlFlow::Continue(())
             };
             HeaderScan::of_all_subjects(&api, self.name(), &info).read_heads(first..=last, &mut take).await?;
-            // A message that the stream has lost meanwhile was not deleted.
+            // The sequences after the last message read count as deleted only if the stream still reaches that far.
+            // Otherwise NATS has lost them during the scan.
             let now = api.state(self.name()).await?;
             ranges.extend(
                 (next <= last && now.created == info.created && now.state.last_seq >= last).then_some(next..=last),
@@ -346,15 +354,16 @@ impl JournaledStream for StreamOfJournal {
             // The server interprets a purge up to sequence 1 as "purge everything".
             let Some(last) = sequence.checked_sub(1).filter(|last| *last > 0) else { return Ok(()) };
             let api = self.api()?;
-            // Only a purge of all subjects moves the first sequence, and on a shared stream it could remove a message
-            // that another publisher has just stored.
+            // Only a purge of all subjects moves the first sequence. On a shared stream, that could remove a message
+            // that another publisher has just stored, so the sequences are used up with fillers instead.
             if !self.is_built_in {
                 let info = api.state(self.name()).await?;
                 if self.is_shared(&info) {
                     return self.leave_empty(info.state.last_seq + 1..=last).await;
                 }
             }
-            // After a purge beyond its end, nats-server 2.9 rejects each expected sequence until it is restarted.
+            // After a purge beyond the stream's end, nats-server 2.9 (the only version without metadata) rejects every
+            // message with an expected sequence until it is restarted. So advance the stream's end first.
             if !api.has_metadata() {
                 let unused = api.state(self.name()).await?.state.last_seq + 1..=last;
                 if self.is_built_in && !unused.is_empty() {
@@ -376,7 +385,7 @@ impl JournaledStream for StreamOfJournal {
             let api = self.api()?;
             let info = api.state(self.name()).await?;
             let end = match stored_before {
-                Some(time) => self.first_since(&api, &info, time, sequence).await?,
+                Some(time) => self.first_stored_since(&api, &info, time, sequence).await?,
                 None => sequence,
             };
             // The server interprets a purge up to sequence 1 as "purge everything".
@@ -384,10 +393,12 @@ impl JournaledStream for StreamOfJournal {
                 return Ok(());
             }
             let filters = match () {
+                // The built-in server has only the relay's messages. The empty filter purges all subjects.
                 () if self.is_built_in => vec![String::new()],
-                // A subject transform may put the messages of others under the same subjects as ours.
+                // Purge only the configured subjects: a subject transform may store others' messages under the same
+                // subjects as ours.
                 () if self.is_shared(&info) => self.options.subject_space.filters().to_vec(),
-                // The stream may have messages from a time when it had other subjects.
+                // Filter even on an exclusive stream: it may have messages from a time when it had other subjects.
                 () => self.own_subjects(&info),
             };
             for filter in filters {
@@ -433,7 +444,8 @@ impl JournaledStream for StreamOfJournal {
             }
             let api = self.api()?;
             let note = |settings: &mut Value| note_copies(copies, settings, api.has_metadata());
-            // `waljet init` writes the note when it creates a stream, so the user may not need permission to update it.
+            // Update the stream only if the note would change. `waljet init` has usually written it already, and the
+            // user may lack the permission for updates.
             let (_, present) = api.state_and_settings(self.name()).await?;
             let mut wanted = present.clone();
             note(&mut wanted);
@@ -454,6 +466,7 @@ impl JournaledStream for StreamOfJournal {
             let api = self.api()?;
             let change = |settings: &mut Value| {
                 RefillNote::set(Some(&note.unwrap_or_default()), settings, api.has_metadata());
+                // This call with no copies removes the note that lists the sequences of replay copies.
                 note_copies(&Copies::new(), settings, api.has_metadata());
             };
             let noted = api.edit(self.name(), change).await;
@@ -500,7 +513,7 @@ fn entry(message: &Message, own: &[String]) -> Option<JournalEntry> {
     if header(headers::REPLAY).is_some() {
         return None;
     }
-    // The id of another relay's event must not match a row in this relay's outbox.
+    // Another relay's event gets an empty id, so that it never matches a row in this relay's outbox.
     let is_own = own.iter().any(|filter| subject::covers(filter, &message.subject));
     Some(JournalEntry {
         sequence: message.position.sequence,

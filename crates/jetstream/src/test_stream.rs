@@ -22,13 +22,13 @@ use crate::read::durable::ConsumerInfo;
 pub use crate::compat::test_stream::*;
 
 /// How many messages may be unacknowledged at once while the events are published.
-const AT_ONCE: usize = 500;
+const MAX_UNACKED: usize = 500;
 /// The first version with subject transforms.
 const TRANSFORMS_SINCE: Version = (2, 10, 0);
 /// The server's error codes if another stream has the same name or subjects.
-const TAKEN: [u64; 2] = [10058, 10065];
+const NAME_OR_SUBJECTS_TAKEN: [u64; 2] = [10058, 10065];
 /// The hint if the server cannot be used for a test.
-const FOR_TESTS: &str = "set nats.url to a test server";
+const USE_TEST_SERVER_HINT: &str = "set nats.url to a test server";
 
 /// A stream that this process created, and removes again.
 #[derive(Debug)]
@@ -68,7 +68,7 @@ impl TestStream {
         let server = servers.first().ok_or_else(|| Fault::new(error::OPTIONS, "nats.url names no server"))?;
         if client.server_info().tls_required || nats.tls.required || nats.tls.first {
             let what = format!("{} requires TLS, but the test has to inspect the consumer's traffic", nats.describe());
-            return Err(Fault::new(error::OPTIONS, what).hint(FOR_TESTS));
+            return Err(Fault::new(error::OPTIONS, what).hint(USE_TEST_SERVER_HINT));
         }
         let api = JetStreamApi::on_client(&client, nats, nats.connect_timeout);
         let user = user(nats, &servers)?;
@@ -76,7 +76,7 @@ impl TestStream {
         let stream = Self { client, api, name: name.to_owned(), prefix: String::new(), address, user };
         match stream.api.create_stream(name, &settings(name, subjects)).await {
             Ok(()) => Ok(stream),
-            Err(ApiError::Broker { err_code, .. }) if TAKEN.contains(&err_code) => {
+            Err(ApiError::Broker { err_code, .. }) if NAME_OR_SUBJECTS_TAKEN.contains(&err_code) => {
                 stream.create_with_unique_name().await
             }
             Err(error) => Err(error.fault("create the stream of the test", name)),
@@ -92,7 +92,7 @@ impl TestStream {
                  found {found}",
                 self.name
             );
-            return Err(Fault::new(error::SERVER_VERSION, what).hint(FOR_TESTS));
+            return Err(Fault::new(error::SERVER_VERSION, what).hint(USE_TEST_SERVER_HINT));
         }
         self.name = format!("{}_TEST_{}", self.name, random());
         self.prefix = format!("waljet-test.{}.", self.name);
@@ -128,9 +128,9 @@ impl TestStream {
             Fault::new(error::BROKER, format!("could not store an event in stream {:?}", self.name)).cause(cause)
         };
         let jetstream = jetstream::new(self.client.clone());
-        for some in messages.chunks(AT_ONCE) {
-            let mut acks = Vec::with_capacity(some.len());
-            for message in some {
+        for chunk in messages.chunks(MAX_UNACKED) {
+            let mut acks = Vec::with_capacity(chunk.len());
+            for message in chunk {
                 let mut headers = HeaderMap::new();
                 message.headers.iter().for_each(|(name, value)| headers.insert(name, value));
                 let subject = format!("{}{}", self.prefix, message.subject.as_str());

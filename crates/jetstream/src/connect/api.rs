@@ -182,7 +182,8 @@ impl JetStreamApi {
     }
 
     /// Reads the headers of the first message at or after `from` through a consumer, if fetching the whole message from
-    /// the leader could close a leaf node connection. `None` is inconclusive: the caller must ask the leader.
+    /// the leader could close a leaf node connection. `None` means that no consumer was used or it found nothing, so
+    /// the caller must ask the leader.
     async fn peek(&self, stream: &str, filter: &str, from: u64) -> Option<MessageHead> {
         if !self.requests().is_remote() {
             return None;
@@ -365,15 +366,15 @@ impl JetStreamApi {
         self.command("INFO", Bytes::new()).await
     }
 
-    /// Reads one message from the stream's leader. A marker that the server wrote for a removed message belongs to no
-    /// publisher; it is returned as an unreadable message.
+    /// Reads the event headers of the message at `sequence`. A delete marker, which the server writes for a removed
+    /// message, is flagged as `unreadable`, so that it is not taken for another publisher's message.
     pub(crate) async fn message(&self, stream: &str, sequence: u64) -> Result<Option<StoredHeaders>, ApiError> {
         let Some(found) = self.head(stream, sequence).await? else { return Ok(None) };
         let stored = found.stored_headers();
         Ok(Some(StoredHeaders { unreadable: stored.unreadable || is_marker(&found.headers), ..stored }))
     }
 
-    /// Reads one message from the stream's leader, if its subject matches one of these filters.
+    /// Reads the message at exactly `sequence` from the stream's leader; `None` unless its subject matches a filter.
     pub(crate) async fn message_below(
         &self,
         stream: &str,
@@ -381,8 +382,8 @@ impl JetStreamApi {
         sequence: u64,
     ) -> Result<Option<MessageHead>, ApiError> {
         let found = self.get_head(stream, &json!({ "seq": sequence })).await?;
-        let below = |found: &MessageHead| filters.iter().any(|filter| subject::covers(filter, &found.subject));
-        Ok(found.filter(below))
+        let matches_filter = |found: &MessageHead| filters.iter().any(|filter| subject::covers(filter, &found.subject));
+        Ok(found.filter(matches_filter))
     }
 
     /// Reads the last message that matches `filter`, from the stream's leader.
@@ -535,16 +536,17 @@ async fn wait_for_violation(events: Option<watch::Receiver<ConnectionEvents>>, r
     let Some(mut events) = events else { return std::future::pending().await };
     loop {
         {
-            let now = events.borrow_and_update();
-            if now.lost {
+            let current_events = events.borrow_and_update();
+            if current_events.lost {
                 return Fault::new(error::DISCONNECTED, "the connection to the server was lost");
             }
-            match &now.violation {
+            match &current_events.violation {
+                // The user may not subscribe to the reply inbox, so no response can arrive.
                 Some(violation) if violation.permission == "subscribe" => {
                     return violation.fault(&inbox_filter(&violation.subject));
                 }
-                // Within a JetStream domain, the server reports the subject without the domain, and the permission must
-                // be granted for that subject.
+                // Compare only the end of the subject: within a JetStream domain, the server reports it without the
+                // domain. The permission must be granted for the subject as reported.
                 Some(violation) if violation.subject.ends_with(request) => return violation.fault(&violation.subject),
                 _ => {}
             }

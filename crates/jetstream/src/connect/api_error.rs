@@ -65,6 +65,7 @@ fn reader_fault(cause: Box<dyn Error + Send + Sync>) -> Fault {
     if let Some(Silence(subject)) = cause.downcast_ref() {
         return timeout_fault(subject, DEFAULT_CONNECT_TIMEOUT);
     }
+    // Try the possible types in turn: a `Fault` from the archive, an error of async-nats, then anything else.
     match cause.downcast::<Fault>().map_err(|cause| cause.downcast::<RequestError>()) {
         Ok(archive_fault) => *archive_fault,
         Err(Ok(error)) => request_fault(*error, "JetStream", DEFAULT_CONNECT_TIMEOUT),

@@ -115,8 +115,8 @@ impl ApiConnection {
             }
             // While TLS is optional, async-nats would log in to advertised servers in plain text. The server's `INFO`
             // can be trusted only if it arrives inside the TLS session.
-            let distrusts_greeting = encryption::is_expected(options, &servers) && !options.tls.first;
-            if distrusts_greeting {
+            let distrusts_advertised_servers = encryption::is_expected(options, &servers) && !options.tls.first;
+            if distrusts_advertised_servers {
                 connect = connect.ignore_discovered_servers();
             }
             // The servers are tried in turn, each with its own timeout.
@@ -126,7 +126,8 @@ impl ApiConnection {
             let client = connected.map_err(|error| fault(options, &explainer, error))?;
             let connection = Self { client, events, origin: Arc::new((options.clone(), known.to_vec())) };
             let announced = connection.announced();
-            if !announced.is_empty() && (distrusts_greeting || connection.client.server_info().tls_required) {
+            // Set the servers for reconnects here, so that the advertised ones require TLS if this connection does.
+            if !announced.is_empty() && (distrusts_advertised_servers || connection.client.server_info().tls_required) {
                 let added = connection.client.set_server_pool(addresses(options, &announced)?);
                 // This fails only if the connection is lost, which the first request reports.
                 let _ = tokio::time::timeout(options.connect_timeout, added).await;
@@ -165,9 +166,9 @@ fn record_event(sender: &watch::Sender<ConnectionEvents>, event: &Event) {
     }
 }
 
-/// Returns the servers to try: the configured ones, and those that the cluster has advertised (`known`). No address is
-/// configured if the command has found that `waljet serve` runs its built-in server somewhere else.
+/// Returns the servers to try: the configured ones, and those that the cluster has advertised (`known`).
 pub(crate) fn addresses(options: &NatsOptions, known: &[String]) -> Result<Vec<ServerAddr>, Fault> {
+    // A command clears the addresses if `waljet serve` uses its built-in NATS server, but runs somewhere else.
     if options.servers.is_empty() && options.servers_file.is_none() {
         let what = "the built-in NATS server of waljet serve cannot be reached from here";
         let hint = "run this command in the working directory of that process, or set NATS_URL to use another server";
@@ -203,10 +204,11 @@ fn settings(options: &NatsOptions, servers: &[ServerAddr]) -> Result<(ConnectOpt
     Credentials::read(options, servers)?.into_auth(b"")?;
     let verified = Arc::new(AtomicBool::new(false));
     let PreparedTls { config, explainer } = tls_session(options, Arc::clone(&verified))?;
-    let (login_options, first_servers) = (options.clone(), servers.to_vec());
+    let (login_options, initial_servers) = (options.clone(), servers.to_vec());
     let connect = ConnectOptions::with_auth_callback(move |nonce| {
+        // This callback runs at each login. A TLS handshake sets the flag, so without it the login is in plain text.
         if !verified.swap(false, Ordering::Relaxed) {
-            encryption::warn_of_plain_text(&login_options, &first_servers);
+            encryption::warn_of_plain_text(&login_options, &initial_servers);
         }
         // The addresses are read again, too: they may be in a file, and contain the login.
         let credentials =
@@ -243,7 +245,8 @@ const NAMES: SettingNames = SettingNames {
     any_name: None,
 };
 
-/// Reads certificates and keys, for both connections. Each handshake sets `verified`.
+/// Reads certificates and keys, for the API connection or the raw one. Each TLS handshake sets `verified`, which tells
+/// the caller that the connection is encrypted.
 pub(crate) fn tls_session(options: &NatsOptions, verified: Arc<AtomicBool>) -> Result<PreparedTls, Fault> {
     let tls = &options.tls;
     let identity = match (&tls.cert_file, &tls.key_file) {
@@ -280,8 +283,7 @@ fn fault(options: &NatsOptions, explainer: &FailureExplainer, error: ConnectErro
             Fault::new(error::OPTIONS, format!("could not parse the server addresses {}", options.describe()))
                 .cause(error)
         }
-        // The server may reject for another reason, and its message names it: the maximum of connections, or an expired
-        // JWT.
+        // Other rejections, such as too many connections or an expired JWT, differ only in the server's message.
         _ if source_contains(&error, "authentication") => unauthorized(options, error),
         _ => unreachable(options, error),
     }

@@ -32,6 +32,7 @@ impl Credentials {
     /// A file cannot be read, or has the wrong content.
     pub(crate) fn read(options: &NatsOptions, servers: &[ServerAddr]) -> Result<Self, Fault> {
         Ok(match &options.auth {
+            // Without configured credentials, use the first address that has some: `user:password@` or `token@`.
             Auth::None => match servers.iter().find_map(|server| Some((server.username()?, server.password()))) {
                 Some((user, Some(password))) => Self::UserPassword(decoded(user), decoded(password)),
                 Some((token, None)) => Self::Token(decoded(token)),
@@ -59,7 +60,8 @@ impl Credentials {
     ///
     /// The seed is invalid.
     pub(crate) fn into_auth(self, nonce: &[u8]) -> Result<ConnectAuth, Fault> {
-        let signed = |seed: &str| {
+        // Returns the public key and the signature of the nonce.
+        let sign_nonce = |seed: &str| {
             let key = KeyPair::from_seed(seed.trim()).and_then(|key| Ok((key.public_key(), key.sign(nonce)?)));
             key.map_err(|error| {
                 let fault = Fault::acting(error::OPTIONS, Action::Retry, "the seed of the nkey is invalid");
@@ -74,11 +76,11 @@ impl Credentials {
             Self::Token(token) => auth.token = Some(token),
             Self::UserPassword(user, password) => (auth.username, auth.password) = (Some(user), Some(password)),
             Self::NKey(seed) => {
-                let (key, signature) = signed(&seed)?;
+                let (key, signature) = sign_nonce(&seed)?;
                 (auth.nkey, auth.signature) = (Some(key), Some(signature));
             }
             Self::Jwt { jwt, seed } => {
-                (auth.jwt, auth.signature) = (Some(jwt.trim().to_owned()), Some(signed(&seed)?.1));
+                (auth.jwt, auth.signature) = (Some(jwt.trim().to_owned()), Some(sign_nonce(&seed)?.1));
             }
         }
         Ok(auth)

@@ -105,7 +105,7 @@ pub(crate) struct RawConnection {
     /// When the server last sent anything.
     last_received: Instant,
     /// When the last ping was sent.
-    pinged: Instant,
+    last_ping_at: Instant,
     pings_outstanding: u32,
     /// The last error that the server sent, which may explain why it closed the connection.
     last_error: Option<String>,
@@ -127,7 +127,7 @@ impl RawConnection {
             subscription: 0,
             ping_interval,
             last_received: now,
-            pinged: now,
+            last_ping_at: now,
             pings_outstanding: 0,
             last_error: None,
         }
@@ -185,27 +185,30 @@ impl RawConnection {
         let size = payload.map_or(0, Bytes::len);
         let output = &mut self.output;
         // The size of the header block; 0 for a message without headers.
-        let block =
-            if added.len() + headers.len() == 0 { 0 } else { BEGIN.len() + added.len() + headers.len() + END.len() };
-        output.text(if block == 0 { "PUB " } else { "HPUB " });
+        let header_len = if added.len() + headers.len() == 0 {
+            0
+        } else {
+            HEADER_PREAMBLE.len() + added.len() + headers.len() + CRLF.len()
+        };
+        output.text(if header_len == 0 { "PUB " } else { "HPUB " });
         for part in [subject, " ", reply.0, reply.1, " "] {
             output.text(part);
         }
-        if block > 0 {
-            output.number(block);
+        if header_len > 0 {
+            output.number(header_len);
             output.text(" ");
         }
-        output.number(block + size);
-        output.text(END);
-        if block > 0 {
-            for part in [BEGIN, added, headers, END] {
+        output.number(header_len + size);
+        output.text(CRLF);
+        if header_len > 0 {
+            for part in [HEADER_PREAMBLE, added, headers, CRLF] {
                 output.text(part);
             }
         }
         if let Some(payload) = payload {
             output.payload(payload);
         }
-        output.text(END);
+        output.text(CRLF);
         if output.waiting() >= WRITE_BLOCK {
             // Whatever the socket does not accept now is written later. A write error will recur then.
             let _ = self.poll_write(&mut Context::from_waker(Waker::noop()));
@@ -297,7 +300,7 @@ impl RawConnection {
 
     /// Returns when to call [`ping_if_due`](Self::ping_if_due).
     pub(crate) fn ping_at(&self) -> Instant {
-        self.last_received.max(self.pinged) + self.ping_interval
+        self.last_received.max(self.last_ping_at) + self.ping_interval
     }
 
     /// Sends a keepalive ping if nothing was received for one ping interval.
@@ -318,7 +321,7 @@ impl RawConnection {
 
     fn ping(&mut self) {
         self.output.text("PING\r\n");
-        self.pinged = Instant::now();
+        self.last_ping_at = Instant::now();
         self.pings_outstanding += 1;
     }
 
@@ -366,10 +369,10 @@ impl RawConnection {
     }
 }
 
-/// The beginning of all headers.
-const BEGIN: &str = "NATS/1.0\r\n";
+/// The first line of every header block.
+const HEADER_PREAMBLE: &str = "NATS/1.0\r\n";
 /// The end of lines and payloads.
-const END: &str = "\r\n";
+const CRLF: &str = "\r\n";
 
 impl fmt::Debug for RawConnection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

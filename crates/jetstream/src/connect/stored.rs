@@ -52,6 +52,7 @@ impl StoredHeaders {
             return Self { sequence, copy, ..Self::default() };
         }
         let position = header(headers::POSITION);
+        // A message without a position is from another publisher, which may have put the id into another header.
         let (id, is_id_local) = match position {
             Some(_) => (own_id(), false),
             None => ForeignId::find(&header).filter(|found| !found.is_ambiguous).map_or((None, false), |found| {

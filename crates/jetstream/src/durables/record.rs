@@ -103,7 +103,7 @@ impl RecordedConsumer {
 
 impl PartialEq for RecordedConsumer {
     fn eq(&self, other: &Self) -> bool {
-        // The database returns characters outside ASCII as escapes.
+        // Equal settings can differ as text, because the database escapes characters outside ASCII. So parse them then.
         self.ack_floor == other.ack_floor
             && (self.config.get() == other.config.get() || self.settings() == other.settings())
     }

@@ -46,9 +46,9 @@ const MAX_BATCHES_IN_FLIGHT: usize = 4;
 const MAX_REJECTIONS: u32 = 2;
 
 /// The error for a batch with a duplicate id.
-const DUPLICATE: u64 = 10201;
+const DUPLICATE_ID_ERROR: u64 = 10201;
 /// The error for a batch that is too large.
-const TOO_LARGE: u64 = 10199;
+const BATCH_TOO_LARGE_ERROR: u64 = 10199;
 
 /// The maximum size that the headers of a batch, including the one for a split transaction, add to a message.
 pub(crate) const ADDED: usize = "Nats-Batch-Id: \r\n".len()
@@ -76,9 +76,9 @@ pub(crate) fn unsupported(server: &str, info: &StreamInfo, stream: &str) -> Opti
 pub(crate) struct AtomicModeState {
     /// The maximum size of a batch, as far as the server has reported it.
     pub(crate) max_batch: usize,
-    /// The first event of a batch that was rejected because of its ids, and how often.
+    /// The first event of a batch that was rejected for a duplicate id, and how often that batch was rejected.
     rejected: Option<(Position, u32)>,
-    /// The last event of a transaction that was not stored as a whole.
+    /// The last event of the most recently stored part of a split transaction. Later parts are not counted again.
     split: Option<Position>,
 }
 
@@ -91,7 +91,7 @@ impl Default for AtomicModeState {
 impl AtomicModeState {
     /// Records what an ended generation found out: a lower batch size limit, or a batch with duplicate ids.
     pub(crate) fn note_generation_end(&mut self, units: &AtomicUnits) {
-        if let Some(max_batch) = units.too_large {
+        if let Some(max_batch) = units.reported_max_batch {
             self.max_batch = max_batch.clamp(1, MAX_BATCH_LEN);
         }
         let Some(position) = units.rejected else { return };
@@ -118,9 +118,9 @@ impl AtomicModeState {
         if whole {
             return (1, 0);
         }
-        let known = self.split.is_some_and(|split| split.commit_lsn == last.commit_lsn);
+        let is_already_counted = self.split.is_some_and(|split| split.commit_lsn == last.commit_lsn);
         self.split = Some(last);
-        (0, u64::from(!known))
+        (0, u64::from(!is_already_counted))
     }
 }
 
@@ -163,19 +163,20 @@ pub(crate) struct AtomicUnits {
     options: AtomicOptions,
     /// The units that are not sent yet, oldest first.
     waiting: VecDeque<AtomicUnit>,
+    /// The units in flight, oldest first.
     unacked: VecDeque<SentUnit>,
     /// The token of the next message.
     next: u64,
     /// How many units were sent. It numbers the batch ids.
-    begun: u64,
-    /// The stream's last sequence, if all sent messages are stored.
+    units_sent: u64,
+    /// The fencing value: what the stream's last sequence will be once all sent messages are stored.
     expected: u64,
     /// Whether the last acknowledged message was a duplicate.
     pub(crate) follows_duplicate: bool,
     /// The first event of a batch that was rejected because of its ids.
     rejected: Option<Position>,
     /// The maximum size of a batch that the server reported when it rejected one.
-    too_large: Option<usize>,
+    reported_max_batch: Option<usize>,
     /// The last stored unit, until the sink takes it for its counters.
     stored: Option<StoredUnit>,
 }
@@ -216,11 +217,11 @@ impl AtomicUnits {
             waiting: VecDeque::new(),
             unacked: VecDeque::new(),
             next: 0,
-            begun: 0,
+            units_sent: 0,
             expected: base,
             follows_duplicate: false,
             rejected: None,
-            too_large: None,
+            reported_max_batch: None,
             stored: None,
         }
     }
@@ -259,6 +260,8 @@ impl AtomicUnits {
             // A message that was sent singly may be a duplicate, which gets no sequence. So the next expected sequence
             // is unknown until it is acknowledged.
             let follows_single = self.unacked.back().is_some_and(|sent| sent.singly);
+            // If the stream's next sequence is unknown, only one unit may be in flight. Otherwise units are pipelined:
+            // single messages without limit, and batches up to `MAX_BATCHES_IN_FLIGHT`.
             let may_send = match (self.options.shared || unit.singly || follows_single, unit.unsent) {
                 (true, _) => self.unacked.is_empty(),
                 (false, 1) => true,
@@ -301,8 +304,8 @@ impl AtomicUnits {
             singly: false,
             at: now,
         });
-        self.begun += 1;
-        let id = format!("{}-{}", self.options.id, self.begun);
+        self.units_sent += 1;
+        let id = format!("{}-{}", self.options.id, self.units_sent);
         let mut added = String::new();
         for (index, message) in messages.iter().enumerate() {
             added.clear();
@@ -335,6 +338,7 @@ impl AtomicUnits {
         now: Instant,
     ) -> AtomicOutcome {
         let oldest = self.unacked.front().map(|sent| sent.first);
+        // Right after a duplicate, a rejected batch is split at once, provided that nothing else is in flight.
         let may_skip_read_back = self.follows_duplicate && self.unacked.len() == 1;
         let Some(sent) = self.unacked.iter_mut().find(|sent| (sent.first..sent.first + sent.len).contains(&token))
         else {
@@ -343,6 +347,7 @@ impl AtomicUnits {
         let (position, last) = (sent.position, sent.first + sent.len - 1);
         match response {
             _ if sent.len == 1 => AtomicOutcome::Unbatched,
+            // An empty response means that the server holds this message until the commit. That counts as progress.
             PublishResponse::Unknown if silent && token != last => {
                 sent.at = now;
                 AtomicOutcome::Continue
@@ -355,7 +360,7 @@ impl AtomicUnits {
                 }
                 AtomicOutcome::Stored(Ack { token, sequence: *sequence, duplicate: false })
             }
-            // A server without atomic batches responds to each message.
+            // A server that ignores the batch headers acknowledges each message on its own.
             PublishResponse::Stored { .. } => AtomicOutcome::Failed(
                 Fault::new(
                     error::STREAM_NOT_ATOMIC,
@@ -363,19 +368,20 @@ impl AtomicUnits {
                 )
                 .hint("upgrade all nats-servers of the cluster to 2.12.1 or newer, or set publisher.mode to auto"),
             ),
-            PublishResponse::Error { err_code: DUPLICATE, .. } if may_skip_read_back && token == last => {
-                self.repeat_singly();
+            PublishResponse::Error { err_code: DUPLICATE_ID_ERROR, .. } if may_skip_read_back && token == last => {
+                self.requeue_singly();
                 AtomicOutcome::Continue
             }
-            PublishResponse::Error { err_code: DUPLICATE, .. } => {
+            PublishResponse::Error { err_code: DUPLICATE_ID_ERROR, .. } => {
+                // Remember the batch. The general error handling then ends the generation, and the next one reads back.
                 self.rejected = Some(position);
                 AtomicOutcome::Unbatched
             }
-            PublishResponse::Error { err_code: TOO_LARGE, description } => {
+            PublishResponse::Error { err_code: BATCH_TOO_LARGE_ERROR, description } => {
                 let len = usize::try_from(sent.len).unwrap_or(MAX_BATCH_LEN);
                 // The last number in the description is the server's limit. Without a usable one, halve the size.
                 let limit = description.rsplit(|c: char| !c.is_ascii_digit()).find_map(|digits| digits.parse().ok());
-                self.too_large = Some(limit.filter(|max_batch| *max_batch < len).unwrap_or(len / 2));
+                self.reported_max_batch = Some(limit.filter(|max_batch| *max_batch < len).unwrap_or(len / 2));
                 AtomicOutcome::Unbatched
             }
             _ => AtomicOutcome::Unbatched,
@@ -383,7 +389,7 @@ impl AtomicUnits {
     }
 
     /// Requeues the only unit in flight, which the server has rejected, to be sent one message at a time.
-    fn repeat_singly(&mut self) {
+    fn requeue_singly(&mut self) {
         let Some(SentUnit { first, len, .. }) = self.unacked.pop_front() else { return };
         self.next = first;
         self.expected -= len;
@@ -414,7 +420,7 @@ impl AtomicUnits {
     }
 }
 
-/// Adds the batch headers to a message.
+/// Adds the batch headers to message `n` (counted from 1) of `len`. The last message commits the batch.
 fn add_batch_headers(added: &mut String, id: &str, n: usize, len: usize) {
     encode::add_header(added, "Nats-Batch-Id", id);
     encode::add_header(added, "Nats-Batch-Sequence", n);

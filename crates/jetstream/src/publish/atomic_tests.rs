@@ -8,6 +8,7 @@ use waljet_pipeline::testing::message;
 use super::*;
 use crate::connect::api::StreamConfig;
 
+/// The stream's last sequence at the start of each test.
 const BASE: u64 = 100;
 
 /// Units with their messages.
@@ -28,7 +29,8 @@ fn position(commit: u64, ordinal: u64) -> Position {
     format!("1:1:0/{commit:X}:{ordinal}").parse().unwrap()
 }
 
-/// Adds a transaction, or the first part of one.
+/// Adds `len` events of the transaction that commits at LSN `commit`. `whole` says that they are to be stored as an
+/// entire transaction, and `complete` that the last one ends the unit.
 fn push(units: &mut AtomicFixture, commit: u64, len: u64, whole: bool, complete: bool) {
     for ordinal in 0..len {
         let placement = Placement { first: ordinal == 0, last: complete && ordinal + 1 == len, whole };
@@ -42,6 +44,7 @@ fn push(units: &mut AtomicFixture, commit: u64, len: u64, whole: bool, complete:
 /// for a split transaction.
 type SentMessage = (String, Option<String>, bool, Option<String>, bool);
 
+/// Sends all units that are ready, and returns their messages.
 fn begin(units: &mut AtomicFixture) -> Vec<SentMessage> {
     let mut all = Vec::new();
     units.units.send_ready(&units.messages, Instant::now(), |message| {
@@ -56,10 +59,12 @@ fn begin(units: &mut AtomicFixture) -> Vec<SentMessage> {
     all
 }
 
+/// Passes a response to the units. `PublishResponse::Unknown` stands for an empty response.
 fn take(units: &mut AtomicFixture, token: u64, response: &PublishResponse) -> AtomicOutcome {
     units.units.handle_response(token, response, *response == PublishResponse::Unknown, Instant::now())
 }
 
+/// The response to the commit of a batch of `count` messages that ends at `sequence`.
 fn over(count: u64, sequence: u64) -> PublishResponse {
     PublishResponse::BatchEnd { count, sequence, duplicate: false }
 }
@@ -134,7 +139,7 @@ fn a_batch_refused_twice_because_of_its_ids_is_sent_message_by_message() {
     push(&mut units, 10, 2, true, true);
     push(&mut units, 20, 2, true, true);
     assert_eq!(begin(&mut units), [("0".to_owned(), None, false, some("100"), true)]);
-    // A duplicate gets no sequence.
+    // The first message is a duplicate, which uses no sequence, so the second one expects 100 again.
     units.units.acknowledged(0, Instant::now());
     units.units.reset_expected_sequence(BASE);
     assert_eq!(begin(&mut units), [("1".to_owned(), None, false, some("100"), true)]);

@@ -65,7 +65,7 @@ pub(crate) struct BarrierOptions {
     pub(crate) created: String,
     /// The subject of the request.
     pub(crate) info_subject: String,
-    /// The timeout of a check, including one retry.
+    /// The timeout of a check, including one retry. Each of the two requests gets half of it.
     pub(crate) limit: Duration,
     /// Acknowledgements that arrive within this window are verified by a single check.
     pub(crate) coalescing_window: Duration,
@@ -89,9 +89,11 @@ pub(crate) struct StreamCheckBarrier {
     held: VecDeque<Ack>,
     /// How many acknowledgements at the front of `held` are verified.
     verified: usize,
-    /// How many requests were sent. The reply subject has this number, which identifies outdated responses.
+    /// How many requests were sent. Each reply subject includes this number, so that outdated responses can be ignored.
     checks: u64,
+    /// The check in flight, if there is one.
     request: Option<PendingCheck>,
+    /// When the most recent check was requested.
     requested_at: Instant,
     /// When a response was last parsed completely.
     read_at: Instant,
@@ -108,6 +110,7 @@ pub(crate) struct StreamCheckBarrier {
 /// A check that is waiting for its response.
 #[derive(Debug)]
 struct PendingCheck {
+    /// When the request was sent.
     at: Instant,
     /// Whether this request is a retry after a timeout.
     is_repeated: bool,
@@ -115,7 +118,7 @@ struct PendingCheck {
     held: usize,
     /// The stream's last known sequence when the request was sent.
     last_sequence: u64,
-    /// The last acknowledged event when the check was first requested.
+    /// The last acknowledged event when the check was first requested. A retry keeps it.
     event: Option<StoredEvent>,
     /// The `STREAM.INFO` response, kept while the message of `event` is being fetched.
     info: Option<Box<StreamInfo>>,
@@ -124,9 +127,9 @@ struct PendingCheck {
 /// The result of a check.
 #[derive(Debug)]
 pub(crate) enum CheckOutcome {
-    /// Nothing has changed.
+    /// There is nothing to report: the stream is unchanged, or the response was outdated.
     Same,
-    /// The current state of the stream.
+    /// The check has passed, and this is the stream's current state.
     Now(Box<StreamInfo>),
     /// The check needs a second step: fetch the message at `sequence`, using the reply subject suffix `reply`.
     Read { sequence: u64, reply: String },
@@ -163,6 +166,8 @@ impl StreamCheckBarrier {
     /// would reject the message.
     pub(crate) fn will_send(&mut self, fenced: bool, now: Instant) {
         if now.duration_since(self.idle_since) >= IDLE_THRESHOLD {
+            // After a pause, the stream may have been replaced. Without fencing, check before sending. With fencing, it
+            // is enough to check before the first acknowledgement is returned.
             (self.holds_messages, self.holds_next_ack) =
                 (self.holds_messages || !fenced, self.holds_next_ack || fenced);
         }
@@ -194,8 +199,9 @@ impl StreamCheckBarrier {
         self.verified > 0
     }
 
-    /// Sets the pace of checks in lanes mode, where the next event of a key waits for the acknowledgement. A check
-    /// costs the server as much as many messages, so it waits until half of the sent messages are acknowledged.
+    /// Sets the pace of checks in `lanes` mode, where the next event of a key waits for the previous acknowledgement. A
+    /// check costs the server as much as many messages. So checks are spaced out while more messages are in flight than
+    /// acknowledgements wait, and start at once otherwise.
     pub(crate) fn pace_lanes(&mut self, in_flight: usize) {
         self.options.coalescing_window =
             if in_flight > self.unverified() { ACK_COALESCING_WINDOW } else { Duration::ZERO };
@@ -218,7 +224,7 @@ impl StreamCheckBarrier {
     /// Returns when to call [`start_check_if_due`](Self::start_check_if_due).
     pub(crate) fn check_at(&self) -> Instant {
         match &self.request {
-            // One request may be lost while the stream gets another leader.
+            // Retry after half of the timeout, because one request may be lost during a leader change.
             Some(request) => request.at + self.options.limit / 2,
             None if self.holds_messages => self.requested_at,
             None if self.needs_check() => self.requested_at + self.options.coalescing_window,
@@ -237,7 +243,8 @@ impl StreamCheckBarrier {
             return Ok(None);
         }
         let (is_repeated, event) = self.request.as_ref().map_or((false, event), |request| (true, request.event));
-        // Elapsed time alone is no timeout: the relay reads no responses while it searches the stream for dead letters.
+        // Time out only if a retry has gone unanswered too. Elapsed time alone proves nothing, because the relay reads
+        // no responses while it searches the stream for dead letters.
         if self.request.as_ref().is_some_and(|request| request.is_repeated) {
             let BarrierOptions { stream, limit, .. } = &self.options;
             let what = format!("NATS did not report the state of stream {stream:?} within {limit:?}");
@@ -245,7 +252,8 @@ impl StreamCheckBarrier {
                 .hint("check that the servers are running, and that the stream has a leader: nats stream info"));
         }
         if is_repeated {
-            // The unfinished check may have recorded a last message time that it never verified.
+            // The unfinished check may have recorded a new last message without verifying it. Forget that, so that the
+            // retry sees the change again.
             self.last_time.clear();
         }
         self.checks += 1;
@@ -278,14 +286,16 @@ impl StreamCheckBarrier {
         }
         let Some(mut request) = self.request.take() else { return Ok(CheckOutcome::Same) };
         let found = if let Some(info) = request.info.take() {
+            // This is the second step of a check: the response has the message at the last event's sequence.
             let found = self.parse_response(message, "read the last event of the stream", stored)?;
             self.compare_with_known(&info, &request, found.map(|found| found.position.or(found.late)))?;
             CheckOutcome::Now(info)
         } else {
             // The server had time to restart, and the stream's end has changed: the last event may be lost.
             let may_have_lost_event = !fenced
-                && self.last_message_changed(message)
+                && self.update_last_message_time(message)
                 && request.at.duration_since(self.passed_at) >= RESTART_THRESHOLD;
+            // Fast path: the response contains the known creation time. Parse it fully only every `CHECK_INTERVAL`.
             if !may_have_lost_event
                 && now.duration_since(self.read_at) < CHECK_INTERVAL
                 && self.find_created.find(&message.payload).is_some()
@@ -315,13 +325,13 @@ impl StreamCheckBarrier {
 
     /// Notes the time of the stream's last message, and returns whether it differs from the one in the previous
     /// response.
-    fn last_message_changed(&mut self, response: &InboxMessage) -> bool {
+    fn update_last_message_time(&mut self, response: &InboxMessage) -> bool {
         let start = self.find_last_time.find(&response.payload).map(|at| at + self.find_last_time.needle().len());
         let rest = start.and_then(|start| response.payload.get(start..));
         let Some(time) = rest.and_then(|rest| rest.get(..memchr::memchr(b'"', rest)?)) else { return true };
-        let other = self.last_time != time;
+        let has_changed = self.last_time != time;
         time.clone_into(&mut self.last_time);
-        other
+        has_changed
     }
 
     fn parse_response<T>(
@@ -343,6 +353,9 @@ impl StreamCheckBarrier {
 
     /// Returns an error if the stream was replaced or has lost messages. The error is retryable: the next generation
     /// has more information, and decides what to do.
+    ///
+    /// `found` describes the message at the last event's sequence: `None` if it was not fetched or does not exist, and
+    /// `Some(None)` if it has no WAL position.
     fn compare_with_known(
         &self,
         info: &StreamInfo,

@@ -34,12 +34,14 @@ fn response(created: &str, subject: &str, last: u64) -> InboxMessage {
     InboxMessage { payload: text.into(), ..InboxMessage::default() }
 }
 
+/// Starts a check that must be due, while the last known sequence is 7. Returns its reply subject suffix.
 fn request_check(barrier: &mut StreamCheckBarrier, now: Instant) -> String {
     let (subject, reply) = barrier.start_check_if_due(now, 7, None).unwrap().unwrap();
     assert_eq!(subject, "ask");
     reply
 }
 
+/// Takes all verified acknowledgements from the barrier, and returns their tokens.
 fn verified(barrier: &mut StreamCheckBarrier) -> Vec<u64> {
     std::iter::from_fn(|| barrier.pop_verified()).map(|ack| ack.token).collect()
 }
@@ -50,7 +52,7 @@ fn an_acknowledgement_counts_after_a_later_check_found_the_same_stream() {
     let mut barrier = barrier(now);
     assert!(barrier.admit_ack(ack(0), false).is_none() && verified(&mut barrier).is_empty());
     let reply = request_check(&mut barrier, now + ACK_COALESCING_WINDOW);
-    // It arrived after the request was sent, and may be from another stream.
+    // This acknowledgement arrives after the request was sent, so the response cannot vouch for its stream.
     assert!(barrier.admit_ack(ack(1), false).is_none());
     barrier.handle_response(&reply, &response(CREATED, "outbox.>", 9), false, now + ACK_COALESCING_WINDOW).unwrap();
     assert_eq!(verified(&mut barrier), [0]);
@@ -129,7 +131,7 @@ fn a_changed_stream_is_reported_with_the_change() {
         assert!(barrier.admit_ack(ack(0), false).is_none());
         let reply = request_check(&mut barrier, now + CHECK_INTERVAL);
         let fault = barrier.handle_response(&reply, &response, false, now + CHECK_INTERVAL).unwrap_err();
-        // The next opening decides about the consequence.
+        // The error is retryable, because the next generation decides what to do about the change.
         assert_eq!((fault.code, fault.action), (code, Action::Retry));
         assert!(fault.message.contains(text), "{}", fault.message);
         assert!(verified(&mut barrier).is_empty());
@@ -164,6 +166,7 @@ fn the_last_event_is_read_only_if_the_stream_changed_and_its_server_could_have_r
     let mut barrier = barrier(start);
     let event = Some(StoredEvent { sequence: 7, position: "1:1:0/10:0".parse().unwrap() });
     let text = |text: String| InboxMessage { payload: text.into(), ..InboxMessage::default() };
+    // Runs a check at `start + after`. Returns a reply suffix if the barrier then wants to fetch the last event.
     let check = |barrier: &mut StreamCheckBarrier, after: Duration, last_time: &str| {
         barrier.will_send(false, start + after);
         let reply = barrier.start_check_if_due(start + after, 7, event).unwrap().unwrap().1;
@@ -174,15 +177,17 @@ fn the_last_event_is_read_only_if_the_stream_changed_and_its_server_could_have_r
             _ => None,
         }
     };
+    // First too little time has passed for a restart, then the last message is unchanged, and then both apply.
     assert_eq!(check(&mut barrier, IDLE_THRESHOLD, "2026-01-01T00:00:01Z"), None);
     assert_eq!(check(&mut barrier, RESTART_THRESHOLD * 2, "2026-01-01T00:00:01Z"), None);
     assert!(check(&mut barrier, RESTART_THRESHOLD * 4, "2026-01-01T00:00:02Z").is_some() && barrier.blocks_sending());
-    // That request is lost.
+    // The request for the event is lost, so the check is retried. An event that was merely removed is no data loss.
     let later = RESTART_THRESHOLD * 4 + CHECK_TIMEOUT / 2;
     let reply = check(&mut barrier, later, "2026-01-01T00:00:02Z").unwrap();
     let removed = text(r#"{"error":{"code":404,"err_code":10037,"description":"no message found"}}"#.into());
     barrier.handle_response(&reply, &removed, false, start + later).unwrap();
     assert!(!barrier.blocks_sending());
+    // Now sequence 7 has a message that is not the event, which shows a loss.
     let reply = check(&mut barrier, later * 2, "2026-01-01T00:00:03Z").unwrap();
     let fault = barrier
         .handle_response(&reply, &text(r#"{"message":{"seq":7}}"#.into()), false, start + later * 2)

@@ -33,10 +33,12 @@ pub(crate) struct UnackedMessage {
     pub(crate) stream: String,
     /// The subjects that the stream has to store.
     pub(crate) space: SubjectSpace,
+    /// How the missing acknowledgement was noticed.
     pub(crate) silence: MissingAck,
 }
 
-/// A diagnosis in progress. It owns its future, so that waiting for the result is cancel safe.
+/// A diagnosis in progress. It owns its future, so that waiting for the result is cancel safe. The mutex is never
+/// locked; it only makes the type `Sync`.
 pub(crate) struct RunningDiagnosis(Mutex<Pin<Box<dyn Future<Output = Fault> + Send>>>);
 
 impl RunningDiagnosis {

@@ -16,8 +16,8 @@ use crate::publish::sink_state::{JetStreamSink, no_generation};
 /// The timeout for diagnosing a missing acknowledgement. After it, the fault is reported without a cause.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Faults that require new connections: requests may be stuck in the client or bytes in the socket, or a denied
-/// subscription would not be reported again.
+/// Faults after which the connections are replaced. Old requests may still be buffered in the client or the socket, and
+/// arrive late. Or a subscription was denied, which the server reports only once per connection.
 const NEEDS_RECONNECT: [Code; 6] = [
     error::DISCONNECTED,
     error::TIMEOUT,
@@ -74,6 +74,7 @@ impl JetStreamSink {
     /// Reports the failure to the mode chooser, atomic mode and the path size check. Then discards the generation, and
     /// closes the connections if `fault` makes them unreliable.
     pub(crate) fn end_generation(&mut self, fault: &Fault) {
+        // After this fault, earlier copies of the next generation's messages may still be on their way into the stream.
         self.doubt = fault.code == error::DUPLICATE_IN_PROCESS;
         if let Some(generation) = self.generation.as_ref().filter(|generation| generation.mode == PublisherMode::Fast) {
             // Tokens begin at 0, so the first unacknowledged one is the number of acknowledged messages.
@@ -83,6 +84,7 @@ impl JetStreamSink {
             self.atomic.note_generation_end(units);
         }
         if let Some(generation) = &self.generation {
+            // If the same messages are lost again and again, a server on the way may drop them for their size.
             match generation.unacknowledged() {
                 Some((first, largest)) => self.path_limit.lost(first, largest),
                 None if generation.in_flight.first_token() > 0 => self.path_limit.was_stored(),
@@ -95,16 +97,17 @@ impl JetStreamSink {
         }
     }
 
-    /// Returns the fault for a message that failed validation. A size error becomes retryable if the limit has changed
-    /// since the generation began. The server reports its limit only to new connections, so this opens one.
+    /// Returns the fault for a message that failed validation. Before a size error makes the event a dead letter, this
+    /// reads the limits again, over a new connection because the server reports its limit only at login. If they have
+    /// changed since the generation began, it ends the generation and makes the error retryable.
     pub(crate) async fn recheck_size_limit(&mut self, fault: Fault) -> Fault {
-        let known = self.generation.as_ref().map(|generation| generation.limits);
+        let limits_at_start = self.generation.as_ref().map(|generation| generation.limits);
         if fault.code != error::MESSAGE_TOO_LARGE {
             return fault;
         }
         let now = limits::fetch_current(&self.nats, &self.known_servers, &self.stream.stream).await;
         let now = now.map(|now| now.lowered_to(self.path_limit.limit(Instant::now())));
-        if now.is_none() || now == known {
+        if now.is_none() || now == limits_at_start {
             return fault;
         }
         let fault =

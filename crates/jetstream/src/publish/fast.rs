@@ -52,10 +52,10 @@ use crate::publish::ack::PublishResponse;
 use crate::publish::encode;
 use crate::publish::in_flight::{InFlightMessages, PendingMessage};
 
-/// The maximum number of messages between two acknowledgements within a batch: the server does not accept a larger one.
+/// The largest number of messages between two flow-control acknowledgements that the server accepts.
 const MAX_ACK_FREQUENCY: usize = 500;
 /// The maximum length that a batch adds to the reply subject, beside its id: number, flow, mode, n and op.
-const SUFFIX: usize = ".-18446744073709551615.500.fail.18446744073709551615.2.$FI".len();
+const MAX_REPLY_SUFFIX_LEN: usize = ".-18446744073709551615.500.fail.18446744073709551615.2.$FI".len();
 /// The shortest duplicate window that safely outlasts the server's memory of an inactive batch.
 const SAFE_DUPLICATE_WINDOW: Duration = Duration::from_secs(30);
 /// How long to wait for a response before polling the progress of a batch. A new leader reports missing messages only
@@ -99,8 +99,8 @@ pub(crate) struct FastBatchOptions {
 }
 
 impl FastBatchOptions {
-    /// Returns the maximum size of a batch. If only its end is an acknowledgement, two batches fill the window: one is
-    /// in flight while the next one is created.
+    /// Returns the maximum size of a batch. On a replicated stream, only the end of a batch acknowledges its messages.
+    /// A batch then takes half of the window, so that the next one can fill up while it is in flight.
     fn max_batch_len(&self) -> usize {
         if self.replicated { (self.window / 2).max(1) } else { self.window }
     }
@@ -116,15 +116,15 @@ impl FastBatchOptions {
     }
 }
 
-/// How the relay finds out that a batch had no duplicate, if others publish to the stream.
+/// How the relay makes sure that the server has not dropped an event of a batch as a duplicate, on a shared stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verification {
     /// No verification is needed: in a replay, a duplicate of a copy is that same copy.
     None,
     /// The relay reads the batch's sequences back from the stream.
     ReadBack,
-    /// The stream may remove the messages before they are read. So only events with UUIDs, which no other event has,
-    /// are sent together.
+    /// The stream may remove the messages before they can be read back. So a batch of several events may contain only
+    /// events whose ids are UUIDs, which cannot collide with another publisher's ids.
     Impossible,
 }
 
@@ -135,7 +135,7 @@ pub(crate) enum FastOutcome {
     Continue,
     /// Messages up to this one are stored.
     Stored(Ack),
-    /// The relay must check whether the message with this sequence is the last one of the batch.
+    /// The caller must fetch the message at this sequence, and pass it to `verify_end`.
     VerifyEnd(u64),
     /// The response is not specific to batches. Has the token of the message that it refers to, if known.
     Other(Option<u64>, PublishResponse),
@@ -151,17 +151,18 @@ pub(crate) struct FastBatches {
     next: u64,
     /// How many batches were begun, which is also the number of the latest one.
     begun: u64,
+    /// The batch in flight.
     batch: Option<FastBatch>,
     /// Whether another publisher was detected and has not been reported to the sink yet.
     other_publisher: bool,
     /// Whether the stream removes consumed messages, so that the last message of a batch may no longer exist when it is
     /// read.
     consumed: bool,
-    /// Whether earlier copies of messages may still arrive in the stream.
+    /// Whether an earlier attempt to publish the same messages may still be on its way into the stream.
     doubt: bool,
     verification: Verification,
-    /// A lower bound of the stream's last sequence before the next batch.
-    reached: u64,
+    /// The last sequence that a stream check has reported. On a shared stream, it may be ahead of the acknowledgements.
+    reported_last_sequence: u64,
     /// The stream's last sequence before the latest batch, as far as it was known.
     last_base: u64,
 }
@@ -201,7 +202,7 @@ impl FastBatches {
             consumed: false,
             doubt: false,
             verification: Verification::None,
-            reached: 0,
+            reported_last_sequence: 0,
             last_base: 0,
         }
     }
@@ -218,13 +219,13 @@ impl FastBatches {
     /// Notes a last sequence that the server has reported. Other publishers move it while the relay is idle.
     pub(crate) fn stream_reached(&mut self, sequence: u64) {
         if self.options.shared && self.batch.is_none() {
-            self.reached = sequence;
+            self.reported_last_sequence = sequence;
         }
     }
 
     /// Returns the maximum length of a reply subject after the generation's prefix.
     pub(crate) fn reply_len(&self) -> usize {
-        self.options.id.len() + SUFFIX
+        self.options.id.len() + MAX_REPLY_SUFFIX_LEN
     }
 
     /// Turns fencing off, because the stream has other publishers.
@@ -232,16 +233,17 @@ impl FastBatches {
         self.options.shared = true;
     }
 
-    /// Notes that the stream removes consumed messages, and whether earlier copies may still arrive.
+    /// Notes that the stream removes consumed messages. `doubt` says that an earlier attempt may still be stored.
     pub(crate) fn note_removes_consumed(&mut self, doubt: bool) {
         (self.consumed, self.doubt) = (true, doubt);
     }
 
-    /// Returns the current maximum size of a batch. A single message is acknowledged only after it was stored, so its
-    /// batch needs no check.
+    /// Returns the current maximum size of a batch. It is 1 if the end of a batch may have to be verified, but
+    /// consumers may remove that message first. A single message is acknowledged only after it was stored, and needs no
+    /// check.
     fn max_batch_len(&self) -> usize {
-        let unverified = self.options.replicated && self.consumed && (self.options.shared || self.doubt);
-        if unverified { 1 } else { self.options.max_batch_len() }
+        let cannot_verify_end = self.options.replicated && self.consumed && (self.options.shared || self.doubt);
+        if cannot_verify_end { 1 } else { self.options.max_batch_len() }
     }
 
     /// Returns whether fencing is on: each batch carries the expected last sequence of the stream.
@@ -296,6 +298,7 @@ impl FastBatches {
                 encode::add_fencing_header(&mut added, batch.base + batch.sent);
             }
             batch.sent += 1;
+            // The operation in the reply subject: 2 commits the batch, 0 starts it, and 1 appends to it.
             let op = match batch.sent {
                 n if n == batch.len => ".2.$FI",
                 1 => ".0.$FI",
@@ -314,12 +317,13 @@ impl FastBatches {
     fn begin(&mut self, messages: &InFlightMessages, base: u64, now: Instant) {
         let mut len = self.waiting(messages).min(self.max_batch_len()) as u64;
         if self.options.shared && self.verification == Verification::Impossible {
+            // Take only the leading events that have UUIDs. An event without one is sent alone.
             let has_uuid = |token: &u64| messages.get(*token).is_some_and(|sent| sent.message.has_uuid());
             len = len.min((self.next..self.next + len).take_while(has_uuid).count().max(1) as u64);
         }
         let last = len.checked_sub(1).and_then(|last| messages.get(self.next + last));
         let Some(PendingMessage { message: last, .. }) = last else { return };
-        let base = base.max(self.reached);
+        let base = base.max(self.reported_last_sequence);
         self.last_base = base;
         self.batch = Some(FastBatch {
             first: self.next,
@@ -366,7 +370,8 @@ impl FastBatches {
         if number < self.begun || self.batch.is_none() {
             return FastOutcome::Continue;
         }
-        // Progress reports are no acknowledgements if the batch may still be lost or have to be verified.
+        // A progress report acknowledges nothing if its messages may still be lost (replicated stream), or if the batch
+        // has yet to be verified (shared stream).
         let only_end_counts = self.options.replicated || self.options.shared && self.verification != Verification::None;
         let Some(batch) = self.batch.as_mut().filter(|batch| number == self.begun && n <= batch.len) else {
             return FastOutcome::Other(None, PublishResponse::Unknown);
@@ -405,13 +410,15 @@ impl FastBatches {
     /// Handles the end of a complete batch.
     fn handle_batch_end(&mut self, sequence: u64, duplicate: bool, now: Instant) -> FastOutcome {
         let Some(batch) = &mut self.batch else { return FastOutcome::Continue };
-        // Each new message gets one sequence. A duplicate that is alone in its batch is acknowledged only after it was
-        // stored.
+        // If every message was new and nobody else has published, the batch ends at this sequence.
         let expected_end = batch.base + batch.len;
         let has_expected_end = !self.options.shared && sequence == expected_end;
         if !self.options.shared && sequence > expected_end {
+            // More sequences were used than the batch has messages, so someone else publishes. That ends fencing.
             (self.other_publisher, self.options.shared) = (true, true);
         }
+        // With replicas, an unexpected end may mean that a message counted as a duplicate of a copy that is not safely
+        // stored yet. A batch of one message is exempt: it is acknowledged only after it was stored.
         if self.options.replicated && batch.len > 1 && !has_expected_end {
             (batch.verifying, batch.at) = (Some(sequence), now);
             return if sequence == 0 { self.verify_end(None) } else { FastOutcome::VerifyEnd(sequence) };
@@ -438,14 +445,15 @@ impl FastBatches {
         let Some(batch) = self.batch.take() else { return FastOutcome::Continue };
         // The server does not report duplicates in a batch. But duplicates use no sequence, and other publishers can
         // only use up more, so too few sequences imply a duplicate.
-        let copies = sequence < batch.base + batch.len;
-        let duplicate = if batch.len == 1 { duplicate } else { copies };
+        let used_too_few_sequences = sequence < batch.base + batch.len;
+        let duplicate = if batch.len == 1 { duplicate } else { used_too_few_sequences };
+        // A batch without duplicates shows that no earlier attempt is still arriving.
         self.doubt &= duplicate;
         let sequence = if sequence == 0 { batch.base } else { sequence };
         FastOutcome::Stored(Ack { token: batch.first + batch.len - 1, sequence, duplicate })
     }
 
-    /// Parses the numbers of the batch and of the message in a reply subject.
+    /// Returns the number of the batch and the number of the message within it (from 1) in a reply subject.
     fn parse_reply_subject(&self, reply: &str) -> Option<(u64, u64)> {
         let mut tokens = reply.strip_prefix(self.options.id.as_str())?.strip_prefix('-')?.split('.');
         let number = tokens.next()?.parse().ok()?;
@@ -453,6 +461,7 @@ impl FastBatches {
         (n > 0).then_some((number, n))
     }
 
+    /// Returns the id of the latest batch.
     fn id(&self) -> String {
         format!("{}-{}", self.options.id, self.begun)
     }

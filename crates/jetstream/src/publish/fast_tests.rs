@@ -1,4 +1,5 @@
-//! Tests with scripted responses to batches.
+//! Tests with scripted responses to batches. A reply subject such as `id-1.256.fail.3.2.$FI` means: batch 1, a progress
+//! report every 256 messages, message 3, operation 2 (0 starts a batch, 1 appends, 2 commits, 4 asks for progress).
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test may stop at the first surprise")]
 
@@ -10,6 +11,7 @@ use waljet_pipeline::testing::message;
 use super::*;
 use crate::connect::api::StreamConfig;
 
+/// The stream's last sequence at the start of each test.
 const BASE: u64 = 100;
 
 /// Batches with their messages.
@@ -83,6 +85,7 @@ fn begin_with(batches: &mut FastFixture) -> Vec<(String, String)> {
     all
 }
 
+/// Passes a response on the reply subject `reply` to the batches.
 fn take(batches: &mut FastFixture, reply: &str, response: PublishResponse) -> FastOutcome {
     batches.handle_response(reply, response, Instant::now())
 }
@@ -92,6 +95,7 @@ fn batch_end(count: u64, sequence: u64) -> PublishResponse {
     PublishResponse::BatchEnd { count, sequence, duplicate: false }
 }
 
+/// Returns the token and the sequence of an outcome that must be an acknowledgement.
 fn stored(outcome: FastOutcome) -> (u64, u64) {
     match outcome {
         FastOutcome::Stored(ack) => (ack.token, ack.sequence),
@@ -99,6 +103,7 @@ fn stored(outcome: FastOutcome) -> (u64, u64) {
     }
 }
 
+/// Returns the code of an outcome that must be a retryable failure.
 fn failure(outcome: FastOutcome) -> Code {
     match outcome {
         FastOutcome::Failed(fault) => {
@@ -195,6 +200,7 @@ fn with_replicas_only_a_complete_batch_is_confirmed_and_half_a_window_fills_it()
 
 #[test]
 fn a_batch_with_duplicates_is_confirmed_only_by_its_last_message() {
+    // Four messages after sequence 100 end at 103, so one was a duplicate. The last message has the ordinal 3.
     let found =
         |ordinal| StoredHeaders { sequence: 103, position: Some(position(ordinal)), ..StoredHeaders::default() };
     for (found, verified) in [(Some(found(3)), true), (Some(found(2)), false), (None, false)] {
@@ -241,6 +247,8 @@ fn with_other_publishers_the_sequence_alone_confirms_nothing() {
     let mut batches = batches(8, true);
     push(&mut batches, 8);
     begin(&mut batches);
+    // Four messages after sequence 100 end at 105, so someone else has published. From then on, even the expected end
+    // must be verified.
     assert!(matches!(take(&mut batches, "id-1.2.fail.4.2.$FI", batch_end(4, 105)), FastOutcome::VerifyEnd(105)));
     assert!(batches.take_other_publisher() && !batches.take_other_publisher());
     batches.verify_end(Some(&StoredHeaders { sequence: 105, position: Some(position(3)), ..StoredHeaders::default() }));

@@ -50,6 +50,7 @@ async fn read(
         api.head(stream, event.sequence).await.map_err(|error| error.fault("read back the stream", stream))?;
     let subjects = SubjectSpace::from(stored_subjects(space, info.config.subject_transform.as_ref()));
     let last = info.state.last_seq;
+    // Read to the stream's end if the subjects have certainly changed, a limited range if they may have, or nothing.
     let end = if checkpoint_message.is_some_and(|head| !subjects.covers(&head.subject)) {
         last
     } else if last > seen.last_sequence && (tail.other_publisher || has_foreign_subjects(info, space)) {

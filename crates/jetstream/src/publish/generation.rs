@@ -161,7 +161,8 @@ impl Generation {
             }
         }
         match response {
-            // Old clusters respond like this, with a predicted sequence, for an id that is still being stored.
+            // A duplicate at a sequence that was never acknowledged: old clusters respond like this, with a predicted
+            // sequence, while an earlier copy is still being stored. That copy may yet be lost.
             PublishResponse::Stored { sequence, duplicate: true } if sequence > self.last_sequence => {
                 let what = format!(
                     "could not publish {}: NATS reports a duplicate at sequence {sequence}, but that message may not \
@@ -219,9 +220,9 @@ impl Generation {
             FastOutcome::Continue => {}
             FastOutcome::Stored(ack) => {
                 // On a shared stream, a duplicate among several messages may mean that an event was dropped, because
-                // another publisher has used its id.
-                let is_verified = self.verifier.is_some() && !batches.is_fenced();
-                if !(is_verified && ack.duplicate && ack.token > self.in_flight.first_token()) {
+                // another publisher has used its id. The response does not say which one, so end the generation then.
+                let may_hide_collision = self.verifier.is_some() && !batches.is_fenced();
+                if !(may_hide_collision && ack.duplicate && ack.token > self.in_flight.first_token()) {
                     return self.acknowledged(ack);
                 }
                 self.ending = Some(GenerationEnd::known(None, incomplete_batch(stream)));
@@ -289,7 +290,8 @@ impl Generation {
     /// duplicate, which uses no sequence.
     ///
     /// Call this only after the pipeline has received all acknowledgements. A duplicate may become a dead letter, and
-    /// until the pipeline knows that, fencing must keep rejecting the later events of the same aggregate.
+    /// until the pipeline knows that, the outdated fencing value must keep NATS from storing that aggregate's later
+    /// events.
     pub(crate) fn reset_expected_sequence(&mut self) {
         if self.in_flight.is_empty() {
             self.expected = self.last_sequence;
@@ -305,7 +307,7 @@ impl Generation {
         if self.mode != PublisherMode::Chain {
             self.record_last_event(ack);
         }
-        self.verify(ack);
+        self.queue_for_verification(ack);
         let count = self.in_flight.acknowledge_through(ack.token);
         self.stored += if ack.duplicate { 0 } else { count };
         self.last_sequence = self.last_sequence.max(ack.sequence);
@@ -323,11 +325,12 @@ impl Generation {
 
     /// Passes an acknowledgement to the verifier, along with what remains to be verified. The acknowledged messages
     /// must still be in flight.
-    fn verify(&mut self, ack: Ack) {
+    fn queue_for_verification(&mut self, ack: Ack) {
         let Some(verifier) = &mut self.verifier else { return };
         let event = |token| self.in_flight.get(token).map(|sent| Arc::clone(&sent.message));
         let (first, base) =
             (self.in_flight.first_token(), self.batches.as_ref().and_then(FastBatches::read_back_after));
+        // A batch of several events may have to be read back. For a single event, only a duplicate is in question.
         let unverified = match base {
             Some(base) if ack.token > first => {
                 Some(Unverified::Batch { base, events: (first..=ack.token).filter_map(event).collect() })
@@ -355,7 +358,7 @@ impl Generation {
     /// Handles an acknowledgement in `lanes` mode: removes one message, even if earlier ones are still in flight.
     fn acknowledged_out_of_order(&mut self, ack: Ack) -> ResponseOutcome {
         self.record_last_event(ack);
-        self.verify(ack);
+        self.queue_for_verification(ack);
         if !self.in_flight.acknowledge(ack.token) {
             self.ending = Some(GenerationEnd::known(None, unexpected("a message was acknowledged twice")));
             return ResponseOutcome::Nothing;

@@ -25,8 +25,8 @@ const CLEAN_BEFORE_CHAIN: u32 = 1024;
 /// unusable here.
 const UNCLEAR_BEFORE_FALLBACK: u32 = 3;
 
-/// How long after another publisher was last seen `chain` mode is tried again: any foreign message between two of ours
-/// causes a fencing failure. Failed batches are retried after the same period.
+/// How long `chain` mode is avoided after another publisher was last seen: any foreign message between two of ours
+/// causes a fencing failure. Batches are avoided for the same period after they have failed repeatedly.
 const COOLDOWN_PERIOD: Duration = Duration::from_secs(600);
 
 /// How long after a replay `chain` mode is tried again. This is short, because a replay announces itself, so its copies
@@ -34,7 +34,8 @@ const COOLDOWN_PERIOD: Duration = Duration::from_secs(600);
 const REPLAY_COOLDOWN_PERIOD: Duration = Duration::from_secs(30);
 
 /// Failures of a batch generation that have no clear reason.
-const UNCLEAR: [Code; 4] = [error::BATCH, error::DUPLICATE_IN_PROCESS, error::UNEXPECTED_RESPONSE, error::ACK_TIMEOUT];
+const UNCLEAR_FAILURE_CODES: [Code; 4] =
+    [error::BATCH, error::DUPLICATE_IN_PROCESS, error::UNEXPECTED_RESPONSE, error::ACK_TIMEOUT];
 
 /// Chooses between atomic, fast, chain, lanes and serial.
 #[derive(Debug)]
@@ -49,11 +50,11 @@ pub(crate) struct ModeChooser {
     /// Until when chain mode is not used, because another publisher was seen.
     chain_paused_until: Option<Instant>,
     /// The number of batch generations in a row that failed for no clear reason and stored nothing.
-    unclear: u32,
+    unclear_failures: u32,
     /// When automatic mode stopped using batches.
     batches_failed_at: Option<Instant>,
     stream: StreamTraits,
-    /// The mode without batches, if the stream is declared as shared. Chain mode is never used then.
+    /// The mode to use instead of `chain` if the stream is declared as shared; `None` if it is not.
     pub(crate) shared_fallback: Option<PublisherMode>,
     /// Whether a replay publishes to the stream.
     pub(crate) replays: watch::Receiver<bool>,
@@ -76,7 +77,7 @@ impl ModeChooser {
             fallen_back: false,
             clean_acks: 0,
             chain_paused_until: None,
-            unclear: 0,
+            unclear_failures: 0,
             batches_failed_at: None,
             stream: StreamTraits::default(),
             shared_fallback: None,
@@ -122,13 +123,13 @@ impl ModeChooser {
     /// Notes how a generation in fast mode ended. After repeated unclear failures, `auto` avoids batches for a while.
     pub(crate) fn batches_ended(&mut self, code: Code, acknowledged: u64, now: Instant) {
         if acknowledged > 0 {
-            self.unclear = 0;
+            self.unclear_failures = 0;
         }
-        if UNCLEAR.contains(&code) {
-            self.unclear += 1;
+        if UNCLEAR_FAILURE_CODES.contains(&code) {
+            self.unclear_failures += 1;
         }
-        if self.unclear >= UNCLEAR_BEFORE_FALLBACK || code == error::STREAM_NO_BATCHES {
-            self.unclear = 0;
+        if self.unclear_failures >= UNCLEAR_BEFORE_FALLBACK || code == error::STREAM_NO_BATCHES {
+            self.unclear_failures = 0;
             self.batches_failed_at = Some(now);
         }
     }
@@ -143,7 +144,7 @@ impl ModeChooser {
         self.avoid_chain_until(now + REPLAY_COOLDOWN_PERIOD);
     }
 
-    /// Returns whether a replay has run since the last call, and notes its copies.
+    /// Returns whether a replay is running or has run since the last call. If so, it pauses `chain` mode for a while.
     pub(crate) fn follow_replays(&mut self, now: Instant) -> bool {
         let has_run = {
             let runs = self.replays.borrow_and_update();
@@ -180,25 +181,27 @@ impl ModeChooser {
         if current_mode != PublisherMode::Fast && self.batches_work(now) {
             return Some(PublisherMode::Fast);
         }
-        let chain = current_mode == PublisherMode::Serial
+        let can_return_to_chain = current_mode == PublisherMode::Serial
             && self.fallen_back
             && !self.stream.shared
             && self.is_sole_publisher(now);
-        chain.then_some(PublisherMode::Chain)
+        can_return_to_chain.then_some(PublisherMode::Chain)
     }
 
     /// Returns whether the stream accepts batches, and they have not failed recently.
     fn batches_work(&self, now: Instant) -> bool {
-        let slow = self.batches_failed_at.is_some_and(|since| now.saturating_duration_since(since) < COOLDOWN_PERIOD);
-        self.stream.batches && !slow
+        let has_failed_recently =
+            self.batches_failed_at.is_some_and(|since| now.saturating_duration_since(since) < COOLDOWN_PERIOD);
+        self.stream.batches && !has_failed_recently
     }
 
     /// Returns whether the relay appears to be the only publisher again, so that `chain` mode can be used.
     fn is_sole_publisher(&self, now: Instant) -> bool {
-        let quiet = self.chain_paused_until.is_none_or(|until| now >= until);
-        quiet && self.clean_acks >= CLEAN_BEFORE_CHAIN && !*self.replays.borrow()
+        let is_pause_over = self.chain_paused_until.is_none_or(|until| now >= until);
+        is_pause_over && self.clean_acks >= CLEAN_BEFORE_CHAIN && !*self.replays.borrow()
     }
 
+    /// Switches `auto` from `chain` to `serial` mode, and resets the counters that decide the next switch.
     fn fall_back(&mut self) {
         self.fallen_back = true;
         self.clean_acks = 0;

@@ -47,7 +47,8 @@ impl JetStreamSink {
         from: &Position,
         seen: Option<&StreamMark>,
     ) -> Result<Opened, Fault> {
-        // All events from the start of the first generation on may already be stored, even if that generation failed.
+        // When events are matched by id, every read-back starts where the first generation did: any event from there on
+        // may already be stored, even if that generation failed.
         let first_from = *self.first_from.get_or_insert(*from);
         let api = self.ensure_connected().await?;
         self.generations += 1;
@@ -71,7 +72,8 @@ impl JetStreamSink {
         let seen = seen.filter(|seen| seen.stream == *stream);
         let scope = ReadBackScope {
             known: seen.and_then(|seen| seen.event),
-            // A stream that has lost messages gives their sequences to later events.
+            // Skip the messages that predate the relay, unless the tail is now below that boundary. Then the stream has
+            // lost messages, and has reused their sequences for later events.
             first: if tail.sequence >= self.history_end { self.history_end } else { 0 },
             compares_subjects: self.publisher.shared && info.config.subject_transform.is_none(),
         };
@@ -104,18 +106,20 @@ impl JetStreamSink {
         {
             read_back.missing = Some(Missing::Between);
         }
+        // Events that the verifier has found in the stream count as stored too, until they are confirmed.
         self.recognized.retain(|(_, position)| from.at_or_before(position));
         stored.ids.extend(self.recognized.iter().map(|(id, _)| *id));
         let mode = self.choose_mode(&info, shared)?;
+        // The random part of the inbox makes the batch ids unique among all clients.
         let id = inbox.rsplit('.').next().unwrap_or_default();
-        let has_others = shared || tail.copies || self.watch.borrow().foreign_publisher;
+        let may_have_other_publishers = shared || tail.copies || self.watch.borrow().foreign_publisher;
         let removes_at_once = info.removes_consumed() || info.config.max_msgs_per_subject > 0;
         let batches = (mode == PublisherMode::Fast).then(|| {
             FastBatches::new(FastBatchOptions {
                 id: id.to_owned(),
                 window: self.publisher.window,
                 replicated: info.config.num_replicas > 1,
-                shared: has_others,
+                shared: may_have_other_publishers,
                 duplicate_window: nanos(info.config.duplicate_window),
             })
             .verified_by(match copies {
@@ -125,7 +129,11 @@ impl JetStreamSink {
             })
         });
         let units = (mode == PublisherMode::Atomic).then(|| {
-            let options = atomic::AtomicOptions { id: id.to_owned(), shared: has_others, singly: self.atomic.singly() };
+            let options = atomic::AtomicOptions {
+                id: id.to_owned(),
+                shared: may_have_other_publishers,
+                singly: self.atomic.singly(),
+            };
             AtomicUnits::new(options, info.state.last_seq)
         });
         let base = info.state.last_seq;
@@ -136,7 +144,7 @@ impl JetStreamSink {
             batches,
             units,
             verifier: (!copies).then(|| Verifier::new(shared_stream, self.publisher.window, Instant::now())),
-            has_other_publishers: has_others,
+            has_other_publishers: may_have_other_publishers,
             base,
             expected: base,
             limits: SizeLimits::of(max_payload, &info),
@@ -157,7 +165,7 @@ impl JetStreamSink {
             stored,
             read_back: ReadBack {
                 took: began.elapsed(),
-                has_other_publishers: has_others,
+                has_other_publishers: may_have_other_publishers,
                 removes_at_once,
                 ..read_back
             },
@@ -174,7 +182,8 @@ impl JetStreamSink {
         if api.head(stream, sequence).await.map_err(|error| error.fault("read back the stream", stream))?.is_none() {
             return Ok(true);
         }
-        // The acknowledgement of a batch does not name the sequence of its duplicate.
+        // In `fast` mode, an acknowledgement does not name the sequence of the duplicate, so the lookup above proves
+        // nothing. Assume the worst if the stream has removed any message.
         if self.watch.borrow().mode != Some(PublisherMode::Fast) {
             return Ok(false);
         }
@@ -237,10 +246,10 @@ impl JetStreamSink {
         if servers.is_empty() {
             return;
         }
-        let is_listed = |url: &String| {
+        let is_configured = |url: &String| {
             self.nats.servers.iter().any(|server| without_credentials(server) == without_credentials(url))
         };
-        self.known_servers = servers.iter().filter(|url| !is_listed(url)).cloned().collect();
+        self.known_servers = servers.iter().filter(|url| !is_configured(url)).cloned().collect();
     }
 
     /// Returns an API client with the request timeout `limit`; `None` while disconnected.
@@ -250,7 +259,7 @@ impl JetStreamSink {
 
     /// Closes both connections, and remembers the servers that the cluster has advertised.
     pub(crate) fn disconnect(&mut self) {
-        // By now, all servers that existed at the start may have been replaced.
+        // Keep the latest list: the cluster may have replaced all servers that were known at the start.
         if let Some(raw_connection) = self.raw_connection.take() {
             self.remember_servers(&raw_connection.servers);
         }
@@ -276,7 +285,8 @@ impl JetStreamSink {
         let (mut info, mut tail) = tail::info_and_tail_since(api, name, space, known).await?;
         if let Some(seen) = seen {
             for pause in StreamMark::PAUSES {
-                // A new leader may briefly report an older state, so read again. Only a stream with replicas gets one.
+                // If the stream seems to have gone back, read it again after a pause: a new leader may briefly report
+                // an older state. This applies only to a replicated stream, because no other can change its leader.
                 if info.config.num_replicas < 2 || !seen.is_ahead_of(&info.created, info.state.last_seq) {
                     break;
                 }

@@ -57,19 +57,20 @@ impl PathLimit {
         self.limit.filter(|(_, at)| now.duration_since(*at) < LIMIT_TTL).map(|(limit, _)| limit)
     }
 
-    /// Checks whether a size limit is the reason for lost messages, if there are any, and whether a known limit still
-    /// exists.
+    /// Probes whether messages were lost because of their size, and updates the limit. It does so only after repeated
+    /// losses, or when a known limit has expired.
     pub(crate) async fn check(&mut self, api: &JetStreamApi, stream: &str) {
-        let suspect = self.lost.is_some_and(|(_, times)| times >= LOSSES_BEFORE_PROBE) && self.largest > MIN_LIMIT;
+        let is_size_suspected =
+            self.lost.is_some_and(|(_, times)| times >= LOSSES_BEFORE_PROBE) && self.largest > MIN_LIMIT;
         let size = match self.limit {
             Some(_) if self.limit(Instant::now()).is_some() => return,
             // The known limit has expired: probe with the size that was lost before.
             Some((limit, _)) => limit + 1,
-            None if suspect => self.largest,
+            None if is_size_suspected => self.largest,
             None => return,
         };
         self.limit = None;
-        if is_lost(api, stream, size).await {
+        if is_size_dropped(api, stream, size).await {
             tracing::warn!(
                 %stream, size,
                 "messages of this size do not reach the stream: a server in between has a lower max_payload"
@@ -81,8 +82,9 @@ impl PathLimit {
 }
 
 /// Returns whether a request of this size is lost while later ones get a response.
-async fn is_lost(api: &JetStreamApi, stream: &str, size: usize) -> bool {
+async fn is_size_dropped(api: &JetStreamApi, stream: &str, size: usize) -> bool {
     let got_response = |result: Result<(), ApiError>| matches!(result, Ok(()) | Err(ApiError::Broker { .. }));
+    // Completes once a small probe has got a response, and the large one has had extra time for its own.
     let small_probes = async {
         while !got_response(api.probe_with_size(stream, 0).await) {
             sleep(PROBE_INTERVAL).await;
@@ -99,7 +101,7 @@ async fn is_lost(api: &JetStreamApi, stream: &str, size: usize) -> bool {
     let lost = async {
         tokio::select! {
             biased;
-            // Any response counts, and also the error that nobody receives the subject: then nothing was lost.
+            // Any result other than a timeout, even "no responders", shows that the large probe was not dropped.
             () = large_probe => false,
             () = small_probes => true,
         }

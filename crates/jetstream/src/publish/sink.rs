@@ -131,6 +131,7 @@ impl JetStreamSink {
                 return Err(self.end_reason().await);
             }
             if let Some(ack) = self.barrier.pop_verified() {
+                // Once the pipeline has all acknowledgements, fencing can resume from the stream's actual sequence.
                 if !self.barrier.holds_acks() && !generation.is_verifying() {
                     generation.reset_expected_sequence();
                 }
@@ -149,6 +150,7 @@ impl JetStreamSink {
             // Handle responses that are already buffered first, which avoids the cost of timers.
             let received = match raw_connection.try_next_event() {
                 Ok(None) => {
+                    // Switch back to a faster mode only while nothing is in flight, so that no message is sent again.
                     let idle =
                         generation.in_flight.is_empty() && !self.barrier.needs_check() && !generation.is_verifying();
                     if let Some(mode) = self.modes.faster_mode(generation.mode, Instant::now()).filter(|_| idle) {
@@ -188,6 +190,7 @@ impl JetStreamSink {
                         self.barrier.set_idle(Instant::now());
                     }
                     self.record_ack(&ack, before);
+                    // If the verifier holds this acknowledgement, a later iteration passes it on.
                     if !is_verifying && let Some(ack) = self.pass_to_barrier(ack) {
                         return Ok(ack);
                     }
@@ -199,14 +202,14 @@ impl JetStreamSink {
     /// Returns an acknowledgement unless it has to wait for a check of the stream.
     fn pass_to_barrier(&mut self, ack: Ack) -> Option<Ack> {
         let generation = self.generation.as_mut()?;
-        let passed = self.barrier.admit_ack(ack, generation.is_fenced());
+        let released_ack = self.barrier.admit_ack(ack, generation.is_fenced());
         if generation.mode == PublisherMode::Lanes {
             self.barrier.pace_lanes(generation.in_flight.len());
         }
-        if passed.is_some() && !generation.is_verifying() {
+        if released_ack.is_some() && !generation.is_verifying() {
             generation.reset_expected_sequence();
         }
-        passed
+        released_ack
     }
 
     /// Ends a generation in `chain` mode if a replay is waiting to publish: its copies would cause fencing failures.
@@ -243,7 +246,7 @@ impl JetStreamSink {
             (None, _) => false,
         };
         let stored = generation.units.as_mut().and_then(AtomicUnits::take_stored);
-        // Delete markers of the server also use up sequences.
+        // If the server writes delete markers, they explain unexpected sequences, so do not assume another publisher.
         if other_publisher && !self.markers {
             self.note_other_publisher();
         } else if generation.mode == PublisherMode::Serial && !ack.duplicate {
@@ -283,7 +286,7 @@ impl JetStreamSink {
         let deadline = generation.deadline(self.publisher.ack_timeout).filter(|_| is_sent);
         let progress_at = generation.batches.as_ref().and_then(FastBatches::next_progress_poll);
         let has_unsent = generation.batches.as_ref().is_some_and(|batches| batches.unsent() > 0);
-        let until = [deadline, progress_at, Some(self.barrier.check_at())]
+        let wake_at = [deadline, progress_at, Some(self.barrier.check_at())]
             .into_iter()
             .flatten()
             .fold(raw_connection.ping_at(), Instant::min);
@@ -295,14 +298,15 @@ impl JetStreamSink {
             // 2. The result of a verification.
             Some(verified) = verification => {
                 match verified {
-                    // If events are identified by their ids, a duplicate causes no read-back.
+                    // Remember a verified duplicate for later read-backs. That is unnecessary if events are matched by
+                    // id, because a duplicate then causes no read-back.
                     Ok(id) => self.recognized.extend(id.filter(|_| self.publisher.matching == Matching::Position)),
                     Err(Rejection { token, fault }) => generation.ending = Some(GenerationEnd::known(token, fault)),
                 }
                 return Ok(None);
             }
             // 3. The deadline of the oldest message, a request for progress, a check of the stream, or a ping.
-            () = sleep_until(until) => {}
+            () = sleep_until(wake_at) => {}
         }
         let now = Instant::now();
         raw_connection.ping_if_due(now)?;

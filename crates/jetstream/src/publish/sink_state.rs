@@ -53,7 +53,7 @@ pub struct JetStreamSink {
     pub(crate) first_sequence: Option<u64>,
     /// The lowest sequence that a read-back reads. Older messages predate waljet's takeover of the stream.
     pub(crate) history_end: u64,
-    /// The unconfirmed events that an earlier process may have stored under other subjects, once they were read.
+    /// The unconfirmed events that an earlier process may have stored under other subjects; `None` until they are read.
     pub(crate) former_events: Option<Vec<(IdDigest, Position)>>,
     /// Events that were reported as duplicates and verified to be already stored. They are kept until they are
     /// confirmed.
@@ -71,7 +71,8 @@ pub struct JetStreamSink {
     pub(crate) path_limit: PathLimit,
     /// How long the server certainly remembers the ids of removed messages.
     pub(crate) dedup: DedupTracker,
-    /// Whether the outcome of earlier attempts is in doubt: earlier copies of messages may still arrive in the stream.
+    /// Whether the last generation ended while NATS was still storing an earlier copy of a message, which may yet
+    /// arrive.
     pub(crate) doubt: bool,
     /// The number of generations so far; it is a part of their reply subjects.
     pub(crate) generations: u64,

@@ -98,7 +98,7 @@ impl JetStreamSink {
 /// Finds the last sequence in the stream's information, without parsing all of it.
 fn last_sequence(info: &[u8]) -> Option<u64> {
     const MEMBER: &[u8] = b",\"last_seq\":";
-    // The settings come first, and their metadata can have any names, but only strings as values.
+    // Search from the end. The stream's settings come before its state, and their metadata may have a key of this name.
     let rest = info.get(memchr::memmem::rfind(info, MEMBER)? + MEMBER.len()..)?;
     std::str::from_utf8(rest.get(..memchr::memchr(b',', rest)?)?).ok()?.parse().ok()
 }

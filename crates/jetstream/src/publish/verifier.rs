@@ -63,9 +63,9 @@ pub(crate) struct SharedStream {
     pub(crate) compares_subjects: bool,
     /// The stream's last sequence when this process first opened it. Earlier events may have other subjects.
     pub(crate) started_at: u64,
-    /// Whether long runs are read in full, too. This outlasts the generation.
+    /// Whether long runs of events are read in full instead of spot-checked. The flag outlasts the generation.
     pub(crate) reads_all: Arc<AtomicBool>,
-    /// The connection for reading ranges, once it was needed.
+    /// A separate connection for reading ranges through a consumer. It is opened on first use.
     pub(crate) reader: OnceCell<JetStreamApi>,
     /// Whether the server has rejected a consumer on that connection. Each further attempt could take a timeout.
     pub(crate) is_consumer_refused: AtomicBool,
@@ -84,7 +84,8 @@ pub(crate) enum Unverified {
     Batch { base: u64, events: Vec<Arc<OutboundMessage>> },
 }
 
-/// A verification in progress, and the number of acknowledgements that it covers.
+/// A verification in progress, and the number of acknowledgements that it covers. The mutex is never locked; it only
+/// makes the type `Sync`.
 struct RunningVerification(Mutex<BoxFuture<'static, Result<Option<RecognizedDuplicate>, Rejection>>>, usize);
 
 impl fmt::Debug for RunningVerification {
@@ -146,7 +147,8 @@ impl Verifier {
         if self.has_verified() { self.held.pop_front().map(|(ack, _)| ack) } else { None }
     }
 
-    /// Verifies the oldest acknowledgements, and never returns if none is held.
+    /// Verifies the oldest acknowledgements, and never returns if none is held. Returns `Some` if it has verified that
+    /// a duplicate is the relay's own event.
     ///
     /// # Errors
     ///
@@ -157,6 +159,7 @@ impl Verifier {
     /// After a cancelled call, the next one continues the same verification.
     pub(crate) async fn verify(&mut self) -> Result<Option<RecognizedDuplicate>, Rejection> {
         if self.running.is_none() {
+            // Let a few short batches accumulate, so that one read verifies them all. A duplicate is verified at once.
             let may_wait = matches!(self.held.front(), Some((_, Some(Unverified::Batch { .. }))))
                 && self.waiting.0 < self.early_start_threshold
                 && self.waiting.1 < LONG_RUN_BYTES;
@@ -200,11 +203,11 @@ impl Verifier {
         // Whether the run has used exactly one sequence per event.
         let is_gapless = last.sequence == base + first_len + (last.token - first.token);
         let is_long = all.len() >= LONG_RUN || payload_bytes(&all) >= LONG_RUN_BYTES;
-        let may_probe =
+        let may_spot_check =
             is_gapless && is_long && !stream.reads_all.load(Relaxed) && all.iter().all(|event| event.has_uuid());
         (self.waiting, self.next_start) = ((0, 0), now + VERIFY_INTERVAL);
         let verify = async move {
-            let verified = stream.batches(base + 1..=last.sequence, &all, may_probe).await;
+            let verified = stream.batches(base + 1..=last.sequence, &all, may_spot_check).await;
             verified.map(|()| None).map_err(|fault| Rejection { token: None, fault })
         };
         Some(RunningVerification(Mutex::new(Box::pin(verify)), count))
@@ -212,7 +215,9 @@ impl Verifier {
 }
 
 impl SharedStream {
-    /// Rejects an event if the message with its id is another publisher's. The pipeline handles all other duplicates.
+    /// Finds out whose message made NATS report `event` as a duplicate. Returns `Some` if it is the event itself, and a
+    /// rejection if it is another publisher's. `None` leaves the decision to the pipeline: the message is gone, or it
+    /// is another event of this relay.
     async fn duplicate(&self, ack: Ack, event: &OutboundMessage) -> Result<Option<RecognizedDuplicate>, Rejection> {
         let found = self.api.head(&self.name, ack.sequence).await;
         let found = found.map_err(|error| Rejection { token: None, fault: self.failed(error) })?;
@@ -220,6 +225,7 @@ impl SharedStream {
         let stored = found.stored_headers();
         let is_own_subject = self.stored_subjects().covers(&found.subject);
         let is_event = match stored.position.or(stored.late) {
+            // The same position is the same event. Before this process started, it may have had another subject.
             Some(position) if position == event.position => is_own_subject || ack.sequence <= self.started_at,
             Some(_) if is_own_subject => return Ok(None),
             Some(_) => false,
@@ -241,14 +247,14 @@ impl SharedStream {
         Err(Rejection { token: Some(ack.token), fault })
     }
 
-    /// Checks that these sequences include all of the events.
+    /// Checks that `range` contains all `events`, in order. With `may_spot_check`, a successful spot check is enough.
     async fn batches(
         &self,
         range: RangeInclusive<u64>,
         events: &[Arc<OutboundMessage>],
-        may_probe: bool,
+        may_spot_check: bool,
     ) -> Result<(), Fault> {
-        if may_probe && self.has_only_events(&range, events).await? {
+        if may_spot_check && self.passes_spot_check(&range, events).await? {
             return Ok(());
         }
         let mut expected = events.iter().peekable();
@@ -260,6 +266,7 @@ impl SharedStream {
             ControlFlow::Continue(())
         };
         let length = (range.end() + 1).saturating_sub(*range.start());
+        // Request a few small messages directly from the leader. Read more than that through a consumer.
         if length <= MAX_SINGLE_READS && payload_bytes(events) < LONG_RUN_BYTES && !self.api.requests().is_remote() {
             let heads = try_join_all(range.map(|sequence| self.api.head(&self.name, sequence))).await;
             let subjects = self.stored_subjects();
@@ -278,19 +285,21 @@ impl SharedStream {
         if expected.peek().is_none() {
             return Ok(());
         }
+        // An event is missing, so ids do collide on this stream. Do not rely on spot checks any more.
         self.reads_all.store(true, Relaxed);
         Err(incomplete_batch(&self.name))
     }
 
     /// Spot-checks a range: returns whether it begins with the first event, and has no message on another subject.
-    async fn has_only_events(
+    async fn passes_spot_check(
         &self,
         range: &RangeInclusive<u64>,
         events: &[Arc<OutboundMessage>],
     ) -> Result<bool, Fault> {
         let config = &self.info.config;
         let others = Vec::from_iter(config.subjects.iter().filter(|filter| !self.space.covers(filter)));
-        // No filter selects only the foreign part of a wider filter, of a source, or of transformed subjects.
+        // The spot check needs a few filters that select only foreign messages. There are none if a filter also covers
+        // the relay's subjects, or if the stream has sources or a subject transform.
         if others.len() > MAX_PROBES
             || others.iter().any(|filter| self.space.overlaps(filter))
             || config.sources.is_some()

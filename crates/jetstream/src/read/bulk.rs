@@ -48,7 +48,9 @@ type OnMessage<'a> = dyn FnMut(&StreamMessage<'_>) -> bool + 'a;
 
 /// What to do after a delivery.
 enum NextStep {
+    /// Wait for the next message of the current pull request.
     Continue,
+    /// Send another pull request.
     Request,
     Stop,
 }
@@ -95,7 +97,8 @@ async fn pull(
     loop {
         let next_step = raw_connection.consume(|message: &ConsumedMessage<'_>| {
             let Some(DeliveryMetadata { position, number, pending }) = DeliveryMetadata::parse(message.reply) else {
-                // A status ends the request. Newer servers send one even after a complete batch.
+                // This is a status message, which ends the pull request. Newer servers also send one after a complete
+                // batch; it arrives after the next request was sent, and is ignored.
                 return match received_in_request {
                     0 if message.headers.starts_with(b"NATS/1.0 409 Batch Completed") => NextStep::Continue,
                     0 => NextStep::Stop,
@@ -106,7 +109,8 @@ async fn pull(
             (delivered, received_in_request) = (delivered + 1, received_in_request + 1);
             let stored_at = Some(Timestamp(position.stored_at));
             let ConsumedMessage { subject, headers, payload, .. } = *message;
-            // Such a consumer does not repeat a lost message, so each delivery must have the next number.
+            // A consumer without acknowledgements never redelivers, so stop if its delivery numbers show a lost
+            // message.
             let is_taken = number == delivered
                 && range.contains(&sequence)
                 && on_message(&StreamMessage { sequence, stored_at, subject: Some(subject), headers, payload });

@@ -109,7 +109,7 @@ pub async fn durable_consumers(
             }
         }
         let oldest = next.into_iter().min();
-        let active = info.delivered.last_active.as_ref().unwrap_or(&info.created);
+        let last_active_at = info.delivered.last_active.as_ref().unwrap_or(&info.created);
         let has_client = info.num_waiting > 0 || info.push_bound;
         consumers.push(DurableConsumer {
             subjects,
@@ -117,7 +117,7 @@ pub async fn durable_consumers(
             delivered: info.delivered.stream_seq,
             waiting,
             lag_seconds: oldest.map_or(0.0, |(_, stored)| age(stored)),
-            idle_seconds: parse_commit_time(active).filter(|_| !has_client).map(age),
+            idle_seconds: parse_commit_time(last_active_at).filter(|_| !has_client).map(age),
             stuck_on: oldest.and_then(|(sequence, _)| info.stuck_on(sequence)),
             name: info.config.durable_name,
         });
@@ -144,7 +144,7 @@ impl<C> ConsumerInfo<C> {
 
     /// Returns the sequence up to which all its messages are acknowledged.
     pub(crate) fn position(&self) -> u64 {
-        // With nothing in flight, the floor may be older than where the consumer began.
+        // With nothing unacknowledged, use the last delivery. The ack floor may be older than where the consumer began.
         if self.num_ack_pending == 0 { self.delivered.stream_seq } else { self.ack_floor.stream_seq }
     }
 }
@@ -154,7 +154,7 @@ impl ConsumerInfo {
     pub(crate) fn asking_before(self, sequence: u64) -> Option<(Timestamp, String)> {
         let may_start_before = match &*self.config.deliver_policy {
             "new" | "last" => false,
-            // The readers of waljet are ephemeral, and know what to do about a missing beginning.
+            // Ignore ephemeral consumers: waljet's own readers use them, and handle a missing beginning themselves.
             "by_start_sequence" => !self.config.durable_name.is_empty() && self.config.opt_start_seq < sequence,
             _ => true,
         };
@@ -167,6 +167,7 @@ impl ConsumerInfo {
         (self.waiting() > 0 && !self.config.durable_name.is_empty()).then_some((position, self.config.durable_name))
     }
 
+    /// Reports the oldest waiting message, at `sequence`, as stuck if the consumer is redelivering messages.
     fn stuck_on(&self, sequence: u64) -> Option<StuckMessage> {
         // If no later message was delivered, each delivery after the floor was one of this message.
         let deliveries = self.delivered.consumer_seq.saturating_sub(self.ack_floor.consumer_seq);

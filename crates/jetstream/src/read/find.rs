@@ -60,8 +60,8 @@ pub struct SeekResult {
 pub fn find_commit(stream: &Stream, target: SeekTarget) -> BoxFuture<'_, Result<SeekResult, Fault>> {
     Box::pin(async move {
         let (all, first) = (stream.bounds.sequences(), first_event(stream, stream.bounds.first).await?);
-        // `is_after_lost` means that the events that the stream has removed do not matter for this target.
-        let (found, is_after_lost) = match target {
+        // `ignores_removed_events` means that the events that the stream has removed do not matter for this target.
+        let (found, ignores_removed_events) = match target {
             SeekTarget::Lsn(bound) => {
                 let is_first = first.is_some_and(|first| bound == Bound::Position(first.position));
                 (locate(stream, bound, first).await?, is_first || bound == Bound::FIRST)
@@ -73,7 +73,7 @@ pub fn find_commit(stream: &Stream, target: SeekTarget) -> BoxFuture<'_, Result<
             }
         };
         let is_at_beginning = first.is_none_or(|first| found.sequence <= first.sequence);
-        Ok(SeekResult { may_lack_earlier: all.start > 1 && is_at_beginning && !is_after_lost, ..found })
+        Ok(SeekResult { may_lack_earlier: all.start > 1 && is_at_beginning && !ignores_removed_events, ..found })
     })
 }
 
@@ -117,6 +117,7 @@ async fn locate(stream: &Stream, bound: Bound, mut next: Option<EventSample>) ->
         next = first_event(stream, last.sequence + 1).await?;
     }
     let Some(next) = locator.locate()?.next else { return Ok(SeekResult { is_beyond_stream, ..at_end(stream) }) };
+    // Usually one of the searches above has ended at the locator's sequence. Otherwise read the event there.
     match results.into_iter().find(|found| found.sequence == next) {
         Some(found) => Ok(found),
         None => search(stream, next..stream.bounds.last + 1, &|_| false, &mut drop).await,
@@ -130,12 +131,14 @@ async fn first_event(stream: &Stream, from: u64) -> Result<Option<EventSample>, 
 
 /// Finds the last event that has the history of `first`.
 async fn last_in_history(stream: &Stream, first: EventSample) -> Result<EventSample, Fault> {
-    let (is_own, end) = (|event: EventSample| event.position.history == first.position.history, stream.bounds.last + 1);
-    let low = stream.last_where(first.sequence + 1..end, &|message| sample(message).is_some_and(is_own)).await?;
+    let (is_same_history, end) =
+        (|event: EventSample| event.position.history == first.position.history, stream.bounds.last + 1);
+    let low =
+        stream.last_where(first.sequence + 1..end, &|message| sample(message).is_some_and(is_same_history)).await?;
     let mut last = first;
     let mut take = |event| {
-        last = if is_own(event) { event } else { last };
-        is_own(event)
+        last = if is_same_history(event) { event } else { last };
+        is_same_history(event)
     };
     read(stream, low..end, &mut take).await?;
     Ok(last)
@@ -149,7 +152,8 @@ async fn search(
     is_before: &(dyn Fn(EventSample) -> bool + Sync),
     observe: &mut (dyn FnMut(EventSample) + Send),
 ) -> Result<SeekResult, Fault> {
-    // A message without a position counts as past the searched one, so the result can only be too early.
+    // A message without a position counts as past the target. That can only make the search end too early, which the
+    // scan below corrects.
     let low = stream.last_where(range.clone(), &|message| sample(message).is_some_and(is_before)).await?;
     let mut found = at_end(stream);
     let mut take = |event @ EventSample { sequence, position, commit_time }| {
@@ -160,13 +164,14 @@ async fn search(
                 found = SeekResult { sequence, position: Some(position), commit_time: Some(commit_time), ..found };
             }
         }
+        // Read one more window past the result, because events with earlier commits may be stored there.
         sequence < found.sequence + MAX_REORDERING as u64
     };
     read(stream, low.saturating_sub(MAX_REORDERING as u64).max(range.start)..range.end, &mut take).await?;
     Ok(found)
 }
 
-/// Reads the events of a range while `needs_more`. Returns the one at which it has stopped.
+/// Passes the events of a range to `needs_more` until it returns `false`, and returns the event at which it did.
 async fn read(
     stream: &Stream,
     range: Range<u64>,
@@ -200,7 +205,7 @@ fn headers_of(message: &Message) -> StoredHeaders {
 /// Returns the result for a position after the last event.
 fn at_end(stream: &Stream) -> SeekResult {
     let Bounds { first, last, removed: deleted, .. } = stream.bounds;
-    // A stream that never had a message says 0.
+    // Like NATS, report 0 as the first sequence of a stream that never had a message.
     let first_sequence = if last == 0 { 0 } else { first };
     SeekResult { sequence: last + 1, first_sequence, last_sequence: last, deleted, ..SeekResult::default() }
 }

@@ -81,31 +81,33 @@ pub(crate) async fn read_back_within(
     let (mut collected, mut start) = (empty(), (tail.sequence + 1).max(first));
     // Positions from another cluster or timeline are not comparable. In that case, the pipeline checks the tail first.
     if tail.position.is_some_and(|position| from.at_or_before(&position)) {
-        // A message from another publisher has no position to guide the search. If that makes the search end too late,
-        // the loop below corrects it. A catch-up usually needs all events, so it prefers an early start.
+        // A message from another publisher has no position to guide the search. Normally it counts as before `from`; if
+        // that makes the read start too late, the loop below corrects it. A catch-up, which matches events by id,
+        // usually needs all events, so there it counts as after `from`.
         let by_position = matching == Matching::Position;
         let before =
             |message: &stored::StoredHeaders| message.position.map_or(by_position, |found| !from.at_or_before(&found));
-        let (low, mut reach) =
+        let (low, mut lookback) =
             (scan.find_lower_bound(first..=tail.sequence.max(first), before).await?, MAX_REORDERING as u64);
         // Widen the range until it includes a full window of earlier events, or no events can precede it.
         loop {
-            start = low.saturating_sub(reach).max(first);
+            start = low.saturating_sub(lookback).max(first);
             collected.collect_range(&mut scan, start..=tail.marked, scope).await?;
             // A long run of foreign messages before the relay's first one predates waljet's takeover of the stream.
-            let is_in_history = by_position
+            let predates_relay = by_position
                 && collected.leading_foreign >= search::LIMIT
                 && scope.known.is_none_or(|known| start < known.sequence);
-            if start == first || collected.earlier >= MAX_REORDERING || is_in_history {
+            if start == first || collected.earlier >= MAX_REORDERING || predates_relay {
                 break;
             }
-            (collected, reach) = (empty(), reach.saturating_mul(4));
+            (collected, lookback) = (empty(), lookback.saturating_mul(4));
         }
     } else if let Some(history) = &tail.history {
         // The relay has no event in the stream yet, but a former publisher may have sent the same ids.
         let digest = |(id, with_subject): &_| (if scope.compares_subjects { *with_subject } else { *id }, false);
         collected.without_position.extend(history.ids.iter().map(digest));
     } else {
+        // The tail is before `from`, so none of the events to publish is stored with a readable position.
         collected.before = tail.position.map(|_| tail.sequence);
         // A message with an id and an unreadable position may be an event of another version of the relay.
         if tail.marked > tail.sequence {
@@ -270,10 +272,11 @@ pub(crate) struct IdCollector {
     earlier: usize,
     /// How many messages of other publishers were read before the first one of a relay.
     leading_foreign: u64,
+    /// Whether any message from a relay or a replay has been read.
     has_relay_message: bool,
 }
 
-/// A position with an order.
+/// A position that is ordered by commit LSN and ordinal, for use in a heap.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct ByPosition(Position);
 
@@ -350,7 +353,8 @@ impl IdCollector {
         }
         if self.from.at_or_before(&position) {
             self.ids.extend(message.id.map(|id| match self.matching {
-                // A slot that went back sends this event with another position.
+                // An event that a catch-up published from the table is matched by its id alone: if the slot sends it
+                // again, it has another position.
                 Matching::Position if position.is_from_table() => id,
                 Matching::Position => id.at(position.commit_lsn),
                 Matching::Id | Matching::Copies | Matching::AllCopies => id,
@@ -377,8 +381,8 @@ impl IdCollector {
         StoredIds { ids: self.ids, ..StoredIds::default() }
     }
 
-    /// Returns the result after reading stopped early. An unread event may be stored after later events, so the result
-    /// is complete only up to the positions that may be out of order.
+    /// Returns the result after reading stopped early. An unread event may be stored after up to a window of later
+    /// events. So the result is complete only up to the lowest of the highest positions read, which `latest` holds.
     fn into_partial(mut self) -> StoredIds {
         self.ids.extend(self.without_position.into_iter().map(|(id, _)| id));
         let through = self.latest.peek().map(|Reverse(ByPosition(position))| *position);

@@ -30,6 +30,7 @@ fn id(event: u64) -> IdDigest {
     IdDigest::of(&event.to_string())
 }
 
+/// Returns the digests by which `Matching::Position` knows these events: each id combined with its commit LSN.
 fn placed(events: impl IntoIterator<Item = u64>) -> HashSet<IdDigest> {
     events.into_iter().map(|event| id(event).at(position(event).commit_lsn)).collect()
 }
@@ -75,6 +76,7 @@ impl ServerFixture {
         }
     }
 
+    /// Reads back from event `from`. Returns the stored ids, and what the stream may have removed.
     async fn read_back(&self, from: u64, matching: Matching) -> (HashSet<IdDigest>, Option<Missing>) {
         let (info, tail) = info_and_tail(&self.api, STREAM, &SPACE.into()).await.unwrap();
         let (stored, report) =

@@ -38,17 +38,18 @@ impl IdCollector {
         if self.dropped_relay_ids {
             return Ok(Some(Missing::Unplaced));
         }
+        // No earlier event is left in the stream, so the removed oldest messages may have included wanted events.
         if self.before.is_none() && front_removed(info) {
             return Ok(Some(self.first.map_or(Missing::Everything, Missing::Before)));
         }
         let last_event_before = self.before.unwrap_or(0);
-        let between = match info.state.num_deleted {
+        let is_removed_in_between = match info.state.num_deleted {
             0 => false,
             1..=MAX_LISTED => last_removed(api, stream).await? > last_event_before,
             // Too many deletions to list. Only the stream's own retention policy removes that many individual messages.
             _ => info.removes_consumed() || info.config.max_msgs_per_subject > 0,
         };
-        Ok(between.then_some(if self.before.is_none() && self.first.is_none() {
+        Ok(is_removed_in_between.then_some(if self.before.is_none() && self.first.is_none() {
             Missing::Everything
         } else {
             Missing::Between
@@ -79,6 +80,7 @@ pub fn read_retained_range<'a>(
         let removed = match info.state.num_deleted {
             0 => 0,
             1..=MAX_LISTED => last_removed(&api, stream).await?,
+            // Too many deletions to list, so assume that they reach up to the end of the stream.
             _ => info.state.last_seq,
         };
         let first = info.state.first_seq.max(removed + 1);
@@ -107,11 +109,12 @@ impl DedupTracker {
     /// Returns how far back deduplication is guaranteed to cover removed messages. `server` is the connected server.
     pub(crate) fn guaranteed_window(&mut self, server: &ServerInfo, info: &StreamInfo, now: Instant) -> Duration {
         let leader = info.cluster.as_ref().and_then(|cluster| cluster.leader.as_ref());
-        // It is unknown whether another server was restarted.
+        // If another server leads the stream, the relay cannot see its restarts, so nothing is guaranteed.
         if leader.is_some_and(|leader| *leader != server.server_name) {
             self.0 = None;
             return Duration::ZERO;
         }
+        // The tracker holds the server's id and when that id was first seen. The id changes with every restart.
         if self.0.as_ref().is_none_or(|(known, _)| *known != server.server_id) {
             self.0 = Some((server.server_id.clone(), now));
         }

@@ -27,8 +27,8 @@ const STEP_FACTOR: u64 = 8;
 
 /// The maximum number of single requests at the same time, and the maximum of their bytes, estimated from the average
 /// size of the stream's messages.
-const AT_ONCE: u64 = 64;
-const BYTES_AT_ONCE: u64 = 4 * 1024 * 1024;
+const MAX_CONCURRENT_REQUESTS: u64 = 64;
+const MAX_CONCURRENT_BYTES: u64 = 4 * 1024 * 1024;
 
 /// How often the progress of a long read is logged.
 const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(3);
@@ -86,7 +86,7 @@ impl<'a> HeaderScan<'a> {
     pub(crate) fn new(api: &'a JetStreamApi, stream: &'a str, space: &SubjectSpace, info: &'a StreamInfo) -> Self {
         let filters = stored_subjects(space, info.config.subject_transform.as_ref());
         let size = info.state.bytes / info.state.messages.max(1);
-        let at_once = (BYTES_AT_ONCE / size.max(1)).clamp(1, AT_ONCE);
+        let at_once = (MAX_CONCURRENT_BYTES / size.max(1)).clamp(1, MAX_CONCURRENT_REQUESTS);
         Self {
             api,
             stream,
@@ -146,7 +146,7 @@ impl<'a> HeaderScan<'a> {
             high = sequence;
             step = step.saturating_mul(STEP_FACTOR);
         }
-        // The last step may have been long.
+        // The last step may have been long, so narrow the range down by bisection.
         while high - low > FIRST_STEP {
             let middle = low + (high - low) / 2;
             if is_before(middle).await? { low = middle } else { high = middle }
@@ -183,9 +183,9 @@ impl<'a> HeaderScan<'a> {
             return self.read_singly(range, on_message).await;
         }
         let (mut from, end) = range.into_inner();
-        let (mut singly, mut requests) = (1, None);
-        // A replica that lacks the latest messages may serve the consumer. So only the leader shows that everything was
-        // read.
+        let (mut reads_without_consumer, mut requests) = (1, None);
+        // Each round asks the leader for the next message, and then reads on through a consumer. The consumer may run
+        // on a replica that lacks the latest messages, so only the leader can confirm that everything was read.
         while from <= end {
             let Some(first) = self.next_head(from).await?.filter(|first| first.seq <= end) else { break };
             from = first.seq + 1;
@@ -210,15 +210,15 @@ impl<'a> HeaderScan<'a> {
                 break;
             }
             // Back off: each consumer that delivers nothing doubles the number of messages that are read without one.
-            singly = if from > before { 1 } else { (singly * 2).min(BATCH) };
-            if singly > 2 {
-                let (to, mut is_done) = (end.min(from + singly), false);
-                let mut note = |head| {
+            reads_without_consumer = if from > before { 1 } else { (reads_without_consumer * 2).min(BATCH) };
+            if reads_without_consumer > 2 {
+                let (to, mut is_done) = (end.min(from + reads_without_consumer), false);
+                let mut forward = |head| {
                     let result = on_message(head);
                     is_done = result.is_break();
                     result
                 };
-                self.read_singly(from..=to, &mut note).await?;
+                self.read_singly(from..=to, &mut forward).await?;
                 from = if is_done { end } else { to } + 1;
             }
         }
@@ -235,7 +235,8 @@ impl<'a> HeaderScan<'a> {
             if on_message(ScannedMessage::Requested(message)).is_break() {
                 return Ok(());
             }
-            // More messages may follow directly, so several are requested at once as long as all exist.
+            // Request the following sequences concurrently. Their number doubles while all of them have a wanted
+            // message.
             let following = after..(after + at_once).min(end + 1);
             sequence = following.end;
             let found = following.map(|sequence| self.api.message_below(self.stream, &self.filters, sequence));
@@ -251,7 +252,8 @@ impl<'a> HeaderScan<'a> {
         Ok(())
     }
 
-    /// Reads until the consumer has nothing more to deliver. Breaks if no more messages are needed.
+    /// Reads until the consumer has nothing more to deliver, and advances `from` past each message. Breaks if no more
+    /// messages are needed.
     async fn pull(
         &mut self,
         cursor: &mut Cursor,
@@ -263,7 +265,7 @@ impl<'a> HeaderScan<'a> {
             && let Ok(Some(message)) = cursor.next_up_to(end).await
         {
             let sequence = message.position.sequence;
-            // Another publisher may have continued to write.
+            // The consumer may deliver messages that were published after the range was determined.
             if sequence > end {
                 return ControlFlow::Break(());
             }

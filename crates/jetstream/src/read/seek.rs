@@ -143,20 +143,24 @@ pub async fn seek_consumer(
             .hint("have the application that reads from it recreate it with the new start sequence"));
     }
     let filters = stored_subjects(space, info.config.subject_transform.as_ref());
-    let count = before.map_or(filters.len(), |before| before.config["filter_subjects"].as_array().map_or(0, Vec::len));
+    let filter_count =
+        before.map_or(filters.len(), |before| before.config["filter_subjects"].as_array().map_or(0, Vec::len));
     let server = client.server_info().version;
-    let warning = filter_warning(name, count, &server);
+    let warning = filter_warning(name, filter_count, &server);
     let can_reset = version(&server) >= Some(RESET_SINCE);
     if before.is_some() && can_reset {
-        // The server rejects a sequence before the start in the configuration, and a user may lack the permission.
+        // Try to move it in place. That fails for a sequence before its configured start, or without the permission;
+        // then it is deleted and recreated below.
         if api.reset_consumer(stream, name, sequence.max(1)).await.is_ok() {
             return Ok(warning);
         }
     }
+    // `None` means the start of the stream, which needs no explicit sequence.
     let start = Some(sequence).filter(|sequence| *sequence > info.state.first_seq.max(1));
     let mut exists = before.is_some();
     if start.is_some() && before.is_none() && can_reset {
-        // A service's setup call states the deliver policy "all", and NATS rejects any change of the policy.
+        // Create the consumer with the deliver policy "all", and then move it. A service usually declares that policy
+        // at startup, and NATS would reject the declaration if the consumer had another one.
         let created = api.create_durable(stream, name, &config_with_start(name, &filters, None, None)).await;
         created.map_err(|error| error.fault("create the consumer", stream))?;
         if api.reset_consumer(stream, name, sequence).await.is_ok() {
@@ -236,7 +240,7 @@ fn filter_warning(name: &str, filters: usize, server: &str) -> Option<Hint> {
 /// Returns the configuration of a consumer that starts at a sequence, or with the first message of the stream.
 fn config_with_start(name: &str, filters: &[String], before: Option<&Value>, start: Option<u64>) -> Value {
     let mut config = before.cloned().unwrap_or_else(|| {
-        // With several messages in flight, one that is delivered again is overtaken by later ones.
+        // Allow one unacknowledged message. With more, a redelivered message would be overtaken by later ones.
         let mut new = json!({ "durable_name": name, "ack_policy": "explicit", "max_ack_pending": 1 });
         match filters {
             [filter] => new["filter_subject"] = json!(filter),

@@ -186,7 +186,8 @@ pub(crate) async fn info_and_tail_since(
         attempt += 1;
         let info = api.state(stream).await?;
         let tail = locate(api, stream, space, &info, known).await?;
-        // Another publisher may never pause, and the relay does not use fencing on a shared stream.
+        // Retry if the tail is newer than the state. On a shared stream, only the relay's own events count: another
+        // publisher may never pause, and fencing is off there anyway.
         let newest = if tail.other_publisher { tail.sequence } else { tail.marked };
         if newest <= info.state.last_seq {
             return Ok((info, tail));
@@ -214,6 +215,7 @@ async fn locate(
     let failed = |error: ApiError| error.fault("find the last event in the stream", stream);
     let subjects = SubjectSpace::from(stored_subjects(space, info.config.subject_transform.as_ref()));
     let (mut other_publisher, mut copies) = (false, false);
+    // First try the stream's last message. If it is not the tail, it shows who else publishes.
     if let Some(last) = api.head(stream, state.last_seq).await.map_err(failed)? {
         let stored = last.stored_headers();
         let event = stored.position.or(stored.late).map(|position| StoredEvent { sequence: last.seq, position });
@@ -225,15 +227,18 @@ async fn locate(
         // A relay of another version is not another publisher.
         other_publisher = !(copies || may_be_ours && stored.unreadable || is_marker(&last.headers));
     }
+    // Next, try the last message of each of the relay's subject filters.
     let mut newest = None;
     if subjects.filters().len() <= MAX_FILTERS && !api.may_close_leaf_connection(info) {
         let found = try_join_all(subjects.filters().iter().map(|filter| api.last_message(stream, filter))).await;
         let found = found.map_err(failed)?;
-        let is_certain = found.iter().all(Option::is_some);
+        let has_all_results = found.iter().all(Option::is_some);
         newest = found.into_iter().flatten().max_by_key(|message| message.sequence);
-        // 2.9 finds nothing by subject after the last message was deleted, although earlier ones may exist.
+        // An empty result is not reliable: after a subject's last message was deleted, nats-server 2.9 finds nothing
+        // for it, although earlier ones may exist. So search forwards, and discard the result if there is a newer
+        // message.
         let after = newest.as_ref().map_or(state.first_seq, |newest| newest.sequence + 1);
-        if !is_certain {
+        if !has_all_results {
             match HeaderScan::new(api, stream, space, info).next(after).await? {
                 Some(_) => newest = None,
                 None if newest.is_none() => return Ok(Tail { other_publisher, copies, ..Tail::default() }),
@@ -251,7 +256,7 @@ async fn locate(
     Ok(Tail { other_publisher, copies, ..tail })
 }
 
-/// Returns the tail for a message, if it is from a relay.
+/// Returns the tail that consists of this message, if the message has a WAL position.
 fn as_tail(stored: &StoredHeaders) -> Option<Tail> {
     let sequence = stored.sequence;
     stored.position.map(|position| Tail { position: Some(position), sequence, marked: sequence, ..Tail::default() })

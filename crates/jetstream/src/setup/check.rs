@@ -18,7 +18,7 @@ use crate::setup::permission;
 use crate::{error, subject};
 
 /// The first version whose stream state and message requests work as the sink needs them.
-const OLDEST: (u64, u64, u64) = (2, 9, 0);
+const MIN_SERVER_VERSION: (u64, u64, u64) = (2, 9, 0);
 
 /// Like [`check_with_publisher`], with the default publisher options.
 pub fn check<'a>(nats: &'a NatsOptions, options: &'a StreamOptions) -> BoxFuture<'a, Vec<Check>> {
@@ -42,7 +42,7 @@ pub fn check_with_publisher<'a>(
         let max_payload = limits::max_payload(nats).await.unwrap_or(server.max_payload);
         checks.push(Check::good("nats server", format!("{named}, max_payload {max_payload} bytes")));
         checks.push(match version(&server.version) {
-            Some(found) if found < OLDEST => {
+            Some(found) if found < MIN_SERVER_VERSION => {
                 let what = format!("nats-server is {}, expected 2.9 or newer", server.version);
                 Check::fault("nats server version", Fault::new(error::SERVER_VERSION, what).hint("upgrade nats-server"))
             }
@@ -111,8 +111,8 @@ pub fn stream_conflicts<'a>(
     })
 }
 
-/// Checks that JetStream is enabled for the account. A permission violation is not reported: a user who may not read
-/// the account's information may still be able to publish.
+/// Checks that JetStream is enabled for the account. `Err` is a failed check that makes the later ones pointless.
+/// `Ok(None)` means that the user may not read the account's information, but may still be able to publish.
 async fn jetstream(api: &JetStreamApi, prefix: &str) -> Result<Option<Check>, Check> {
     let fault = match api.account().await {
         Ok(()) => return Ok(Some(Check::good("jetstream", format!("responds on {prefix}")))),
@@ -132,11 +132,12 @@ async fn jetstream(api: &JetStreamApi, prefix: &str) -> Result<Option<Check>, Ch
 /// Compares the subjects of the stream with those that events are published to.
 fn subjects(info: &StreamInfo, options: &StreamOptions, inbox_prefix: Option<&str>) -> Vec<Check> {
     let (stream, space, filters) = (&options.stream, &options.subject_space, &info.config.subjects);
-    let taken = filters.join(", ");
+    let stored_subjects = filters.join(", ");
     let inboxes = format!("{}.>", inbox_prefix.unwrap_or("_INBOX"));
-    let has_replies = |filter: &&String| subject::overlap(filter, &inboxes) || *filter == ">";
-    // The command replaces the list, and the other subjects may be those of another publisher.
-    let kept = filters.iter().filter(|filter| !space.covers(filter) && !has_replies(filter));
+    let captures_replies = |filter: &&String| subject::overlap(filter, &inboxes) || *filter == ">";
+    // Build the subject list for the suggested `nats stream edit`. That command replaces the whole list, so keep the
+    // subjects that other publishers may need, and add the relay's.
+    let kept = filters.iter().filter(|filter| !space.covers(filter) && !captures_replies(filter));
     let mut all: Vec<String> = kept.cloned().collect();
     for own in space.filters() {
         if !all.iter().any(|filter| subject::covers(filter, own)) {
@@ -144,7 +145,7 @@ fn subjects(info: &StreamInfo, options: &StreamOptions, inbox_prefix: Option<&st
         }
     }
     let mut checks = Vec::new();
-    if let Some(wide) = filters.iter().find(has_replies) {
+    if let Some(wide) = filters.iter().find(captures_replies) {
         let what = format!("stream {stream:?} stores {wide:?}, which also captures JetStream's replies");
         let fault = Fault::new(error::STREAM_CAPTURES_REPLIES, what);
         let hint = format!(
@@ -153,9 +154,9 @@ fn subjects(info: &StreamInfo, options: &StreamOptions, inbox_prefix: Option<&st
         );
         checks.push(Check::fault("stream subjects", fault.hint(hint)));
     } else if space.is_within(filters) {
-        checks.push(Check::good("stream subjects", format!("{taken} covers {space}")));
+        checks.push(Check::good("stream subjects", format!("{stored_subjects} covers {space}")));
     } else {
-        let what = format!("stream {stream:?} stores {taken}, expected {space}");
+        let what = format!("stream {stream:?} stores {stored_subjects}, expected {space}");
         let fault = Fault::acting(error::STREAM_SUBJECTS, Action::Halt, what);
         let narrower: Vec<&String> = filters.iter().filter(|filter| space.covers(filter)).collect();
         let restrict = if narrower.is_empty() {
@@ -194,9 +195,10 @@ async fn overlaps(api: &JetStreamApi, options: &StreamOptions) -> Option<Check> 
 /// Reports a stream that rejects every event because it is full. The relay waits until the stream has capacity again.
 fn fullness(StreamInfo { config, state, .. }: &StreamInfo, stream: &str) -> Option<Check> {
     /// No event takes fewer bytes, with its headers.
-    const SMALLEST: u64 = 200;
+    const MIN_EVENT_BYTES: u64 = 200;
     let reaches = |limit: i64, needed: u64| u64::try_from(limit).is_ok_and(|limit| limit > 0 && needed > limit);
-    let is_full = reaches(config.max_msgs, state.messages + 1) || reaches(config.max_bytes, state.bytes + SMALLEST);
+    let is_full =
+        reaches(config.max_msgs, state.messages + 1) || reaches(config.max_bytes, state.bytes + MIN_EVENT_BYTES);
     (is_full && config.discard == "new").then(|| {
         let what =
             format!("stream {stream:?} is at its limit with {} messages and {} bytes", state.messages, state.bytes);
@@ -337,7 +339,7 @@ fn replicas(info: &StreamInfo, options: &StreamOptions) -> Check {
     if count > 1 {
         return Check::good(name, format!("{count}, led by {leader}"));
     }
-    let raise = format!("nats stream edit {} --replicas=3", shell_word(stream));
+    let raise_replicas = format!("nats stream edit {} --replicas=3", shell_word(stream));
     // With a journal in PostgreSQL, the relay can refill the stream: it republishes the events that NATS has lost.
     let can_refill = info.allows_journal() && if options.notes { info.note().is_some() } else { options.has_journal };
     let loss = if can_refill {
@@ -351,11 +353,16 @@ fn replicas(info: &StreamInfo, options: &StreamOptions) -> Check {
             "stream {stream:?} has 1 replica in cluster {cluster:?}, expected 3: events wait while its server is \
              down, and {loss}"
         );
-        Check::warning(name, what, format!("with at least three servers, set nats.replicas = 3, and run: {raise}"))
+        Check::warning(
+            name,
+            what,
+            format!("with at least three servers, set nats.replicas = 3, and run: {raise_replicas}"),
+        )
     } else if can_refill {
         Check::good(name, format!("1; {loss}"))
     } else {
-        let hint = format!("three replicas ({raise}), or sync_interval: always in the server's jetstream block");
+        let hint =
+            format!("three replicas ({raise_replicas}), or sync_interval: always in the server's jetstream block");
         Check::warning(name, format!("one server stores the stream: {loss}"), hint)
     }
 }

@@ -63,7 +63,7 @@ pub fn copiers<'a>(
             Some(config) => config.republish.as_ref(),
             None => inherited.and_then(|lost| lost.settings.get("republish")?.get("actual")),
         };
-        // Filters see the subjects that the stream has stored.
+        // Downstream filters match the stored subjects. A transform changes those, so assume that any filter may match.
         let is_transformed = config.as_ref().is_some_and(|config| config.subject_transform.is_some());
         let subjects = if is_transformed { ">".into() } else { subjects };
         Ok(find(&api, stream, &subjects, republish).await)
@@ -78,7 +78,8 @@ pub(super) async fn find(
     republish: Option<&Value>,
 ) -> Vec<Copier> {
     let selects = |filter: &Value| filter.as_str().is_none_or(|filter| filter.is_empty() || subjects.overlaps(filter));
-    let copies = |origin: &Value| {
+    // Whether a mirror or source entry copies any of `subjects` from this stream, in this account.
+    let copies_from_stream = |origin: &Value| {
         let transforms = origin["subject_transforms"].as_array();
         origin["name"] == stream
             && origin["external"].is_null()
@@ -91,8 +92,8 @@ pub(super) async fn find(
     let mut is_complete = names.is_ok();
     for other in names.unwrap_or_default().into_iter().filter(|other| other != stream) {
         match api.stream_info(&other).await.map(|info| info.config) {
-            Ok(config) if config.mirror.as_ref().is_some_and(copies) => found.push(Copier::Mirror(other)),
-            Ok(config) if config.sources.iter().filter_map(Value::as_array).flatten().any(copies) => {
+            Ok(config) if config.mirror.as_ref().is_some_and(copies_from_stream) => found.push(Copier::Mirror(other)),
+            Ok(config) if config.sources.iter().filter_map(Value::as_array).flatten().any(copies_from_stream) => {
                 found.push(Copier::Source(other));
             }
             Ok(_) => {}

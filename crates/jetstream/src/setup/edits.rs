@@ -11,14 +11,15 @@ use waljet_stream::{Copies, RefillNote, note_copies};
 use crate::subject::covers;
 
 /// Settings that are never carried over: they can be removed only by recreating the stream, or they prevent publishing.
-const NEVER: [&str; 7] = ["storage", "persist_mode", "first_seq", "mirror", "sealed", "no_ack", "allow_batched"];
+const NEVER_INHERITED: [&str; 7] =
+    ["storage", "persist_mode", "first_seq", "mirror", "sealed", "no_ack", "allow_batched"];
 
 /// Settings that are restored only after a refill: they would keep it from skipping sequences, or use up its sequences.
 const AFTER_REFILL: [&str; 3] = ["deny_purge", "deny_delete", "sources"];
 
 /// Returns the edits: the settings of a stream that differ from the planned ones.
 pub(crate) fn of(mut actual: Value, planned: &Value) -> Map<String, Value> {
-    // waljet's own notes and the server's metadata are no edits.
+    // Remove waljet's two notes and the server's own metadata first, so that they do not count as edits.
     RefillNote::set(None, &mut actual, true);
     note_copies(&Copies::new(), &mut actual, true);
     if let Some(metadata) = actual.get_mut("metadata").and_then(Value::as_object_mut) {
@@ -27,7 +28,8 @@ pub(crate) fn of(mut actual: Value, planned: &Value) -> Map<String, Value> {
     // A setting that is not planned counts as edited unless it has one of these default values.
     let defaults = [json!(false), json!(0), json!(-1), json!(""), json!("none"), json!({})];
     let is_edited = |(name, value): &(&String, &Value)| {
-        !NEVER.contains(&name.as_str()) && planned.get(name).map_or(!defaults.contains(value), |plan| plan != *value)
+        !NEVER_INHERITED.contains(&name.as_str())
+            && planned.get(name).map_or(!defaults.contains(value), |plan| plan != *value)
     };
     let edited = actual.as_object().into_iter().flatten().filter(is_edited);
     edited.map(|(name, value)| (name.clone(), json!({ "planned": planned[name], "actual": value }))).collect()
@@ -48,6 +50,7 @@ pub(crate) fn of_service(actual: Value, planned: &Value) -> Map<String, Value> {
 pub(crate) fn apply(edits: &Map<String, Value>, planned: &Value) -> Value {
     let mut settings = planned.clone();
     for (name, edit) in edits {
+        // Apply an edit only if the configured value is still the one that was planned when the edit was recorded.
         if edit["planned"] == planned[name] && !AFTER_REFILL.contains(&name.as_str()) {
             settings[name] = edit["actual"].clone();
         }
@@ -67,13 +70,13 @@ fn subjects(settings: &Value) -> impl Iterator<Item = &str> {
     settings["subjects"].as_array().into_iter().flatten().filter_map(Value::as_str)
 }
 
-/// Returns the limits among some settings that are not the planned ones, such as `max_msgs = 500`.
+/// Describes the limits in `settings` that differ from the planned ones, such as `max_msgs = 500`.
 pub(crate) fn other_limits(settings: &Value, planned: &Value) -> Vec<String> {
-    let is_other = |name: &&str| settings[*name] != planned[*name] && settings[*name].as_i64() > Some(0);
+    let differs_from_plan = |name: &&str| settings[*name] != planned[*name] && settings[*name].as_i64() > Some(0);
     let limits = [("max_age", " ns"), ("max_bytes", ""), ("max_msgs", ""), ("max_msg_size", "")];
     limits
         .iter()
-        .filter(|(name, _)| is_other(name))
+        .filter(|(name, _)| differs_from_plan(name))
         .map(|(name, unit)| format!("{name} = {}{unit}", settings[*name]))
         .collect()
 }

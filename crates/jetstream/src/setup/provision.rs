@@ -160,6 +160,7 @@ pub fn init<'a>(
                 let is_wanted = options.notes && inherited.is_some() && info.allows_journal();
                 let warning = match (info.note(), is_wanted) {
                     (None, true) => add_note(&api, name).await,
+                    // A failed removal is worth a warning only if the configuration forbids notes.
                     (Some(_), false) => remove_note(&api, name).await.filter(|_| !options.notes),
                     _ => None,
                 };
@@ -216,7 +217,8 @@ async fn create(
             shell_word(name)
         )
     });
-    // The new server may be smaller or older than the lost one.
+    // If the server rejects the inherited settings, fall back to the configured ones. It may be smaller or older than
+    // the server that lost the stream.
     if let (Some(settings), Err(ApiError::Broker { description, .. })) = (edited, &created) {
         warning = Some(format!(
             "stream {name:?} has the configured settings, because the server rejected those of the lost stream with \

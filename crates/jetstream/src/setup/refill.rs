@@ -12,10 +12,11 @@ use crate::options::NatsOptions;
 use crate::publish::encode::FENCING_HEADER_LEN;
 use crate::setup::copiers::{self, Copier};
 
-const NAME: &str = "refill";
+const CHECK_NAME: &str = "refill";
 
 /// How many bytes a refill can add to a message: the time of its first storage, and the sequence that it expects.
-const ADDED: u64 = (FIRST_STORED.len() + ": 2000-01-01T00:00:00.000000Z\r\n".len() + FENCING_HEADER_LEN) as u64;
+const REFILL_HEADER_BYTES: u64 =
+    (FIRST_STORED.len() + ": 2000-01-01T00:00:00.000000Z\r\n".len() + FENCING_HEADER_LEN) as u64;
 
 /// Returns a warning for each setting that affects a refill, on the stream itself and on the streams that copy from it.
 pub fn check_for_refill<'a>(nats: &'a NatsOptions, stream: &'a str) -> BoxFuture<'a, Result<Vec<Check>, Fault>> {
@@ -55,21 +56,21 @@ fn denied(config: &StreamConfig, stream: &str) -> Option<Check> {
          as those of expired events"
     );
     let hint = hint!("after a loss, let {} create the stream, which then gets {settings} only after the refill", Init);
-    Some(Check::warning(NAME, what, hint))
+    Some(Check::warning(CHECK_NAME, what, hint))
 }
 
 /// Warns if the stream's messages would exceed `max_bytes` with the headers that a refill adds.
 fn lacks_capacity(StreamInfo { config, state, .. }: &StreamInfo, stream: &str) -> Option<Check> {
-    let needed = state.bytes + state.messages * ADDED;
+    let needed = state.bytes + state.messages * REFILL_HEADER_BYTES;
     let limit = u64::try_from(config.max_bytes).ok().filter(|limit| (1..needed).contains(limit))?;
     let result = if config.discard == "new" { "stop before the newest events" } else { "push out the oldest events" };
     let what = format!(
         "stream {stream:?} is limited to {limit} bytes, but restoring lost events (a refill) adds headers and needs \
          up to {needed}: it would {result}"
     );
-    // The stream may grow until the command is run.
+    // Suggest a quarter more, because the stream may grow until the command is run.
     let hint = format!("nats stream edit {} --max-bytes={}", shell_word(stream), needed + needed / 4);
-    Some(Check::warning(NAME, what, hint))
+    Some(Check::warning(CHECK_NAME, what, hint))
 }
 
 /// Reports what a replay or a refill means for a destination that copies the stream's messages.
@@ -84,7 +85,7 @@ fn copied_again(copier: &Copier, stream: &str) -> Check {
                 "make its consumers deduplicate by id, or replace it with a mirror; nats consumer ls {} lists them",
                 shell_word(other)
             );
-            Check::warning(NAME, what, hint)
+            Check::warning(CHECK_NAME, what, hint)
         }
         Copier::Republish(subjects) => {
             let what = format!(
@@ -92,7 +93,7 @@ fn copied_again(copier: &Copier, stream: &str) -> Check {
                  each refill a second time"
             );
             Check::warning(
-                NAME,
+                CHECK_NAME,
                 what,
                 "make the subscribers deduplicate by id, or stop them before events are replayed or restored",
             )

@@ -142,7 +142,8 @@ impl Bucket {
         self.write(key, headers, value).await
     }
 
-    /// Writes a new key if no key was changed since `last`. Returns the sequence; `None` if one was changed.
+    /// Writes a new key, provided that the bucket's last sequence is still `last`. Returns the sequence of the write,
+    /// or `None` if the key exists or anything was written since.
     pub(crate) async fn append(&self, key: &str, last: u64, value: Bytes) -> Result<Option<u64>, Fault> {
         let mut headers = HeaderMap::new();
         headers.insert("Nats-Expected-Last-Subject-Sequence", "0");
@@ -164,7 +165,7 @@ impl Bucket {
         let response: serde_json::Value =
             serde_json::from_slice(&response.payload).map_err(|cause| failed(cause.into()))?;
         match response["error"]["err_code"].as_u64() {
-            // The expected sequence was wrong. In clusters, this may also be a race.
+            // The expected sequence was wrong. In a cluster, it may also mean that another write was still in progress.
             Some(10070 | 10071 | 10164) => Ok(None),
             Some(code) => {
                 let description = response["error"]["description"].as_str().unwrap_or_default();
@@ -191,7 +192,8 @@ impl Bucket {
             Err(ApiError::Broker { err_code: NO_STREAM, .. }) => return Err((self.missing)()),
             Err(error) => return Err(failed(error)),
         };
-        // A replica that lacks the latest changes may serve the consumer. Only the leader knows which is the last one.
+        // Read the keys through a consumer. It may run on a replica that lacks the latest changes, so first ask the
+        // leader for the last one, to tell afterwards whether the consumer has delivered everything.
         let last = api.last_message(&stream, &subject).await.map_err(failed)?;
         let selection = Selection { stream: &stream, filters: std::slice::from_ref(&subject), from, part: Part::Whole };
         match Box::pin(Cursor::open(&api.requests(), selection, BATCH)).await {

@@ -77,7 +77,7 @@ pub struct DeadLetterBucket {
     prefix: String,
     /// The random fencing token of this relay process.
     token: String,
-    /// The last used number, if it is known, and the events of the most recent `put`.
+    /// The highest dead letter number in use, and the events of the most recent `put`; `None` if that is not known.
     last: Mutex<Option<(u64, HashSet<EventIdentity>)>>,
     clock: fn() -> Timestamp,
 }
@@ -116,9 +116,8 @@ impl DeadLetterBucket {
         format!("{}.{number}.{what}", self.prefix)
     }
 
-    /// Reads the summary records of all dead letters, and returns the last used number. The number of a dead letter
-    /// that somebody deleted by hand is not used again. Only what `pick` returns is kept: whole records need much
-    /// memory.
+    /// Reads the records of all dead letters. Returns what `pick` makes of each, by number, because whole records would
+    /// need much memory. Also returns the highest number in use, including dead letters that were deleted by hand.
     async fn records<T: Send>(
         &self,
         mut pick: impl FnMut(u64, StoredDeadLetter) -> Option<T> + Send,
@@ -160,8 +159,8 @@ impl DeadLetterBucket {
         self.bucket.put(&self.key(number, "letter"), Some(expected), body).await
     }
 
-    /// Changes a dead letter, and retries if somebody else changes it at the same time. `None` if it does not exist, or
-    /// if `change` rejects.
+    /// Applies `change` to a dead letter, and retries after a concurrent write. Returns the new record; `None` if the
+    /// dead letter does not exist, or if `change` returns `false`.
     async fn change(
         &self,
         number: u64,
@@ -173,9 +172,9 @@ impl DeadLetterBucket {
             if !change(&mut record) {
                 return Ok(None);
             }
-            // Notify before the write, which may time out, but after the read, so that the relay cannot mistake this
-            // for the notification of a decision that it has already carried out. Without a decision, a notification
-            // has no effect.
+            // Notify before the write, because a write that times out may still take effect. Notify after the read, so
+            // that the relay cannot mistake this for the notification of a decision that it has already carried out.
+            // If the write fails, the notification is harmless.
             if notify == Notify::Relay {
                 self.notify_relay(number).await?;
             }
@@ -254,7 +253,7 @@ impl DeadLetterBucket {
         Err(Fault::new(error::FENCE, format!("dead letter {number} was stored concurrently by another process")))
     }
 
-    /// Reads a value that belongs to no single dead letter. A bucket that does not exist has none.
+    /// Reads a key that belongs to no single dead letter, such as `count`. `None` if it or the bucket does not exist.
     async fn shared<T: FromStr>(&self, name: &str) -> Result<Option<T>, Fault> {
         match self.bucket.disconnect_on_error(self.bucket.get(&format!("{}.{name}", self.prefix)).await).await {
             Err(fault) if fault.code == DEAD_LETTERS_MISSING => Ok(None),
@@ -281,11 +280,13 @@ impl DeadLetterBucket {
     /// Stores the outcome of a retry or discard, and removes the notification of the operator's decision.
     async fn settle_one(&self, number: u64, outcome: &DeadLetterOutcome, now: Timestamp) -> Result<(), Fault> {
         let ask = self.key(number, "ask");
-        // After a failed retry, an operator decides again. The notification about that has a later sequence.
+        // After a failed retry, an operator may decide again at any moment. So read the current notification first, and
+        // purge only up to its sequence, which keeps a newer one.
         let is_refused = matches!(outcome, DeadLetterOutcome::Refused { .. });
         let notification = if is_refused { self.bucket.get(&ask).await? } else { None };
         match (self.change(number, Notify::No, |record| record.settle(outcome, now)).await?, notification) {
-            // An empty history means that no operator has requested anything.
+            // The dead letter is closed. If its history is empty, no operator has decided anything, so no `ask` key
+            // exists.
             (Some(record), _) if !record.open && !record.history.is_empty() => self.bucket.purge(&ask, None).await,
             (Some(record), Some(notification)) if !record.has_pending_decision() => {
                 self.bucket.purge(&ask, Some(notification.sequence)).await
@@ -294,14 +295,14 @@ impl DeadLetterBucket {
         }
     }
 
-    /// Stores dead letters that do not exist yet. They are stored in their order, because their numbers depend on it,
-    /// even after a failure.
+    /// Stores those dead letters that do not exist yet, and returns all of them. They are written one by one in order,
+    /// so that their numbers follow the order of the events even if a write fails.
     async fn store_all(&self, dead_letters: &[DeadLetter]) -> Result<Vec<OpenDeadLetter>, Fault> {
-        let mut held = self.last.lock().await;
+        let mut last_put = self.last.lock().await;
         let wanted: HashSet<_> = dead_letters.iter().map(DeadLetter::event_identity).collect();
-        // After a failure, the last number is unknown: the write may have succeeded nevertheless, and another relay may
-        // use numbers, too. A call that succeeded is also repeated, if a step of the caller failed after it.
-        let remembered = held.take().filter(|(_, before)| before.is_disjoint(&wanted));
+        // Use the remembered last number only if the previous call succeeded and had other events. A failed write may
+        // have taken effect nevertheless, and the caller may repeat a successful call; then the bucket must be read.
+        let remembered = last_put.take().filter(|(_, before)| before.is_disjoint(&wanted));
         let pick = |_, record: StoredDeadLetter| {
             record.event_identity().is_some_and(|event| wanted.contains(&event)).then_some(record)
         };
@@ -316,7 +317,8 @@ impl DeadLetterBucket {
         let mut prepared = Vec::new();
         for dead_letter in dead_letters {
             let found = known.remove(&dead_letter.event_identity());
-            // A new dead letter gets the next number, of which its future takes a copy.
+            // A new dead letter gets the next number. Each future yields the number, the record, and whether it is
+            // stored.
             last += u64::from(found.is_none());
             prepared.push(async move {
                 if let Some((number, record)) = found {
@@ -338,7 +340,7 @@ impl DeadLetterBucket {
             }
             stored.push(record.open_letter(number));
         }
-        *held = Some((last, wanted));
+        *last_put = Some((last, wanted));
         Ok(stored)
     }
 }
@@ -362,9 +364,9 @@ impl Counted for DeadLetterBucket {
     }
 
     async fn set_count(&self, count: u64) -> Result<(), Fault> {
-        // A relay that was suspended may bring an old count.
-        let higher = |old: &[u8]| String::from_utf8_lossy(old).parse().unwrap_or(0).max(count).to_string();
-        self.set_shared("count", higher).await
+        // Never lower the count: a relay that was suspended may write an outdated one.
+        let max_with_stored = |old: &[u8]| String::from_utf8_lossy(old).parse().unwrap_or(0).max(count).to_string();
+        self.set_shared("count", max_with_stored).await
     }
 }
 
@@ -375,12 +377,12 @@ impl DeadLetters for DeadLetterBucket {
 
     async fn load(&self, since: &Position, ids: bool) -> Result<KnownDeadLetters, Fault> {
         let mut known = KnownDeadLetters::default();
-        let near = |position: Position| {
+        let is_at_or_after_start = |position: Position| {
             position.history.system_id == since.history.system_id && position.commit_lsn >= since.commit_lsn
         };
         let pick = |number, record: StoredDeadLetter| {
             let (identity, id) = (record.event_identity(), record.event_id.as_ref().map(|id| IdDigest::of(id)));
-            known.places.extend(identity.filter(|_| record.position.parse().is_ok_and(near)));
+            known.places.extend(identity.filter(|_| record.position.parse().is_ok_and(is_at_or_after_start)));
             known.ids.extend(id.filter(|_| ids && record.state != DeadLetterState::Stored));
             let event = (identity.unwrap_or((Lsn::ZERO, 0, Timestamp(0))), id);
             record.open.then(|| Box::new((record.open_letter(number), event)))
@@ -404,6 +406,7 @@ impl DeadLetters for DeadLetterBucket {
                     return Ok(None);
                 };
                 let found = self.record(number).await?.map(|(_, record)| record).filter(|record| record.open);
+                // The dead letter is closed or gone, so its notification is obsolete.
                 if found.is_none() {
                     self.bucket.purge(&ask.key, Some(ask.sequence)).await?;
                 }
@@ -429,9 +432,10 @@ impl DeadLetters for DeadLetterBucket {
             let Some(event) = self.event(number, &record).await? else { return Ok(None) };
             let dead_letter = record.with_event(event);
             if record.sent_after.is_none() {
+                // Record the stream's sequence before the event is sent, so that it can be found after a crash.
                 let sent = StoredDeadLetter { sent_after: Some(sequence), ..record };
                 if !self.write(number, last, &sent).await? {
-                    // An operator was faster, and may have changed the event.
+                    // An operator has changed the record since it was read, and may have edited the event.
                     return Err(Fault::new(
                         error::FENCE,
                         format!("dead letter {number} was changed concurrently by another process"),
@@ -463,13 +467,15 @@ impl DeadLetters for DeadLetterBucket {
 
     async fn forget(&self, keep: Duration, keep_payload: Duration) -> Result<(), Fault> {
         let now = (self.clock)();
-        let older = |record: &StoredDeadLetter, than: Duration| {
+        let is_closed_longer_than = |record: &StoredDeadLetter, than: Duration| {
             !record.open && now.unix_micros() - record.last_at > i64::try_from(than.as_micros()).unwrap_or(i64::MAX)
         };
         let forget = async {
+            // Choose which keys of a closed dead letter to purge: all after `keep`, only the event after
+            // `keep_payload`.
             let keys = |_, record: StoredDeadLetter| {
-                let parts = older(&record, keep_payload) && record.event.parts > 0;
-                if older(&record, keep) { Some(">") } else { parts.then_some("part.>") }
+                let parts = is_closed_longer_than(&record, keep_payload) && record.event.parts > 0;
+                if is_closed_longer_than(&record, keep) { Some(">") } else { parts.then_some("part.>") }
             };
             for (number, keys) in self.records(keys).await?.0 {
                 self.bucket.purge(&self.key(number, keys), None).await?;

@@ -71,18 +71,19 @@ async fn log_in(
         RawConnection::new(Box::new(tcp), format!("nats://{}:{}", server.host(), server.port()), options.ping_interval);
     let mut explainer = None;
     if options.tls.first {
-        (connection, explainer) = secure(options, server, connection).await?;
+        (connection, explainer) = start_tls(options, server, connection).await?;
     }
-    // A server may reject the client's certificate only after the TLS session has begun.
-    let lost = |explainer: &Option<FailureExplainer>, error: Error| {
+    // Converts a lost connection into a fault. It may be a TLS failure even after the handshake, because a server can
+    // reject the client's certificate later.
+    let disconnect_fault = |explainer: &Option<FailureExplainer>, error: Error| {
         let explained = explainer.as_ref().and_then(|explainer| explainer.explain(&options.describe(), &error));
         match explained {
             Some(fault) => fault.cause(error),
             None => client::unreachable(options, error),
         }
     };
-    // Ignore servers that accept no payload: all events would become dead letters.
-    let info = match server_message(&mut connection).await.map_err(|error| lost(&explainer, error))? {
+    // A server that reports no `max_payload` is not used: every event would be too large, and become a dead letter.
+    let info = match server_message(&mut connection).await.map_err(|error| disconnect_fault(&explainer, error))? {
         ServerMessage::Info(info) if info.max_payload > 0 => info,
         _ => return Err(client::unreachable(options, "it is not a NATS server")),
     };
@@ -90,7 +91,7 @@ async fn log_in(
         return Err(client::unreachable(options, "it is another server"));
     }
     if !options.tls.first && (options.tls.required || info.tls_required || server.tls_required()) {
-        (connection, explainer) = secure(options, server, connection).await?;
+        (connection, explainer) = start_tls(options, server, connection).await?;
     }
     if !connection.is_encrypted {
         warn_of_plain_text(options, &addresses(options, &[])?);
@@ -101,9 +102,10 @@ async fn log_in(
     connection.server_name.clone_from(&info.server_name);
     // Serializing strings and booleans cannot fail.
     connection.output.text(&format!("CONNECT {}\r\n", serde_json::to_string(&login).unwrap_or_default()));
+    // The server confirms the login by answering this ping, or sends an error instead.
     connection.ping();
     loop {
-        match server_message(&mut connection).await.map_err(|error| lost(&explainer, error))? {
+        match server_message(&mut connection).await.map_err(|error| disconnect_fault(&explainer, error))? {
             ServerMessage::Pong => break,
             ServerMessage::Error(text) if text.to_ascii_lowercase().contains("auth") => {
                 return Err(client::unauthorized(options, text));
@@ -134,8 +136,8 @@ async fn server_message(connection: &mut RawConnection) -> Result<ServerMessage,
     }
 }
 
-/// Starts a TLS session on a connection.
-async fn secure(
+/// Starts a TLS session on a connection. Also returns what explains later TLS failures, which is always `Some`.
+async fn start_tls(
     options: &NatsOptions,
     server: &ServerAddr,
     connection: RawConnection,

@@ -16,6 +16,7 @@ const BLOCK: usize = 64 * 1024;
 /// own buffers.
 #[derive(Debug, Default)]
 pub(crate) struct WriteBuffer {
+    /// The sealed blocks and the large payloads, which are ready to be written.
     parts: VecDeque<Bytes>,
     /// The open block, which follows the sealed `parts`.
     last: BytesMut,
@@ -61,7 +62,7 @@ impl WriteBuffer {
 
     fn copy(&mut self, bytes: &[u8]) {
         if self.last.capacity() - self.last.len() < bytes.len() {
-            // A growing buffer would be copied; a new one costs less.
+            // Start a new block instead of growing this one, which would copy its contents.
             self.seal();
             self.last.reserve(bytes.len().max(BLOCK));
         }

@@ -52,15 +52,15 @@ pub(crate) struct ServerInfo {
     pub(crate) connect_urls: Vec<String>,
 }
 
-/// Removes the first complete message from the server's data, and returns it.
+/// Removes the first message from the server's data, and returns it. Returns `None` if it is not complete yet.
 ///
 /// # Errors
 ///
 /// The data does not follow the NATS protocol.
 pub(crate) fn next(input: &mut BytesMut) -> Result<Option<ServerMessage>, String> {
     let Some(end) = memchr(b'\n', input) else {
-        let long = input.len() > MAX_LINE;
-        return if long { Err("the server sent a protocol line that is too long".to_owned()) } else { Ok(None) };
+        let is_too_long = input.len() > MAX_LINE;
+        return if is_too_long { Err("the server sent a protocol line that is too long".to_owned()) } else { Ok(None) };
     };
     let text = std::str::from_utf8(&input[..end])
         .map_err(|_| "the server sent a protocol line that is not UTF-8")?

@@ -13,6 +13,8 @@ fn id_at(lsn: u64) -> IdDigest {
     IdDigest::of(&lsn.to_string()).at(waljet_event::Lsn(lsn))
 }
 
+/// Feeds events with these LSNs to a collector that resumes at `from`, until it is full. Returns the LSNs of the
+/// collected events, and the LSN up to which the result is complete (`None` if it is entirely complete).
 fn collect(from: u64, max_ids: usize, max_reordering: usize, lsns: &[u64]) -> (Vec<u64>, Option<u64>) {
     let mut collected = IdCollector { max_ids, max_reordering, ..IdCollector::new(position(from)) };
     for lsn in lsns {
@@ -39,7 +41,7 @@ fn events_before_the_resume_position_take_no_memory() {
 
 #[test]
 fn a_partial_result_is_complete_only_up_to_events_that_may_be_out_of_order() {
-    // Three later events came before 808, and it is no longer read: so the result is complete only up to 800.
+    // The collector is full before it reaches 808, which is stored out of order. So it can vouch only for 800.
     let (held, through) = collect(800, 4, 4, &[800, 816, 824, 832, 808]);
     assert_eq!((held, through), (vec![800, 816, 824, 832], Some(800)));
 }
@@ -48,6 +50,7 @@ fn a_partial_result_is_complete_only_up_to_events_that_may_be_out_of_order() {
 fn an_event_from_the_table_is_identified_by_its_id_alone() {
     let mut collected = IdCollector::new(position(800));
     let id = IdDigest::of("1");
+    // An LSN with the remainder 7 modulo 8, such as 807, marks an event that was published from the table.
     collected.add_message(&stored::StoredHeaders {
         id: Some(id),
         position: Some(position(807)),

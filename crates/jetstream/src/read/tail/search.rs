@@ -64,14 +64,18 @@ struct TailSearch {
     tail: Tail,
     /// Whether a message was a relay's, such as a dead letter or a replay's copy. Its events may be further back.
     has_relay_message: bool,
+    /// How many messages were read.
     messages: u64,
+    /// The newest message that was read.
     newest: Option<StoredHeaders>,
+    /// When the oldest message that was read had been stored.
     oldest_time: Option<Timestamp>,
+    /// The digests for `ForeignHistory::ids`, newest first.
     ids: Vec<(IdDigest, IdDigest)>,
 }
 
 impl TailSearch {
-    /// Reads the sequences before those of the previous step.
+    /// Reads one step of the search, `low..=high`, which lies just before the previous step.
     async fn read(&mut self, scan: &mut HeaderScan<'_>, low: u64, high: u64) -> Result<(), Fault> {
         let (mut ids, mut last, mut oldest_time) = (Vec::new(), None, None);
         let mut take = |head| {
@@ -101,7 +105,8 @@ impl TailSearch {
     }
 }
 
-/// Finds the last event up to sequence `last`. The limit does not apply after the `known` event.
+/// Finds the last event up to sequence `last`. If the relay is `known` to have stored an event, the search goes back at
+/// least that far, even beyond `LIMIT` messages.
 pub(super) async fn search(
     api: &JetStreamApi,
     (stream, space): (&str, &SubjectSpace),
@@ -115,6 +120,7 @@ pub(super) async fn search(
         Some(cached) => cached.is_valid(api, info).await?.then_some(cached),
         None => None,
     };
+    // With a valid cached result, only the messages that have arrived since need to be searched.
     let first = cached.as_ref().map_or(0, |cached| cached.newest.sequence + 1).max(info.state.first_seq).max(1);
     // With several filters, the server also sends the messages on other subjects.
     let is_filtered_by_server = stored_subjects(space, info.config.subject_transform.as_ref()).len() == 1;
@@ -136,6 +142,8 @@ pub(super) async fn search(
             if length < FIRST_STEP || steps == MAX_STEPS {
                 break;
             }
+            // Without a server-side filter, the whole step is charged now. With one, only the messages that actually
+            // arrive are charged, after the read.
             (budget, steps) =
                 (budget.saturating_sub(excess + if is_filtered_by_server { 0 } else { length }), steps + 1);
             end.saturating_sub(length)

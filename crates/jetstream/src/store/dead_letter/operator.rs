@@ -11,7 +11,7 @@ use super::record::StoredDeadLetter;
 use super::{AT_ONCE, DeadLetterBucket, Notify};
 
 /// How many dead letters a list keeps in memory. It reads the others a second time.
-const SORTED: usize = 10_000;
+const MAX_KEPT_IN_MEMORY: usize = 10_000;
 
 impl DeadLetterBucket {
     /// Reads dead letters ordered by number, without their payloads. Headers are included only if the dead letters are
@@ -28,9 +28,10 @@ impl DeadLetterBucket {
             }
             return Ok(());
         }
-        // The bucket has them in the order of their last changes. Sorting whole records would need much memory.
+        // The bucket returns the records in the order of their last changes, so they must be sorted by number. To bound
+        // the memory, only the first ones are kept whole. The others are kept as `None`, and read again below.
         let is_wanted = |record: &StoredDeadLetter| *scope == Scope::All || record.open;
-        let mut capacity = SORTED;
+        let mut capacity = MAX_KEPT_IN_MEMORY;
         let pick = |number, record: StoredDeadLetter| {
             is_wanted(&record).then(|| {
                 capacity = capacity.saturating_sub(1);
@@ -69,7 +70,8 @@ impl DeadLetterBucket {
                 true
             })
             .await?;
-        // An older relay removes all notifications when it settles the last decision.
+        // Notify a second time. A relay of an older version may have removed the first notification, because it removes
+        // all of them when it settles its last decision.
         if changed.is_some() {
             self.notify_relay(number).await?;
         }

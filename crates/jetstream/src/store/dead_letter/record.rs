@@ -8,7 +8,7 @@ use waljet_pipeline::dead_letter::{DeadLetterRecord, HistoryEntry};
 use waljet_pipeline::{DeadLetter, DeadLetterOutcome, DeadLetterState, OpenDeadLetter, RawEvent};
 
 /// The maximum number of characters of each field in a listing.
-const SHOWN: usize = 1024;
+const MAX_LISTED_CHARS: usize = 1024;
 
 /// A dead letter without its event. Times are microseconds since 1970.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,7 +25,7 @@ pub(super) struct StoredDeadLetter {
     pub(super) last_at: i64,
     pub(super) position: String,
     pub(super) commit_time: i64,
-    /// The complete ordering key.
+    /// The ordering key, untruncated: aggregate type and aggregate id.
     pub(super) key: Option<[String; 2]>,
     pub(super) event_id: Option<String>,
     pub(super) aggregate_type: Option<String>,
@@ -77,7 +77,9 @@ impl StoredDeadLetter {
     pub(super) fn set_listed_fields(&mut self, event: &RawEvent) {
         let whole = |value: &Option<Bytes>| Some(std::str::from_utf8(value.as_ref()?).ok()?.to_owned());
         let shown = |value: &Option<Bytes>| {
-            value.as_ref().map(|value| String::from_utf8_lossy(value).chars().take(SHOWN).collect::<String>())
+            value
+                .as_ref()
+                .map(|value| String::from_utf8_lossy(value).chars().take(MAX_LISTED_CHARS).collect::<String>())
         };
         self.key = event.key().and_then(|_| Some([whole(&event.aggregate_type)?, whole(&event.aggregate_id)?]));
         self.event_id = shown(&event.id);
@@ -130,9 +132,10 @@ impl StoredDeadLetter {
 
     /// Combines the record with its event.
     pub(super) fn with_event(&self, event: RawEvent) -> DeadLetter {
-        let nowhere = Position { history: History { system_id: 0, timeline: 0 }, commit_lsn: Lsn::ZERO, ordinal: 0 };
+        let unknown_position =
+            Position { history: History { system_id: 0, timeline: 0 }, commit_lsn: Lsn::ZERO, ordinal: 0 };
         DeadLetter {
-            position: self.position.parse().unwrap_or(nowhere),
+            position: self.position.parse().unwrap_or(unknown_position),
             commit_time: Timestamp::from_unix_micros(self.commit_time),
             event,
             subject: self.subject.clone(),
@@ -224,6 +227,7 @@ pub(super) fn join(event: &RawEvent, size: usize) -> impl Iterator<Item = Bytes>
 /// Parses the result of [`join`].
 pub(super) fn split(all: &Bytes) -> Option<RawEvent> {
     let mut rest = all.clone();
+    // Reads one field: `None` if the data is truncated, and `Some(None)` if the field is NULL.
     let mut next = || {
         let size = if rest.len() >= 8 { rest.get_u64() } else { return None };
         if size == NULL {
