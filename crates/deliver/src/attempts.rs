@@ -49,13 +49,13 @@ pub const ATTEMPTS_PREFIX: &str = "_WALJET_ATTEMPTS";
 const MESSAGES_PER_SUBJECT: i64 = 100;
 const GROUP_SIZE: usize = 11;
 /// The typical size in bytes of an attempt's JSON, without a response body.
-const USUAL_JSON: usize = 224;
+const TYPICAL_ATTEMPT_BYTES: usize = 224;
 /// The stream's initial `max_bytes`. It is doubled before the attempts of one target would displace those of another.
 const INITIAL_STREAM_BYTES: i64 = 256 << 20;
 const MAX_STREAM_BYTES: i64 = 4 << 30;
 /// The stream's `max_bytes` if it holds only save markers (the deliverer's notes of how far it has saved). NATS
 /// reserves that space, which a temporary directory may not have.
-const MARKS_BYTES: i64 = 256 << 10;
+const MARKERS_ONLY_STREAM_BYTES: i64 = 256 << 10;
 /// With this many bytes buffered, attempts are published early. With four times as many, a new attempt replaces an old
 /// one.
 const UNPUBLISHED_BYTES: usize = 2 << 20;
@@ -152,7 +152,7 @@ impl AttemptLog {
 
     /// Makes the log create only a small stream for save markers, because the attempts go to the database.
     pub(crate) fn only_for_marks(self) -> Self {
-        Self { initial_max_bytes: MARKS_BYTES, ..self }
+        Self { initial_max_bytes: MARKERS_ONLY_STREAM_BYTES, ..self }
     }
 
     /// Reads the last attempts of a target, the oldest one first.
@@ -165,7 +165,8 @@ impl AttemptLog {
         let mut messages: Vec<_> = subjects.into_iter().flatten().collect();
         messages.sort_unstable_by_key(|(sequence, _)| std::cmp::Reverse(*sequence));
         let parsed = messages.iter().filter_map(|(_, json)| serde_json::from_slice::<Vec<Attempt>>(json).ok());
-        let mut attempts: Vec<_> = parsed.flat_map(|some| some.into_iter().rev()).take(KEPT_ATTEMPTS).collect();
+        let mut attempts: Vec<_> =
+            parsed.flat_map(|in_message| in_message.into_iter().rev()).take(KEPT_ATTEMPTS).collect();
         attempts.sort_by_key(Cursor::of);
         Ok(attempts)
     }
@@ -188,11 +189,11 @@ impl AttemptLog {
             ..Config::default()
         };
         let stream = self.context.get_or_create_stream(config).await.map_err(|error| failed("create").cause(error))?;
-        let (config, used) = (&stream.cached_info().config, stream.cached_info().state.bytes.cast_signed());
+        let (config, used_bytes) = (&stream.cached_info().config, stream.cached_info().state.bytes.cast_signed());
         // Only a power of two in this range can come from the doubling. Any other limit is an operator's, and stays.
         let is_ours =
             (INITIAL_STREAM_BYTES..MAX_STREAM_BYTES).contains(&config.max_bytes) && config.max_bytes.count_ones() == 1;
-        if is_ours && used > config.max_bytes / 2 {
+        if is_ours && used_bytes > config.max_bytes / 2 {
             let larger = Config { max_bytes: 2 * config.max_bytes, ..config.clone() };
             self.context.update_stream(larger).await.map_err(|error| failed("enlarge").cause(error))?;
         }
@@ -205,7 +206,7 @@ impl AttemptLog {
         for (target, attempts) in attempts.by_target {
             let attempts = Vec::from(attempts);
             for (offset, part) in messages(self.offsets.entry(target).or_default(), attempts.len()) {
-                let mut json = Vec::with_capacity(part.len() * USUAL_JSON);
+                let mut json = Vec::with_capacity(part.len() * TYPICAL_ATTEMPT_BYTES);
                 serde_json::to_writer(&mut json, &attempts[part]).expect("attempts have only numbers and texts");
                 // It fails if the message is too large for the server. Then these attempts are not logged.
                 let _ = client.publish(self.subject(target, offset), json.into()).await;
@@ -215,7 +216,8 @@ impl AttemptLog {
     }
 }
 
-/// Splits `count` attempts into messages, each with the offset at which it begins, and advances `offset`.
+/// Splits `count` attempts into messages that do not cross the end of a group, and advances `offset` past them. Each
+/// message is returned as (its offset in the group, the indices of its attempts).
 fn messages(offset: &mut usize, count: usize) -> Vec<(usize, Range<usize>)> {
     let (mut messages, mut done) = (Vec::new(), 0);
     while done < count {
@@ -226,7 +228,8 @@ fn messages(offset: &mut usize, count: usize) -> Vec<(usize, Range<usize>)> {
     messages
 }
 
-/// Reads the messages of a subject with their sequences. The loop is bounded even if new messages keep arriving.
+/// Reads the messages of a subject with their sequences. It stops once it is past the stream's end at the time of
+/// opening and has a full subject's worth, so that new messages cannot keep it running.
 async fn read(stream: &Stream, subject: String) -> Result<Vec<(u64, bytes::Bytes)>, Fault> {
     let (mut messages, mut next) = (Vec::new(), 1);
     while next <= stream.cached_info().state.last_sequence || messages.len() < MESSAGES_PER_SUBJECT as usize {

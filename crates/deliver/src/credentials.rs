@@ -85,8 +85,8 @@ pub(crate) struct SealedCredentials {
 /// The plaintext of the `credentials` column. Later versions must be able to read it.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Credentials {
-    /// Imported secrets by the `secret_version` that they replace. A rotation therefore supersedes them like derived
-    /// secrets.
+    /// Imported secrets by `secret_version`. Each is used instead of the derived secret of that version. A rotation
+    /// moves to the next version, and so retires an imported secret just like a derived one.
     secrets: BTreeMap<i32, Vec<u8>>,
     headers: BTreeMap<String, String>,
     /// The only origin that gets the headers.
@@ -101,8 +101,9 @@ impl Credentials {
         serde_json::from_slice(&key.open(row.id, sealed)?).ok()
     }
 
-    /// Returns the credentials to which a change is applied. Credentials that cannot be decrypted are replaced, unless
-    /// they may contain an imported secret and the change has none: the receiver would reject the derived secret.
+    /// Returns the credentials to which a change is applied. If the stored ones cannot be decrypted, the change starts
+    /// from empty ones. That fails if it might drop an imported secret without supplying a new one: requests would then
+    /// be signed with the derived secret, which the receiver does not know.
     pub(crate) fn to_change(row: &TargetRow, key: &MasterKey, new: &NewCredentials) -> Result<Self, Fault> {
         // An import changes the version of the secret, so a row without a previous version has no imported secret.
         let loses_no_secret = new.secret.is_some() || row.previous_version.is_none();

@@ -94,8 +94,8 @@ impl Endpoint {
         let response = match (&self.address, &self.headers) {
             (Err(expected), _) => HttpResponse::explained(FailureReason::UrlNotAllowed, *expected),
             (Ok(_), None) => FailureReason::Credentials.into(),
-            (Ok(uri), Some(custom)) => {
-                let request = self.signed_request((uri, custom), message, params.traceparent.as_ref(), now);
+            (Ok(uri), Some(custom_headers)) => {
+                let request = self.signed_request((uri, custom_headers), message, params.traceparent.as_ref(), now);
                 if params.is_test { self.client.send_alone(request).await } else { self.client.send(request).await }
             }
         };
@@ -122,7 +122,7 @@ impl Endpoint {
     /// Builds and signs a request. Each attempt is signed again, because receivers reject an old timestamp.
     fn signed_request<'a>(
         &self,
-        (uri, custom): (&'a Uri, &HeaderMap),
+        (uri, custom_headers): (&'a Uri, &HeaderMap),
         message: &'a WebhookMessage,
         traceparent: Option<&HeaderValue>,
         now: SystemTime,
@@ -131,11 +131,12 @@ impl Endpoint {
         let (mut seconds, mut length) = (itoa::Buffer::new(), itoa::Buffer::new());
         let timestamp = seconds.format(now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs());
         let previous = self.previous.as_deref().filter(|(_, until)| Time::from(now) < *until).map(|(signer, _)| signer);
+        // 47 bytes fit one HMAC signature: `v1,` and 44 characters of Base64.
         let mut signature = String::with_capacity(47);
         for signer in [&self.signer].into_iter().chain(previous) {
             signer.sign([message.id.as_bytes(), timestamp.as_bytes(), body], &mut signature);
         }
-        let always: [Header<'_>; 9] = [
+        let standard_headers: [Header<'_>; 9] = [
             ("host", uri.authority().map_or("", Authority::as_str).as_bytes()),
             ("user-agent", concat!("waljet/", env!("CARGO_PKG_VERSION")).as_bytes()),
             // Some firewalls reject a request without `Accept`.
@@ -147,7 +148,11 @@ impl Endpoint {
             ("webhook-signature", signature.as_bytes()),
             ("idempotency-key", message.id.as_bytes()),
         ];
-        self.client.request(uri, replaced(always.into_iter().chain(message.headers(traceparent)), custom), body)
+        self.client.request(
+            uri,
+            replaced(standard_headers.into_iter().chain(message.headers(traceparent)), custom_headers),
+            body,
+        )
     }
 
     /// Returns the start of a response body, with the URL's path, custom header values and imported secrets masked.

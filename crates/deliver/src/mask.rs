@@ -2,13 +2,14 @@
 //! request, and some repeat its headers.
 
 /// The maximum number of bytes that are stored.
-const KEPT: usize = 1024;
+const MAX_KEPT_BYTES: usize = 1024;
 /// Any run of this many bytes of a secret is masked: a page may escape some characters, or cut the secret.
-const RUN: usize = 8;
-/// A shorter part of a secret is masked, too, if it has at least this many bytes and stands between separators.
+const RUN_BYTES: usize = 8;
+/// A part of a secret between separators (`/?&=` or a space) is masked even if it is shorter than a run, from this
+/// length.
 const SHORTEST_PART: usize = 6;
 /// How much of a body must be read to recognize a secret that begins in the last stored bytes.
-pub(crate) const BODY_PREFIX_BYTES: usize = KEPT + RUN;
+pub(crate) const BODY_PREFIX_BYTES: usize = MAX_KEPT_BYTES + RUN_BYTES;
 
 /// Returns the beginning of a body as text, with secrets replaced by `***`.
 /// It marks each byte that belongs to a secret, and then replaces each marked span.
@@ -16,35 +17,35 @@ pub(crate) fn masked<'a>(body: &[u8], secrets: impl Iterator<Item = &'a [u8]>) -
     let mut is_secret = vec![false; body.len()];
     let mut runs = Vec::new();
     for secret in secrets.filter(|secret| secret.len() > 1) {
-        if body.len() >= RUN {
-            runs.extend(secret.windows(RUN).filter_map(number));
+        if body.len() >= RUN_BYTES {
+            runs.extend(secret.windows(RUN_BYTES).filter_map(packed_run));
         }
         let parts = secret.split(|byte| b"/?&= ".contains(byte)).filter(|part| part.len() >= SHORTEST_PART);
-        for short in parts.chain([secret]).filter(|part| part.len() < RUN) {
+        for short in parts.chain([secret]).filter(|part| part.len() < RUN_BYTES) {
             memchr::memmem::find_iter(body, short).for_each(|at| is_secret[at..at + short.len()].fill(true));
         }
     }
     runs.sort_unstable();
-    for (at, run) in body.windows(RUN).filter_map(number).enumerate() {
+    for (at, run) in body.windows(RUN_BYTES).filter_map(packed_run).enumerate() {
         if runs.binary_search(&run).is_ok() {
-            is_secret[at..at + RUN].fill(true);
+            is_secret[at..at + RUN_BYTES].fill(true);
         }
     }
     let (mut kept, mut rest) = (Vec::with_capacity(body.len()), body);
-    for span in is_secret[..body.len().min(KEPT)].chunk_by(|one, next| one == next) {
+    for span in is_secret[..body.len().min(MAX_KEPT_BYTES)].chunk_by(|one, next| one == next) {
         let bytes = rest.split_off(..span.len()).unwrap_or_default();
         kept.extend_from_slice(if span[0] { b"***" } else { bytes });
     }
     let mut text = String::from_utf8_lossy(&kept).into_owned();
     // Masks and replacement characters can be longer than what they stand for.
-    while text.len() > KEPT {
+    while text.len() > MAX_KEPT_BYTES {
         text.pop();
     }
     text.into()
 }
 
 /// Packs a run of 8 bytes into an integer, so that runs are cheap to sort and compare.
-fn number(run: &[u8]) -> Option<u64> {
+fn packed_run(run: &[u8]) -> Option<u64> {
     run.try_into().ok().map(u64::from_ne_bytes)
 }
 
@@ -72,10 +73,10 @@ mod tests {
 
     #[test]
     fn no_part_of_a_secret_is_left_where_the_answer_is_cut() {
-        for before in KEPT - 20..KEPT + 2 {
+        for before in MAX_KEPT_BYTES - 20..MAX_KEPT_BYTES + 2 {
             let text = kept(format!("{}tok/en+0123456789{}", ".".repeat(before), ".".repeat(50)).as_bytes());
-            assert!(text.len() <= KEPT && text.bytes().all(|byte| b".*".contains(&byte)), "{text}");
+            assert!(text.len() <= MAX_KEPT_BYTES && text.bytes().all(|byte| b".*".contains(&byte)), "{text}");
         }
-        assert_eq!(kept(&[0xff; 2000]).len(), KEPT / 3 * 3);
+        assert_eq!(kept(&[0xff; 2000]).len(), MAX_KEPT_BYTES / 3 * 3);
     }
 }

@@ -17,8 +17,8 @@ use crate::http::Header;
 use crate::options::BodyForm;
 use crate::rules::{Sequence, Summary, Time};
 
-/// What is percent-encoded in `webhook-id`. With a dot in the id, two different requests could have the same signed
-/// bytes.
+/// What is percent-encoded in `webhook-id`. The signed text is `id.timestamp.body`, so with a dot in the id, two
+/// different requests could have the same signature.
 const NOT_IN_ID: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b':');
 /// The maximum length in bytes of an id or a type in the database and in the log of attempts.
 pub(crate) const MAX_STORED_TEXT_BYTES: usize = 200;
@@ -66,14 +66,14 @@ impl WebhookMessage {
         let id = event.original_id();
         let event_type = event.full_type();
         let time = event.header(headers::COMMIT_TIME).unwrap_or_else(|| stored_at.to_string().into());
-        let (envelope, payload, found_type) = envelope(&event_type, &time, event.payload());
+        let (envelope, payload, detected_type) = envelope(&event_type, &time, event.payload());
         let header = |name| HeaderValue::from_str(&event.header(name)?).ok();
         let (traceparent, tracestate) = (header("traceparent"), header("tracestate"));
-        let payload_type = header(headers::CONTENT_TYPE).unwrap_or(HeaderValue::from_static(found_type));
+        let payload_type = header(headers::CONTENT_TYPE).unwrap_or(HeaderValue::from_static(detected_type));
         let header_bytes: usize =
             traceparent.iter().chain(&tracestate).chain([&payload_type]).map(HeaderValue::len).sum();
         // A JSON payload is a slice of the envelope, and needs no memory of its own.
-        let body_bytes = envelope.len() + if found_type == JSON { 0 } else { payload.len() };
+        let body_bytes = envelope.len() + if detected_type == JSON { 0 } else { payload.len() };
         let size = OVERHEAD + id.len() + header_bytes + body_bytes;
         memory.0.fetch_add(size, Ordering::Relaxed);
         Self {
@@ -145,7 +145,8 @@ pub(crate) fn is_named(stored: &str, id: &str) -> bool {
 
 /// Returns the envelope, the payload, and the media type that the payload seems to have.
 ///
-/// The payload is copied: it is a part of the connection's buffer, which would stay in memory with it.
+/// The payload is copied, because it is a slice of the NATS connection's buffer. Keeping the slice would keep that
+/// whole buffer in memory.
 fn envelope(event_type: &str, time: &str, payload: &[u8]) -> (Bytes, Bytes, &'static str) {
     let mut json = Vec::with_capacity(40 + event_type.len() + time.len() + payload.len());
     let member = |json: &mut Vec<u8>, name: &str, text: &str| {

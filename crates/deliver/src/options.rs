@@ -41,8 +41,8 @@ pub struct DelivererOptions {
 
 impl DelivererOptions {
     /// Returns how long a paused target may hold back the relay's cleanup of old events, before the target's events are
-    /// copied to the database. The cleanup needs a recent checkpoint that all readers have passed, so the copying
-    /// cannot wait until the events expire.
+    /// copied to the database. This is well before they would expire, because the cleanup can only advance to a recent
+    /// checkpoint that all readers have passed.
     pub(crate) fn copy_after(&self) -> Option<Duration> {
         self.keep_events.map(|keep| (keep / 2).min(Duration::from_secs(3600)))
     }

@@ -28,7 +28,7 @@ use crate::signing::MasterKey;
 use crate::store::TargetRow;
 
 /// The size limit for the caches of which targets match which event types.
-const REMEMBERED_BYTES: usize = 2 << 20;
+const MAX_TYPE_CACHE_BYTES: usize = 2 << 20;
 
 /// The settings, with the content of the files that they name.
 #[derive(Debug)]
@@ -114,7 +114,7 @@ impl PreparedSettings {
         let (max_concurrency, max_rate) =
             if *configured { (u32::MAX, None) } else { (self.options.max_concurrency, self.options.max_rate) };
         let client = self.configured_clients.get(name).filter(|_| *configured).unwrap_or(&self.table_client);
-        // Omit the versions if there are none, so that the stored digests stay valid.
+        // Leave `schema_versions` out if it is not set, so that hashes stored before that setting existed still match.
         let mut conditions = vec![json!(options.events), json!(options.tenant_id), json!(self.options.replays)];
         conditions.extend(options.schema_versions.iter().map(|versions| json!(versions)));
         let filter = digest(&SHA256, json!(conditions).to_string().as_bytes());
@@ -127,7 +127,7 @@ impl PreparedSettings {
             // If a target is missing in this process's configuration, its events wait in the stream for a process that
             // knows it.
             paused: *paused || options.url.is_none(),
-            // A target without settings matches every event, and would get a copy of each.
+            // A target that is missing from the configuration matches every event, so copying would store them all.
             copy_after: self.options.copy_after().filter(|_| options.url.is_some()),
             filter: filter.as_ref().first_chunk().copied().map_or(0, i64::from_be_bytes),
         }
@@ -141,8 +141,8 @@ pub(crate) struct Registry {
     by_id: HashMap<TargetId, Arc<Endpoint>>,
     by_tenant: HashMap<String, Audience>,
     of_all_tenants: Audience,
-    /// The size of the audiences' caches, which are cleared when it exceeds `REMEMBERED_BYTES`.
-    remembered_bytes: usize,
+    /// The size of the audiences' caches, which are cleared when it exceeds `MAX_TYPE_CACHE_BYTES`.
+    type_cache_bytes: usize,
     /// Whether it was logged that a replay is ignored.
     has_logged_replay: bool,
 }
@@ -150,7 +150,7 @@ pub(crate) struct Registry {
 impl Registry {
     pub(crate) fn new(prepared: Arc<PreparedSettings>) -> Self {
         let (by_id, by_tenant, of_all_tenants) = Default::default();
-        Self { prepared, by_id, by_tenant, of_all_tenants, remembered_bytes: 0, has_logged_replay: false }
+        Self { prepared, by_id, by_tenant, of_all_tenants, type_cache_bytes: 0, has_logged_replay: false }
     }
 
     pub(crate) fn get(&self, id: TargetId) -> Option<&Arc<Endpoint>> {
@@ -204,15 +204,15 @@ impl Registry {
         if event.header(headers::MARKER_REASON).is_some() {
             return Vec::new();
         }
-        if self.remembered_bytes > REMEMBERED_BYTES {
+        if self.type_cache_bytes > MAX_TYPE_CACHE_BYTES {
             self.by_tenant.values_mut().chain([&mut self.of_all_tenants]).for_each(Audience::forget_types);
-            self.remembered_bytes = 0;
+            self.type_cache_bytes = 0;
         }
         let (event_type, commit) = (event.full_type(), LazyCell::new(|| Commit::of(event, stored_at)));
-        let of_tenant = event.tenant_id().and_then(|tenant| self.by_tenant.get_mut(&*tenant));
+        let tenant_audience = event.tenant_id().and_then(|tenant| self.by_tenant.get_mut(&*tenant));
         let mut targets = Vec::new();
-        for audience in [&mut self.of_all_tenants].into_iter().chain(of_tenant) {
-            self.remembered_bytes += audience.for_each_matching(&event_type, |endpoint| {
+        for audience in [&mut self.of_all_tenants].into_iter().chain(tenant_audience) {
+            self.type_cache_bytes += audience.for_each_matching(&event_type, |endpoint| {
                 if endpoint.row.wants_version(event) && endpoint.row.precedes(&commit) {
                     targets.push(endpoint.row.id);
                 }

@@ -86,9 +86,9 @@ impl EventResend<'_> {
 
     /// Returns where the stream still has the event, according to the log of attempts.
     async fn logged_sequence(&self, stream: &Stream, logged: &[Attempt]) -> Result<Option<u64>, Fault> {
-        let all = stream.sequences().await.map_err(stream_fault)?;
+        let kept_sequences = stream.sequences().await.map_err(stream_fault)?;
         let last =
             logged.iter().rev().filter(|attempt| attempt.is_of(self.event_id)).find_map(|attempt| attempt.sequence);
-        Ok(last.filter(|sequence| all.contains(sequence)))
+        Ok(last.filter(|sequence| kept_sequences.contains(sequence)))
     }
 }

@@ -73,10 +73,11 @@ struct TakeoverState {
     has_started: bool,
     /// Since when another process has had the lease without a break.
     standby_since: Option<Instant>,
-    /// A restore that was detected by a lost event and not yet accepted, with the progress that the database had then.
-    /// The WAL soon grows past that event, so the finding is kept until an owner has saved different progress.
+    /// A restore that an event missing from the WAL has revealed, and that is not accepted yet, with the progress that
+    /// the database had then. The evidence disappears as soon as the WAL grows past that event's position. So the
+    /// finding is kept here until the saved progress changes.
     restore: Option<(Restore, SavedProgress)>,
-    /// Since when the stream has had everything that the journal covered, but has ended before the saved head.
+    /// Since when the stream has reached the end of the journal but not the saved head, as it does during a refill.
     short_since: Option<Instant>,
 }
 
@@ -93,21 +94,21 @@ impl Deliverer {
 
     async fn serve(mut self) -> Result<(), Fault> {
         let (database, mut stop) = (WebhookDatabase::new(&self.database), self.stop.clone());
-        let (mut takeover, mut logged) = (TakeoverState::default(), None);
+        let (mut takeover, mut logged_state) = (TakeoverState::default(), None);
         loop {
-            let begun = tokio::select! {
+            let takeover_result = tokio::select! {
                 biased;
                 _ = stop.wait_for(|stop| *stop) => return Ok(()),
-                begun = Box::pin(self.take_over_lease(&database, &mut takeover)) => begun,
+                takeover_result = Box::pin(self.take_over_lease(&database, &mut takeover)) => takeover_result,
             };
-            takeover.has_started |= begun.is_ok();
-            let state = match begun {
+            takeover.has_started |= takeover_result.is_ok();
+            let state = match takeover_result {
                 Ok(Some(session)) => {
-                    logged = None;
+                    logged_state = None;
                     match Box::pin(session.run(&mut self)).await? {
                         SessionEnd::Stopped => return Ok(()),
-                        // A scan identifies the stream only by its creation time, which NATS may change. So restart,
-                        // and let the saved position decide.
+                        // A scan identifies the stream only by its creation time, which NATS may change although the
+                        // stream is the same. So take over again, which checks the stream against the saved position.
                         SessionEnd::Gap(Gap::Recreated) if self.source.check().await.is_ok() => continue,
                         SessionEnd::Gap(gap) if self.start().catch_up_closes(gap) => {
                             DelivererState::from(&self.source.gap_fault(gap))
@@ -126,12 +127,12 @@ impl Deliverer {
                 Err(fault) => self.wait_or_fail(fault, &takeover)?,
             };
             self.expire_accept_gap(&state, &mut takeover);
-            if state.is_news_after(logged.as_ref()) {
+            if state.is_news_after(logged_state.as_ref()) {
                 state.log();
             }
             let pause =
                 if matches!(state, DelivererState::Stopped { .. }) { STOPPED_RETRY_DELAY } else { LEASE_POLL_INTERVAL };
-            self.observer.state(logged.insert(state));
+            self.observer.state(logged_state.insert(state));
             let _ = timeout(pause, stop.wait_for(|stop| *stop)).await;
         }
     }
@@ -174,8 +175,12 @@ impl Deliverer {
             let mark = marks.take_over(saved).await;
             let is_repaired = mark.is_some_and(|mark| mark.repaired_to.is_some());
             // A restore that an earlier try has found still counts, unless it was repaired or an owner has saved since.
-            let known = takeover.restore.filter(|(_, then)| *then == saved && !is_repaired).map(|(restore, _)| restore);
-            let found = Restore::find(mark, &lease, &stream, database).await?.or(known);
+            let earlier_restore = takeover
+                .restore
+                .filter(|(_, progress_then)| *progress_then == saved && !is_repaired)
+                .map(|(restore, _)| restore);
+            let found = Restore::find(mark, &lease, &stream, database).await?.or(earlier_restore);
+            // Only this kind of evidence must be remembered. The others come from the marker, and are found again.
             takeover.restore = found.filter(|found| matches!(found, Restore::Event(_))).map(|lost| (lost, saved));
             if let Some(restore) = found {
                 self.start().pass_restore(restore)?;

@@ -103,7 +103,7 @@ impl MasterKey {
         // Receivers may already have secrets that were derived from these bytes. Decoding or rejecting the file would
         // break their webhooks.
         if utf16.is_some() {
-            // Commands such as `targets secret` show only errors of the log.
+            // Logged as an error and not as a warning, because commands such as `targets secret` show only errors.
             tracing::error!(
                 code = %SETTINGS,
                 ?file,
@@ -163,7 +163,8 @@ impl MasterKey {
     }
 }
 
-/// Returns the text, if these bytes are ASCII characters in UTF-16. Random bytes are not, even if they begin like that.
+/// Returns the text, if these bytes are ASCII characters in UTF-16 of either byte order. A random binary key fails this
+/// test, even if it happens to begin with a byte order mark.
 fn utf16_text(bytes: &[u8]) -> Option<String> {
     [u16::from_le_bytes, u16::from_be_bytes].into_iter().find_map(|unit| {
         let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();

@@ -19,17 +19,19 @@ use crate::error::{EXPIRED, GAP, STREAM};
 
 /// How often the main reader inspects the stream while no event arrives.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// How often an idle scan inspects the stream. A scan is idle only if the last messages have other subjects, and other
-/// scans wait for it.
+/// How often an idle scan inspects the stream. A scan is idle only if the last messages have other subjects, and so
+/// never arrive. The interval is short because all other scans wait meanwhile.
 const SCAN_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How many pages are prefetched. The main reader shares its thread with thousands of requests, so it is rarely
-/// scheduled. If it did not stay ahead, connections would become idle, and be closed and reopened.
+/// How many pages the main reader prefetches. It shares its thread with thousands of requests, so it is rarely
+/// scheduled. If it ran out of events, HTTP connections would become idle, and be closed and reopened.
 const AHEAD: usize = 16;
+/// How many pages a scan prefetches.
 pub(crate) const SCAN_AHEAD: usize = 4;
 /// How many scans stay open, and for how long. Each has a consumer on the server.
 const OPEN_SCANS: usize = 4;
 const SCAN_TTL: Duration = Duration::from_secs(5);
-/// Reading over this many messages is faster than opening a scan.
+/// An open scan is reused if it is at most this many messages short of the wanted position. Reading through them is
+/// faster than opening a new scan.
 const MAX_SKIPPED_MESSAGES: u64 = 1000;
 
 /// The NATS stream from which the deliverer reads events.
@@ -120,7 +122,8 @@ impl EventSource {
     }
 }
 
-/// Gives a fault of the reader the deliverer's code.
+/// Relabels a fault of the stream reader with the deliverer's error code, `STREAM`. A fault about the stream itself
+/// needs an operator, and any other is retried.
 pub(crate) fn stream_fault(fault: Fault) -> Fault {
     let action = if fault.code == waljet_stream::STREAM { Action::Halt } else { Action::Retry };
     Fault { code: STREAM, action, ..fault }
@@ -134,7 +137,8 @@ pub(crate) async fn follow(stream: &Stream, after: Position) -> BoxStream<'stati
     .boxed()
 }
 
-/// Reads a page, and reports the messages that were removed from it. One erased message must not stop all targets.
+/// Reads a page. Messages that were removed from its range are only logged, because one erased message must not stop
+/// all targets.
 async fn next(pages: &mut Pages) -> Result<Page, Gap> {
     let page = pages.next().await?;
     if let Some((from, to)) = page.removed {
@@ -163,27 +167,33 @@ struct Scan {
     pages: Pages,
     /// The last page, kept because a target often has capacity for only a part of it.
     page: Arc<Page>,
-    used: Instant,
+    last_used_at: Instant,
 }
 
 impl Scans {
-    /// Returns the page on which the message after a sequence is.
+    /// Returns the page that contains the first message after the sequence `after`.
     pub(crate) async fn page(&mut self, stream: &Stream, after: u64) -> Result<Arc<Page>, Gap> {
         // Reuse the closest open scan that is at or shortly before `after`. Otherwise open one, and close the least
         // recently used scans beyond the limit.
-        let near = self
+        let nearby_scans = self
             .0
             .iter()
             .enumerate()
             .filter(|(_, scan)| (scan.page.after..scan.page.to.sequence + MAX_SKIPPED_MESSAGES).contains(&after));
-        let mut scan = match near.max_by_key(|(_, scan)| scan.page.after) {
+        let mut scan = match nearby_scans.max_by_key(|(_, scan)| scan.page.after) {
             Some((index, _)) => self.0.remove(index),
             None => {
                 self.0.drain(..self.0.len().saturating_sub(OPEN_SCANS - 1));
                 let page = empty_page(after);
-                Scan { pages: stream.pages(page.to, SCAN_AHEAD, SCAN_POLL_INTERVAL).await, page, used: Instant::now() }
+                Scan {
+                    pages: stream.pages(page.to, SCAN_AHEAD, SCAN_POLL_INTERVAL).await,
+                    page,
+                    last_used_at: Instant::now(),
+                }
             }
         };
+        // Read on until a page reaches past `after`. If expired messages do, their gap is returned instead, and the
+        // scan stays open behind it.
         let mut page = Ok(scan.page.clone());
         while scan.page.to.sequence <= after {
             page = next(&mut scan.pages).await.map(Arc::new);
@@ -193,12 +203,12 @@ impl Scans {
                 Err(gap) => return Err(*gap),
             };
         }
-        self.0.push(Scan { used: Instant::now(), ..scan });
+        self.0.push(Scan { last_used_at: Instant::now(), ..scan });
         page
     }
 
     pub(crate) fn close_unused(&mut self) {
-        self.0.retain(|scan| scan.used.elapsed() < SCAN_TTL);
+        self.0.retain(|scan| scan.last_used_at.elapsed() < SCAN_TTL);
     }
 }
 

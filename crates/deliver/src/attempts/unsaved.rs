@@ -9,8 +9,8 @@ use crate::rules::TargetId;
 
 /// The size of the ring buffers in the database: each target has one for successes and one for failures.
 pub(crate) const RING: usize = 100;
-/// A batch ends with the target that brings it to this many attempts.
-const BATCH: usize = 500;
+/// A batch takes all attempts of one target after another, until it has at least this many.
+const BATCH_SIZE: usize = 500;
 /// The maximum number of buffered successes, and of buffered failures. Beyond it, a new attempt replaces an older one
 /// of the same target.
 const MAX_BUFFERED: usize = 4000;
@@ -43,9 +43,10 @@ impl Unsaved {
     /// Adds an attempt. If its target's ring or the whole buffer is full, it replaces the target's oldest one.
     pub(crate) fn push(&mut self, logged: Logged) {
         let queue = if logged.attempt.reason.is_some() { &mut self.failures } else { &mut self.successes };
-        let own = queue.by_target.entry(logged.target).or_insert_with(|| VecDeque::with_capacity(1));
-        let has_replaced = (own.len() == RING || queue.count >= MAX_BUFFERED) && own.pop_front().is_some();
-        own.push_back(logged);
+        let target_attempts = queue.by_target.entry(logged.target).or_insert_with(|| VecDeque::with_capacity(1));
+        let has_replaced =
+            (target_attempts.len() == RING || queue.count >= MAX_BUFFERED) && target_attempts.pop_front().is_some();
+        target_attempts.push_back(logged);
         queue.count += usize::from(!has_replaced);
     }
 
@@ -54,7 +55,7 @@ impl Unsaved {
         let mut batch = Vec::new();
         // Takes all attempts of one target at a time, starting at `next` and wrapping around.
         for AttemptBuffer { by_target, count, next } in [&mut self.failures, &mut self.successes] {
-            while batch.len() < BATCH
+            while batch.len() < BATCH_SIZE
                 && let Some(target) = by_target.range(*next..).chain(&*by_target).map(|(target, _)| *target).next()
             {
                 let attempts = by_target.remove(&target).unwrap_or_default();
@@ -81,7 +82,7 @@ mod tests {
             unsaved.push(Logged { target: (number % 100).into(), key: "".into(), attempt });
         }
         let batches: Vec<_> = std::iter::repeat_with(|| unsaved.take()).take_while(|batch| !batch.is_empty()).collect();
-        assert!(batches.iter().all(|batch| batch.len() < BATCH + RING));
+        assert!(batches.iter().all(|batch| batch.len() < BATCH_SIZE + RING));
         let numbers: Vec<u32> = batches.iter().flatten().map(|logged| logged.attempt.attempt).collect();
         assert_eq!((numbers[0], numbers.len()), (99, MAX_BUFFERED + 1));
         assert!((19_900..20_000).all(|newest| numbers.contains(&newest)));

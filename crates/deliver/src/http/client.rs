@@ -141,7 +141,8 @@ pub(crate) fn replaced<'a>(
     headers.filter(|(name, _)| by.is_empty() || !by.contains_key(*name)).chain(overrides)
 }
 
-/// Returns the response, and how long the connection can be reused.
+/// Writes a request and reads its response. Also returns how long the connection can be reused, which is zero if it
+/// must be closed.
 ///
 /// Reading and writing are concurrent, because a server may reject a large request before it has read all of it.
 async fn exchange(
@@ -159,7 +160,8 @@ async fn exchange(
             read = &mut receiving => break read,
         }
     };
-    // A server may also accept a request before it has read all of it.
+    // A server may respond with success before it has read the whole request. Finish writing it, or the endpoint could
+    // get a truncated body.
     if response.failure.is_none() && !writing.is_terminated() {
         is_written = matches!(timeout_at(deadline, writing).await, Ok(Ok(())));
     }

@@ -40,8 +40,8 @@ impl HttpConnection {
         &mut *self.socket
     }
 
-    /// Prepares the connection for the idle pool. Returns its memory use while idle, or `None` if it should be closed
-    /// because others need its reservation.
+    /// Prepares the connection for the idle pool. Returns its memory use while idle. Returns `None` if it should be
+    /// closed instead, because its certificates hold reserved memory and that budget is running low.
     pub(super) fn prepare_for_idle(&mut self) -> Option<usize> {
         let ((read, _), (certificates, reservation)) =
             (self.socket.metered().begin_next_response(), &self.certificates);

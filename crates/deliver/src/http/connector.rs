@@ -74,6 +74,7 @@ impl Connector {
     pub(super) async fn connect(&self, (scheme, authority): &UrlOrigin) -> Result<HttpConnection, HttpResponse> {
         let is_plain = *scheme == Scheme::HTTP;
         let (host, port) = (authority.host(), authority.port_u16().unwrap_or(if is_plain { 80 } else { 443 }));
+        // The next hop, to which the socket connects: the proxy if there is one, or else the host itself.
         let (next_host, next_port) = match &self.proxy {
             Some((proxy, _)) => (proxy.host().unwrap_or_default(), proxy.port_u16().unwrap_or(80)),
             None => (host, port),
@@ -175,8 +176,10 @@ async fn first_connection(addresses: &[IpAddr], port: u16) -> io::Result<Metered
 /// Alternates IPv6 and IPv4, since often a whole family does not work.
 fn interleave_families(addresses: &[IpAddr]) -> Vec<IpAddr> {
     let mut round_robin: Vec<_> = addresses.iter().enumerate().collect();
-    let earlier = |index, of: &IpAddr| addresses[..index].iter().filter(|one| one.is_ipv4() == of.is_ipv4()).count();
-    round_robin.sort_by_key(|(index, address)| earlier(*index, address));
+    // Sort by the number of earlier addresses of the same family: the first of each family, then the second, and so on.
+    let rank_in_family =
+        |index, of: &IpAddr| addresses[..index].iter().filter(|one| one.is_ipv4() == of.is_ipv4()).count();
+    round_robin.sort_by_key(|(index, address)| rank_in_family(*index, address));
     round_robin.into_iter().map(|(_, address)| *address).collect()
 }
 

@@ -72,13 +72,14 @@ impl NameCache {
     /// Returns the addresses of a name, waiting at most `limit`. Failures are not cached.
     pub(super) async fn addresses(&self, name: &str, limit: Duration) -> Result<Arc<[IpAddr]>, Unresolved> {
         let now = Instant::now();
-        let stale = match self.known(name) {
-            Some(known) if now < known.valid_until => return Ok(known.list),
-            known => known.filter(|known| now < known.valid_until + MAX_STALE_AGE),
+        let stale = match self.cached(name) {
+            Some(cached) if now < cached.valid_until => return Ok(cached.list),
+            cached => cached.filter(|cached| now < cached.valid_until + MAX_STALE_AGE),
         };
         let limit = if stale.is_some() { limit.min(STALE_FALLBACK_DELAY) } else { limit };
+        // Nothing is sent on the channel: `changed` returns when it closes, at the end of the lookup.
         match timeout(limit, self.lookup(name).changed()).await {
-            Ok(_) => self.known(name).ok_or(Unresolved::Unknown),
+            Ok(_) => self.cached(name).ok_or(Unresolved::Unknown),
             Err(_) => stale.ok_or(Unresolved::Slow),
         }
         .map(|addresses| addresses.list)
@@ -91,7 +92,7 @@ impl NameCache {
         }
     }
 
-    fn known(&self, name: &str) -> Option<Addresses> {
+    fn cached(&self, name: &str) -> Option<Addresses> {
         self.entries().get(name)?.addresses.clone()
     }
 

@@ -14,7 +14,7 @@ use super::files::max_requests;
 /// How often old connections are closed.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 /// The memory limit for the idle connections of all pools. Beyond it, the new connection is closed rather than an old
-/// one: if requests cycle through more hosts than fit, the oldest connection is the one that is needed next.
+/// one. If requests cycle through more hosts than fit, evicting the oldest would always close the one needed next.
 const IDLE_BYTES: usize = 24 << 20;
 static IDLE_BUDGET: Semaphore = Semaphore::const_new(IDLE_BYTES);
 
@@ -52,7 +52,8 @@ impl Pool {
     /// Keeps a connection for `time`, if the memory limit allows.
     pub(super) fn put(&self, origin: UrlOrigin, mut connection: HttpConnection, time: Duration) {
         let Some(bytes) = connection.prepare_for_idle() else { return };
-        // If open files are scarcer than memory, each connection is charged enough to stay within the file limit.
+        // The byte budget also enforces the limit on open files: each connection is charged at least its share of the
+        // budget, so that at most about `max_requests` can be idle.
         let Ok(permit) = IDLE_BUDGET.try_acquire_many(bytes.max(IDLE_BYTES / max_requests()) as u32) else { return };
         let mut connections = lock(&self.0);
         let idle = Idle { connection, until: Instant::now() + time, _permit: permit };

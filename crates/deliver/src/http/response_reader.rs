@@ -14,7 +14,7 @@ const PARTIAL_BODY_TIMEOUT: Duration = Duration::from_millis(250);
 /// The size of the read buffer for each request in flight.
 const READ_BUFFER_BYTES: usize = 1024;
 
-/// Returns the response, and how long the connection can be reused.
+/// Returns the response, and how long the connection can be reused, which is zero if it must be closed.
 ///
 /// Only the status decides the result. The body is read anyway, because web frameworks cancel a handler whose client
 /// has disconnected.
@@ -25,16 +25,16 @@ pub(super) async fn read_response(socket: impl AsyncRead + Unpin, deadline: Inst
         Ok(Err(response)) => return (response, Duration::ZERO),
         Err(_) => return (FailureReason::Timeout.into(), Duration::ZERO),
     };
-    let (now, mut beginning) = (SystemTime::now(), Vec::new());
-    let has_end = match head.framing {
+    let (now, mut body_prefix) = (SystemTime::now(), Vec::new());
+    let can_reach_end = match head.framing {
         Framing::Length(length) => length < MAX_RESPONSE_BYTES as u64,
         Framing::Chunks | Framing::UntilClosed => true,
         Framing::Unknown => false,
     };
-    let deadline = if has_end { deadline } else { deadline.min(Instant::now() + PARTIAL_BODY_TIMEOUT) };
-    let body = timeout_at(deadline, wire::read_body(&mut socket, head.framing, &mut beginning)).await;
+    let deadline = if can_reach_end { deadline } else { deadline.min(Instant::now() + PARTIAL_BODY_TIMEOUT) };
+    let body = timeout_at(deadline, wire::read_body(&mut socket, head.framing, &mut body_prefix)).await;
     let is_whole = matches!(body, Ok(Ok(()))) && socket.buffer().is_empty();
-    (HttpResponse::new(&head, beginning, now), if is_whole { head.keep_alive } else { Duration::ZERO })
+    (HttpResponse::new(&head, body_prefix, now), if is_whole { head.keep_alive } else { Duration::ZERO })
 }
 
 /// Returns the response head, or the failure that prevented it.

@@ -10,7 +10,7 @@ use rustls::NamedGroup;
 use rustls::client::{ClientSessionStore, Tls12ClientSessionValue, Tls13ClientSessionValue};
 use rustls::pki_types::ServerName;
 
-use super::tls_budget::USUAL;
+use super::tls_budget::UNRESERVED_BYTES;
 
 /// The size limit of the cache. When more than half is used, a new session replaces an older one of the same host.
 const SESSION_BYTES: usize = 10 << 20;
@@ -71,8 +71,8 @@ impl Sessions {
         let mut host = by_name.remove(&name).inspect(|host| *bytes -= host.bytes()).unwrap_or_default();
         let result = change(&mut host, *bytes < SESSION_BYTES / 2);
         *bytes += host.bytes();
-        // Do not evict the oldest: if requests cycle through more hosts than fit, the oldest is the one that is needed
-        // next.
+        // Evict arbitrary hosts, not the oldest: if requests cycle through more hosts than fit, the oldest is the one
+        // that is needed next.
         while *bytes > SESSION_BYTES
             && let Some((_, other)) = by_name.extract_if(|_, _| true).next()
         {
@@ -83,8 +83,8 @@ impl Sessions {
     }
 }
 
-/// The session store of one connection, which estimates the size of its sessions. rustls does not report the size. But
-/// all of a session's data was read from the connection, or comes from the session that the connection resumed.
+/// The session store of one connection. It estimates the size of a session, which rustls does not report. A session
+/// cannot be larger than what the connection has read, or than the session that the connection resumed.
 #[derive(Debug)]
 struct ConnectionSessionStore {
     sessions: Sessions,
@@ -98,8 +98,9 @@ impl ConnectionSessionStore {
     /// Caches a session, unless it is unusually large. Only TLS 1.3 tickets are kept several to a host.
     fn keep(&self, name: &ServerName<'_>, session: CachedSession) {
         let bytes = self.read.load(Relaxed).max(self.resumed.load(Relaxed));
-        // Resuming a larger session would give a connection its certificates without a memory reservation.
-        if bytes > USUAL {
+        // Large certificates need a memory reservation, which is made while they are read. A resumed connection gets
+        // them from the cache without reading them, and would bypass it.
+        if bytes > UNRESERVED_BYTES {
             return;
         }
         self.sessions.change(name, |host, has_capacity| {

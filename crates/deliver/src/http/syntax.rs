@@ -48,7 +48,7 @@ pub fn check_proxy(text: &str) -> Result<(Uri, Option<HeaderValue>), &'static st
 ///
 /// It is not a name, or the header would break the request or its signature.
 pub fn check_header(name: &str) -> Result<HeaderName, &'static str> {
-    const OURS: [&str; 9] = [
+    const MANAGED_HEADERS: [&str; 9] = [
         "webhook-id",
         "webhook-timestamp",
         "webhook-signature",
@@ -60,10 +60,15 @@ pub fn check_header(name: &str) -> Result<HeaderName, &'static str> {
         "upgrade",
     ];
     let name: HeaderName = name.parse().map_err(|_| "expected a header name of letters, digits and hyphens")?;
-    if OURS.contains(&name.as_str()) { Err("expected a header that waljet does not manage itself") } else { Ok(name) }
+    if MANAGED_HEADERS.contains(&name.as_str()) {
+        Err("expected a header that waljet does not manage itself")
+    } else {
+        Ok(name)
+    }
 }
 
-/// Names a header in a message. It shows only what can be a name, since people paste the secret value after it.
+/// Describes a header for an error message. It shows only the leading characters that are valid in a name, since people
+/// paste the secret value after the name by mistake.
 #[must_use]
 pub fn header_in_message(name: &str) -> String {
     const MAX_SHOWN_CHARS: usize = 64;

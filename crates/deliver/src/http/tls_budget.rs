@@ -13,22 +13,22 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// The number of bytes that can be read without a reservation. The certificate chains of public authorities are half
 /// this size.
-pub(super) const USUAL: usize = 12 << 10;
+pub(super) const UNRESERVED_BYTES: usize = 12 << 10;
 /// The size of the largest TLS message.
 pub(super) const LARGEST: usize = 64 << 10;
 const BUDGET_BYTES: usize = 12 << 20;
 
-/// There are two budgets, so that a connection never waits for a budget from which it already has a reservation (a
-/// deadlock).
+/// A connection keeps the reservation for its certificates while it reads responses. With a single budget, connections
+/// could use it all up for certificates and then wait for each other forever, so responses have their own.
 pub(super) static FOR_CERTIFICATES: Semaphore = Semaphore::const_new(BUDGET_BYTES);
 pub(super) static FOR_RESPONSES: Semaphore = Semaphore::const_new(BUDGET_BYTES);
 
 /// The memory reservation of one handshake or one response.
 pub(super) struct TlsReservation {
     /// The budget from which the memory is reserved.
-    from: &'static Semaphore,
+    budget: &'static Semaphore,
     /// The acquisition in progress.
-    asked: Option<BoxFuture<'static, Option<SemaphorePermit<'static>>>>,
+    acquiring: Option<BoxFuture<'static, Option<SemaphorePermit<'static>>>>,
     /// The reserved memory, as one permit per byte.
     given: Option<SemaphorePermit<'static>>,
 }
@@ -40,28 +40,29 @@ impl fmt::Debug for TlsReservation {
 }
 
 impl TlsReservation {
-    pub(super) fn new(from: &'static Semaphore) -> Self {
-        Self { from, asked: None, given: None }
+    pub(super) fn new(budget: &'static Semaphore) -> Self {
+        Self { budget, acquiring: None, given: None }
     }
 
-    /// Waits until more may be read after `read` bytes. The maximum is reserved at once, so that no connection waits
-    /// while it holds a partial reservation.
+    /// Waits until more may be read, after `read` bytes so far. Past `UNRESERVED_BYTES`, it reserves enough for the
+    /// largest message at once, so that no connection waits while it holds a partial reservation.
     pub(super) fn poll_after(&mut self, read: usize, cx: &mut Context<'_>) -> Poll<()> {
-        if read >= USUAL && self.given.is_none() {
-            let ask = || self.from.acquire_many((LARGEST - USUAL) as u32).map(Result::ok).boxed();
-            self.given = ready!(self.asked.get_or_insert_with(ask).as_mut().poll(cx));
-            self.asked = None;
+        if read >= UNRESERVED_BYTES && self.given.is_none() {
+            let ask = || self.budget.acquire_many((LARGEST - UNRESERVED_BYTES) as u32).map(Result::ok).boxed();
+            self.given = ready!(self.acquiring.get_or_insert_with(ask).as_mut().poll(cx));
+            self.acquiring = None;
         }
         Poll::Ready(())
     }
 
     /// Releases the part of the reservation that `read` bytes did not need.
     pub(super) fn shrink_to(&mut self, read: usize) {
-        self.given = self.given.as_mut().and_then(|given| given.split(read.clamp(USUAL, LARGEST) - USUAL));
+        self.given =
+            self.given.as_mut().and_then(|given| given.split(read.clamp(UNRESERVED_BYTES, LARGEST) - UNRESERVED_BYTES));
     }
 
     /// Returns whether this reservation holds memory while the budget is running low.
     pub(super) fn is_wanted(&self) -> bool {
-        self.given.is_some() && self.from.available_permits() < BUDGET_BYTES / 4
+        self.given.is_some() && self.budget.available_permits() < BUDGET_BYTES / 4
     }
 }

@@ -14,13 +14,13 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncWrite, AsyncWriteExt};
 use crate::mask::BODY_PREFIX_BYTES;
 
 /// The bytes of a request before its body, unless the target adds long headers.
-const USUAL_HEAD: usize = 768;
+const TYPICAL_HEAD_BYTES: usize = 768;
 /// The maximum number of bytes read for one request: interim responses, headers, body, and TLS overhead.
 pub(super) const MAX_RESPONSE_BYTES: usize = 256 << 10;
 /// The maximum number of lines before the body, including those of interim responses.
-const HEAD_LINES: usize = 2000;
+const MAX_HEAD_LINES: usize = 2000;
 /// The maximum length of a line. The rest of a longer line is skipped.
-const LINE_BYTES: usize = 1024;
+const MAX_LINE_BYTES: usize = 1024;
 /// Node and Apache close an idle connection after 5 s. A request at that moment would fail.
 const MAX_IDLE_PERIOD: Duration = Duration::from_secs(4);
 
@@ -49,7 +49,7 @@ impl<'a> HttpRequest<'a> {
         spelling: Spelling,
         body: &'a [u8],
     ) -> Self {
-        let mut head = Vec::with_capacity(USUAL_HEAD);
+        let mut head = Vec::with_capacity(TYPICAL_HEAD_BYTES);
         let query = uri.query().map_or([""; 2], |query| ["?", query]);
         for part in ["POST ", uri.path(), query[0], query[1], " HTTP/1.1\r\n"] {
             head.extend_from_slice(part.as_bytes());
@@ -100,7 +100,7 @@ impl Head {
     /// Reads the head of the final response, skipping interim (1xx) responses.
     pub(super) async fn read(socket: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Self> {
         let (mut line, mut current) = (Vec::with_capacity(128), None::<Self>);
-        for _ in 0..HEAD_LINES {
+        for _ in 0..MAX_HEAD_LINES {
             if let Err(error) = read_line(socket, &mut line).await {
                 // If the connection closes within the headers of the final response, its status still counts.
                 let is_cut = |head: &Self| head.is_final() && error.kind() == ErrorKind::UnexpectedEof;
@@ -108,6 +108,8 @@ impl Head {
                 return cut.ok_or(error);
             }
             let text = String::from_utf8_lossy(&line);
+            // `current` is the head being parsed, or `None` before a status line. An empty line ends a head: a final
+            // one is returned, and an interim one is dropped.
             current = match current {
                 Some(head) if !text.is_empty() => Some(head.with_header(&text)),
                 Some(head) if head.is_final() => return Ok(head.complete()),
@@ -143,10 +145,13 @@ impl Head {
         let (name, value) = (name.trim_ascii_end(), value.trim_ascii());
         let is = |known: &str| name.eq_ignore_ascii_case(known);
         let mut items = value.split(',').map(str::trim_ascii);
+        // If a header that decides where the body ends was truncated, the end is uncertain, so do not reuse the
+        // connection.
         if may_be_cut(line.as_bytes()) && ["content-length", "transfer-encoding", "connection"].into_iter().any(is) {
             self.keep_alive = Duration::ZERO;
         }
         if is("content-length") {
+            // Chunked encoding overrides any length. Repeated lengths must agree.
             self.framing = items.fold(self.framing, |earlier, item| match (earlier, item.parse()) {
                 (Framing::Chunks, _) => earlier,
                 (Framing::UntilClosed, Ok(length)) => Framing::Length(length),
@@ -254,7 +259,7 @@ async fn read_line(socket: &mut (impl AsyncBufRead + Unpin), line: &mut Vec<u8>)
         let arrived = fill(socket).await?;
         let end = memchr::memchr(b'\n', arrived);
         let count = end.unwrap_or(arrived.len());
-        extend_up_to(LINE_BYTES, line, &arrived[..count]);
+        extend_up_to(MAX_LINE_BYTES, line, &arrived[..count]);
         socket.consume(count + usize::from(end.is_some()));
         if end.is_some() {
             line.pop_if(|last| *last == b'\r');
@@ -265,8 +270,8 @@ async fn read_line(socket: &mut (impl AsyncBufRead + Unpin), line: &mut Vec<u8>)
 
 /// Returns whether [`read_line`] may have skipped what followed these first bytes of a line.
 fn may_be_cut(beginning: &[u8]) -> bool {
-    // If the last byte that was kept is a carriage return, it is removed, too.
-    beginning.len() >= LINE_BYTES - 1
+    // One less than the limit, because `read_line` also removes a carriage return that ends the kept bytes.
+    beginning.len() >= MAX_LINE_BYTES - 1
 }
 
 async fn fill(socket: &mut (impl AsyncBufRead + Unpin)) -> io::Result<&[u8]> {

@@ -42,16 +42,16 @@ impl Audience {
 
     /// Calls `each` for every target that matches a type. Returns by how many bytes the cache has grown.
     pub(super) fn for_each_matching(&mut self, event_type: &str, each: impl FnMut(&Arc<Endpoint>)) -> usize {
-        let wanting = self.endpoints.iter().filter(|endpoint| endpoint.row.wants_type(event_type));
+        let matching = self.endpoints.iter().filter(|endpoint| endpoint.row.wants_type(event_type));
         if self.patterns <= FEW_PATTERNS {
-            wanting.for_each(each);
+            matching.for_each(each);
             return 0;
         }
-        if let Some(known) = self.by_type.get(event_type) {
-            known.iter().for_each(each);
+        if let Some(cached) = self.by_type.get(event_type) {
+            cached.iter().for_each(each);
             return 0;
         }
-        let found: Vec<_> = wanting.cloned().collect();
+        let found: Vec<_> = matching.cloned().collect();
         found.iter().for_each(each);
         // An estimate of the entry's memory, with the map's overhead.
         let bytes = 4 * size_of_val(&found) + event_type.len() + size_of_val(&*found);

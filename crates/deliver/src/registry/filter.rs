@@ -13,7 +13,7 @@ use crate::store::TargetRow;
 
 /// A pattern with several wildcards is matched only against this many bytes at each end of the type, which bounds the
 /// time.
-const SEARCHED: usize = 256;
+const MATCHED_END_BYTES: usize = 256;
 
 /// Why an event does not match a target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,8 +73,8 @@ impl TargetRow {
             // An event that a catch-up (the repair of a gap) published from the outbox table has the position and time
             // of the catch-up. Its row says when it was really written.
             Some(row) => row.may_be_committed_since(self.created_at.0, self.created_xmin),
-            // An event is older only if both LSN and time say so. A clock can be set back, and a restored database has
-            // lower LSNs.
+            // The event counts as older than the target only if both its LSN and its time say so. Either alone can
+            // mislead: a clock can be set back, and a restored database has lower LSNs.
             None => commit.lsn.is_some_and(|lsn| lsn >= self.created_lsn) || commit.time() >= self.created_at,
         }
     }
@@ -110,11 +110,11 @@ fn time_in(event: &Event, header: &str) -> Option<Time> {
 /// Returns a type, without its middle if it is very long.
 fn ends(event_type: &str) -> Cow<'_, str> {
     let bytes = event_type.as_bytes();
-    if bytes.len() <= 2 * SEARCHED {
+    if bytes.len() <= 2 * MATCHED_END_BYTES {
         return event_type.into();
     }
-    // No pattern contains this character, since PostgreSQL cannot store it.
-    let cut = [&bytes[..SEARCHED], b"\0", &bytes[bytes.len() - SEARCHED..]].concat();
+    // A zero byte marks the cut. No pattern contains one (PostgreSQL cannot store it), so only a wildcard can span it.
+    let cut = [&bytes[..MATCHED_END_BYTES], b"\0", &bytes[bytes.len() - MATCHED_END_BYTES..]].concat();
     String::from_utf8_lossy(&cut).into_owned().into()
 }
 

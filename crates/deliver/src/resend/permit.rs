@@ -13,11 +13,11 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a search waits for the other searches of its customer. Both timeouts together fit into the timeout of an
 /// HTTP route.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Each search that runs or waits has a reference to the semaphore of its customer.
+/// The semaphore of each customer. The searches that run or wait keep it alive.
 static BY_CUSTOMER: Mutex<BTreeMap<Customer, Weak<Semaphore>>> = Mutex::new(BTreeMap::new());
 /// Limits the concurrent steps of all searches, because each step keeps a core busy and holds pages in memory.
 /// Customers alternate step by step.
-static STEPPING: Semaphore = Semaphore::const_new(2);
+static CONCURRENT_STEPS: Semaphore = Semaphore::const_new(2);
 
 /// The customer for whom a search runs.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,11 +31,11 @@ impl Customer {
     /// Returns the customer's semaphore, creating it if needed, and forgets those that no search uses.
     fn semaphore(self) -> Arc<Semaphore> {
         let mut all = BY_CUSTOMER.lock().unwrap_or_else(PoisonError::into_inner);
-        all.retain(|_, own| own.strong_count() > 0);
-        let known = all.entry(self).or_default();
-        let own = known.upgrade().unwrap_or_else(|| Arc::new(Semaphore::new(1)));
-        *known = Arc::downgrade(&own);
-        own
+        all.retain(|_, weak| weak.strong_count() > 0);
+        let weak = all.entry(self).or_default();
+        let semaphore = weak.upgrade().unwrap_or_else(|| Arc::new(Semaphore::new(1)));
+        *weak = Arc::downgrade(&semaphore);
+        semaphore
     }
 }
 
@@ -54,7 +54,7 @@ impl SearchPermit {
 
     /// Runs one step of the search. Returns `None` if the time budget is used up.
     pub(super) async fn step<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
-        let _permit = STEPPING.acquire().await;
+        let _permit = CONCURRENT_STEPS.acquire().await;
         let began = Instant::now();
         let result = timeout(self.time_left, work).await.ok();
         self.time_left = self.time_left.saturating_sub(began.elapsed());

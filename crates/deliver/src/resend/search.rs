@@ -21,7 +21,8 @@ use crate::stream::{SCAN_AHEAD, stream_fault};
 
 /// The number of messages in the first step, and the maximum. Each further step doubles.
 const STEPS: (u64, u64) = (1000, 32_000);
-/// How soon an idle reader finds out that the last messages have other subjects.
+/// How often an idle reader inspects the stream. If the last messages of a range have other subjects, they never
+/// arrive, and only this shows that the range is finished.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A search for one event of one target.
@@ -73,34 +74,36 @@ impl EventSearch {
                 () = sender.closed() => {}
             }
         };
-        let run = || tokio::runtime::Builder::new_current_thread().enable_all().build().map(|own| own.block_on(work));
+        let run =
+            || tokio::runtime::Builder::new_current_thread().enable_all().build().map(|runtime| runtime.block_on(work));
         std::thread::Builder::new().name("search".to_owned()).spawn(run).map_err(|error| failed().cause(error))?;
         result.await.map_err(|_| failed())?
     }
 
     /// Searches range by range from the end of the stream. If nothing is found, the error says what was searched.
     async fn search_backwards(self, stream: &Stream, mut permit: SearchPermit) -> Result<Arc<Summary>, Fault> {
-        let all = stream.sequences().await.map_err(stream_fault)?;
-        let (mut searched_from, mut step) = (all.end, STEPS.0);
+        let kept_sequences = stream.sequences().await.map_err(stream_fault)?;
+        let (mut searched_from, mut step) = (kept_sequences.end, STEPS.0);
         // `None` means that the time is up, and `Some(Ok(None))` that the whole stream was searched in vain.
         let searched = loop {
-            if searched_from <= all.start {
+            if searched_from <= kept_sequences.start {
                 break Some(Ok(None));
             }
-            let from = searched_from.saturating_sub(step).max(all.start);
+            let from = searched_from.saturating_sub(step).max(kept_sequences.start);
             match permit.step(Box::pin(self.search_range(stream, from..searched_from))).await {
                 Some(Ok(None)) => (searched_from, step) = (from, STEPS.1.min(2 * step)),
                 end => break end,
             }
         };
-        // The reader deletes its consumer in a task, which needs this connection for a moment.
+        // A dropped reader deletes its NATS consumer in a background task. Give that a moment, before this thread's
+        // runtime and connection end.
         tokio::time::sleep(IDLE_POLL_INTERVAL).await;
         let scope = match searched {
             Some(found) => match found? {
                 Some(found) => return Ok(found),
                 None => "in the stream".to_owned(),
             },
-            None => format!("among its last attempts and the last {} messages", all.end - searched_from),
+            None => format!("among its last attempts and the last {} messages", kept_sequences.end - searched_from),
         };
         Err(Fault::new(
             EVENT,

@@ -69,7 +69,7 @@ impl Summary {
 /// The position of a target that lags behind the main reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Behind {
-    /// The sequence after which the target's next events are.
+    /// The target's next events come after this sequence.
     pub(super) after: Sequence,
     /// A lower bound for the time at which those events were stored.
     pub(super) since: Option<Time>,
@@ -79,10 +79,12 @@ pub(crate) struct Behind {
     pub(super) counted_to: Option<Sequence>,
 }
 
-/// What a scan page is still used for by one target: buffering events (`takes`), counting them (`counts`), or both.
+/// What one target still does with the scan page that is being processed.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Visit {
-    takes: bool,
+    /// Whether the page's events are buffered. It turns false at the first event that does not fit.
+    buffers: bool,
+    /// Whether the page's events are added to `Behind::events`.
     counts: bool,
 }
 
@@ -150,9 +152,9 @@ impl<B> Backlog<B> {
     /// backlog.
     pub(super) fn begin_page(&self, after: Sequence, to: Sequence) -> Option<Visit> {
         let (behind, page) = (self.behind?, after..to);
-        let (takes, counts) =
+        let (buffers, counts) =
             (page.contains(&behind.after), behind.counted_to.is_some_and(|counted| page.contains(&counted)));
-        (takes || counts).then_some(Visit { takes, counts })
+        (buffers || counts).then_some(Visit { buffers, counts })
     }
 
     /// Processes one event of a page. Returns whether the caller must add the event to `ahead`.
@@ -166,14 +168,14 @@ impl<B> Backlog<B> {
         if visit.counts && behind.counted_to.is_some_and(|counted| sequence > counted) {
             behind.count(stored_at);
         }
-        if !visit.takes || sequence <= behind.after {
+        if !visit.buffers || sequence <= behind.after {
             return false;
         }
         // The position moves to just before this event, where it stays if the event does not fit.
         (behind.after, behind.since) = (sequence - 1, Some(stored_at));
-        visit.takes = self.ahead.len() < capacity;
-        behind.events = behind.events.saturating_sub(visit.takes.into());
-        visit.takes
+        visit.buffers = self.ahead.len() < capacity;
+        behind.events = behind.events.saturating_sub(visit.buffers.into());
+        visit.buffers
     }
 
     /// Ends a page. Returns how many events were counted and are not in the stream any more.
@@ -182,10 +184,11 @@ impl<B> Backlog<B> {
         if visit.counts {
             behind.counted_to = (to < head).then_some(to);
         }
-        if visit.takes {
+        if visit.buffers {
             behind.after = to;
         }
-        // At the head, the target has caught up. Events that are still counted then were never found.
+        // A target that has reached the head has caught up, and `behind` is cleared. Each buffered event was subtracted
+        // from `events`, so any that remain were counted earlier and have since left the stream.
         self.behind.take_if(|behind| behind.after >= head).map_or(0, |behind| behind.events)
     }
 }

@@ -17,9 +17,10 @@ use super::{Sequence, Time};
 
 /// After this many failures in a row, a target is down. The view `waljet.target_status` has the same number.
 const DOWN_AFTER: u32 = 5;
-/// The highest threshold for a target that works only partly, and so has short runs of failures all the time.
+/// The threshold rises for a target that works only partly, since it has short runs of failures all the time. This is
+/// the upper limit.
 const MAX_DOWN_THRESHOLD: u32 = 100;
-/// After this many successes, one failure of a partly working target is forgotten.
+/// Each time this many events are delivered, that raised threshold falls by one.
 const FORGET_AFTER: u64 = 8;
 /// After this many [refusals](RequestFailure::is_refusal) without a success, the events are probably not the cause.
 const REFUSING_AFTER: u32 = 100;
@@ -124,7 +125,8 @@ impl CircuitBreaker {
         self.last_reason.is_some_and(|reason| RequestFailure { status: self.last_status, ..reason.into() }.is_refusal())
     }
 
-    /// Returns whether an untried event need not wait for a probe. Retries alone do not prove that the target is down.
+    /// Returns whether an event that was never tried may be sent without waiting for the next probe. It may until
+    /// enough first attempts have failed: failed retries could all be due to a few bad events.
     pub(super) fn takes_untried(&self) -> bool {
         self.streak.first_attempts < self.down_threshold()
     }
@@ -148,9 +150,10 @@ impl CircuitBreaker {
         self.delivered += 1;
         self.last_success_at = Some(now);
         // Failures that ended before the breaker opened were intermittent. Successes slowly lower that count again.
-        let between = if self.is_unhealthy() { 0 } else { self.streak.failures };
+        let failures_between_successes = if self.is_unhealthy() { 0 } else { self.streak.failures };
         let forgotten = self.delivered.is_multiple_of(FORGET_AFTER).into();
-        self.intermittent = (self.intermittent + between).saturating_sub(forgotten).min(MAX_DOWN_THRESHOLD);
+        self.intermittent =
+            (self.intermittent + failures_between_successes).saturating_sub(forgotten).min(MAX_DOWN_THRESHOLD);
         self.end_streak();
     }
 
@@ -172,8 +175,8 @@ impl CircuitBreaker {
         if failure.is_gone() {
             return Some(PauseCause::Gone);
         }
-        let is_too_long = self.failing_since.is_some_and(|since| now.since(since) >= limits.longest_outage);
-        (self.is_unhealthy() && is_too_long).then_some(PauseCause::Outage)
+        let has_failed_too_long = self.failing_since.is_some_and(|since| now.since(since) >= limits.longest_outage);
+        (self.is_unhealthy() && has_failed_too_long).then_some(PauseCause::Outage)
     }
 
     /// Records a failure in the statistics, and obeys its `Retry-After`. The failure does not count towards opening the
@@ -186,12 +189,12 @@ impl CircuitBreaker {
 
     /// Counts a refusal. An endpoint that rejects one event is not down.
     fn count_refusal(&mut self, FailedTry { sequence, others_arrive, .. }: FailedTry) {
-        // One event that is rejected repeatedly says nothing about the others. Nor does an event that others have
-        // overtaken.
-        let is_another = self.streak.last_refused != Some(sequence) && !others_arrive;
-        // The streak is not saved, so a breaker that was restored as `Refusing` must be kept at the threshold.
-        let known = if self.condition() == CircuitState::Refusing { REFUSING_AFTER } else { 0 };
-        let refusals = self.streak.refusals.saturating_add(is_another.into()).max(known);
+        // Only refusals of different events suggest that the target refuses everything. So a refusal is not counted if
+        // the same event was also refused last, or if other events were delivered since its last attempt.
+        let is_another_event = self.streak.last_refused != Some(sequence) && !others_arrive;
+        // The streak is not saved. If the breaker was restored as `Refusing`, counting from zero would close it.
+        let min_refusals = if self.condition() == CircuitState::Refusing { REFUSING_AFTER } else { 0 };
+        let refusals = self.streak.refusals.saturating_add(is_another_event.into()).max(min_refusals);
         if refusals < REFUSING_AFTER {
             self.end_streak();
         }

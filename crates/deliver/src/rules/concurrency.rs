@@ -11,8 +11,7 @@ use super::policy::Policy;
 /// If the only request in flight takes this long, and twice as long as usual, a second may start: the first may hang
 /// because of its event.
 const SECOND_REQUEST_DELAY: Duration = Duration::from_millis(500);
-/// After requests have timed out in the endpoint's queue, growth slows down by the first factor, up to the second in
-/// total.
+/// Each timeout in the endpoint's queue multiplies `growth_slowdown` by the first number, up to the second.
 const GROWTH_SLOWDOWN: (u32, u32) = (32, 1024);
 
 /// The latency of a request to which the endpoint has responded.
@@ -55,16 +54,20 @@ impl ConcurrencyLimiter {
         if before == 0 || latency < self.base_latency {
             self.base_latency = latency;
         }
-        // A request has queued if it took over 1.5 times the baseline. `is_used` means that the limit was reached.
-        let (has_waited, is_used) = (latency > self.base_latency * 3 / 2, after + 1 >= self.allowed);
-        self.streak = if has_waited { 0 } else { self.streak.saturating_add(is_used.into()) };
-        // While the limit grows, the newest request waits twice as long as the one that has just ended.
+        // A request that took over 1.5 times the baseline has probably waited in the endpoint's queue.
+        let (has_queued, is_at_limit) = (latency > self.base_latency * 3 / 2, after + 1 >= self.allowed);
+        self.streak = if has_queued { 0 } else { self.streak.saturating_add(is_at_limit.into()) };
+        // The limit grows in three cases:
+        // - Even an endpoint that handles one request at a time would answer them all within half the timeout.
+        // - The limit was reached, and the latency is at most a quarter of the timeout. The margin is needed because,
+        //   while the limit grows, the newest request waits twice as long as the one that has just ended.
+        // - Enough responses in a row did not queue, so the endpoint is slow but works in parallel.
         let grows = latency * (self.allowed + 1) <= policy.timeout / 2
-            || is_used && latency <= policy.timeout / 4
+            || is_at_limit && latency <= policy.timeout / 4
             || self.streak >= self.allowed * self.growth_slowdown;
         if grows {
             (self.allowed, self.streak) = ((self.allowed + 1).min(policy.concurrency), 0);
-        } else if has_waited && latency > policy.timeout / 2 {
+        } else if has_queued && latency > policy.timeout / 2 {
             self.allowed = (self.allowed - 1).max(1);
         }
     }

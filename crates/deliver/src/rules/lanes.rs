@@ -87,7 +87,7 @@ impl<B> LaneEntry<B> {
     }
 }
 
-/// Which events may be next.
+/// Which of the ready events `pop_ready` may choose: all, those that have never failed, or those that have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReadyFilter {
     All,
@@ -101,7 +101,8 @@ pub(super) struct Lanes<B> {
     entries: BTreeMap<Sequence, Box<LaneEntry<B>>>,
     /// The lanes, as an index by key of the events that block later events of their key.
     by_key: BTreeSet<(u64, Sequence)>,
-    /// A superset of the waiting events that can be sent. The flag says whether the event has failed before.
+    /// The waiting events that may be ready to send, as (has failed before, sequence). Entries can be outdated, so
+    /// `pop_ready` checks each one with `can_start`.
     ready: BTreeSet<(bool, Sequence)>,
     /// The events in backoff, by the time at which they are due.
     retries: BTreeSet<(Time, Sequence)>,
@@ -166,7 +167,8 @@ impl<B> Lanes<B> {
             return false;
         }
         let (key, parked) = (self.lane_key(&summary.key), self.is_blocked(&summary.key));
-        // An event that is sent again may still have the row of its first delivery.
+        // If the sequence is marked as changed already, the row of its first delivery has not been deleted yet. That
+        // row is reused, so no summary is needed to write a new one.
         let summary = self.changed.insert(sequence).then_some(summary);
         let (body, retry_state) = (body.filter(|_| !parked), RetryState::default());
         let (stage, due, needs_no_row) = (Stage::Waiting, Time::default(), summary.is_some() && !parked);
@@ -218,8 +220,9 @@ impl<B> Lanes<B> {
         first.is_some_and(|first| first.has_failed())
     }
 
-    /// Returns whether an earlier event of this key has blocked `sequence` the whole time. A dead letter that later
-    /// events could pass has not, even if it is back in its lane for a retry.
+    /// Returns whether an earlier event of this key has blocked `sequence` the whole time, so that `sequence` cannot
+    /// have been delivered. With `AfterDeadLetter::Pass`, a former dead letter does not count, even if it is back in
+    /// its lane for a retry: later events could pass it while it was dead.
     pub(super) fn has_held_back(&self, key: &str, sequence: Sequence, after: AfterDeadLetter) -> bool {
         let earlier = self.lane(self.lane_key(key)).take_while(|earlier| *earlier < sequence);
         let mut entries = earlier.filter_map(|earlier| self.entries.get(&earlier));
@@ -227,11 +230,11 @@ impl<B> Lanes<B> {
             && entries.any(|entry| after == AfterDeadLetter::Park || !entry.retry_state.was_dead)
     }
 
-    /// Returns the hash under which the events of a key wait. An older version may have stored the earlier events under
-    /// a truncated key.
+    /// Returns the hash that identifies the lane of a key. An older version truncated long keys. If events still wait
+    /// under the truncated key and none under the full one, new events join them, so that their order is kept.
     fn lane_key(&self, key: &str) -> u64 {
-        let (own, has_events) = (digest(key), |key: &u64| self.lane(*key).next().is_some());
-        EventKey::cut_off(key).map(digest).filter(|cut| has_events(cut) && !has_events(&own)).unwrap_or(own)
+        let (full_hash, has_events) = (digest(key), |key: &u64| self.lane(*key).next().is_some());
+        EventKey::cut_off(key).map(digest).filter(|cut| has_events(cut) && !has_events(&full_hash)).unwrap_or(full_hash)
     }
 
     fn lane(&self, key: u64) -> impl Iterator<Item = Sequence> {
@@ -337,7 +340,8 @@ impl<B> Lanes<B> {
         self.parked -= usize::from(entry.parked);
         self.retries.remove(&(entry.due, sequence));
         self.remove_from_lane(entry.key, sequence);
-        // Most events are delivered before they get a row.
+        // An entry that still has its summary never got a row, which is the usual case. Otherwise the next save must
+        // delete the row.
         if entry.summary.is_some() {
             self.changed.remove(&sequence);
         } else {
@@ -374,8 +378,10 @@ impl<B> Lanes<B> {
                 deleted.push((target, sequence));
                 continue;
             };
-            let texts =
-                entry.summary.take().map(|of| (of.key.to_string(), of.event_id.to_string(), of.event_type.to_string()));
+            let texts = entry
+                .summary
+                .take()
+                .map(|summary| (summary.key.to_string(), summary.event_id.to_string(), summary.event_type.to_string()));
             let (key, event_id, event_type) = texts.unwrap_or_default();
             let (state, due) = (entry.stage, (entry.stage == Stage::Retry).then_some(entry.due));
             written.push(EventRecord {

@@ -43,6 +43,7 @@ pub(super) struct PermitQueue {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct QueueEntry {
     pub(super) queue: PermitQueue,
+    /// The serial number of the entry, by which it is found in its queue.
     number: u64,
 }
 
@@ -57,14 +58,14 @@ pub(super) struct Permit {
 pub(super) struct Permits {
     max_permits: usize,
     /// The permits in use, by `Class`.
-    used: [usize; 3],
+    in_use: [usize; 3],
     /// The memory of the large requests in flight.
     bytes: usize,
     /// When the next slow request may start. Slow requests are spread evenly over [`SLOW_LATENCY_THRESHOLD`], which
     /// costs no throughput. If they started together, their permits would be freed together, and a target that is fast
     /// again would wait for the whole wave.
-    slow_at: Time,
-    /// The waiting targets with their entry numbers, by `Class` and then by whether the request is large.
+    next_slow_at: Time,
+    /// The waiting targets as (entry number, target), indexed by `Class` and then by whether the request is large.
     queues: [[VecDeque<(u64, TargetId)>; 2]; 3],
     /// Entries are numbered across all queues, so the lowest number shows which target has waited longest.
     last_number: u64,
@@ -74,9 +75,9 @@ impl Permits {
     pub(super) fn new(max_permits: usize) -> Self {
         Self {
             max_permits,
-            used: [0; 3],
+            in_use: [0; 3],
             bytes: 0,
-            slow_at: Time::default(),
+            next_slow_at: Time::default(),
             queues: Default::default(),
             last_number: 0,
         }
@@ -87,17 +88,18 @@ impl Permits {
     }
 
     fn has_permit(&self, class: Class) -> bool {
-        let used: usize = self.used.iter().sum();
-        // The last eighth is kept for targets that would otherwise get nothing.
-        let has_unreserved = used < self.max_permits - self.max_permits / 8;
+        let in_use: usize = self.in_use.iter().sum();
+        // The last eighth of the permits is reserved for quick targets that have no request in flight.
+        let has_unreserved = in_use < self.max_permits - self.max_permits / 8;
         match class {
-            Class::First => used < self.max_permits,
-            Class::Slow => has_unreserved && self.used[class as usize] < self.max_permits.div_ceil(2),
+            Class::First => in_use < self.max_permits,
+            Class::Slow => has_unreserved && self.in_use[class as usize] < self.max_permits.div_ceil(2),
             Class::Further => has_unreserved,
         }
     }
 
-    /// Returns whether a large request may start. The last one may exceed the limit, so that no size is starved.
+    /// Returns whether there is memory for another large request. Its own size is not checked, so it may exceed the
+    /// limit. Otherwise a very large request might never start.
     pub(super) fn has_bytes(&self, class: Class) -> bool {
         self.bytes < if class == Class::Slow { LARGE_BYTES / 2 } else { LARGE_BYTES }
     }
@@ -122,35 +124,35 @@ impl Permits {
 
     /// Returns when the next slow request may start, if one waits for that.
     pub(super) fn wake_at(&self, now: Time) -> Option<Time> {
-        let is_wanted = self.queues[Class::Slow as usize].iter().any(|waiting| !waiting.is_empty());
-        Some(self.slow_at).filter(|at| is_wanted && *at > now)
+        let has_waiting_target = self.queues[Class::Slow as usize].iter().any(|waiting| !waiting.is_empty());
+        Some(self.next_slow_at).filter(|at| has_waiting_target && *at > now)
     }
 
     /// Dequeues the target that has waited longest, among those for which a permit and memory are available.
     pub(super) fn dequeue_next(&mut self, now: Time) -> Option<(TargetId, Class)> {
         let queues =
             CLASSES.into_iter().flat_map(|class| [false, true].map(|is_large| PermitQueue { class, is_large }));
-        let first = |queue @ PermitQueue { class, is_large }| {
+        let admissible_front = |queue @ PermitQueue { class, is_large }| {
             let (number, _) = self.queues[class as usize][usize::from(is_large)].front()?;
-            let is_due = class != Class::Slow || self.slow_at <= now;
+            let is_due = class != Class::Slow || self.next_slow_at <= now;
             (is_due && self.has_permit(class) && (!is_large || self.has_bytes(class))).then_some((*number, queue))
         };
-        let (_, queue) = queues.filter_map(first).min_by_key(|(number, _)| *number)?;
+        let (_, queue) = queues.filter_map(admissible_front).min_by_key(|(number, _)| *number)?;
         self.waiting(queue).pop_front().map(|(_, target)| (target, queue.class))
     }
 
     /// Counts a request as in flight. A slow request also delays the next slow one.
     pub(super) fn occupy(&mut self, permit: Permit, now: Time) {
         if permit.class == Class::Slow {
-            self.slow_at = self.slow_at.max(now.before(EARLY_START_WINDOW))
+            self.next_slow_at = self.next_slow_at.max(now.before(EARLY_START_WINDOW))
                 + SLOW_LATENCY_THRESHOLD / self.max_permits.div_ceil(2) as u32;
         }
-        self.used[permit.class as usize] += 1;
+        self.in_use[permit.class as usize] += 1;
         self.bytes += permit.bytes;
     }
 
     pub(super) fn free(&mut self, permit: Permit) {
-        self.used[permit.class as usize] -= 1;
+        self.in_use[permit.class as usize] -= 1;
         self.bytes -= permit.bytes;
     }
 }

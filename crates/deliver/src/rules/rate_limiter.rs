@@ -36,7 +36,7 @@ const SLOWDOWN_FACTOR: f64 = 1.15;
 const EARLY_START_WINDOW: Duration = Duration::from_millis(2);
 /// How often an event may be rejected while others are delivered, before the event itself is suspected.
 const MAX_OVERTAKEN: u8 = 3;
-/// The first and the highest value of [`AdaptiveRateLimiter::credit`].
+/// The initial and the maximum value of `AdaptiveRateLimiter::credit`.
 const CREDIT: (u8, u8) = (4, 8);
 /// If the rate has fallen this many times and the rejections continue, they do not depend on it.
 const MAX_FUTILE_SLOWDOWNS: u8 = 12;
@@ -70,12 +70,13 @@ pub(super) enum FailureCause {
 #[derive(Clone, Copy, Debug)]
 struct Overload {
     since: Time,
-    /// Requests that were in flight together are one round.
+    /// The number of rounds of rejections. Requests that were in flight together count as one round. After an odd
+    /// number of rounds a rejected event is retried, and after an even number an untried event is sent.
     rounds: u32,
     /// Requests up to this number belong to earlier rounds.
     after: u64,
     /// Whether the target has responded with 429, and so has stated that the rate is the cause.
-    is_stated: bool,
+    is_429: bool,
     /// The part of the overload's duration that is due to the rounding of `Retry-After`, and says nothing about the
     /// rate.
     rounding: Duration,
@@ -91,23 +92,25 @@ pub(super) struct AdaptiveRateLimiter {
     overload: Option<Overload>,
     /// When the last overload has ended, and the interval that had led to it.
     previous: Option<(Time, Duration)>,
-    /// The number of responses since the last overload, and the number after which the rate begins to rise.
+    /// The number of requests that were accepted since the last slowdown.
     accepted: u32,
-    calm: u32,
+    /// How many requests must be accepted before the rate begins to rise again.
+    hold_rate_for: u32,
     /// The event of the last rejection, and its time.
     last_rejected: Option<(Sequence, Time)>,
-    /// The confidence that 503 means overload. It rises when waiting ends an overload, and falls when another event
-    /// does.
+    /// The confidence that 503 means overload. It rises when a rejected event succeeds after a wait, and falls when
+    /// only a different event succeeds. At zero, 503 is ignored for a while.
     credit: u8,
     /// Counts the slowdowns that did not help: it rises when an overload begins at a lower rate than the one before.
-    futile: u8,
+    futile_slowdowns: u8,
     ignores_503_until: Time,
 }
 
 impl AdaptiveRateLimiter {
     pub(super) fn new() -> Self {
-        let (interval, next_at, last_start, overload, previous, accepted, calm, last_rejected) = Default::default();
-        let (credit, futile, ignores_503_until) = (CREDIT.0, 0, Time::default());
+        let (interval, next_at, last_start, overload, previous, accepted, hold_rate_for, last_rejected) =
+            Default::default();
+        let (credit, futile_slowdowns, ignores_503_until) = (CREDIT.0, 0, Time::default());
         Self {
             interval,
             next_at,
@@ -115,10 +118,10 @@ impl AdaptiveRateLimiter {
             overload,
             previous,
             accepted,
-            calm,
+            hold_rate_for,
             last_rejected,
             credit,
-            futile,
+            futile_slowdowns,
             ignores_503_until,
         }
     }
@@ -156,52 +159,56 @@ impl AdaptiveRateLimiter {
     /// Handles a 429 or 503, and returns its likely cause. If that is the rate, begins or continues an overload.
     pub(super) fn on_rejected(&mut self, rejection: Rejection, now: Time, limits: &DeliveryLimits) -> FailureCause {
         let Rejection { failure, start, sequence, overtaken } = rejection;
-        let is_stated = failure.is_throttled();
+        let is_429 = failure.is_throttled();
         let is_limited = !self.interval.is_zero();
-        let before = self.last_rejected.replace((sequence, now));
-        let has_others = before.is_some_and(|(other, at)| other != sequence && now.since(at) < REJECTION_WINDOW);
-        let may_be_rate = (has_others || is_limited || self.is_overloaded()) && now >= self.ignores_503_until;
-        // A lone 503 is no evidence of a rate limit. Nor is an event that keeps failing while others are delivered.
-        if !is_stated && !may_be_rate || overtaken >= if is_stated || is_limited { MAX_OVERTAKEN } else { 1 } {
+        let previous_rejection = self.last_rejected.replace((sequence, now));
+        let has_other_rejection =
+            previous_rejection.is_some_and(|(other, at)| other != sequence && now.since(at) < REJECTION_WINDOW);
+        let may_be_rate = (has_other_rejection || is_limited || self.is_overloaded()) && now >= self.ignores_503_until;
+        // The rate is not blamed for a lone 503, or for an event that keeps being rejected while others are delivered.
+        // Once is enough for the latter, unless a 429 or a learned limit shows that the target limits its rate.
+        if !is_429 && !may_be_rate || overtaken >= if is_429 || is_limited { MAX_OVERTAKEN } else { 1 } {
             return FailureCause::Other;
         }
         // `Retry-After` is rounded up to seconds.
         let rounding = failure.retry_after.unwrap_or_default().min(Duration::from_secs(1)) / 2;
-        let overload =
-            self.overload.get_or_insert(Overload { since: start.at, rounds: 0, after: 0, is_stated, rounding });
+        let overload = self.overload.get_or_insert(Overload { since: start.at, rounds: 0, after: 0, is_429, rounding });
+        // This request was in flight during a round that is already counted.
         if start.number <= overload.after {
             return FailureCause::Rate;
         }
-        let max_backoff = if is_stated { limits.longest_pause.max(OUTAGE_THRESHOLD.0) } else { OUTAGE_THRESHOLD.0 };
+        let max_backoff = if is_429 { limits.longest_pause.max(OUTAGE_THRESHOLD.0) } else { OUTAGE_THRESHOLD.0 };
         if overload.rounds >= OUTAGE_THRESHOLD.1 && now.since(overload.since) >= max_backoff {
             return FailureCause::Outage;
         }
         (overload.rounds, overload.after) = (overload.rounds + 1, self.last_start.number);
         // The backoff doubles every second round, since rounds alternate between a rejected and an untried event.
         let pause = self.interval.max(INITIAL_BACKOFF).saturating_mul(2_u32.saturating_pow((overload.rounds - 1) / 2));
-        // The untried event follows immediately. If it is accepted, waiting was not the reason.
-        self.next_at = if is_stated || overload.rounds % 2 == 1 { now + pause.min(max_backoff) } else { now };
+        // After a 503 for a retried event, an untried one follows without a pause. If that is accepted, the problem was
+        // the event and not the rate.
+        self.next_at = if is_429 || overload.rounds % 2 == 1 { now + pause.min(max_backoff) } else { now };
         FailureCause::Rate
     }
 
     /// Records that the target has accepted a request, which may be the retry of a rejected one.
     pub(super) fn on_accepted(&mut self, start: RequestStart, was_rejected: bool, now: Time) {
         if let Some(overload) = self.overload.take_if(|overload| start.number > overload.after) {
-            if overload.is_stated || was_rejected {
+            if overload.is_429 || was_rejected {
                 self.credit = (self.credit + 2).min(CREDIT.1);
                 self.slow_down(overload.since + overload.rounding, start.at);
             } else {
                 self.credit -= 1;
             }
-            if self.credit == 0 || self.futile >= MAX_FUTILE_SLOWDOWNS {
+            if self.credit == 0 || self.futile_slowdowns >= MAX_FUTILE_SLOWDOWNS {
                 self.reset();
                 self.ignores_503_until = now + REJECTION_WINDOW;
             }
             self.next_at = start.at + self.interval;
         } else if !self.interval.is_zero() && !self.is_overloaded() {
             // The steps grow, so that a limit that was removed does not slow the target for long.
-            // Each response after the first `calm` ones shortens the interval by 0.02 % more, up to 10 %.
-            let faster = self.interval - self.interval * self.accepted.saturating_sub(self.calm).min(500) / 5000;
+            // Each response after the first `hold_rate_for` ones shortens the interval by 0.02 % more, up to 10 %.
+            let faster =
+                self.interval - self.interval * self.accepted.saturating_sub(self.hold_rate_for).min(500) / 5000;
             self.interval = if faster < INTERVALS.0 { Duration::ZERO } else { faster };
         }
         self.accepted = self.accepted.saturating_add(1);
@@ -212,18 +219,21 @@ impl AdaptiveRateLimiter {
         let (accepted, waited) = (std::mem::take(&mut self.accepted), ended.since(began));
         let previous = self.previous.replace((ended, self.interval));
         let has_fallen = previous.is_some_and(|(_, interval)| self.interval > interval.mul_f64(1.03));
-        self.futile = if has_fallen { self.futile + 1 } else { self.futile.saturating_sub(3) };
+        self.futile_slowdowns =
+            if has_fallen { self.futile_slowdowns + 1 } else { self.futile_slowdowns.saturating_sub(3) };
         // A single overload may have been a restart. Only a second one shows how much the target takes.
         let is_repeated = previous.is_some_and(|(at, _)| began.since(at) < REJECTION_WINDOW);
-        // The waiting time is divided among the accepted events. A few events are a small sample, so they count less.
+        // Spread the time lost in the overload over the requests accepted before it. Adding 4 keeps a small sample from
+        // lengthening the interval too much.
         let share = waited / accepted.saturating_add(4);
-        self.calm = 0;
+        self.hold_rate_for = 0;
         if is_repeated && waited >= self.interval.saturating_mul(accepted) {
             self.interval += share;
         } else if !self.interval.is_zero() {
-            // The rate was nearly right. Overloads should cost at most a tenth of the time.
+            // The rate was nearly right, so lower it only a little. Then hold it for ten times the overload's duration
+            // (at most 200 requests), so that overloads cost about a tenth of the time.
             self.interval += share.min(self.interval / 4);
-            self.calm = (10.0 * waited.div_duration_f64(self.interval)).min(200.0) as u32;
+            self.hold_rate_for = (10.0 * waited.div_duration_f64(self.interval)).min(200.0) as u32;
         }
         self.interval = self.interval.mul_f64(SLOWDOWN_FACTOR).min(INTERVALS.1);
     }

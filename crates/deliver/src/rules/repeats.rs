@@ -22,7 +22,8 @@ use super::{Sequence, Time};
 
 /// After this many failures in a row, repeats are sent singly, with growing pauses.
 const PAUSE_AFTER: u32 = 5;
-/// For each request that may be in flight, this many repeats are in lanes, so that several aggregates are among them.
+/// The lanes hold this many repeats for each request that may be in flight. With fewer, they could all belong to one
+/// aggregate, and only one could be sent at a time.
 const LANE_EVENTS_PER_REQUEST: usize = 8;
 
 /// The `behind` column: the stream position of a target's events that have no row.
@@ -100,7 +101,8 @@ impl<B> Repeats<B> {
         }
     }
 
-    /// Selects and counts the backlog again. A stream that was replaced may end before it.
+    /// Restarts the scans that select and count the backlog's events, after the target's filter has changed. `until` is
+    /// capped at `head`, because a stream that was replaced may be shorter than the old one.
     pub(super) fn select_again(&mut self, head: Sequence) {
         self.until = self.until.min(head);
         self.backlog.rewind(self.until, self.until);
@@ -131,7 +133,8 @@ impl<B> Repeats<B> {
         (in_flight < limit).then_some(self.not_before)
     }
 
-    /// Returns which repeats come first. A few that always fail must not keep the others in a pause.
+    /// Returns which repeats are chosen first. After a failure, these are the untried ones. Otherwise a few that always
+    /// fail would keep extending the backoff of all repeats.
     pub(super) fn preferred(&self) -> ReadyFilter {
         if self.is_failing() { ReadyFilter::Untried } else { ReadyFilter::All }
     }

@@ -44,7 +44,8 @@ pub(super) struct FailureContext {
 pub(crate) struct RetryState {
     /// The number of failed attempts.
     pub(super) attempts: u32,
-    /// The attempts that count against the event: either refusals, or other failures.
+    /// The attempts that count against the event. These are either all refusals or all other failures: the count
+    /// restarts when the kind changes.
     pub(super) counted: u32,
     /// How many events the target had accepted at the time of the last attempt.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -109,14 +110,15 @@ impl RetryState {
         (self.overtaken, self.delivered_then) = (self.overtaken(delivered), Some(delivered));
         self.attempts = self.attempts.saturating_add(1);
         (self.crashes, self.suspect, self.reason, self.status) = (0, false, Some(failure.reason), failure.status);
-        let previous = self.failed_at.replace(now);
+        let previous_failure_at = self.failed_at.replace(now);
         if attribution == FailureAttribution::Target {
             return false;
         }
-        self.failing_ms += previous.map_or(0, |at| now.since(at.max(up_since)).as_millis() as u64);
+        self.failing_ms += previous_failure_at.map_or(0, |at| now.since(at.max(up_since)).as_millis() as u64);
         // A failure counts if other events got through meanwhile, or if it is the first refusal.
         self.counted = self.counted.saturating_add((others_arrive || is_refusal && self.counted == 0).into());
-        // Without a refusal or another event, nothing shows that the target is up.
+        // The time limit applies only with evidence that the target is up: it has responded with a refusal, or has
+        // accepted another event.
         let is_too_long = Duration::from_millis(self.failing_ms) >= limits.retry_for && (is_refusal || others_arrive);
         // A dead letter that an operator has retried gets one attempt: it is known to be at fault.
         attribution == FailureAttribution::Final
@@ -128,7 +130,7 @@ impl RetryState {
     /// Returns the backoff before the next attempt.
     pub(super) fn backoff(&self, limits: &DeliveryLimits, random: &mut fastrand::Rng) -> Duration {
         // The first backoffs stay short while the target may be down, so that an outage is detected quickly.
-        let quick = if self.was_refused() { 1 } else { QUICK_ATTEMPTS };
-        limits.backoff(3, self.counted.saturating_sub(1).max(self.attempts.saturating_sub(quick)), random)
+        let quick_attempts = if self.was_refused() { 1 } else { QUICK_ATTEMPTS };
+        limits.backoff(3, self.counted.saturating_sub(1).max(self.attempts.saturating_sub(quick_attempts)), random)
     }
 }

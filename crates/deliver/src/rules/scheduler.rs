@@ -40,6 +40,7 @@ pub(crate) struct Scheduler<B> {
     targets: HashMap<TargetId, Box<Slot<B>>>,
     shared: SharedState,
     permits: Permits,
+    /// When each target must be looked at again, earliest first.
     timers: BTreeSet<(Time, TargetId)>,
     readers: ReaderState,
     saving: Saving<B>,
@@ -201,7 +202,7 @@ impl<B: Clone> Scheduler<B> {
     }
 
     /// Changes a target, and then updates the totals, queues and timers that depend on it. Every change to a target
-    /// must go through this method.
+    /// must go through this method. Returns `None` if there is no such target.
     fn update<T>(
         &mut self,
         id: TargetId,
@@ -211,6 +212,7 @@ impl<B: Clone> Scheduler<B> {
         let shared = &mut self.shared;
         let (ahead, in_lanes, parked) = (target.ahead(), target.lanes.len(), target.lanes.parked());
         let was_busy = target.is_busy();
+        // `up_since` follows the clock while the target is not up, and so stops at the moment when it recovers.
         if target.is_paused() || target.health.is_unhealthy() {
             target.up_since = shared.now;
         }

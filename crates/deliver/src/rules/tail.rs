@@ -42,7 +42,7 @@ impl Tail {
         self.events.binary_search_by_key(&sequence, |(event, _)| *event).is_ok()
     }
 
-    /// Lets the tail begin after an event. The next save gives rows to the unfinished ones before it.
+    /// Removes the events up to `sequence` from the tail. The next save gives rows to the unfinished ones among them.
     pub(super) fn cut_after(&mut self, sequence: Sequence) {
         self.events.drain(..self.events.partition_point(|(event, _)| *event <= sequence));
     }
@@ -51,8 +51,8 @@ impl Tail {
         *self = Self::default();
     }
 
-    /// Begins a save. An event goes without a row for only one save, so that operators see a slow request, and a crash
-    /// makes it a suspect for having caused the crash.
+    /// Begins a save, and removes the events that the previous save has already left without a row. They get one now,
+    /// so that operators can see a slow request, and so that it is known to have been in flight if the process crashes.
     pub(super) fn begin_save(&mut self) {
         self.cut_after(self.spared_to);
         self.spared_to = self.events.back().map_or(0, |(event, _)| *event);

@@ -108,7 +108,8 @@ pub(super) struct TargetState<B> {
     pub(super) backlog: Backlog<B>,
     pub(super) lanes: Lanes<B>,
     pub(super) repeats: Repeats<B>,
-    /// The ids of the events that had failed or were discarded before a restore gave them other sequences.
+    /// The ids of events to skip when they come from the stream. They had failed or were discarded before a restore
+    /// gave them new sequences, and still have their rows from then.
     pub(super) displaced: BTreeSet<Box<str>>,
     pub(super) health: CircuitBreaker,
     /// The number of the target's events that were removed from the stream before they were delivered.
@@ -116,7 +117,7 @@ pub(super) struct TargetState<B> {
     in_flight: u32,
     concurrency: ConcurrencyLimiter,
     rate_limiter: AdaptiveRateLimiter,
-    /// When the next request is due according to the rate.
+    /// When the next request is due according to the configured rate, `Policy::interval`.
     rate_at: Time,
     /// The event of the last probe.
     probed: Sequence,
@@ -171,7 +172,7 @@ impl<B: Clone> TargetState<B> {
         self.lanes.take_changes((self.id, &self.backlog.tail), written, &mut finished);
         self.repeats.lanes.take_changes((self.id, &self.repeats.backlog.tail), &mut repeats, &mut finished);
         written.extend(repeats.into_iter().map(EventRecord::into_repeat));
-        // An event that is resent right after it has finished reuses its row.
+        // An event that was resent right after it finished is in a lane again. Its row is reused, not deleted.
         deleted.extend(finished.into_iter().filter(|(_, sequence)| !self.lanes_of(*sequence).contains(*sequence)));
         for Backlog { ahead, .. } in [&mut self.backlog, &mut self.repeats.backlog] {
             ahead.shrink_to(2 * ahead.len());
@@ -209,8 +210,8 @@ impl<B: Clone> TargetState<B> {
         let Some(next) = self.backlog.ahead.front().filter(|_| !self.is_blocked(shared)) else { return false };
         let DeliveryLimits { window, failed_events, .. } = shared.limits;
         if self.health.condition() == CircuitState::Down && self.lanes.is_blocked(&next.summary.key) {
-            // A target that is down admits events only to find another key to probe with. Working targets need the
-            // memory more.
+            // This event would only be parked. A target that is down does that just to reach an event of another key to
+            // probe with. So it gets a tenth of the limit, or a thousandth if memory is short for working targets.
             return self.lanes.parked()
                 < failed_events.div_ceil(if shared.parked >= failed_events { 1000 } else { 10 });
         }
@@ -223,11 +224,13 @@ impl<B: Clone> TargetState<B> {
     fn admit(&mut self, shared: &SharedState) -> bool {
         let next = if self.can_admit(shared) { self.backlog.ahead.pop_front() } else { None };
         let Some(arrival) = next else { return false };
+        // A displaced event already has a row from before a restore, so it is dropped here.
         if self.displaced.remove(&arrival.summary.event_id) {
             return true;
         }
         let position = arrival.summary.position();
-        // The tail is the latest events that need no row yet. An event that needs one ends the tail.
+        // `add` returns whether the event can go without a row for now, which puts it in the tail. If it needs a row,
+        // the saved position moves past it, so the earlier events of the tail need rows too.
         if self.lanes.add(arrival) {
             self.backlog.tail.push(position);
         } else {
@@ -268,13 +271,14 @@ impl<B: Clone> TargetState<B> {
         if self.in_flight < self.concurrency_limit(shared) {
             return Some(due);
         }
-        // At the limit, a lone request that hangs still gets a second one beside it after a while.
+        // The limit is reached. If only one request is in flight, it may hang because of its event, so a second one may
+        // start after a delay.
         let may_add = self.in_flight == 1 && self.health.failures_in_a_row == 0;
         may_add.then(|| due.max(self.rate_limiter.last_start() + self.concurrency.second_request_after()))
     }
 
     fn concurrency_limit(&self, shared: &SharedState) -> u32 {
-        self.concurrency.allowed().min(self.share(shared))
+        self.concurrency.allowed().min(self.fair_share(shared))
     }
 
     /// Returns the target's share of the requests while many targets are busy: an equal part, or more for a long
@@ -282,7 +286,7 @@ impl<B: Clone> TargetState<B> {
     ///
     /// Each request needs a connection. If each of a thousand targets opened some for every small burst, they could not
     /// all be kept, and the next burst would need new handshakes.
-    fn share(&self, shared: &SharedState) -> u32 {
+    fn fair_share(&self, shared: &SharedState) -> u32 {
         let (equal, waiting) = (shared.limits.requests / shared.busy.max(1), self.ahead() + self.lanes.len());
         equal.max(waiting.div_ceil(EVENTS_PER_EXTRA_REQUEST)).max(1) as u32
     }
@@ -373,7 +377,8 @@ impl<B: Clone> TargetState<B> {
     /// Chooses the event for a half-open probe, round-robin among the keys that have failed.
     fn next_probe(&mut self) -> Option<Sequence> {
         let next = self.lanes.next_key(self.probed).or_else(|| self.lanes.next_key(Sequence::MIN));
-        // If nothing can be sent, the last call removes what only seems to be ready.
+        // If no event can be sent, `ready` may still have outdated entries. `pop_ready` removes them, or the target
+        // would keep asking for a permit.
         self.probed = next.or_else(|| self.lanes.pop_ready(ReadyFilter::All, Time(i64::MAX)))?;
         Some(self.probed)
     }
@@ -384,6 +389,7 @@ impl<B: Clone> TargetState<B> {
         self.repeats.lanes.make_dead_letter(sequence, AfterDeadLetter::Pass);
     }
 
+    /// Drops all bodies, and all but the first `keep` buffered events of each backlog.
     fn free_memory(&mut self, keep: usize) {
         self.backlog.free_memory(keep);
         self.lanes.drop_bodies();

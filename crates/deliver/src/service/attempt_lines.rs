@@ -14,20 +14,20 @@ use crate::store::TargetRow;
 
 /// The period of the rate limit, and the maximum number of failure lines in it: for all targets, and for one.
 const PERIOD: Duration = Duration::from_secs(10);
-const LINES: u32 = 1000;
-const LINES_OF_A_TARGET: u32 = 100;
+const MAX_LINES: u32 = 1000;
+const MAX_LINES_PER_TARGET: u32 = 100;
 
 #[derive(Debug)]
 pub(super) struct AttemptLines {
     period_ends: Instant,
     written: u32,
     by_target: HashMap<TargetId, u32>,
-    left_out: u64,
+    suppressed: u64,
 }
 
 impl AttemptLines {
     pub(super) fn new(now: Instant) -> Self {
-        Self { period_ends: now + PERIOD, written: 0, by_target: HashMap::new(), left_out: 0 }
+        Self { period_ends: now + PERIOD, written: 0, by_target: HashMap::new(), suppressed: 0 }
     }
 
     /// Logs an attempt, unless the rate limit is reached. The response body is omitted, because it may contain a
@@ -38,18 +38,18 @@ impl AttemptLines {
         let (name, event_id, event_type) = (&*target.name, &*event_id, &*event_type);
         match reason {
             None => info!(name, event_id, event_type, attempt, latency_ms, status, "an event was delivered"),
-            Some(reason) if self.has_capacity(target.id) => {
+            Some(reason) if self.try_count_line(target.id) => {
                 warn!(name, event_id, event_type, attempt, latency_ms, status, %reason, "an attempt has failed");
             }
-            Some(_) => self.left_out += 1,
+            Some(_) => self.suppressed += 1,
         }
     }
 
     /// Counts a line against both limits. Returns false, and counts nothing, if either is reached.
-    fn has_capacity(&mut self, target: TargetId) -> bool {
-        let of_target = self.by_target.entry(target).or_default();
-        let has_capacity = self.written < LINES && *of_target < LINES_OF_A_TARGET;
-        *of_target += u32::from(has_capacity);
+    fn try_count_line(&mut self, target: TargetId) -> bool {
+        let target_lines = self.by_target.entry(target).or_default();
+        let has_capacity = self.written < MAX_LINES && *target_lines < MAX_LINES_PER_TARGET;
+        *target_lines += u32::from(has_capacity);
         self.written += u32::from(has_capacity);
         has_capacity
     }
@@ -59,9 +59,9 @@ impl AttemptLines {
         if now < self.period_ends {
             return;
         }
-        if self.left_out > 0 {
+        if self.suppressed > 0 {
             let hint = command("targets attempts NAME");
-            warn!(attempts = self.left_out, hint = %hint.printed(), "more webhook attempts have failed than the log can list; their lines were suppressed");
+            warn!(attempts = self.suppressed, hint = %hint.printed(), "more webhook attempts have failed than the log can list; their lines were suppressed");
         }
         *self = Self::new(now);
     }
@@ -77,8 +77,8 @@ mod tests {
         let mut lines = AttemptLines::new(start);
         for now in [start, start + PERIOD] {
             lines.advance(now);
-            assert_eq!((0..5000).filter(|_| lines.has_capacity(0)).count(), 100);
-            assert_eq!((1..5000).filter(|target| lines.has_capacity(*target)).count(), 900);
+            assert_eq!((0..5000).filter(|_| lines.try_count_line(0)).count(), 100);
+            assert_eq!((1..5000).filter(|target| lines.try_count_line(*target)).count(), 900);
         }
     }
 }

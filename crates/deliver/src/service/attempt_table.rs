@@ -36,8 +36,8 @@ struct WriterState {
 }
 
 impl AttemptTable {
-    /// Starts the task. `keep` is `None` if NATS stores the new attempts; rows from before the move to that server must
-    /// still expire.
+    /// Starts the task. `keep` is how long attempts stay in the table. It is `None` if new attempts go to NATS instead.
+    /// The task then still runs, to delete rows from the time when they went to the table.
     pub(super) fn start(database: WebhookDatabase, keep: Option<Duration>) -> Self {
         let (shared, mut task) = (Arc::<WriterState>::default(), JoinSet::new());
         task.spawn(write(database, Arc::clone(&shared), keep.unwrap_or(ATTEMPTS_AGE)));
@@ -68,7 +68,7 @@ impl WriterState {
 
 /// The task: writes one batch per interval, and deletes attempts older than `keep`. On a stop, it writes the rest.
 async fn write(database: WebhookDatabase, shared: Arc<WriterState>, keep: Duration) {
-    let (mut has_rows, mut clean_up_at) = (true, Instant::now());
+    let (mut may_have_rows, mut clean_up_at) = (true, Instant::now());
     let (mut is_stopping, mut has_failed) = (false, false);
     loop {
         is_stopping = is_stopping || timeout(BATCH_INTERVAL, shared.stop.notified()).await.is_ok();
@@ -78,16 +78,19 @@ async fn write(database: WebhookDatabase, shared: Arc<WriterState>, keep: Durati
         }
         let step = async {
             if !batch.is_empty() {
-                has_rows = true;
+                may_have_rows = true;
                 database.keep_attempts(batch).await?;
                 has_failed = false;
             }
-            if has_rows && (shared.has_removed_target.swap(false, Ordering::Relaxed) || Instant::now() >= clean_up_at) {
+            if may_have_rows
+                && (shared.has_removed_target.swap(false, Ordering::Relaxed) || Instant::now() >= clean_up_at)
+            {
                 clean_up_at = Instant::now() + keep.min(CLEANUP_INTERVAL);
-                has_rows = database.forget_attempts(keep).await?;
+                may_have_rows = database.forget_attempts(keep).await?;
             }
             Ok::<_, Fault>(())
         };
+        // Only the first of consecutive failures is logged.
         if let Err(fault) = step.await
             && !std::mem::replace(&mut has_failed, true)
         {

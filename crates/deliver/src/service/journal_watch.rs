@@ -27,7 +27,7 @@ pub(super) struct JournalWatch {
 impl JournalWatch {
     pub(super) fn start(database: WebhookDatabase, stream: String, saved: Position) -> Self {
         let (head, mut heads) = watch::channel(saved);
-        let (found, journaled) = watch::channel(saved);
+        let (journaled_sender, journaled) = watch::channel(saved);
         let mut task = JoinSet::new();
         task.spawn(async move {
             let (mut journaled, began) = (Journaled::new(saved), Instant::now());
@@ -38,10 +38,10 @@ impl JournalWatch {
                     continue;
                 }
                 next_poll = Instant::now() + POLL_INTERVAL;
-                // Errors are ignored: an older position is still correct, and the saves report an unavailable database.
+                // Errors are ignored: keeping the older position is safe, and a failing save reports an outage anyway.
                 if let Ok(end) = database.journal_end(&stream).await {
                     journaled.advance(end, began.elapsed());
-                    found.send_replace(journaled.position());
+                    journaled_sender.send_replace(journaled.position());
                 }
             }
         });

@@ -34,6 +34,7 @@ pub(super) struct Maintenance {
     lines: AttemptLines,
     settings: watch::Receiver<Arc<PreparedSettings>>,
     publish_at: Instant,
+    /// Passes batches of attempts to the `write_log` task.
     to_log: mpsc::Sender<Unpublished>,
     /// Wakes the `maintain` task.
     wake: Arc<Notify>,
@@ -105,6 +106,7 @@ impl Maintenance {
     /// Publishes the last attempts, if that is possible soon.
     pub(super) async fn finish(self) {
         let Self { attempts, table, to_log, mut tasks, .. } = self;
+        // Closing the channel makes `write_log` return after the last batch. The other tasks never end.
         let _ = to_log.try_send(attempts);
         drop(to_log);
         if let Some(table) = table {
@@ -120,7 +122,11 @@ async fn write_log(mut log: AttemptLog, mut attempts: mpsc::Receiver<Unpublished
     let mut next = Some(Unpublished::default());
     while let Some(batch) = next {
         if Instant::now() >= check_at {
-            report(log.maintain().await, &mut has_failed, "attempts may not be logged; events are still delivered");
+            log_first_failure(
+                log.maintain().await,
+                &mut has_failed,
+                "attempts may not be logged; events are still delivered",
+            );
             check_at = Instant::now() + MAINTENANCE_INTERVAL;
         }
         log.publish(batch).await;
@@ -137,7 +143,7 @@ async fn maintain(sender: Arc<Sender>, settings: watch::Receiver<Arc<PreparedSet
             let registered = database.register_missing(&prepared.options).await;
             database.forget_discarded(prepared.options.keep_discarded).await.and(registered)
         };
-        report(done.await, &mut has_failed, "the tables of webhooks cannot be maintained; retrying");
+        log_first_failure(done.await, &mut has_failed, "the tables of webhooks cannot be maintained; retrying");
         let _ = timeout(if has_failed { PUBLISH_INTERVAL } else { MAINTENANCE_INTERVAL }, wake.notified()).await;
     }
 }
@@ -165,13 +171,13 @@ async fn copy_waiting(sender: Arc<Sender>, which: CopyCandidates, every: Duratio
                 }
             }
         };
-        report(copied.await, &mut has_failed, "waiting events cannot be copied; retrying");
+        log_first_failure(copied.await, &mut has_failed, "waiting events cannot be copied; retrying");
         let _ = timeout(if has_failed { PUBLISH_INTERVAL } else { every }, wake.notified()).await;
     }
 }
 
-/// Logs the first failure of a series.
-fn report(result: Result<(), Fault>, has_failed: &mut bool, consequence: &str) {
+/// Logs a failure, unless the previous result was one too. `has_failed` remembers that between calls.
+fn log_first_failure(result: Result<(), Fault>, has_failed: &mut bool, consequence: &str) {
     if let (false, Err(fault)) = (std::mem::replace(has_failed, result.is_err()), result) {
         log_fault!(warn, fault, "{consequence}");
     }

@@ -66,7 +66,8 @@ impl SaveMarkerStore {
             serde_json::from_slice(&stream.get_last_raw_message_by_subject(&self.subject).await.ok()?.payload).ok()
         };
         let mark: SaveMarker = timeout(NATS_TIMEOUT, read).await.ok()??;
-        // A change that is not applied is read again, unless the database has lost it.
+        // Keep the marker's last change only if the database has applied it. Otherwise this owner reads that change
+        // again, or the database has lost it.
         self.last_change = mark.last_change.filter(|change| saved.has_applied(change.number));
         Some(mark)
     }
@@ -78,13 +79,14 @@ impl SaveMarkerStore {
 
     /// Notes that the database has confirmed a save, and publishes a marker if one is due.
     pub(super) fn saved(&mut self, progress: SavedProgress, sent: Instant) {
-        // No delivery waits for this. If NATS is busy, the next save tries again.
+        // Publish the pending marker once it is old enough. `now_or_never` keeps deliveries from waiting for NATS: if
+        // the client cannot take the message at once, the next save tries again.
         if let Some((mark, _)) = self.next.filter(|(_, since)| sent >= *since + MIN_SAVE_AGE)
             && self.publish(mark).now_or_never() == Some(true)
         {
             (self.written, self.next) = (Some((mark, sent)), None);
         }
-        // This save becomes a later marker if it is news, or if the last marker needs a refresh.
+        // Unless a marker is pending, this save becomes the next one if the progress has changed or a refresh is due.
         if self.written.is_none_or(|(mark, at)| mark.progress != progress || sent >= at + REFRESH_INTERVAL) {
             let mark = self.mark(progress);
             self.next.get_or_insert((mark, sent));

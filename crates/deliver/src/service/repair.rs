@@ -61,7 +61,9 @@ impl WebhookRepair<'_> {
         // A running deliverer may have written the marker since the lease was first read.
         let saved = DeliveryLease::read(&database).await?;
         let (start, mut gaps) = (self.start(OnGap::Stop), Vec::new());
-        let mut add = |fault: Fault, is_closed| gaps.push(if is_closed { fault.asking_for(CatchUp) } else { fault });
+        let mut add = |fault: Fault, catch_up_closes_it| {
+            gaps.push(if catch_up_closes_it { fault.asking_for(CatchUp) } else { fault })
+        };
         if let Some(restore) = Restore::find(mark, saved.as_ref().unwrap_or(&lease), &stream, &database).await? {
             add(restore.fault(), start.catch_up_follows(restore));
         }
@@ -78,8 +80,8 @@ impl WebhookRepair<'_> {
     pub async fn continue_after_gaps(&self, on_gap: OnGap) -> Result<(), Fault> {
         let (database, start) = (WebhookDatabase::new(self.database), self.start(on_gap));
         let stream = self.source.open().await?.waiting_at_holes(self.replays);
-        // A deliverer that is stopped at the gap takes the lease briefly for each retry. If it keeps the lease, it
-        // should be past the gap.
+        // A deliverer that is stopped at the gap holds the lease only briefly for each retry, so keep trying. One that
+        // holds it until the deadline is probably running normally. Then only check that no gap remains.
         let deadline = Instant::now() + 2 * LEASE;
         let mut lease = loop {
             match DeliveryLease::take(&database, &waljet_fault::process_name()).await? {
@@ -98,6 +100,7 @@ impl WebhookRepair<'_> {
             start.find_position(&stream, &database, &mut lease).await?;
             marks.repaired_to = Some(stream.last().await.map_err(stream_fault)?.sequence);
             marks.write(lease.progress()).await;
+            // `write` ignores errors, so read the marker back. Without it, the deliverer would stop at the restore.
             if restore.is_some() && marks.take_over(lease.progress()).await.is_none() {
                 let what = "could not record in NATS that webhooks may continue after the database restore";
                 return Err(Fault::new(GAP, what).hint(hint!("start once: {}", command("deliver --accept-gap"))));

@@ -18,14 +18,15 @@ use crate::store::{DeliveryLease, SavedProgress, WebhookDatabase};
 use crate::stream::stream_fault;
 
 /// How many messages are searched for the last event that was read. Messages of other publishers may follow it.
-const SEARCHED: usize = 100;
+const MAX_SEARCHED_MESSAGES: usize = 100;
 
 /// The evidence that the database was restored: what it lacks.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Restore {
     /// Changes to targets that the deliverer had applied, and perhaps more.
     Targets,
-    /// The deliveries after sequence `has` and up to `had`, whose events the database cannot prove to have.
+    /// The record of the deliveries after sequence `has` (its head now) and up to `had` (the marker's head). The
+    /// database may have lost those events too: it cannot prove that it has them.
     Deliveries { has: u64, had: u64 },
     /// An event that is in the stream and was not read yet.
     Event(Position),
@@ -47,7 +48,8 @@ impl Restore {
         }
         if let Some(mark) = mark.filter(|mark| mark.progress.has_more_deliveries_than(&saved)) {
             let (has, had) = (saved.head, mark.progress.head);
-            // The WAL replay position says nothing about a dump that was restored into the server.
+            // `has_events` relies on the WAL replay position. That proves nothing if the tables came from a dump, which
+            // shows in different object ids.
             if mark.object_ids != Some(lease.object_ids) || !has_events(has, had, stream, database).await? {
                 return Ok(Some(Self::Deliveries { has, had }));
             }
@@ -81,8 +83,9 @@ impl Restore {
     }
 }
 
-/// Returns whether the database has lost changes to targets. A save deletes the rows of the changes that it applies, so
-/// if only the save is lost, those rows exist again.
+/// Returns whether the database has lost changes to targets. A save deletes the rows of the changes that it applies.
+/// If only that save was lost, the rows are back and will be applied again. If they are missing too, the changes
+/// themselves were lost.
 async fn lacks_changes(mark: SaveMarker, saved: SavedProgress, database: &WebhookDatabase) -> Result<bool, Fault> {
     let Some(applied) = mark.progress.change_beyond(&saved) else { return Ok(false) };
     match mark.last_change.filter(|change| change.number >= applied) {
@@ -91,11 +94,11 @@ async fn lacks_changes(mark: SaveMarker, saved: SavedProgress, database: &Webhoo
     }
 }
 
-/// Returns whether the database proves that it has the events between two sequences. They are in the order of their
-/// commits, so the last one decides.
+/// Returns whether the database proves that it has the events in `after + 1..=up_to`. The stream is in commit order, so
+/// it is enough that the server has replayed the commit of the last one.
 async fn has_events(after: u64, up_to: u64, stream: &Stream, database: &WebhookDatabase) -> Result<bool, Fault> {
     let mut sequences = (after + 1..=up_to).rev();
-    for sequence in sequences.by_ref().take(SEARCHED) {
+    for sequence in sequences.by_ref().take(MAX_SEARCHED_MESSAGES) {
         let Some(position) = stream.event_at(sequence).await.map_err(stream_fault)?.as_ref().and_then(position_of)
         else {
             continue;
@@ -106,7 +109,7 @@ async fn has_events(after: u64, up_to: u64, stream: &Stream, database: &WebhookD
             result => result,
         };
     }
-    // No event was found. That is proof only if the whole range was searched.
+    // The messages searched had no event. If they were the whole range, there is no event that could be lost.
     Ok(sequences.next().is_none())
 }
 

@@ -28,13 +28,13 @@ const COMMIT_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// What is sent to the database.
 enum Statement {
     Save(Box<Save>),
-    /// Asks for the changes, except those that are applied already.
+    /// Asks for the changes to targets, except those with these numbers, which are applied already.
     Poll(Vec<i64>),
-    /// Checks cheaply for changes, instead of an empty save. No event relies on the result.
+    /// Checks cheaply for changes, instead of an empty save. It may miss one, so it does not advance `known_until`.
     QuickCheck,
 }
 
-/// When a statement was sent, the statement, and its result. The result is `None` if the lease is lost.
+/// When a statement was sent, the statement, and its result. The result is `Ok(None)` if the lease is lost.
 type Exchange = (Instant, Statement, Result<Option<NewChanges>, Fault>);
 
 /// The result of a save or a poll.
@@ -57,10 +57,10 @@ pub(super) struct Saver {
     progress: SavedProgress,
     marks: SaveMarkerStore,
     /// When the last successful save was sent.
-    renewed: Option<Instant>,
+    renewed_at: Option<Instant>,
     /// When the last save was begun.
-    begun: Instant,
-    /// Set at the start, and while more changes wait than were read.
+    save_begun_at: Instant,
+    /// Whether the next save is due at once: at the start, and while more changes wait than one page could hold.
     is_urgent: bool,
     /// All changes that were committed before this time have been read.
     known_until: Option<Instant>,
@@ -80,8 +80,8 @@ impl Saver {
             database,
             lease,
             saves: 0,
-            renewed: None,
-            begun: Instant::now(),
+            renewed_at: None,
+            save_begun_at: Instant::now(),
             is_urgent: true,
             known_until: None,
             poll_at: Instant::now(),
@@ -91,19 +91,22 @@ impl Saver {
         }
     }
 
-    /// Returns whether nobody else can be the owner yet. A process that was frozen has to save before it sends.
+    /// Returns whether the lease is certainly still held, so that requests may start. After a long freeze of the
+    /// process, this is false until a save has renewed the lease.
     pub(super) fn may_send(&self, now: Instant) -> bool {
-        self.renewed.is_some_and(|renewed| now < renewed + LEASE - LEASE_MARGIN_PERIOD)
+        self.renewed_at.is_some_and(|renewed_at| now < renewed_at + LEASE - LEASE_MARGIN_PERIOD)
     }
 
     /// Returns whether the database has not responded for so long that sending has stopped.
     pub(super) fn is_overdue(&self, now: Instant) -> bool {
-        self.under_way.is_some() && now >= self.begun + LEASE - LEASE_MARGIN_PERIOD
+        self.under_way.is_some() && now >= self.save_begun_at + LEASE - LEASE_MARGIN_PERIOD
     }
 
     /// Returns when the next save is due; `None` while one is under way.
     pub(super) fn due(&self) -> Option<Instant> {
-        self.under_way.is_none().then(|| if self.is_urgent { self.begun } else { self.begun + SAVE_INTERVAL })
+        self.under_way
+            .is_none()
+            .then(|| if self.is_urgent { self.save_begun_at } else { self.save_begun_at + SAVE_INTERVAL })
     }
 
     /// Returns whether all changes have been read that were committed before a time.
@@ -127,14 +130,15 @@ impl Saver {
 
     /// Sends a save. If it is empty and no renewal is due, only checks for changes.
     pub(super) fn begin_save(&mut self, mut save: Save) {
-        // A mere renewal keeps its number, so the statement of an idle owner stays the same.
+        // A save that only renews the lease reuses the previous number. An idle owner then sends the same SQL text each
+        // time, so that it can be a prepared statement.
         if self.saves > 0 && save.is_empty() && save.head.sequence == self.progress.head {
             save.number = save.before;
         }
-        self.begun = Instant::now();
+        self.save_begun_at = Instant::now();
         let is_needed = !save.is_empty()
             || save.next == Next::Stop
-            || self.renewed.is_none_or(|renewed| renewed.elapsed() >= RENEWAL_INTERVAL);
+            || self.renewed_at.is_none_or(|renewed_at| renewed_at.elapsed() >= RENEWAL_INTERVAL);
         self.send(if is_needed { Statement::Save(Box::new(save)) } else { Statement::QuickCheck });
     }
 
@@ -185,7 +189,7 @@ impl Saver {
             }
             return SaverReply::Done { changes, has_failures: false };
         };
-        (self.saves, self.renewed, self.progress) = (save.number, Some(sent), save.advance(self.progress));
+        (self.saves, self.renewed_at, self.progress) = (save.number, Some(sent), save.advance(self.progress));
         self.marks.saved(self.progress, sent);
         SaverReply::Done { changes, has_failures: save.changes.events.iter().any(EventRecord::needs_copy) }
     }

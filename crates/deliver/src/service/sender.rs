@@ -19,7 +19,8 @@ use crate::stream::stream_fault;
 /// How long a failed read is reported. If the fault persists, the next read has failed by then.
 const FAULT_REPORT_PERIOD: Duration = Duration::from_secs(10);
 
-/// A request that has ended. It has no attempt if nothing was sent.
+/// A request that has ended, its outcome, and the attempt with the endpoint that it went to (`None` if nothing was
+/// sent).
 pub(super) type Finished = (ScheduledRequest<Arc<WebhookMessage>>, RequestOutcome, Option<(Logged, Arc<Endpoint>)>);
 
 pub(super) struct Sender {
@@ -89,6 +90,7 @@ impl Sender {
     async fn read_again(&self, request: &ScheduledRequest<Arc<WebhookMessage>>) -> Result<Option<Event>, Fault> {
         let ScheduledRequest { target, sequence, stored_at, was_dead, .. } = *request;
         let mut event = if was_dead { self.database.copy(target, sequence).await? } else { None };
+        // A negative sequence belongs to a stream that was replaced, so only the copy can have that event.
         if let (None, Ok(sequence)) = (&event, sequence.try_into()) {
             event = self.stream.event(Position::new(sequence, stored_at.0)).await.map_err(stream_fault)?;
         }

@@ -52,13 +52,13 @@ pub(super) enum SessionEnd {
 pub(super) struct OwnerSession {
     scheduler: Scheduler<Arc<WebhookMessage>>,
     registry: Registry,
-    /// One moment on both the database's clock and this process's monotonic clock.
+    /// One moment on both the database's clock and this process's monotonic clock, to convert between the two.
     clock: (Time, Instant),
     /// The last stream position that was passed to the scheduler.
     head: Position,
     /// Tracks how much of the stream the relay's journal (its index of published events) covers.
     journal: JournalWatch,
-    /// No deliverer has read anything up to this sequence.
+    /// Deliverers began to read the stream after this sequence, so no target starts earlier.
     began_after: Sequence,
     pending: PendingPages,
     scanner: Scanner,
@@ -100,6 +100,7 @@ impl OwnerSession {
                 "waljet.target_attempt cannot be written, so the log of webhook attempts is lost when this process ends"
             );
         }
+        // If attempts go to the table, their stream in NATS is needed only for the save markers.
         let log = if keep.is_some() && table.is_some() { log.only_for_marks() } else { log };
         let journaled = lease.journaled().unwrap_or(head);
         let mut session = Self {
@@ -166,6 +167,7 @@ impl OwnerSession {
         };
         drop(pages);
         let saved = self.stop(deliverer.drain_timeout).await;
+        // A gap is more important to report than a failure of the last save.
         if matches!(end, SessionEnd::Gap(_)) { Ok(end) } else { saved.map(|()| end) }
     }
 
@@ -199,9 +201,12 @@ impl OwnerSession {
     fn finish_all(&mut self, mut next: Option<Finished>) {
         self.advance();
         while let Some((request, outcome, attempt)) = next {
-            // A 410 from the earlier URL must not pause the new one.
-            let has_moved = |(_, used): &(_, Arc<Endpoint>)| {
-                self.registry.get(request.target).is_some_and(|now| now.row.options.url != used.row.options.url)
+            // If the target's URL has changed since the request started, a failure is ignored and the event is sent
+            // again. Otherwise a 410 from the old URL would pause the new one.
+            let has_moved = |(_, sent_to): &(_, Arc<Endpoint>)| {
+                self.registry
+                    .get(request.target)
+                    .is_some_and(|current| current.row.options.url != sent_to.row.options.url)
             };
             let is_outdated = outcome != RequestOutcome::Delivered && attempt.as_ref().is_some_and(has_moved);
             self.scheduler.finish_request(&request, if is_outdated { RequestOutcome::NotSent } else { outcome });
@@ -223,7 +228,8 @@ impl OwnerSession {
     }
 
     fn save(&mut self, next: Next) {
-        // A loss is saved together with the position that has passed it.
+        // This sets `has_loss`. It must be in the same save as the position that has passed the lost events, or a crash
+        // in between would hide the loss.
         self.take_notices();
         let (number, has_loss) = (self.saver.next_number(), std::mem::take(&mut self.has_loss));
         let (changes, recent, applied) =

@@ -18,8 +18,9 @@ use crate::stream::{EventSource, stream_fault};
 /// The first start reads from this long before the oldest target, since the clocks of the two servers may differ.
 const CLOCK_SKEW_WINDOW: Duration = Duration::from_secs(3600);
 
-/// How long to wait while the built-in NATS server of `waljet serve` is refilled, and its stream ends before the saved
-/// head. The last messages may never be restored, because they may be copies from a replay.
+/// How long to wait for the stream to reach the saved head, while the relay refills the built-in NATS server of
+/// `waljet serve` from the outbox. It may never get there: the last messages may have been copies from a replay, which
+/// a refill does not restore.
 const REFILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What happens if the stream has lost events that were not read, or the database was restored.
@@ -70,9 +71,9 @@ impl StartupPolicy<'_> {
     }
 
     /// Returns a gap as the error, unless a catch-up closes it or the operator has accepted it.
-    fn pass(&self, gap: Fault, is_closed: bool, consequence: &str) -> Result<(), Fault> {
+    fn pass(&self, gap: Fault, catch_up_closes_it: bool, consequence: &str) -> Result<(), Fault> {
         let (code, error) = (gap.code, &gap.message);
-        if is_closed {
+        if catch_up_closes_it {
             warn!(%code, error, "continuing because the relay republishes the missing events; targets may get events again");
         } else if self.on_gap == OnGap::Accept {
             warn!(%code, error, "continuing because of --accept-gap; {consequence}");
@@ -99,6 +100,8 @@ impl StartupPolicy<'_> {
         match stream.gap(created.0, head).await {
             Ok(Some(Gap::WentBack)) => {}
             Ok(_) => return Ok(()),
+            // The head cannot be checked, for example during a refill. Fail, so that the caller retries. Only for the
+            // built-in NATS server, stop waiting after `REFILL_TIMEOUT` and rewind.
             Err(fault) => {
                 let is_overdue = short_since.get_or_insert_with(Instant::now).elapsed() >= REFILL_TIMEOUT;
                 if !is_overdue || !database.journal_end(&self.source.stream).await?.is_some_and(|end| end.is_built_in) {
@@ -140,10 +143,11 @@ impl StartupPolicy<'_> {
         };
         let position = stream.position_at(since.0).await.map_err(stream_fault)?;
         if let (None, Some(Time(added))) = (lease.stream_created, lease.first_target_at) {
-            let then = stream.position_at(added).await.map_err(stream_fault)?;
-            // The position has exactly this time if the message before it is gone.
-            if then.sequence > 0 && then.stored_at == added {
-                warn!(code = %crate::error::EXPIRED, up_to = then.sequence, "events of the first targets may have been removed from the stream before a deliverer ran");
+            let at_first_target = stream.position_at(added).await.map_err(stream_fault)?;
+            // `position_at` returns the given time itself if the message before that time was removed. Messages from
+            // after the creation of the first target may then be gone too.
+            if at_first_target.sequence > 0 && at_first_target.stored_at == added {
+                warn!(code = %crate::error::EXPIRED, up_to = at_first_target.sequence, "events of the first targets may have been removed from the stream before a deliverer ran");
             }
         }
         lease.begin_at(database, Time(stream.created), position).await

@@ -13,7 +13,7 @@ use crate::attempts::{Attempt, Cursor, Logged, RING};
 use crate::rules::TargetId;
 
 /// The columns that map directly to fields of an [`Attempt`].
-const MEMBERS: &str = "at, event_id, event_type, sequence, attempt, status, reason, latency_ms";
+const COLUMNS: &str = "at, event_id, event_type, sequence, attempt, status, reason, latency_ms";
 
 /// An attempt whose response is in Base64, since the database's encoding may lack its characters.
 #[derive(Serialize)]
@@ -41,7 +41,7 @@ impl WebhookDatabase {
             AttemptRow { target, number, has_failed: attempt.reason.is_some(), key: key.to_string(), attempt }
         };
         let rows = json(&batch.into_iter().enumerate().map(row).collect::<Vec<_>>());
-        let changing = format!("number, key, response, {MEMBERS}");
+        let changing = format!("number, key, response, {COLUMNS}");
         // `ring` finds each buffer's last number. New rows continue from it, and `place` wraps around at `RING`.
         let sql = format!(
             "WITH new AS (SELECT * FROM json_populate_recordset(NULL::waljet.target_attempt, {rows})),
@@ -51,7 +51,7 @@ impl WebhookDatabase {
                 FROM new JOIN waljet.target t ON t.id = target GROUP BY target, has_failed)
             INSERT INTO waljet.target_attempt (target, has_failed, place, {changing})
             SELECT target, has_failed, (last + row_number() OVER own) % {RING}, last + row_number() OVER own, key,
-                decode(encode(response, 'escape'), 'base64'), {MEMBERS}
+                decode(encode(response, 'escape'), 'base64'), {COLUMNS}
             FROM new JOIN ring USING (target, has_failed)
             WINDOW own AS (PARTITION BY target, has_failed ORDER BY number)
             ON CONFLICT (target, has_failed, place) DO UPDATE SET ({changing}) = (excluded.{})",
@@ -76,7 +76,7 @@ impl TargetStore {
     /// Reads the attempts of a target that the database has, the oldest one first.
     pub async fn attempts(&self, target: &TargetRow) -> Result<Vec<Attempt>, Fault> {
         let query = format!(
-            "SELECT {MEMBERS}, encode(response, 'base64') AS response FROM waljet.target_attempt WHERE target = {}",
+            "SELECT {COLUMNS}, encode(response, 'base64') AS response FROM waljet.target_attempt WHERE target = {}",
             target.id
         );
         let mut attempts: Vec<Attempt> = self.database().select("read the last attempts", &query).await?;

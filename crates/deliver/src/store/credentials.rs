@@ -26,7 +26,8 @@ impl TargetStore {
             row.secret_version,
             literal(&row.credentials)
         );
-        // The statement returns no row if the target is unchanged but locked.
+        // The result is true after the update, and false if someone else has changed the credentials. There is no
+        // result row if the target's row is only locked, and the loop then retries.
         let sql = format!(
             "WITH changed AS (
                 UPDATE waljet.target SET credentials = {}, secret_version = {}

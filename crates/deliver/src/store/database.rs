@@ -15,7 +15,7 @@ use waljet_postgres::{ConnectOptions, ServerError, SqlSession};
 use crate::error::TABLES;
 
 /// The SQLSTATEs for a missing table or schema, and for a missing column.
-const MISSING: [&str; 2] = ["42P01", "3F000"];
+const UNDEFINED_TABLE_OR_SCHEMA: [&str; 2] = ["42P01", "3F000"];
 const UNDEFINED_COLUMN: &str = "42703";
 
 /// A connection to the database with the webhook tables. Clones share the connection.
@@ -38,7 +38,7 @@ impl WebhookDatabase {
         self.0.disconnect().await;
     }
 
-    /// Runs a statement whose rows have one column of JSON. `context` is a verb and its object.
+    /// Runs a statement whose rows have one column of JSON. `context` completes "could not ..." in an error message.
     pub(super) async fn rows<T: DeserializeOwned>(&self, context: &str, sql: &str) -> Result<Vec<T>, Fault> {
         self.parse(context, self.0.first_column(context, sql).await)
     }
@@ -91,7 +91,7 @@ fn parsed<T: DeserializeOwned>(context: &str, row: &str) -> Result<T, Fault> {
 }
 
 fn with_hint(fault: Fault, role: &str) -> Fault {
-    if MISSING.iter().any(|state| ServerError::has_sqlstate(&fault, state)) {
+    if UNDEFINED_TABLE_OR_SCHEMA.iter().any(|state| ServerError::has_sqlstate(&fault, state)) {
         return Fault::new(TABLES, "the database does not have waljet.target and the other tables of webhooks")
             .hint(command("init --deliver"));
     }
@@ -130,7 +130,7 @@ fn json_text(value: &impl Serialize) -> String {
     serde_json::to_string(value).expect("records have only numbers and texts")
 }
 
-/// Writes numbers as an array.
+/// Writes numbers as a `bigint[]` literal.
 pub(super) fn numbers(numbers: impl IntoIterator<Item = i64>) -> String {
     format!("'{{{}}}'::bigint[]", numbers.into_iter().map(|number| number.to_string()).collect::<Vec<_>>().join(","))
 }

@@ -57,10 +57,10 @@ impl TargetEventRow {
         let without_copy = || self.head_of_columns().to_bytes();
         // The column has one JSON entry per line, which become the items of an array.
         let history = String::from_utf8_lossy(&decoded(&self.history)).trim_end().replace('\n', ",");
-        let unsettled = if self.reason.is_some() { DeadLetterState::Retry } else { DeadLetterState::Parked };
+        let fallback_state = if self.reason.is_some() { DeadLetterState::Retry } else { DeadLetterState::Parked };
         WaitingEvent {
             number: self.number,
-            state: DeadLetterState::named(&self.state).unwrap_or(unsettled),
+            state: DeadLetterState::named(&self.state).unwrap_or(fallback_state),
             sequence: self.sequence.try_into().ok(),
             head: self.head.as_deref().filter(|head| !head.is_empty()).map_or_else(without_copy, decoded),
             payload_bytes: self.payload_bytes,
@@ -153,7 +153,8 @@ impl TargetStore {
 }
 
 impl WebhookDatabase {
-    /// Returns number, sequence and time of the next events after a number that have no copy yet.
+    /// Returns a page of the events that have no copy yet, after the row number `after`. Each is (row number, sequence,
+    /// time of storing).
     pub(crate) async fn without_copy(&self, which: CopyCandidates, after: i64) -> Result<Vec<(i64, u64, Time)>, Fault> {
         let condition = match which {
             // This fits the index `target_event_failed`.
@@ -175,8 +176,8 @@ impl WebhookDatabase {
 
     /// Stores the copy of an event. An empty head says that the stream did not have it any more.
     ///
-    /// **Stored data**: a row with a copy has at least one attempt, because an older binary ignores the copy otherwise.
-    /// If the row has no `reason`, that attempt was never made.
+    /// **Stored data**: `attempts` is raised to at least 1, because an older binary ignores the copy of a row without
+    /// attempts. Readers treat a row without a `reason` as never attempted, whatever `attempts` says.
     pub(crate) async fn store_copy(&self, number: i64, event: Option<&Event>) -> Result<(), Fault> {
         let copy = event.map(|event| format!("{}, {}", bytea(&StoredHead::column_of(event)), bytea(event.payload())));
         let copy = copy.as_deref().unwrap_or("'', NULL");

@@ -89,13 +89,14 @@ pub(super) fn noted(entry: &HistoryEntry) -> String {
 /// The maximum length of one encoded character: four bytes of UTF-8, each written as `%XX`.
 const MAX_ENCODED_CHAR_BYTES: usize = 12;
 
-/// Returns the condition for the row of an event. The id is whole, or as the commands or `waljet.target_delivery` show
-/// it.
+/// Returns the SQL condition for the row of an event. `event_id` is either the full id, or the shortened or encoded
+/// form that the commands and `waljet.target_delivery` show.
 pub(super) fn has_id(event_id: &str) -> String {
     let stored = short(event_id);
     let is_plain = event_id.bytes().all(|byte| byte.is_ascii_graphic() || byte == b' ');
     let (whole, as_given) = (quote_literal(&stored), quote_literal(if is_plain { event_id } else { &stored }));
-    // A long id is stored cut off, perhaps within a character, and is shown without that character.
+    // A long id is stored truncated, perhaps in the middle of an encoded character, and is shown without that partial
+    // character. So the shown id may be only a prefix of the stored one.
     if stored.len() + MAX_ENCODED_CHAR_BYTES > MAX_STORED_TEXT_BYTES && !is_plain {
         return format!(
             "(event_id = {whole} OR length(event_id) = {MAX_STORED_TEXT_BYTES} AND starts_with(event_id, {whole}))"

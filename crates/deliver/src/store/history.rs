@@ -7,7 +7,7 @@ use super::database::WebhookDatabase;
 use super::rows::ChangeId;
 
 impl WebhookDatabase {
-    /// Returns whether an event is of this cluster, and beyond the end of its WAL.
+    /// Returns whether an event came from this cluster but lies beyond the end of its WAL, which proves a restore.
     pub(crate) async fn ends_before(&self, event: &Position) -> Result<bool, Fault> {
         let condition = format!("pg_current_wal_insert_lsn() < '{}'", event.commit_lsn);
         self.run("read the end of the WAL", &of_cluster(event, &condition)).await
@@ -17,7 +17,8 @@ impl WebhookDatabase {
     ///
     /// The replay position stays fixed while the server writes new WAL. A restart resets it.
     pub(crate) async fn has_replayed(&self, event: &Position) -> Result<bool, Fault> {
-        // If a server rejects the second function, a polling relay invents the positions, and they prove nothing.
+        // `pg_current_wal_lsn()` is called so that the query fails on servers that reject it. There, a polling relay
+        // makes up the positions of events, so comparing them with the WAL would prove nothing.
         let lsn = event.commit_lsn;
         let condition = format!("'{lsn}' < pg_last_wal_replay_lsn() AND '{lsn}' < pg_current_wal_lsn()");
         self.run("read the end of the replayed WAL", &of_cluster(event, &condition)).await

@@ -35,7 +35,8 @@ impl JournaledHead {
         Self { head: head.sequence, sequence, stored_at, fingerprint }
     }
 
-    /// Returns the position if it is before `head`, and no older binary has moved the head since.
+    /// Returns the position if it is before `head`. Returns `None` if the value was stored with another head: an older
+    /// binary, which does not update this column, has then moved the head since.
     pub(super) fn before(self, head: u64) -> Option<Position> {
         let Self { sequence, stored_at, fingerprint, .. } = self;
         (self.head == head && sequence < head).then_some(Position { sequence, stored_at, fingerprint })
@@ -72,7 +73,7 @@ impl WebhookDatabase {
     pub(crate) async fn expired_are_older(&self, stream: &str, last: u64, time: Time) -> Result<bool, Fault> {
         let context = "read the floor of the journal";
         // The floor is the journal's low watermark: the messages below it have expired.
-        // A slot that is not used any more may have left a journal, too.
+        // A slot that is no longer used may have left a journal for the same stream, so every row must agree.
         let sql = format!(
             "SELECT 'true' FROM waljet.journal WHERE stream = {}
             HAVING every((floor > {last} AND below_floor_at < '{time}') IS TRUE)",
@@ -81,7 +82,8 @@ impl WebhookDatabase {
         Ok(self.run(context, IS_READABLE).await? && self.run(context, &sql).await?)
     }
 
-    /// Reads the ids of the displaced rows. An id that is cut off could be that of another event.
+    /// Reads the target and event id of each displaced row. Truncated ids are omitted, since they could match another
+    /// event.
     pub(crate) async fn displaced(&self) -> Result<Vec<(TargetId, Box<str>)>, Fault> {
         let sql = format!(
             "SELECT json_build_array(target, event_id) FROM waljet.target_event

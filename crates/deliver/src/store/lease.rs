@@ -67,7 +67,7 @@ pub(crate) struct DeliveryLease {
     pub(crate) now: Time,
     /// `None` before the first start.
     pub(crate) stream_created: Option<Time>,
-    /// Nothing up to this sequence was ever read.
+    /// Deliverers began to read the stream after this sequence.
     pub(crate) began_after: Sequence,
     head: u64,
     head_stored_at: Option<Time>,
@@ -86,7 +86,8 @@ pub(crate) struct DeliveryLease {
 impl DeliveryLease {
     /// Becomes the owner, unless there is one.
     pub(crate) async fn take(database: &WebhookDatabase, owner: &str) -> Result<Option<Self>, Fault> {
-        // A lease far in the future is from a clock that was set back.
+        // Take the lease if it has expired, or if it ends over a minute from now, which means that the clock was set
+        // back.
         let sql = format!(
             "{CREATE_ROW};
             WITH taken AS (
@@ -188,9 +189,11 @@ impl DeliveryLease {
         if !self.has_version_7() {
             return Ok(());
         }
+        // The kind of the gap, the number of lost messages if it is known, and SQL for the time at which the loss
+        // began.
         let (name, events, since) = match gap {
             Gap::Expired { from, to } => ("expired", Some(to + 1 - from), "head_stored_at"),
-            // An event that waits has no copy in the database, unless it is a dead letter.
+            // Waiting events that have no copy in the database are lost too, so the loss may begin before the head.
             Gap::Recreated | Gap::WentBack => (
                 "lost",
                 None,
@@ -203,11 +206,11 @@ impl DeliveryLease {
     }
 
     /// Sets the position, at the first start and after a gap. The sequences after the position may now belong to other
-    /// events.
+    /// events, so the rows with those sequences cannot keep them.
     ///
-    /// So their rows are deleted, except for rows with a copy, which get sequences before all others. If one of those
-    /// was never attempted, the earlier copies of its target move too, so that they stay in order. Resetting `filter`
-    /// makes each target count its waiting events again.
+    /// Rows without a copy of their message are deleted. Rows with a copy get negative sequences, and so come before
+    /// all others. If such a row was never attempted, its target's earlier rows with copies are renumbered too, or it
+    /// would overtake them. Resetting `filter` makes each target count its waiting events again.
     pub(crate) async fn begin_at(
         &mut self,
         database: &WebhookDatabase,

@@ -25,7 +25,7 @@ impl LockWait {
         Self { until: Instant::now() + LOCK_TIMEOUT }
     }
 
-    /// Pauses before the next try, or gives up. `context` is a verb and its object.
+    /// Pauses before the next try, or fails after the deadline. `context` completes "could not ..." in the error.
     pub(super) async fn wait(&self, context: &str) -> Result<(), Fault> {
         if Instant::now() >= self.until {
             let what = format!("could not {context}: a row was locked for {} s", LOCK_TIMEOUT.as_secs());

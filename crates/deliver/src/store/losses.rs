@@ -13,12 +13,12 @@ use super::targets::TargetStore;
 
 /// The id of the note while it is not accepted (*open*), and the JSON pattern that matches it.
 const OPEN: &str = "removed";
-const WITH_OPEN: &str = r#"'[{"gave_up": "removed"}]'"#;
+const OPEN_NOTE_PATTERN: &str = r#"'[{"gave_up": "removed"}]'"#;
 
 /// Returns a statement that adds the note, unless it is open already.
 pub(super) fn note_loss(lease: &DeliveryLease) -> String {
     let (note, is_mine) = (add_given_up(OPEN, None, "NULL::timestamptz"), lease.is_mine());
-    format!("UPDATE waljet.delivery SET {note} WHERE {is_mine} AND NOT given_up @> {WITH_OPEN};")
+    format!("UPDATE waljet.delivery SET {note} WHERE {is_mine} AND NOT given_up @> {OPEN_NOTE_PATTERN};")
 }
 
 /// Each method fails with any fault of the connection or of its statement.
@@ -29,7 +29,7 @@ impl TargetStore {
         let sql = format!(
             "SELECT to_json(ARRAY(SELECT json_build_array(name, expired) FROM waljet.target_status
                 WHERE expired > 0 ORDER BY expired DESC, name LIMIT 5))
-            FROM waljet.delivery d WHERE to_jsonb(d) -> 'given_up' @> {WITH_OPEN}"
+            FROM waljet.delivery d WHERE to_jsonb(d) -> 'given_up' @> {OPEN_NOTE_PATTERN}"
         );
         Ok(self.0.cached("read which targets have lost events", &sql).await?.pop())
     }
@@ -50,12 +50,12 @@ impl TargetStore {
         }
     }
 
-    /// Closes the note, by giving it an id of its own.
+    /// Accepts the loss, by appending the time to the note's id. The next loss then adds a new open note.
     pub async fn accept_loss(&self) -> Result<(), Fault> {
         let sql = format!(
             "UPDATE waljet.delivery SET given_up = (SELECT jsonb_agg(CASE WHEN note ->> 'gave_up' = '{OPEN}'
                 THEN note || jsonb_build_object('gave_up', '{OPEN}-' || (note ->> 'at')) ELSE note END)
-            FROM jsonb_array_elements(given_up) note) WHERE given_up @> {WITH_OPEN}"
+            FROM jsonb_array_elements(given_up) note) WHERE given_up @> {OPEN_NOTE_PATTERN}"
         );
         self.0.run("accept that targets have lost events", &sql).await.map(drop)
     }

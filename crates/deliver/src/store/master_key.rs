@@ -11,7 +11,7 @@ use super::targets::TargetStore;
 use crate::error::MASTER_KEY;
 use crate::registry::PreparedSettings;
 
-/// Without a fingerprint, the credentials of this many targets are tried.
+/// If no fingerprint is stored, the key is tested by trying to decrypt the credentials of this many targets.
 const SAMPLE: usize = 100;
 
 /// Each method fails with any fault of the connection or of its statement.
@@ -21,7 +21,7 @@ impl TargetStore {
         // These queries name no column that tables of an older version lack.
         let known = "SELECT to_json(d) -> 'key_fingerprint' FROM waljet.delivery d
             WHERE to_json(d) ->> 'key_fingerprint' <> '' AND EXISTS (SELECT FROM waljet.target)";
-        let is_other = match self.0.rows::<String>("read the fingerprint of the master key", known).await?.pop() {
+        let is_other_key = match self.0.rows::<String>("read the fingerprint of the master key", known).await?.pop() {
             Some(known) => known != prepared.key_fingerprint(),
             None => {
                 let query =
@@ -30,7 +30,7 @@ impl TargetStore {
                 !rows.is_empty() && !rows.iter().any(|row| prepared.can_decrypt(row))
             }
         };
-        Ok(is_other.then(|| {
+        Ok(is_other_key.then(|| {
             let what = "deliver.master_key_file has another master key than before: the secrets of all targets differ \
                         from those that receivers have, and stored credentials cannot be decrypted";
             Fault::new(MASTER_KEY, what).hint(hint!(

@@ -115,10 +115,10 @@ impl TargetStore {
     ) -> Result<(), Fault> {
         let ids: Vec<_> = events.iter().map(|(event, _)| short(event.original_id())).collect();
         let id_list = array_literal(ids.iter().map(|id| Some(&**id)));
-        let parks = options.limits.after_dead_letter == AfterDeadLetter::Park;
-        // One statement, so that rows and positions come from the same snapshot. Repeats (resent events) wait only for
-        // repeats, and other events only for other events. If the table is too old to have `is_repeat`, that name
-        // resolves to the column of `older`.
+        let dead_letters_block = options.limits.after_dead_letter == AfterDeadLetter::Park;
+        // One statement, so that rows and positions come from the same snapshot. `behind` is the event that a row waits
+        // for: repeats (resent events) wait only for repeats, and other events only for other events. The subquery
+        // `older` supplies `is_repeat` as false if the table is too old to have that column.
         let query = format!(
             "SELECT t.id AS target, coalesce(found.rows, '[]') AS rows,
                 least(coalesce(d.head, 0), (coalesce(s.behind #> '{{resend,others}}', s.behind) ->> 'after')::bigint,
@@ -130,7 +130,7 @@ impl TargetStore {
                         (SELECT json_build_array(event_id, encode(head, 'base64')) FROM waljet.target_event
                             WHERE target = e.target AND key = e.key AND sequence < e.sequence AND state <> 'discarded'
                                 AND e.state = 'waiting' AND is_repeat = e.repeats
-                                AND (state <> 'dead' OR {parks} AND NOT is_repeat)
+                                AND (state <> 'dead' OR {dead_letters_block} AND NOT is_repeat)
                             ORDER BY sequence LIMIT 1) AS behind
                     FROM (SELECT false AS is_repeat) older, LATERAL (
                         SELECT target, key, number, sequence, event_id, state, attempts, due, reason, status,
@@ -161,7 +161,8 @@ impl TargetStore {
 }
 
 impl Saved {
-    /// Finds the row of an event. Long ids are cut off, so only the sequence tells two of them apart.
+    /// Finds the row of an event, preferably by id and sequence. The id alone is enough only if it was not truncated,
+    /// since two long ids may begin the same way.
     fn row(&self, id: &str, position: Option<StreamPosition>) -> Option<&ProgressRow> {
         let sequence = position.map(|position| position.sequence.cast_signed());
         let mut rows = self.rows.iter().filter(|row| *row.event_id == *id);

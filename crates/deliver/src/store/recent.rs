@@ -9,10 +9,10 @@ use crate::attempts::Attempt;
 use crate::rules::{TargetId, Time};
 
 /// How many deliveries of a target the table has.
-const KEPT: u64 = 10;
+const KEPT_PER_TARGET: u64 = 10;
 /// The maximum number of rows in one save, and of rows that wait for a save.
-const IN_A_SAVE: usize = 100;
-const UNSAVED: usize = 20_000;
+const MAX_ROWS_PER_SAVE: usize = 100;
+const MAX_UNSAVED_ROWS: usize = 20_000;
 
 /// A row of `waljet.target_recent`.
 #[derive(Debug, Serialize)]
@@ -30,6 +30,7 @@ pub(crate) struct Delivered {
 /// Rows that are not saved yet.
 #[derive(Debug, Default)]
 pub(crate) struct Recent {
+    /// The rows by target and index in its ring buffer, so that a newer delivery replaces the one it would overwrite.
     unsaved: BTreeMap<(TargetId, u64), Delivered>,
     /// The key at which the next save begins. Targets are served round-robin.
     next: (TargetId, u64),
@@ -38,8 +39,8 @@ pub(crate) struct Recent {
 impl Recent {
     /// Adds the delivery that has this number among those of its target.
     pub(crate) fn push(&mut self, target: TargetId, number: u64, attempt: &Attempt) {
-        let place = number % KEPT;
-        if self.unsaved.len() < UNSAVED {
+        let place = number % KEPT_PER_TARGET;
+        if self.unsaved.len() < MAX_UNSAVED_ROWS {
             let Attempt { event_id, event_type, at, attempt: attempts, status, .. } = attempt.clone();
             self.unsaved
                 .insert((target, place), Delivered { target, place, event_id, event_type, at, attempts, status });
@@ -47,13 +48,13 @@ impl Recent {
     }
 
     pub(crate) fn forget(&mut self, target: TargetId) {
-        (0..KEPT).for_each(|place| drop(self.unsaved.remove(&(target, place))));
+        (0..KEPT_PER_TARGET).for_each(|place| drop(self.unsaved.remove(&(target, place))));
     }
 
     /// Removes and returns the rows for the next save.
     pub(crate) fn take(&mut self) -> Vec<Delivered> {
         let round_robin = self.unsaved.range(self.next..).chain(self.unsaved.range(..self.next));
-        let places: Vec<_> = round_robin.take(IN_A_SAVE).map(|(place, _)| *place).collect();
+        let places: Vec<_> = round_robin.take(MAX_ROWS_PER_SAVE).map(|(place, _)| *place).collect();
         self.next = places.last().map_or(self.next, |(target, place)| (*target, place + 1));
         places.iter().filter_map(|place| self.unsaved.remove(place)).collect()
     }

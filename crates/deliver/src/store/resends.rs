@@ -30,7 +30,7 @@ impl TargetStore {
         self.0.run("send the event again", &sql).await.map(drop)
     }
 
-    /// Returns where an event is that has failed or waits for one that has.
+    /// Returns the sequence and the time of storing of an event that has a row and is not discarded.
     pub(crate) async fn unfinished(
         &self,
         TargetRow { id, .. }: &TargetRow,

@@ -191,7 +191,8 @@ impl WebhookDatabase {
 
     /// Reads the changes that were committed up to now, except those with these numbers.
     pub(crate) async fn new_changes(&self, applied: &[i64]) -> Result<NewChanges, Fault> {
-        // Two statements, so that the second one sees the commits that have released the lock.
+        // The first statement tests whether a change is being committed. The second has a snapshot of its own, so it
+        // sees every commit that released the lock before the test.
         let sql = format!(
             "SELECT to_json(pg_try_advisory_xact_lock({COMMIT_LOCK}));
             SELECT to_json(EXISTS (SELECT FROM waljet.target_change WHERE number <> ALL ({})))",
@@ -215,7 +216,8 @@ impl WebhookDatabase {
         if changes.iter().all(|change| change.current.is_some()) {
             return Ok(changes);
         }
-        // A missing target may only be hidden by row-level security, and must then not lose its events.
+        // A missing target looks deleted, and would lose its events. But a new row-level security policy may only hide
+        // it. So reconnect, which fails in that case, and read again.
         self.check_policies_again().await;
         read().await
     }

@@ -15,7 +15,7 @@ use super::recent::Delivered;
 use super::rows::TargetChange;
 use crate::rules::{Time, UnsavedChanges};
 
-/// Most rows have fewer bytes in JSON.
+/// The estimated size of a row in JSON, for reserving memory. Most rows are smaller.
 const ROW_BYTES: usize = 512;
 
 /// A table, and how its rows are written.
@@ -65,8 +65,8 @@ impl UpsertTable {
             return;
         }
         let Self { name, conflict, fixed, changing, newer, also } = self;
-        let of_version_3 = if lease.has_version_3() { newer.0 } else { "" };
-        let changing = [*changing, of_version_3, if lease.has_version_5() { newer.1 } else { "" }].concat();
+        let version_3_columns = if lease.has_version_3() { newer.0 } else { "" };
+        let changing = [*changing, version_3_columns, if lease.has_version_5() { newer.1 } else { "" }].concat();
         let mut excluded = changing.replace(", ", ", excluded.");
         if *name == EVENT.name {
             // A row with a copy must keep at least one attempt; see `store_copy`.
@@ -192,14 +192,14 @@ impl Save {
         }
         if !removed.is_empty() {
             let removed = numbers(removed.iter().copied());
-            // Discarded events are not in the index, and are removed when they are old.
+            // Discarded events are skipped, because the index by target omits them. `forget_discarded` deletes them.
             for (table, only) in [(STATE, ""), (EVENT, " AND state <> 'discarded'"), (RECENT, "")] {
                 steps
                     .push(format!("DELETE FROM waljet.{} USING mine WHERE target = ANY ({removed}){only}", table.name));
             }
         }
         if !paused.is_empty() {
-            // A transaction of the service may have locked the row, or has just resumed the target.
+            // Skip a target whose row the service has locked, or that has a pending resume, which this would undo.
             steps.push(format!(
                 "UPDATE waljet.target SET paused = true FROM mine WHERE id IN (
                     SELECT id FROM waljet.target t WHERE id = ANY ({}) AND NOT paused

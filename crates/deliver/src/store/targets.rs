@@ -123,7 +123,8 @@ impl TargetStore {
 
     /// Reads at most `count` targets that have a [suspect pattern](TargetRow::suspect_pattern).
     pub async fn with_suspect_patterns(&self, count: usize) -> Result<Vec<TargetRow>, Fault> {
-        // The database only leaves out the patterns that are certainly good, which are nearly all.
+        // The query only filters out the patterns that are certainly valid, which are nearly all. The rest is checked
+        // here.
         let sql = r#"SELECT to_json(pattern) FROM (SELECT DISTINCT unnest(events) FROM waljet.target) used (pattern)
             WHERE pattern COLLATE "C" !~ '^[[:alnum:]_*:-]+([.][[:alnum:]_*:-]+)*$'"#;
         let unusual: Vec<String> = self.0.cached("read the types of the targets", sql).await?;
@@ -144,7 +145,7 @@ impl TargetStore {
 
     /// Reads one target, if there is one.
     pub async fn find(&self, name: &str) -> Result<Option<(TargetRow, TargetStatus)>, Fault> {
-        // No name has such a character, and no statement can have a zero byte.
+        // No target's name has a control character, and a zero byte could not even be sent in a statement.
         if name.contains(|c: char| c.is_ascii_control()) {
             return Ok(None);
         }
@@ -200,7 +201,8 @@ impl TargetStore {
         })
     }
 
-    /// Changes one row. For a service's role, the trigger skips a target of the configuration.
+    /// Runs a statement that changes one target, and fails if no row was changed. Either the target is gone, or it is
+    /// defined in the configuration and a trigger has ignored the change because it came from a service's role.
     async fn change(&self, context: &str, sql: &str) -> Result<(), Fault> {
         if self.0.run(context, &format!("{sql} RETURNING 1")).await? {
             return Ok(());

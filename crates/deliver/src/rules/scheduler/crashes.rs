@@ -50,8 +50,9 @@ pub(super) struct Crashes {
     handover: Handover,
     /// The events that the last owner was sending. Entries are removed from the end when they are no longer suspects.
     pub(super) interruptions: Vec<Interruption>,
-    /// The suspect that is sent first, and until when it is alone.
+    /// The suspect that is sent first and alone, until its request starts.
     first: Option<Interruption>,
+    /// Until when all other requests wait for that suspect's response.
     alone_until: Time,
     /// When `SAVE_BEFORE_SEND_PERIOD` began: at the first request after the crash that was not for a suspect.
     save_first_since: Option<Time>,
@@ -62,7 +63,8 @@ impl Crashes {
         Self { handover, interruptions: Vec::new(), first: None, alone_until: Time::default(), save_first_since: None }
     }
 
-    /// Returns whether a request has to wait for a save.
+    /// Returns whether a request has to wait for a save. After a crash, the first call for an event that is not a
+    /// suspect also starts `SAVE_BEFORE_SEND_PERIOD`.
     pub(super) fn needs_save<B>(&mut self, request: &ScheduledRequest<B>, now: Time) -> bool {
         request.is_suspect
             || self.handover == Handover::Crash
@@ -83,17 +85,18 @@ impl<B: Clone> Scheduler<B> {
     /// Decides about the events that were being sent, once all rows are restored. Each becomes a dead letter, is sent
     /// first and alone, is delayed by a random time, or is simply sent again.
     pub(crate) fn restored(&mut self) {
-        let mut all = take(&mut self.crashes.interruptions);
-        let (is_crash, was_alone) = (self.crashes.handover == Handover::Crash, all.len() == 1);
-        let is_repeated = |retry_state: &RetryState| is_crash && (retry_state.suspect || retry_state.crashes > 0);
-        let repeated = all.iter().filter(|event| is_repeated(&event.retry_state)).count();
-        let spread = SUSPECT_SPREAD.0.saturating_mul(repeated as u32).min(SUSPECT_SPREAD.1);
+        let mut interruptions = take(&mut self.crashes.interruptions);
+        let (is_crash, was_alone) = (self.crashes.handover == Handover::Crash, interruptions.len() == 1);
+        // Whether the event was also in flight at an earlier crash, with no result since.
+        let is_suspect_again = |retry_state: &RetryState| is_crash && (retry_state.suspect || retry_state.crashes > 0);
+        let suspects_again = interruptions.iter().filter(|event| is_suspect_again(&event.retry_state)).count();
+        let spread = SUSPECT_SPREAD.0.saturating_mul(suspects_again as u32).min(SUSPECT_SPREAD.1);
         // The events with the most crashes come first, and ties are in random order.
-        self.shared.random.shuffle(&mut all);
-        all.sort_by_key(|event| std::cmp::Reverse(event.retry_state.crashes));
-        for event @ Interruption { target: id, sequence, retry_state } in all.iter().copied() {
+        self.shared.random.shuffle(&mut interruptions);
+        interruptions.sort_by_key(|event| std::cmp::Reverse(event.retry_state.crashes));
+        for event @ Interruption { target: id, sequence, retry_state } in interruptions.iter().copied() {
             let crashes = if is_crash { retry_state.crashes.saturating_add(was_alone.into()) } else { 0 };
-            let is_first = is_repeated(&retry_state) && crashes < MAX_CRASHES && self.crashes.first.is_none();
+            let is_first = is_suspect_again(&retry_state) && crashes < MAX_CRASHES && self.crashes.first.is_none();
             if is_first {
                 self.crashes.first = Some(event);
             }
@@ -104,7 +107,7 @@ impl<B: Clone> Scheduler<B> {
                     (entry.retry_state.reason, entry.retry_state.status) = (Some(FailureReason::Crashes), None);
                     target.make_dead_letter(sequence, &shared.limits);
                     shared.notices.push((id, Notice::DeadLetter(sequence, FailureReason::Crashes.into())));
-                } else if is_repeated(&retry_state) && !is_first {
+                } else if is_suspect_again(&retry_state) && !is_first {
                     target
                         .lanes_of(sequence)
                         .retry_at(sequence, shared.now + ISOLATION_PERIOD + spread.mul_f64(shared.random.f64()));
@@ -113,7 +116,7 @@ impl<B: Clone> Scheduler<B> {
                 }
             });
         }
-        self.crashes.interruptions = all;
+        self.crashes.interruptions = interruptions;
     }
 
     /// Returns whether any event from the last crash has had no response since.

@@ -59,7 +59,7 @@ pub(super) struct ReaderState {
     /// When the main reader last delivered a page, and when a scan was last considered.
     read_at: Time,
     scanned_at: Time,
-    /// The events in memory of the targets that could use more from the main reader, and from scans.
+    /// The number of buffered events, summed over the targets with `Demand::More`, and over those with `Demand::Scan`.
     from_main: usize,
     from_scans: usize,
     /// The number of targets with [`Demand::More`], and with [`Demand::Enough`].
@@ -87,15 +87,21 @@ impl ReaderState {
         }
     }
 
-    /// Updates the totals from a target's demand and buffered events, before and after a change.
-    pub(super) fn update(&mut self, id: TargetId, (known, had): (&mut Demand, usize), (demand, has): (Demand, usize)) {
-        if let Some(sum) = self.sum_for(*known) {
-            *sum -= had;
+    /// Updates the totals after a change to a target. Each pair is its demand and its number of buffered events: first
+    /// before the change, then after it. The stored demand is overwritten with the new one.
+    pub(super) fn update(
+        &mut self,
+        id: TargetId,
+        (old_demand, old_len): (&mut Demand, usize),
+        (demand, new_len): (Demand, usize),
+    ) {
+        if let Some(sum) = self.sum_for(*old_demand) {
+            *sum -= old_len;
         }
         if let Some(sum) = self.sum_for(demand) {
-            *sum += has;
+            *sum += new_len;
         }
-        match std::mem::replace(known, demand) {
+        match std::mem::replace(old_demand, demand) {
             before if before == demand => return,
             Demand::Nothing => {}
             Demand::More => self.more -= 1,
@@ -119,9 +125,9 @@ impl ReaderState {
 }
 
 impl<B: Clone> Scheduler<B> {
-    /// Returns whether hundreds of targets are being sent to, and `events` are enough to keep them busy. Reading on
-    /// would leave no memory for bodies, so most events would be read a second time, one by one. A few targets, or slow
-    /// ones, never cause this.
+    /// Returns whether hundreds of targets are being sent to, and `events` buffered events are enough to keep them
+    /// busy. Reading more would use up the memory for bodies, so most events would be buffered without one and be read
+    /// again, one by one. With few targets, or only slow ones, this is never true.
     fn is_plenty(&self, events: usize) -> bool {
         let SharedState { busy, limits, .. } = &self.shared;
         *busy >= limits.requests.div_ceil(4) && events >= PLENTY_WINDOWS * limits.window
@@ -140,6 +146,7 @@ impl<B: Clone> Scheduler<B> {
         Some(self.readers.read_at + MAX_READ_DELAY).filter(|until| self.has_read_enough() && *until > self.shared.now)
     }
 
+    /// Returns until when scans should wait, because their targets have plenty of buffered events.
     pub(super) fn scans_wait_until(&self) -> Option<Time> {
         let ReaderState { scanned_at, from_scans, .. } = self.readers;
         Some(scanned_at + MAX_READ_DELAY).filter(|until| self.is_plenty(from_scans) && *until > self.shared.now)
@@ -213,8 +220,9 @@ impl<B: Clone> Scheduler<B> {
         self.end_visits(self.visits(Sequence::MIN, to), to);
     }
 
-    /// Handles a scan's finding that messages in `after + 1..=to` are gone. Events that were counted are reported when
-    /// their target has caught up: only then is their number known.
+    /// Handles a scan's finding that messages in `after + 1..=to` are gone. A target that had not counted its events in
+    /// that range gets `MaybeExpired`. Events that were counted are reported later, when their target has caught up,
+    /// because only then is it known how many are missing.
     pub(crate) fn removed(&mut self, after: Sequence, to: Sequence) {
         for id in self.visits(after, to).into_keys() {
             self.update(id, |target, shared| {

@@ -50,7 +50,8 @@ impl<B: Clone> Scheduler<B> {
         let (id, head) = (record.target, self.readers.head);
         self.insert(id, TargetState::new(id, Policy { filter: record.filter, ..policy }, Some(record)));
         self.update(id, |target, _| target.set_policy(policy, head));
-        // Otherwise the first save would write every target.
+        // `update` has marked the target as changed. Undo that if its row is still accurate, or the first save would
+        // write every target.
         if let Some(slot) =
             self.targets.get_mut(&id).filter(|_| policy.filter == record.filter && record.health.pause_cause.is_none())
         {
@@ -74,7 +75,8 @@ impl<B: Clone> Scheduler<B> {
         });
     }
 
-    /// Makes a target skip an event of the stream, because the event already has a row from before a restore.
+    /// Makes a target skip an event when it comes from the stream. A restore of the database has given the event a new
+    /// sequence, and the target still has a row for it from before.
     pub(crate) fn restore_displaced(&mut self, id: TargetId, event_id: Box<str>) {
         self.update(id, |target, _| target.displaced.insert(event_id));
     }
@@ -91,7 +93,8 @@ impl<B: Clone> Scheduler<B> {
     /// Begins a save. It has to succeed before the next one begins.
     pub(crate) fn take_changes(&mut self) -> UnsavedChanges {
         let mut changes = UnsavedChanges { removed: take(&mut self.saving.removed), ..UnsavedChanges::default() };
-        // After a crash, the rows have to show whether a suspect (an event that was in flight then) is alone.
+        // After a crash, every request in flight needs a row. If the process crashes again, the rows then show whether
+        // a suspect (an event that was in flight at the last crash) was the only one being sent.
         let needs_all_rows = !self.saving.unsaved.is_empty() || self.has_suspects();
         for id in take(&mut self.saving.changed) {
             let Some(slot) = self.targets.get_mut(&id).filter(|slot| slot.is_changed) else { continue };
@@ -103,7 +106,8 @@ impl<B: Clone> Scheduler<B> {
             target.backlog.tail.begin_save();
             changes.targets.push(target.record(&self.shared));
             target.take_changes(&mut changes.events, &mut changes.finished);
-            // The row may be locked, so the pause is requested again until the row shows it.
+            // A save may fail to mark the target as paused, because its row is locked. So each save asks for that
+            // again, until the policy that is read from the row says `paused`.
             let must_pause = target.is_paused() && !target.policy.paused;
             changes.paused.extend(must_pause.then_some(id));
             slot.is_changed = must_pause || target.backlog.tail.first().is_some();

@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::world::{POLICY, SimResponse, SimWorld};
 use crate::rules::{AfterDeadLetter, DeliveryLimits, Instruction, Ordering, Policy, TargetId};
 
+/// For each seed, runs a minute of random faults and then repairs everything. `SimWorld::send` checks the order.
 #[test]
 fn every_event_arrives_in_order_whatever_targets_and_operators_do() {
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
@@ -18,6 +19,7 @@ fn every_event_arrives_in_order_whatever_targets_and_operators_do() {
     }
 }
 
+/// Tests the simulation itself: if the event rows or the saved positions are erased at each crash, a seed must fail.
 #[test]
 fn a_successor_that_does_not_read_the_rows_or_the_positions_is_found() {
     let flaws: [fn(&mut SimWorld); 2] = [
@@ -31,7 +33,7 @@ fn a_successor_that_does_not_read_the_rows_or_the_positions_is_found() {
     }
 }
 
-/// Runs a minute with faults. The limits are small, so that they are reached.
+/// Runs a minute with faults, and calls `after_crash` after each crash. The limits are small, so that they are reached.
 fn disturbed(seed: u64, after_crash: fn(&mut SimWorld)) -> SimWorld {
     let mut random = fastrand::Rng::with_seed(!seed);
     let limits = DeliveryLimits {
@@ -46,6 +48,8 @@ fn disturbed(seed: u64, after_crash: fn(&mut SimWorld)) -> SimWorld {
     };
     let (mut world, keys, mut targets) = (SimWorld::new(seed, limits), random.u32(1..30), 0);
     let (mut responses, mut retried) = (random.fork(), Vec::new());
+    // The target's id modulo 5 selects its endpoint: 0 works, 1 refuses every 17th event, 2 fails in random ways, 3
+    // always answers 500, and 4 never answers. The second number is a random percentile.
     world.endpoint = Box::new(move |target, sequence, _| match (target % 5, responses.u8(..100)) {
         (1, _) if sequence % 17 == 0 => SimResponse::Status(400),
         (2, 0) => SimResponse::Status(410),
@@ -67,6 +71,7 @@ fn disturbed(seed: u64, after_crash: fn(&mut SimWorld)) -> SimWorld {
             targets += 1;
         }
         let id = random.i64(0..targets);
+        // The width of each range is the action's chance per step, in thousandths.
         match random.u32(..1000) {
             0..60 => {
                 for _ in 0..random.u8(1..10) {
@@ -96,7 +101,8 @@ fn disturbed(seed: u64, after_crash: fn(&mut SimWorld)) -> SimWorld {
         }
         world.step();
     }
-    // One that was retried gets only one try.
+    // Only events that are at fault, or that an endpoint of kind 2 has failed at random, may be dead letters. Those
+    // that an operator has retried are exempt, because a single further failure makes them dead letters again.
     for (id, sequence) in world.dead_letters().into_iter().filter(|letter| !retried.contains(letter)) {
         let is_from_crashes = world.database.events[&(id, sequence)].retry_state.crashes == 3;
         assert!(

@@ -5,10 +5,13 @@ use std::time::Duration;
 use super::world::{SimResponse, SimWorld};
 use crate::rules::{DeliveryLimits, Instruction, Sequence};
 
+/// Returns a world with one target and one event for each of `keys` aggregates. Refused events get status 400.
 fn refusing(limits: DeliveryLimits, keys: u32, refuses: impl Fn(Sequence) -> bool + 'static) -> SimWorld {
     SimWorld::of(limits, keys, move |sequence, _| SimResponse::Status(if refuses(sequence) { 400 } else { 200 }))
 }
 
+/// Event 1 is always refused while a new event arrives each second. Event 2 has the same key, and waits until event 1
+/// is discarded.
 #[test]
 fn five_refusals_between_which_others_arrive_make_a_dead_letter_and_only_its_aggregate_waits() {
     let mut world = refusing(DeliveryLimits::default(), 1, |sequence| sequence == 1);
@@ -22,6 +25,7 @@ fn five_refusals_between_which_others_arrive_make_a_dead_letter_and_only_its_agg
     assert_eq!(world.missing(), []);
 }
 
+/// The endpoint refuses 40 of every 41 events. The one that it accepts must arrive within two seconds each time.
 #[test]
 fn wanted_events_do_not_wait_for_an_endpoint_that_refuses_most() {
     let mut world = refusing(DeliveryLimits::default(), 0, |sequence| sequence % 41 != 0);
@@ -32,6 +36,8 @@ fn wanted_events_do_not_wait_for_an_endpoint_that_refuses_most() {
     }
 }
 
+/// The target's only event is refused every second. It becomes a dead letter after the 200 seconds of `retry_for`, and
+/// the target stays healthy although `longest_outage` is one second.
 #[test]
 fn one_refused_event_of_a_quiet_target_is_no_outage_and_ends_after_retry_for() {
     let second = Duration::from_secs(1);
@@ -48,6 +54,8 @@ fn one_refused_event_of_a_quiet_target_is_no_outage_and_ends_after_retry_for() {
     assert_eq!(world.dead_letters(), [(0, 1)]);
 }
 
+/// The endpoint refuses all 300 events for ten minutes. Each is tried, with few retries and no dead letter. Once a new
+/// event succeeds, all arrive within five seconds.
 #[test]
 fn a_wrong_secret_blames_no_event_and_the_first_success_makes_all_due() {
     let limits = DeliveryLimits { retry_for: Duration::from_secs(60), ..DeliveryLimits::default() };
@@ -63,6 +71,7 @@ fn a_wrong_secret_blames_no_event_and_the_first_success_makes_all_due() {
     assert!(world.finish() <= 5);
 }
 
+/// The endpoint refuses 120 events, which opens the circuit breaker, and then recovers. Nothing more is published.
 #[test]
 fn probes_find_a_corrected_secret_without_a_new_event() {
     let mut world = refusing(DeliveryLimits::default(), 120, |_| true);
@@ -71,6 +80,7 @@ fn probes_find_a_corrected_secret_without_a_new_event() {
     assert!(world.is_unhealthy() && world.finish() <= 60);
 }
 
+/// Events 1, 2 and 3 get 422, 400 and 200. Only 422 is configured as final.
 #[test]
 fn a_final_status_makes_a_dead_letter_at_once() {
     let mut world = SimWorld::of(DeliveryLimits::default(), 3, |sequence, _| {

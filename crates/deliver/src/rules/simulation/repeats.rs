@@ -28,10 +28,13 @@ fn expect_new_events_to_arrive(world: &mut SimWorld, count: u32, case: &str) {
     }
 }
 
+/// Returns whether target 0 has nothing left to send: no event rows, and no backlog.
 fn is_idle(world: &SimWorld) -> bool {
     world.database.events.is_empty() && world.database.targets[&0].behind.is_none()
 }
 
+/// Repeats fail in each possible way. New events must keep arriving during a resend of one event, during a resend of
+/// all 300, and after a crash.
 #[test]
 fn no_answer_to_a_repeat_holds_back_a_new_event() {
     for response in [409, 422, 404, 500, 503].map(SimResponse::Status).into_iter().chain([SimResponse::Never]) {
@@ -46,6 +49,7 @@ fn no_answer_to_a_repeat_holds_back_a_new_event() {
     }
 }
 
+/// Events 101 to 300 and event 7 are resent, which makes 201 requests. Each gets 409.
 #[test]
 fn a_repeat_that_the_endpoint_knows_is_sent_once_and_leaves_nothing() {
     let mut world = finished(DeliveryLimits::default(), 300, SimResponse::Status(409));
@@ -55,6 +59,8 @@ fn a_repeat_that_the_endpoint_knows_is_sent_once_and_leaves_nothing() {
     assert!(is_idle(&world) && world.seen.len() == 201 && world.attempts(7) == 1, "{}", world.seen.len());
 }
 
+/// All 30 repeats get a refusal or a final status (501), and become dead letters after one attempt. A retry then
+/// delivers each with its second attempt.
 #[test]
 fn any_other_refusal_of_a_repeat_leaves_a_dead_letter_that_holds_back_nothing() {
     for status in [400, 422, 501] {
@@ -71,6 +77,8 @@ fn any_other_refusal_of_a_repeat_leaves_a_dead_letter_that_holds_back_nothing() 
     }
 }
 
+/// 1000 events of ten keys are resent at ten per second, with 30 new events and three crashes in between. The crashes
+/// may cause fewer than 30 duplicates.
 #[test]
 fn new_events_pass_a_long_resend_which_keeps_its_order_and_survives_crashes() {
     let mut world =
@@ -88,7 +96,8 @@ fn new_events_pass_a_long_resend_which_keeps_its_order_and_survives_crashes() {
     for key in 0..10 {
         let repeats = world.seen.iter().map(|seen| seen.sequence).filter(|sequence| *sequence <= 1000);
         let mut of_key: Vec<Sequence> = repeats.filter(|sequence| (sequence - 1) % 10 == key).collect();
-        // A crash repeats the last requests.
+        // A crash repeats the last requests, so keep only the events that are later than all before them. If the order
+        // was kept, these are all 100 events of the key.
         let mut highest = 0;
         of_key.retain(|sequence| {
             let is_new = *sequence > highest;
@@ -99,6 +108,7 @@ fn new_events_pass_a_long_resend_which_keeps_its_order_and_survives_crashes() {
     }
 }
 
+/// 300 repeats get 503 for 15 minutes. When the endpoint recovers, each is sent exactly once.
 #[test]
 fn repeats_outlast_an_outage_with_few_requests() {
     let mut world = finished(DeliveryLimits::default(), 300, SimResponse::Status(503));
@@ -111,6 +121,7 @@ fn repeats_outlast_an_outage_with_few_requests() {
     assert!(is_idle(&world) && (1..=300).all(|sequence| world.attempts(sequence) == 1));
 }
 
+/// Of 50 repeats, event 1 always fails. Events 11, 21, 31 and 41 have the same key, and wait until it is a dead letter.
 #[test]
 fn a_repeat_that_always_fails_holds_back_only_the_repeats_of_its_aggregate_until_it_is_a_dead_letter() {
     let mut world = finished(
@@ -137,6 +148,8 @@ fn a_repeat_that_always_fails_holds_back_only_the_repeats_of_its_aggregate_until
     assert!(is_idle(&world));
 }
 
+/// The endpoint accepts one request every 200 ms. All 300 repeats arrive (600 deliveries with the first ones), with
+/// fewer than 150 rejections.
 #[test]
 fn repeats_follow_the_rate_that_the_endpoint_allows() {
     let (mut world, mut next) = (finished(DeliveryLimits::default(), 300, SimResponse::Never), Time::default());
@@ -150,6 +163,7 @@ fn repeats_follow_the_rate_that_the_endpoint_allows() {
     assert!(is_idle(&world) && world.database.targets[&0].health.delivered == 600 && world.seen.len() < 450);
 }
 
+/// Event 2 waits behind the failing event 1, is discarded, and is then resent. It must wait for event 1 again.
 #[test]
 fn a_discarded_event_that_is_sent_again_does_not_pass_an_earlier_one() {
     let mut world = SimWorld::of(DeliveryLimits::default(), 0, |sequence, _| {
@@ -166,6 +180,8 @@ fn a_discarded_event_that_is_sent_again_does_not_pass_an_earlier_one() {
     assert_eq!(world.attempts(2), 1);
 }
 
+/// Event 2 was delivered past the dead letter 1. Then 1 is retried and 2 is resent. Event 2 must count as a repeat, so
+/// that its 409 finishes it and blocks no new event.
 #[test]
 fn an_event_that_has_passed_a_dead_letter_is_a_repeat_while_that_one_is_retried() {
     let limits = DeliveryLimits { after_dead_letter: AfterDeadLetter::Pass, ..DeliveryLimits::default() };

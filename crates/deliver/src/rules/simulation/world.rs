@@ -31,6 +31,7 @@ pub(super) const POLICY: Policy = Policy {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SimResponse {
     Status(u16),
+    /// Status 429, with this `Retry-After`.
     RetryAfter(Duration),
     /// The endpoint accepts the event, and responds after this time, which may exceed the timeout.
     After(Duration),
@@ -50,9 +51,11 @@ pub(super) struct Seen {
 
 #[derive(Default)]
 pub(super) struct SimDatabase {
+    /// The saved position of the main reader.
     pub(super) head: Sequence,
-    /// Each target, with the sequence after which it begins.
+    /// The configuration of each target: its policy, and the sequence after which its events begin.
     pub(super) rows: BTreeMap<TargetId, (Policy, Sequence)>,
+    /// The state that the deliverer has saved for each target.
     pub(super) targets: BTreeMap<TargetId, TargetRecord>,
     pub(super) events: BTreeMap<(TargetId, Sequence), EventRecord>,
     /// The events that have a row from before a restore. The id of an event is its sequence.
@@ -71,6 +74,7 @@ enum PendingChange {
 struct Save {
     head: Sequence,
     changes: UnsavedChanges,
+    /// How many of the pending instructions were applied, and are deleted by this save.
     instructions: usize,
     delivered: Vec<(TargetId, Sequence)>,
 }
@@ -78,14 +82,19 @@ struct Save {
 struct SimProcess {
     scheduler: Scheduler<()>,
     head: Sequence,
+    /// The requests in flight, each with the time at which its response arrives.
     in_flight: Vec<(Time, ScheduledRequest<()>, SimResponse)>,
+    /// The sequence after which the next step reads a scan page.
     scan: Option<Sequence>,
     save: Option<Save>,
     saved_at: Time,
+    /// How many of the pending instructions were applied.
     instructions: usize,
+    /// The deliveries since the last save began.
     delivered: Vec<(TargetId, Sequence)>,
 }
 
+/// Tests identify an event of a target as (target id, sequence), so `(0, 1)` is the first event, for target 0.
 pub(super) struct SimWorld {
     pub(super) now: Time,
     /// The simulated time for each step. Most responses take one or two steps.
@@ -96,17 +105,21 @@ pub(super) struct SimWorld {
     limits: DeliveryLimits,
     /// The key and the targets of each message. The first one has sequence 1.
     stream: Vec<(u32, Vec<TargetId>)>,
+    /// The messages up to this sequence have left the stream.
     pub(super) expired_to: Sequence,
     pub(super) database: SimDatabase,
     process: Option<SimProcess>,
     handover: Handover,
     pub(super) endpoint: Endpoint,
+    /// All requests so far, in order.
     pub(super) seen: Vec<Seen>,
+    /// The events that their endpoints have accepted.
     pub(super) arrived: BTreeSet<(TargetId, Sequence)>,
     /// Deliveries that a save has recorded. They are never repeated.
     recorded: BTreeSet<(TargetId, Sequence)>,
     /// Events that later ones do not have to wait for.
     discarded: BTreeSet<(TargetId, Sequence)>,
+    /// The targets for which a resend was requested, and which may therefore get an event twice.
     resent: BTreeSet<TargetId>,
     pub(super) crashes: u32,
 }
@@ -135,7 +148,7 @@ impl SimWorld {
         }
     }
 
-    /// One target, with one event for each key.
+    /// Returns a world with one target (id 0), and one event for each of `keys` aggregates, with sequences from 1.
     pub(super) fn of(
         limits: DeliveryLimits,
         keys: u32,
@@ -152,6 +165,7 @@ impl SimWorld {
         self.database.rows.insert(id, (policy, self.database.head));
     }
 
+    /// Appends an event of the aggregate `key` to the stream, for these targets.
     pub(super) fn publish(&mut self, key: u32, targets: &[TargetId]) {
         self.stream.push((key, targets.to_vec()));
     }
@@ -234,6 +248,7 @@ impl SimWorld {
         process
     }
 
+    /// Reads a page of random length. Returns its messages and its last sequence.
     fn page(&mut self, after: Sequence) -> (Vec<Matched<(), impl FnOnce() -> Arrival<()> + use<>>>, Sequence) {
         let to = (after + self.random.i64(1..=self.limits.window.min(256) as i64 * 2)).min(self.stream.len() as i64);
         let message = |sequence: Sequence| {
@@ -282,12 +297,13 @@ impl SimWorld {
         }
     }
 
+    /// Passes the targets' configuration and the pending instructions to the scheduler.
     fn follow_rows(&self, process: &mut SimProcess) {
         for (id, (policy, start_after)) in &self.database.rows {
             process.scheduler.set_target(*id, *policy, *start_after);
         }
-        for (id, wish) in &self.database.instructions {
-            match *wish {
+        for (id, change) in &self.database.instructions {
+            match *change {
                 PendingChange::Instruction(instruction) => process.scheduler.instruct(*id, instruction),
                 PendingChange::Event(sequence) => process.scheduler.resend_event(*id, self.summary(sequence)),
             }
@@ -319,6 +335,7 @@ impl SimWorld {
         self.recorded.extend(delivered);
     }
 
+    /// Checks the invariants (limits, no duplicates, order), and then passes the request to the endpoint.
     fn send(&mut self, process: &mut SimProcess, request: ScheduledRequest<()>) {
         let ScheduledRequest { target, sequence, .. } = request;
         if request.body.is_none() && sequence <= self.expired_to {
@@ -355,12 +372,12 @@ impl SimWorld {
         if matches!(response, SimResponse::Status(200) | SimResponse::After(_)) {
             self.arrived.insert((target, sequence));
         }
-        let (takes, response) = match response {
+        let (latency, response) = match response {
             SimResponse::After(time) if time < policy.timeout => (time, response),
             SimResponse::After(_) | SimResponse::Never => (policy.timeout, SimResponse::Never),
             _ => (self.step * self.random.u32(1..=2), response),
         };
-        process.in_flight.push((self.now + takes, request, response));
+        process.in_flight.push((self.now + latency, request, response));
     }
 
     /// Delivers the responses that are due. Returns false if one of them has crashed the process.

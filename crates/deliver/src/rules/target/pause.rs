@@ -27,8 +27,9 @@ impl<B: Clone> TargetState<B> {
         shared.parked + 1 < if self.lanes.parked() < limit / 10 { limit + limit / 2 } else { limit }
     }
 
-    /// Returns whether the deliverer itself has paused the target, and no capacity is left to copy its further events.
-    /// The cleanup lets those events expire: nobody asked for the pause, so it may never end.
+    /// Returns whether the deliverer itself has paused the target for long, and no more of its events can be parked.
+    /// The cleanup then stops waiting for the remaining events, and they may expire: no operator asked for the pause,
+    /// so it may never end.
     pub(super) fn overflows(&self, shared: &SharedState) -> bool {
         self.health.pause_cause.is_some() && self.is_in_long_pause(shared) && !self.can_park(shared)
     }

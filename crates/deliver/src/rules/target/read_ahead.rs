@@ -14,12 +14,13 @@ use crate::rules::{Sequence, Time};
 const BODY_BYTES: usize = 12 << 20;
 /// All targets together may buffer this many read-ahead windows of events.
 const SHARED_WINDOWS: usize = 40;
-/// A target with a success within this window may use the second half of the memory, which stuck targets cannot take.
+/// Only a target with a success within this time may use the second half of the memory, so stuck targets cannot take
+/// it.
 const RECENT_SUCCESS_WINDOW: Duration = Duration::from_secs(2);
 /// A target that has had no response for this long does not buffer the bodies of later events.
 const HANG_THRESHOLD: Duration = Duration::from_millis(500);
 
-/// What a scan page is still used for by a target's backlog, and by its repeats.
+/// What a target's two backlogs still do with the current scan page; `None` for a backlog that has no use for it.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::rules) struct Visits {
     backlog: Option<Visit>,
@@ -43,8 +44,9 @@ impl<B: Clone> TargetState<B> {
             return self.parks_all(shared).into();
         }
         let window = shared.limits.window;
-        let all = window * if self.has_recent_success(shared.now) { SHARED_WINDOWS } else { SHARED_WINDOWS / 2 };
-        if self.health.is_unhealthy() || shared.ahead >= all { MIN_BUFFERED_EVENTS.min(window) } else { window }
+        let total_limit =
+            window * if self.has_recent_success(shared.now) { SHARED_WINDOWS } else { SHARED_WINDOWS / 2 };
+        if self.health.is_unhealthy() || shared.ahead >= total_limit { MIN_BUFFERED_EVENTS.min(window) } else { window }
     }
 
     /// Returns whether a backlog's buffer is less than a quarter full.
@@ -56,21 +58,22 @@ impl<B: Clone> TargetState<B> {
     pub(in crate::rules) fn next_scan(&self, shared: &SharedState) -> Option<Sequence> {
         [&self.backlog, &self.repeats.backlog].into_iter().find_map(|backlog| {
             let behind = backlog.behind?;
-            // It can take a long scan to fill a window. A target that is stuck needs only one event.
-            let takes =
+            // Filling the buffer can take a long scan, so a target without a recent success is refilled only when its
+            // buffer is empty. If no refill is needed, a scan may still be needed to count the waiting events.
+            let needs_refill =
                 self.is_low(backlog, shared) && (backlog.ahead.is_empty() || self.has_recent_success(shared.now));
-            if takes { Some(behind.after) } else { behind.counted_to }
+            if needs_refill { Some(behind.after) } else { behind.counted_to }
         })
     }
 
     /// Buffers an event. Its body is kept only if the target is responsive, and `memory`, the size of all bodies in
     /// memory, is below the limit.
     pub(in crate::rules) fn push(&mut self, arrival: &Arrival<B>, memory: usize, shared: &SharedState) {
-        let is_soon = self.has_recent_success(shared.now) || self.backlog.ahead.is_empty();
+        let is_sent_soon = self.has_recent_success(shared.now) || self.backlog.ahead.is_empty();
         let hangs =
-            !is_soon && self.in_flight > 0 && shared.now.since(self.rate_limiter.last_start()) >= HANG_THRESHOLD;
+            !is_sent_soon && self.in_flight > 0 && shared.now.since(self.rate_limiter.last_start()) >= HANG_THRESHOLD;
         let keeps_body =
-            !hangs && !self.health.is_unhealthy() && memory < if is_soon { BODY_BYTES } else { BODY_BYTES / 2 };
+            !hangs && !self.health.is_unhealthy() && memory < if is_sent_soon { BODY_BYTES } else { BODY_BYTES / 2 };
         self.backlog.ahead.push_back(if keeps_body { arrival.clone() } else { arrival.without_body() });
     }
 
@@ -92,8 +95,8 @@ impl<B: Clone> TargetState<B> {
         if visits.backlog.as_mut().is_some_and(|visit| self.backlog.offer_event(visit, position, capacity)) {
             self.push(&message.arrival, message.memory, shared);
         }
-        let of_repeats = visits.repeats.as_mut().filter(|_| message.sequence <= self.repeats.until);
-        if of_repeats.is_some_and(|visit| self.repeats.backlog.offer_event(visit, position, capacity)) {
+        let repeats_visit = visits.repeats.as_mut().filter(|_| message.sequence <= self.repeats.until);
+        if repeats_visit.is_some_and(|visit| self.repeats.backlog.offer_event(visit, position, capacity)) {
             let keeps_body = !self.repeats.is_failing() && message.memory < BODY_BYTES / 2;
             let arrival: &Arrival<B> = &message.arrival;
             self.repeats.backlog.ahead.push_back(if keeps_body { arrival.clone() } else { arrival.without_body() });

@@ -19,20 +19,20 @@ impl<B: Clone> TargetState<B> {
 
     /// Sends the finished events after a sequence again. `head` is the last sequence that the deliverer has read.
     pub(in crate::rules) fn resend(&mut self, after: Sequence, head: Sequence) {
-        self.repeats.add_range(after, self.reached(head));
+        self.repeats.add_range(after, self.last_reached(head));
     }
 
-    /// Resends one event. An event that the target has not reached yet keeps its position, so first deliveries stay in
-    /// order.
+    /// Resends one event. If the target has not reached the event yet, nothing is done: it is sent when its turn comes,
+    /// so that first deliveries stay in order.
     pub(in crate::rules) fn resend_event(&mut self, arrival: Arrival<B>, head: Sequence, shared: &SharedState) {
-        if arrival.summary.sequence <= self.reached(head) {
+        if arrival.summary.sequence <= self.last_reached(head) {
             self.repeats.forget_failures();
             self.add_repeat(arrival, shared);
         }
     }
 
     /// Returns the sequence up to which each of the target's events is finished or in a lane.
-    fn reached(&self, head: Sequence) -> Sequence {
+    fn last_reached(&self, head: Sequence) -> Sequence {
         self.backlog.position().map_or(head, |behind| behind.after)
     }
 
@@ -42,7 +42,8 @@ impl<B: Clone> TargetState<B> {
         if self.lanes.contains(sequence) || self.repeats.lanes.contains(sequence) {
             return;
         }
-        // A blocked event cannot have been delivered. It was discarded, or did not match the target at the time.
+        // If an earlier event has blocked this one all along, it was never delivered: it was discarded, or did not
+        // match the target at the time. It is then a first delivery, and must wait in the ordinary lanes.
         let is_held_back = self.lanes.has_held_back(key, sequence, shared.limits.after_dead_letter);
         let lanes = if is_held_back { &mut self.lanes } else { &mut self.repeats.lanes };
         lanes.add(arrival);
@@ -54,8 +55,8 @@ impl<B: Clone> TargetState<B> {
         Some(due.max(self.repeats.allowed_from(self.concurrency_limit(shared), self.in_flight)?))
     }
 
-    /// Returns whether a repeat can move to its lane. A blocked target admits none, because the event may turn out to
-    /// be a first delivery.
+    /// Returns whether a repeat can move to its lane. Not if the target is at its limit of parked events, because
+    /// `add_repeat` may find that the event is a first delivery, and park it.
     fn can_admit_repeat(&self, shared: &SharedState) -> bool {
         self.repeats.can_admit(self.concurrency.allowed(), &shared.limits) && !self.is_blocked(shared)
     }
@@ -91,7 +92,8 @@ impl<B: Clone> TargetState<B> {
             self.on_response(request, shared);
             self.repeats.forget_failures();
         }
-        // Only 409 shows that the endpoint has the event. A resend can also include events that were never delivered.
+        // Only 409 shows that the endpoint already has the event, so only then is the repeat finished. Other failures
+        // must not drop it, because a resend can include events that were never delivered.
         if failure.is_conflict() {
             return self.repeats.lanes.remove(request.sequence);
         }

@@ -32,7 +32,8 @@ impl<B: Clone> TargetState<B> {
             RequestOutcome::Failed(failure) if request.is_repeat => self.repeat_failed(request, failure, shared),
             RequestOutcome::Failed(failure) => self.on_failed(request, failure, shared),
             RequestOutcome::NotSent => {
-                // Later than the others, since this event alone may be unreadable.
+                // The whole target waits, since probably no event can be read. This event waits twice as long, so that
+                // others go first in case it is the only unreadable one.
                 self.lanes_of(sequence).retry_at(sequence, shared.now + 2 * REREAD_DELAY);
                 self.health.wait_until(shared.now + REREAD_DELAY);
             }
@@ -77,6 +78,7 @@ impl<B: Clone> TargetState<B> {
         }
         let is_final = self.is_final(failure);
         let cause = if is_final { FailureCause::Other } else { self.cause_of(request, failure, &retry_state, shared) };
+        // `timed_out` also lowers the concurrency.
         let is_queued = failure.reason.is_slow() && self.timed_out(request, failure, shared);
         let is_about_target = failure.is_gone() || failure.is_throttled() || is_queued || cause != FailureCause::Other;
         let attribution = match is_final {
@@ -118,7 +120,8 @@ impl<B: Clone> TargetState<B> {
         cause
     }
 
-    /// Lowers the concurrency after a timeout. Returns whether the request has probably waited behind others.
+    /// Handles a timeout, and halves the concurrency unless a later request got a response. Returns whether the request
+    /// has probably timed out in the endpoint's queue. The target then also pauses, so that the queue can drain.
     pub(super) fn timed_out(
         &mut self,
         request: &ScheduledRequest<B>,
@@ -188,7 +191,8 @@ impl<B: Clone> TargetState<B> {
             }
             _ => {}
         }
-        // Requests that were in flight together are one failure of the target, not several probes.
+        // Plan the probe only when the last request in flight has ended. Otherwise each of several concurrent failures
+        // could lengthen the backoff.
         if self.in_flight == 0 {
             self.health.plan_probe(shared.now, &shared.limits, &mut shared.random);
         }

@@ -90,8 +90,8 @@ impl OwnerSession {
     /// Passes the buffered pages to the scheduler as far as possible, and polls for the changes that the remaining
     /// pages wait for.
     ///
-    /// A change to a target applies to the events that are committed with it. The change was committed before those
-    /// events arrived here, so a poll after their arrival finds it.
+    /// A change to a target must apply to the events that are committed in the same transaction. That commit happened
+    /// before the events arrived here, so a poll that is sent after their arrival finds the change.
     pub(super) fn release_pages(&mut self, now: Instant) {
         while let Some(page) = self.pending.pop_if(|arrived| self.saver.knows_changes_until(arrived)) {
             let messages = matched(&page, &mut self.registry, &self.sender.memory);

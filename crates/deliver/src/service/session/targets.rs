@@ -14,7 +14,7 @@ use crate::rules::Instruction;
 use crate::store::{DeliveryLease, TargetChange, TargetRow, WebhookDatabase};
 
 impl OwnerSession {
-    /// Reads all targets and their events, page by page. This may take longer than a lease.
+    /// Reads all targets and their events, page by page. This may take long, so the lease is renewed after each page.
     pub(super) async fn restore(&mut self, database: &WebhookDatabase, lease: &DeliveryLease) -> Result<(), Fault> {
         // Keyset pagination: `after` stays `None` after an empty page, which ends the loop.
         let mut after = Some(-1);
@@ -62,7 +62,7 @@ impl OwnerSession {
             self.take_notices();
             self.registry.remove(id);
             self.recent.forget(id);
-            // If it is a target of the configuration, it gets a new row.
+            // The target was deleted. If the configuration still has it, the maintenance task gives it a new row.
             return self.maintenance.wake();
         };
         self.set_target(row);
@@ -83,7 +83,9 @@ impl OwnerSession {
         for row in before.rows() {
             self.set_target(row.clone());
             // A new URL gets a fresh start, without the failures of the old one.
-            if !row.paused && self.registry.get(row.id).is_some_and(|now| now.row.options.url != row.options.url) {
+            if !row.paused
+                && self.registry.get(row.id).is_some_and(|current| current.row.options.url != row.options.url)
+            {
                 self.scheduler.instruct(row.id, Instruction::Resume);
             }
         }
