@@ -8,10 +8,10 @@ use waljet_engine::rules::MAX_STACK_CHARS;
 const ELLIPSIS: &str = "      ...\n";
 
 /// Parts of the paths of the standard library and of dependencies.
-const LIBRARIES: [&str; 4] = ["/rustc/", "/rustlib/", "/registry/src/", "/git/checkouts/"];
+const LIBRARY_PATHS: [&str; 4] = ["/rustc/", "/rustlib/", "/registry/src/", "/git/checkouts/"];
 
 /// Returns the backtrace of an error of `anyhow`, which captures one with `RUST_BACKTRACE=1` or `RUST_LIB_BACKTRACE=1`.
-/// Stable Rust has no way to ask an error for it, but it is the end of the error's debug form.
+/// Stable Rust has no way to ask an error for its backtrace, so it is cut from the end of the error's `Debug` output.
 pub(super) fn backtrace(error: &(dyn Error + 'static)) -> Option<String> {
     let printed = format!("{error:?}");
     let (_, frames) = printed.rsplit_once("\n\nStack backtrace:\n")?;
@@ -28,10 +28,10 @@ fn truncated(backtrace: &str) -> String {
         }
     }
     // Give the available space to the service's own frames first. Each frame also reserves room for an ellipsis.
-    let mut by_rank: Vec<&mut String> = frames.iter_mut().collect();
-    by_rank.sort_by_key(|frame| LIBRARIES.iter().any(|path| frame.contains(path)));
+    let mut by_priority: Vec<&mut String> = frames.iter_mut().collect();
+    by_priority.sort_by_key(|frame| LIBRARY_PATHS.iter().any(|path| frame.contains(path)));
     let mut remaining = MAX_STACK_CHARS - ELLIPSIS.len();
-    for frame in by_rank {
+    for frame in by_priority {
         match remaining.checked_sub(frame.len() + ELLIPSIS.len()) {
             Some(rest) => remaining = rest,
             None => ELLIPSIS.clone_into(frame),

@@ -23,7 +23,8 @@ pub(super) trait Body<Tx> {
     ) -> Result<TransactionEnd, Failed>;
 }
 
-/// Returns what a handler gets in its call with this index. `None` after its last call.
+/// Selects the argument for the handler's call with this index: one event, or a whole batch. It returns `None` when
+/// there are no more calls.
 pub(super) type Input<T> = fn(&Delivery, usize) -> Option<&T>;
 
 /// Runs the handler of `run` or `run_batches`.
@@ -47,10 +48,10 @@ where
         let Self { handler, input } = self;
         let mut call = 0;
         while let Some(argument) = input(delivery, call) {
-            let of_this_call = |failed| Failed { call: Some(call), ..failed };
-            handlers.handle(async { handler(tx, argument).await }, delivery).await.map_err(of_this_call)?;
+            let with_call_index = |failed| Failed { call: Some(call), ..failed };
+            handlers.handle(async { handler(tx, argument).await }, delivery).await.map_err(with_call_index)?;
             if input(delivery, call + 1).is_some() {
-                handlers.before_next_event(tx).await.map_err(of_this_call)?;
+                handlers.before_next_event(tx).await.map_err(with_call_index)?;
             }
             call += 1;
         }
@@ -58,7 +59,7 @@ where
     }
 }
 
-/// Only tests the claim, before `call` has an effect outside the database.
+/// An empty body that rolls back. `call` uses it to test that the claim works, before it calls the provider.
 pub(super) struct ClaimDryRun;
 
 impl<Tx> Body<Tx> for ClaimDryRun {

@@ -24,15 +24,16 @@ const CLAIM_WARNING_DELAY: Duration = Duration::from_secs(5);
 pub(super) struct ClaimAttempts {
     deadline: Instant,
     /// Whether the one retry has been used.
-    is_second: bool,
+    has_retried: bool,
 }
 
 impl ClaimAttempts {
     pub(super) fn new() -> Self {
-        Self { deadline: Instant::now() + CLAIM_TIMEOUT, is_second: false }
+        Self { deadline: Instant::now() + CLAIM_TIMEOUT, has_retried: false }
     }
 
-    /// Runs one step of the claim within the deadline. A failure here is never blamed on the event.
+    /// Runs one step of the claim within the deadline. A failure is blamed on the worker, so the event loses no
+    /// attempt.
     pub(super) async fn within<T, E>(&self, step: impl Future<Output = Result<T, E>>) -> Result<T, Failed>
     where
         E: StdError + Send + Sync + 'static,
@@ -46,9 +47,10 @@ impl ClaimAttempts {
         }
     }
 
-    /// Returns whether the claim is tried on another connection after this failure.
+    /// Returns whether the claim is tried on another connection after this failure. If so, the one retry is now used
+    /// up.
     pub(super) fn allows_another(&mut self, failed: &Failed) -> bool {
-        failed.blames_connection() && !failed.has_hung && !std::mem::replace(&mut self.is_second, true)
+        failed.blames_connection() && !failed.has_hung && !std::mem::replace(&mut self.has_retried, true)
     }
 }
 
@@ -64,10 +66,11 @@ pub(crate) struct ClaimLog(Mutex<ClaimHealth>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ClaimHealth {
-    /// With the time of the last success.
+    /// Claims work. The time is that of the last success.
     Working(Instant),
     FailingSince(Instant),
-    /// A failover begins with refused connections, so the first warning may precede any sign of a standby.
+    /// A warning was logged. A failover begins with refused connections, so the first warning may not mention a
+    /// standby. A second one is then logged if an outdated ticket points to one.
     Warned {
         has_named_standby: bool,
     },
@@ -81,10 +84,14 @@ impl ClaimLog {
     /// Records a failed claim. Warns once after `CLAIM_WARNING_DELAY`, and again if a standby may be the cause.
     pub(super) fn failed(&self, failed: &Failed, now: Instant) {
         let mut state = self.state();
-        if let ClaimHealth::Working(success) = *state {
-            // A claim that has hung has been failing since it began, unless another one has succeeded meanwhile.
-            *state =
-                ClaimHealth::FailingSince(if failed.has_hung { now - CLAIM_TIMEOUT.min(now - success) } else { now });
+        if let ClaimHealth::Working(last_success) = *state {
+            // A claim that timed out has been failing since it began, `CLAIM_TIMEOUT` ago. If another claim has
+            // succeeded since then, count from that success instead.
+            *state = ClaimHealth::FailingSince(if failed.has_hung {
+                now - CLAIM_TIMEOUT.min(now - last_success)
+            } else {
+                now
+            });
         }
         let may_be_standby = failed.has_state(TICKET_IS_OUTDATED);
         match *state {

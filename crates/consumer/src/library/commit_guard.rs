@@ -12,25 +12,28 @@
 
 use waljet_engine::sql::{Connection, SqlError};
 
-/// The cursor for a consumer without a dispatcher, whose database may lack the functions for workers. `COMMIT` reads
-/// it, and fails with an error that quotes the text. A worker gets its cursor from `waljet.claim`.
+/// Declares the guard's cursor for a consumer without a dispatcher, whose database may lack the functions for workers.
+/// `COMMIT` runs the query of a `WITH HOLD` cursor. This one reads a setting that does not exist, so the commit fails
+/// with an error that quotes the text. A worker gets its cursor from `waljet.claim`.
 pub(super) const REFUSE_COMMIT: &str =
     "DECLARE waljet_guard NO SCROLL CURSOR WITH HOLD FOR SELECT current_setting('a handler must not commit'); ";
 
-/// The settings with which the session was opened. A pooler opens its sessions by itself, and applies the settings of a
-/// client with `SET`, so that they have another source. The query also finds a read-only default that the service
-/// has overridden.
+/// Lists the settings from the connection's startup message (source `client`). If ours are among them, the connection
+/// is direct: a pooler opens its sessions by itself, and applies a client's settings with `SET`. The query also returns
+/// `default_transaction_read_only` if it is on by default and the service has turned it off in this session.
 const STARTUP_SETTINGS: &str = "SELECT name, setting FROM pg_catalog.pg_settings WHERE source = 'client' \
     OR name = 'default_transaction_read_only' AND source = 'session' AND setting = 'off' AND reset_val = 'on'";
 
 /// Which parts of the guard are used. Its methods return statements, each followed by a semicolon.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum CommitGuard {
-    /// Both. Afterwards the session follows the server's default again, so that it cannot write to a former primary.
+    /// Both parts. Afterwards the setting is reset instead of turned off, so that the session still becomes read-only
+    /// if the server is made read-only, as a former primary may be.
     Session,
-    /// Both, for a service that has overridden a read-only default in its sessions.
+    /// Both parts, for a service that has turned off a read-only default in its sessions. Afterwards it is off again.
     WritableSession,
-    /// Only the cursor. After a handler's `ROLLBACK`, a pooler would give the read-only session to another client.
+    /// Only the cursor, for use behind a pooler. After a handler's `ROLLBACK`, the pooler could give the read-only
+    /// session to another client.
     #[default]
     Transaction,
 }
@@ -43,13 +46,14 @@ impl CommitGuard {
         Ok(Self::for_session(&settings, own_name.as_deref()))
     }
 
-    /// Recognizes sqlx by `extra_float_digits`. Just any application name is not enough, since some poolers send their own.
+    /// Chooses the guard from the (name, value) rows of `STARTUP_SETTINGS`. The connection is direct if they include
+    /// `extra_float_digits`, which sqlx sends, or our application name. Some poolers send a name of their own.
     fn for_session(settings: &[(String, String)], own_name: Option<&str>) -> Self {
-        let is_ours = |(name, value): &(String, String)| {
+        let is_sent_by_us = |(name, value): &(String, String)| {
             name == "extra_float_digits" || (name == "application_name" && Some(value.as_str()) == own_name)
         };
         let is_overridden = settings.iter().any(|(name, _)| name == "default_transaction_read_only");
-        match settings.iter().any(is_ours) {
+        match settings.iter().any(is_sent_by_us) {
             true if is_overridden => Self::WritableSession,
             true => Self::Session,
             false => Self::Transaction,
@@ -59,7 +63,8 @@ impl CommitGuard {
     /// Returns the statements between `BEGIN` and the claim.
     pub(super) fn before_claim(self) -> &'static str {
         match self {
-            // The setting has to be committed to outlast a rollback. The chained transaction can still write.
+            // A rollback would undo the `SET`, so it is committed first. `AND CHAIN` starts the handler's transaction
+            // with the same mode as the last one, so that one can still write.
             Self::Session | Self::WritableSession => "SET default_transaction_read_only = on; COMMIT AND CHAIN; ",
             Self::Transaction => "",
         }

@@ -394,7 +394,8 @@ impl<P: Pool + Clone> Consumer<P> {
     pub(crate) async fn begin(self) -> Result<Events, Error> {
         self.check()?;
         self.warnings().for_each(|warning| tracing::warn!("{warning}"));
-        // An additional handler does not know the worker's lanes. Unused capacity of a queue takes no memory.
+        // Only the first handler knows the worker's concurrency, so the others size their queues for the maximum.
+        // Unused capacity takes no memory.
         let lanes = if self.team.is_first() { self.limits.lanes } else { MAX_LANES };
         if let Some(pool) = self.pool.capacity().filter(|pool| self.team.is_first() && *pool < lanes) {
             let hint = "each lane needs a connection: make the pool larger, or `.lanes(…)` smaller";
@@ -413,6 +414,7 @@ impl<P: Pool + Clone> Consumer<P> {
         let keeper = DbWriter::new(self.pool, &self.name);
         keeper.prepare(hints::PREPARE).await?;
         let retries = self.limits.retries;
+        // With only `retry_for` set, time alone limits the retries.
         let attempts = self.attempts.unwrap_or(if retries.retry_for.is_some() { u32::MAX } else { retries.attempts });
         let service = ConsumerService {
             name: self.name,
@@ -460,6 +462,7 @@ impl<P: Pool + Clone> Consumer<P> {
             types: types_of(&|_| true),
             first_types: types_of(&|member| member.starts_at_first),
             only_new: self.start == Some(StartPosition::New),
+            // Warn about old events only if the service has not chosen where to start.
             warned_types: types_of(&|_| self.start.is_none()),
             stream: self.stream,
             attempts: self.attempts.unwrap_or(self.limits.retries.attempts),
@@ -481,13 +484,13 @@ impl<P: Pool + Clone> Consumer<P> {
     }
 }
 
-/// Returns a flag that becomes true when the future completes.
-fn stop_flag(wanted: Option<BoxFuture<'static, ()>>) -> watch::Receiver<bool> {
+/// Returns a flag that becomes true when the future completes. Without a future, it stays false.
+fn stop_flag(stop_signal: Option<BoxFuture<'static, ()>>) -> watch::Receiver<bool> {
     let (stop, stopped) = watch::channel(false);
-    if let Some(wanted) = wanted {
+    if let Some(stop_signal) = stop_signal {
         tokio::spawn(async move {
             tokio::select! {
-                () = wanted => drop(stop.send(true)),
+                () = stop_signal => drop(stop.send(true)),
                 () = stop.closed() => {}
             }
         });

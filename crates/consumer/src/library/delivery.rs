@@ -40,7 +40,8 @@ use super::revocation::Revocation;
 use super::task::Task;
 use crate::error::{DATABASE, Error, TAKEN_OVER};
 
-/// The SQLSTATE that stands for any conflict between transactions. The reason has the real one.
+/// The SQLSTATE that is reported to the dispatcher for any conflict between transactions, such as a deadlock. The text
+/// of the reason has the actual error.
 const SERIALIZATION_FAILURE: &str = "40001";
 
 /// The result of processing an event.
@@ -138,8 +139,8 @@ impl Delivery {
     ///
     /// An owner claims its event here. A worker has claimed its task already, and only asks its inbox.
     ///
-    /// A transaction that the crate has opened has a commit guard and a timeout, which the server applies to each
-    /// statement and to idle time within the transaction.
+    /// `guard_and_timeout` is given if this crate has opened the transaction, and is `None` if the service has. The
+    /// server applies the timeout to each statement, and to idle time within the transaction.
     pub(crate) async fn admit(
         &mut self,
         tx: &mut dyn Transaction,
@@ -265,8 +266,8 @@ impl Delivery {
 async fn claim_task(tx: &mut dyn Transaction, task: &Task) -> Result<ClaimResult, SqlError> {
     match tx.rows(&task.claim(false), &[]).await {
         Ok(_) => Ok(ClaimResult::New),
-        // Both errors abort the transaction. So even an event that is done cannot be `ClaimResult::Done`, after which
-        // the service would commit.
+        // Both errors abort the transaction, so the service must roll back. `ClaimResult::Done` would tell it to
+        // commit, so even an event that is already done is reported as taken over.
         Err(error) if matches!(error.state.as_deref(), Some(ALREADY_DONE | TICKET_IS_OUTDATED)) => {
             Ok(ClaimResult::TakenOver)
         }
@@ -284,20 +285,22 @@ fn task_result(task: &mut Task, outcome: DeliveryOutcome) -> WorkerReply {
     };
     let reason = Some(reason.chars().take(MAX_REASON_CHARS).collect());
     let event = task.failed_event;
-    let with = |outcome| WorkerReply { event, stack, ..WorkerReply::new(id, outcome, reason) };
+    let reply_with = |outcome| WorkerReply { event, stack, ..WorkerReply::new(id, outcome, reason) };
     match failure {
-        FailureKind::Event => with(protocol::ReportedOutcome::Failed),
-        // Only if the handler has run can the event have caused the server's failure.
-        FailureKind::Server if task.has_reached_handler => with(protocol::ReportedOutcome::Interrupted),
-        FailureKind::Server | FailureKind::Worker => with(protocol::ReportedOutcome::Returned),
-        FailureKind::Conflict => {
-            WorkerReply { sqlstate: Some(SERIALIZATION_FAILURE.to_owned()), ..with(protocol::ReportedOutcome::Failed) }
-        }
-        FailureKind::TimedOut => with(protocol::ReportedOutcome::TimedOut),
-        FailureKind::Rejected => with(protocol::ReportedOutcome::Rejected),
+        FailureKind::Event => reply_with(protocol::ReportedOutcome::Failed),
+        // The event may have caused the server's failure only if its handler has run. Otherwise the task is just
+        // returned.
+        FailureKind::Server if task.has_reached_handler => reply_with(protocol::ReportedOutcome::Interrupted),
+        FailureKind::Server | FailureKind::Worker => reply_with(protocol::ReportedOutcome::Returned),
+        FailureKind::Conflict => WorkerReply {
+            sqlstate: Some(SERIALIZATION_FAILURE.to_owned()),
+            ..reply_with(protocol::ReportedOutcome::Failed)
+        },
+        FailureKind::TimedOut => reply_with(protocol::ReportedOutcome::TimedOut),
+        FailureKind::Rejected => reply_with(protocol::ReportedOutcome::Rejected),
         FailureKind::RetryLater { after, pause } => {
             let retry_after_ms = Some(after.as_micros().div_ceil(1000) as u64);
-            WorkerReply { retry_after_ms, pause, ..with(protocol::ReportedOutcome::RetryLater) }
+            WorkerReply { retry_after_ms, pause, ..reply_with(protocol::ReportedOutcome::RetryLater) }
         }
     }
 }

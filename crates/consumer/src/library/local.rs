@@ -50,6 +50,7 @@ pub(crate) async fn run(
         let owned = takeover.owned;
         let lease_expiry = Box::pin(service.keeper.run_watchdog(owned));
         let stopping = Arc::new(AtomicBool::new(false));
+        // This never completes. It only tells the running handlers about a stop, while `own` finishes the work.
         let announce_stop = async {
             stopped(&mut stop).await;
             stopping.store(true, Ordering::Relaxed);
@@ -65,7 +66,7 @@ pub(crate) async fn run(
             never = announce_stop => never,
             () = lease_expiry => Ok(OwnershipEnd::TakenOver),
         };
-        // The handlers that still run cannot commit under another owner.
+        // Ask the handlers that still run to end early. Once the ownership is gone, they cannot commit anyway.
         stopping.store(true, Ordering::Relaxed);
         if let Ok(OwnershipEnd::TakenOver) = end {
             tracing::warn!(
@@ -92,7 +93,7 @@ struct LocalHandlers {
 
 impl LocalHandlers {
     fn new(deliveries: mpsc::Sender<Delivery>, ownership: Arc<Ownership>, stopping: Arc<AtomicBool>) -> Self {
-        // Each event that is processed has one outcome.
+        // Each event in progress sends one outcome, so with this capacity the channel is never full.
         let (outcome_sender, outcomes) = mpsc::channel(deliveries.max_capacity() + 1);
         Self { deliveries, ownership, stopping, outcome_sender, outcomes }
     }
@@ -101,13 +102,15 @@ impl LocalHandlers {
 impl Executor for LocalHandlers {
     async fn wait(&mut self, scheduler: &mut KeyedScheduler<Event>, may_start: bool) -> Result<(), OwnershipEnd> {
         let since = self.ownership.since;
-        let start = scheduler.next_start().filter(|_| may_start);
-        let can_start = start.is_some_and(|at| at <= since.elapsed());
+        let next_start = scheduler.next_start().filter(|_| may_start);
+        let can_start = next_start.is_some_and(|at| at <= since.elapsed());
         tokio::select! {
             Some((key, outcome)) = self.outcomes.recv() => match outcome {
                 DeliveryOutcome::Succeeded => scheduler.record_success(&key, 1),
                 DeliveryOutcome::Failed(Failed { failure, reason, stack, .. }) => {
-                    // Only a dispatcher lowers the concurrency. Without that, endless conflicts have to count.
+                    // A dispatcher answers conflicts by lowering the concurrency, and this process cannot. So they are
+                    // treated as server failures, which eventually count as attempts. Otherwise they could repeat
+                    // forever.
                     let failure = if failure == FailureKind::Conflict { FailureKind::Server } else { failure };
                     scheduler.record_failure(&key, FailedTry { stack, ..FailedTry::new(failure, reason) }, since.elapsed());
                 }
@@ -120,7 +123,7 @@ impl Executor for LocalHandlers {
                     permit.send(Delivery::of_owner(work, self.ownership.clone(), self.outcome_sender.clone()));
                 }
             }
-            () = sleep_until(since + start.unwrap_or_default()), if start.is_some() && !can_start => {}
+            () = sleep_until(since + next_start.unwrap_or_default()), if next_start.is_some() && !can_start => {}
             () = self.deliveries.closed() => return Err(OwnershipEnd::Stopped),
         }
         Ok(())

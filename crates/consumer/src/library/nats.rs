@@ -141,8 +141,9 @@ impl Nats {
             Some((token, None)) => options.token(decoded(token)),
             None => options,
         };
-        // Anybody on the network can write addresses into a greeting that comes before TLS. The client would log in to
-        // them in plain text.
+        // The server's greeting lists the other servers of the cluster. If it comes before TLS, anybody on the network
+        // can add an address, and the client would send its login there in plain text. So that list is ignored, and
+        // `add_announced_servers` adds the servers after connecting, with the right scheme.
         let expects_tls = has_certificates || urls.iter().any(ServerAddr::tls_required);
         let distrusts_greeting = expects_tls && !self.tls_first && !urls.iter().any(ServerAddr::is_websocket);
         if distrusts_greeting {

@@ -56,7 +56,8 @@ pub(crate) struct Handlers<P> {
     /// The commit guard, which the first connection chooses for all connections.
     guard: OnceLock<CommitGuard>,
     claims: Arc<ClaimLog>,
-    /// The tasks that are waiting in [`Self::next`], or have timed out there.
+    /// The calls of `process` that wait in `next` for another event, newest last. Those that have timed out there stay
+    /// until `pass_on` skips them.
     lingering: Mutex<Vec<oneshot::Sender<Delivery>>>,
 }
 
@@ -85,7 +86,7 @@ impl<P: Pool> Handlers<P> {
         Ok(())
     }
 
-    /// Lets a call of `process` that has finished its event take another one, if that comes soon.
+    /// Waits briefly for another event, so that a call of `process` that has finished one can reuse its connection.
     #[cfg_attr(not(feature = "tokio-postgres"), allow(dead_code, reason = "only tokio-postgres needs it"))]
     pub(crate) async fn next(&self) -> Option<Delivery> {
         let (sender, receiver) = oneshot::channel();
@@ -98,6 +99,8 @@ impl<P: Pool> Handlers<P> {
     fn pass_on(&self, mut delivery: Delivery) -> Option<Delivery> {
         let mut lingering = self.lingering.lock().unwrap_or_else(PoisonError::into_inner);
         while let Some(sender) = lingering.pop() {
+            // A successful send returns `None`. A failed one gives the delivery back, because that task has stopped
+            // waiting.
             delivery = sender.send(delivery).err()?;
         }
         Some(delivery)
@@ -165,7 +168,8 @@ impl<P: Pool> Handlers<P> {
         // The block also catches the panic of a value that is dropped when the handler is cancelled.
         match AssertUnwindSafe(async { timeout(self.limit, handler).await }).catch_unwind().await {
             Ok(Ok(returned)) => returned.map_err(Failed::of),
-            // The heartbeats have stopped, too: the database or this whole process stood still.
+            // The handler timed out, but so did the lease. The database or this whole process has stalled, so the
+            // handler is not to blame.
             Ok(Err(_)) if !delivery.is_owned() => Err(no_response()),
             Ok(Err(_)) => {
                 let reason = format!("the handler ran for more than {:?}; `.timeout(…)` allows more", self.limit);
@@ -175,7 +179,8 @@ impl<P: Pool> Handlers<P> {
         }
     }
 
-    /// Finds the mistakes of a handler that look like the database's faults. Call it while `tx` is still open.
+    /// Reclassifies a failure that looks like the database's fault but is the handler's: waiting for a second
+    /// connection from an exhausted pool, or writing after its own `ROLLBACK`. Call it while `tx` is still open.
     pub(super) async fn diagnose(&self, tx: &mut dyn Transaction, failed: Failed) -> Failed {
         let may_have_waited = failed.failure == FailureKind::TimedOut || failed.reason.contains(POOL_TIMED_OUT);
         if let Some(capacity) = self.pool.capacity().filter(|_| may_have_waited && self.pool.is_exhausted()) {
@@ -187,7 +192,8 @@ impl<P: Pool> Handlers<P> {
             let failure = if failed.failure == FailureKind::Server { FailureKind::Event } else { failed.failure };
             return Failed { failure, reason, ..failed };
         }
-        // The guard rejects a write after the handler's own rollback with the same error as a standby.
+        // A read-only error comes either from a standby, or from the guard after the handler's own rollback. Closing
+        // the guard's cursor tells them apart: after a rollback, it no longer exists.
         if failed.has_state(READ_ONLY)
             && failed.failure == FailureKind::Server
             && let Err(mistake) = self.close(tx, "").await
@@ -222,8 +228,8 @@ impl<P: Pool> Handlers<P> {
         Err(Failed { reason: format!("{mistake}: {}", failed.reason), ..failed })
     }
 
-    /// Waits for a database response. If the response to a commit is lost, the next attempt finds that the event was
-    /// processed.
+    /// Waits for a database response, with a timeout. Giving up on a `COMMIT` is safe: if it did succeed, the next
+    /// attempt's claim finds that the event was processed.
     pub(super) async fn request<T, E>(&self, response: impl Future<Output = Result<T, E>>) -> Result<T, Failed>
     where
         E: StdError + Send + Sync + 'static,
@@ -231,8 +237,9 @@ impl<P: Pool> Handlers<P> {
         timeout(self.limit + RESPONSE_MARGIN, response).await.map_err(|_| no_response())?.map_err(Failed::of)
     }
 
-    /// Returns whether a connection can be used again after its transaction. Unless that was committed, it sends
-    /// `rollback` and removes the guard. If this shows that the connection is lost, it corrects `ended`.
+    /// Cleans up a connection after its transaction, and returns whether it can be used again. Unless the transaction
+    /// was committed, it sends `rollback` (SQL, possibly empty) and removes the guard. If that fails, `ended` is
+    /// changed so that the event is not blamed for a lost connection.
     pub(super) async fn restore(
         &self,
         connection: &mut dyn Connection,
@@ -245,11 +252,11 @@ impl<P: Pool> Handlers<P> {
             _ => {}
         }
         let statements = [rollback, self.guard().after_rollback()].concat();
-        let Err(lost) = self.request(connection.rows(&statements, &[])).await else { return true };
+        let Err(cleanup_failure) = self.request(connection.rows(&statements, &[])).await else { return true };
         match ended {
-            Ok(_) => *ended = Err(Failed { failure: FailureKind::Worker, ..lost }),
+            Ok(_) => *ended = Err(Failed { failure: FailureKind::Worker, ..cleanup_failure }),
             // The handler's error may hide that the connection is lost.
-            Err(failed) if failed.failure == FailureKind::Event && lost.failure == FailureKind::Server => {
+            Err(failed) if failed.failure == FailureKind::Event && cleanup_failure.failure == FailureKind::Server => {
                 failed.failure = FailureKind::Server;
             }
             Err(_) => {}

@@ -32,8 +32,8 @@ impl Revocation {
         }
     }
 
-    /// Runs a transaction to its end, or cancels it `GRACE_PERIOD` after the signal. Its connection then has to be
-    /// closed.
+    /// Runs a transaction to its end and returns its result in `Ok`, or cancels it `GRACE_PERIOD` after the signal.
+    /// After an `Err`, the transaction's connection has to be closed.
     pub(super) async fn limit<T>(self, transaction: impl Future<Output = T>) -> Result<T, Failed> {
         let Some(signal) = self.0 else { return Ok(transaction.await) };
         let limited = async {
@@ -41,7 +41,8 @@ impl Revocation {
                 biased;
                 ended = transaction => Ok(ended),
                 () = signal.notified().then(|()| tokio::time::sleep(GRACE_PERIOD)) => {
-                    // This does not count as hung: after a takeover, the idle connections of the pool are sound.
+                    // Not `Failed::hung`, which would close the pool's idle connections. After a takeover, they still
+                    // work.
                     Err(Failed::new(FailureKind::Server, "the transaction was lost in a takeover or a failover"))
                 }
             }

@@ -17,10 +17,12 @@ pub(crate) struct Task {
     pub(crate) id: String,
     /// The index of its handler.
     pub(crate) handler: usize,
-    /// The ticket (a fencing token). Decoding the reply has checked that it is safe in SQL, and that there is an event.
+    /// The ticket (a fencing token). It can be put into SQL unescaped, because decoding the reply has validated it.
     ticket: String,
+    /// Never empty, which decoding the reply has checked too.
     events: Vec<Event>,
-    /// The handler gets the first `new.len()` events. This has the index that each of them had in the reply.
+    /// For each event that the inbox did not know, its index in the reply. `admit` moves these events to the front of
+    /// `events`, so the handler gets the first `new.len()`.
     new: Vec<usize>,
     /// The index in the reply of the event at which a group has failed.
     pub(crate) failed_event: Option<usize>,
@@ -96,7 +98,8 @@ impl Task {
     }
 }
 
-/// Returns the event as the stream has it. The protocol sends decoded headers, and the original id of a copy.
+/// Rebuilds an event as the stream has it. The worker protocol sends headers decoded, and for a replayed copy the id of
+/// the original, so both are converted back.
 fn event(head: protocol::EventHead<'_>, payload: Bytes) -> Event {
     let encoded: Vec<_> = head.headers.iter().map(|(name, value)| (name, headers::encoded(value))).collect();
     let packed = PackedHeaders::new(&encoded);

@@ -49,8 +49,8 @@ const FIRST_DECLARATION_TIMEOUT: Duration = Duration::from_secs(3);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// A task that has been queued for longer is returned to the dispatcher.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Further results in a request lose their stack traces, so that it fits the default `max_payload` of NATS.
-const STACKS_IN_A_REQUEST: usize = 16;
+/// Only this many results in a request keep their stack traces, so that it fits the default `max_payload` of NATS.
+const MAX_STACKS_PER_REQUEST: usize = 16;
 /// For how long a failing event is tried, unless the service sets that or the number of attempts.
 const DEFAULT_RETRY_PERIOD: Duration = Duration::from_secs(3 * 86_400);
 
@@ -68,7 +68,8 @@ pub(crate) struct WorkerOptions {
 }
 
 impl WorkerOptions {
-    /// Returns an option that a dispatcher with this revision of the protocol ignores, and the release that knows it.
+    /// Returns the first option in use that a dispatcher with this protocol revision would ignore, as (option name,
+    /// first release that supports it).
     pub(super) fn unknown_to(&self, revision: u32) -> Option<(&'static str, &'static str)> {
         let any = |has: fn(&HandlerSpec) -> bool| self.members.iter().any(|member| has(&member.handler));
         let options = [
@@ -122,7 +123,7 @@ pub(crate) struct Worker {
     answers: Vec<WorkerReply>,
     /// When the last request was sent.
     last_request: Instant,
-    /// When the last reply has come; `None` if it has asked to declare again.
+    /// When the last reply came; `None` if that reply asked the worker to declare its consumer again.
     last_reply: Option<Instant>,
     /// Whether the worker has logged that no dispatcher replies.
     is_alone: bool,
@@ -153,7 +154,8 @@ impl Running {
         self.revocation.announce();
     }
 
-    /// Returns the index of its handler. A thread of a cancelled handler may still run, and no shutdown reaches it later.
+    /// Ends the task, and returns the index of its handler. A handler that was cancelled may have left a thread
+    /// running. It is asked to stop now, because a later shutdown reaches only the tasks in `running`.
     fn end(self, outcome: ReportedOutcome) -> usize {
         if matches!(outcome, ReportedOutcome::TimedOut | ReportedOutcome::Interrupted) {
             self.ask_to_stop();
@@ -204,7 +206,7 @@ impl Worker {
         let mut heartbeat = ticks(HEARTBEAT_INTERVAL);
         while self.options.concurrency > 0 || !self.running.is_empty() {
             let concurrency = self.options.concurrency;
-            let mut is_due = false;
+            let mut is_heartbeat_due = false;
             tokio::select! {
                 Some(reply) = self.replies.next() => self.receive(&reply.payload),
                 1.. = answers.recv_many(&mut self.answers, max_results) => self.record_results(),
@@ -216,7 +218,7 @@ impl Worker {
                         declaring = Some(self.declarer.clone().declare(declaration_timeout).boxed());
                     }
                     self.warn_if_alone();
-                    is_due = true;
+                    is_heartbeat_due = true;
                 }
                 declared = ready(declaring.as_mut()) => {
                     declaring = None;
@@ -235,7 +237,7 @@ impl Worker {
                 () = &mut stop, if concurrency > 0 => self.options.concurrency = 0,
             }
             self.start_tasks(&result_sender);
-            if is_due || concurrency != self.options.concurrency || !self.answers.is_empty() {
+            if is_heartbeat_due || concurrency != self.options.concurrency || !self.answers.is_empty() {
                 self.request().await;
             }
         }
@@ -243,9 +245,9 @@ impl Worker {
         self.fault.map_or(Ok(()), Err)
     }
 
-    /// Revokes the running tasks if they use all connections while the dispatcher asks for a declaration. They may be
-    /// waiting for a vanished server, and the dispatcher revokes them only after a declaration, which needs a
-    /// connection.
+    /// Breaks a deadlock after a failover. The running tasks may hold all connections while they wait for a vanished
+    /// server. The dispatcher would revoke them, but only after a declaration, which needs a connection. So if a
+    /// declaration was requested and the pool is exhausted, the worker revokes them itself.
     fn free_full_pool(&self) {
         if self.last_reply.is_none() && self.declarer.pool.is_exhausted() {
             self.running.values().for_each(Running::revoke);
@@ -302,19 +304,20 @@ impl Worker {
 
     /// Takes note of the tasks that have just ended.
     fn record_results(&mut self) {
-        let mut pausing = Vec::new();
+        let mut pausing_handlers = Vec::new();
         for result in &self.answers {
             let handler = self.running.remove(&result.task).map(|task| task.end(result.outcome));
-            pausing.extend(handler.filter(|_| result.pause));
-            let is_unknown = result.outcome == ReportedOutcome::RetryLater && self.revision < REVISION_WITH_LIMITS;
-            if is_unknown && !std::mem::replace(&mut self.has_warned_of_retry_later, true) {
+            pausing_handlers.extend(handler.filter(|_| result.pause));
+            let is_unsupported = result.outcome == ReportedOutcome::RetryLater && self.revision < REVISION_WITH_LIMITS;
+            if is_unsupported && !std::mem::replace(&mut self.has_warned_of_retry_later, true) {
                 tracing::warn!(hint = "use waljet 0.3.0 or later", "this dispatcher counts `RetryLater` as an attempt");
             }
         }
-        // Return the queued tasks of a handler that asks for a pause. The dispatcher's recall would come too late.
-        if !pausing.is_empty() {
+        // If a handler asks for a pause, return its queued tasks now. They would start before the dispatcher recalls
+        // them.
+        if !pausing_handlers.is_empty() {
             let (paused, others): (VecDeque<_>, _) =
-                self.queue.drain(..).partition(|(task, _)| pausing.contains(&task.handler));
+                self.queue.drain(..).partition(|(task, _)| pausing_handlers.contains(&task.handler));
             self.answers.extend(paused.into_iter().map(returned));
             self.queue = others;
         }
@@ -359,7 +362,7 @@ impl Worker {
             tracing::warn!(?silence, hint, "sent no request for so long that the dispatcher gives the tasks to others");
         }
         let with_stacks = self.answers.iter_mut().filter(|result| result.stack.is_some());
-        with_stacks.skip(STACKS_IN_A_REQUEST).for_each(|result| result.stack = None);
+        with_stacks.skip(MAX_STACKS_PER_REQUEST).for_each(|result| result.stack = None);
         let request = WorkerRequest {
             worker: self.name.as_str().into(),
             concurrency: self.options.concurrency,

@@ -91,7 +91,7 @@ impl<P> Consumer<P> {
         Err(Fault::new(SETTINGS, wrong))
     }
 
-    /// Returns whether anything is set that counts for all handlers of a worker.
+    /// Returns whether any setting is made that applies to the whole worker, and so belongs on its first handler.
     fn has_common_settings(&self) -> bool {
         let Retries { retry_for, backoff, on_dead, .. } = self.limits.retries;
         let has_retries = self.attempts.is_some() || retry_for.or(backoff).is_some() || on_dead == OnDead::Pass;
@@ -115,7 +115,8 @@ fn wrong_name(name: &str) -> Option<String> {
     }
 }
 
-/// Says what is wrong with a type or pattern. A pattern that matches nothing would silently skip its events.
+/// Says what is wrong with a type or pattern. One that can never match is refused, since the consumer would silently
+/// miss the events that it was meant for.
 fn wrong_pattern(pattern: &str) -> Option<String> {
     if pattern.len() > MAX_PATTERN_LEN {
         return Some(format!("a type has {} bytes, expected at most {MAX_PATTERN_LEN}", pattern.len()));

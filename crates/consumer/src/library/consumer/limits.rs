@@ -43,7 +43,7 @@ impl HandlerLimits {
             .then(|| format!("`limit` is {name:?}, but it is only a name and limits nothing; use `rate` instead"))
     }
 
-    /// Returns a handler that has only these limits, or says which of them is invalid.
+    /// Converts the limits to a `HandlerSpec` whose other fields are the defaults. Fails if one of them is invalid.
     pub(super) fn read(&self) -> Result<HandlerSpec, Fault> {
         let parse = |text: &String| {
             text.parse().map_err(|expected| Fault::new(SETTINGS, format!("`rate` is {text:?}, {expected}")))

@@ -123,6 +123,7 @@ where
     E: Into<Box<dyn StdError + Send + Sync>>,
 {
     let ended = delivery.revocation().limit(transact(handlers, &mut delivery, Apply { handler, input })).await;
+    // The outer error is a cancellation after a revocation, and the inner one a failure of the transaction.
     handlers.report(delivery, ended.unwrap_or_else(Err));
 }
 
@@ -157,7 +158,8 @@ async fn transact(
     loop {
         let mut borrowed = Borrowed(None);
         let connection = &mut **borrowed.0.insert(claim_attempts.within(handlers.pool.acquire()).await?);
-        // A `Transaction` that is dropped queues its own rollback. If `begin_with` fails, there is none.
+        // `rollback` is the SQL that `restore` must send. It is empty after a successful `open`, because a dropped
+        // `Transaction` queues its own rollback. After a failed one, there may be no `Transaction` to do that.
         let (mut ended, rollback) = match open(handlers, connection, delivery, &claim_attempts).await {
             Ok((mut tx, is_new)) => {
                 let handled =
@@ -205,7 +207,8 @@ async fn end(
 }
 
 /// A connection from the service's pool. Unless it is given back, dropping it closes its socket and frees its slot at
-/// once. The pool itself would wait for the running statement, and keep the connection even with an open transaction.
+/// once. A plain `PoolConnection` would wait for the running statement, and return to the pool even with an open
+/// transaction.
 struct Borrowed(Option<PoolConnection<Postgres>>);
 
 impl Borrowed {

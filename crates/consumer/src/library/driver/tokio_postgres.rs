@@ -127,19 +127,20 @@ where
     E: Into<Box<dyn StdError + Send + Sync>>,
 {
     let mut claim_attempts = ClaimAttempts::new();
-    while let Some((last, failed)) =
+    while let Some((failed_delivery, failed)) =
         apply_on_one_connection(handlers, handler, input, delivery, &mut claim_attempts).await
     {
         if !claim_attempts.allows_another(&failed) {
-            return handlers.report(last, Err(failed));
+            return handlers.report(failed_delivery, Err(failed));
         }
-        delivery = last;
+        delivery = failed_delivery;
     }
 }
 
-/// Processes an event, and on the same connection those that follow it closely. Returns the first one that fails.
+/// Processes an event, and on the same connection those that follow it closely. Returns the first delivery that fails,
+/// with its failure not yet reported, or `None` if all have succeeded.
 ///
-/// The driver makes a `Transaction` only with a round trip of its own. So one value serves for all of these
+/// Creating the driver's `Transaction` costs a round trip for `BEGIN`. So one value is reused for all of these
 /// transactions, and each later `BEGIN` is sent together with its claim.
 async fn apply_on_one_connection<T: ?Sized, F, E>(
     handlers: &Handlers<Database>,
@@ -169,6 +170,7 @@ where
             end(handlers, &mut tx, handled).await
         };
         let ended = revocation.limit(transaction).await;
+        // After a cancellation, a statement may still be running, so the connection is not reused.
         match ended.unwrap_or_else(|failed| (Err(failed), false)) {
             (Ok(_), _) => delivery.done(),
             (Err(failed), is_reusable) => break (Some((delivery, failed)), is_reusable),
@@ -230,7 +232,8 @@ async fn transact(
     }
 }
 
-/// Puts a connection into `storage`, and begins a transaction on it.
+/// Takes a connection and begins a transaction on it. The transaction borrows the connection, so the caller provides
+/// `storage` to hold it.
 async fn connect<'c>(
     handlers: &Handlers<Database>,
     storage: &'c mut Option<Pooled>,
@@ -238,10 +241,13 @@ async fn connect<'c>(
 ) -> Result<Transaction<'c>, Failed> {
     let connection = storage.insert(claim_attempts.within(handlers.pool.connection()).await?);
     handlers.prepare(connection, claim_attempts).await?;
-    claim_attempts.within(connection.client.transaction()).await.inspect_err(|failed| distrust_idle(handlers, failed))
+    claim_attempts
+        .within(connection.client.transaction())
+        .await
+        .inspect_err(|failed| close_idle_after_failure(handlers, failed))
 }
 
-/// Claims the events after the statement `begin`, if there is one. Returns false if all were processed before.
+/// Sends `begin` (`BEGIN; ` or nothing) and claims the events. Returns false if all were processed before.
 async fn claim(
     handlers: &Handlers<Database>,
     tx: &mut Transaction<'_>,
@@ -260,18 +266,19 @@ async fn claim(
         }
         Ok(is_new)
     };
-    claimed.await.inspect_err(|failed| distrust_idle(handlers, failed))
+    claimed.await.inspect_err(|failed| close_idle_after_failure(handlers, failed))
 }
 
 /// Closes the idle connections after a connection failure: if one hangs or leads to a former primary, the idle ones
 /// most likely do so, too.
-fn distrust_idle(handlers: &Handlers<Database>, failed: &Failed) {
+fn close_idle_after_failure(handlers: &Handlers<Database>, failed: &Failed) {
     if failed.blames_connection() {
         handlers.pool.close_idle();
     }
 }
 
-/// Commits or rolls back, without the driver's knowledge. Also returns whether the connection can be used again.
+/// Commits or rolls back with plain SQL, so that `tx` is not consumed and can be reused. Also returns whether the
+/// connection can be used again.
 async fn end(
     handlers: &Handlers<Database>,
     tx: &mut Transaction<'_>,
@@ -286,7 +293,8 @@ async fn end(
     (ended, is_reusable)
 }
 
-/// Discards a transaction that has already ended. Dropping it would send a `ROLLBACK`. It owns no memory.
+/// Discards a transaction that has already ended. Dropping it would send a `ROLLBACK`. Nothing leaks: it owns no
+/// memory.
 fn forget(tx: Transaction<'_>) {
     std::mem::forget(tx);
 }

@@ -48,7 +48,7 @@ impl Declarer {
                 Ok(declared) => return Ok(declared),
                 Err(error) => error,
             };
-            if let Some(hint) = hint_at_mistake(&error, self) {
+            if let Some(hint) = configuration_hint(&error, self) {
                 return Err(Fault::new(DATABASE, self.explain(&error)).hint(hint));
             }
             self.warn_once(&error, &mut has_warned);
@@ -56,7 +56,8 @@ impl Declarer {
         }
     }
 
-    /// Detects a new consumer with a dry run that is rolled back: only a new consumer gets a different subject each time.
+    /// Declares the consumer, and finds out whether it is new. For that, a dry run is rolled back first. An existing
+    /// consumer gets the same subject from both calls, and a new one gets two different ones.
     async fn declare_and_compare(&self) -> Result<Declared, SqlError> {
         let dry_run =
             if self.warned_types.is_empty() { None } else { Some(self.add_consumer("ROLLBACK", CLAIM_TIMEOUT).await?) };
@@ -75,8 +76,8 @@ impl Declarer {
         let attempts = self.attempts.min(i32::MAX as u32);
         let mut parameters =
             vec![self.name.clone(), json!(self.types).to_string(), start.to_owned(), attempts.to_string()];
-        // Older tables have only the functions with fewer parameters.
-        let more = if self.first_types.is_empty() {
+        // Pass the optional arguments only if they are needed, because an older schema has only the shorter signatures.
+        let optional = if self.first_types.is_empty() {
             parameters.extend(self.stream.clone());
             if self.stream.is_some() { ", $5" } else { "" }
         } else {
@@ -84,7 +85,7 @@ impl Declarer {
             ", nullif($5, ''), ARRAY(SELECT json_array_elements_text($6::json))"
         };
         let statement = &format!(
-            "SELECT waljet.add_consumer($1, ARRAY(SELECT json_array_elements_text($2::json)), $3, $4::integer{more})"
+            "SELECT waljet.add_consumer($1, ARRAY(SELECT json_array_elements_text($2::json)), $3, $4::integer{optional})"
         );
         let response = timeout(time_limit, self.transact(statement, &parameters, end)).await;
         response.inspect_err(|_| self.pool.close_idle()).map_err(|_| SqlError::no_answer())??.get(0)
@@ -113,7 +114,9 @@ impl Declarer {
 }
 
 /// Returns a hint for a configuration error, which retrying would not fix.
-fn hint_at_mistake(error: &SqlError, declarer: &Declarer) -> Option<&'static str> {
+fn configuration_hint(error: &SqlError, declarer: &Declarer) -> Option<&'static str> {
+    // 42883: no such function. WJ00x: raised by waljet's SQL. 3D000: no such database. 28xxx: login rejected. 3F000: no
+    // such schema. 42501: missing privilege. 22023: invalid argument.
     match error.state.as_deref() {
         Some("42883") if !declarer.first_types.is_empty() => {
             Some("`start_at_first` needs waljet 0.5.0 or later; then run: waljet init --consumer")

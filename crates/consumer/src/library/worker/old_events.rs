@@ -16,7 +16,8 @@ const MAX_COUNTED_ROWS: u64 = 1_000_000;
 pub(super) async fn warn(declarer: &Declarer) {
     let patterns = &declarer.warned_types;
     let (matching, rows) = count_rows(declarer, patterns).await.unwrap_or_default();
-    // Prefer the matching outbox rows. Otherwise, the stream may have events whose rows are already deleted.
+    // Prefer the number of matching outbox rows. If there are none, the stream may still have events whose rows were
+    // deleted, and any of those could match.
     let amount = match count_stored(declarer).await {
         _ if matching > 0 => {
             format!("{} {matching} old events", if rows < MAX_COUNTED_ROWS { "about" } else { "at least" })
@@ -32,7 +33,7 @@ pub(super) async fn warn(declarer: &Declarer) {
     tracing::warn!(consumer = declarer.name, types, hint, "this consumer is new, so its handlers get {amount}");
 }
 
-/// Returns how many rows of the outbox match, and how many it has.
+/// Returns (matching rows, all rows) among the first `MAX_COUNTED_ROWS` of the outbox, or `None` if it cannot be read.
 async fn count_rows(declarer: &Declarer, patterns: &[String]) -> Option<(u64, u64)> {
     // A query that the role may not run would leave an error in the server's log.
     let may_read = "SELECT has_table_privilege(to_regclass('public.outbox'), 'SELECT')::text";

@@ -26,7 +26,8 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    /// Takes the settings of its worker that it has not set itself. The protocol has them only for handlers.
+    /// Fills in `backoff` and `on_dead` from the worker's settings, unless the handler has its own. The protocol has
+    /// these two fields only per handler.
     pub(crate) fn inherit(&mut self, worker: Retries) {
         self.handler.backoff_ms = self.handler.backoff_ms.or(worker.backoff.map(|time| time.as_millis() as u64));
         self.handler.on_dead.get_or_insert(worker.on_dead);
@@ -60,7 +61,8 @@ impl Team {
         self.joining.strong_count() > 1 || self.joined.as_ref().is_none_or(|joined| !joined.is_empty())
     }
 
-    /// Adds a handler. For the first one, it waits for the others, and returns all in the order in which they match.
+    /// Adds a handler. For an additional handler, it returns `None`. For the first one, it waits for the others, and
+    /// returns all in the order in which they are matched: those without a `*` first.
     ///
     /// They have to be declared together: only the types of a consumer's first declaration get older events.
     pub(crate) async fn join(self, member: Member) -> Result<Option<Vec<Member>>, Fault> {
@@ -70,6 +72,7 @@ impl Team {
             drop(joining.send(member).await);
             return Ok(None);
         };
+        // The channel closes, and ends the loop below, once every additional handler has joined or was dropped.
         drop(joining);
         let mut members = vec![member];
         let missing = |_| {

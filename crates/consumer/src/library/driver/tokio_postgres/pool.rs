@@ -30,7 +30,8 @@ const ASK_FOR_KEEPALIVES: &str = "SELECT set_config(name, wanted, false) FROM pg
     SELECT FROM pg_catalog.pg_settings WHERE name = 'application_name' AND source = 'client' AND setting = $1) \
     AND (name <> 'tcp_user_timeout' OR NOT EXISTS (SELECT FROM pg_catalog.pg_settings \
     WHERE name ~ '^tcp_keepalives_' AND source NOT IN ('default', 'session')))";
-/// The `tcp_user_timeout` that [`ASK_FOR_KEEPALIVES`] sets. It would also end a handler that pauses in a large result.
+/// The `tcp_user_timeout` that `ASK_FOR_KEEPALIVES` sets. The server also closes the connection if a handler stops
+/// reading a large result for this long.
 pub(super) const SERVER_TCP_USER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Lifts that timeout for the transaction of a handler that may take longer. NULL restores the operator's value.
 pub(super) const ALLOW_SLOW_READING: &str =
@@ -122,12 +123,12 @@ impl Database {
                 let (mut writable, same_tls) = (config.clone(), tls.clone());
                 writable.target_session_attrs(TargetSessionAttrs::ReadWrite);
                 let primary = if prefers_primary { writable.connect(same_tls).await.ok() } else { None };
-                // A role that is read-only by default finds no writable host.
+                // If no host accepted writes, fall back to any host. The role may merely be read-only by default.
                 let (client, connection) = match primary {
                     Some(connected) => connected,
                     None => config.connect(tls).await?,
                 };
-                // Its errors are those of the client's next request, too.
+                // An error of the connection is only logged at debug level, since the client's next request fails too.
                 let socket = tokio::spawn(async move {
                     connection.await.map_err(|error| tracing::debug!(%error, "connection ended"))
                 });
