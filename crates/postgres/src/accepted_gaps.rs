@@ -10,8 +10,8 @@ use crate::error::{PRIVILEGE, hint_own_tables};
 use crate::options::TableName;
 use crate::sql::quote_literal;
 
-/// Returns each accepted gap with the name of its consumer, oldest first. Returns nothing if the table does not exist
-/// or the role may not read it.
+/// Returns (consumer name, gap) for each accepted gap, by consumer and then oldest first. Returns nothing if the table
+/// does not exist or the role may not read it.
 pub fn accepted_gaps(database: &ConnectOptions) -> BoxFuture<'_, Result<Vec<(String, String)>, Fault>> {
     Box::pin(async move {
         let context = "read the accepted gaps of consumers";
@@ -32,8 +32,9 @@ pub fn accepted_gaps(database: &ConnectOptions) -> BoxFuture<'_, Result<Vec<(Str
     })
 }
 
-/// Returns the assignment that adds a note to a column `given_up`, which keeps the last ten. `since` is SQL for the
-/// last time at which no event was missing, or for NULL.
+/// Returns the SQL assignment that appends a note about an accepted gap to the JSON array in a column `given_up`. The
+/// array keeps its last ten notes. `events` is the number of missing events, if known. `since` is an SQL expression for
+/// the last time at which no event was missing, which may be NULL.
 #[must_use]
 pub fn add_given_up(gap: &str, events: Option<u64>, since: &str) -> String {
     let micros = |time: &str| format!("(extract(epoch FROM {time}) * 1000000)::bigint");
@@ -55,16 +56,17 @@ pub fn notes_of_given_up<'a>(
 ) -> BoxFuture<'a, Result<Vec<String>, Fault>> {
     Box::pin(async move {
         let (context, table) = ("read which events were given up", TableName::new("waljet", table));
+        // Skip a table that has never had rows, so that a role needs no privilege on it. The role is for the hint.
         let role_if_used = format!(
             "SELECT current_user AS role FROM pg_attribute \
              WHERE attrelid = {0} AND attname = 'given_up' AND pg_relation_size({0}) > 0",
             table.oid()
         );
-        let Some(used) = database.rows(context, &role_if_used).await?.pop() else { return Ok(Vec::new()) };
+        let Some(role_row) = database.rows(context, &role_if_used).await?.pop() else { return Ok(Vec::new()) };
         let sql = format!("SELECT jsonb_array_elements(given_up) AS note FROM {}", table.quoted());
         match database.rows(context, &sql).await {
             Err(fault) if fault.code == PRIVILEGE => {
-                Err(hint_own_tables(fault, "SELECT", &table.to_string(), text(&used, "role")))
+                Err(hint_own_tables(fault, "SELECT", &table.to_string(), text(&role_row, "role")))
             }
             rows => Ok(rows?.iter().map(|row| text(row, "note").to_owned()).collect()),
         }

@@ -3,7 +3,7 @@
 use base64::prelude::{BASE64_STANDARD, Engine};
 use waljet_event::Timestamp;
 
-/// Comes before a query that the planner overestimates. Compiling it would take longer than running it.
+/// Turns JIT off. Put it before a query whose cost the planner overestimates: compiling would take longer than running.
 pub const NO_JIT: &str = "SET LOCAL jit = off;";
 
 /// Separates values in a text column. No name contains it.
@@ -53,7 +53,7 @@ pub fn push_literal(sql: &mut String, parts: impl IntoIterator<Item = impl AsRef
         }
     }
     sql.push('\'');
-    // Only in the form `E'…'` are two backslashes one with any setting of the server.
+    // Only in an `E'…'` literal does a doubled backslash mean one, whatever `standard_conforming_strings` is.
     if has_backslash {
         sql.insert(begin, 'E');
     }

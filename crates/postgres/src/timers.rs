@@ -39,7 +39,7 @@ use crate::options::TableName;
 /// The maximum number of timers counted for a status. The count must stay cheap while a backlog is moved.
 pub const MAX_COUNTED: u64 = 10_000;
 
-/// A plan that was prepared for a small table must use the indexes, too.
+/// Makes the planner use the indexes, even for a statement that was prepared while the table was small.
 const BY_INDEX: &str = "SET LOCAL enable_sort = off;";
 
 /// Where the timers of a database go.
@@ -60,7 +60,7 @@ pub struct Timers {
     connection: LazyConnection,
     /// The time at which searches begin while a search of the whole index is slow.
     floor: Mutex<Floor>,
-    /// Whether the last poll found no timer that is due soon.
+    /// Whether the last poll found no timer that is due soon. The next poll then starts with a cheaper query.
     is_idle: AtomicBool,
 }
 
@@ -176,13 +176,14 @@ impl Timers {
         Ok(MovedBatch { moved: parsed(row, "moved")?, refused: parsed(row, "refused")?, is_full: flag(row, "is_full") })
     }
 
-    /// Counts the timers that should have fired. One that was set for a time in the past is due since it was set.
+    /// Counts the timers that should have fired. A timer that was set for a time in the past is only late from the
+    /// moment when it was set.
     pub async fn late(&self) -> Result<Late, Fault> {
         let (layout, max_count) = (self.layout().await?, MAX_COUNTED.to_string());
-        let complete = floor::statement(None);
+        let without_floor = floor::statement(None);
         let (untried, refused) = (layout.untried("true", &max_count, ""), layout.refused("'infinity'", &max_count, ""));
         let sql = format!(
-            "{complete} WITH overdue AS (SELECT greatest(due_at, set_at) AS since FROM ({untried}) due ORDER BY due_at LIMIT {max_count}),
+            "{without_floor} WITH overdue AS (SELECT greatest(due_at, set_at) AS since FROM ({untried}) due ORDER BY due_at LIMIT {max_count}),
                 refused AS ({refused} LIMIT {max_count}),
                 paused AS (SELECT FROM waljet.timer WHERE retry_at = {PAUSED} LIMIT {MAX_COUNTED})
             SELECT count(*) AS overdue,
@@ -232,7 +233,7 @@ pub(crate) fn table() -> TableName {
 }
 
 /// Returns whether a timer was ever set. Vacuum never shortens this table, so its size stays above 0. Reading the size
-/// needs a lock, for which a shared connection must not wait long.
+/// takes a lock on the table, so the wait is limited to 100 ms: other components may share this connection.
 async fn are_used(control: &ControlConnection) -> Result<bool, Fault> {
     let is_used = format!(
         "CASE WHEN set_config('lock_timeout', '100ms', true) <> '' THEN pg_relation_size({}) > 0 END",

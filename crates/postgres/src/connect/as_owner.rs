@@ -12,7 +12,7 @@ use crate::connect::server_error::ServerError;
 use crate::sql::quote_literal;
 
 /// The SQLSTATE of the error that carries a result.
-const RESULT: &str = "WJ001";
+const RESULT_SQLSTATE: &str = "WJ001";
 
 impl ControlConnection {
     /// Runs one statement that uses these tables of schema `waljet`, and returns the first column of its first row.
@@ -31,15 +31,15 @@ impl ControlConnection {
                 let rows = self.rows(context, statement).await?;
                 return Ok(rows.first().and_then(|row| row.try_get(0).ok().flatten()).map(str::to_owned));
             };
-            // No trigger may wait for the commit, where it would run as the caller.
+            // Fire deferred triggers at once. At the commit, they would run with the caller's privileges again.
             let run = format!("SET CONSTRAINTS ALL IMMEDIATE; EXECUTE {}", dollar_quoted(statement));
             let first = format!(
                 "DECLARE result text; BEGIN {run} INTO result; \
-                 IF result IS NOT NULL THEN RAISE SQLSTATE '{RESULT}' USING MESSAGE = result; END IF; END;"
+                 IF result IS NOT NULL THEN RAISE SQLSTATE '{RESULT_SQLSTATE}' USING MESSAGE = result; END IF; END;"
             );
             // Without an error, the result was NULL and the changes are committed.
             let Err(fault) = self.rows(context, &confined(&owner, &first)).await else { return Ok(None) };
-            let result = ServerError::of(&fault).filter(|error| error.sqlstate == RESULT);
+            let result = ServerError::of(&fault).filter(|error| error.sqlstate == RESULT_SQLSTATE);
             let Some(result) = result.map(|error| error.message.clone()) else { return Err(fault) };
             // The error that carried the result has rolled the statement back, so run it again for its effects.
             self.rows(context, &confined(&owner, &format!("{run};"))).await?;

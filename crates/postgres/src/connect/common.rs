@@ -30,7 +30,7 @@ pub(crate) struct Common<C> {
     current: std::sync::Mutex<ConnectionCell<C>>,
     /// The runtime that owns the connection. `None` in a CLI command, which has one runtime at a time.
     runtime: Option<Handle>,
-    /// How long the last login has taken, in milliseconds. The first one counts as slow until it has ended.
+    /// How long the last login took, in milliseconds. Until the first login has ended, it is assumed to be slow.
     login_time: AtomicU64,
 }
 
@@ -79,7 +79,7 @@ impl<C> Common<C> {
     /// Returns how long a request waits for the connection before it opens a new one.
     fn acquire_timeout(&self) -> Duration {
         let login = Duration::from_millis(self.login_time.load(Ordering::Relaxed));
-        // A command has no lease to renew, and its database is often far away.
+        // A CLI command always waits the longest time: it has no lease to renew, and its database is often far away.
         let min_timeout = if self.runtime.is_some() { MIN_ACQUIRE_TIMEOUT } else { MAX_ACQUIRE_TIMEOUT };
         (login * LOGINS_PER_ACQUIRE_TIMEOUT).clamp(min_timeout, MAX_ACQUIRE_TIMEOUT)
     }

@@ -28,7 +28,7 @@ use crate::connect::wal_functions::WalFunctions;
 /// first.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
-const HAS_CLIENT: &str = "only the end of a session takes its client";
+const CLIENT_TAKEN_MESSAGE: &str = "only the end of a session takes its client";
 
 /// The usual isolation level.
 pub(crate) const READ_COMMITTED: &str = "READ COMMITTED";
@@ -46,7 +46,8 @@ pub(crate) struct ControlConnection {
     login: Arc<ConnectOptions>,
     /// Whether the login's settings are in effect. A pooler may have dropped them.
     has_settings: bool,
-    /// Whether the server was asked for [`keepalives`]. The shared session of a pooler never is.
+    /// Whether the server was asked to send TCP [`keepalives`]. That is never done behind a pooler, where other clients
+    /// share the session.
     pub(crate) has_keepalives: bool,
     /// Where the session is returned for reuse.
     pub(super) steps: Weak<Steps>,
@@ -85,7 +86,7 @@ pub(crate) struct ControlConnection {
     request: Box<tokio::sync::Mutex<()>>,
     /// `None` if the session cannot keep prepared statements.
     cache: Mutex<Option<Box<SessionCache>>>,
-    /// The names that [`is_first_use`](Self::is_first_use) has seen.
+    /// The names for which [`is_first_use`](Self::is_first_use) was already called.
     uses: Mutex<Vec<&'static str>>,
     /// Tracks whether the server has become read-only and was replaced. `None` on a standby, and if a setting of the
     /// role or the database hides whether the server is read-only.
@@ -95,6 +96,7 @@ pub(crate) struct ControlConnection {
 }
 
 impl ControlConnection {
+    /// Creates the state of a session without a client.
     fn unconnected(endpoint: Endpoint, login: Arc<ConnectOptions>) -> Self {
         Self {
             client: None,
@@ -125,7 +127,7 @@ impl ControlConnection {
     }
 
     fn client(&self) -> &Client {
-        self.client.as_ref().expect(HAS_CLIENT)
+        self.client.as_ref().expect(CLIENT_TAKEN_MESSAGE)
     }
 
     /// Records that a request or transaction has begun. The session is not reused until a matching
@@ -179,7 +181,7 @@ impl ControlConnection {
     /// Returns the client. Dropping the client then closes the connection.
     pub(crate) fn into_client(mut self) -> Client {
         self.connection.detach_all();
-        self.client.take().expect(HAS_CLIENT)
+        self.client.take().expect(CLIENT_TAKEN_MESSAGE)
     }
 
     /// Returns `true` once for each name. A component that has to prepare each connection calls this, since another

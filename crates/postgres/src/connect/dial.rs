@@ -64,7 +64,7 @@ pub(crate) async fn open_session<T, F>(
 where
     F: Future<Output = Result<T, Fault>>,
 {
-    // An idle session would count towards the role's connection limit.
+    // Close the idle session of an earlier step first, because it counts towards the role's connection limit.
     drop(Steps::take_idle());
     let mut rejected = None;
     for encryption in options.ssl_mode.encryptions() {
@@ -161,7 +161,8 @@ fn unreachable(endpoint: &Endpoint) -> Fault {
         .hint("verify that the server runs; check host, port and firewall")
 }
 
-/// Connects to one address: socket, socket options, TLS.
+/// Connects to one address: socket, socket options, TLS. The explainer, which describes later TLS failures, is returned
+/// only if the connection uses TLS.
 async fn dial(
     options: &ConnectOptions,
     endpoint: &Endpoint,
@@ -170,7 +171,8 @@ async fn dial(
     let limit = options.connect_timeout;
     let unreachable = || unreachable(endpoint);
     let opened = timeout(limit, open(endpoint)).await;
-    // Within one subnet, the kernel reports a vanished host, but only after some seconds.
+    // Remember hosts that seem gone, to try them last next time. Besides a timeout, that is "host unreachable", which
+    // the kernel reports within one subnet, also only after some seconds.
     let is_gone = matches!(&opened, Ok(Err(error)) if error.kind() == io::ErrorKind::HostUnreachable);
     note_attempt(endpoint, is_gone || opened.is_err());
     let stream = match opened {

@@ -23,8 +23,8 @@ pub(crate) const INCARNATION: &str = "(SELECT pg_catalog.format('%s/%s/%s', \
 pub struct Fence {
     /// The incarnation to admit.
     incarnation: Arc<str>,
-    /// The incarnation that the first session at this address found. If it is a different database, all sessions are
-    /// admitted.
+    /// The incarnation that the first session at this address found. If that already differs from `incarnation`, the
+    /// address leads to another database, which this fence does not guard, and all sessions are admitted.
     first: Arc<OnceLock<String>>,
     /// Becomes true when a session finds another incarnation as the primary.
     is_outdated: watch::Sender<bool>,
@@ -36,7 +36,8 @@ impl Fence {
         Self { incarnation: incarnation.into(), first, is_outdated: watch::Sender::new(false) }
     }
 
-    /// Returns the fence for an address that may lead to the same database, such as the one beside a pooler.
+    /// Returns the fence for a second address, such as a direct one beside that of a pooler. The first session
+    /// there shows whether it leads to the same database.
     #[must_use]
     pub fn for_another_address(&self) -> Self {
         Self { first: Arc::default(), ..self.clone() }
@@ -48,8 +49,8 @@ impl Fence {
         let _ = self.is_outdated.subscribe().wait_for(|is_outdated| *is_outdated).await;
     }
 
-    /// Admits or rejects a new session. A session with a standby is rejected, too, because it would survive a
-    /// promotion.
+    /// Admits or rejects a new session, whose incarnation is `found`. A standby with another incarnation is rejected
+    /// too, because its session would survive a promotion unnoticed. Only a primary marks the fence as outdated.
     pub(super) fn admit(&self, found: &str, is_standby: bool) -> Result<(), Fault> {
         let first = if is_standby { self.first.get() } else { Some(self.first.get_or_init(|| found.to_owned())) };
         // Admit the expected incarnation, and any session at an address that is not known to have led to it.

@@ -9,7 +9,7 @@ pub(super) const NO_USER_TIMEOUT: &str = "SELECT WHERE CASE pg_catalog.current_s
     WHEN '30000' THEN pg_catalog.set_config('tcp_user_timeout', NULL, false) IS NULL END;";
 
 /// Makes the server cancel a waiting request as soon as its connection has ended, whether by a signal, a crash or the
-/// keepalives. A replication command does not start the check timer, but inherits it from the preceding statement.
+/// keepalives. The `SELECT` starts the server's check timer, which a following replication command would not do.
 pub(crate) const CANCEL_WITHOUT_CLIENT: &str = "SET client_connection_check_interval = 500; SELECT";
 
 /// How a client reads what the server sends.

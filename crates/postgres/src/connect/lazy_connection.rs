@@ -28,9 +28,11 @@ pub(crate) struct LazyConnection {
 /// Where the connection is kept between requests.
 #[derive(Debug)]
 enum ConnectionOwner {
+    /// A private connection.
     Own(ConnectionCell<ControlConnection>),
-    /// The session of the [`Steps`] while there are any, and otherwise an own one.
+    /// The session that the steps of a command share, if this runs within [`Steps`], and otherwise a private one.
     OfSteps(ConnectionCell<ControlConnection>),
+    /// The connection that all components of the process share.
     Common(Arc<Common<ControlConnection>>),
 }
 
@@ -130,6 +132,7 @@ impl LazyConnection {
     pub(crate) async fn close(&self) {
         let _order = self.order.lock().await;
         if let Some(mut control) = self.cell().await.take() {
+            // Detach it from the `Steps`, so that dropping closes it instead of keeping it for reuse.
             control.steps = Weak::new();
         }
     }
@@ -151,7 +154,8 @@ impl ConnectionGuard<'_> {
     /// Ends the request with statements that leave no transaction open, and returns their rows.
     pub(crate) async fn finish(self, context: &str, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
         let rows = self.rows(context, sql).await;
-        // A search for text that a user has pasted often causes this error, which leaves the connection usable.
+        // An invalid literal leaves the connection usable. That error is common in searches for text that a user
+        // pasted.
         if rows.as_ref().err().is_none_or(ServerError::is_no_such_value) {
             self.keep_open();
         }

@@ -14,7 +14,7 @@ use crate::connect::url_list::split_urls;
 use crate::error::{AUTHENTICATION, AUTHENTICATION_METHOD, METHODS, invalid, unbound};
 
 /// The default socket directories of PostgreSQL and of distributions. A password file calls them `localhost`.
-const SOCKETS: [&str; 3] = ["/tmp", "/var/run/postgresql", "/run/postgresql"];
+const DEFAULT_SOCKET_DIRECTORIES: [&str; 3] = ["/tmp", "/var/run/postgresql", "/run/postgresql"];
 
 /// Role and password.
 pub(crate) struct Login {
@@ -33,7 +33,8 @@ enum IgnoredFile {
 }
 
 impl Login {
-    /// Finds role and password for one address.
+    /// Finds role and password for one address. The password comes from the first of: `password_file`, the file with
+    /// the URL, the options themselves, and libpq's password file.
     pub(crate) fn at(endpoint: &Endpoint, options: &ConnectOptions) -> Result<Self, Fault> {
         let mut login = Self { user: options.user().to_owned(), password: None, ignored_file: None };
         let mut password = options.password.clone();
@@ -76,7 +77,9 @@ impl Login {
             return Ok(());
         }
         let host = match endpoint {
-            Endpoint::Unix { directory, .. } if SOCKETS.iter().any(|known| directory == Path::new(known)) => {
+            Endpoint::Unix { directory, .. }
+                if DEFAULT_SOCKET_DIRECTORIES.iter().any(|known| directory == Path::new(known)) =>
+            {
                 "localhost".to_owned()
             }
             _ => endpoint.host(),

@@ -74,7 +74,8 @@ pub struct ConnectOptions {
     /// The connection that all clones of these options use for short requests; `None` if each component has its own.
     /// Only the module `lazy_connection` knows its type, since connections depend on these options and not the reverse.
     pub(super) common: Option<Arc<dyn Any + Send + Sync>>,
-    /// An identity shared by all clones, which therefore have the same hosts, credentials and encryption.
+    /// A token that all clones of these options share. The same pointer proves the same hosts, credentials and
+    /// encryption, so that a session can be reused.
     origin: Arc<()>,
     /// Whether any idle session that an earlier step of the command has left may be reused, whatever its
     /// `application_name`, and even if it is direct.

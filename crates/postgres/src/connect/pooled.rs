@@ -19,12 +19,13 @@ const FIRST_QUERY: &str = "SELECT pg_catalog.current_setting('server_version_num
       FROM pg_catalog.unnest(pg_catalog.current_schemas(false)) s WHERE s <> 'pg_catalog') AS path";
 
 /// The first version with `transaction_timeout`.
-const TRANSACTION_TIMEOUT: u32 = 170_000;
+const VERSION_WITH_TRANSACTION_TIMEOUT: u32 = 170_000;
 
 /// The SQLSTATE `admin_shutdown`, with which a direct connection would have ended.
 pub(crate) const SERVER_REPLACED: &str = "57P01";
 
-/// Returns [`FIRST_QUERY`] with the source of a read-only default. The role's own time limit may be too short for that.
+/// Returns [`FIRST_QUERY`], with a column that says what makes the session read-only by default, if anything. It sets
+/// `statement_timeout` first, because the role's own limit may be too short for the query.
 pub(crate) fn first_query() -> String {
     format!("SET LOCAL statement_timeout = {}; {FIRST_QUERY}, {READ_ONLY_BY}", STATEMENT_TIMEOUT.as_millis())
 }
@@ -50,11 +51,11 @@ impl LocalSettings {
         let values = vec![("search_path", path.unwrap_or_else(|| "''".to_owned()))];
         let mut settings = Self { values, writes: false, policies: false, in_transaction: false, server_check: None };
         settings.set(PINNED);
-        // These come too late for a transaction that has begun.
+        // Defaults for new transactions have no effect inside one. `statements` uses SET TRANSACTION instead.
         settings.values.retain(|(name, _)| !name.starts_with("default_transaction"));
         let limit = STATEMENT_TIMEOUT.as_millis().to_string();
         settings.set(&[("synchronous_commit", "local"), ("statement_timeout", &limit), ("lock_timeout", &limit)]);
-        if version >= TRANSACTION_TIMEOUT {
+        if version >= VERSION_WITH_TRANSACTION_TIMEOUT {
             settings.set(&[("transaction_timeout", "0")]);
         }
         settings

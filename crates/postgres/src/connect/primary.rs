@@ -22,14 +22,16 @@ use crate::error::UNAVAILABLE;
 /// The setting that makes a server read-only.
 pub(super) const SETTING: &str = "default_transaction_read_only";
 
-/// The column of a session's first query for [`DefaultAccess::parse`]. Reading `pg_settings` is slow, hence the
-/// condition.
+/// The column of a session's first query for [`DefaultAccess::parse`]: where `default_transaction_read_only = on` was
+/// set, or NULL if it is off. `pg_settings` is slow to read, so that is done only if the setting is on.
 pub(super) const READ_ONLY_BY: &str = "CASE WHEN pg_catalog.current_setting('default_transaction_read_only') = 'on' \
     THEN (SELECT source FROM pg_catalog.pg_settings WHERE name = 'default_transaction_read_only') END AS read_only_by";
 
-/// The condition that a new session would be read-only. A session that overrides the server's default sees it only by
-/// going back to it, which this does until the end of the transaction. A change for the role or the database reaches no
-/// open session, so that is read from the catalog. An option in the URL has priority over both.
+/// The SQL condition that a new session would be read-only, evaluated in an open session.
+///
+/// The open session overrides the setting, which hides the server's default. So the query resets the setting for the
+/// current transaction and reads the result (`own`). `ALTER ROLE` and `ALTER DATABASE` do not affect open sessions, so
+/// their value is read from the catalog (`stored`). If the URL sets the option, the condition is not true.
 pub(super) const IS_READ_ONLY: &str = "(SELECT CASE WHEN coalesce(stored, own) THEN \
       (SELECT source <> 'client' AND (stored OR source IN ('configuration file', 'command line')) \
       FROM pg_settings WHERE name = 'default_transaction_read_only') END \
@@ -76,7 +78,7 @@ struct AddressState {
     servers: watch::Sender<BTreeMap<String, ServerStatus>>,
     /// Whether any login of this process has found a writable default.
     was_writable: AtomicBool,
-    /// Is held by the session that looks for a writable server.
+    /// Held by the one session that looks for a writable server.
     search: tokio::sync::Mutex<()>,
 }
 
@@ -97,7 +99,8 @@ pub(super) struct Primary {
 }
 
 impl Primary {
-    /// Takes note of a login. Returns `None` if the session cannot see whether its server becomes read-only.
+    /// Records the access mode that a login has found. Returns `None` if the session cannot see whether its server
+    /// becomes read-only.
     pub(super) fn at_login(options: &ConnectOptions, started: &str, access: DefaultAccess) -> Option<Self> {
         let primary = Self { address: options.address(), started: started.to_owned() };
         let was_writable = primary.address.was_writable.fetch_or(access == DefaultAccess::Writable, Ordering::Relaxed);
@@ -116,6 +119,7 @@ impl Primary {
         (access != DefaultAccess::Hidden).then_some(primary)
     }
 
+    /// Records that this server is read-only, which starts the search for a writable one.
     pub(super) fn note_read_only(&self) {
         self.address
             .servers

@@ -92,8 +92,8 @@ impl SqlSession {
         Ok(first_column(&rows))
     }
 
-    /// Like [`first_column`](Self::first_column), for one statement that is prepared if it comes again. `settings` are
-    /// statements of `SET LOCAL`.
+    /// Like [`first_column`](Self::first_column), but prepares the statement once it is repeated. `settings` are
+    /// `SET LOCAL` statements that run before it.
     pub async fn repeated(&self, context: &str, settings: &str, statement: &str) -> Result<Vec<String>, Fault> {
         let control = self.acquire().await?;
         let rows = control.repeated(context, settings, &[statement]).await?;
@@ -110,7 +110,7 @@ impl SqlSession {
         Ok(first_column(&rows))
     }
 
-    /// Returns whether a condition is true. It is prepared if it comes again.
+    /// Returns whether an SQL condition is true. The query is prepared once it is repeated.
     pub async fn holds(&self, context: &str, condition: &str) -> Result<bool, Fault> {
         let control = self.acquire().await?;
         control.holds(context, "", condition).await.inspect(|_| control.keep_open())
@@ -144,7 +144,8 @@ impl SqlSession {
         Ok(self)
     }
 
-    /// Waits for the connection. A new one may lead to another server, so it is checked again.
+    /// Waits for the connection, and prepares it for the session's purpose if it is new. The tables' version is checked
+    /// for each new connection, because it may lead to another server.
     pub(crate) async fn acquire(&self) -> Result<ConnectionGuard<'_>, Fault> {
         static LOGGED: Once = Once::new();
         let control = self.connection.acquire(ControlConnection::connect(&self.options)).await?;

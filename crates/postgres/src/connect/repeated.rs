@@ -28,12 +28,12 @@ const HASH: &str = "hashtextextended(cached::text, 0)";
 pub(crate) type CachedRows = Arc<Vec<SimpleQueryRow>>;
 
 impl ControlConnection {
-    /// Runs statements in one transaction, and prepares those that come again. `settings` are statements of `SET
-    /// LOCAL`.
+    /// Runs statements in one transaction, and prepares those that this session has run before. `settings` are
+    /// `SET LOCAL` statements that run first.
     ///
-    /// An upgrade of a table must not change the columns of their results. A prepared statement takes its snapshot
-    /// before it waits for its tables, so one that is rewritten meanwhile seems empty, unless an earlier statement has
-    /// locked it.
+    /// Two rules for the statements: their result columns must stay the same when a table is upgraded. And a table that
+    /// may be rewritten must be locked by an earlier statement, because a prepared statement takes its snapshot before
+    /// it waits for locks, and would then see the rewritten table as empty.
     pub(crate) async fn repeated(
         &self,
         context: &str,
@@ -60,7 +60,8 @@ impl ControlConnection {
                         }
                         return Ok(rows);
                     }
-                    // A pooler has accepted the login for a direct connection. The transaction is rolled back.
+                    // The connection seemed direct, but a pooler has given it another session. Nothing was
+                    // committed, so stop preparing and send the plain statements below.
                     Err(fault) if ServerError::has_sqlstate(&fault, UNKNOWN_STATEMENT) => *self.cache() = None,
                     Err(fault) => return Err(fault),
                 }
@@ -69,7 +70,7 @@ impl ControlConnection {
         })
     }
 
-    /// Returns whether a condition is true. A result without columns has the fewest bytes.
+    /// Returns whether an SQL condition is true. The query selects no column, which keeps the response small.
     pub(crate) async fn holds(&self, context: &str, settings: &str, condition: &str) -> Result<bool, Fault> {
         Ok(self
             .repeat_with_read_only_check(context, settings, &format!("SELECT WHERE {condition}"), "")
@@ -100,15 +101,16 @@ impl ControlConnection {
         let query = format!("{query} UNION ALL SELECT {nulls} FROM generate_series(1, 2) WHERE {IS_READ_ONLY}");
         let mut rows = self.repeated(context, settings, &[&query]).await?;
         // Two or more rows mean that the two marker rows are there. Remove them.
-        if let Some(of_query) = rows.len().checked_sub(2) {
+        if let Some(own_row_count) = rows.len().checked_sub(2) {
             primary.note_read_only();
-            rows.truncate(of_query);
+            rows.truncate(own_row_count);
         }
         Ok(rows.pop())
     }
 
     /// Runs a query without side effects whose result seldom changes. The server computes it each time, so it is never
-    /// out of date. `settings` are for a connection through a pooler; other sessions have `jit` turned off.
+    /// out of date, but sends it only if it has changed. `settings` are `SET LOCAL` statements for the full query. Only
+    /// a connection through a pooler needs them, because other sessions already have `jit` turned off.
     pub(crate) fn cached<'a>(
         &'a self,
         context: &'a str,

@@ -263,8 +263,8 @@ pub(crate) fn scram_hint(error: &str) -> Option<&'static str> {
 /// Returns the fault for a failed login. If an error comes from the file that handles settings, one of the session's
 /// settings is wrong.
 pub(crate) fn at_login(fault: Fault) -> Fault {
-    let of_option = ServerError::of(&fault).is_some_and(|error| error.file.as_deref() == Some("guc.c"));
-    if !of_option {
+    let is_about_setting = ServerError::of(&fault).is_some_and(|error| error.file.as_deref() == Some("guc.c"));
+    if !is_about_setting {
         return fault;
     }
     let hint = "correct the options of postgres.url (options=-c name=value), or ALTER ROLE … RESET the setting that \
@@ -272,8 +272,8 @@ pub(crate) fn at_login(fault: Fault) -> Fault {
     Fault { code: CONNECT_OPTIONS, action: CONNECT_OPTIONS.action(), ..fault }.hint(hint)
 }
 
-/// Returns the fault for the first command of a replication session. It is a syntax error only in an ordinary session,
-/// which a pooler such as Supavisor opens by dropping the parameters of the login.
+/// Returns the fault for the first command of a replication session. A syntax error there means that the session is an
+/// ordinary one: a pooler such as Supavisor has dropped the login parameter `replication`.
 pub(crate) fn at_replication_command(fault: Fault) -> Fault {
     if !ServerError::has_sqlstate(&fault, "42601") {
         return fault;

@@ -22,16 +22,17 @@ pub(super) struct SessionCache {
 /// The last result of a query.
 #[derive(Debug)]
 struct KnownResult {
-    /// One for each row.
+    /// The hash of each row.
     hashes: Vec<i64>,
-    /// Set if the previous result was the same. If a result changes each time, revalidating it would double the work.
+    /// The result itself, kept only if it equals the previous one. For a result that changes each time, asking whether
+    /// it has changed would just double the work.
     stable: Option<Arc<dyn Any + Send + Sync>>,
 }
 
 /// The SQL to send for a list of statements.
 pub(super) struct PreparedRequest {
     pub(super) sql: String,
-    /// What the cache learns if the request succeeds.
+    /// The entries for `statements`, to be added only if the request succeeds.
     learned: Vec<(String, Option<u64>)>,
 }
 
@@ -52,7 +53,8 @@ impl SessionCache {
             match self.statements.get(statement) {
                 Some(Some(number)) => sql.push_str(&format!("EXECUTE w{number:x};")),
                 Some(None) => {
-                    // If this fails, the name may stay taken. The statement then has to succeed as text again.
+                    // Forget the statement until the request has succeeded. A failed request may or may not have
+                    // prepared it, so that name is never used again, and the statement starts over as text.
                     self.statements.remove(statement);
                     self.last_number += 1;
                     let number = self.last_number;
@@ -68,6 +70,7 @@ impl SessionCache {
         PreparedRequest { sql, learned }
     }
 
+    /// Records the statements that a successful request has run or prepared.
     pub(super) fn note_success(&mut self, request: PreparedRequest) {
         for (statement, number) in request.learned {
             self.evicted.extend(self.statements.insert(statement, number).flatten());
@@ -80,6 +83,7 @@ impl SessionCache {
         Some((known.stable.clone()?.downcast().ok()?, known.hashes.clone()))
     }
 
+    /// Records the result of a query and the hashes of its rows.
     pub(super) fn note_result(&mut self, query: &str, hashes: Vec<i64>, result: Arc<dyn Any + Send + Sync>) {
         let stable = self.results.get(query).is_some_and(|known| known.hashes == hashes).then_some(result);
         self.results.insert(query.to_owned(), KnownResult { hashes, stable });

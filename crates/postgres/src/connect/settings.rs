@@ -9,8 +9,8 @@ use crate::sql::quote_ident;
 /// The server's limit for one statement. Queries of the catalog take milliseconds.
 pub(crate) const STATEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Settings of every session. Versions that are too old for waljet have them as well: so the login works, and the check
-/// of the version reports the problem.
+/// Settings that every session sends at login. All of them also exist in PostgreSQL versions that are too old for
+/// waljet, so that the login succeeds there and the version check can report the real problem.
 pub(crate) const PINNED: &[(&str, &str)] = &[
     // The text form of values.
     ("DateStyle", "ISO"),
@@ -36,18 +36,20 @@ pub(crate) const PINNED: &[(&str, &str)] = &[
 pub(crate) const OF_STREAM: &[(&str, &str)] =
     &[("statement_timeout", "0"), ("lock_timeout", "0"), ("default_transaction_read_only", "off")];
 
-/// Lets a session for SQL write, after it has read its default. Hosting services make a server read-only when its disk
-/// is nearly full. But if the checkpoint cannot be stored, the server keeps even more WAL.
+/// Turns `default_transaction_read_only` off, after the first query has read it. Hosting services make a server
+/// read-only when its disk is nearly full. The relay must still store its checkpoint then, or the slot would keep even
+/// more WAL.
 ///
-/// If a pooler has dropped the [`PINNED`] settings, other clients may get this session, so it stays as it is.
+/// `row_security = off` shows that the [`PINNED`] settings have arrived. If not, a pooler has dropped them and may give
+/// this session to other clients, so it is not changed.
 const ALLOW_WRITES: &str = "CASE WHEN pg_catalog.current_setting('row_security') = 'off' \
     THEN pg_catalog.set_config('default_transaction_read_only', 'off', false) END";
 
 /// Timeouts to turn off, each with the major version that introduced it. They cannot be set at login, which fails if a
 /// setting is unknown.
-const SINCE: &[(u32, &str)] = &[(14, "idle_session_timeout"), (17, "transaction_timeout")];
+const TIMEOUTS_TO_DISABLE: &[(u32, &str)] = &[(14, "idle_session_timeout"), (17, "transaction_timeout")];
 
-/// Compiling one of our queries takes longer than running it.
+/// JIT is turned off in the same way, because compiling one of our queries takes longer than running it.
 const JIT: (u32, &str) = (11, "jit");
 
 /// Returns the `options` parameter for the login of an SQL session. `own` has the options from the user's URL.
@@ -85,14 +87,14 @@ pub(crate) fn first_query() -> String {
          CASE WHEN 'pg_catalog' = ANY (pg_catalog.current_schemas(false)) THEN pg_catalog.set_config('search_path', \
            (SELECT coalesce(pg_catalog.string_agg(pg_catalog.quote_ident(s), ', '), '') \
              FROM pg_catalog.unnest(pg_catalog.current_schemas(false)) s WHERE s <> 'pg_catalog'), false) END",
-        SINCE.iter().chain([&JIT]).map(unset).collect::<Vec<_>>().join(", ")
+        TIMEOUTS_TO_DISABLE.iter().chain([&JIT]).map(unset).collect::<Vec<_>>().join(", ")
     )
 }
 
-/// Returns the statement that gives a setting its value after the [first query](first_query). A `RESET` alone would
-/// return to the value before that query.
+/// Returns the statement that restores a setting to the value that it had after the [first query](first_query). For a
+/// setting that this query has turned off, `RESET` would wrongly restore the server's value.
 pub(crate) fn undo(name: &str) -> String {
-    let is_unset_at_first = SINCE.iter().chain([&JIT]).any(|(_, unset)| *unset == name);
+    let is_unset_at_first = TIMEOUTS_TO_DISABLE.iter().chain([&JIT]).any(|(_, unset)| *unset == name);
     if is_unset_at_first { format!("SET {name} = 0;") } else { format!("RESET {name};") }
 }
 
@@ -101,7 +103,7 @@ pub(crate) fn undo(name: &str) -> String {
 pub(crate) fn of_server(version: &str, encoding: &str) -> String {
     let digits = version.split(|c: char| !c.is_ascii_digit()).next().unwrap_or_default();
     let major: u32 = digits.parse().unwrap_or_default();
-    let known = SINCE.iter().filter(|(since, _)| major >= *since);
+    let known = TIMEOUTS_TO_DISABLE.iter().filter(|(since, _)| major >= *since);
     let mut all: Vec<String> = known.map(|(_, name)| format!("SET {name} = 0")).collect();
     if encoding == "SQL_ASCII" {
         all.push("SET client_encoding = 'SQL_ASCII'".to_owned());

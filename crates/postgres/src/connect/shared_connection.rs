@@ -20,22 +20,22 @@ struct SharedConnectionState {
     /// Whether `current` was stored by `put_unused`, and `take_unused` has not returned it yet.
     unused: bool,
     /// The connection on which the checks of a starting relay have just passed.
-    checked: Option<ControlConnection>,
+    startup_connection: Option<ControlConnection>,
 }
 
 impl SharedControlConnection {
     /// Keeps the connection of the startup checks for reuse. Its backend has already cached the catalog, and loading
     /// the catalog takes most of the startup time.
     pub(crate) fn put_checked(&self, control: ControlConnection) {
-        self.lock().checked = Some(control);
+        self.lock().startup_connection = Some(control);
     }
 
     /// Takes the connection of the checks, if it is still there.
     pub(crate) fn take_checked(&self) -> Option<ControlConnection> {
-        self.lock().checked.take().filter(|control| !control.is_closed())
+        self.lock().startup_connection.take().filter(|control| !control.is_closed())
     }
 
-    /// Returns the connection of the checks once, and otherwise a new one.
+    /// Returns the connection of the startup checks if it is still there, and otherwise logs in.
     pub(crate) async fn connect(&self, options: &ConnectOptions) -> Result<ControlConnection, Fault> {
         match self.take_checked() {
             Some(control) => Ok(control),
@@ -45,12 +45,12 @@ impl SharedControlConnection {
 
     /// Replaces the connection.
     pub(crate) fn put(&self, control: Arc<ControlConnection>) {
-        *self.lock() = SharedConnectionState { current: Some(control), unused: false, checked: None };
+        *self.lock() = SharedConnectionState { current: Some(control), unused: false, startup_connection: None };
     }
 
     /// Replaces the connection by a new one. The next call of [`take_unused`](Self::take_unused) returns it.
     pub(crate) fn put_unused(&self, control: Arc<ControlConnection>) {
-        *self.lock() = SharedConnectionState { current: Some(control), unused: true, checked: None };
+        *self.lock() = SharedConnectionState { current: Some(control), unused: true, startup_connection: None };
     }
 
     /// Returns the connection, unless it is closed.
@@ -66,7 +66,8 @@ impl SharedControlConnection {
         }
     }
 
-    /// Returns the connection if it is new and this was not called before.
+    /// Returns the connection that `put_unused` has just stored, once, so that the source need not log in again after
+    /// the checkpoint store has.
     pub(crate) fn take_unused(&self) -> Option<Arc<ControlConnection>> {
         let mut shared = self.lock();
         let unused = std::mem::take(&mut shared.unused);

@@ -18,7 +18,7 @@ pub(super) fn note_attempt(endpoint: &Endpoint, is_silent: bool) {
     silent.extend(is_silent.then(|| endpoint.clone()));
 }
 
-/// Returns hosts, or the addresses of one host, in the order of the attempts.
+/// Returns hosts, or the addresses of one host, with those that did not respond moved to the end.
 pub(super) fn silent_last(endpoints: &[Endpoint]) -> Vec<Endpoint> {
     let silent = SILENT.lock().unwrap_or_else(PoisonError::into_inner);
     let mut sorted = endpoints.to_vec();

@@ -8,8 +8,8 @@ use super::server_error::ServerError;
 /// Fails if the server rejects one of the functions.
 pub(super) const PROBE: &str = "SELECT pg_walfile_name(pg_current_wal_lsn()), pg_current_wal_insert_lsn()";
 
-/// The timeline of a primary, from its control file. From a promotion until the next checkpoint, only the second value
-/// is up to date.
+/// The timeline of a primary, from its control file. It is the greater of two values, because between a promotion and
+/// the next checkpoint, `timeline_id` still has the old timeline.
 pub(crate) const TIMELINE: &str =
     "greatest((pg_control_checkpoint()).timeline_id, (pg_control_recovery()).min_recovery_end_timeline)::bigint";
 

@@ -157,6 +157,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         let all =
             |to: &mut _| optional_statements.iter().map(String::as_str).chain([sql]).try_for_each(|sql| query(sql, to));
         send(&mut self.stream, all).await.map_err(unwritten)?;
+        // Skip the responses to earlier requests: first the settings, whose errors count, then the optional statements.
         while self.has_pending_response {
             self.has_pending_response = self.read(context).await?.tag != READY_FOR_QUERY_TAG;
         }
@@ -166,8 +167,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         Ok(())
     }
 
-    /// Logs in with the method that the server names first. After that, only the next step of this method is valid.
-    /// Otherwise a server that does not know the password could skip its proof, or ask for the password itself.
+    /// Logs in with the method that the server names first, and then accepts only the next step of that method.
+    /// Otherwise an impostor could skip SCRAM's proof that it knows the password, or switch to asking for it in clear.
     async fn authenticate(
         &mut self,
         login: &Login,
@@ -348,6 +349,7 @@ fn parameter(payload: &[u8]) -> Option<(&[u8], String)> {
     Some((parts.next()?, String::from_utf8_lossy(parts.next()?).into_owned()))
 }
 
+/// Parses a `DataRow`, in which a negative length means NULL. Returns `None` if the message is incomplete.
 fn data_row(payload: &[u8]) -> Option<TextRow> {
     let mut rest = payload;
     let count = rest.try_get_u16().ok()?;

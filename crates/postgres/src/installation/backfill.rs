@@ -21,8 +21,9 @@ use crate::outbox::row::NEXT_ROW_TIMEOUT;
 use crate::source::repair_lock::ask;
 use crate::sql::{quote_ident, quote_literal};
 
-/// The start of the marker function's body. The condition follows in Base64.
-const BODY: &str = "SELECT '0.6.0' -- ";
+/// The start of the marker function's body, which returns the oldest release that may use the slot. The condition
+/// follows in Base64, as an SQL comment.
+const MARKER_BODY_PREFIX: &str = "SELECT '0.6.0' -- ";
 
 /// Checks that a text is one condition, which only reads, and works for each row of a table.
 pub async fn check_condition(source: &SourceOptions, table: &TableName, condition: &str) -> Result<(), Fault> {
@@ -55,7 +56,7 @@ pub async fn count_excluded(
     let control = ControlConnection::connect(&source.connect).await?;
     control.forbid_writes().await?;
     control.set(&[("statement_timeout", "0")]).await?;
-    // The line break ends a comment.
+    // The line break ends any `--` comment in the condition, which would otherwise swallow the parenthesis.
     let sql = format!("SELECT count(*) FROM {} WHERE ({condition}\n) IS NOT TRUE AND ({filter})", table.quoted());
     let rows = control.rows_within(&format!("count the excluded rows of {table}"), &sql, NEXT_ROW_TIMEOUT).await?;
     rows.first().map_or(Ok(0), |row| parsed(row, "count"))
@@ -89,25 +90,25 @@ pub async fn unfinished(source: &SourceOptions, shared: &SharedControlConnection
         quote_literal(&name(source))
     );
     Ok(ask(source, shared, "look for an unfinished backfill", &sql).await?.first().map(|row| {
-        let condition = BASE64_STANDARD.decode(text(row, "prosrc").trim_start_matches(BODY));
+        let condition = BASE64_STANDARD.decode(text(row, "prosrc").trim_start_matches(MARKER_BODY_PREFIX));
         String::from_utf8_lossy(&condition.unwrap_or_default()).into_owned()
     }))
 }
 
 /// Creates the marker. Of two concurrent commands, one fails.
 pub async fn mark(source: &SourceOptions, condition: &str) -> Result<(), Fault> {
-    let body = quote_literal(&format!("{BODY}{}", BASE64_STANDARD.encode(condition)));
+    let body = quote_literal(&format!("{MARKER_BODY_PREFIX}{}", BASE64_STANDARD.encode(condition)));
     let sql = format!("CREATE FUNCTION waljet.{}() RETURNS text LANGUAGE sql AS {body}", quote_ident(&name(source)));
-    change(source, "note that the backfill has begun", &sql).await
+    run_marker_statement(source, "note that the backfill has begun", &sql).await
 }
 
 /// Removes the marker.
 pub async fn unmark(source: &SourceOptions) -> Result<(), Fault> {
     let sql = format!("DROP FUNCTION IF EXISTS waljet.{}()", quote_ident(&name(source)));
-    change(source, "note that the backfill has ended", &sql).await
+    run_marker_statement(source, "note that the backfill has ended", &sql).await
 }
 
-async fn change(source: &SourceOptions, context: &str, sql: &str) -> Result<(), Fault> {
+async fn run_marker_statement(source: &SourceOptions, context: &str, sql: &str) -> Result<(), Fault> {
     let changed = source.connect.rows(context, sql).await;
     changed.map(drop).map_err(|fault| hint_for(PRIVILEGE, fault, "repeat the command as the owner of schema waljet"))
 }

@@ -51,13 +51,15 @@ impl Installation {
         dropped.map(|_| true).map_err(|fault| hint_for(PRIVILEGE, fault, hint))
     }
 
-    /// Finds the leftovers of a dropped outbox. The migration that creates an outbox leaves a marker, but that alone
-    /// proves nothing, because a relay may not have been allowed to remove it.
+    /// Finds the leftovers of a dropped outbox, or returns `None` if the outbox was not dropped. The migration that
+    /// creates an outbox leaves a marker, which the relay removes. But a marker alone does not prove that the outbox is
+    /// new, because the relay may have lacked the privilege to remove it.
     async fn leftovers(&self, publication: &str) -> Result<Option<Leftovers>, Fault> {
         let (slot, publication) = (quote_literal(&self.slot), quote_literal(publication));
         let outbox = TableName::new("public", "outbox").oid();
-        // A slot that has other tables or logical messages may have the only copy of their events. Functions for
-        // such messages do not count if they are newer than its position, since migrations have then created them.
+        // The query returns no row if the slot also serves other tables or logical messages, because it may then hold
+        // the only copy of their events. Functions for logical messages that are newer than the slot's position do not
+        // count: they were created by the migrations after the reset.
         let sql = format!(
             "SELECT slot_name IS NOT NULL AS has_slot, active_pid, p.oid IS NOT NULL AS has_publication,
                 puballtables OR EXISTS (SELECT FROM pg_publication_tables WHERE pubname = {publication}) AS has_tables,
@@ -74,6 +76,7 @@ impl Installation {
         let Some(found) = self.control.rows(CONTEXT, &sql).await?.pop() else { return Ok(None) };
         let has_empty_publication = flag(&found, "has_publication") && !flag(&found, "has_tables");
         let is_marked = self.marks().await?.own_time.is_some();
+        // Decide by whether the checkpoint's table still exists, and whether the publication has any table.
         let was_dropped = match (self.has("checkpoint"), flag(&found, "has_tables")) {
             // Nothing else is left of the installation, so an outbox that is missing or has no mark counts, too.
             (false, false) => is_marked || has_empty_publication,

@@ -39,7 +39,7 @@ pub struct StreamBefore {
 /// The record of the earlier rows.
 #[derive(Debug)]
 pub struct EarlierRows {
-    /// For each table, the condition that a row is an earlier one, if any is.
+    /// For each table, the SQL condition that a row is an earlier one; `None` if the table has no record.
     pub conditions: Vec<Option<String>>,
     /// `None` if there is no record.
     pub stream: Option<StreamBefore>,
@@ -56,10 +56,11 @@ impl EarlierRows {
             return Ok(found);
         }
         for ((table, name), condition) in tables.iter().zip(&mut found.conditions) {
-            // The recorded columns count for as long as they exist, whatever is configured now.
+            // Use the id and time columns that were recorded, even if others are configured now, because the hashes
+            // were made from them. Fall back to the configuration only if they no longer exist.
             let oid = name.oid();
             let column = format!("SELECT attname FROM pg_attribute WHERE attrelid = {oid} AND attname =");
-            // A renamed table has kept its OID, and a rebuilt one its name.
+            // Find the record by OID or by name: a renamed table has kept its OID, and a rebuilt one its name.
             let sql = format!(
                 "SELECT FROM waljet.earlier_rows LIMIT 0;
                 SELECT outbox::oid AS oid, ({column} id_column) AS id, ({column} time_column) AS time, newest,
@@ -108,8 +109,8 @@ impl EarlierRows {
         if !control.has_had_rows("takeover").await? {
             return Ok(true);
         }
-        let chosen = format!("SELECT 1 FROM waljet.takeover WHERE slot = {slot} AND by_condition");
-        if as_owner(&control, &chosen).await?.is_some() {
+        let excluded_by_condition = format!("SELECT 1 FROM waljet.takeover WHERE slot = {slot} AND by_condition");
+        if as_owner(&control, &excluded_by_condition).await?.is_some() {
             return Ok(false);
         }
         remove(&control, &slot).await.map(|()| true)
@@ -170,7 +171,7 @@ impl Recording {
         let (Self { control, slot }, id, outbox) = (self, &table.columns.id, name.oid());
         let time = AgeColumns::read(control, &[(table, name)]).await?.pop().and_then(|columns| columns.created_at);
         let is_own = match &own {
-            // The line break ends a comment.
+            // The line break ends any `--` comment in the condition.
             OwnRows::Matching(condition) => format!("{condition}\n"),
             OwnRows::InSlot(ids) => {
                 format!("{} = ANY ({})", id_text(name, id), array_literal(ids.iter().copied().map(Some)))
@@ -260,7 +261,8 @@ fn hash(table: &TableName, id: &str) -> String {
     format!("hashtextextended({}, 0)", id_text(table, id))
 }
 
-/// Returns the id as the slot sends it. A cast could run code of the table's owner.
+/// Returns SQL for the id's text as the slot sends it. It uses `concat`, because a cast to `text` could run a function
+/// that the table's owner has defined.
 fn id_text(table: &TableName, id: &str) -> String {
     format!("concat({}.{}) COLLATE \"C\"", table.quoted(), quote_ident(id))
 }

@@ -13,12 +13,13 @@ use crate::options::TableName;
 use crate::outbox::row::{NEXT_ROW_TIMEOUT, until_writers_end};
 use crate::sql::quote_literal;
 
-/// The columns of the outbox that waljet creates, in the order of the alphabet.
+/// The columns of the outbox that waljet creates, in alphabetical order.
 const OWN_COLUMNS: &str =
     "aggregate_id aggregate_type created_at event_type headers id payload schema_version seq tenant_id xid";
 
-/// The table `waljet.installation`, unless its version is too old to record unsent rows. Finding it needs no privilege.
-const RECORD: &str = "(SELECT attrelid FROM pg_attribute JOIN pg_class c ON c.oid = attrelid
+/// A subquery for the OID of `waljet.installation`, or NULL if that is too old to record unsent rows. It needs no
+/// privilege.
+const RECORD_TABLE_OID: &str = "(SELECT attrelid FROM pg_attribute JOIN pg_class c ON c.oid = attrelid
     WHERE relnamespace = to_regnamespace('waljet') AND relname = 'installation' AND attname = 'unsent_to')";
 
 /// The rows that the first start has left out. Not even a repair from the table publishes them.
@@ -55,16 +56,17 @@ impl Installation {
         Ok(!self.texts(&[], &query).await?.is_empty())
     }
 
-    /// Returns whether no relay has ever used the database, and this role can tell its rows apart.
+    /// Returns whether no relay has ever used the database, and this role can record which outbox rows stay unsent.
     pub async fn awaits_first_start(mut self, is_built_in: bool) -> Result<bool, Fault> {
-        // The publication of a new outbox may come from a migration, or have outlasted a reset. With a shared NATS
-        // server, it can be the only trace of a relay that may not write.
+        // Ignore the publication if the outbox is new: a migration may have created it, or it has survived a reset.
+        // With a shared NATS server it still counts, because it may be the only trace of a relay whose role cannot
+        // write.
         if is_built_in && self.has_publication && self.marks().await?.own_time.is_some() {
             self.has_publication = false;
         }
         // Returns a row if the boundary cannot be stored, or the outbox is unreadable or lacks `seq` or `created_at`.
         let blockers = format!(
-            "SELECT 1 FROM pg_class WHERE oid = {} AND NOT pg_has_role(relowner, 'USAGE') AND {RECORD} IS NULL
+            "SELECT 1 FROM pg_class WHERE oid = {} AND NOT pg_has_role(relowner, 'USAGE') AND {RECORD_TABLE_OID} IS NULL
             UNION ALL SELECT 1 FROM pg_attribute WHERE attrelid = {}
             HAVING NOT (array_agg(attname::text) @> '{{seq,created_at}}' AND bool_and(has_table_privilege(attrelid, 'SELECT')))",
             TableName::new("waljet", "installation").oid(),
@@ -81,7 +83,7 @@ impl Installation {
     pub async fn note_unsent_rows(&self) -> Result<(), Fault> {
         let since =
             if self.has_other_columns(&outbox()).await? { "now()" } else { &start_of_own_rows(&self.marks().await?) };
-        // The cleanup removes the rows from `created_at` on.
+        // `created_at` of the installation is also the time from which the cleanup may remove rows.
         let sql = format!(
             "SET LOCAL statement_timeout = 0;
             UPDATE waljet.installation SET created_at = since, unsent_before = since,
@@ -100,11 +102,12 @@ impl Installation {
     /// Reads which rows the first start has left out. Returns `None` if the installation has begun in another way, or
     /// if the role may not read `waljet.installation`.
     pub async fn unsent_rows(&self) -> Result<Option<UnsentRows>, Fault> {
-        let is_known = format!("SELECT 1 WHERE has_table_privilege({RECORD}, 'SELECT')");
+        let is_known = format!("SELECT 1 WHERE has_table_privilege({RECORD_TABLE_OID}, 'SELECT')");
         if self.is_copy || self.texts(&["installation"], &is_known).await?.is_empty() {
             return Ok(None);
         }
-        // No column is compared in SQL: through a cast, the table's owner could run code as a superuser who asks.
+        // Filter in Rust, not in SQL. A comparison could invoke a cast that the table's owner has defined, and so run
+        // the owner's code as the calling superuser.
         let sql =
             "SELECT slot, unsent_to, unsent_before, settings IS NOT NULL AS is_built_in FROM ONLY waljet.installation";
         let rows = self.control.rows("read which rows are unsent", sql).await?;
@@ -151,11 +154,12 @@ impl Installation {
 /// Returns the time from which the rows are this installation's, as SQL.
 fn start_of_own_rows(Marks { exist, own_time }: &Marks) -> String {
     let marked_at = format!("{}::timestamptz", own_time.as_deref().map_or_else(|| "NULL".to_owned(), quote_literal));
-    // An older row shows that data was loaded. Its source may have had newer rows, too, which look like our own.
+    // Use the marker's time, unless a row is older than it. Then data was loaded from elsewhere, and loaded rows that
+    // are newer than the marker cannot be told from our own.
     let unless_loaded =
         format!("SELECT {marked_at} WHERE NOT EXISTS (SELECT FROM public.outbox WHERE created_at < {marked_at})");
-    // An unfinished first start keeps its time, even if the installation has moved since. A finished one leaves no
-    // marker.
+    // Otherwise reuse the time of an interrupted first start, which is recognized by a marker that still exists (a
+    // finished start removes it). The last resort is the present time.
     let begun_at = format!(
         "SELECT max(created_at) FROM waljet.installation WHERE {exist} AND created_at > coalesce({marked_at}, '-infinity')"
     );

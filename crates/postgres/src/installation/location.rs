@@ -52,7 +52,8 @@ impl Installation {
         if !self.has("installation") {
             return Ok(None);
         }
-        // No column is compared in SQL: through a cast, the table's owner could run code as a superuser who asks.
+        // Filter in Rust, not in SQL. A comparison could invoke a cast that the table's owner has defined, and so run
+        // the owner's code as the calling superuser.
         let sql = format!(
             "SELECT slot, place, object_ids, {OBJECT_IDS} AS present_ids, {SERVER_START} AS server_start,
                 pg_stat_get_tuples_updated(to_regclass('waljet.checkpoint')) > 0 AS has_had_relay
@@ -80,7 +81,7 @@ impl Installation {
 
     /// Returns whether no relay has stored a checkpoint since the server has started.
     pub async fn is_unused_since_start(&self) -> Result<bool, Fault> {
-        // As above, the column itself is not compared.
+        // The times are read as text and compared as literals, so that no cast of the table's owner can run.
         let times = self.texts(&["checkpoint"], "SELECT updated_at FROM ONLY waljet.checkpoint").await?;
         let times = times.iter().map(|time| quote_literal(time)).collect::<Vec<_>>().join(",");
         let sql = format!("SELECT pg_postmaster_start_time() > ALL (ARRAY[{times}]::timestamptz[]) AS is_unused");

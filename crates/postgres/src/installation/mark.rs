@@ -21,7 +21,8 @@ const IS_READABLE: &str = "SELECT 1 FROM pg_class
     WHERE relnamespace = to_regnamespace('waljet') AND relname = 'outbox_mark' AND relkind = 'r'
         AND has_schema_privilege(relnamespace, 'USAGE') AND has_table_privilege(oid, 'SELECT')";
 
-/// Reads the markers. No column is compared: through a cast, the table's owner could run code as the calling superuser.
+/// Reads the markers, unfiltered. A comparison could invoke a cast that the table's owner has defined, and so run the
+/// owner's code as the calling superuser.
 const ROWS: &str = "SELECT mark FROM ONLY waljet.outbox_mark";
 
 /// The marks of a database.
@@ -43,8 +44,8 @@ impl Installation {
         if marks.is_empty() {
             return Ok(Marks { exist: false, own_time: None });
         }
-        // Servers made from one image can have the same ids. With the latest time, no row of the other server is
-        // published.
+        // Servers made from one disk image have the same ids, so several markers may match. Take the latest one, so
+        // that no row that was written on the other server is published.
         let own_time = format!(
             "SELECT max(substring(mark
                 FROM format('waljet.created: ([0-9T:.+-]+) %s/%s/%s]', system_identifier, d.oid, {SEQUENCE}))::timestamptz)

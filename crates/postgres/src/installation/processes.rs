@@ -17,7 +17,8 @@ use crate::source::polling::is_owned;
 
 /// How long the server may still list the sessions of a process that has ended.
 const SESSION_CLOSE_DELAY: Duration = Duration::from_secs(1);
-/// Every live owner renews its lease within this time. Timestamps cannot show expiry for a lease from another server.
+/// The longest time to watch for a renewal: every live owner renews its lease within it. A lease's timestamp is not
+/// enough to tell that it has expired, because it may come from another server's clock.
 const MAX_LEASE_TTL: Duration = CONSUMER_LEASE;
 /// How often sessions and leases are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -39,7 +40,8 @@ struct ObservedLease {
 }
 
 impl Installation {
-    /// Describes a process that works with the database, if there is one. It may wait for the end of a lease.
+    /// Describes a process that works with the database, if there is one. If there are leases, it watches them for up
+    /// to `MAX_LEASE_TTL` to see whether one is renewed.
     pub async fn running_process(&self, counted: Counted) -> Result<Option<String>, Fault> {
         let (began, initial_leases) = (Instant::now(), self.leases(counted).await?);
         loop {
@@ -55,8 +57,8 @@ impl Installation {
         }
     }
 
-    /// Finds a session that has waljet's default name, or reads the slot of a relay. Every role may see that. If this
-    /// process has the same name, the session may be its own.
+    /// Describes a session that has waljet's default name, or reads the slot of a relay. This needs no privilege. The
+    /// name is ignored if this process uses it too, because the session might then be one of its own.
     async fn other_session(&self) -> Result<Option<String>, Fault> {
         let sql = format!(
             "SELECT format('server process %s of role \"%s\"', pid, usename) FROM pg_stat_activity

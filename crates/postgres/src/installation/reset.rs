@@ -38,7 +38,8 @@ const EMPTIED: [&str; 15] = [
     "target_change",
 ];
 
-/// Resets `start_after` of the webhook targets, a sequence of the old stream. The trigger `complete` would keep it.
+/// Resets `start_after` of the webhook targets, which is a sequence of the old stream. The trigger `complete` would
+/// restore the old value, so it is disabled meanwhile.
 const RESET_TARGETS: &str = "DO $$ BEGIN
     IF EXISTS (SELECT FROM waljet.target WHERE start_after > 0) THEN
         SET CONSTRAINTS ALL IMMEDIATE;
@@ -121,10 +122,12 @@ impl Installation {
     ///
     /// An open transaction has locked a row, or any fault of the connection. Nothing is changed then.
     pub async fn reset(&self, outbox: &[TableName], stream: &str) -> Result<(), Fault> {
-        // The consumers come first: a handler that commits before it is ended may add rows to the other tables.
+        // Reset the consumers first, which ends their running handlers. Otherwise a handler could commit new rows to a
+        // table that was already emptied.
         let mut sql = self.forget_stream_of_consumers(stream);
         if self.has("consumer_discarded") {
-            // A consumer of another service's stream keeps its position, or it would process that whole stream again.
+            // Delete the waiting events of all consumers, but no further positions: a consumer of another service's
+            // stream would otherwise process that whole stream again.
             sql.push_str("DELETE FROM waljet.consumer_event; DELETE FROM waljet.consumer_discarded;");
         }
         if self.has("target") {
@@ -159,7 +162,8 @@ impl Installation {
         let stream = quote_literal(stream);
         let of_stream = format!("SELECT id FROM waljet.consumer WHERE stream = {stream}");
         let others = format!("SELECT name FROM waljet.consumer WHERE stream <> {stream}");
-        // The transaction of a handler holds the lock of its consumer, also if the handler hangs.
+        // A handler's transaction holds its consumer's lock, and may hang. So end those sessions before taking the
+        // lock.
         format!(
             "SELECT pg_terminate_backend(pid) FROM pg_locks
             WHERE locktype = 'advisory' AND classid = {LOCK} AND objsubid = 2 AND objid::bigint IN ({of_stream})

@@ -71,9 +71,11 @@ impl Installation {
 
     /// Returns the statements that mark the database as a copy, and empty the tables of relays.
     async fn mark_and_forget_relays(&self) -> Result<String, Fault> {
-        // If the command is repeated, only the earlier mark still knows the original's streams.
-        let used: Vec<String> = self.streams().await?.iter().map(|created| created.0.to_string()).collect();
-        let query = format!("SELECT now(), {ORIGINAL_STREAMS} || ARRAY[{}]::bigint[] AS streams", used.join(", "));
+        // Add the streams in use to those already recorded. If the command is repeated, the tables that named the
+        // original's streams are already empty.
+        let stream_times: Vec<String> = self.streams().await?.iter().map(|created| created.0.to_string()).collect();
+        let query =
+            format!("SELECT now(), {ORIGINAL_STREAMS} || ARRAY[{}]::bigint[] AS streams", stream_times.join(", "));
         let mark = self.control.row(CONTEXT, &query).await?;
         let mut sql = format!(
             "CREATE SCHEMA IF NOT EXISTS waljet;

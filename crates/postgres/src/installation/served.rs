@@ -118,8 +118,9 @@ impl Served {
         options
     }
 
-    /// Returns whether this session is certain to have the pinned settings if the components have them. The session may
-    /// predate the choice of polling. In that case it sent the settings only at login, where a pooler can drop them.
+    /// Returns whether this session is certain to have waljet's fixed session settings, given the options of the
+    /// components (`parts`). It is not if it logged in before polling was chosen: it then sent the settings only at
+    /// login, where a pooler can drop them.
     #[must_use]
     pub fn has_settings_of(&self, parts: &ConnectOptions) -> bool {
         self.connect.pooled || !parts.pooled || parts.is_known_direct
@@ -149,7 +150,7 @@ impl Served {
         }))
     }
 
-    /// Opens the connection before it is needed. A fault is left to the next request.
+    /// Opens the connection before it is needed. A fault is ignored, since the next request tries again and reports it.
     pub async fn log_in(&self) {
         if let Ok(control) = self.session.acquire(ControlConnection::connect(&self.connect)).await {
             control.keep_open();
@@ -218,9 +219,9 @@ impl Served {
         self.rows("store where the installation runs", &sql).await.map(drop)
     }
 
-    /// Stores the position of a new slot, so that a backup from before the relay's first connection shows a lost slot,
-    /// and no new installation. It stores nothing if a table has rows, since the catch-up would then publish those,
-    /// too.
+    /// Stores the position of a new slot as the first checkpoint. A backup from before the relay's first connection is
+    /// then recognized as an installation that has lost its slot, not as a new one. Nothing is stored if a table has
+    /// rows, because the catch-up after such a restore would publish those old rows, too.
     pub async fn store_first_checkpoint(&self, source: &SourceOptions) -> Result<(), Fault> {
         let are_empty =
             source.tables.iter().map(|table| format!(" AND NOT EXISTS (SELECT FROM {})", table.name.quoted()));
@@ -234,8 +235,9 @@ impl Served {
         self.rows("store the first checkpoint", &sql).await.map(drop)
     }
 
-    /// Makes the relay catch up from the tables if the database comes from a dump. In the same cluster, nothing else
-    /// shows that, and a slot that has stayed would send the events that were committed after the dump.
+    /// Stores a gap if the database was restored from a dump, so that the relay catches up from the tables. After a
+    /// restore into the same cluster, the relay could not notice this otherwise, and a surviving slot would send events
+    /// that the restored database no longer has.
     pub async fn note_dump(&self) -> Result<(), Fault> {
         let sql = format!(
             "UPDATE waljet.checkpoint c SET gap = format('the database was restored from a dump [%s]',
@@ -311,7 +313,8 @@ impl Served {
                 return Ok(Some(format!("only the owner of table {} may publish it", table.name)));
             }
         }
-        // The name of a slot is unique in the whole server. The leader's catch-up may just have created our own.
+        // Slot names are unique in the whole server, so another database may have taken this one. A slot in this
+        // database is no obstacle: the leader's catch-up may just have created it.
         let sql = format!(
             "SELECT database FROM pg_replication_slots
             WHERE slot_name = {slot} AND database IS DISTINCT FROM current_database()"
@@ -345,7 +348,8 @@ impl Served {
             }
         }
         for table in earlier_rows::TABLES {
-            // A relay may not update these tables. And a copy still has the record of its original under this name.
+            // Copy and delete, because a relay has no UPDATE privilege on these tables. First remove any record under
+            // the new name, which a copy of a database may have inherited.
             if self.has(table).await? {
                 sql.push_str(&format!(
                     "DELETE FROM waljet.{table} WHERE slot = {slot};
@@ -369,7 +373,7 @@ impl Served {
 
     /// Returns whether the address leads to the server itself. It is `false` if that cannot be found out.
     pub async fn is_direct(&self) -> bool {
-        // Reuse this process's session, unless it has logged in without settings.
+        // Reuse this process's session, unless it is a pooled one. The test below needs a login that sends settings.
         let own = &self.connect;
         let direct = if own.pooled { own.named(own.application_name()).direct() } else { own.clone() };
         let Ok(control) = direct.acquire().await else { return false };
@@ -383,7 +387,8 @@ impl Served {
                 .is_ok_and(|shares| !shares)
     }
 
-    /// Returns a text that changes with the journal and its privileges, while another store is active at this location.
+    /// Returns a text that changes whenever the journal or its privileges do, so that a standby process can follow the
+    /// leader. Returns `None` unless another store has the lease at this location.
     pub async fn leader_progress(&self, store: &str, location: &str) -> Result<Option<String>, Fault> {
         let query = format!(
             "SELECT concat_ws(' ', pg_postmaster_start_time(), (SELECT xmin FROM waljet.journal WHERE slot = {slot}),
@@ -441,8 +446,8 @@ impl Served {
         self.rows(CONTEXT, &sql).await.map(|_| true)
     }
 
-    /// Renews the lease, and stores a new state of the process. That also works after the end of the lease, as long as
-    /// no other process has taken one since.
+    /// Renews the lease, and stores the process's `state`, if given. An expired lease is renewed too, unless another
+    /// process has taken one since. Returns `false` if the lease is lost.
     pub async fn renew_lease(&self, location: &str, state: Option<&Value>) -> Result<bool, Fault> {
         let state = state.map(|state| format!(", state = {}, state_at = clock_timestamp()", ascii_literal(state)));
         let sql = format!(
@@ -461,7 +466,8 @@ impl Served {
         self.rows("end the lease of the store", &sql).await.map(drop)
     }
 
-    /// Stores the timeline of the relay's checkpoint. Returns it if another one was stored before.
+    /// Copies the timeline of the relay's checkpoint to the installation's record. Returns it only if it replaces a
+    /// different one, as after a failover.
     pub async fn new_timeline(&self) -> Result<Option<u32>, Fault> {
         let sql = format!(
             "UPDATE waljet.installation i SET timeline = c.timeline

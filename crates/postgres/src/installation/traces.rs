@@ -10,8 +10,9 @@ use super::Installation;
 use crate::sql::quote_literal;
 
 impl Installation {
-    /// Describes something that another installation has left, if there is any. The own installation is the one that
-    /// polls with the configured checkpoint. It must store that before it starts its other parts.
+    /// Describes something that another installation has left, if there is any. A polling relay with the configured
+    /// checkpoint is not "another" one. It must store its checkpoint before its other components start, or their state
+    /// would count as such a trace.
     pub async fn trace_of_another(&self) -> Result<Option<String>, Fault> {
         let is_own = format!("slot = {} AND publication = '{POLLED}'", quote_literal(&self.slot));
         let others = format!("SELECT slot FROM waljet.checkpoint WHERE ({is_own}) IS NOT TRUE ORDER BY 1 LIMIT 1");
@@ -37,7 +38,8 @@ impl Installation {
         if !self.texts(&["target_state"], served).await?.is_empty() {
             return Ok(Some("a deliverer has served its targets".to_owned()));
         }
-        // A migration with the output of `waljet init --print` has the publication, but also the checkpoint's table.
+        // A publication shows a relay that keeps its checkpoint in NATS, unless the checkpoint's table exists: then
+        // both may come from a migration with the output of `waljet init --print`.
         let has_relay = self.has_publication && !self.has("checkpoint") && !self.is_copy;
         Ok(has_relay.then(|| "it has the publication of a relay".to_owned()))
     }

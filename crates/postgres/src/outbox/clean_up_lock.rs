@@ -26,7 +26,8 @@ const CONTEXT: &str = "hold the lock of the cleanup";
 /// Makes the server release the lock of a process that is frozen or cut off, so the lock works like a lease.
 const EXPIRY: &str = "SET LOCAL idle_in_transaction_session_timeout = '30s'";
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
-/// A round fails after this wait, so that the log warns, and the next round creates the partitions that producers need.
+/// How long a round waits for the lock. It then fails instead of hanging, so that a warning is logged and the next
+/// round can create the partitions that producers need.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The delay between two attempts, and the number of attempts after which the wait is reported.
@@ -50,12 +51,12 @@ impl CleanUpLock {
         stream: &'a str,
     ) -> BoxFuture<'a, Result<Self, Fault>> {
         Box::pin(async move {
-            let (mut controls, mut known) = (Vec::new(), HashSet::new());
+            let (mut controls, mut seen_databases) = (Vec::new(), HashSet::new());
             for database in std::iter::once(own).chain(others) {
                 let control = ControlConnection::connect(database).await?;
                 // Two addresses can lead to one database, where the round would wait for itself.
                 let row = control.row(CONTEXT, "SELECT current_database() AS name").await?;
-                if known.insert((control.started.clone(), text(&row, "name").to_owned())) {
+                if seen_databases.insert((control.started.clone(), text(&row, "name").to_owned())) {
                     controls.push(control);
                 }
             }
@@ -126,7 +127,8 @@ impl CleanUpLock {
     pub async fn reader_positions(&self, keep: Duration) -> Result<Vec<ReaderPosition>, Fault> {
         let mut all = Vec::new();
         for (index, control) in self.controls.iter().enumerate() {
-            // The locks on these tables must not stay, since an upgrade would wait for them.
+            // Roll back to a savepoint after reading, which releases the table locks. Otherwise a schema upgrade would
+            // wait until the round ends.
             control.rows(CONTEXT, "SAVEPOINT unread").await?;
             // Only the relay's own database, which comes first, has the targets.
             let targets = (index == 0).then_some(ReadTargets::ForCleanUp(keep));
@@ -150,7 +152,8 @@ impl CleanUpLock {
             result = work => result,
         };
         for control in &self.controls {
-            // A pooler would close a connection that is left in a transaction. A lost one has no lock any more.
+            // Commit, because a pooler closes a connection that is left in a transaction. An error is harmless: a lost
+            // connection holds no lock.
             let _ = control.commit(CONTEXT).await;
         }
         result

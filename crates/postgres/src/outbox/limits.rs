@@ -103,7 +103,8 @@ impl AgeColumns {
         }
     }
 
-    /// Returns the condition that a row is beyond the table's limit, or `None` if no row is known to be within it.
+    /// Returns the SQL condition that a row is newer than the table's limit, or `None` unless the table has a limit on
+    /// its sequence column.
     #[must_use]
     pub fn is_beyond(&self, limits: &TableLimits) -> Option<String> {
         let Limit::Sequence { last, created_at } = limits.get(&self.key())? else { return None };
@@ -176,10 +177,12 @@ pub fn survey_tables<'a>(
             if !columns.is_readable {
                 continue;
             }
-            // A slot sends a transaction before it is visible, for example while it waits for a standby.
+            // Wait for current writers before reading the limit. The slot may already have sent a transaction that is
+            // not visible yet, for example while it waits for a standby, and the limit must include its rows.
             until_writers_end_quietly(&control, &columns.table).await?;
             limits.extend(columns.limit(&control).await?.map(|limit| (columns.key(), limit)));
-            // An open transaction may hold a lower sequence number.
+            // Wait again: an open transaction may hold a sequence value within the limit, and must commit before the
+            // witness does.
             until_writers_end_quietly(&control, &columns.table).await?;
         }
         if limits.values().filter(|limit| **limit == Limit::Empty).count() == tables.len() {

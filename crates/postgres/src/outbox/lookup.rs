@@ -36,8 +36,8 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 /// No timeout, because the server waits while publishing is slow. Force an index scan, whatever the statistics say.
 const SETTINGS: &[(&str, &str)] = &[("statement_timeout", "0"), ("enable_seqscan", "off"), ("jit", "off")];
 
-/// By how many microseconds the time in a row differs from that of its commit, except in rare cases.
-const NEAR_COMMIT: i64 = 600_000_000;
+/// The usual maximum difference between a row's time and its commit time: ten minutes, in microseconds.
+const COMMIT_TIME_MARGIN_MICROS: i64 = 600_000_000;
 
 /// A session that reads outbox rows by their ids.
 pub struct RowLookup {
@@ -51,7 +51,7 @@ pub struct RowLookup {
     fallback_id_rules: Vec<TableIds>,
     /// The result of the running query.
     rows: Option<Pin<Box<SimpleQueryStream>>>,
-    /// A row that was read too early, with the index of its id.
+    /// The row that was last read from `rows`, with the index of its id. It may belong to a later call of `row`.
     next: Option<(usize, SimpleQueryRow)>,
 }
 
@@ -68,13 +68,15 @@ pub(super) enum Reads {
     Ids,
 }
 
+/// An outbox table, and where it appears in the joined result.
 struct LookupTable {
     name: TableName,
     layout: TableLayout,
     id: IdColumn,
-    /// The payload column as SQL, and the text of its placeholder. `None` if the column has another use, too.
+    /// The payload column as SQL, and the placeholder that replaces it if payloads are not read. `None` if the column
+    /// is also mapped to something else, and so must always be read.
     payload: Option<(String, &'static str)>,
-    /// The column of the time by which it is partitioned, as SQL.
+    /// The time column by which the table is partitioned, as SQL, if any.
     partitioned_by: Option<String>,
     /// Where its columns are in a row of the result.
     columns: Range<usize>,
@@ -124,6 +126,7 @@ impl RowLookup {
         Ok(lookup)
     }
 
+    /// Reads the columns of the tables over an existing connection.
     pub(super) async fn on(
         control: Arc<ControlConnection>,
         source: &SourceOptions,
@@ -164,10 +167,10 @@ impl RowLookup {
 
     /// Returns the first rule that can have produced an entry's id: the one recorded for its sequence, or a fallback.
     fn fitting_ids(&self, entry: &JournalEntry) -> Option<&TableIds> {
-        let noted =
+        let recorded_rule =
             self.recorded_id_rules.iter().rfind(|(from, _)| *from <= entry.sequence).or(self.recorded_id_rules.first());
         let fits = |(table, ids): (&LookupTable, &Option<EventIds>)| table.row_id(ids.as_ref(), entry).is_some();
-        let mut candidates = noted.map(|(_, ids)| ids).into_iter().chain(&self.fallback_id_rules);
+        let mut candidates = recorded_rule.map(|(_, ids)| ids).into_iter().chain(&self.fallback_id_rules);
         candidates.find(|ids| self.tables.iter().zip(*ids).any(fits))
     }
 
@@ -235,8 +238,8 @@ impl RowLookup {
         Ok((1..=entries.len()).map(|number| found.contains(&number)).collect())
     }
 
-    /// Returns whether an event may have a row that cannot be looked for: its id fits no known settings, and it is
-    /// older than the first that were noted.
+    /// Returns whether an event's row cannot be looked up, because the rule that made its id is unknown: the event is
+    /// older than the first recorded rule, and its id fits none of the known ones.
     #[must_use]
     pub fn has_unknown_prefix(&self, entry: &JournalEntry) -> bool {
         self.recorded_id_rules.first().is_none_or(|(from, _)| entry.sequence < *from)
@@ -271,7 +274,7 @@ impl RowLookup {
     ///
     /// The role may not read a table, or any fault of the connection.
     pub async fn row(&mut self, index: usize) -> Result<Option<(usize, Tuple)>, Fault> {
-        // If ids repeat in a table, an index has several rows.
+        // Skip the rows of earlier ids. If ids repeat in a table, the result has several rows for one id.
         while self.next.as_ref().is_none_or(|(found, _)| *found < index) {
             let Some(rows) = &mut self.rows else { return Ok(None) };
             match rows.next().await.transpose().map_err(|error| self.control.failed(CONTEXT, error))? {
@@ -320,7 +323,8 @@ impl LookupTable {
         let oid = Oid(parsed(rows.first().ok_or_else(missing)?, "attrelid")?);
         let divides = rows.iter().find(|row| flag(row, "divides") && flag(row, "is_granted"));
         let partitioned_by = divides.map(|row| quote_ident(text(row, "attname")));
-        // The message of an event that a catch-up has published says when its row was written.
+        // Besides the mapped columns, read the time and the transaction, which go into the message of a caught-up
+        // event.
         let wanted = || {
             table.mapped().chain(&names.created_at).chain(&names.xid).chain(names.earlier.iter().map(|(_, name)| name))
         };
@@ -374,7 +378,8 @@ impl LookupTable {
         if self.id.is_indexed {
             let columns = self.column_names().collect::<Vec<_>>().join(", ");
             let row = format!("SELECT {columns} FROM {table} own WHERE own.{id} = {wanted}");
-            // LIMIT and OFFSET make the server look up each id, so that it needs no sort.
+            // LIMIT and OFFSET keep the subquery from being flattened, so the server looks up each id in order and
+            // needs no sort. With partitions, it tries the likely ones first, and all of them only if that fails.
             let row = match self.likely_partitions(entries) {
                 Some(likely) => format!("{row} AND {likely} UNION ALL {row} LIMIT 1"),
                 None => format!("{row} OFFSET 0"),
@@ -388,9 +393,13 @@ impl LookupTable {
     /// Returns the condition for the partitions that are likely to have the rows of these events.
     fn likely_partitions(&self, entries: &[JournalEntry]) -> Option<String> {
         let (time, commits) = (self.partitioned_by.as_ref()?, entries.iter().map(|entry| entry.commit_time.0));
-        let limits = [commits.clone().min()?.saturating_sub(NEAR_COMMIT), commits.max()?.saturating_add(NEAR_COMMIT)];
+        let limits = [
+            commits.clone().min()?.saturating_sub(COMMIT_TIME_MARGIN_MICROS),
+            commits.max()?.saturating_add(COMMIT_TIME_MARGIN_MICROS),
+        ];
         let [from, to] = limits.map(|limit| timestamptz(Timestamp(limit)));
-        // If the planner knew the values, old statistics could make it prefer an index on the time to that on the id.
+        // The subqueries hide the values from the planner. With outdated statistics, it could otherwise prefer an index
+        // on the time to that on the id.
         Some(format!("own.{time} BETWEEN (SELECT {from}) AND (SELECT {to})"))
     }
 

@@ -36,7 +36,8 @@ pub enum ReadTargets<'a> {
     ForCleanUp(Duration),
 }
 
-/// `done_to`, lowered for backfills: one that gives a new handler old events needs what it has not searched yet.
+/// The column `done_to`, lowered to the position of any running backfill. A backfill passes old events to a new
+/// handler, and still needs those that it has not reached.
 const WITH_BACKFILLS: &str = "least(done_to, (SELECT min(coalesce((backfill ->> 'after')::bigint, 0))
     FROM waljet.consumer_type t WHERE t.name = c.name AND backfill IS NOT NULL)) AS done_to";
 
@@ -83,7 +84,8 @@ pub(super) async fn positions_in(
         WHERE stream = {}",
         quote_literal(stream)
     );
-    // A dispatcher may be giving a declared consumer its first position right now, and that can be any kept sequence.
+    // A declared consumer without a position counts as 0. A dispatcher may be giving it its first position right now,
+    // which can be any sequence that is still kept.
     let of_declared = format!(
         "SELECT 'consumer' AS kind, name, 0 AS done_to FROM waljet.consumer_declaration d
         WHERE name NOT IN (SELECT name FROM waljet.consumer) AND coalesce(to_jsonb(d) ->> 'stream', {stream}) = {stream}",
@@ -125,8 +127,9 @@ pub(super) async fn positions_in(
 /// A target needs the stream from its own position on, and for each event that waits without a copy of its payload.
 /// After a restore, the deliverer returns to the position in `journaled`, a column that older tables lack.
 ///
-/// A target that meets the condition `is_given_up` needs only the events that will still get a copy. If it is
-/// `blocked`, those after its position get none. Nor does a row with an empty `head` (metadata), whose event is gone.
+/// A target that meets the condition `is_given_up` (paused for a long time) needs only the events whose payloads the
+/// deliverer will still copy to the database. It copies none for a target that has reached its quota, none after the
+/// position of a `blocked` target, and none for a row with an empty `head` (metadata), whose event is already gone.
 fn slowest_targets(count: usize, is_given_up: &str) -> String {
     let position = "least((s.behind ->> 'after')::bigint, (s.behind #>> '{resend,others,after}')::bigint)";
     let before_rows = "SELECT min(sequence) - 1 FROM waljet.target_event WHERE target = t.id AND state <> 'discarded'";

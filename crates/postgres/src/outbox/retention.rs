@@ -167,7 +167,8 @@ impl Cleaner {
             let control = Self::begin(connect).await?;
             let key = quote_literal(&format!("clean-up of slot {slot}"));
             let key = format!("hashtextextended({key}, 0)");
-            // The lock would stay in a pooler's session. Among polling relays, only the lease owner cleans up anyway.
+            // Skip the lock behind a pooler, where it would stay in a shared session. Only polling relays use a pooler,
+            // and of those only the lease owner cleans up.
             if !connect.pooled && !control.try_lock("take the lock for the cleanup", &key).await? {
                 return Ok(None);
             }
@@ -211,8 +212,9 @@ impl Cleaner {
         self.history
     }
 
-    /// Returns the condition for rows that may be deleted on this server. The checkpoint must cover a polled table, and
-    /// each statement checks the history: a connection to a pooler can survive a failover.
+    /// Returns the condition for rows that may be deleted on this server. For a polled table, it also requires that the
+    /// checkpoint lists the table, and that cluster and timeline are unchanged, because a connection to a pooler can
+    /// survive a failover.
     fn condition(&self, clean_up: &CleanUp<'_>) -> String {
         let Some(name) = clean_up.polled else { return clean_up.condition() };
         let History { system_id, timeline } = self.history;

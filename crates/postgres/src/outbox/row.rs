@@ -81,7 +81,7 @@ pub async fn reusable_ids(options: &RowOptions, mut each: impl FnMut(&str, Optio
     options.read(&sql, |row| each(text(row, "id"), created_at(row))).await
 }
 
-/// Finds an id that several published rows have, of which one is not certainly stored.
+/// Finds an id that several published rows share, at least one of which is not certainly stored. UUIDs are skipped.
 pub fn repeated_id<'a>(
     options: &'a RowOptions,
     filter: Option<&'a str>,
@@ -89,7 +89,7 @@ pub fn repeated_id<'a>(
     Box::pin(async move {
         let (id, table) = (quote_ident(&options.id), options.table.quoted());
         let (published, rows) = (filter.unwrap_or("true"), options.rows_not_stored(Some(&options.is_no_uuid())));
-        // Every byte of an id counts, whatever its type regards as equal.
+        // Group by the exact bytes, even if the column's type or collation treats different spellings as equal.
         let sql = format!(
             "SELECT {id}::text COLLATE \"C\" AS id FROM {table} \
              WHERE ({published}) AND {id} IN (SELECT {id} FROM {rows}) GROUP BY 1 HAVING count(*) > 1 LIMIT 1"
@@ -157,7 +157,8 @@ fn unfinished_writer(code: Code, who: &str, table: &TableName, limit: Duration) 
     Fault::new(code, what).hint("commit or end that transaction, then try again")
 }
 
-/// Waits for the present writers of a table, and names one that is left after `limit`.
+/// Waits for the present writers of a table. Returns `None` when all have ended, or the name of one that is still open
+/// after `limit`. During a long wait, `report` is called with such a name.
 async fn remaining_writer(
     control: &ControlConnection,
     table: &TableName,
@@ -175,13 +176,14 @@ async fn remaining_writer(
                UNION SELECT relid::oid FROM pg_partition_tree({name}::regclass))"
     );
     let began = Instant::now();
-    let mut left: Option<HashMap<String, String>> = None;
+    // Both maps lead from the id of a transaction to its description.
+    let mut previous_writers: Option<HashMap<String, String>> = None;
     loop {
         let mut now = HashMap::new();
         for row in control.rows("find transactions that write to the table", &writers).await? {
             now.insert(text(&row, "id").to_owned(), text(&row, "who").to_owned());
         }
-        if let Some(before) = &left {
+        if let Some(before) = &previous_writers {
             // Wait only for the writers that the first poll has found.
             now.retain(|id, _| before.contains_key(id));
         }
@@ -192,7 +194,7 @@ async fn remaining_writer(
         if began.elapsed() >= WAIT_REPORT_INTERVAL {
             report(&who);
         }
-        left = Some(now);
+        previous_writers = Some(now);
         sleep(WRITER_POLL_INTERVAL).await;
     }
 }

@@ -92,7 +92,7 @@ pub struct TableScan {
     role: String,
     /// The query, up to the condition for the pages.
     select: String,
-    /// The number of mapped columns. Sequence, time and selection follow them.
+    /// The number of mapped columns in `select`. Three more follow: the sequence, the time, and whether it is selected.
     mapped: usize,
     time: RowTime,
     /// The next page to read.
@@ -191,7 +191,7 @@ impl TableScan {
             format!("{} AND ctid >= '({},0)' AND ctid < '({},0)'", self.select, self.page, self.page + self.batch);
         let mut rows = Box::pin(self.control.stream(&context, &sql).await?);
         loop {
-            // Most rows are received already, and need no timer.
+            // Usually the next row is already buffered. Start a timer only if it is not.
             let next = match rows.next().now_or_never() {
                 Some(next) => next,
                 None => timeout(ROW_TIMEOUT, rows.next()).await.map_err(|_| error::timed_out(&context, ROW_TIMEOUT))?,
@@ -203,6 +203,7 @@ impl TableScan {
             }
         }
         self.page += self.batch;
+        // Adapt the batch size to keep statements short.
         self.batch = if began.elapsed() < SLOW_STATEMENT_THRESHOLD { self.batch * 2 } else { self.batch / 2 }
             .clamp(1, MAX_PAGES);
         Ok(self.page < self.pages)

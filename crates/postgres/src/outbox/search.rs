@@ -114,7 +114,8 @@ impl RowSearch {
         limit: usize,
     ) -> Result<Option<Vec<EventRow>>, Fault> {
         let Columns { aggregate_type, aggregate_id, event_type, .. } = &table.columns;
-        // Only ids with `waljet:` are made by the relay. For others, compare the column itself, which may be indexed.
+        // The relay derives an aggregate id (starting with `waljet:`) for some rows. Only such a search needs the
+        // derived expression. Otherwise compare the column itself, which may be indexed.
         let key = if aggregate.contains("waljet:") { table.key() } else { as_text(aggregate_id) };
         let condition = has_aggregate([as_text(aggregate_type), key, as_text(event_type)], aggregate);
         let sql = format!("{} WHERE {condition} ORDER BY t.{} DESC LIMIT {limit}", table.select(), table.rank());

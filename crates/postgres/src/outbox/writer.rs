@@ -31,22 +31,22 @@ impl SqlSnapshot {
     /// Returns the condition that the oldest open transaction of the snapshot, or a later one, wrote the row in this
     /// cluster.
     pub(crate) fn written_since(&self) -> String {
-        self.is_from("xmin")
+        self.written_from_bound("xmin")
     }
 
     /// Returns the condition that a transaction after the snapshot wrote the row in this cluster.
     fn written_after(&self) -> String {
-        self.is_from("xmax")
+        self.written_from_bound("xmax")
     }
 
-    /// Returns the condition that `xmin` is at or after a limit of the snapshot. Rows that are not frozen are at most
-    /// two billion transactions old. If an `xmin` seems to be in the future, the row is frozen, and the number was used
-    /// again.
-    fn is_from(&self, limit: &str) -> String {
+    /// Returns the condition that the row's `xmin` lies between a bound of the snapshot (`limit` is `"xmin"` or
+    /// `"xmax"`) and the next transaction id. The upper end excludes frozen rows, whose old 32-bit `xmin` can seem to
+    /// be in the future after a wraparound.
+    fn written_from_bound(&self, limit: &str) -> String {
         let next = "FROM pg_snapshot_xmax(pg_current_snapshot()) AS next";
         let limit = format!("pg_snapshot_{limit}({})::text::bigint", self.0);
-        // `age()` counts from a value that is fixed during our transaction. So the age of the next transaction can be
-        // negative.
+        // `age()` counts from an id that is fixed for our whole transaction, so newer transactions have a negative age.
+        // The range therefore starts at the age of the next id, not at zero.
         format!(
             "age(xmin) BETWEEN (SELECT age(next::xid) {next}) \
              AND (SELECT least(age(next::xid) + next::text::bigint - {limit}, 2147483647) {next})"
@@ -58,9 +58,9 @@ impl SqlSnapshot {
         format!("pg_visible_in_snapshot({xid}, {})", self.0)
     }
 
-    /// Returns the condition for rows that may be deleted, because everything that is visible in the snapshot is
-    /// stored. If there is no column with the transaction, or it does not match `xmin`, the row stays until all
-    /// transactions of its time have ended.
+    /// Returns the condition for rows that may be deleted, because their events are stored. That is so for rows written
+    /// before the snapshot's oldest open transaction. A newer row qualifies only if its column `xid` is visible in the
+    /// snapshot and agrees with `xmin`, which rules out a number from another cluster.
     pub(crate) fn is_deletable(&self, xid: Option<&str>) -> String {
         let (since, after) = (self.written_since(), self.written_after());
         let Some(xid) = xid.map(quote_ident) else { return format!("NOT {since}") };

@@ -62,9 +62,9 @@ pub async fn check_with<F: Future<Output = Vec<Check>>>(
         Err(fault) => return with_suggestion(options, vec![Check::fault(CONNECTION, fault)]),
     };
     let checks = check_source(&control, options).boxed().await;
-    let of_stores = SharedControlConnection::default();
-    of_stores.put(Arc::clone(&control));
-    let stores = stores(of_stores).await;
+    let connection_for_stores = SharedControlConnection::default();
+    connection_for_stores.put(Arc::clone(&control));
+    let stores = stores(connection_for_stores).await;
     if !checks.iter().any(|check| matches!(check.finding, Finding::Fault(_)))
         && let Some(control) = Arc::into_inner(control)
     {
@@ -146,7 +146,7 @@ async fn check_slot(control: &ControlConnection, options: &SourceOptions) -> Vec
         slot::check(control, options, &settings),
         wal::check(control, options),
     );
-    // A missing REPLICATION attribute was already reported by the role check.
+    // Leave out a privilege fault of the connection if the role check has already reported the missing REPLICATION.
     let denied = |check: &Check| matches!(&check.finding, Finding::Fault(fault) if fault.code == PRIVILEGE);
     if !denied(&connection) || !checks.iter().any(denied) {
         checks.push(connection);

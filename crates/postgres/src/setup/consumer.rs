@@ -25,7 +25,7 @@ const INBOX_OBJECTS: &str =
     "table waljet.inbox, functions waljet.first_time, waljet.first_time_exact and waljet.forget";
 const WORKER_OBJECTS: &str = "the tables of consumers, functions waljet.add_consumer and waljet.claim";
 
-/// The roles that may be workers, and whose sessions this role can end only with `pg_signal_backend`.
+/// Finds the roles that may run workers, and whose sessions this role could end only with `pg_signal_backend`.
 const OTHER_WORKERS: &str = "SELECT rolname FROM pg_roles r, pg_proc p
     WHERE proname = 'claim' AND pronamespace = to_regnamespace('waljet') AND has_function_privilege(r.oid, p.oid, 'EXECUTE')
         AND NOT rolsuper AND NOT pg_has_role(r.oid, 'USAGE')";
@@ -55,7 +55,7 @@ pub async fn init_consumer(connect: &ConnectOptions, grantees: &[Grantee<'_>]) -
 
 /// Checks which role can run the dispatcher. `no_tables` is the code for a database without the functions for workers.
 ///
-/// Returns `None` if the connected role may not be the dispatcher's, and no worker has ever declared a consumer here.
+/// Returns `None` if the dispatcher may run as another role, and no worker has ever declared a consumer here.
 pub async fn check_dispatcher(connect: &ConnectOptions, duty: Duty, no_tables: Code) -> Result<Option<Check>, Fault> {
     let (control, role, database) =
         (Box::pin(ControlConnection::connect(connect)).await?, connect.user(), connect.dbname());

@@ -88,7 +88,8 @@ pub fn inspect(source: &SourceOptions) -> BoxFuture<'_, Result<Option<ExistingSl
     })
 }
 
-/// If no configured table exists, returns the tables among `others` that the slot sends through its publication.
+/// If none of the configured tables exists, returns the tables among `others` that the slot's publication sends. They
+/// are candidates for the real outbox.
 pub fn sent_in_place_of_outbox<'a>(
     source: &'a SourceOptions,
     others: &'a [TableName],
@@ -118,7 +119,8 @@ pub fn sent_in_place_of_outbox<'a>(
 pub fn skip_wal_without_events(source: &SourceOptions) -> BoxFuture<'_, Result<bool, Fault>> {
     Box::pin(async move {
         let control = ControlConnection::connect(&source.connect).await?;
-        // The position comes first: each row before it has made its table grow, even if it is not committed yet.
+        // Read the position before checking for rows. Every row written before that position, even an uncommitted one,
+        // has then already made its table grow, so none can be skipped.
         let end: Lsn =
             parsed(&control.row("find the end of the WAL", "SELECT pg_current_wal_flush_lsn() AS lsn").await?, "lsn")?;
         if has_had_rows(&control, source).await? {

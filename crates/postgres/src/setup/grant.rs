@@ -302,7 +302,8 @@ impl Grant {
             }
             GrantObject::Table(table) => format!("has_table_privilege({role}, {}, '{privilege}')", table.oid()),
             GrantObject::Column(table, column) => {
-                // By its number: a column that an upgrade will add is not known yet.
+                // Pass the column's number, which is NULL for a column that only an upgrade will add. Its name would
+                // raise an error.
                 let (table, name) = (table.oid(), quote_literal(column));
                 let number = format!("(SELECT attnum FROM pg_attribute WHERE attrelid = {table} AND attname = {name})");
                 format!("has_column_privilege({role}, {table}, {number}, '{privilege}')")
@@ -343,7 +344,7 @@ impl Grant {
 
     /// Returns the privileges of this grant that a role lacks. `role` is SQL.
     pub(super) async fn lacking(&self, control: &ControlConnection, role: &str) -> Result<Option<Self>, Fault> {
-        // An older version of the schema lacks some functions. The migration that adds one passes the privileges on.
+        // A function that an older schema lacks counts as granted: the migration that adds it also grants it.
         let if_missing = matches!(self.object, GrantObject::Function(..));
         self.without(control, |privilege| format!("coalesce({}, {if_missing})", self.has(role, privilege))).await
     }
@@ -358,7 +359,7 @@ impl Grant {
         .await
     }
 
-    /// Returns what is left without the privileges for which an SQL condition is true.
+    /// Returns this grant without the privileges for which an SQL condition is true, or `None` if none is left.
     async fn without(
         &self,
         control: &ControlConnection,
@@ -460,7 +461,7 @@ pub fn grant<'a>(
                 Err(fault) if fault.code == PRIVILEGE => return Err(denied_fault().cause(fault)),
                 Err(fault) => return Err(fault),
             }
-            // If a role has a privilege but may not grant it, PostgreSQL only warns.
+            // Check the result. A GRANT by a role without the grant option only warns, and grants nothing.
             if missing.lacking(&control, &name).await?.is_some() {
                 return Err(denied_fault());
             }
@@ -552,7 +553,7 @@ async fn may_clean_up(
 ) -> Result<(), Fault> {
     let (control, name) = (connect.acquire().await?, format!("{}::name", quote_literal(role)));
     for table in tables {
-        // A table that does not exist is a fault of its own.
+        // Skip a missing table, which another check reports.
         let sql = format!(
             "SELECT pg_has_role({name}, relowner, 'USAGE') AS owns, pg_get_userbyid(relowner) AS owner \
              FROM pg_class WHERE oid = {}",

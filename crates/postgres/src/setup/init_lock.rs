@@ -69,8 +69,8 @@ pub async fn set_up_alone<T, E: From<Fault>>(
         }
     };
     let set_up = async {
-        // Wait for a slot that a cancelled setup is still creating, since it would look like an installation. If this
-        // query fails, the setup itself reports the fault.
+        // A cancelled setup may still be creating a slot, which would look like an existing installation. So wait until
+        // that has ended. If the query fails, continue: the setup itself then reports the fault.
         let session = connect.acquire().await?;
         if read_created(&session, slot, LONG_CREATE_TIMEOUT).await.is_ok() {
             session.keep_open();

@@ -25,11 +25,11 @@ const READ_VERSION: &str = "read the version of schema waljet";
 /// While a migration waits for a lock, all later statements on the table queue behind it. So the migration times out
 /// quickly, and before the server's deadlock detection, which could abort one of the service's transactions.
 const SHORT_LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '300ms';";
-/// The pause before a retry, and the number of retries. Each one takes a second together with its short wait.
+/// The pause before a retry, and the number of retries. With the lock timeout, each attempt takes one second.
 const RETRY_DELAY: Duration = Duration::from_millis(700);
 const RETRIES: u32 = 20;
 /// The SQLSTATEs of a lock that was not granted in time, and of a deadlock.
-const LOCKED: [&str; 2] = [LOCK_NOT_AVAILABLE, DEADLOCK_DETECTED];
+const LOCK_SQLSTATES: [&str; 2] = [LOCK_NOT_AVAILABLE, DEADLOCK_DETECTED];
 
 /// The result of one step.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -94,7 +94,7 @@ pub(crate) async fn upgrade(control: &ControlConnection, parts: &[Part]) -> Resu
     Ok(done)
 }
 
-/// Brings a part to its latest version. An older version that this role may not upgrade stays: it still works.
+/// Brings a part to its latest version. If this role may not upgrade an older version, that stays, since it works.
 ///
 /// `begin` opens the transaction of each attempt.
 pub(super) async fn install<F: Future<Output = Result<(), Fault>>>(
@@ -107,10 +107,10 @@ pub(super) async fn install<F: Future<Output = Result<(), Fault>>>(
     loop {
         begin().await?;
         let done = migrate(control, part, what).await;
-        // After an error, this rolls back.
+        // If the migration has failed, this COMMIT rolls the transaction back.
         let ended = control.commit(&format!("create {what}")).await;
         match done {
-            Err(fault) if LOCKED.iter().any(|state| ServerError::has_sqlstate(&fault, state)) => {
+            Err(fault) if LOCK_SQLSTATES.iter().any(|state| ServerError::has_sqlstate(&fault, state)) => {
                 if retries == RETRIES {
                     return Err(fault.hint(format!(
                         "an open transaction uses part {} of schema waljet, so the part was not \
@@ -156,8 +156,10 @@ async fn apply(control: &ControlConnection, from: &State, what: &str) -> Result<
         control.rows(&context, &format!("{script}\n;SET LOCAL role TO DEFAULT")).await?;
     }
     for _ in from.version..from.part.latest() {
-        let now = state(control, from.part).await?;
-        let script = now.next_migration().ok_or_else(|| not_the_owner(what, now.owner().unwrap_or_default()))?;
+        let current_state = state(control, from.part).await?;
+        let script = current_state
+            .next_migration()
+            .ok_or_else(|| not_the_owner(what, current_state.owner().unwrap_or_default()))?;
         control.rows(&context, &format!("{script}\n;SET LOCAL role TO DEFAULT")).await?;
     }
     Ok(())
@@ -172,7 +174,8 @@ fn not_the_owner(what: &str, owner: &str) -> Fault {
 /// Runs `sql`, which creates objects in version 1 of the relay's part, and then the migrations that follow it.
 pub(super) async fn create_for_relay(control: &ControlConnection, what: &str, sql: &str) -> Result<(), Fault> {
     let state = usable(control, RELAY).await?;
-    // Apply the later migrations only to a new or current part. An older binary must not replace a newer version.
+    // Append the later migrations only if the part is new, or has exactly this binary's version. Otherwise they would
+    // upgrade an older part as a side effect, or overwrite the objects of a newer one.
     let later = if state.version == 0 || state.version == RELAY.latest() { RELAY.since(1) } else { String::new() };
     let script = state.script(&format!("{sql}\n{later}"));
     let script = script.ok_or_else(|| not_the_owner(what, state.owner().unwrap_or_default()))?;

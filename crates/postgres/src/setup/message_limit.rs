@@ -11,7 +11,8 @@ use crate::sql::quote_literal;
 
 /// Records the message size limit of this relay's stream. Does nothing if the role does not own the schema.
 pub fn note_message_limit(source: &SourceOptions, bytes: usize) -> BoxFuture<'_, Result<(), Fault>> {
-    // **Stored data**, which must never be reworded. The name of a slot has only letters, digits and underscores.
+    // **Stored data**, which must never be reworded. The key is safe in a regular expression, because the name of a
+    // slot has only letters, digits and underscores.
     let key = format!("waljet.max_message {}", source.slot);
     let (mark, older) = (quote_literal(&format!("[{key}: {bytes}]")), quote_literal(&format!(" ?[[]{key}: [0-9]+]")));
     Box::pin(async move {

@@ -181,7 +181,8 @@ pub fn plan(options: &ProvisionOptions) -> Vec<Statement> {
             let sql = format!("CREATE SCHEMA IF NOT EXISTS {};", quote_ident(&name.schema));
             add(StepKind::Schema(index), format!("schema {}", name.schema), sql);
         }
-        // Services may publish before a later step creates the slot. The mark shows that those rows were written here.
+        // If the slot is only created later, services may insert rows before it exists. Mark the table as new, so that
+        // those rows are known to have been written here and not loaded from a dump.
         let mark = if options.create_slot { "" } else { MARK_OUTBOX };
         add(StepKind::Table(index), format!("table {name}"), table_sql(name, *form) + mark);
     }
@@ -302,7 +303,7 @@ async fn create(control: &ControlConnection, step: &Statement) -> Result<StepOut
 
 /// Returns the outcome of upgrading an object. If the role lacks the privilege, the old version stays, and the outcome
 /// says so.
-fn replaced(result: Result<(), Fault>, whose: &str) -> Result<StepOutcome, Fault> {
+fn upgrade_outcome(result: Result<(), Fault>, whose: &str) -> Result<StepOutcome, Fault> {
     match result {
         Err(fault) if fault.code == PRIVILEGE => {
             Ok(StepOutcome::Outdated(hint!("in an older form: have {whose} owner run {}", Init)))
@@ -362,7 +363,7 @@ async fn create_checkpoint(control: &ControlConnection, step: &Statement) -> Res
     }
     let added = control.rows("add a column to the checkpoint table", CHECKPOINT_EVENT).await;
     // The relay works without the column.
-    replaced(added.map(drop), "its")
+    upgrade_outcome(added.map(drop), "its")
 }
 
 /// Disables row-level security on the relay's tables if there is no policy. An event trigger may have enabled it.
@@ -393,7 +394,7 @@ async fn create_emit(
     let Some(prefix) = existing.iter().find(|function| text(function, "name") == "message_prefix") else {
         return create(control, step).await;
     };
-    // The function is not called: its owner would decide what this role runs.
+    // Parse the prefix from the function's definition. Calling it would run its owner's code as this role.
     let definition = [text(prefix, "expression"), text(prefix, "body")].concat();
     let literal = definition.split_once('\'').and_then(|(_, rest)| rest.rsplit_once('\''));
     let found = literal.map(|(inner, _)| inner.replace("''", "'")).unwrap_or_default();
@@ -408,7 +409,7 @@ async fn create_emit(
         return Ok(StepOutcome::Existed);
     }
     // The older functions still work.
-    replaced(create(control, step).await.map(drop), "their")
+    upgrade_outcome(create(control, step).await.map(drop), "their")
 }
 
 async fn create_publication(

@@ -31,8 +31,8 @@ use crate::setup::held_back;
 use crate::setup::held_back::WalHolder;
 use crate::sql::{quote_ident, quote_literal};
 
-/// A slot on a standby needs up to two reports of the primary's open transactions. A busy primary writes one every 15
-/// s.
+/// How long creating a slot on a standby may take. It needs up to two reports of the primary's open transactions, and a
+/// busy primary writes one every 15 s.
 const STANDBY_CREATE_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// The result of moving a slot forward.
@@ -169,11 +169,12 @@ pub(crate) async fn create_with(
     let pid = parsed(&control.row("read the session's pid", "SELECT pg_backend_pid() AS pid").await?, "pid")?;
     let wait = if control.standby { STANDBY_CREATE_TIMEOUT } else { wait };
     let millis = wait.as_millis().max(1).to_string();
-    // Only on a direct session: the setting would stay in a pooler's. A server on Windows rejects it, hence `ok`.
+    // Ask the server to cancel the creation if this client goes away. `has_keepalives` shows a direct session; in a
+    // pooler's, the setting would stay. A server on Windows rejects the setting, so an error is ignored.
     if control.has_keepalives {
         control.rows(&context, CANCEL_WITHOUT_CLIENT).await.ok();
     }
-    // A time limit applies from the next message on, so this is a separate message.
+    // Set the time limits in a request of their own, because they only apply from the next request on.
     control.set(&[("statement_timeout", &millis), ("lock_timeout", &millis)]).await?;
     let sql = create_statement(name, failover);
     let request = control.rows_within(&context, &sql, wait + Duration::from_secs(5));

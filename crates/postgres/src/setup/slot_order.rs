@@ -12,8 +12,9 @@ pub(crate) fn comment_statement(publication: &str, slot: &str) -> String {
     format!("COMMENT ON PUBLICATION {} IS {};", quote_ident(publication), comment(slot))
 }
 
-/// Returns an SQL expression for the greatest age, in transactions, that the position of slot `s` can have. The comment
-/// on publication `p` counts only until the publication is altered, or restored from a dump.
+/// Returns an SQL expression for an upper bound on the age, in transactions, of slot `s`. That is the age of its
+/// `catalog_xmin`, or less if the comment on publication `p` proves that the slot is younger than the publication. The
+/// comment counts only until the publication is altered, or restored from a dump.
 pub(crate) fn slot_age(slot: &str) -> String {
     format!(
         "least(age(s.catalog_xmin), (SELECT age(d.xmin) - 1 FROM pg_description d \

@@ -40,14 +40,14 @@ pub fn check<'a>(
                 quote_literal(schema)
             )
         };
-        let own = includes("waljet");
+        let includes_ours = includes("waljet");
         let new_outbox: String =
             outbox.iter().map(|table| format!(" OR {} AND {} IS NULL", includes(&table.schema), table.oid())).collect();
-        // Without another slot, nobody else reads the relay's publication.
+        // The relay's own publication is reported only if another slot exists, through which a subscriber may read it.
         let (publication, slot) =
             relay.filter(|relay| relay.polled.is_none()).map_or(("", ""), |relay| (&*relay.publication, &*relay.slot));
         let sql = format!(
-            "SELECT pubname, {own} AS has_own FROM pg_publication p WHERE ({own}{new_outbox})
+            "SELECT pubname, {includes_ours} AS has_own FROM pg_publication p WHERE ({includes_ours}{new_outbox})
                 AND (pubname <> {} OR EXISTS (SELECT FROM pg_replication_slots
                     WHERE database = current_database() AND plugin = 'pgoutput' AND NOT temporary AND slot_name <> {}))
             ORDER BY 1",

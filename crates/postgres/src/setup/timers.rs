@@ -42,14 +42,15 @@ pub async fn producers_without_timers(connect: &ConnectOptions, outbox: &TableNa
     Ok(rows.iter().map(|row| text(row, "rolname").to_owned()).collect())
 }
 
-/// Returns whether a policy of row-level security limits the rows that a role may insert into the outbox. Timers would
-/// be a way around it, because the relay inserts their rows.
+/// Returns whether a policy of row-level security limits the rows that a role may insert into the outbox. Such a role
+/// could bypass the policy with a timer, because it is the relay that inserts a timer's row.
 ///
 /// # Errors
 ///
 /// Any fault of the connection.
 pub async fn has_insert_policy(connect: &ConnectOptions, outbox: &TableName, role: &str) -> Result<bool, Fault> {
-    let sql = format!("SELECT FROM pg_roles r WHERE rolname = {} AND {}", quote_literal(role), is_limited(outbox));
+    let sql =
+        format!("SELECT FROM pg_roles r WHERE rolname = {} AND {}", quote_literal(role), is_limited_by_policy(outbox));
     Ok(!connect.rows(&format!("read the policies of {outbox}"), &sql).await?.is_empty())
 }
 
@@ -61,7 +62,7 @@ pub(crate) async fn check_policies(control: &ControlConnection, outbox: &TableNa
          JOIN pg_roles r ON r.oid = a.grantee \
          WHERE t.oid = {} AND privilege_type = 'INSERT' AND r.oid <> t.relowner AND {} ORDER BY 1",
         timers::table().oid(),
-        is_limited(outbox)
+        is_limited_by_policy(outbox)
     );
     let rows = control.rows(&format!("read the policies of {outbox}"), &sql).await?;
     let roles = rows.iter().map(|row| text(row, "role")).collect::<Vec<_>>().join(", ");
@@ -72,7 +73,7 @@ pub(crate) async fn check_policies(control: &ControlConnection, outbox: &TableNa
 }
 
 /// Returns the condition that a policy limits the inserts of the role `r`.
-fn is_limited(outbox: &TableName) -> String {
+fn is_limited_by_policy(outbox: &TableName) -> String {
     format!(
         "EXISTS (SELECT FROM pg_policy JOIN pg_class c ON c.oid = polrelid \
          WHERE c.oid = {} AND c.relrowsecurity AND NOT r.rolbypassrls AND NOT r.rolsuper \

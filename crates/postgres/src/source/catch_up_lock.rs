@@ -34,6 +34,7 @@ pub struct CatchUpLock {
     /// Held during a long request, so that [`Self::check`] waits for the request instead of timing out behind it.
     long_request: Mutex<()>,
     server: Identity,
+    /// The publication's row filter for each table; `None` for a table without one.
     filters: Vec<Option<String>>,
 }
 
@@ -130,6 +131,7 @@ impl CatchUpLock {
     ///
     /// May be cancelled.
     pub async fn check(&self) -> Result<(), Fault> {
+        // Wait for a running long request on the same connection.
         drop(self.long_request.lock().await);
         self.control.rows("check the lock of the catch-up", "SELECT 1 AS one").await.map(drop).map_err(|cause| {
             Fault::new(

@@ -31,8 +31,8 @@ impl RepairLock {
         const CONTEXT: &str = "take the lock of the repair";
         let control =
             ControlConnection::connect(&options.connect.named(&format!("waljet repair {}", process_name()))).await?;
-        // A pooler pins a session only for a transaction. This transaction has no xid, so creating a slot does not wait
-        // for it.
+        // The lock belongs to an open transaction, because a pooler keeps one server session only for that long. The
+        // transaction writes nothing and so has no xid: creating a slot does not wait for it.
         control.begin(CONTEXT, READ_COMMITTED).await?;
         let slot = quote_literal(&options.slot);
         let sql = format!("SELECT pg_try_advisory_xact_lock({CLASS}, hashtext({slot})) AS is_taken");
@@ -69,7 +69,8 @@ impl RepairLock {
     }
 }
 
-/// Names the first session whose pid a query returns. Behind a pooler, a lease has no pid.
+/// Describes the first session whose pid the query `pids` returns, or returns `None` if it returns no row. The pid
+/// may be NULL (for a lease behind a pooler), which gives just "a process".
 async fn name_session(
     options: &SourceOptions,
     shared: &SharedControlConnection,
@@ -84,7 +85,8 @@ async fn name_session(
     Ok(rows.first().map(|row| text(row, "name").to_owned()))
 }
 
-/// Runs a query over the `shared` connection if that is open, and otherwise over one from the options.
+/// Runs a query without a new login if possible: over the connection that the startup checks have left in `shared`,
+/// else over its current connection, else over one from `options`.
 pub(crate) async fn ask(
     options: &SourceOptions,
     shared: &SharedControlConnection,

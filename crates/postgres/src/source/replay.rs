@@ -40,7 +40,9 @@ use crate::sql::quote_literal;
 #[derive(Debug)]
 pub struct ReplaySource {
     options: Arc<SourceOptions>,
+    /// Where the replay starts; `None` for the position of the relay's slot.
     from: Option<Lsn>,
+    /// Where the replay ends.
     to: Lsn,
     /// The tables whose rows are skipped.
     skipped_tables: Vec<Oid>,
@@ -137,7 +139,7 @@ impl ChangeSource for ReplaySource {
     }
 
     fn report(&mut self, flushed: Lsn) {
-        // The position of the copy does not move, because a new connection starts from the beginning.
+        // The position is not confirmed to the server: the copy is temporary, and each connection makes a new one.
         if flushed >= self.to {
             self.done.send_replace(true);
         }
@@ -159,9 +161,9 @@ pub fn end_of_wal(connect: &ConnectOptions) -> BoxFuture<'_, Result<Lsn, Fault>>
 }
 
 async fn read_end_of_wal(control: &ControlConnection) -> Result<Lsn, Fault> {
-    // A transaction with an id writes a commit record, even if it is read-only. That record ends after this position,
-    // and the WAL writer flushes it within three times `wal_writer_delay`. A logical message would be flushed sooner,
-    // but the readers of other slots would receive it.
+    // Assigning a transaction id forces a commit record, even though nothing is written. That record ends after the
+    // returned position, so a replay gets past it on an idle server. The WAL writer flushes the record within three
+    // times `wal_writer_delay`. A logical message would be flushed sooner, but readers of other slots would get it.
     let sql = "SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() \
                WHEN pg_current_xact_id() IS NOT NULL THEN pg_current_wal_insert_lsn() END AS lsn";
     parsed(&control.row("find the end of the WAL", sql).await?, "lsn")
@@ -202,7 +204,7 @@ async fn advance_wal(control: &ControlConnection) -> Result<Lsn, Fault> {
     Ok(end)
 }
 
-/// Returns the name of the publication whose fingerprint a checkpoint has.
+/// Returns the name of the publication that has this fingerprint (from a checkpoint), or `None` if none has.
 pub fn publication_of<'a>(
     options: &'a SourceOptions,
     fingerprint: &'a str,

@@ -34,7 +34,8 @@ impl ReplayLock {
     pub fn take(self, options: &SourceOptions) -> BoxFuture<'_, Result<HeldReplayLock, Fault>> {
         Box::pin(async move {
             let (control, context) = (ControlConnection::connect(&options.connect).await?, "take the lock of a replay");
-            // A pooler keeps a session only for a transaction. This one has no snapshot, so it does not delay VACUUM.
+            // The lock belongs to an open transaction, because a pooler keeps one server session only for that long.
+            // With READ COMMITTED, an idle transaction holds no snapshot, so it does not delay VACUUM.
             control.begin(context, READ_COMMITTED).await?;
             let sql = format!("SELECT pg_advisory_xact_lock_shared({}, {})", self as i32, key(&options.slot));
             control.rows(context, &sql).await?;

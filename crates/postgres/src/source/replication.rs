@@ -71,6 +71,7 @@ pub struct ReplicationSource {
     session: Option<ReplicationSession>,
     /// The highest position that the pipeline has reported as stored on this connection.
     reported: Lsn,
+    /// Compares samples of the publication across connections, to notice that the server may have skipped rows.
     verifier: channel::Sender<PublicationVerifier>,
     state: channel::Sender<SourceState>,
     /// The end of the server's flushed WAL, as last polled.
@@ -84,8 +85,8 @@ pub struct ReplicationSource {
     /// Whether the current connection reported that rows may have been skipped. The caller acknowledges the report by
     /// reading the next frame.
     has_reported_skips: bool,
-    /// Whether another session read the slot since the last connection.
-    other_reader: bool,
+    /// Whether another session read the slot since the last connection, so that the slot may rightly have advanced.
+    had_other_reader: bool,
     /// Whether the server could not send the text of a row, so that binary values are needed.
     binary: bool,
     /// The transaction for which the last session had turned streaming off.
@@ -108,7 +109,7 @@ impl ReplicationSource {
             server_started: String::new(),
             relations: Relations::default(),
             has_reported_skips: false,
-            other_reader: false,
+            had_other_reader: false,
             binary: false,
             fallback: None,
         }
@@ -165,13 +166,13 @@ impl ReplicationSource {
         let slot_confirmed = slot.confirmed_flush.unwrap_or(Lsn::ZERO);
         let identity = Identity {
             slot_confirmed,
-            handed_over: self.other_reader && resume.is_some_and(|resume| !resume.from_slot),
+            handed_over: self.had_other_reader && resume.is_some_and(|resume| !resume.from_slot),
             publication: (!sample.is_uncertain).then_some(sample.fingerprint),
             skipped: self.verifier.borrow().skipped,
             ..system
         };
         self.has_reported_skips = identity.skipped;
-        // Check this before the first status is sent, because a status moves the slot, even on a wrong server.
+        // Check before streaming starts: the first status update moves the slot, even if this is the wrong server.
         verify_resume(&options.slot, resume, &identity, options.connect.fence.is_none())?;
         let binary = self.binary && has_binary_forms(&control, &options).await?;
         // The fallback's LSN is meaningless on another cluster or timeline.
@@ -185,7 +186,7 @@ impl ReplicationSource {
         if self.history.replace(identity.history).is_some_and(|history| history != identity.history) {
             self.verifier.send_replace(PublicationVerifier::default());
         }
-        self.other_reader = false;
+        self.had_other_reader = false;
         self.server_started.clone_from(&control.started);
         // A position of another cluster must not be reported to this one.
         self.reported = Lsn::ZERO;
@@ -225,7 +226,7 @@ impl ReplicationSource {
         }
         match slot.active_pid {
             Some(pid) => {
-                self.other_reader = true;
+                self.had_other_reader = true;
                 Err(slot::active(control, name, pid, Action::Retry).await)
             }
             None => Ok(slot),
@@ -276,7 +277,7 @@ impl ReplicationSource {
         let watching = async move {
             tokio::select! {
                 biased;
-                // The replication connection would stay with the former primary.
+                // Another server has become the primary. End the session, or it would keep reading the former one.
                 fault = replaced => drop(end_sender.try_send(fault)),
                 () = watcher.run() => {}
             }
@@ -298,6 +299,7 @@ impl ChangeSource for ReplicationSource {
 
     async fn next(&mut self) -> Result<Frame, Fault> {
         let Some(session) = &mut self.session else { return Err(session::unconnected()) };
+        // Asking for a frame shows that the caller has handled the skipped rows that `connect` reported.
         if std::mem::take(&mut self.has_reported_skips) {
             self.verifier.send_modify(|verifier| verifier.skipped = false);
         }
@@ -395,10 +397,11 @@ fn unconfirmed(slot: &str, flushed: Lsn) -> Fault {
     Fault::new(UNCONFIRMED, format!("could not confirm {flushed} for slot {slot:?}"))
 }
 
-/// Checks the start position. The server accepts any position, even a wrong one.
+/// Checks that the relay can resume at its position without missing events. PostgreSQL itself accepts any start
+/// position, even one of another cluster or one that the slot has already passed.
 ///
-/// `keeps_stream` is false for the built-in NATS server of `waljet serve`, whose stream is rebuilt from the database
-/// and so has only the events that the promoted server knows.
+/// `keeps_stream` is false for the built-in NATS server of `waljet serve`. After a failover, its stream is rebuilt from
+/// the database, and so lacks the events between the promoted server's checkpoint and its slot.
 fn verify_resume(name: &str, resume: Option<Resume>, server: &Identity, keeps_stream: bool) -> Result<(), Fault> {
     let Some(Resume { confirmed: Confirmed { history, lsn }, own_wal, stored, .. }) = resume else { return Ok(()) };
     if history.system_id != server.history.system_id {
@@ -408,12 +411,13 @@ fn verify_resume(name: &str, resume: Option<Resume>, server: &Identity, keeps_st
         return Err(error::wal_behind(Confirmed { history, lsn }, server));
     }
     let slot = server.slot_confirmed;
-    // The slot may be ahead by the WAL of storing the checkpoint, or because another relay has read it meanwhile.
+    // A slot that is ahead of the checkpoint has skipped events, with two exceptions: it is ahead only by the WAL that
+    // storing the checkpoint wrote, or the position was only in memory and another relay has read the slot since.
     if slot.bytes_since(lsn) <= own_wal || (server.handed_over && !stored) {
         return Ok(());
     }
-    // A standby synchronizes the slot independently of the WAL, so it may have been promoted before it received the
-    // last checkpoint. The slot's position is before the promotion, so only this relay can have confirmed it.
+    // A standby synchronizes the slot independently of the WAL, so it may have been promoted with a newer slot than
+    // checkpoint. If the slot's position is before the promotion, this relay confirmed it, so its events are stored.
     if stored
         && keeps_stream
         && server.includes(Confirmed { history, lsn: slot })
@@ -448,6 +452,8 @@ mod tests {
             slot_confirmed: Lsn(slot_confirmed),
             handed_over,
         };
+        // `resume` is (system identifier, timeline, LSN). The server is of cluster 1, its WAL ends at 100, and its
+        // timeline 1 ended at 60. The result is the code and action of the fault, if any.
         let verify = |resume: Option<(u64, u32, u64)>, stored: bool, server: Identity| {
             let resume = resume.map(|(id, timeline, lsn)| {
                 let confirmed = Confirmed { history: history(id, timeline), lsn: Lsn(lsn) };

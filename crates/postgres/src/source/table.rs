@@ -81,8 +81,8 @@ pub struct TableRows {
     pub sequence: Option<String>,
     /// The column with the time of the insert. It orders the rows of a table without a sequence.
     pub created_at: Option<String>,
-    /// The column with the transaction, and the transactions that are already stored. If it is `None`, all rows are
-    /// read.
+    /// The name of the column with the transaction id, and the snapshot whose visible rows are already in the stream
+    /// and so are skipped. If it is `None`, all rows are read.
     pub stored: Option<(String, Visible)>,
     /// The publication's row filter, if it has one.
     pub filter: Option<String>,
@@ -154,20 +154,21 @@ impl ReplayRows {
             all.push(format!("{} {operator} {}", quote_ident(column), quote_literal(time)));
         }
         if !self.ids.is_empty() {
-            let of_table: Vec<String> = self.ids.iter().filter_map(|id| ids.row_id(id)).map(quote_literal).collect();
-            all.push(if of_table.is_empty() {
+            let row_ids: Vec<String> = self.ids.iter().filter_map(|id| ids.row_id(id)).map(quote_literal).collect();
+            all.push(if row_ids.is_empty() {
                 "false".to_owned()
             } else {
                 // The ids may belong to another table and have another type. They can be compared as texts, but without
                 // an index.
                 let text = if self.tables.len() > 1 { "::text" } else { "" };
-                format!("{}{text} IN ({})", value_sql(id), of_table.join(", "))
+                format!("{}{text} IN ({})", value_sql(id), row_ids.join(", "))
             });
         }
         if !self.aggregates.is_empty() {
             let each = |pasted: &String| {
                 let as_texts = is_aggregate([aggregate_type, aggregate_id, event_type].map(String::as_str), pasted);
-                // The type of the column also knows other spellings of a value, such as a UUID without its hyphens.
+                // For `TYPE/ID`, also compare the id as a value of its column's type. That accepts other spellings,
+                // such as a UUID without its hyphens.
                 let Some((kind, id)) = pasted.split_once('/') else { return as_texts };
                 let typed = format!(
                     "{} = {} AND {}",
@@ -271,7 +272,8 @@ enum TableReadState {
 }
 
 impl TableSource {
-    /// Creates an unconnected source that ends with the WAL of `identity`. `control` has begun the transaction.
+    /// Creates an unconnected source whose end position is `identity.wal_end`. `control` must already have begun the
+    /// transaction that reads the tables.
     fn new(
         purpose: ReadPurpose,
         identity: Identity,
@@ -325,13 +327,13 @@ impl TableSource {
                     return Err(fault);
                 }
             };
-            let about = TableSnapshot {
+            let table_snapshot = TableSnapshot {
                 at: Confirmed { history: identity.history, lsn: at },
                 visible: Visible { snapshot: visible, after: at },
                 rows,
             };
             let source = Self::new(ReadPurpose::CatchUp, identity, control, role, parts);
-            Ok((Self { _snapshot: Some(wire), ..source }, about))
+            Ok((Self { _snapshot: Some(wire), ..source }, table_snapshot))
         })
     }
 
@@ -446,8 +448,8 @@ impl ChangeSource for TableSource {
         let commit_lsn = self.commit_lsn();
         match self.state {
             TableReadState::Begin => {
-                // The real commit times are unknown. Use the database's clock, since readers rely on no commit being
-                // later.
+                // The real commit times are unknown. Use the database's current time, which is after all of them:
+                // readers of the stream rely on an event not having been committed later than its header says.
                 let read = read_clock(&self.control).await;
                 let commit_time = read.map_err(|fault| self.interrupted("reading the table failed").cause(fault))?;
                 self.state = TableReadState::Rows;
@@ -543,7 +545,8 @@ async fn parts(control: &ControlConnection, tables: &[TableRows]) -> Result<VecD
     Ok(parts)
 }
 
-/// Returns a position before which the stream has none of the rows of a catch-up that ends `at`.
+/// Returns a position before which no row of the catch-up can have been published: the earliest position of the tables'
+/// stored snapshots, zero if a table has none, and at most `at`.
 fn stored_before(tables: &[TableRows], at: Lsn) -> Lsn {
     tables.iter().map(|rows| rows.stored.as_ref().map_or(Lsn::ZERO, |(_, visible)| visible.after)).fold(at, Lsn::min)
 }

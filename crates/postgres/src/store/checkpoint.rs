@@ -37,8 +37,8 @@ pub(crate) const HAS_EVENT: &str = "EXISTS (SELECT FROM pg_attribute JOIN pg_cla
       JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'waljet' AND relname = 'checkpoint' \
       AND attname = 'stream_event' AND NOT attisdropped)";
 
-/// An upper bound for the WAL that storing a checkpoint writes (measured: 280 bytes). It is too small to hide an event
-/// with its commit.
+/// An upper bound for the WAL that storing a checkpoint writes (measured: 280 bytes). The slot may be this far ahead of
+/// the checkpoint without a gap, because no event and its commit fit into the remainder.
 const MAX_CHECKPOINT_WAL_BYTES: u64 = 384;
 
 /// Stores checkpoints in the source database.
@@ -52,7 +52,7 @@ pub struct CheckpointTable {
     lock_session: Option<Arc<ControlConnection>>,
     /// Whether the table has the column `stream_event`. If not, checkpoints are stored without the stream's last event,
     /// until `waljet init` adds the column.
-    has_event: Arc<AtomicBool>,
+    has_event_column: Arc<AtomicBool>,
     /// The row that this process read or wrote last. If it is missing later, the database was reset to an earlier
     /// state.
     seen: Arc<Mutex<Option<KnownRow>>>,
@@ -67,8 +67,8 @@ struct KnownRow {
 }
 
 impl KnownRow {
-    /// Returns the condition that a row is this one or a later one. On another timeline the condition is always true,
-    /// because the history is checked elsewhere.
+    /// Returns the SQL condition that the stored row `old` is this one or a later one. It is always true if the server
+    /// is now on another timeline, because a failover is checked elsewhere.
     fn is_current_or_later(self) -> String {
         let Self { confirmed: Confirmed { history: History { timeline, .. }, lsn }, at } = self;
         let at = at.unix_micros();
@@ -90,7 +90,7 @@ impl CheckpointTable {
             slot: slot.into(),
             control,
             lock_session: None,
-            has_event: Arc::default(),
+            has_event_column: Arc::default(),
             seen: Arc::default(),
         }
     }
@@ -119,7 +119,7 @@ impl CheckpointTable {
         let [columns, found @ ..] = rows.as_slice() else {
             return Err(error::protocol("it sent too few rows for the checkpoint"));
         };
-        self.has_event.store(flag(columns, "has_event"), Ordering::Relaxed);
+        self.has_event_column.store(flag(columns, "has_event"), Ordering::Relaxed);
         let Some(found) = found.first() else { return Ok(None) };
         let is_current = flag(found, "kept");
         let found = checkpoint(found)?;
@@ -164,7 +164,8 @@ impl CheckpointTable {
     ///
     /// The table cannot be read, or any fault of the connection.
     pub async fn load_read_only(&self) -> Result<Option<Checkpoint>, Fault> {
-        // A fence admits only sessions with one server, so the process-wide connection is as good as a new one.
+        // With a fence, all connections are checked to lead to the same server. So the process-wide connection cannot
+        // lead to a replaced one, and a new connection is not needed.
         if self.connect.fence.is_some() { self.read_over_common_connection().await } else { self.load().await }
     }
 
@@ -248,7 +249,7 @@ impl CheckpointTable {
             }
         };
         let (mut column, mut event, mut set) = ("", String::new(), "");
-        if self.has_event.load(Ordering::Relaxed) {
+        if self.has_event_column.load(Ordering::Relaxed) {
             let found = stream.and_then(|stream| stream.event).map(|event| event.to_string());
             (column, event) = (", stream_event", format!(", {}", literal(found.as_deref())));
             set = ", stream_event = EXCLUDED.stream_event";
@@ -323,7 +324,8 @@ impl Checkpoints for CheckpointTable {
             *self.lock_last_seen() = Some(KnownRow { confirmed: checkpoint.confirmed, at });
             return Ok(());
         }
-        // Nothing was written, so another relay has stored the row. A later checkpoint is kept.
+        // The upsert's condition failed. Read the row to find out why: a later checkpoint of another relay is fine,
+        // but a row that this one may not replace, or a database that went back, is a fault.
         let stored = self.read_row(&control).await?;
         stored.map_or(Ok(true), |stored| replace.permits(&stored, checkpoint)).map(drop)
     }
@@ -415,7 +417,7 @@ mod tests {
     fn a_table_of_format_1_is_written_without_the_column_that_it_lacks() {
         let table = table();
         assert!(!table.upsert_sql(&example(), Replace::Earlier).contains("stream_event"));
-        table.has_event.store(true, Ordering::Relaxed);
+        table.has_event_column.store(true, Ordering::Relaxed);
         let sql = table.upsert_sql(&example(), Replace::Earlier);
         assert!(sql.contains("updated_at, stream_event) VALUES") && sql.contains("now(), '7 1:1:0/5:2') ON"), "{sql}");
         assert!(sql.contains("stream_event = EXCLUDED.stream_event WHERE"), "{sql}");

@@ -66,7 +66,8 @@ pub struct DeadLetterTable {
     /// Identifies this relay.
     token: String,
     connection: LazyConnection,
-    /// Whether the three startup requests, of which `forget` is the last, have been made. They share one connection.
+    /// Whether the relay's startup requests (`load`, `published` and finally `forget`) have been made. Until then the
+    /// connection stays open between requests, so that they need only one login.
     has_started: AtomicBool,
 }
 
@@ -220,8 +221,8 @@ impl DeadLetterTable {
         }
     }
 
-    /// If the role may not use the table but the table is empty, returns the fault for a missing table. Then no events
-    /// can wait for a dead letter.
+    /// Changes the code of a fault to `DEAD_LETTERS_MISSING` if the table has never had rows. There are then no open
+    /// dead letters that events would have to wait for, so the relay can treat the table as missing.
     async fn explain_unused(&self, fault: Fault) -> Fault {
         if fault.code != DEAD_LETTERS_UNAVAILABLE {
             return fault;
@@ -232,8 +233,8 @@ impl DeadLetterTable {
         }
     }
 
-    /// Waits until the standbys in `synchronized_standby_slots` have received everything that was written so far. Their
-    /// copy of the slot may already be after the event.
+    /// Waits until the standbys in `synchronized_standby_slots` have received everything that was written so far.
+    /// Otherwise a failover could lose the dead letter although the copied slot is already past its event.
     async fn wait_for_standbys(&self) -> Result<(), Fault> {
         let session = self.session().await?;
         let late = || {
@@ -325,7 +326,7 @@ impl DeadLetters for DeadLetterTable {
                 .map_err(|fault| self.explain(fault)),
             Err(fault) => Err(fault),
         };
-        // Each relay makes this request at startup.
+        // Each relay makes this request at startup, even without dead letters, so do not keep the connection for it.
         self.disconnect().await;
         let fault = match mark {
             Ok(rows) => return Ok(rows.first().and_then(|row| row.get(0)?.parse().ok())),
@@ -360,8 +361,8 @@ fn store_token(key: &str, token: &str) -> String {
     )
 }
 
-/// Takes the queue over by writing `token`. Then reads the open dead letters, the positions of all from `since` on,
-/// and, if `ids` is set, the ids of those that are not in the stream.
+/// Takes the queue over by writing `token`. Then reads the open dead letters, and the positions of all dead letters
+/// from `since` on. If `ids` is set, it also reads the event ids of those that are not in the stream.
 async fn load(
     session: &mut ControlConnection,
     slot: &str,
@@ -370,7 +371,8 @@ async fn load(
     ids: bool,
 ) -> Result<KnownDeadLetters, StepError> {
     let encoding = session.encoding;
-    // This waits while another relay stores dead letters. It is one request, so that a frozen relay holds no lock.
+    // This waits while another relay stores dead letters. It commits within one request, so that this relay cannot
+    // freeze while it holds the row lock.
     with_timeout(session.execute(&store_token(&quote_literal(slot), token))).await?;
     let transaction = with_timeout(session.transaction()).await?;
     let (system, lsn) = (since.history.system_id.to_string(), since.commit_lsn.to_string());
@@ -397,6 +399,7 @@ async fn load(
     let ids = if ids { with_timeout(transaction.query(&sql, &[&slot])).await? } else { Vec::new() };
     known.places = positions.iter().filter_map(row::position).collect();
     known.ids = ids.iter().filter_map(id).collect();
+    // Drop everything that refers to prepared statements before the commit, after which a pooler may switch sessions.
     drop((positions, ids, open));
     with_timeout(transaction.commit()).await.map(|()| known)
 }
@@ -412,7 +415,7 @@ async fn put(
     let transaction = with_timeout(session.transaction()).await?;
     let insert = with_timeout(transaction.prepare(&insert)).await?;
     let part = with_timeout(transaction.prepare(row::PART)).await?;
-    // The statements are sent without waiting, and run in this order. So the numbers are in this order, too.
+    // The inserts are pipelined and run in order, so the dead letters are numbered in the order of `letters`.
     let values: Vec<_> = letters.iter().map(|letter| row::values(slot, letter)).collect();
     let parameters: Vec<Vec<&(dyn ToSql + Sync)>> =
         values.iter().map(|row| row.iter().map(|value| &**value as _).collect()).collect();
@@ -430,7 +433,8 @@ async fn put(
     with_timeout(transaction.commit()).await.map(|()| open)
 }
 
-/// Fails if another relay has written its token. With a `lock`, none can write it until the transaction ends.
+/// Fails if another relay has written its token. `lock` is a locking clause or empty. With `FOR SHARE`, no other relay
+/// can write its token until the transaction ends.
 async fn check_owner(transaction: &Transaction<'_>, slot: &str, token: &str, lock: &str) -> Result<(), StepError> {
     let sql = format!("SELECT FROM waljet.dead_letter_relay WHERE slot = $1 AND token = $2 {lock}");
     with_timeout(transaction.query_opt(&sql, &[&slot, &token])).await?.map(drop).ok_or(StepError::TakenOver)
@@ -445,7 +449,8 @@ async fn decisions(session: &mut ControlConnection, slot: &str, token: &str) -> 
     );
     let transaction = with_timeout(session.transaction()).await?;
     let open = with_timeout(transaction.query(&sql, &[&slot])).await?.iter().map(row::open_letter).collect();
-    // No row lock, which would write WAL each second. A relay that takes over finds these decisions when it loads.
+    // Check without a row lock, which would write WAL at each poll. If another relay takes over meanwhile, it finds
+    // these decisions when it loads the queue.
     check_owner(&transaction, slot, token, "").await?;
     with_timeout(transaction.commit()).await.map(|()| open)
 }
@@ -487,7 +492,7 @@ async fn settle(session: &mut ControlConnection, outcomes: &[(u64, DeadLetterOut
     let stored = with_timeout(transaction.prepare(row::STORED)).await?;
     let discarded = with_timeout(transaction.prepare(row::DISCARDED)).await?;
     let refused = with_timeout(transaction.prepare(row::REFUSED)).await?;
-    let note = async |(number, outcome): &(u64, DeadLetterOutcome)| {
+    let store_outcome = async |(number, outcome): &(u64, DeadLetterOutcome)| {
         let number = row::signed(*number);
         match outcome {
             DeadLetterOutcome::Stored(sequence) => {
@@ -500,7 +505,7 @@ async fn settle(session: &mut ControlConnection, outcomes: &[(u64, DeadLetterOut
             }
         }
     };
-    with_timeout(try_join_all(outcomes.iter().map(note))).await?;
+    with_timeout(try_join_all(outcomes.iter().map(store_outcome))).await?;
     drop((stored, discarded, refused));
     with_timeout(transaction.commit()).await
 }
@@ -516,7 +521,8 @@ async fn forget(
     let mut old = "slot = $1 AND NOT open AND last_at < now() - $2::float8 * interval '1 second'".to_owned();
     let reads_journal = "SELECT has_table_privilege(to_regclass('waljet.journal'), 'SELECT') IS TRUE";
     if with_timeout(transaction.query_one(reads_journal, &[])).await?.get(0) {
-        // Only the dead letter has an edited event, so keep it while a rebuild of the stream (a refill) may need it.
+        // The outbox row lacks an operator's edit. So keep an edited dead letter while a rebuild of the stream (a
+        // refill) may still need its event.
         old.push_str(
             " AND NOT (history @> '[{\"did\": \"edit\"}]' \
              AND EXISTS (SELECT FROM waljet.journal j WHERE j.slot = $1 AND j.floor <= stream_sequence))",
@@ -559,6 +565,7 @@ async fn payloads(transaction: &Transaction<'_>, numbers: &[i64]) -> Result<Hash
                WHERE letter.number = ANY ($1) AND payload_bytes IS NOT NULL ORDER BY letter.number, part.part";
     let rows = with_timeout(transaction.query_raw(sql, [numbers])).await?;
     pin_mut!(rows);
+    // For each dead letter: the expected size of its payload, and the parts read so far.
     let mut payloads: HashMap<i64, (usize, Vec<u8>)> = HashMap::new();
     while let Some(row) = with_timeout(rows.try_next()).await? {
         let size = usize::try_from(row.get::<_, i64>("payload_bytes")).unwrap_or_default();

@@ -52,9 +52,9 @@ const PAGE: &str = "first_sequence, last_sequence, entries, \
     (extract(epoch FROM oldest_row_at) * 1000000)::bigint AS oldest_row_at, \
     (extract(epoch FROM stored_at) * 1000000)::bigint AS stored_at";
 
-/// Appended to the stream's name and creation time in the row of a record-only journal, whose entry numbers are not
-/// stream sequences. Stream readers and release 0.6.0 would treat them as sequences, and the suffix hides the row from
-/// them, since a stream's name cannot contain a space. In a record-only row, `refilled_to` holds [`Head::lost_from`].
+/// Appended to the stream's name and creation time in the row of a record-only journal. Its entry numbers are not
+/// stream sequences, but stream readers and release 0.6.0 would treat them as such. With the suffix they never find the
+/// row, since a stream's name cannot contain a space. In a record-only row, `refilled_to` holds [`Head::lost_from`].
 const RECORD_SUFFIX: &str = " (record)";
 
 /// About the size of a page with one event. It limits the number of pages that a query looks at.
@@ -147,8 +147,8 @@ impl JournalTable {
         Ok(rows.iter().filter_map(|row| Some(read_time(row, "first")?..=read_time(row, "last")?)).collect())
     }
 
-    /// Returns, for each journal of a stream, when the first stream with its sequences was created, and a sequence that
-    /// the stream had reached at a time.
+    /// Returns a pair for each journal of the streams with this name: its `history` (the creation time of the first
+    /// stream with its sequences), and the last sequence known to have been stored by the time `at`.
     ///
     /// # Errors
     ///
@@ -166,7 +166,8 @@ impl JournalTable {
         rows.iter().map(|row| Ok((parsed(row, "history")?, parsed(row, "sequence")?))).collect()
     }
 
-    /// Returns the age of the first event after a sequence, or of an event shortly before it.
+    /// Returns the age of the page with the first event after `sequence`. That is the age of the page's oldest event,
+    /// which may be shortly before `sequence`.
     ///
     /// # Errors
     ///
@@ -241,7 +242,7 @@ impl JournalTable {
     }
 
     fn not_granted(&self) -> Fault {
-        // The head is read together with the checkpoint, for which a relay has a grant of its own.
+        // Reading the head also reads the checkpoint. A relay has that grant anyway, but a read-only role needs it too.
         let checkpoint = if self.privileges == READ { ", waljet.checkpoint" } else { "" };
         let tables = format!("waljet.journal, waljet.journal_page{checkpoint}");
         Fault { action: Action::Halt, ..error::not_granted(JOURNAL, self.privileges, &tables, self.connect.user()) }
@@ -256,7 +257,7 @@ impl Journal for JournalTable {
     fn head(&self) -> Call<'_, Option<Head>> {
         Box::pin(async move {
             self.check_access().await?;
-            // The table of an older release lacks these columns.
+            // The table of an older release lacks these columns, so read them through JSON, where they are just NULL.
             let later = ["servers", "holes", "copies", "stream_settings", "id_rules"];
             let later = later.map(|name| format!("whole ->> '{name}' AS {name}")).join(", ");
             let sql = format!(
@@ -289,7 +290,7 @@ impl Journal for JournalTable {
 
     fn change(&self, change: JournalChange) -> Call<'_, ()> {
         Box::pin(async move {
-            // `waljet init` may have run since.
+            // These changes need the newer columns. Check again, because `waljet init` may have added them meanwhile.
             if matches!(change, JournalChange::Copies(_) | JournalChange::GiveUp { .. })
                 && !self.is_upgraded.load(Ordering::Relaxed)
             {
@@ -299,6 +300,8 @@ impl Journal for JournalTable {
             if self.is_upgraded.load(Ordering::Relaxed) {
                 statements.extend(changes::of_later_columns(&self.slot, &change));
             }
+            // Delete the pages that are no longer needed now, unless the cleanup still reads them and releases them
+            // itself.
             if !self.is_swept && matches!(change, JournalChange::RaiseFloor(..) | JournalChange::Boundary(Some(_))) {
                 statements.push(changes::remove_settled(&self.slot, u64::MAX));
             }
@@ -370,7 +373,8 @@ impl Journal for JournalTable {
 
     fn end_of_pages_older_than(&self, age: Duration) -> Call<'_, Option<u64>> {
         Box::pin(async move {
-            // With "+ 0", the server reads the old pages by their age, and not all younger ones by their sequence.
+            // `+ 0` makes the server find the old pages by their age. Otherwise it would walk the index on the sequence
+            // backwards, through all younger pages.
             let sql = format!(
                 "SELECT max(last_sequence + 0) AS last FROM waljet.journal_page \
                  WHERE slot = {} AND oldest_row_at < now() - {} * interval '1 second' HAVING count(*) > 0",

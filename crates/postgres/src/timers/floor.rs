@@ -39,16 +39,17 @@ pub(super) struct Floor {
 }
 
 impl Floor {
-    /// Returns the time at which a search begins, or `None` if it has to be complete.
+    /// Returns the time at which a search begins, or `None` if a full poll is due.
     pub(super) fn at(&self, now: Instant) -> Option<f64> {
         self.used_until.is_some_and(|until| now < until).then_some(self.seconds)
     }
 
-    /// Records the result of a poll that started at `floor`.
+    /// Records the result of a poll that started at `floor`, or of a full poll if that is `None`.
     pub(super) fn record_poll(&mut self, floor: Option<f64>, poll: PollResult, now: Instant) {
         self.seconds = poll.nothing_before - MARGIN;
         if floor.is_none() {
-            // One slow poll proves nothing: the server may be busy, or the poll itself may have cleaned the index.
+            // Use the floor only if the last two full polls were both slow. A single one proves nothing: the server may
+            // have been busy, or that poll itself may have cleaned the index.
             let took = poll.took.min(std::mem::replace(&mut self.last_took, poll.took));
             self.used_until =
                 (took > SLOW_POLL_THRESHOLD).then(|| now + MAX_FULL_POLL_INTERVAL.min(took * PAUSE_FACTOR));
@@ -59,7 +60,8 @@ impl Floor {
 /// Returns the statement that sets a floor for the rest of its transaction.
 pub(super) fn statement(floor: Option<f64>) -> String {
     let Some(seconds) = floor else { return "SET LOCAL waljet.timer_floor = '-Infinity';".to_owned() };
-    // Before PostgreSQL 18, each value of a SET has an entry in `pg_stat_statements`. This returns no row either.
+    // Use `set_config`, because before PostgreSQL 18 each value of a SET gets its own entry in `pg_stat_statements`.
+    // The WHERE clause keeps it from returning a row.
     format!("SELECT WHERE set_config('waljet.timer_floor', '{seconds}', true) IS NULL;")
 }
 

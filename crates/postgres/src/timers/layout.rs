@@ -33,8 +33,8 @@ struct TimerQueue {
 }
 
 impl Layout {
-    /// Returns a query for the time at which the next timer is due, or is tried again. It looks only at the next
-    /// minute, since an index can have any number of cancelled timers after that.
+    /// Returns an SQL expression for the time at which the next timer is due or tried again, or `infinity`. It looks
+    /// only one minute ahead, because beyond that it might have to skip any number of cancelled timers in an index.
     pub(super) fn next_try(self) -> String {
         let mut queues = vec![
             TimerQueue { condition: "retry_at IS NULL".to_owned(), time: "due_at" },

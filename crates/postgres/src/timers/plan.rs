@@ -100,8 +100,8 @@ impl Timers {
         Ok(TimerPlan::Blocked(Fault::new(PRIVILEGE, what).hint(hint!("{}; or: {}", init, statements.join(" ")))))
     }
 
-    /// Returns whether the connected role could be a relay's. A privilege that any other role lacks does not stop
-    /// timers.
+    /// Returns whether the connected role could be a relay's. If not, its missing privileges are irrelevant, because it
+    /// does not move the timers.
     pub async fn has_role_of_relay(&self) -> Result<bool, Fault> {
         let writes = format!("has_table_privilege({}, 'UPDATE')", TableName::new("waljet", "checkpoint").oid());
         let sql = format!("SELECT FROM pg_roles WHERE rolname = current_user AND (rolreplication OR {writes})");
@@ -148,7 +148,8 @@ impl Timers {
         Ok(!self.rows("look for a relay of public.outbox", &sql).await?.is_empty())
     }
 
-    /// Reads the columns of a table; none if it does not exist. A trigger of the user may fill any column.
+    /// Reads the columns of a table; none if it does not exist. If the table has a user's `BEFORE INSERT` trigger, no
+    /// column needs a value, because the trigger may fill it.
     async fn columns(&self, table: &TableName) -> Result<Vec<Column>, Fault> {
         let sql = format!(
             "SELECT attname, format_type(atttypid, -1) AS type, typcategory = 'S' AS is_text,

@@ -26,7 +26,8 @@ const SETTINGS: &str = "SET LOCAL lock_timeout = '200ms'; SET LOCAL synchronous_
 const RESULT: &str = "SELECT counts[1] AS moved, counts[2] AS refused, counts[3] AS is_full \
     FROM string_to_array(current_setting('waljet.batch'), ' ') counts";
 
-/// No timer of the aggregate of `t` is due before it. So `t` may go before the timers that were put aside.
+/// The condition that no other timer of the same aggregate is due before the timer `t`. Only then may `t` overtake the
+/// timers that were put aside, without changing the order within its aggregate.
 const IS_FIRST: &str = "NOT EXISTS (SELECT FROM waljet.timer earlier \
     WHERE (earlier.aggregate_type, earlier.aggregate_id) = (t.aggregate_type, t.aggregate_id) \
     AND earlier.refusal IS NULL AND (earlier.due_at, earlier.set_at) < (t.due_at, t.set_at) OFFSET 0)";
@@ -57,7 +58,7 @@ pub(super) struct Column {
 }
 
 impl MoveStatement {
-    /// Returns the statement, or why no timer fits the table, which has the columns `found`.
+    /// Returns the statement for a table with the columns `found`, or the reason why no timer can be inserted into it.
     pub(super) fn new(table: &TableName, names: &Columns, found: &[Column], layout: Layout) -> Result<Self, String> {
         let mut insert = Insert { found, values: Vec::new(), misfits: Vec::new() };
         insert.id(&names.id)?;
@@ -69,8 +70,8 @@ impl MoveStatement {
         }
         insert.required("aggregate_id", "t.aggregate_id", &names.aggregate_id)?;
         insert.payload(&names.payload)?;
-        insert.detail("tenant_id", names.tenant_id.as_deref(), "NULL")?;
-        insert.detail("schema_version", names.schema_version.as_deref(), "1")?;
+        insert.optional_field("tenant_id", names.tenant_id.as_deref(), "NULL")?;
+        insert.optional_field("schema_version", names.schema_version.as_deref(), "1")?;
         insert.headers(names.headers.as_deref())?;
         insert.created_at(names.created_at.as_deref());
         let is_set = |column: &Column| insert.values.iter().any(|(set, _)| set.name == column.name);
@@ -113,7 +114,8 @@ struct Insert<'a> {
     found: &'a [Column],
     /// The columns to set, each with its value as SQL.
     values: Vec<(&'a Column, String)>,
-    /// `WHEN … THEN` and a reason, for timers whose event would lose a value.
+    /// Branches `WHEN condition THEN reason` of an SQL `CASE`. They reject timers with a value that the outbox cannot
+    /// store.
     misfits: Vec<String>,
 }
 
@@ -142,22 +144,24 @@ impl<'a> Insert<'a> {
     /// Sets a field that every event has. `source` is its value as SQL, and `name` its column or a constant.
     fn required(&mut self, field: &str, source: &str, name: &str) -> Result<(), String> {
         if let Some(value) = constant(name) {
-            self.only(field, source, value);
+            self.require_constant(field, source, value);
             return Ok(());
         }
         let column = self.existing(name)?;
         self.set(column, column.converted(source))
     }
 
-    /// Sets an optional field. `usual` is the value, as SQL, that an event has if its table has no such column.
-    fn detail(&mut self, field: &str, name: Option<&str>, usual: &str) -> Result<(), String> {
+    /// Sets an optional field. `implied_value` is the value, as SQL, that an event has if its table has no such column.
+    fn optional_field(&mut self, field: &str, name: Option<&str>, implied_value: &str) -> Result<(), String> {
         if let Some(value) = name.and_then(constant) {
-            self.only(field, &format!("t.{field}"), value);
+            self.require_constant(field, &format!("t.{field}"), value);
         } else if let Some(column) = self.column(name) {
-            self.set(column, column.or_default(&format!("t.{field}"), usual))?;
+            self.set(column, column.or_default(&format!("t.{field}"), implied_value))?;
         } else {
             let reason = quote_literal(&format!("the outbox has no column for {field}"));
-            self.misfits.push(format!("WHEN coalesce(t.{field}, {usual}) IS DISTINCT FROM {usual} THEN {reason}"));
+            self.misfits.push(format!(
+                "WHEN coalesce(t.{field}, {implied_value}) IS DISTINCT FROM {implied_value} THEN {reason}"
+            ));
         }
         Ok(())
     }
@@ -179,7 +183,7 @@ impl<'a> Insert<'a> {
     }
 
     /// Rejects timers whose field differs from the constant that the configuration gives all events.
-    fn only(&mut self, field: &str, source: &str, value: &str) {
+    fn require_constant(&mut self, field: &str, source: &str, value: &str) {
         let reason = quote_literal(&format!("[outbox.columns] gives every event the {field} {value:?}"));
         self.misfits.push(format!("WHEN {source}::text <> {} THEN {reason}", quote_literal(value)));
     }
@@ -217,12 +221,12 @@ impl Column {
         }
     }
 
-    /// Like [`Self::converted`], but replaces NULL with the column's default, or with `usual` if the column needs a
-    /// value.
-    fn or_default(&self, value: &str, usual: &str) -> String {
+    /// Like [`Self::converted`], but replaces NULL with the column's default, or with `implied_value` if the column
+    /// needs a value.
+    fn or_default(&self, value: &str, implied_value: &str) -> String {
         match &self.default {
             Some(default) => format!("coalesce({}, {default})", self.converted(value)),
-            None if self.needs_value => self.converted(&format!("coalesce({value}, {usual})")),
+            None if self.needs_value => self.converted(&format!("coalesce({value}, {implied_value})")),
             None => self.converted(value),
         }
     }

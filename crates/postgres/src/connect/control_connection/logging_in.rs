@@ -59,15 +59,16 @@ impl ControlConnection {
     pub(crate) fn log_in(options: &ConnectOptions) -> BoxFuture<'_, Result<Self, Fault>> {
         Box::pin(async move {
             let wanted = options.target;
-            let (mut last, mut read_only) = (None, None);
-            // If any server will do, only the order of the URL leads back from a standby to the primary.
+            let (mut last_fault, mut read_only) = (None, None);
+            // Hosts that did not respond recently are tried last. But if any kind of server is accepted, keep the URL's
+            // order, or the process would stay with a standby after the first host has come back.
             let hosts = options.endpoints();
             let hosts = if wanted == TargetSessionAttrs::Any { hosts.to_vec() } else { silent_last(hosts) };
             for endpoint in &hosts {
                 let addresses = match resolve(options, endpoint).await {
                     Ok(addresses) => addresses,
                     Err(fault) => {
-                        last = Some(fault);
+                        last_fault = Some(fault);
                         continue;
                     }
                 };
@@ -81,7 +82,7 @@ impl ControlConnection {
                         }
                         // For some time after a switchover, a name may lead to either server.
                         Ok(control) if control.primary.as_ref().is_some_and(Primary::is_replaced) => {
-                            last = Some(primary::replaced());
+                            last_fault = Some(primary::replaced());
                             continue;
                         }
                         Ok(control) if control.primary.as_ref().is_some_and(Primary::is_read_only) => {
@@ -92,17 +93,18 @@ impl ControlConnection {
                         Ok(control) if read_only.is_some() && control.primary.is_none() => continue,
                         Ok(control) => return Ok(control),
                         Err(fault) if fault.action == Action::Retry || read_only.is_some() => {
-                            last = Some(fault);
+                            last_fault = Some(fault);
                             continue;
                         }
                         Err(fault) => return Err(fault),
                     };
                     let what = format!("{endpoint} is a {found}, but a {required} is required");
-                    last = Some(Fault::new(UNREACHABLE, what));
+                    last_fault = Some(Fault::new(UNREACHABLE, what));
                 }
             }
-            read_only
-                .ok_or_else(|| last.unwrap_or_else(|| Fault::new(UNREACHABLE, "the connection options name no host")))
+            read_only.ok_or_else(|| {
+                last_fault.unwrap_or_else(|| Fault::new(UNREACHABLE, "the connection options name no host"))
+            })
         })
     }
 
@@ -141,8 +143,9 @@ impl ControlConnection {
             .map_err(|_| error::timed_out(&context, HANDSHAKE_TIMEOUT))?
             .map_err(|error| hint_connect(from_login(&context, &login, error), options.dbname(), &login.user))?;
         let mut task = JoinSet::new();
-        // Watch for the server becoming read-only. It reports a new default only to a session that does not override
-        // it. The other sessions query it, in the module `repeated`.
+        // Watch for the server becoming read-only. The server reports a new default only to sessions that do not
+        // override the setting, so `without_override` is filled only for those. The other sessions ask for it in their
+        // repeated queries (see the module `repeated`).
         let without_override = Arc::new(OnceLock::<Primary>::new());
         let reported_to = Arc::clone(&without_override);
         let connection = poll_fn(move |context| {
@@ -166,8 +169,9 @@ impl ControlConnection {
         (control.role, control.only_reads) = (login.user, options.only_reads);
         let first_row = control.prepare_session(options).await?;
         if let Some(primary) = control.primary.clone() {
-            // Only a caller that addresses this very server gets a session with a replaced primary. The session must
-            // not trip the fence.
+            // This is a former primary. `log_in` skips it, but a caller that asks for this very address gets the
+            // session. With a fence, fail here: the fence would take the server for a new incarnation and restart all
+            // components.
             if primary.is_replaced() {
                 return if options.fence.is_some() { Err(primary::replaced()) } else { Ok(control) };
             }
@@ -188,8 +192,8 @@ impl ControlConnection {
     /// Looks for a writable server while this one is read-only, and closes the connection when there is one.
     fn spawn_primary_search(&mut self, primary: Primary, options: &ConnectOptions) {
         let (mut connection, mut options) = (std::mem::take(&mut self.connection), options.clone());
-        // The search must not trip the fence, which would restart the components, and the common connection must not
-        // keep itself alive.
+        // The search logs in to other servers, which the fence would take as a reason to restart the components. And a
+        // task of the common connection must not hold a reference to it, or it would never be dropped.
         (options.fence, options.common) = (None, None);
         self.connection.spawn(async move {
             let log_in = || async { drop(Self::log_in(&options).await) };
@@ -208,7 +212,8 @@ impl ControlConnection {
         let sql = if options.fence.is_some() { format!("{sql}, {INCARNATION}") } else { sql };
         let row = self.row("read the server's version", &format!("{sql}, pg_catalog.pg_backend_pid() AS pid")).await?;
         let pid = parsed(&row, "pid")?;
-        // A pooler announces a pid that it has made up. Its sessions serve other clients, too.
+        // Ask for keepalives only on a direct connection, since a pooler's sessions serve other clients, too. A pooler
+        // is recognized by announcing a made-up pid at login.
         if announced_pid(self.client()).await == Some(pid) {
             // The response is not awaited, so this costs no round trip.
             let request = keepalives::request(pid, ReadPattern::Prompt);
@@ -226,7 +231,8 @@ impl ControlConnection {
         if flag(&row, "is_ascii") {
             self.encoding = "SQL_ASCII";
         }
-        // A polling relay would lose the rows that a changed policy hides, so each of its transactions checks that.
+        // Send the settings with each transaction if there may be a pooler. Do so on a direct connection, too, if
+        // policies apply: each transaction then checks them, or polling would lose the rows that a changed one hides.
         if options.pooled && (!options.is_known_direct || flag(&row, "policies")) {
             let mut local = LocalSettings::new(self.version, optional(&row, "path"));
             (local.writes, local.policies) = (!self.standby, flag(&row, "policies"));
@@ -234,6 +240,8 @@ impl ControlConnection {
         } else {
             *self.cache() = Some(Box::new(SessionCache::new()));
         }
+        // A pooled login has changed no setting yet. Apply them now if the connection is direct after all, and find out
+        // whether the WAL functions may be called.
         if options.pooled {
             let sql = first_query();
             let set = self.local.is_none().then(|| self.row("change the settings of the session", &sql));

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow, SimpleQueryStream, Transaction};
 use waljet_fault::Fault;
 
-use super::{ControlConnection, HAS_CLIENT, READ_COMMITTED, RESPONSE_TIMEOUT};
+use super::{CLIENT_TAKEN_MESSAGE, ControlConnection, READ_COMMITTED, RESPONSE_TIMEOUT};
 use crate::connect::keepalives::NO_USER_TIMEOUT;
 use crate::connect::pooled;
 use crate::connect::row::flag;
@@ -28,7 +28,8 @@ use crate::sql::quote_literal;
 const READ_ONLY: &str = "25006";
 
 impl ControlConnection {
-    /// Puts the settings before statements that begin a transaction, unless the session has them.
+    /// Returns `sql`, preceded by the `SET LOCAL` statements if the session is behind a pooler and `sql` begins a new
+    /// transaction.
     fn with_settings<'a>(&self, isolation: &str, sql: &'a str) -> Cow<'a, str> {
         match self.local().filter(|local| !local.in_transaction) {
             Some(local) => Cow::Owned(local.statements(isolation, "") + sql),
@@ -49,7 +50,7 @@ impl ControlConnection {
         self.rows("change the settings of the session", &sql).await.map(drop)
     }
 
-    /// Returns to the settings of the login. It does nothing where a pooler may be in between.
+    /// Undoes the changes of `set`. Behind a pooler there is nothing to undo, because `set` sends nothing there.
     pub(crate) async fn reset(&self) -> Result<(), Fault> {
         let sql: String = std::mem::take(&mut *self.changed()).into_iter().map(undo).collect();
         if sql.is_empty() { Ok(()) } else { self.rows("reset the settings of the session", &sql).await.map(drop) }
@@ -67,7 +68,8 @@ impl ControlConnection {
 
     /// Makes all later transactions read-only.
     pub(crate) async fn forbid_writes(&self) -> Result<(), Fault> {
-        // A reset would return to the default of the role, which the first query has overridden.
+        // Never reuse this session. Resetting the setting would restore the role's default, not the value that the
+        // login has set.
         self.is_private.store(true, Ordering::Relaxed);
         if let Some(mut local) = self.local() {
             local.writes = false;
@@ -106,7 +108,7 @@ impl ControlConnection {
     pub(crate) async fn transaction(&mut self) -> Result<Transaction<'_>, tokio_postgres::Error> {
         let settings = self.with_settings(READ_COMMITTED, "");
         self.note_begun();
-        let transaction = self.client.as_mut().expect(HAS_CLIENT).transaction().await?;
+        let transaction = self.client.as_mut().expect(CLIENT_TAKEN_MESSAGE).transaction().await?;
         if !settings.is_empty() {
             transaction.batch_execute(&settings).await?;
         }
@@ -127,7 +129,7 @@ impl ControlConnection {
             self.is_outdated.store(true, Ordering::Relaxed);
             return fault.hint(see_all_rows(&self.role));
         }
-        // Only the text of the error names the table. Callers who know it give a narrower grant.
+        // The table is not known here, so advise a grant on all of them. Callers that know it replace this hint.
         if fault.code == error::PRIVILEGE && self.only_reads {
             return error::hint_own_tables(fault, "SELECT", "ALL TABLES IN SCHEMA waljet", &self.role);
         }
@@ -152,7 +154,8 @@ impl ControlConnection {
         self.rows_within(context, sql, RESPONSE_TIMEOUT).await
     }
 
-    /// Like [`rows`](Self::rows), with a different timeout. The statements must change the server's own limit.
+    /// Like [`rows`](Self::rows), with a different client-side timeout. For a longer one, the caller must also raise
+    /// `statement_timeout`.
     pub(crate) async fn rows_within(
         &self,
         context: &str,
@@ -176,7 +179,8 @@ impl ControlConnection {
                 .await
                 .map_err(|_| error::timed_out(context, limit))?
                 .map_err(|error| self.failed(context, error));
-            // A missing object or privilege leaves the session reusable, unless the error has aborted a transaction.
+            // Only a request that has ended cleanly leaves the session reusable. An error of class 42 (a missing object
+            // or privilege) counts as clean, unless it has aborted an explicit transaction.
             if messages
                 .as_ref()
                 .err()
@@ -195,6 +199,7 @@ impl ControlConnection {
     /// Runs a query and returns its rows one by one. The server waits while nobody reads them, so the result can be
     /// large.
     pub(crate) async fn stream(&self, context: &str, sql: &str) -> Result<SimpleQueryStream, Fault> {
+        // Lift the server's `tcp_user_timeout`, which would end the session if the caller pauses for too long.
         let first = if self.has_keepalives { NO_USER_TIMEOUT } else { "" };
         self.stream_promptly(context, &format!("{first}{sql}")).await
     }

@@ -20,12 +20,12 @@ use crate::options::{SourceOptions, TableName};
 use crate::outbox::lookup::{Reads, RowLookup};
 use crate::outbox::writer::SqlSnapshot;
 
-/// An index is the right way to find ids, whatever the statistics say.
+/// Forces an index scan for finding ids, whatever the statistics say.
 const BY_INDEX: &str = "SET LOCAL enable_seqscan = off; SET LOCAL jit = off;";
 
 /// The pages of one batch: half a megabyte, or one to two thousand rows.
 const PAGES_PER_BATCH: u64 = 64;
-/// The pages of one batch if all partitions are cleaned up together.
+/// The total pages of one batch over all partitions, if they are cleaned up through their parent table.
 const PAGES_PER_JOINT_BATCH: u64 = 4096;
 /// After this many deleted rows, the table is vacuumed.
 const VACUUM_AFTER: u64 = 10_000;
@@ -45,8 +45,8 @@ pub struct Deletes(HashMap<String, Deleted>);
 struct Deleted {
     /// The rows that were deleted since the last vacuum.
     since_vacuum: u64,
-    /// Whether rows were deleted since the last walk that found nothing to delete.
-    since_pause: bool,
+    /// Whether rows were deleted since the last walk that found nothing to delete. The next such walk then vacuums.
+    since_empty_walk: bool,
 }
 
 /// Each method fails if the role may not delete rows, or with any fault of the connection. It may be cancelled. In both
@@ -162,18 +162,19 @@ impl Cleaner {
         let total = self.walk(clean_up, ranges, 0..u64::MAX).await?;
         let deleted = self.deletes.0.entry(clean_up.table.quoted()).or_default();
         deleted.since_vacuum += total;
-        deleted.since_pause |= total > 0;
+        deleted.since_empty_walk |= total > 0;
         // Vacuum after many deletes, and once when there is nothing more to delete.
-        let pause = total == 0 && std::mem::take(&mut deleted.since_pause);
-        if pause || deleted.since_vacuum >= VACUUM_AFTER {
+        let has_just_finished = total == 0 && std::mem::take(&mut deleted.since_empty_walk);
+        if has_just_finished || deleted.since_vacuum >= VACUUM_AFTER {
             deleted.since_vacuum = 0;
-            let options = if pause && self.has_few(clean_up.table).await? { LAST_VACUUM } else { "" };
+            let options = if has_just_finished && self.has_few_rows(clean_up.table).await? { LAST_VACUUM } else { "" };
             self.vacuum(clean_up.table, options).await?;
         }
         Ok(total)
     }
 
-    async fn has_few(&self, table: &TableName) -> Result<bool, Fault> {
+    /// Returns whether the table has fewer than `FEW_ROWS` rows.
+    async fn has_few_rows(&self, table: &TableName) -> Result<bool, Fault> {
         let sql = format!(
             "SELECT count(*) < {FEW_ROWS} AS few FROM (SELECT FROM {} LIMIT {FEW_ROWS}) AS some_rows",
             table.quoted()

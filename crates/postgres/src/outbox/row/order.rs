@@ -28,13 +28,13 @@ struct RowPosition {
     aggregate: String,
     /// Empty if the row has none.
     time: String,
-    /// How many transactions have begun to write since the one that wrote it.
+    /// `age(xmin)`: a smaller value means that the row's transaction began to write later.
     age: i64,
 }
 
 impl RowPosition {
-    /// Returns whether this row certainly comes after `before`. A row's time is usually its transaction's start, and
-    /// proves nothing if the earlier transaction wrote later.
+    /// Returns whether this row certainly comes after `before`, the previous one in time order. A row's time is usually
+    /// its transaction's start, so a later time is not enough: its transaction must also not have written first.
     fn certainly_follows(&self, before: &Self) -> bool {
         !self.time.is_empty() && self.time != before.time && self.age <= before.age
     }

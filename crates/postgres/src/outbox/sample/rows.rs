@@ -91,7 +91,8 @@ async fn page_clauses(control: &ControlConnection, context: &str, sample: &Table
     let (partitions, mut clauses) = (control.rows(context, &sql).await?, Vec::new());
     for partition in &partitions {
         let (oid, last): (u32, u64) = (parsed(partition, "oid")?, parsed(partition, "last")?);
-        // The role may have no privilege on the partition itself. Its bounds let the planner skip the other ones.
+        // Read through the parent, since the role may have no privilege on the partition itself. The partition's bounds
+        // let the planner skip the other partitions.
         let bounds = optional(partition, "bounds").unwrap_or_else(|| "true".to_owned());
         clauses.push(format!("WHERE tableoid = {oid} AND ({bounds}) AND ctid >= '({last},0)' LIMIT {LAST_ROWS}"));
     }
@@ -112,7 +113,7 @@ async fn fetch(control: &ControlConnection, context: &str, sql: &str) -> Result<
         let text = |index: usize| row.try_get(index).ok().flatten();
         let numbers = [text(0), text(1)].into_iter().flatten().flat_map(|text| text.split(['(', ',', ')']));
         let location: Vec<u32> = numbers.filter_map(|number| number.parse().ok()).collect();
-        // A statement that applies the session's settings also returns a row.
+        // A data row has three numbers: table, page and item. Skip the row of a statement that applies settings.
         if location.len() != 3 {
             continue;
         }

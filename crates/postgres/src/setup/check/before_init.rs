@@ -84,7 +84,8 @@ async fn collect_faults(
         standby::check(&control, options).await?;
     }
     let (source, polls) = (options.source(), options.polled.is_some());
-    // With polling, it is only known later whether the relay is new, so assume that it is.
+    // Whether this is a new relay, whose existing rows must be counted. With a slot, it is new if the slot does not
+    // exist; `check_slot` also adds to `faults`. With polling, that is only known later, so assume that it is.
     let is_new = polls || !check_slot(&control, &source, faults).await?;
     if polls {
         fault_of(server::version(&control)).map_or(Ok(()), Err)?;
@@ -93,6 +94,7 @@ async fn collect_faults(
         faults.extend(Conditions::read(&control, table, None).await?.iter().flat_map(Conditions::before_init));
     }
 
+    // Each table, with whether it exists.
     let mut tables = Vec::new();
     for table in &options.tables {
         let state = publication::inspect(&control, &options.publication, &table.name).await?;
@@ -113,7 +115,7 @@ async fn collect_faults(
     }
 
     if is_new && !polls && options.create_slot && faults.is_empty() {
-        // A new slot would show none of the events.
+        // If inserts are redirected to child tables, a new slot would send none of the events.
         let routed = Box::pin(ChildTables::routed(&control, &source)).await?;
         faults.extend(routed.map(|fault| fault.hint(format!("use declarative partitions instead; {POLL_INSTEAD}"))));
     }
@@ -291,7 +293,7 @@ fn as_superuser(connect: &ConnectOptions) -> String {
             format!("postgres://postgres:PASSWORD@{addresses}/{}", database.bytes().map(encoded).collect::<String>())
         }
     };
-    // With quotes in any case, since a password is to be filled in.
+    // Always quote the URL, because the user will replace PASSWORD with a text that may have special characters.
     let word = shell_word(&url);
     if word == url { format!("WALJET_POSTGRES__URL='{url}'") } else { format!("WALJET_POSTGRES__URL={word}") }
 }

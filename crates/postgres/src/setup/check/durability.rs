@@ -7,7 +7,8 @@ use crate::connect::row::{flag, optional, text};
 
 const NAME: &str = "commits";
 
-/// A session of waljet has its own `synchronous_commit`, so the settings of databases and roles come from the catalog.
+/// Reads `fsync` and `synchronous_commit`. This session overrides the latter, so the values of databases and roles are
+/// read from the catalog. `reset` is the statement that removes one that turns it off.
 const SETTINGS: &str = "SELECT current_setting('fsync') = 'off' AS lacks_fsync, \
     (SELECT format('ALTER ROLE %s%s RESET synchronous_commit;', \
         coalesce(nullif(setrole, 0)::regrole::text, 'ALL'), \

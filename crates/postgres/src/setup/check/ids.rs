@@ -90,7 +90,7 @@ impl Ids {
     }
 
     /// Returns a warning or a fault if ids may repeat. A unique index of a partitioned table must contain the partition
-    /// key, so it cannot prove more than the uniqueness of both together. If the key is a time, this is enough.
+    /// key, so it only proves that id and key are unique together. That is accepted if the key is a time.
     fn check_unique(&self, table: &TableName, column: &str) -> Option<Check> {
         if self.is_uuid || self.own_index {
             return None;
@@ -114,6 +114,7 @@ impl Ids {
             (Some(key), None) => format!("{uuids}; if {key} is a time, a unique key that contains it is enough"),
             (Some(_), Some(_)) => uuids,
         };
+        // Duplicates are unlikely if a default generates the ids, or if the best possible index starts with the id.
         Some(if self.made_unique || is_best_possible_index && self.leads {
             Check::warning(name, what, hint)
         } else {

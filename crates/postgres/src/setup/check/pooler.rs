@@ -11,15 +11,15 @@ use crate::connect::row::text;
 /// A second client opens a transaction. A pooler either gives it the process that the first client has just used, or
 /// gives the first client another one. PostgreSQL itself does neither.
 pub(crate) async fn shares_sessions(first: &ControlConnection, connect: &ConnectOptions) -> Result<bool, Fault> {
-    let process = async |control: &ControlConnection, begin: &str| {
+    let backend_pid = async |control: &ControlConnection, begin: &str| {
         let row = control.row("look for a pooler", &format!("{begin}SELECT pg_backend_pid() AS pid")).await?;
         Ok::<_, Fault>(text(&row, "pid").to_owned())
     };
     let second = ControlConnection::log_in(connect).await?;
-    let before = process(first, "").await?;
-    let of_second = process(&second, "BEGIN; ").await?;
-    let is_shared = of_second == before || process(first, "").await? != before;
+    let first_pid = backend_pid(first, "").await?;
+    let second_pid = backend_pid(&second, "BEGIN; ").await?;
+    let is_shared = second_pid == first_pid || backend_pid(first, "").await? != first_pid;
     second.rows("look for a pooler", "ROLLBACK").await?;
     // A pooler that alternates between exactly two backends has given each client its own so far, so check again.
-    Ok(is_shared || process(&second, "").await? != of_second)
+    Ok(is_shared || backend_pid(&second, "").await? != second_pid)
 }

@@ -36,9 +36,9 @@ struct PublishedTable {
     /// The column with the event id.
     id: String,
     /// Whether the table has a replica identity. Without one, PostgreSQL rejects published updates and deletes.
-    identified: bool,
+    has_replica_identity: bool,
     /// Whether a deletion includes the event id.
-    by_id: bool,
+    deletes_include_id: bool,
     /// Whether the table has a primary key.
     has_key: bool,
     /// The partition key, if it has one.
@@ -129,8 +129,8 @@ impl PublishedTable {
             name: table.name.to_string(),
             quoted: table.name.quoted(),
             id: table.columns.first().cloned().unwrap_or_default(),
-            identified: flag(row, "identified"),
-            by_id: flag(row, "by_id"),
+            has_replica_identity: flag(row, "identified"),
+            deletes_include_id: flag(row, "by_id"),
             has_key: flag(row, "has_key"),
             by_time: flag(row, "by_time"),
             key_columns: (partition_key.is_none() || flag(row, "by_columns")).then_some(columns),
@@ -159,19 +159,19 @@ impl Publication {
 
     /// Returns a message and a hint if operations are published needlessly, or fail for lack of a replica identity.
     fn more_than_needed(&self, tables: &[PublishedTable]) -> Option<(String, String)> {
-        let needs_deletes =
-            self.sends("delete") && tables.iter().any(|table| table.partition_key.is_some() && table.by_id);
+        let needs_deletes = self.sends("delete")
+            && tables.iter().any(|table| table.partition_key.is_some() && table.deletes_include_id);
         let hint = self.set(if needs_deletes { "insert, delete" } else { "insert" });
         let changes = [("update", "UPDATE"), ("delete", "DELETE")].into_iter();
         let rejected: Vec<&str> = changes.filter(|(what, _)| self.sends(what)).map(|(_, command)| command).collect();
-        if let Some(table) = tables.iter().find(|table| !table.identified && !rejected.is_empty()) {
+        if let Some(table) = tables.iter().find(|table| !table.has_replica_identity && !rejected.is_empty()) {
             let what = format!(
                 "also publishes {}, and {} has no primary key: PostgreSQL rejects every {} of its rows",
                 self.also.join(", "),
                 table.name,
                 rejected.join(" and ")
             );
-            // Another table may need its deletes published.
+            // If another table needs its deletes published, advise a primary key instead of publishing less.
             return Some((what, table.add_key().filter(|_| needs_deletes).unwrap_or(hint)));
         }
         let useless: Vec<&str> =
@@ -183,7 +183,7 @@ impl Publication {
     fn moves(&self, tables: &[PublishedTable], number: usize) -> Option<(String, String)> {
         let table = tables.get(number)?;
         let key = table.partition_key.as_ref().filter(|_| !table.by_time)?;
-        if self.sends("delete") && table.by_id {
+        if self.sends("delete") && table.deletes_include_id {
             return None;
         }
         let what = format!(
@@ -191,7 +191,10 @@ impl Publication {
              insert, and its event is published again"
         );
         // Once deletes are published, each table needs a replica identity, and that of this table must include the id.
-        let lacks = |(other, table): (usize, &PublishedTable)| !(table.by_id || other != number && table.identified);
+        // Find the tables that fall short of that, and the statements that add their keys.
+        let lacks = |(other, table): (usize, &PublishedTable)| {
+            !(table.deletes_include_id || other != number && table.has_replica_identity)
+        };
         let lacking = tables.iter().enumerate().filter(|each| lacks(*each));
         let keys: Option<Vec<String>> = lacking.map(|(_, table)| table.add_key()).collect();
         let never = "never update these columns";
@@ -227,8 +230,8 @@ mod tests {
             name: "public.outbox".into(),
             quoted: "\"public\".\"outbox\"".into(),
             id: "id".into(),
-            identified: true,
-            by_id: true,
+            has_replica_identity: true,
+            deletes_include_id: true,
             has_key: true,
             key_columns: Some(Vec::new()),
             ..PublishedTable::default()
@@ -244,7 +247,7 @@ mod tests {
     }
 
     fn without_key(table: PublishedTable) -> PublishedTable {
-        PublishedTable { identified: false, by_id: false, has_key: false, ..table }
+        PublishedTable { has_replica_identity: false, deletes_include_id: false, has_key: false, ..table }
     }
 
     #[test]
@@ -284,7 +287,7 @@ mod tests {
         let other = "ALTER TABLE \"public\".\"outbox\" ADD PRIMARY KEY (\"id\");";
         assert_eq!(hint(&[], &[by_status(), without_key(plain())]).unwrap(), format!("{rows} {other} {publish}"));
         for table in [
-            PublishedTable { by_id: false, ..by_status() },
+            PublishedTable { deletes_include_id: false, ..by_status() },
             PublishedTable { key_columns: None, ..without_key(by_status()) },
         ] {
             assert!(hint(&[], &[table]).unwrap().starts_with("never update these columns: only a primary key"));

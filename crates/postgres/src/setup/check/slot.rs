@@ -16,8 +16,8 @@ use crate::setup::{slot, slot_order};
 use crate::sql::quote_literal;
 
 /// The first version that copies logical slots to standbys.
-const COPIED_SINCE: u32 = 170_000;
-/// With a shorter timeout, a pause of the relay, for example an upgrade, may lose the slot.
+const FIRST_VERSION_WITH_SLOT_SYNC: u32 = 170_000;
+/// With a shorter `idle_replication_slot_timeout`, a pause of the relay, for example an upgrade, may lose the slot.
 const SHORT_IDLE_SECONDS: i64 = 24 * 60 * 60;
 
 pub(super) async fn check(
@@ -120,7 +120,7 @@ async fn failover(control: &ControlConnection, state: &SlotState) -> Result<Opti
         return Ok(None);
     }
     let (name, version) = (&state.name, &control.version_text);
-    let message = if control.version >= COPIED_SINCE {
+    let message = if control.version >= FIRST_VERSION_WITH_SLOT_SYNC {
         format!("it seems that there is a standby without a copy of slot {name:?}: a failover loses the slot")
     } else {
         format!(

@@ -144,7 +144,7 @@ impl<'a> Conditions<'a> {
         Some(Check::warning(format!("table {}", self.table.name), what, "never update these columns"))
     }
 
-    /// Warns if a foreign key deletes rows. That needs no privilege for this table.
+    /// Warns of a foreign key with `ON DELETE CASCADE`, through which a role can delete rows without a privilege here.
     fn cascades(&self) -> Option<Check> {
         let (name, key) = (&self.table.name, optional(&self.row, "cascading_key")?);
         let what = format!("foreign key {key} deletes its rows: a row that is deleted before it was read is lost");

@@ -84,7 +84,8 @@ pub(crate) async fn prepare_table(
         return Err(fault);
     }
     let context = format!("prepare table {} for polling", table.name);
-    // Partitions get the trigger from their table. Tables that inherit from it do not.
+    // Create the trigger on the table, which passes it on to partitions. Tables that merely inherit do not get it, so
+    // repeat this for each table that still lacks it.
     let (mut next, mut done) = (found.without_trigger().map(|_| table.name.quoted()), Vec::new());
     while let Some(part) = next.filter(|part| !done.contains(part)) {
         control.rows(&context, &trigger(&part, &table.xid)).await?;
@@ -130,8 +131,8 @@ async fn create_index(control: &ControlConnection, context: &str, table: &Polled
         control.rows(context, &format!("DROP INDEX {}", name.quoted())).await?;
     }
     if flag(&found, "large") {
-        // It runs outside a transaction, so the role's time limits apply. A plain SET would stay in a session of a
-        // pooler.
+        // CONCURRENTLY cannot run in a transaction, so SET LOCAL is not possible, and a plain SET would stay in a
+        // pooler's session. The role's own time limits therefore apply, and the hint says how to lift them.
         let sql = format!("CREATE INDEX CONCURRENTLY {}", index(table));
         return control.run_standalone(context, &sql, INDEX_TIMEOUT).await.map(drop).map_err(|fault| {
             if !ServerError::is_time_limit(&fault) {
@@ -149,8 +150,8 @@ async fn create_index(control: &ControlConnection, context: &str, table: &Polled
     control.rows_within(context, &sql, INDEX_TIMEOUT).await.map(drop)
 }
 
-/// Returns the value for the checkpoint's column `tables`. Its type follows a table through a rename, a dump and
-/// `pg_upgrade`.
+/// Returns the SQL value for the checkpoint's column `tables`. It is a `regclass[]`, which keeps pointing to the same
+/// tables after a rename, a dump and `pg_upgrade`.
 pub(crate) fn table_array(tables: &[PolledTable]) -> String {
     let oids: Vec<String> = tables.iter().map(|table| table.name.oid()).collect();
     format!("ARRAY[{}]::regclass[]", oids.join(", "))

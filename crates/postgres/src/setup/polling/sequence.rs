@@ -192,7 +192,8 @@ impl<'a> SequenceColumn<'a> {
         let (table, xid, column) = (name.quoted(), quote_ident(&self.table.xid), quote_ident(&self.table.sequence));
         let end =
             |way: &str| format!("(SELECT {column} AS drawn FROM {table} ORDER BY {xid} {way} LIMIT {SAMPLE_ROWS})");
-        // The sequence is read after the snapshot of the rows was taken.
+        // Compare the sequence with the oldest and the newest rows. It is read after the snapshot of the rows was
+        // taken, so a higher value in a row cannot come from a concurrent insert.
         let sql = format!(
             "SELECT highest, last_value FROM (SELECT max(drawn) AS highest FROM ({} UNION ALL {}) ends) sample, \
              {sequence} WHERE highest > last_value::numeric - (NOT is_called)::int",

@@ -105,9 +105,9 @@ async fn inspect_host(
     })
 }
 
-/// Returns whether a slot looks like Patroni's copy. Patroni does not mark its copies, and leaves behind a slot that it
-/// was told to ignore. So a slot counts as a copy until it retains WAL that neither the original nor the standby's last
-/// restartpoint needs.
+/// Returns whether a slot looks like Patroni's copy. Patroni does not mark its copies, and does not advance a slot that
+/// it was told to ignore. So a slot counts as a copy if it keeps up: it is at most `COPY_LAG_BYTES` behind the original
+/// or the standby's last restartpoint, whichever is earlier.
 async fn is_advanced_by_patroni(
     other: &ControlConnection,
     slot: &SlotState,

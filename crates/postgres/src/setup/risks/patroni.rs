@@ -15,7 +15,8 @@ pub(crate) async fn is_connected(control: &ControlConnection) -> Result<bool, Fa
     Ok(!control.rows("look for Patroni", sql).await?.is_empty())
 }
 
-/// Names the entry that protects the slot. `has_copy` says whether a standby has what looks like Patroni's copy.
+/// Returns the check that names the entry of Patroni's configuration that keeps it from dropping the slot. `has_copy`
+/// says whether a standby has what looks like Patroni's copy.
 pub(super) fn check(
     control: &ControlConnection,
     options: &SourceOptions,
@@ -26,7 +27,8 @@ pub(super) fn check(
     let name = &options.slot;
     // A JSON string is also a valid YAML string.
     let fields = format!("type: logical, database: {}, plugin: pgoutput", serde_json::json!(options.connect.dbname()));
-    // Patroni creates a permanent slot on the primary, and does not copy one that PostgreSQL copies.
+    // With `slots`, Patroni creates the slot on the primary and copies it. That is wrong for a slot on a standby, and
+    // for one that PostgreSQL copies itself, so Patroni must only ignore those.
     let entry = if control.standby || slot.is_some_and(|slot| slot.failover == Some(true)) {
         format!("ignore_slots: [{{name: {name}, {fields}}}]")
     } else {
@@ -39,7 +41,7 @@ pub(super) fn check(
         "Patroni is connected to this server, and waljet cannot see its configuration: unless that names slot {name:?}, \
          Patroni may drop the slot while no relay reads it"
     );
-    // Patroni would create the slot before its publication.
+    // If the slot does not exist yet, the entry must wait, or Patroni would create the slot before its publication.
     let when = if slot.is_some() {
         "if it is missing".into()
     } else {

@@ -54,7 +54,8 @@ impl Creation<'_> {
         Err(blocked(self.control, &what, blocker.as_ref()).cause(fault))
     }
 
-    /// Reports each blocking transaction in turn. The server shows the blocker only during the wait.
+    /// Reports each blocking transaction in turn, and keeps the latest in `last` for the fault after a timeout, when
+    /// the server no longer shows it. Never returns.
     async fn report_blockers(&self, last: &mut Option<WalHolder>) -> Infallible {
         let (mut wait, mut session) = (Wait::default(), None);
         loop {
@@ -73,7 +74,7 @@ impl Creation<'_> {
     }
 }
 
-/// Adds the reason to the text about a slot that is not created yet.
+/// Returns a fault with the text `what` and the reason why the slot is not created yet.
 pub(super) fn blocked(control: &ControlConnection, what: &str, blocker: Option<&WalHolder>) -> Fault {
     if control.standby {
         let why = "the server is a standby and waits until the primary reports its open transactions";

@@ -23,7 +23,8 @@ use crate::sql::quote_literal;
 const POLLED_TABLES: &str = "tables";
 
 impl PolledDatabase {
-    /// Returns whether the snapshot of the claimed checkpoint shows which rows of all tables are stored.
+    /// Returns whether polling can continue from the snapshot of the claimed checkpoint: for every configured table,
+    /// the rows that are visible in that snapshot must be exactly those that were published.
     pub fn is_covered_by<'a>(&'a self, checkpoint: &'a Checkpoint) -> BoxFuture<'a, Result<bool, Fault>> {
         Box::pin(async move {
             let Some(visible) = &checkpoint.visible else { return Ok(false) };
@@ -36,7 +37,8 @@ impl PolledDatabase {
             if self.uncovered_with_rows(&format!("'{{{}}}'", published.join(","))).await?.is_some() {
                 return Ok(false);
             }
-            // If the column was added after the snapshot of a slot, rows that were published long ago look new.
+            // Adding the xid column gives all existing rows the id of that transaction. If that happened after the
+            // snapshot, rows that were published long ago would look new.
             let since = SqlSnapshot::new(&visible.snapshot).written_since();
             let added = |table: &PolledTable| {
                 let (oid, xid) = (table.name.oid(), quote_literal(&table.xid));
@@ -55,7 +57,8 @@ impl PolledDatabase {
             return Ok(());
         }
         let (tables, mine) = (table_array(self.options.polled_tables()), self.is_mine());
-        // A missing table may only have another name for a moment. No round is recorded meanwhile.
+        // The query returns no row if the list is unchanged, or if a configured table is missing. A migration may have
+        // renamed that table only for a moment, and no round can be recorded until it is back.
         let sql = format!(
             "SELECT array_to_string(wanted::oid[], ' ') AS wanted, \
              array_to_string(tables::oid[], ' ') AS stored, snapshot, \

@@ -47,7 +47,7 @@ pub struct PolledDatabase {
     pub(super) name: String,
     /// A random token that identifies this relay as the owner of the lease, as SQL.
     pub(super) token: String,
-    /// The connection that the startup checks have opened, kept for reuse.
+    /// Supplies the connection that the startup checks have opened, so that polling need not log in again.
     pub checked: SharedControlConnection,
     /// The lease has its own connection, so that a long read does not delay its renewal.
     lease_connection: LazyConnection,
@@ -56,17 +56,18 @@ pub struct PolledDatabase {
     source_state: watch::Sender<SourceState>,
 }
 
+/// What the relay knows about the polled tables. It changes while the relay runs.
 #[derive(Debug)]
 pub(super) struct PollingState {
     /// The tables that are polled, with their present columns.
     pub(super) tables: Vec<Arc<OpenTable>>,
-    /// The tables that are polled besides the configured ones.
+    /// Old tables that a migration has replaced. They are polled too, until their last rows are confirmed.
     pub(super) replaced: Vec<ReplacedTable>,
     /// The partition trees that were last compared with the list of partitions in the checkpoint.
-    pub(super) compared: Vec<InheritanceTree>,
+    pub(super) compared_trees: Vec<InheritanceTree>,
     /// The current `statement_timeout` for the tables.
     timeout: Duration,
-    /// When the conditions of the tables were last checked; `None` if they were never met.
+    /// When `check_conditions` last ran to its end; `None` until the tables have passed it once.
     checked_at: Option<Instant>,
 }
 
@@ -76,7 +77,7 @@ pub(super) struct OpenTable {
     pub(super) table: PolledTable,
     pub(super) layout: TableLayout,
     /// The `attnum` of each column of the layout.
-    pub(super) numbers: Vec<String>,
+    pub(super) attnums: Vec<String>,
     /// A text that changes with the columns.
     pub(super) fingerprint: String,
     pub(super) tree: InheritanceTree,
@@ -114,7 +115,7 @@ impl PolledDatabase {
             state: Mutex::new(PollingState {
                 tables: Vec::new(),
                 replaced: Vec::new(),
-                compared: Vec::new(),
+                compared_trees: Vec::new(),
                 timeout: INITIAL_STATEMENT_TIMEOUT,
                 checked_at: None,
             }),
@@ -132,6 +133,7 @@ impl PolledDatabase {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Opens a connection with the planner settings for polling. Fails on a standby.
     async fn connect(&self) -> Result<ControlConnection, Fault> {
         let control = self.checked.connect(&self.options.connect).await?;
         if control.standby {
@@ -170,7 +172,7 @@ impl PolledDatabase {
             control.set(&[("statement_timeout", &timeout.as_millis().to_string())]).await.map(|()| control)
         };
         let control = self.table_connection.acquire(open).await?;
-        // The server's own error should arrive first.
+        // The client waits two seconds longer than `statement_timeout`, so that it gets the server's own error.
         Ok(TableRequest { control, timeout: timeout + Duration::from_secs(2), began: Instant::now() })
     }
 
@@ -195,7 +197,7 @@ impl PolledDatabase {
     /// Checks that the tables can be polled safely, if that check is due.
     ///
     /// A relay does not start if the first check fails. After a later failure it keeps polling and only reports that it
-    /// is not ready, because unpublished rows are at greater risk than published ones.
+    /// is not ready: stopping would not fix the table, and its unread rows could be deleted or lost in the meantime.
     pub(super) async fn check_conditions(&self) -> Result<(), Fault> {
         let checked_at = self.state().checked_at;
         if checked_at.is_some_and(|at| at.elapsed() < CONDITION_CHECK_INTERVAL) {
@@ -203,13 +205,13 @@ impl PolledDatabase {
         }
         let request = self.request().await?;
         let checks = conditions::check_all(&request.control, self.options.polled_tables(), None).await;
-        let now = match self.finish(request, checks)?.into_iter().find_map(fault_of) {
+        let new_state = match self.finish(request, checks)?.into_iter().find_map(fault_of) {
             Some(fault) if checked_at.is_none() => return Err(fault),
             fault => PublicationState::of(fault),
         };
         self.state().checked_at = Some(Instant::now());
-        if checked_at.is_some() && self.source_state.borrow().publication != now {
-            match &now {
+        if checked_at.is_some() && self.source_state.borrow().publication != new_state {
+            match &new_state {
                 PublicationState::Fault { code, message, hint } => {
                     warn!(
                         code,
@@ -221,7 +223,7 @@ impl PolledDatabase {
                 PublicationState::Good | PublicationState::Unread => info!("the tables can be polled safely again"),
             }
         }
-        self.source_state.send_modify(|source_state| source_state.publication = now);
+        self.source_state.send_modify(|source_state| source_state.publication = new_state);
         Ok(())
     }
 }

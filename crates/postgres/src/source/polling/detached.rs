@@ -24,19 +24,20 @@ use crate::connect::row::{flag, text};
 use crate::outbox::writer::SqlSnapshot;
 use crate::sql::quote_literal;
 
-/// Returns a row if the checkpoint lists partitions, which version 3 of the schema has added, and this role may change
-/// that list.
-const HAS_LIST: &str = "SELECT FROM pg_attribute WHERE attrelid = 'waljet.checkpoint'::regclass \
+/// Returns a row if the checkpoint has the column `partitions` (since version 3 of the schema) and this role may
+/// update it.
+const CAN_UPDATE_PARTITION_LIST: &str = "SELECT FROM pg_attribute WHERE attrelid = 'waljet.checkpoint'::regclass \
                         AND attname = 'partitions' AND has_column_privilege(attrelid, attnum, 'UPDATE')";
 
 /// Removes a partition without unread rows from the checkpoint's list. Call this in the transaction that detaches or
 /// drops the partition. `quoted` is the partition's name as SQL.
 pub(crate) async fn release_partition(control: &ControlConnection, slot: &str, quoted: &str) -> Result<(), Fault> {
     let context = format!("remove partition {quoted} from the checkpoint");
-    if control.rows(&context, HAS_LIST).await?.is_empty() {
+    if control.rows(&context, CAN_UPDATE_PARTITION_LIST).await?.is_empty() {
         return Ok(());
     }
-    // Until a relay has taken the lease, an update could conceal that the checkpoint comes from a dump.
+    // Update only while a relay holds the lease. Taking the lease detects a checkpoint that was restored from a dump
+    // by the row's `xmin`, which an earlier update would overwrite.
     let sql = format!(
         "UPDATE waljet.checkpoint SET partitions = array_remove(partitions, {}::regclass) WHERE slot = {} AND {}",
         quote_literal(quoted),
@@ -51,16 +52,16 @@ impl PolledDatabase {
     /// also stores a gap, and returns the gap as a fault.
     pub(super) async fn check_detached(&self, last: &Round) -> Result<(), Fault> {
         let trees = self.trees();
-        if self.state().compared == trees {
+        if self.state().compared_trees == trees {
             return Ok(());
         }
-        if !self.own_rows("read the columns of the checkpoint", HAS_LIST).await?.is_empty() {
+        if !self.own_rows("read the columns of the checkpoint", CAN_UPDATE_PARTITION_LIST).await?.is_empty() {
             let present: Vec<String> = trees.iter().map(|tree| format!("'{}'::oid[]", tree.partitions)).collect();
             let present = present.join(" || ");
             Box::pin(self.warn_of_dropped(&present, last)).await?;
             self.replace_partitions(&present, last).await?;
         }
-        self.state().compared = trees;
+        self.state().compared_trees = trees;
         Ok(())
     }
 
@@ -112,14 +113,15 @@ impl PolledDatabase {
             }
             let gap = (!unread.is_empty())
                 .then(|| format!("a partition was detached before its last rows were read: {}", unread.join(", ")));
-            let noted =
+            let gap_sql =
                 gap.as_ref().map_or_else(|| "NULL".to_owned(), |gap| quote_literal(&format!("{gap} [{POLL_ROWS}]")));
-            // The cleanup may be dropping a partition that it has released, which must not return to the list. The
-            // first statement waits for the cleanup's transaction.
+            // The cleanup may be dropping a partition that it has just removed from the list, and `present` may still
+            // have it. So the first statement waits for the cleanup's transaction, and the second adds only existing
+            // tables.
             let differs = format!("{} AND coalesce(partitions::oid[], '{{}}') <> ({present})", self.is_mine());
             let sql = format!(
                 "SELECT FROM waljet.checkpoint WHERE {differs} FOR NO KEY UPDATE; \
-                 UPDATE waljet.checkpoint SET gap = coalesce(gap, {noted}), \
+                 UPDATE waljet.checkpoint SET gap = coalesce(gap, {gap_sql}), \
                  partitions = ARRAY(SELECT kept::regclass FROM unnest({present}) kept \
                    WHERE kept = ANY (partitions::oid[]) OR EXISTS (SELECT FROM pg_class WHERE oid = kept)) \
                  WHERE {differs}"

@@ -53,7 +53,7 @@ pub(crate) fn is_owned() -> String {
 /// identifier, as clusters made from one disk image have. The restored snapshot would hide new rows. A restored row is
 /// recognized by having been written (`xmin`) before its own snapshot or position. The next update of the row would
 /// erase this evidence.
-fn note_if_copied(name: &str, position: &str) -> String {
+fn store_gap_if_restored_sql(name: &str, position: &str) -> String {
     format!(
         "UPDATE waljet.checkpoint SET snapshot = NULL, confirmed_lsn = '0/0', \
          gap = 'the checkpoint was restored from a cluster with later transaction ids [{DATABASE_CHANGED}]' \
@@ -92,8 +92,8 @@ impl PolledDatabase {
         })
     }
 
-    /// Stores a checkpoint that says that nothing is published yet, unless there is one. A backfill needs it for its
-    /// lease.
+    /// Creates the checkpoint's row for a backfill (which publishes the existing rows), because the lease is kept in
+    /// that row. It has a gap, so that no relay polls before the backfill has finished. An existing row is kept.
     pub fn prepare_backfill(&self) -> BoxFuture<'_, Result<(), Fault>> {
         Box::pin(async move {
             let sql = format!(
@@ -145,7 +145,11 @@ impl LeaseStore for PolledDatabase {
         let (name, token, mine) = (&self.name, &self.token, self.is_mine());
         let wal = self.wal_functions().await?;
         let (position, timeline) = (wal.position(), wal.timeline());
-        // A relay that reads a slot of this name, or catches up for it, uses the same row, and takes no lease.
+        // The statements: mark a restored checkpoint, take the lease, wait for a round that the last owner is still
+        // recording, read the checkpoint, and read the unconfirmed rounds.
+        //
+        // A relay that reads a slot of this name, or runs a catch-up for it, uses the same row without a lease. So the
+        // lease is only taken if that slot is inactive and the catch-up's lock is free.
         let sql = format!(
             "{copied}; \
              UPDATE waljet.checkpoint \
@@ -161,14 +165,14 @@ impl LeaseStore for PolledDatabase {
              AS shares, {holder} AS holder FROM waljet.checkpoint c WHERE slot = {name}; \
              SELECT {ROUND} FROM waljet.round WHERE slot = {name} \
              AND lsn > (SELECT confirmed_lsn FROM waljet.checkpoint WHERE {mine}) ORDER BY lsn",
-            copied = note_if_copied(name, position),
+            copied = store_gap_if_restored_sql(name, position),
             owned = is_owned(),
             holder = session_name("c.owner_pid"),
             catch_up = catch_up_key(&self.options.slot),
             lock = self.lock_rounds(),
         );
         let rows = self.own_rows("take the lease", &sql).await?;
-        // The first two statements return a row only if this relay has got the lease.
+        // The statements that take the lease and wait for the lock return a row only if this relay has got the lease.
         let (row, rounds) = match rows.as_slice() {
             [] => return Err(never_started(&self.options.slot)),
             [updated, _locked, row, rounds @ ..] if if_present(updated, "slot").is_some() => (row, rounds),
@@ -214,8 +218,9 @@ impl LeaseStore for PolledDatabase {
     async fn confirm(&self, end: Lsn, stream: Option<&StreamMark>) -> Result<(), Fault> {
         let (name, mine) = (&self.name, self.is_mine());
         let stream = stream.map(|stream| format!(", {}", set_stream(Some(stream)))).unwrap_or_default();
-        // The lower limit skips rounds that were deleted before. While any transaction is open, PostgreSQL cannot
-        // remove them.
+        // Moves the checkpoint to the round that ends at `end`, and deletes the rounds up to it. The lower bound on
+        // `lsn` avoids scanning rounds that were deleted earlier, which VACUUM cannot remove while an old transaction
+        // is open.
         let sql = format!(
             "WITH reached AS (SELECT snapshot FROM waljet.round WHERE slot = {name} AND lsn = '{end}'), \
              moved AS (UPDATE waljet.checkpoint SET confirmed_lsn = '{end}', snapshot_after = '{end}', \
@@ -239,7 +244,8 @@ impl LeaseStore for PolledDatabase {
     async fn replace(&self, checkpoint: &Checkpoint, rounds: &[Round]) -> Result<(), Fault> {
         let Confirmed { history: History { system_id, timeline }, lsn } = checkpoint.confirmed;
         let (mine, visible) = (self.is_mine(), checkpoint.visible.as_ref());
-        // Without a gap, either a catch-up has read all tables, or the operator has accepted the loss of their rows.
+        // A checkpoint without a gap covers all configured tables: either a catch-up has read them, or the operator has
+        // accepted the loss of their rows. With a gap, the stored list of tables stays as it is.
         let tables =
             if checkpoint.gap.is_none() { table_array(self.options.polled_tables()) } else { "tables".to_owned() };
         if checkpoint.gap.is_none() {

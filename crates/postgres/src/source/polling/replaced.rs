@@ -17,7 +17,7 @@ use crate::outbox::writer::SqlSnapshot;
 use crate::sql::{quote_ident, quote_literal};
 
 /// The OID of no table.
-const NONE: &str = "0";
+const NO_TABLE: &str = "0";
 
 /// The tables of the checkpoint and of the configuration.
 pub(super) struct TableChange<'a> {
@@ -35,7 +35,7 @@ pub(super) struct TableChange<'a> {
 pub(super) struct Succession<'a> {
     /// The OIDs of the tables in which no round has skipped a row.
     pub(super) covered: Vec<&'a str>,
-    /// The OIDs for the checkpoint.
+    /// The new list of OIDs to store in the checkpoint, in the form that the module comment describes.
     pub(super) listed: Vec<&'a str>,
     /// The old tables that still have unconfirmed rows, and so are still polled.
     pub(super) replaced: Vec<ReplacedTable>,
@@ -61,20 +61,24 @@ impl PolledDatabase {
     pub(super) async fn succession<'a>(&self, change: &TableChange<'a>) -> Result<Succession<'a>, Fault> {
         let TableChange { stored, wanted, confirmed, last } = change;
         // Whether the list already has the form with a separator, so that an earlier call has found the replacement.
-        let is_known = stored.starts_with(wanted) && stored.get(wanted.len()) == Some(&NONE);
-        let old = stored.iter().skip(if is_known { wanted.len() + 1 } else { 0 });
+        let is_recorded = stored.starts_with(wanted) && stored.get(wanted.len()) == Some(&NO_TABLE);
+        let old = stored.iter().skip(if is_recorded { wanted.len() + 1 } else { 0 });
         let (mut covered, mut replaced_oids, mut replaced) = (stored.clone(), Vec::new(), Vec::new());
         for (index, &oid) in old.enumerate() {
-            // One entry for each table: 0, unless its rows turn out to be still needed.
-            replaced_oids.push(NONE);
-            if oid == NONE || wanted.contains(&oid) {
+            // This entry stays 0, unless the old table turns out to have unconfirmed rows.
+            replaced_oids.push(NO_TABLE);
+            if oid == NO_TABLE || wanted.contains(&oid) {
                 continue;
             }
+            // The successor is the configured table at the same place in the list, unless that was already polled.
             let successor = self.options.polled_tables().get(index).zip(wanted.get(index));
-            let successor = successor.filter(|(_, new)| is_known || !stored.contains(new));
+            let successor = successor.filter(|(_, new)| is_recorded || !stored.contains(new));
             let (name, is_readable, is_changed) =
                 self.inspect_table(oid, successor.map(|(table, _)| table), confirmed).await?;
-            let (Some(name), Some((new, &new_oid)), true) = (&name, successor, is_readable && (is_known || is_changed))
+            // Keep polling the old table only if it still exists, has a successor, can be read like that successor, and
+            // was altered (renamed) after the checkpoint. Otherwise it was just removed from the configuration.
+            let (Some(name), Some((new, &new_oid)), true) =
+                (&name, successor, is_readable && (is_recorded || is_changed))
             else {
                 warn_of_unpolled_table(
                     &name.map_or_else(|| format!("OID {oid}, which was dropped"), |name| name.to_string()),
@@ -83,11 +87,12 @@ impl PolledDatabase {
             };
             let (xid, id) = (quote_ident(&new.xid), quote_ident(&new.columns.id));
             let (from_old, from_new) = (name.quoted(), new.name.quoted());
-            // If the migration has copied rows, only a catch-up (a repair from the table) can tell which are stored.
+            // `waits`: the old table has unconfirmed rows. `copied`: the migration has copied rows to the new table, so
+            // only a catch-up (a repair from the table) can tell which of them are published.
             let sql = format!(
                 "SELECT EXISTS (SELECT FROM {from_old} WHERE {xid} >= pg_snapshot_xmin({confirmed}) \
                    AND NOT pg_visible_in_snapshot({xid}, {confirmed})) AS waits, \
-                 NOT {is_known} AND (EXISTS (SELECT FROM {from_new} WHERE pg_visible_in_snapshot({xid}, {last})) \
+                 NOT {is_recorded} AND (EXISTS (SELECT FROM {from_new} WHERE pg_visible_in_snapshot({xid}, {last})) \
                    OR EXISTS (SELECT {id}::text FROM {from_new} INTERSECT SELECT {id}::text FROM {from_old} \
                      WHERE EXISTS (SELECT FROM {from_new}))) AS copied",
                 confirmed = snapshot(confirmed),
@@ -106,14 +111,14 @@ impl PolledDatabase {
         }
         let mut listed = wanted.clone();
         if !replaced.is_empty() {
-            listed.push(NONE);
+            listed.push(NO_TABLE);
             listed.extend(replaced_oids);
         }
         Ok(Succession { covered, listed, replaced })
     }
 
-    /// Returns the name of a table, whether it can be read like its successor, and whether it was altered after a
-    /// snapshot.
+    /// Returns the table's present name (`None` if it was dropped), whether the role may read it and it has the key
+    /// columns of `successor`, and whether it was altered after the snapshot `since`.
     async fn inspect_table(
         &self,
         oid: &str,

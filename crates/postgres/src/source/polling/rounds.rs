@@ -42,6 +42,7 @@ impl PolledDatabase {
         })
     }
 
+    /// Returns the polled table with this OID, or `None` if it is no longer polled.
     fn table(&self, oid: Oid) -> Option<Arc<OpenTable>> {
         self.state().tables.iter().find(|table| table.layout.table == oid).cloned()
     }
@@ -119,7 +120,7 @@ impl Tables for PolledDatabase {
     async fn open(&self) -> Result<(), Fault> {
         // The old connection may lead to a server that was replaced.
         self.table_connection.close().await;
-        self.state().compared.clear();
+        self.state().compared_trees.clear();
         self.read_layouts().await?;
         self.check_conditions().await
     }
@@ -140,7 +141,8 @@ impl Tables for PolledDatabase {
             let statements = self.record_sql(history, after, when, request.control.wal);
             let statements: Vec<&str> = statements.iter().map(String::as_str).collect();
             let rows = request.control.repeated_within("look for new rows", ("", &statements), request.timeout).await;
-            // Row 0 is that of the lock. Row 1 is missing if a precondition has failed, and NULL without new rows.
+            // Row 0 comes from taking the lock. Row 1 is the result of the last statement: it is missing if the lease,
+            // the checkpoint or a table has changed, and its `lsn` is NULL if there were no new rows to record.
             match self.finish(request, rows)?.get(1) {
                 Some(row) if text(row, "lsn").is_empty() => return Ok(None),
                 Some(row) if flag(row, "is_later") => return round(row).map(Some),
@@ -148,9 +150,9 @@ impl Tables for PolledDatabase {
                 None => {}
             }
             // Try again only if the cause was a change of the partitions.
-            let known = self.trees();
+            let trees_before = self.trees();
             Box::pin(self.read_layouts()).await?;
-            if known == self.trees() {
+            if trees_before == self.trees() {
                 break;
             }
         }

@@ -38,8 +38,8 @@ fn fingerprint(table: &PolledTable) -> String {
 }
 
 impl OpenTable {
-    /// Reads the columns of a table from the catalog. An optional column that it had `before` may be dropped, but not
-    /// renamed.
+    /// Reads the columns of a table from the catalog. `before` is the result of the previous read. Fails if a required
+    /// column is missing, or if an optional one was renamed since then. Dropping an optional column is allowed.
     pub(super) async fn read(
         control: &ControlConnection,
         table: &PolledTable,
@@ -66,13 +66,14 @@ impl OpenTable {
         };
         let oid = Oid(parsed(first, "attrelid")?);
         // A column was renamed if its `attnum` still exists, under a name that the configuration does not know.
-        let is_unread =
+        let has_unmapped_name =
             |number: &str| rows.iter().any(|row| text(row, "attnum") == number && !table.reads(text(row, "attname")));
-        let known = before
+        let previous_columns = before
             .iter()
             .filter(|before| before.layout.table == oid)
-            .flat_map(|before| before.layout.columns.iter().zip(&before.numbers));
-        let renamed = known.filter(|(_, number)| is_unread(number)).map(|(column, _)| column.name.as_str());
+            .flat_map(|before| before.layout.columns.iter().zip(&before.attnums));
+        let renamed =
+            previous_columns.filter(|(_, number)| has_unmapped_name(number)).map(|(column, _)| column.name.as_str());
         let missing = names.required().chain(renamed).find(|column| !under_any_name(column));
         if let Some(column) =
             missing.or_else(|| [&*table.xid, &table.sequence].into_iter().find(|column| !exists(column)))
@@ -80,9 +81,9 @@ impl OpenTable {
             return Err(Fault::new(COLUMN_MISSING, format!("table {name} has no column {column:?}"))
                 .hint("correct [outbox.columns] and restart the relay, or give the column its old name again"));
         }
-        let (mut columns, mut numbers) = (Vec::new(), Vec::new());
+        let (mut columns, mut attnums) = (Vec::new(), Vec::new());
         for row in rows.iter().filter(|row| table.reads(text(row, "attname"))) {
-            numbers.push(parsed(row, "attnum")?);
+            attnums.push(parsed(row, "attnum")?);
             columns.push(ColumnLayout {
                 name: parsed(row, "attname")?,
                 now: None,
@@ -91,11 +92,11 @@ impl OpenTable {
         }
         let layout = layout::table(oid, name, columns);
         let (fingerprint, tree) = (parsed(first, "fingerprint")?, InheritanceTree::read(control, name, oid).await?);
-        Ok(Self { table: table.clone(), layout, numbers, fingerprint, tree })
+        Ok(Self { table: table.clone(), layout, attnums, fingerprint, tree })
     }
 
-    /// Returns the condition for the rows of transactions that ended between two snapshots, which are SQL. The index is
-    /// not searched for transactions that are open in both.
+    /// Returns the condition for the rows of transactions that ended between two snapshots, given as SQL expressions.
+    /// It leaves out transactions that are open in both, so that each poll does not scan their index entries again.
     pub(super) fn ended_between(&self, after: &str, up_to: &str) -> String {
         let xid = quote_ident(&self.table.xid);
         format!(
@@ -108,8 +109,8 @@ impl OpenTable {
     /// Returns the condition that a snapshot shows the transaction of a row.
     ///
     /// A row restored from another cluster's dump may have a transaction id that this cluster only reaches later, and
-    /// must not count as new at that point. Only a restored row can have been written here (`xmin`) before its id was
-    /// assigned. The difference is taken modulo 2^32.
+    /// must not count as new at that point. Such a row is recognized by its `xmin` being older than the id in its
+    /// column. The bit mask tests the sign of that difference, modulo 2^32.
     fn is_visible(&self, snapshot: &str) -> String {
         let xid = quote_ident(&self.table.xid);
         format!("pg_visible_in_snapshot({xid}, {snapshot}) AND (age({xid}::xid)::bigint - age(xmin)) & 2147483648 = 0")
@@ -133,7 +134,8 @@ impl OpenTable {
         let (after, up_to) = (snapshot(range.after), snapshot(range.up_to));
         let condition = match wanted.section {
             None => self.ended_between(&after, &up_to),
-            // A large transaction is the oldest one of many sections. Only with `=` can the index skip its other rows.
+            // A large transaction may span many sections, as the oldest one of each. Comparing its id with `=` lets the
+            // index on (xid, sequence) go straight to the section's rows. A range of ids would scan all of its rows.
             Some(Section { sequences, xids, .. }) => format!(
                 "({xid} = '{oldest}' OR {xid} > '{oldest}' AND {xid} <= '{newest}') AND {sequence} BETWEEN {} AND {} \
                  AND NOT pg_visible_in_snapshot({xid}, {after}) AND {}",
@@ -146,8 +148,8 @@ impl OpenTable {
         };
         let names = || self.layout.columns.iter().map(|column| &column.name);
         let list: Vec<String> = names().map(|name| quote_ident(name)).collect();
-        // Sequence values repeat if somebody sets them. With `+ 0`, the server does not walk along another index on
-        // that column.
+        // The id breaks ties, because sequence values can repeat if a producer sets them. `+ 0` keeps the planner from
+        // sorting by a scan of an index on the sequence column, which could read the whole table.
         let id = names()
             .find(|name| **name == self.table.columns.id)
             .map_or_else(|| "ctid".to_owned(), |id| quote_ident(id));
@@ -171,7 +173,8 @@ impl OpenTable {
         // The lock of the first query keeps the columns as they are until the second one has read them.
         let sql = format!("{}; {}", self.page_sql(range, wanted), fingerprint(&self.table));
         let mut messages = Box::pin(control.stream_promptly(context, &sql).await?);
-        // The last row is the fingerprint, so each row is converted only when the next one has arrived.
+        // The last row is the fingerprint, so each row is converted only when the next one has arrived. Rows beyond
+        // the page's limit in bytes are read and discarded.
         let (mut rows, mut bytes, mut last) = (Vec::new(), 0, None);
         while let Some(message) = messages.next().await {
             if let SimpleQueryMessage::Row(next) = message.map_err(|error| control.failed(context, error))?
@@ -186,6 +189,7 @@ impl OpenTable {
     }
 }
 
+/// Converts a result row to the form in which the replication stream would have sent it.
 fn tuple(row: &SimpleQueryRow) -> Result<Tuple, Fault> {
     let value = |index| Ok(row.try_get(index)?.map_or(ColumnValue::Null, |text| ColumnValue::Text(text.as_bytes())));
     (0..row.len()).map(value).collect::<Result<_, tokio_postgres::Error>>().map_err(error::protocol)

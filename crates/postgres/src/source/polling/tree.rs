@@ -39,6 +39,7 @@ impl InheritanceTree {
         let [members, partitions, fingerprint] =
             ["members", "partitions", "links"].map(|name| text(&row, name).to_owned());
         let tree = Self { members, partitions, fingerprint };
+        // An empty fingerprint means that the table has no children.
         if tree.fingerprint != "{}" {
             // A commit becomes visible a moment before other sessions are told to invalidate their caches. The
             // committing transaction holds its locks until then, so wait for them.

@@ -46,6 +46,7 @@ impl ChildTableTracker {
     /// may be an archive.
     pub(crate) fn fault(&self) -> Option<Fault> {
         let samples = self.first.iter().zip(&self.last);
+        // Report child tables to which inserts are routed, or which have gained rows since the first sample.
         samples
             .filter(|(first, last)| last.are_routed || last.new_rows > first.new_rows)
             .find_map(|(_, last)| last.fault())

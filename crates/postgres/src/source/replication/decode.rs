@@ -41,7 +41,8 @@ impl ChangeDecoder {
         self.commit_lsn >= self.returned
     }
 
-    /// Processes a message of a streamed, in-progress transaction. Returns `None` for any other message.
+    /// Processes a message of a streamed, in-progress transaction. Returns `None` for any other message, which the
+    /// caller must pass to `decode`.
     #[inline]
     pub(crate) fn process_streamed(&mut self, wal_end: Lsn, data: &Bytes) -> Option<Result<StreamingOutcome, Fault>> {
         let Some(in_progress) = &mut self.in_progress else {
@@ -52,7 +53,8 @@ impl ChangeDecoder {
         if !in_progress.accepts(data) {
             return None;
         }
-        // The base type of a domain never changes, so a Type message holds even if its transaction is rolled back.
+        // Record a Type message (`Y`) at once. The base type of a domain never changes, so the message stays true even
+        // if its transaction is rolled back.
         if data.first() == Some(&b'Y')
             && let Ok(BlockMessage::Change(_, PgOutputMessage::Type(message))) = BlockMessage::decode(data.clone())
         {

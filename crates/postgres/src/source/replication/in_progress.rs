@@ -30,7 +30,7 @@ pub(crate) struct InProgress {
     /// The transaction whose block is being received.
     block: Option<Xid>,
     /// The highest position of a streamed message.
-    reached: Lsn,
+    highest_lsn: Lsn,
 }
 
 /// The result of processing a streamed message.
@@ -68,6 +68,7 @@ pub(crate) struct Fallback {
 /// Why a transaction has to be read without streaming, for the log.
 pub(crate) type FallbackReason = &'static str;
 
+/// What has been received so far of one streamed transaction.
 #[derive(Debug, Default)]
 struct StreamedTransaction {
     /// The outbox changes and Relation messages so far, in protocol version 1.
@@ -78,11 +79,13 @@ struct StreamedTransaction {
     /// The number of changes to other tables since the last buffered change. They count towards the positions of later
     /// events.
     unrelated: u64,
-    /// The subtransactions up to the last outbox change. That change's row, position or columns depend on each of them.
+    /// The subtransactions seen up to the last outbox change. If one of them is rolled back, that change may be undone,
+    /// or have another position or other columns.
     required_savepoints: BTreeSet<Xid>,
     /// The other subtransactions. They only matter if another change of the outbox follows.
     later_savepoints: BTreeSet<Xid>,
-    /// Why the position or the columns of a further event would be uncertain.
+    /// If set, a further outbox change causes a fallback for this reason, because its position or columns would be
+    /// uncertain. Without such a change, the transaction is unaffected.
     uncertainty: Option<FallbackReason>,
     /// Why the transaction needs a fallback if it continues. A transaction that is rolled back completely needs none,
     /// but its rollback begins with a Stream Abort for each savepoint, even a released one.
@@ -91,6 +94,7 @@ struct StreamedTransaction {
     is_outdated: bool,
 }
 
+/// A table that a streamed transaction has described.
 #[derive(Debug)]
 struct StreamedTable {
     /// The last Relation message for the table.
@@ -117,12 +121,13 @@ impl InProgress {
         data: Bytes,
         relations: &Relations,
     ) -> Result<StreamingOutcome, DecodeError> {
-        self.reached = self.reached.max(wal_end);
+        self.highest_lsn = self.highest_lsn.max(wal_end);
         let (xid, outcome) = match self.block {
             Some(xid) => (xid, self.process_in_block(xid, data.len(), BlockMessage::decode(data)?, relations)),
             None => match StreamMessage::decode(data)? {
                 StreamMessage::Start { xid, is_first } => {
-                    // A transaction that a crash has ended may get no Stream Abort, and ids wrap around.
+                    // Discard leftovers of an earlier transaction with this id: one that ended in a crash may get no
+                    // Stream Abort, and ids wrap around.
                     if is_first {
                         self.open.remove(&xid);
                     }
@@ -138,11 +143,11 @@ impl InProgress {
                 }
             },
         };
-        Ok(outcome.unwrap_or_else(|reason| StreamingOutcome::Fallback(Fallback { xid, lsn: self.reached, reason })))
+        Ok(outcome.unwrap_or_else(|reason| StreamingOutcome::Fallback(Fallback { xid, lsn: self.highest_lsn, reason })))
     }
 
-    /// Records a Relation message that is passed to the pipeline. The server does not repeat the message, so a later
-    /// commit must not replace it with an older one.
+    /// Notes that a Relation message is passed to the pipeline, and marks each open transaction that has buffered a
+    /// different one for that table. Its commit would restore the old columns, and the server would not correct that.
     pub(crate) fn record_relation(&mut self, relation: &Relation) {
         for transaction in self.open.values_mut() {
             if let Some(table) = transaction.tables.get(&relation.oid) {
@@ -155,7 +160,7 @@ impl InProgress {
 
     /// Returns the transaction of an unfinished block, after the connection has failed.
     pub(crate) fn interrupted(&self) -> Option<Fallback> {
-        self.block.map(|xid| Fallback { xid, lsn: self.reached, reason: "the server failed to stream it" })
+        self.block.map(|xid| Fallback { xid, lsn: self.highest_lsn, reason: "the server failed to stream it" })
     }
 
     /// Buffers or counts one message between Stream Start and Stream Stop. An error is the reason for a fallback.
@@ -187,10 +192,13 @@ impl InProgress {
             }
             change if transaction.is_unrelated(change) => transaction.unrelated += 1,
             _ if !has_capacity => return Err("it has too many changes of the outbox to keep them"),
-            // After the commit, the server assumes that the table is known, also in other transactions.
+            // Buffer Relation messages of all tables: after the commit, the server does not send them again, not even
+            // for other transactions.
             PgOutputMessage::Relation(relation) => {
-                let table =
-                    StreamedTable { description: copy(&message)?, is_unrelated: relations.is_unrelated(relation) };
+                let table = StreamedTable {
+                    description: encode_owned(&message)?,
+                    is_unrelated: relations.is_unrelated(relation),
+                };
                 if transaction.tables.get(&relation.oid).is_none_or(|known| known.description != table.description) {
                     transaction.buffer(table.description.clone());
                     transaction.tables.insert(relation.oid, table);
@@ -204,13 +212,13 @@ impl InProgress {
     /// Records a subtransaction. Exceeding [`MAX_SAVEPOINTS`] causes no fallback by itself, because most transactions
     /// with that many savepoints never change the outbox.
     fn record_savepoint(&mut self, xid: Xid, subxid: Xid) {
-        let noted: usize =
+        let tracked_savepoints: usize =
             self.open.values().map(|open| open.required_savepoints.len() + open.later_savepoints.len()).sum();
         let transaction = self.open.entry(xid).or_default();
         if transaction.uncertainty.is_some() || transaction.required_savepoints.contains(&subxid) {
             return;
         }
-        if transaction.later_savepoints.insert(subxid) && noted >= MAX_SAVEPOINTS {
+        if transaction.later_savepoints.insert(subxid) && tracked_savepoints >= MAX_SAVEPOINTS {
             transaction.later_savepoints.clear();
             transaction.uncertainty = Some("it changes the outbox after too many savepoints");
         }
@@ -253,7 +261,7 @@ impl StreamedTransaction {
             return Err(reason);
         }
         self.required_savepoints.extend(std::mem::take(&mut self.later_savepoints));
-        self.buffer(copy(change)?);
+        self.buffer(encode_owned(change)?);
         Ok(())
     }
 
@@ -276,9 +284,9 @@ impl StreamedTransaction {
         }
         let commit_lsn = commit.commit_lsn;
         let begin = PgOutputMessage::Begin(Begin { final_lsn: commit_lsn, commit_time: commit.commit_time, xid });
-        self.buffered.insert(0, Received::Message { wal_end: commit_lsn, data: copy(&begin)? });
+        self.buffered.insert(0, Received::Message { wal_end: commit_lsn, data: encode_owned(&begin)? });
         self.buffered
-            .push(Received::Message { wal_end: commit.end_lsn, data: copy(&PgOutputMessage::Commit(commit))? });
+            .push(Received::Message { wal_end: commit.end_lsn, data: encode_owned(&PgOutputMessage::Commit(commit))? });
         if self.required_savepoints.is_empty() {
             return Ok(StreamingOutcome::Committed(self.buffered));
         }
@@ -289,8 +297,9 @@ impl StreamedTransaction {
     }
 }
 
-/// Returns a message in protocol version 1, without spare capacity. A slice would keep its whole receive buffer alive.
-fn copy(message: &PgOutputMessage) -> Result<Bytes, FallbackReason> {
+/// Encodes a message in protocol version 1, in an allocation of its own. A slice of the received bytes would keep the
+/// whole receive buffer alive until the commit.
+fn encode_owned(message: &PgOutputMessage) -> Result<Bytes, FallbackReason> {
     message.to_bytes().map(|data| Bytes::copy_from_slice(&data)).map_err(|_| "a message cannot be kept")
 }
 

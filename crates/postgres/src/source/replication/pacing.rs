@@ -34,7 +34,7 @@ const FAST_RATE_WINDOW: Duration = Duration::from_millis(5);
 /// The rate must be low for this long before batching stops. This window is longer, since on a busy machine either side
 /// may stall for some milliseconds.
 const SLOW_RATE_WINDOW: Duration = Duration::from_millis(25);
-/// The size of a block.
+/// How many bytes the kernel collects before it wakes the reader, when reads are batched without pauses.
 const BLOCK: usize = 32 * 1024;
 /// The longest wait for a block, and the longest pause without a backlog.
 const MAX_BLOCK_DELAY: Duration = Duration::from_millis(5);
@@ -42,11 +42,11 @@ const MAX_BLOCK_DELAY: Duration = Duration::from_millis(5);
 const BACKLOG_THRESHOLD: Duration = Duration::from_millis(500);
 /// The longest pause with a backlog.
 const MAX_BACKLOG_DELAY: Duration = Duration::from_millis(150);
-/// The reader waits at most until this many buffers or blocks have been written. The server's socket usually has room
-/// for that.
-const COLLECTED: usize = 4;
-/// Messages are large from this average size. For large messages, a small buffer costs more than it saves.
-const LARGE: usize = 1024;
+/// A wait lasts at most as long as the server needs to write this many small buffers or blocks. The server's send
+/// buffer usually has room for that much.
+const BUFFERS_PER_WAIT: usize = 4;
+/// From this average size in bytes, messages count as large, and a small buffer costs more than it saves.
+const LARGE_MESSAGE_BYTES: usize = 1024;
 /// If the reader cannot read for this long, the buffer becomes large. This is longer than a stall of nats-server's
 /// disk, and much shorter than any useful `wal_sender_timeout`.
 const BLOCKED_THRESHOLD: Duration = Duration::from_millis(500);
@@ -57,8 +57,8 @@ const STARVED_THRESHOLD: Duration = Duration::from_secs(2);
 const HANDOVER_THRESHOLD: Duration = Duration::from_millis(1);
 /// A server with a shorter round trip is on this machine. Its socket can hold the messages of two pauses.
 const LOCAL_ROUND_TRIP_THRESHOLD: Duration = Duration::from_micros(50);
-/// The small buffer allows this many bytes per second. A server decodes fewer small messages.
-const CAPACITY: f64 = 128.0 * 1024.0 * 1024.0;
+/// The throughput, in bytes per second, for which the small buffer is sized. No server decodes small messages faster.
+const SMALL_BUFFER_THROUGHPUT: f64 = 128.0 * 1024.0 * 1024.0;
 /// A larger buffer than this would not fill during a pause.
 const LARGEST_SMALL_BUFFER: usize = 1024 * 1024;
 
@@ -87,10 +87,11 @@ pub(crate) struct ReadPacing {
     is_local: bool,
     /// The length of a pause, or the time limit for a block.
     wait: Duration,
-    /// The size of the receive buffer while it is small.
+    /// The size of the receive buffer while it is kept small; `None` if the kernel chooses the size.
     small_buffer: Option<usize>,
-    /// Whether the small buffer fills during a pause.
-    collects: bool,
+    /// Whether the data rate fills the small buffer during a pause. Only then does a pause make the server send larger
+    /// packets.
+    fills_during_pause: bool,
     queue: ServerQueue,
     length: PauseLength,
     /// When the server wrote the last message of the current read.
@@ -103,14 +104,15 @@ pub(crate) struct ReadPacing {
     pauses: bool,
     /// Since when the reader cannot read, because the pipeline is slow. Only set while the receive buffer is small.
     blocked_since: Option<Instant>,
-    /// Since when all messages have waited at the server although the reader could read, and their bytes.
+    /// Since when every message has been queued at the server although the reader could read, and the bytes read since.
     starved: Option<(Instant, usize)>,
 }
 
 impl ReadPacing {
     pub(crate) fn new(now: Instant, stream: &impl ReceiveBuffer) -> Self {
         let round_trip = stream.round_trip();
-        let size = round_trip.map(|round_trip| SMALL_BUFFER + (CAPACITY * round_trip.as_secs_f64()) as usize);
+        let size =
+            round_trip.map(|round_trip| SMALL_BUFFER + (SMALL_BUFFER_THROUGHPUT * round_trip.as_secs_f64()) as usize);
         Self {
             since: now,
             bytes: 0,
@@ -120,7 +122,7 @@ impl ReadPacing {
             is_local: round_trip.is_some_and(|round_trip| round_trip < LOCAL_ROUND_TRIP_THRESHOLD),
             wait: MAX_BLOCK_DELAY,
             small_buffer: size.filter(|size| *size <= LARGEST_SMALL_BUFFER && stream.set_size(*size)),
-            collects: false,
+            fills_during_pause: false,
             queue: ServerQueue::new(now, round_trip.unwrap_or_default()),
             length: PauseLength::new(),
             written: None,
@@ -147,15 +149,15 @@ impl ReadPacing {
         if let (Some(written), Some(committed)) = (written, read.committed) {
             self.backlog = written.0.saturating_sub(committed.0) >= BACKLOG_THRESHOLD.as_micros() as i64;
         }
-        // The speed is an average over several pauses.
+        // Measure the rate once per window. During batching, a window spans at least four pauses, to average over them.
         if now - self.since >= if self.fast { SLOW_RATE_WINDOW.max(4 * self.wait) } else { FAST_RATE_WINDOW } {
             self.adapt(now, stream);
         }
         if !self.backlog {
             self.wait = self.wait.min(MAX_BLOCK_DELAY);
         }
-        // Messages that are left at the server fill the buffer at once, so that none is sent alone at the start of a
-        // pause.
+        // During a local backlog, pause even though some messages are still queued at the server. They fill the buffer
+        // at once, so the server does not send single messages at the start of the pause.
         let allowed_queueing = if self.backlog && self.is_local { self.length.of(self.wait) } else { Duration::ZERO };
         let queue_state = written.map(|written| self.queue.arrived(written, now, allowed_queueing));
         // If messages keep waiting at the server while we read all we can, the small buffer limits the throughput.
@@ -163,14 +165,14 @@ impl ReadPacing {
             (Some(QueueState::Waiting) | None, Some(size)) => {
                 let (since, bytes) = self.starved.get_or_insert((now, 0));
                 *bytes += read.bytes;
-                if *since + STARVED_THRESHOLD <= now && *bytes > COLLECTED * size {
+                if *since + STARVED_THRESHOLD <= now && *bytes > BUFFERS_PER_WAIT * size {
                     self.remove_limit(stream);
                 }
             }
             _ => self.starved = None,
         }
-        self.pauses = self.collects && queue_state == Some(QueueState::Short);
-        self.set_wake_threshold(if self.fast && !self.collects { BLOCK } else { 1 }, stream);
+        self.pauses = self.fills_during_pause && queue_state == Some(QueueState::Short);
+        self.set_wake_threshold(if self.fast && !self.fills_during_pause { BLOCK } else { 1 }, stream);
         self.waits_until = if self.pauses {
             Some(now + self.length.begin(self.wait, self.queue.server_time(now)))
         } else {
@@ -178,22 +180,24 @@ impl ReadPacing {
         };
     }
 
-    /// Chooses how to wait, by the data since the last call.
+    /// Ends a window: computes its data rate, and from that whether to batch and how long to wait between reads.
     fn adapt(&mut self, now: Instant, stream: &impl ReceiveBuffer) {
         let rate = self.bytes as f64 / (now - self.since).as_secs_f64();
         let (fast, max_pause) =
             if self.backlog { (FAST_BACKLOG_RATE, MAX_BACKLOG_DELAY) } else { (FAST_RATE, MAX_BLOCK_DELAY) };
         let time_for = |bytes: usize| Duration::from_secs_f64(bytes as f64 / rate.max(fast));
         self.fast = rate >= fast;
-        if self.fast && self.bytes >= self.messages * LARGE {
+        if self.fast && self.bytes >= self.messages * LARGE_MESSAGE_BYTES {
             self.remove_limit(stream);
         }
-        let filled = self.small_buffer.filter(|size| self.fast && time_for(*size) < max_pause);
-        self.collects = filled.is_some();
-        self.wait = match filled {
+        let filling_buffer_size = self.small_buffer.filter(|size| self.fast && time_for(*size) < max_pause);
+        self.fills_during_pause = filling_buffer_size.is_some();
+        self.wait = match filling_buffer_size {
             // A low rate may be the result of long pauses, and must not make them ever longer.
-            Some(size) => Duration::from_secs_f64((COLLECTED * size) as f64 / rate.max(2.0 * FAST_RATE)).min(max_pause),
-            None => time_for(COLLECTED * BLOCK).min(MAX_BLOCK_DELAY),
+            Some(size) => {
+                Duration::from_secs_f64((BUFFERS_PER_WAIT * size) as f64 / rate.max(2.0 * FAST_RATE)).min(max_pause)
+            }
+            None => time_for(BUFFERS_PER_WAIT * BLOCK).min(MAX_BLOCK_DELAY),
         };
         (self.since, self.bytes, self.messages) = (now, 0, 0);
     }
@@ -235,7 +239,7 @@ impl ReadPacing {
     fn remove_limit(&mut self, stream: &impl ReceiveBuffer) {
         if self.small_buffer.take().is_some() {
             stream.remove_limit();
-            (self.collects, self.blocked_since, self.wait) = (false, None, self.wait.min(MAX_BLOCK_DELAY));
+            (self.fills_during_pause, self.blocked_since, self.wait) = (false, None, self.wait.min(MAX_BLOCK_DELAY));
         }
     }
 

@@ -102,7 +102,7 @@ pub(crate) struct PublicationVerifier {
     /// Whether the publication existed at the last sample.
     exists: bool,
     verified_lsn: Lsn,
-    /// Whether the first sample of this process was uncertain.
+    /// Whether all samples of this process have been uncertain so far.
     is_uncertain: bool,
     /// Whether rows may have been skipped and no connection has reported it yet.
     pub(crate) skipped: bool,
@@ -114,9 +114,11 @@ impl PublicationVerifier {
         self.verified_lsn
     }
 
-    /// Whether the server skips rows in a way that leaves no trace once the publication is corrected. A dropped
-    /// publication does leave a trace. And while it does not exist, nothing must be written to any table, not even a
-    /// checkpoint, because the server could not decode the write.
+    /// Whether the publication exists but does not send all tables. The server then skips rows silently, and nothing
+    /// shows this once the publication is corrected, so the relay must record it.
+    ///
+    /// A missing publication is excluded: the server reports that itself. Also, while it is missing, the relay must not
+    /// write to any table, not even a checkpoint, because the server could not decode the write.
     pub(crate) fn skips_without_trace(&self) -> bool {
         self.broken && self.exists
     }
@@ -165,7 +167,7 @@ pub(crate) struct PublicationWatcher {
     pub(crate) wal_ends: watch::Sender<Lsn>,
     /// Receives each snapshot whose WAL position is verified.
     pub(crate) snapshots: watch::Sender<Option<SnapshotAtLsn>>,
-    /// Ends the session, because new rows would overtake the skipped ones.
+    /// Ends the session with a fault after the publication has changed, so that new rows do not overtake skipped ones.
     pub(crate) end: mpsc::Sender<Fault>,
     /// Recent ends of the WAL with their times, at most one per second.
     pub(crate) ends: VecDeque<(Instant, Lsn)>,
@@ -270,7 +272,8 @@ impl PublicationWatcher {
         let visible = Visible { snapshot, after: self.visible_end(wal_end) };
         match comparison {
             SampleComparison::Verified(to) => {
-                // No visible row was skipped. A standby is excluded, because it treats open transactions as visible.
+                // All rows that are visible in the snapshot are sent, so a catch-up can start from it. A standby's
+                // snapshot is useless for that, because it treats open transactions as visible.
                 if !standby {
                     self.snapshots.send_replace(Some(SnapshotAtLsn { lsn: wal_end, visible }));
                 }
@@ -321,8 +324,9 @@ impl PublicationWatcher {
 }
 
 impl PublicationWatcher {
-    /// Records the end of the WAL, and returns an older one. Everything that was committed before it is visible now: a
-    /// commit becomes visible only after it is on the disk and, if there is one, on a synchronous standby.
+    /// Records the end of the WAL, and returns the one from `MAX_VISIBILITY_DELAY` ago, or zero if there is none yet.
+    /// Every commit before that position is assumed to be visible by now. A later one may still wait for the disk or
+    /// for a synchronous standby.
     fn visible_end(&mut self, wal_end: Lsn) -> Lsn {
         let now = Instant::now();
         if self.ends.back().is_none_or(|(at, _)| *at + RECORD_INTERVAL <= now) {
@@ -369,8 +373,8 @@ impl CatalogSample {
     }
 }
 
-/// Watches whether the server shuts down, for a session without a [`PublicationWatcher`]. A server waits for its
-/// sessions before it stops.
+/// Sets `stopping` when the server shuts down, so that the reader disconnects. Otherwise the server would wait for the
+/// replication session. This is for a session without a [`PublicationWatcher`], which does the same.
 pub(crate) async fn release_at_shutdown(
     options: Arc<SourceOptions>,
     control: ControlConnection,

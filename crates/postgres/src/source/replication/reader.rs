@@ -220,6 +220,7 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> SocketReader<S> {
                 () = sleep_until(wake) => {}
             }
             if !may_read {
+                // The reader was not listening, so this time does not count as silence of the server.
                 self.clock.last_received = Instant::now();
             }
         }
@@ -232,7 +233,7 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> SocketReader<S> {
             Ok(bytes) => {
                 self.clock.last_received = Instant::now();
                 self.clock.last_ping = None;
-                // All frames of the previous read were forwarded.
+                // `pending` was empty before this read, so afterwards it has exactly the frames of this read.
                 self.process_frames();
                 let (messages, committed) = (self.pending.frames.len(), self.pending.last_commit_time());
                 let read = Read { bytes, messages, committed };
@@ -274,8 +275,8 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> SocketReader<S> {
             },
             NOTICE_RESPONSE_TAG => {
                 let notice = ServerError::parse(&message.payload);
-                // PostgreSQL 18 reports a missing publication only with this notice. The watcher reports standbys that
-                // delay events.
+                // PostgreSQL 18 reports a missing publication only with a notice of SQLSTATE 55000. Notices about
+                // standbys that delay events have the same code, but are left to the publication watcher.
                 if notice.sqlstate == "55000" && !notice.is_about_standbys() {
                     return Err(self.stream_fault(notice));
                 }
@@ -319,8 +320,8 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> SocketReader<S> {
         self.forward_keepalive();
     }
 
-    /// Counts reply requests. A server that shuts down repeats them until everything is confirmed, which may never
-    /// happen.
+    /// Counts reply requests at an unchanged position, and schedules a disconnect if there are many. A server that
+    /// shuts down repeats them until everything is confirmed, which may never happen. `moved` restarts the count.
     fn count_reply_request(&mut self, moved: bool) {
         let now = Instant::now();
         if moved || now.duration_since(self.clock.requests_since) > Duration::from_secs(1) {
@@ -344,12 +345,13 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> SocketReader<S> {
         if verification.stopping {
             self.schedule_disconnect(now);
         } else if self.clock.requests < SHUTDOWN_REQUESTS {
+            // Neither the watcher nor the reply requests indicate a shutdown any more, so cancel the disconnect.
             self.clock.disconnect_at = None;
         }
         let wal_end = self.positions.keepalive.min(verification.verified_lsn);
-        let again = wal_end == self.positions.forwarded
+        let is_repeat_due = wal_end == self.positions.forwarded
             && now.duration_since(self.clock.forwarded) >= KEEPALIVE_REPEAT_INTERVAL;
-        if wal_end == Lsn::ZERO || !(wal_end > self.positions.forwarded || again) {
+        if wal_end == Lsn::ZERO || !(wal_end > self.positions.forwarded || is_repeat_due) {
             return;
         }
         self.positions.forwarded = wal_end;
@@ -388,11 +390,11 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> SocketReader<S> {
             let message = format!("the server sent nothing for {} s", silent.as_secs_f32());
             return Err(Fault::new(SILENT, message));
         }
-        let since = now.duration_since(self.clock.last_status);
-        let progress = self.flushed_position() > self.positions.reported;
-        let due = since >= self.options.feedback_interval
-            || (progress && since >= MIN_PROGRESS_INTERVAL)
-            || (self.positions.reply_wanted && (progress || since >= MIN_REPLY_INTERVAL));
+        let since_last_status = now.duration_since(self.clock.last_status);
+        let has_progress = self.flushed_position() > self.positions.reported;
+        let due = since_last_status >= self.options.feedback_interval
+            || (has_progress && since_last_status >= MIN_PROGRESS_INTERVAL)
+            || (self.positions.reply_wanted && (has_progress || since_last_status >= MIN_REPLY_INTERVAL));
         if !due {
             return Ok(());
         }
@@ -477,7 +479,7 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> SocketReader<S> {
         send(&mut self.stream, end).await.map_err(|error| error::lost("end the session", error))
     }
 
-    /// Reads and ignores messages up to a keepalive (`k`) or a message of the given type.
+    /// Reads and ignores messages up to one of type `until`. The special value `b'k'` stands for a keepalive.
     async fn skip_until(&mut self, until: u8) -> Result<(), Fault> {
         loop {
             while let Some(message) = self.frames.next()? {

@@ -34,6 +34,8 @@ struct ReaderFixture {
     closing: Option<oneshot::Sender<CloseRequest>>,
 }
 
+/// Starts a reader with a queue of `limit` bytes. It sends a status each second, pings after 5 s of silence, and gives
+/// up after 10 s.
 fn rig(limit: usize) -> ReaderFixture {
     let (client, server) = tokio::io::duplex(1 << 20);
     let (batch_sender, batches) = mpsc::channel(4);
@@ -130,6 +132,7 @@ fn keepalive(wal_end: u64) -> Received {
 #[tokio::test(start_paused = true)]
 async fn a_keepalive_is_given_out_as_far_as_it_is_proven_and_behind_what_came_before() {
     let mut rig = rig(1 << 20);
+    // The keepalive at 50 is held back at first, then forwarded as 30, and as 50 once that position is verified.
     rig.send_change(10, b"a").await;
     rig.send_keepalive(50, false).await;
     assert_eq!(rig.frames().await, [change(10, b"a")]);
@@ -151,7 +154,7 @@ async fn status_continues_while_nobody_takes_frames() {
         let status = rig.status().await;
         assert_eq!((status.flushed, status.reply_requested), (Lsn::ZERO, false));
     }
-    // While the reader did not read, the server was not silent.
+    // A minute has passed without a timeout, because time with a full queue does not count as server silence.
     assert_eq!(rig.frames().await[0], change(10, b"0123456789"));
 }
 
@@ -169,6 +172,7 @@ async fn nothing_is_reported_as_flushed_that_was_not_reported_or_not_received() 
     assert_eq!((first.flushed, first.applied), (Lsn::ZERO, Lsn::ZERO));
     rig.flushed.send_replace(Lsn(30));
     assert_eq!(rig.status().await.flushed, Lsn(30));
+    // A position beyond the received one is capped at it.
     rig.flushed.send_replace(Lsn(99));
     assert_eq!(rig.status().await.flushed, Lsn(40));
 }
@@ -247,6 +251,7 @@ async fn closing_reports_the_last_position_and_waits_for_an_answer() {
     while !rig.status().await.reply_requested {}
     advance(Duration::from_millis(100)).await;
     assert!(completed.try_recv().is_err());
+    // The server replies, and ends the stream with CopyDone, CommandComplete and ReadyForQuery.
     rig.send_keepalive(10, false).await;
     rig.send(b'c', b"").await;
     rig.send(b'C', b"COPY 0\0").await;

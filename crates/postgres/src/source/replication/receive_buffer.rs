@@ -79,8 +79,8 @@ fn round_trip(_stream: &TcpStream) -> Option<Duration> {
     None
 }
 
-/// Returns whether `net.core.rmem_max` allows this size. It is tried on another socket, since an older kernel cannot
-/// undo it.
+/// Returns whether `net.core.rmem_max` allows this size. The size is tried on a throwaway socket, because before
+/// Linux 5.14 a size that was set on the real one cannot be unset.
 #[cfg(target_os = "linux")]
 fn is_allowed(bytes: usize) -> bool {
     let (Ok(socket), Ok(bytes)) = (TcpSocket::new_v4(), u32::try_from(bytes)) else { return false };
@@ -102,8 +102,8 @@ fn set_wake_threshold(stream: &TcpStream, bytes: usize) {
 #[cfg(not(target_os = "linux"))]
 fn set_wake_threshold(_stream: &TcpStream, _bytes: usize) {}
 
-/// See `SO_RCVBUF` in `socket(7)` and `TCP_WINDOW_CLAMP` in `tcp(7)`. The kernel does not adjust the second to the
-/// first.
+/// Sets `SO_RCVBUF` (`socket(7)`) and `TCP_WINDOW_CLAMP` (`tcp(7)`). Both are needed, because the kernel does not
+/// shrink the advertised window to fit the buffer.
 #[cfg(target_os = "linux")]
 fn set_size(stream: &TcpStream, bytes: usize) -> bool {
     let set = |level, name| {

@@ -103,12 +103,14 @@ impl Relations {
         Ok(Self { at, tables })
     }
 
-    /// Keeps the names that renamed mapped columns had `before`, since the configuration still uses the old names.
+    /// Gives each mapped column that was renamed since `before` its old name back, because the configuration of the
+    /// running relay still uses that name.
     pub(crate) fn with_mapped_names_of(mut self, before: &Self, options: &SourceOptions) -> Self {
         let tables = self.tables.iter_mut().zip(&before.tables).zip(&options.tables);
         for ((now, before), table) in tables.filter(|((now, before), _)| now.oid == before.oid) {
             let is_mapped = |name: &String| table.mapped().any(|mapped| mapped == name);
             for (index, old) in before.attributes.iter().enumerate() {
+                // The old name was mapped and is gone, and the same column now has a name that is not mapped.
                 if old.name.as_ref().is_some_and(is_mapped)
                     && now.attributes.iter().all(|attribute| attribute.name != old.name)
                     && let Some(renamed) = now.attributes.get_mut(index)
@@ -164,6 +166,7 @@ impl Relations {
         let columns: Vec<ColumnLayout> = columns
             .map(|column| ColumnLayout { name: text(&column.name), now: None, type_oid: column.type_oid })
             .collect();
+        // Whether the transaction was committed after the catalog was read.
         let is_newer = commit_lsn >= self.at;
         let by_oid = self.tables.iter().find(|table| table.oid == Some(relation.oid));
         if let Some(table) = by_oid.filter(|table| is_newer && table.name != name) {
@@ -171,20 +174,20 @@ impl Relations {
         }
         let partition = || self.tables.iter().find(|table| table.partitions.contains(&relation.oid));
         let named = || self.tables.iter().find(|table| table.name == name);
-        let found = by_oid.or_else(partition).or_else(named);
+        let outbox_table = by_oid.or_else(partition).or_else(named);
         let mut layout = TableLayout {
             table: relation.oid,
-            outbox: found.map(|table| table.name.clone()),
-            moves: found.map_or(Moves::Never, |table| table.moves),
+            outbox: outbox_table.map(|table| table.name.clone()),
+            moves: outbox_table.map_or(Moves::Never, |table| table.moves),
             columns,
             unclear: Vec::new(),
         };
-        match (by_oid, found) {
+        match (by_oid, outbox_table) {
             (Some(table), _) => columns::resolve_renames(&mut layout, &table.attributes, is_newer),
             (None, Some(table)) => columns::compare(&mut layout, &table.attributes),
             (None, None) => {}
         }
-        if let Some(table) = found.filter(|_| !is_newer) {
+        if let Some(table) = outbox_table.filter(|_| !is_newer) {
             layout.unclear = columns::unclear(&layout, &table.attributes);
         }
         Ok(layout)

@@ -45,7 +45,8 @@ async fn check_committed(walsender: &Walsender, subxids: &BTreeSet<Xid>) -> Resu
         tracing::warn!(code = %fault.code, error = fault.summary(), "could not call pg_xact_status");
         NO_RESPONSE
     })?;
-    // A standby that lags has not seen the rollback, and a promoted one gives the same ids to other transactions.
+    // Only the same server can answer: a lagging standby may not have seen the rollback, and a promoted one reuses the
+    // ids for other transactions.
     if !flag(&row, "is_same_server") {
         return Err("the query for the status of its savepoints reached a different server");
     }

@@ -33,7 +33,8 @@ impl ServerPosition {
         options: &SourceOptions,
         state: &watch::Sender<SourceState>,
     ) -> Result<Self, Fault> {
-        // The server does not send WAL before it is flushed.
+        // Both ends are read: the insert position bounds all commits, and the flush position is what the server can
+        // send.
         let end = |at| {
             format!("CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_{at}_lsn() END")
         };

@@ -134,7 +134,7 @@ impl ReaderHandle {
         task.spawn(async move {
             match wire.await {
                 Ok(wire) => SocketReader::new(wire.stream, wire.frames, options, channels).run().await,
-                // The checks of the next connection decide how serious it is.
+                // Always retry: the source then connects anew with all its checks, which report any lasting fault.
                 Err(fault) => drop(channels.batches.try_send(Err(Fault { action: Action::Retry, ..fault }))),
             }
         });
@@ -258,7 +258,8 @@ impl ReplicationSession {
                     let Some(fallback) = self.changes.in_progress.as_ref().and_then(InProgress::interrupted) else {
                         return Err(fault);
                     };
-                    // Streaming might fail at the same point each time, even at a row that is never committed.
+                    // The connection failed in the middle of a streamed block. That could repeat at the same row each
+                    // time, even one that is never committed, so the next session reads without streaming.
                     self.changes.fallback = Some(log_fallback(fallback));
                     return Err(Fault { action: Action::Retry, ..fault });
                 }
@@ -270,7 +271,8 @@ impl ReplicationSession {
         }
     }
 
-    /// Waits until the held event may be published, and returns it. Meanwhile, the reader keeps sending statuses.
+    /// Waits until the held event may be published, and returns it, or `None` at once if no event is held. Meanwhile,
+    /// the reader keeps sending status updates.
     async fn release_held_event(&mut self) -> Result<Option<Frame>, Fault> {
         let (Some(held), Some(barrier)) = (&mut self.held, &mut self.barrier) else { return Ok(None) };
         let ended = OptionFuture::from(self.reports.as_mut().map(|reports| reports.end.recv()));
@@ -285,7 +287,8 @@ impl ReplicationSession {
         }))
     }
 
-    /// Returns the next frame of the current batch.
+    /// Returns the next frame of the current batch. Returns `None` if the batch is used up, or if the rest of it must
+    /// wait for a transaction to become visible or for the status of its savepoints.
     #[inline]
     pub(crate) fn next_buffered(&mut self) -> Option<Result<Frame, Fault>> {
         loop {
@@ -345,15 +348,16 @@ impl ReplicationSession {
         self.set_walsender(walsender.clone(), fallback);
         let reported = *self.reader.flushed.borrow();
         let start = self.changes.returned.max(reported);
-        // The old connection keeps the slot until the new one is ready, so that no other relay takes over.
-        let (keep, old) = oneshot::channel();
-        let wire = Box::pin(walsender.replace(start, move || drop(old)));
+        // The old connection keeps the slot until the new one has logged in, so that no other relay takes over. The old
+        // reader is parked in this channel, and `replace` closes it by dropping the receiver.
+        let (old_reader_sender, old_reader_receiver) = oneshot::channel();
+        let wire = Box::pin(walsender.replace(start, move || drop(old_reader_receiver)));
         let new = ReaderHandle::spawn(
             wire,
             SessionStart { start, reported, ..self.start_options },
             self.verification.clone(),
         );
-        drop(keep.send(std::mem::replace(&mut self.reader, new)));
+        drop(old_reader_sender.send(std::mem::replace(&mut self.reader, new)));
         self.current = Vec::new().into_iter();
     }
 
@@ -374,8 +378,8 @@ impl ReplicationSession {
     }
 }
 
-/// Returns whether streaming may begin again. The slot keeps the WAL of a transaction until its end is confirmed, so
-/// the same transaction cannot cause another fallback.
+/// Returns whether streaming may be turned on again. Once `restart_lsn` is past the transaction of the fallback, a new
+/// connection does not decode that transaction again, so it cannot cause another fallback.
 fn can_resume_streaming(fallback: Fallback, state: &SourceState) -> bool {
     let Some(slot) = &state.slot else { return false };
     slot.restart_lsn > Some(fallback.lsn) && slot.retained_bytes <= Some(MAX_DECODED_AGAIN)
@@ -394,9 +398,11 @@ pub(crate) fn unconnected() -> Fault {
 /// Timeouts and intervals that depend on the server's `wal_sender_timeout`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SessionTimeouts {
+    /// The longest time between two status updates.
     pub(crate) feedback_interval: Duration,
+    /// How long the server may be silent before the connection counts as dead.
     pub(crate) dead_after: Duration,
-    /// The `wal_sender_timeout` that the session sets for itself.
+    /// The `wal_sender_timeout` that the session sets for itself; `None` to keep the server's.
     pub(crate) own_sender_timeout: Option<Duration>,
 }
 
@@ -409,6 +415,7 @@ impl SessionTimeouts {
         let row = control.row("read wal_sender_timeout", sql).await?;
         let millis = text(&row, "setting").parse().map_err(error::protocol)?;
         let server_timeout = Duration::from_millis(millis);
+        // Override the timeout only to shorten it, and not if it was set for this role or connection.
         let is_needed =
             |own: &Duration| !flag(&row, "is_for_relay") && (server_timeout.is_zero() || *own < server_timeout);
         let for_default = options.default_sender_timeout.filter(|_| flag(&row, "is_default"));

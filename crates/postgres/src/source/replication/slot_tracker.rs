@@ -90,8 +90,8 @@ impl SlotTracker {
         self.holders = holders.to_vec();
     }
 
-    /// Returns whether the slot needs a heartbeat. A standby keeps its copy of a slot only after the slot has moved to
-    /// a position that the standby can decode. On an idle server, the slot does not move without a heartbeat.
+    /// Returns whether a heartbeat is due, and if so, counts it as sent. A standby keeps its copy of a slot only after
+    /// the slot has moved to a position that the standby can decode. On an idle server, only a heartbeat moves it.
     pub(crate) fn needs_heartbeat(&mut self, slot: &SlotState, wal_end: Lsn, now: Instant) -> bool {
         if self.wal_end_since.0 != wal_end {
             self.wal_end_since = (wal_end, now);

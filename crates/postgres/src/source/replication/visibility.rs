@@ -69,7 +69,8 @@ impl VisibilityBarrier {
         match change {
             &SourceChange::Begin { xid: Xid(xid), commit_lsn, .. } => {
                 let transaction = InvisibleTransaction { xid, commit_lsn };
-                // If the commit is waiting for the relay, even one query would delay it.
+                // If the relay may itself be the synchronous standby, the commit is waiting for the relay's
+                // confirmation. Do not wait then: it would deadlock, and even one query would delay the commit.
                 let must_wait = !self.snapshot.is_visible(transaction)
                     && self.probe.state.borrow().matching_standby_names.is_none();
                 self.unchecked = must_wait.then_some(transaction);
@@ -154,7 +155,7 @@ impl VisibilityProbe {
                 }
                 Err(fault) => {
                     let message = format!("transaction {} may not be visible yet: {}", transaction.xid, fault.message);
-                    // The checks of the next connection decide how serious it is.
+                    // Always retry: the source then connects anew with all its checks, which report any lasting fault.
                     return Err(Fault { action: Action::Retry, message, ..fault });
                 }
             };

@@ -21,7 +21,8 @@ use crate::options::SourceOptions;
 use crate::setup::slot;
 use crate::sql::quote_literal;
 
-/// How often to check whether the slot is free. A standby relay checks less often, and has not logged in yet.
+/// How often to check whether the old connection has released the slot. This connection wins the slot against a
+/// standby relay, which checks less often and must still log in.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(5);
 /// Distinguishes servers, and the runs of one server.
 const STARTED: &str = "pg_catalog.pg_postmaster_start_time()";
@@ -36,7 +37,7 @@ pub(crate) struct Walsender {
     pub(crate) values: Values,
     /// The `wal_sender_timeout` to set.
     pub(crate) timeout: Option<Duration>,
-    /// The process id and the server's start, for the last connection.
+    /// One row with the walsender's process id and the server's start time, for the last connection.
     pub(crate) identity: watch::Sender<Vec<TextRow>>,
 }
 
@@ -44,7 +45,8 @@ impl Walsender {
     /// Logs in, sets `wal_sender_timeout`, and records the new connection's process in `identity`.
     pub(crate) async fn connect(&self) -> Result<Wire<ServerSocket>, Fault> {
         let mut connect = self.options.connect.clone();
-        // After `wal_sender_timeout` without a status update, the server has ended the session or its machine is gone.
+        // Let TCP give up as early as the server does. If no status update gets through for `wal_sender_timeout`, the
+        // server has ended the session anyway, or its machine is gone.
         if let Some(limit) = self.timeout.filter(|_| connect.tcp_user_timeout == DEFAULT_TCP_USER_TIMEOUT) {
             connect.tcp_user_timeout = limit;
         }
@@ -76,26 +78,26 @@ impl Walsender {
         let name = &self.options.slot;
         let context = format!("pass slot {name:?} to a new connection");
         let lost = || Fault::new(CONNECTION_LOST, format!("could not {context}"));
-        let old = self.identity.borrow().clone();
+        let old_identity = self.identity.borrow().clone();
         let mut wire = self.connect().await?;
-        let reader = format!(
+        let slot_reader_sql = format!(
             "SELECT active_pid, {STARTED} FROM pg_catalog.pg_replication_slots WHERE slot_name = {}",
             quote_literal(name)
         );
         // The old connection must still be the slot's reader, on the same server.
-        if wire.query(&context, &reader).await? != old {
+        if wire.query(&context, &slot_reader_sql).await? != old_identity {
             return Err(lost());
         }
         close_old();
         let released = async {
-            while wire.query(&context, &reader).await? == old {
+            while wire.query(&context, &slot_reader_sql).await? == old_identity {
                 sleep(RELEASE_INTERVAL).await;
             }
             Ok::<_, Fault>(())
         };
         timeout(QUERY_TIMEOUT, released).await.map_err(|_| error::timed_out(&context, QUERY_TIMEOUT))??;
         self.start(&mut wire, from).await?;
-        // If somebody has moved the slot in between, the server starts there without an error.
+        // If somebody has advanced the slot in between, the server silently starts there instead of at `from`.
         let control = self.control.current().ok_or_else(lost)?;
         let confirmed = slot::read(&control, name).await?.and_then(|slot| slot.confirmed_flush);
         if confirmed.is_some_and(|confirmed| confirmed <= from) { Ok(wire) } else { Err(lost()) }

@@ -9,7 +9,8 @@ use crate::sql::quote_literal;
 /// Fails with `code` if the table was rewritten or replaced after the transaction's snapshot. The transaction must have
 /// read the table already, so that its lock prevents a later rewrite.
 pub(super) async fn check(control: &ControlConnection, table: &TableName, code: Code) -> Result<(), Fault> {
-    // The rows of the catalog are those of the snapshot, but its functions return the present state.
+    // Queries on the catalog see the snapshot, but `to_regclass` and `pg_relation_filenode` see the present. A
+    // difference means that the name now belongs to another table, or that the table has a new file.
     let sql = format!(
         "WITH RECURSIVE tree(oid) \
          AS (SELECT {then} UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = tree.oid) \

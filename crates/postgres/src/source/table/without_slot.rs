@@ -36,7 +36,8 @@ impl TableSource {
         let sql = format!("SELECT pg_current_snapshot() AS snapshot, {} AS at", control.wal.position());
         let row = control.row("read the snapshot", &sql).await?;
         let at: Lsn = parsed(&row, "at")?;
-        // This commit makes the snapshot durable. If the server has crashed in between, the next statement fails.
+        // Renewing the lease commits, which flushes the WAL of all transactions in the snapshot, so a crash cannot undo
+        // them any more. If the server has crashed before that, the next statement on `control` fails.
         lease.renew().await?;
         let role = connect.user().to_owned();
         let about = TableSnapshot {

@@ -25,7 +25,7 @@ impl DeadLetterTable {
             let columns = row::all(session.encoding);
             let sql = format!("SELECT {columns} FROM waljet.dead_letter WHERE slot = $1{filter} ORDER BY number");
             let transaction = session.transaction().await?;
-            // The reader of the list may be slow.
+            // Turn the timeouts off, because `each` may be slow, for example if it writes to a pager.
             let unlimited = "SET LOCAL idle_in_transaction_session_timeout = 0; SET LOCAL statement_timeout = 0";
             transaction.batch_execute(unlimited).await?;
             let mut rows = Box::pin(transaction.query_raw(&sql, [&self.slot]).await?);
@@ -74,13 +74,13 @@ impl DeadLetterTable {
 
     /// Edits a dead letter, and stores the old values in its history. Returns `false` if its state has changed.
     pub async fn edit(&self, number: u64, edit: &Edit, entry: HistoryEntry) -> Result<bool, Fault> {
-        self.request("edit the dead letter", async |session| change(session, number, edit, entry).await).await
+        self.request("edit the dead letter", async |session| apply_edit(session, number, edit, entry).await).await
     }
 }
 
 /// Applies an edit in one transaction. A new payload is stored as another version. Returns `false` unless the state is
 /// `dead`.
-async fn change(
+async fn apply_edit(
     session: &mut ControlConnection,
     number: u64,
     edit: &Edit,
@@ -96,6 +96,7 @@ async fn change(
     };
     let mut letter = row::letter(&found);
     let entry = HistoryEntry { changes: edit.apply(&mut letter), ..entry };
+    // `$1` and `$2` are the number and the history entry, so the texts start at `$3`.
     let text_columns: Vec<String> = row::TEXTS
         .iter()
         .zip(3..)
@@ -107,8 +108,8 @@ async fn change(
         text_columns.join(", "),
         3 + row::TEXTS.len()
     );
-    let (note, texts) = (entry.to_json(), row::texts(&letter.event));
-    let mut parameters: Vec<&(dyn tokio_postgres::types::ToSql + Sync)> = vec![&number, &note];
+    let (history_entry, texts) = (entry.to_json(), row::texts(&letter.event));
+    let mut parameters: Vec<&(dyn tokio_postgres::types::ToSql + Sync)> = vec![&number, &history_entry];
     parameters.extend(texts.iter().map(|text| text as &(dyn tokio_postgres::types::ToSql + Sync)));
     parameters.push(&letter.subject);
     transaction.execute(&sql, &parameters).await?;

@@ -30,7 +30,8 @@ impl JournalTable {
         }
         let [stream, history] = [stream, history].map(quote_literal);
         let mut rows = self.rows(context, &format!("SELECT * FROM waljet.absences({stream}, {history})")).await?;
-        // The function reads no table of another owner, whose code would run with the function's privileges.
+        // The function returns nothing if the journal has another owner, whose code must not run with the function's
+        // privileges. Read the table directly then, if this role may.
         if rows.is_empty() && !self.rows(context, IS_READABLE).await?.is_empty() {
             let sql = format!(
                 "SELECT floor, deleted, holes, copies FROM waljet.journal \

@@ -119,7 +119,8 @@ pub(super) fn of_later_columns(slot: &str, change: &JournalChange) -> Vec<String
             set(format!("boundary = {json}, settled_to = greatest(settled_to, {last})"))
         }
         JournalChange::Boundary(None) => set("boundary = NULL, settled_to = 0".to_owned()),
-        // A reader that is just before the copies below the floor has missed no event.
+        // Forget the copies below the floor, except for a run that reaches up to it. That run shows a reader whose
+        // position is just before it that it has missed only copies, and no event.
         JournalChange::RaiseFloor(..) => {
             let all = "SELECT range_agg(one) FROM jsonb_each_text(copies), unnest(value::int8multirange) one";
             let first = format!("SELECT lower(run) FROM unnest(({all})) run WHERE run @> floor - 1");
@@ -133,7 +134,8 @@ pub(super) fn of_later_columns(slot: &str, change: &JournalChange) -> Vec<String
 /// Removes the pages up to `last` that are below the floor and up to `settled_to`, so that neither a refill nor a
 /// catch-up (a repair from the table) needs them. The table of an older release has no `settled_to` to wait for.
 pub(super) fn remove_settled(slot: &str, last: u64) -> String {
-    // With only one unknown limit, the planner expects a third of the pages, and may read them all.
+    // The lower bound is only for the planner. With just an upper bound of unknown value, it expects a third of the
+    // pages to match, and may scan them all.
     format!(
         "DELETE FROM waljet.journal_page WHERE slot = {slot} AND last_sequence \
          BETWEEN (SELECT min(last_sequence) FROM waljet.journal_page WHERE slot = {slot}) \

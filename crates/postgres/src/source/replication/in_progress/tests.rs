@@ -18,13 +18,16 @@ impl FakeConnection {
         Self(InProgress::new(Messages::On("ours".into())))
     }
 
+    /// Sends one message of transaction `xid`. `kind` is `S` (Stream Start; `rest` is 1 for the first block), `E`
+    /// (Stream Stop), `A` (Stream Abort; `rest` is the subtransaction), `c` (Stream Commit), or that of a change.
     fn send(&mut self, kind: u8, xid: u32, rest: &[u8]) -> StreamingOutcome {
         let data = if kind == b'E' { vec![kind] } else { [&[kind][..], &xid.to_be_bytes(), rest].concat() };
         assert!(self.0.accepts(&data));
         self.0.process(Lsn(5), data.into(), &Relations::of_table(Oid(OUTBOX))).unwrap()
     }
 
-    /// Sends a block that describes both tables first. Returns whether it needs no fallback.
+    /// Sends a block with a Relation message for both tables, and then `changes`, each with the id of its
+    /// (sub)transaction. Returns `false` if that causes a fallback.
     fn block(&mut self, xid: u32, changes: &[(u32, PgOutputMessage)]) -> bool {
         self.send(b'S', xid, &[0]);
         let tables = [OUTBOX, OTHER].map(|oid| (xid, PgOutputMessage::Relation(relation(oid, "t"))));
@@ -36,8 +39,9 @@ impl FakeConnection {
         is_taken
     }
 
-    /// Returns the kinds of the resulting messages, with the numbers of unrelated changes between them. The
-    /// savepoints that have to be committed follow.
+    /// Commits, and returns `None` for a fallback. Otherwise it returns a letter for each resulting message (Begin,
+    /// Relation, Insert, Commit, …), a number for each run of unrelated changes, and the savepoints that must have been
+    /// committed. An example is `BRR2IC if [8, 9]`.
     fn commit(&mut self, xid: u32) -> Option<String> {
         let commit = Commit { flags: 0, commit_lsn: Lsn(8), end_lsn: Lsn(9), commit_time: Timestamp(1) };
         let data = PgOutputMessage::Commit(commit).to_bytes().unwrap();
@@ -107,6 +111,7 @@ fn a_commit_names_each_savepoint_up_to_the_last_change_of_the_outbox() {
 
 #[test]
 fn a_rolled_back_event_causes_a_fallback_only_if_its_transaction_goes_on() {
+    // In transaction 7, savepoint 8 has an event, and savepoint 9 a change of another table.
     let after_abort_of = |subxid: u32| {
         let mut connection = FakeConnection::new();
         assert!(connection.block(7, &[(8, row(OUTBOX, 1)), (9, row(OTHER, 1))]));
@@ -122,6 +127,7 @@ fn a_rolled_back_event_causes_a_fallback_only_if_its_transaction_goes_on() {
 #[test]
 fn too_many_savepoints_keep_no_memory_and_matter_only_before_an_event() {
     let mut connection = FakeConnection::new();
+    // Transaction 7 fills the shared limit and then exceeds it. That only matters when it changes the outbox itself.
     let savepoints = Vec::from_iter((100..).take(MAX_SAVEPOINTS - 1).map(|subxid| (subxid, row(OTHER, 1))));
     assert!(connection.block(7, &savepoints));
     assert!(connection.block(8, &[(9, row(OTHER, 1)), (9, row(OUTBOX, 1)), (9, row(OUTBOX, 1))]));

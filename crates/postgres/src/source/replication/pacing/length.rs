@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use waljet_event::Timestamp;
 
-/// A pause at whose end the server was idle adds this many points, and any other takes one away. One such pause means
-/// little: now and then the server waits for a core, or reads a transaction.
+/// A pause at whose end the server wrote nothing adds this many points, and any other pause takes one away. A single
+/// such pause does not prove that its buffer was full: the server may have waited for a CPU or read a transaction.
 const IDLE_POINTS: u32 = 3;
 /// With this many points, pauses are too long.
 const MAX_IDLE_POINTS: u32 = 4 * IDLE_POINTS;
@@ -20,43 +20,44 @@ const LONGER: f64 = 1.01;
 /// The smallest share of a pause. With a shorter pause, not even the receive buffer fills.
 const MIN_SHARE: f64 = 0.1;
 
-/// The share of the wanted pause that the server can use.
+/// Scales the wanted length of pauses down to a length during which the server can keep writing.
 #[derive(Debug)]
 pub(super) struct PauseLength {
     /// The factor for the wanted length, between `MIN_SHARE` and 1.
     share: f64,
-    /// The last tenth of each pause, by the server's clock, until a message from then or later has arrived.
-    ends: VecDeque<(i64, i64)>,
+    /// The start and end of the last tenth of each pause, in microseconds of the server's clock. An entry is removed
+    /// when a message arrives that was written at its start or later.
+    pause_ends: VecDeque<(i64, i64)>,
     /// The points for recent pauses at whose end the server was idle.
-    idle: u32,
+    idle_points: u32,
 }
 
 impl PauseLength {
     pub(super) fn new() -> Self {
-        Self { share: 1.0, ends: VecDeque::new(), idle: 0 }
+        Self { share: 1.0, pause_ends: VecDeque::new(), idle_points: 0 }
     }
 
-    /// Returns the part of a pause that the server can use.
+    /// Returns the wanted length of a pause, scaled by the current share.
     pub(super) fn of(&self, wanted: Duration) -> Duration {
         wanted.mul_f64(self.share)
     }
 
-    /// Returns the length of a pause that begins at this time of the server.
+    /// Records a pause that begins at `now` on the server's clock, and returns its length.
     pub(super) fn begin(&mut self, wanted: Duration, now: Timestamp) -> Duration {
         let length = self.of(wanted);
         let micros = length.as_micros() as i64;
-        // Messages from the end of an earlier pause may still wait at the server.
-        self.ends.push_back((now.0.saturating_add(micros - micros / 10), now.0.saturating_add(micros)));
+        // This is a queue, because the messages that decide about an earlier pause may not have arrived yet.
+        self.pause_ends.push_back((now.0.saturating_add(micros - micros / 10), now.0.saturating_add(micros)));
         length
     }
 
     /// Records when the server wrote the next message.
     #[inline]
     pub(super) fn message(&mut self, written: Timestamp) {
-        while let Some(&(from, end)) = self.ends.front()
+        while let Some(&(from, end)) = self.pause_ends.front()
             && written.0 >= from
         {
-            self.ends.pop_front();
+            self.pause_ends.pop_front();
             self.adjust_share(written, end);
         }
     }
@@ -64,12 +65,13 @@ impl PauseLength {
     /// Adjusts the share after a pause, based on the first message written in the pause's last tenth or later.
     #[cold]
     fn adjust_share(&mut self, written: Timestamp, end: i64) {
+        // A message from before the end shows that the server could still write, so pauses may grow.
         if written.0 <= end {
-            (self.share, self.idle) = ((self.share * LONGER).min(1.0), self.idle.saturating_sub(1));
-        } else if self.idle + IDLE_POINTS < MAX_IDLE_POINTS {
-            self.idle += IDLE_POINTS;
+            (self.share, self.idle_points) = ((self.share * LONGER).min(1.0), self.idle_points.saturating_sub(1));
+        } else if self.idle_points + IDLE_POINTS < MAX_IDLE_POINTS {
+            self.idle_points += IDLE_POINTS;
         } else {
-            (self.share, self.idle) = ((self.share * SHORTER).max(MIN_SHARE), 0);
+            (self.share, self.idle_points) = ((self.share * SHORTER).max(MIN_SHARE), 0);
         }
     }
 }

@@ -11,10 +11,10 @@ use waljet_event::Timestamp;
 
 /// How fast two clocks may drift apart: NTP's limit.
 const DRIFT: f64 = 0.0005;
-/// A message that took this much longer than the fastest one, and half a round trip, has not waited.
+/// A message counts as queued only if its delay exceeds the smallest one by more than this plus half a round trip.
 const JITTER: Duration = Duration::from_micros(500);
-/// How often the shortest time is measured without pauses. Otherwise a slowly growing queue would look like the drift
-/// of a clock.
+/// How often pauses are suspended to measure the smallest delay anew. Otherwise a slowly growing queue would look like
+/// the drift of a clock.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What a message says about the queue.
@@ -36,39 +36,40 @@ pub(super) struct ServerQueue {
     /// The extra delay that does not count as queueing.
     tolerance: Duration,
     /// The smallest observed delay of a message, in seconds. It includes the offset between the clocks.
-    shortest: f64,
+    smallest_delay: f64,
     /// When the last measurement without pauses began.
-    measured: Instant,
+    measurement_began: Instant,
 }
 
 impl ServerQueue {
     pub(super) fn new(now: Instant, round_trip: Duration) -> Self {
-        Self { began: now, tolerance: JITTER + round_trip / 2, shortest: f64::INFINITY, measured: now }
+        Self { began: now, tolerance: JITTER + round_trip / 2, smallest_delay: f64::INFINITY, measurement_began: now }
     }
 
     /// Records the arrival of a message that was written at this time of the server. It may have been queued for
     /// `allowed` without counting as waiting.
     pub(super) fn arrived(&mut self, written: Timestamp, now: Instant, allowed: Duration) -> QueueState {
-        let took = self.seconds(now) - written.0 as f64 / 1e6;
-        self.shortest = self.shortest.min(took);
-        let waited = took - self.shortest - self.tolerance.as_secs_f64();
+        let delay = self.seconds(now) - written.0 as f64 / 1e6;
+        self.smallest_delay = self.smallest_delay.min(delay);
+        let waited = delay - self.smallest_delay - self.tolerance.as_secs_f64();
         if waited > allowed.as_secs_f64() {
             return QueueState::Waiting;
         }
-        if waited <= 0.0 && now >= self.measured + MEASURE_INTERVAL {
-            self.measured = now;
+        if waited <= 0.0 && now >= self.measurement_began + MEASURE_INTERVAL {
+            self.measurement_began = now;
         }
-        // A measurement forbids pauses for four tolerances, and is due again after the interval.
-        if (4 * self.tolerance..MEASURE_INTERVAL).contains(&(now - self.measured)) {
+        // Pauses are forbidden from when a measurement is due until four tolerances after it has begun.
+        if (4 * self.tolerance..MEASURE_INTERVAL).contains(&(now - self.measurement_began)) {
             QueueState::Short
         } else {
             QueueState::Measuring
         }
     }
 
-    /// Returns the time in a message that arrives now without having waited.
+    /// Estimates the server's clock: returns the timestamp that a message would carry if it arrived now without
+    /// queueing.
     pub(super) fn server_time(&self, now: Instant) -> Timestamp {
-        Timestamp(((self.seconds(now) - self.shortest) * 1e6) as i64)
+        Timestamp(((self.seconds(now) - self.smallest_delay) * 1e6) as i64)
     }
 
     /// Returns the seconds on our clock, reduced by the largest possible drift.

@@ -8,7 +8,7 @@ use super::*;
 const STEP_INTERVAL: Duration = Duration::from_micros(20);
 const MILLI: Duration = Duration::from_millis(1);
 
-/// The last values that were set.
+/// A fake socket that records the last values that were set.
 #[derive(Default)]
 struct Socket {
     round_trip: Option<Duration>,
@@ -35,19 +35,21 @@ impl ReceiveBuffer for Socket {
     }
 }
 
-/// Times are in steps.
+/// The simulated server and network. Times are in steps of `STEP_INTERVAL`.
 #[derive(Clone, Copy)]
 struct Load {
+    /// How long the simulation runs.
     steps: u32,
-    /// The time between two messages, and their size.
+    /// The time between two messages, and their size in bytes.
     every: u32,
     size: usize,
+    /// The network latency in one direction.
     one_way: u32,
-    /// What the kernel has measured at the start, if it is not the truth.
+    /// The round trip that the kernel reports at the start; `None` for the real one.
     first_round_trip: Option<Duration>,
     /// How long after their commit the server writes messages.
     lag: Duration,
-    /// The speed of the server's clock.
+    /// The speed of the server's clock relative to ours.
     clock: f64,
     /// The bytes that can wait in the server's socket.
     capacity: usize,
@@ -65,25 +67,29 @@ const LOAD: Load = Load {
     capacity: usize::MAX,
 };
 
+/// The results of one simulation.
 #[derive(Debug, Default)]
 struct Measurement {
     /// The share of messages that were sent in a packet of their own.
     alone: f64,
-    /// The longest time that a message of the second half took beyond its way.
+    /// The longest delay of a message beyond the network latency, in the second half of the simulation.
     delay: Duration,
     /// The steps in which the server could not write.
     stopped: u32,
     reads: u32,
+    /// Whether the receive buffer was still small at the end.
     small_buffer: bool,
 }
 
+/// Simulates a server that writes messages, TCP flow control, and a reader that follows `ReadPacing`.
 fn simulate(load: Load) -> Measurement {
     let socket =
         Socket { round_trip: load.first_round_trip.or(Some(STEP_INTERVAL * 2 * load.one_way)), ..Socket::default() };
     let (begin, mut seen) = (Instant::now(), Measurement::default());
     let mut pacing = ReadPacing::new(begin, &socket);
-    // Messages are known by the step in which they were written. `freed` has the steps in which the server learns that
-    // one was read.
+    // A message is identified by the step in which it was written. `queue` has those that wait in the server's socket.
+    // `sent` has (step written, step of arrival) for those that are sent and unread. `freed` has the steps in which the
+    // server learns that a message was read, which makes room in the receive window.
     let (mut queue, mut sent, mut freed) = (VecDeque::new(), VecDeque::<(u32, u32)>::new(), VecDeque::new());
     for step in 0..load.steps {
         let now = begin + STEP_INTERVAL * step;
@@ -91,6 +97,7 @@ fn simulate(load: Load) -> Measurement {
         seen.stopped += u32::from(!has_capacity);
         queue.extend((has_capacity && step % load.every == 0).then_some(step));
         freed.drain(..freed.partition_point(|at| *at <= step));
+        // The server sends as much as the receive window allows.
         while socket.size.get().is_none_or(|size| (sent.len() + freed.len()) * load.size < size)
             && let Some(written) = queue.pop_front()
         {
@@ -126,6 +133,7 @@ fn at_a_low_rate_each_message_is_read_at_once() {
 
 #[test]
 fn a_backlog_of_small_messages_is_sent_together_and_the_reader_keeps_up() {
+    // Each latency has its own limit for the share of messages that are sent alone.
     for (one_way, alone) in [(1, 0.05), (12, 0.4), (125, 0.4)] {
         let seen = simulate(Load { one_way, lag: BACKLOG_THRESHOLD, ..LOAD });
         assert!(

@@ -27,8 +27,13 @@ pub(crate) struct Attribute {
 /// catalog was read.
 pub(super) fn resolve_renames(layout: &mut TableLayout, attributes: &[Attribute], is_newer: bool) {
     let columns = &mut layout.columns;
-    let sent: Vec<&Attribute> = attributes.iter().filter(|one| !one.generated || is_named(columns, one)).collect();
-    let position = |column: &ColumnLayout| sent.iter().position(|one| one.name.as_ref() == Some(&column.name));
+    let sent: Vec<&Attribute> = attributes
+        .iter()
+        .filter(|catalog_column| !catalog_column.generated || has_name_in(columns, catalog_column))
+        .collect();
+    let position = |column: &ColumnLayout| {
+        sent.iter().position(|catalog_column| catalog_column.name.as_ref() == Some(&column.name))
+    };
     let positions: Vec<Option<usize>> = columns.iter().map(position).collect();
     if positions.iter().all(Option::is_some) {
         return;
@@ -40,47 +45,58 @@ pub(super) fn resolve_renames(layout: &mut TableLayout, attributes: &[Attribute]
     for end in ends {
         let (to_column, to_attribute) = end.unwrap_or((columns.len(), sent.len()));
         let last = if end.is_some() { None } else { Some(is_newer) };
-        pair(columns, column..to_column, &sent[attribute..to_attribute], last);
+        match_range(columns, column..to_column, &sent[attribute..to_attribute], last);
         (column, attribute) = (to_column + 1, to_attribute + 1);
     }
 }
 
-/// Sets the current names of the columns between two unchanged names, if they are certain. `last` is set if no
-/// unchanged name follows; its value says whether the rows are newer than the catalog.
-fn pair(columns: &mut [ColumnLayout], unknown: Range<usize>, all: &[&Attribute], last: Option<bool>) {
+/// Sets the current names of the row's columns in the range `unknown`, if they can be matched with certainty to the
+/// catalog columns `all`, which lie between the same two unchanged names.
+///
+/// `last` is `None` if an unchanged name follows. For the range at the end of the table, where columns may also have
+/// been added, it says whether the rows are newer than the catalog.
+fn match_range(columns: &mut [ColumnLayout], unknown: Range<usize>, all: &[&Attribute], last: Option<bool>) {
     let unknown: Vec<usize> = unknown.collect();
-    // A column with a known name was added later.
-    let left: Vec<&Attribute> = all.iter().copied().filter(|one| !is_named(columns, one)).collect();
-    let existing: Vec<&Attribute> = left.iter().copied().filter(|one| one.name.is_some()).collect();
-    let same_type =
-        |found: &[&Attribute]| unknown.iter().zip(found).all(|(at, one)| columns[*at].type_oid == one.type_oid);
+    // A catalog column whose name the row has elsewhere was dropped and added again, so it is not a renamed one.
+    let candidates: Vec<&Attribute> =
+        all.iter().copied().filter(|catalog_column| !has_name_in(columns, catalog_column)).collect();
+    let existing: Vec<&Attribute> =
+        candidates.iter().copied().filter(|catalog_column| catalog_column.name.is_some()).collect();
+    let same_type = |found: &[&Attribute]| {
+        unknown.iter().zip(found).all(|(at, catalog_column)| columns[*at].type_oid == catalog_column.type_oid)
+    };
     let found = match last {
         None if unknown.len() == existing.len() => &existing,
-        None if unknown.len() == left.len() => &left,
-        // New columns are at the end.
-        Some(false) if existing.len() == left.len() && unknown.len() <= existing.len() && same_type(&existing) => {
+        None if unknown.len() == candidates.len() => &candidates,
+        // The rows are older than the catalog, so any extra catalog columns were added later, at the end.
+        Some(false)
+            if existing.len() == candidates.len() && unknown.len() <= existing.len() && same_type(&existing) =>
+        {
             &existing
         }
         Some(true) if unknown.len() == existing.len() && same_type(&existing) => &existing,
         _ => return,
     };
-    for (at, one) in unknown.into_iter().zip(found) {
-        columns[at].now.clone_from(&one.name);
+    for (at, catalog_column) in unknown.into_iter().zip(found) {
+        columns[at].now.clone_from(&catalog_column.name);
     }
 }
 
-/// Finds the columns of a table in the table that replaced it, if both have the same number of columns and the same
-/// types.
+/// Sets the current names for a row of a table that was replaced by another one. Columns are matched by their order,
+/// and only if both tables have the same number of columns and the same types.
 pub(super) fn compare(layout: &mut TableLayout, attributes: &[Attribute]) {
     let columns = &mut layout.columns;
-    let existing = |one: &&Attribute| one.name.is_some() && (!one.generated || is_named(columns, one));
+    let existing = |catalog_column: &&Attribute| {
+        catalog_column.name.is_some() && (!catalog_column.generated || has_name_in(columns, catalog_column))
+    };
     let existing: Vec<&Attribute> = attributes.iter().filter(existing).collect();
-    let same_type = |(column, one): (&ColumnLayout, &&Attribute)| {
-        column.type_oid == one.type_oid && (one.name.as_ref() == Some(&column.name) || !is_named(columns, one))
+    let same_type = |(column, catalog_column): (&ColumnLayout, &&Attribute)| {
+        column.type_oid == catalog_column.type_oid
+            && (catalog_column.name.as_ref() == Some(&column.name) || !has_name_in(columns, catalog_column))
     };
     if existing.len() == columns.len() && columns.iter().zip(&existing).all(same_type) {
-        for (column, one) in columns.iter_mut().zip(existing) {
-            column.now = one.name.clone().filter(|name| *name != column.name);
+        for (column, catalog_column) in columns.iter_mut().zip(existing) {
+            column.now = catalog_column.name.clone().filter(|name| *name != column.name);
         }
     }
 }
@@ -88,22 +104,31 @@ pub(super) fn compare(layout: &mut TableLayout, attributes: &[Attribute]) {
 /// Returns the current columns that are missing in a row but may be there under an older name: the row has an unknown
 /// column of the same type.
 pub(super) fn unclear(layout: &TableLayout, attributes: &[Attribute]) -> Vec<String> {
-    let existing = |column: &ColumnLayout| attributes.iter().any(|one| one.name.as_ref() == Some(&column.name));
+    let existing = |column: &ColumnLayout| {
+        attributes.iter().any(|catalog_column| catalog_column.name.as_ref() == Some(&column.name))
+    };
     let gone: Vec<&ColumnLayout> =
         layout.columns.iter().filter(|column| column.now.is_none() && !existing(column)).collect();
     let is_new = |name: &&String| {
         !layout.columns.iter().any(|column| column.name == **name || column.now.as_ref() == Some(*name))
     };
-    let replaces = |one: &&Attribute| gone.iter().any(|column| column.type_oid == one.type_oid);
-    attributes.iter().filter(replaces).filter_map(|one| one.name.as_ref()).filter(is_new).cloned().collect()
+    let replaces = |catalog_column: &&Attribute| gone.iter().any(|column| column.type_oid == catalog_column.type_oid);
+    attributes
+        .iter()
+        .filter(replaces)
+        .filter_map(|catalog_column| catalog_column.name.as_ref())
+        .filter(is_new)
+        .cloned()
+        .collect()
 }
 
-fn is_named(columns: &[ColumnLayout], attribute: &Attribute) -> bool {
+/// Returns whether one of the row's columns has the name of this catalog column.
+fn has_name_in(columns: &[ColumnLayout], attribute: &Attribute) -> bool {
     attribute.name.as_ref().is_some_and(|name| columns.iter().any(|column| column.name == *name))
 }
 
-/// Returns the longest sequence of columns whose positions increase. A column that was dropped and added again has a
-/// later position than before.
+/// Returns the longest sequence of (index in the row, position in the catalog) whose positions increase. This leaves
+/// out a column that was dropped and added again, which has the same name but a later position.
 fn longest_increasing(positions: &[Option<usize>]) -> Vec<(usize, usize)> {
     let found: Vec<(usize, usize)> =
         positions.iter().enumerate().filter_map(|(at, position)| Some((at, (*position)?))).collect();
@@ -123,7 +148,7 @@ mod tests {
 
     use super::*;
 
-    /// The type of a column, which depends on the first letter of its name.
+    /// The type of a column: `jsonb` if its name begins with a capital letter, and otherwise `text`.
     fn type_of(name: &str) -> Oid {
         Oid(if name.starts_with(char::is_uppercase) { 3802 } else { 25 })
     }
@@ -144,7 +169,7 @@ mod tests {
         columns.split(' ').map(attribute).collect()
     }
 
-    /// The renamed columns with their new names, and the unclear columns.
+    /// Shows each renamed column as `old>new`, and each unclear one as `?name`.
     fn shown(layout: &TableLayout) -> String {
         let renamed = |column: &ColumnLayout| Some(format!("{}>{}", column.name, column.now.as_ref()?));
         let mut all: Vec<String> = layout.columns.iter().filter_map(renamed).collect();
