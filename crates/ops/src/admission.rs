@@ -53,15 +53,16 @@ pub async fn admit_run(choice: &mut Choice, reporter: &dyn Reporter) -> Result<D
         Err(fault) => tracing::warn!(code = %fault.code, error = fault.summary(), "could not check for other slots"),
     }
     let database_status = admit_to_installation(&installation, &choice.config, Applicant::Other).await?;
-    // A relay that cannot record the admission still runs, and the caller gets the warning.
+    // Once the admission is recorded, it survives a crash, so `OwnForNow` becomes `Own`. If it cannot be recorded, the
+    // relay still runs, and the unchanged status lets the caller warn about that.
     Ok(match (installation.note_run().await, database_status) {
         (Ok(()), DatabaseStatus::OwnForNow(_)) => DatabaseStatus::Own,
         (_, database_status) => database_status,
     })
 }
 
-/// Returns the [`refusal`] for [`Applicant::Other`]. Connection errors are ignored here: the caller's next step reports
-/// them together with other errors.
+/// Returns the [`refusal`] for [`Applicant::Other`], if there is one. Also returns `None` if the database cannot be
+/// read: the caller's next step then reports that, together with other errors.
 pub async fn objection(config: &Config) -> Option<Fault> {
     refusal(&read_status(config, Applicant::Other).await.ok()?, config)
 }
@@ -82,10 +83,10 @@ pub async fn database_status(
     };
     let read_facts = async {
         if applicant == Applicant::Dev {
-            facts.trace = installation.trace_of_another().await?;
+            facts.foreign_use = installation.trace_of_another().await?;
             facts.is_set_up = installation.has_checkpoint().await?;
         } else {
-            facts.place = installation.location().await?;
+            facts.serve_record = installation.location().await?;
             if applicant == Applicant::Other && facts.name.is_some() && facts.doubt().is_some() {
                 facts.is_unused_since_start = installation.is_unused_since_start().await?;
             }
@@ -93,9 +94,10 @@ pub async fn database_status(
         Ok::<_, Fault>(())
     };
     match Box::pin(read_facts).await {
-        // A dispatcher or deliverer role can read only its own tables, and a restore applies the grants last.
+        // The role of a dispatcher or deliverer can read only its own tables, and a restore applies the grants last.
+        // In both cases, a missing privilege is expected, so decide with the facts that were read so far.
         Err(fault) if fault.code == PRIVILEGE && (applicant != Applicant::Serve || facts.is_being_restored) => {
-            facts.trace = Some("this role may not read the tables of schema waljet".to_owned());
+            facts.foreign_use = Some("this role may not read the tables of schema waljet".to_owned());
         }
         result => result?,
     }
@@ -122,8 +124,9 @@ pub fn refusal(database_status: &DatabaseStatus, config: &Config) -> Option<Faul
                 ))
                 .asking_for(Remedy::ConfirmOriginal)
         }
-        DatabaseStatus::OfAnother(trace) => {
-            halt(OTHER_INSTALLATION, format!("another installation has used {name}: {trace}")).hint(hint_for_dev())
+        DatabaseStatus::OfAnother(foreign_use) => {
+            halt(OTHER_INSTALLATION, format!("another installation has used {name}: {foreign_use}"))
+                .hint(hint_for_dev())
         }
     })
 }

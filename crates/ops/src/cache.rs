@@ -19,8 +19,8 @@ use crate::problem::explain_read_failure;
 const SAMPLE_TTL: Duration = Duration::from_millis(1500);
 /// How long callers wait for a read, measured from the start of the read.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
-/// The backoff after a repeated timeout of a server that has never responded. NATS does not reply at all to a user that
-/// lacks a permission.
+/// How long to wait before the next read, if a server has never responded and a second read has timed out. This is
+/// probably permanent: NATS does not reply at all to a user that lacks a permission.
 const NO_RESPONSE_BACKOFF: Duration = Duration::from_secs(30);
 /// The connections are closed after this time without a caller.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -32,7 +32,7 @@ pub(crate) trait SampleReader: Send + 'static {
     /// Connects if necessary, and reads the value. A read is never cancelled, so each request must have a timeout.
     fn read(&mut self) -> impl Future<Output = Result<Self::Value, Fault>> + Send;
 
-    /// Returns whether the value shows that the servers responded. A value may instead describe a timeout.
+    /// Returns whether the servers responded. `read` can return `Ok` with a value that only describes a timeout.
     fn is_response(&self, _value: &Self::Value) -> bool {
         true
     }
@@ -52,8 +52,8 @@ pub(crate) struct CachedSample<T> {
     pub(crate) result: Result<T, Fault>,
     pub(crate) at: Timestamp,
     /// The same moment as `at`, on the monotonic clock.
-    ended: Instant,
-    /// How long after `ended` the sample is served without a new read.
+    finished_at: Instant,
+    /// How long after `finished_at` the sample is served without a new read.
     fresh_for: Duration,
 }
 
@@ -92,12 +92,12 @@ impl<T: Clone + Send + Sync + 'static> Cache<T> {
         let mut state = self.state.subscribe();
         let requested_at = state.borrow().requested_at;
         async move {
-            let silent = || format!("no response within {} s", READ_TIMEOUT.as_secs());
+            let timeout_message = || format!("no response within {} s", READ_TIMEOUT.as_secs());
             if let Some(start) = requested_at {
                 let has_ended = state.wait_for(|state| state.requested_at != requested_at);
-                timeout_at(start + READ_TIMEOUT, has_ended).await.map(drop).map_err(|_| silent())?;
+                timeout_at(start + READ_TIMEOUT, has_ended).await.map(drop).map_err(|_| timeout_message())?;
             }
-            self.last().ok_or_else(silent)?.result.as_ref().cloned().map_err(explain_read_failure)
+            self.last().ok_or_else(timeout_message)?.result.as_ref().cloned().map_err(explain_read_failure)
         }
     }
 
@@ -114,7 +114,7 @@ impl<T: Clone + Send + Sync + 'static> Cache<T> {
 
 impl<T> CachedSample<T> {
     pub(crate) fn age(&self) -> Duration {
-        self.ended.elapsed()
+        self.finished_at.elapsed()
     }
 }
 
@@ -122,11 +122,11 @@ impl<T> CachedSample<T> {
 fn refresh<T>(state: &watch::Sender<CacheState<T>>) {
     state.send_if_modified(|state| {
         let is_fresh = state.last.as_ref().is_some_and(|last| last.age() < last.fresh_for);
-        let starts = !is_fresh && state.requested_at.is_none();
-        if starts {
+        let starts_read = !is_fresh && state.requested_at.is_none();
+        if starts_read {
             state.requested_at = Some(Instant::now());
         }
-        starts
+        starts_read
     });
 }
 
@@ -158,7 +158,7 @@ async fn read_on_request<R: SampleReader>(
         let backs_off = !has_responded && !is_first && start.elapsed() >= READ_TIMEOUT;
         is_first = false;
         let fresh_for = if backs_off { NO_RESPONSE_BACKOFF } else { SAMPLE_TTL };
-        let sample = CachedSample { result, at: now(), ended: Instant::now(), fresh_for };
+        let sample = CachedSample { result, at: now(), finished_at: Instant::now(), fresh_for };
         state.send_replace(CacheState { last: Some(Arc::new(sample)), requested_at: None });
     }
 }
@@ -258,6 +258,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_server_that_has_never_answered_is_left_alone() {
+        // Each case has the behaviors of the first reads, and whether the next read reaches the server (no backoff).
         let cases: [(&[ReadBehavior], bool); 3] =
             [(&[Silent], true), (&[Quick, Silent, Silent], true), (&[Silent, Silent], false)];
         for (before, is_asked_again) in cases {

@@ -103,20 +103,23 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
         }
         let delivers = config.deliver.is_used() || duties.deliver == Duty::Certain;
         if delivers {
-            // A server fault has been reported already, and each cause should produce only one message.
-            let explained = preflight.has_fault();
-            let is_new = |check: &Check| {
-                !explained || !matches!(&check.finding, Finding::Fault(fault) if fault.code != SETTINGS)
+            // If a server check has failed, the deliverer's checks would fail for the same reason. In that case, keep
+            // only their faults about the webhook settings, which do not depend on a server.
+            let has_server_fault = preflight.has_fault();
+            let is_independent = |check: &Check| {
+                !has_server_fault || !matches!(&check.finding, Finding::Fault(fault) if fault.code != SETTINGS)
             };
-            preflight.deliver = deliverer::check(config, duties.deliver).await.into_iter().filter(is_new).collect();
+            preflight.deliver =
+                deliverer::check(config, duties.deliver).await.into_iter().filter(is_independent).collect();
         }
         let second_slot = Box::pin(second_slot::check(&config.relay)).await;
         let lacks_slot = |check: &Check| matches!(&check.finding, Finding::Fault(fault) if fault.code == SLOT_MISSING);
-        // A slot that looks abandoned may then be the one that the user wants, so do not advise dropping it.
+        // The preflight check advises dropping inactive slots. If the configured slot is missing, or a second slot
+        // publishes this outbox, an inactive slot may be the one that the user wants. So remove that advice.
         if second_slot.is_some() || preflight.postgres.iter().any(lacks_slot) {
             preflight.postgres.retain(|check| check.name != second_slot::NAME);
         }
-        // A missing table is reported already.
+        // These checks need the outbox table. If it is missing, the preflight checks have reported that.
         if !preflight.lacks_table() {
             preflight.postgres.extend(Box::pin(timers::check(config)).await);
             preflight.postgres.extend(waljet_relay::catch_up::check_order(&config.relay).await);
@@ -198,7 +201,8 @@ fn warn_of_weak_logins(config: &Config, preflight: &mut Preflight) {
     }
 }
 
-/// Adds a proposed configuration to the fault of each table that lacks columns. Both lists are in table order.
+/// Adds a proposed configuration to the fault of each table that lacks columns. Faults and proposals are both in the
+/// order of the configured tables, so they are paired by position.
 async fn propose_columns(config: &Config, results: &mut [CheckResult]) {
     let lacks_columns =
         |check: &&mut CheckResult| matches!(check.verdict, CheckOutcome::Fault { code, .. } if code == COLUMN_MISSING);

@@ -137,7 +137,8 @@ impl Consumers {
     pub fn new(config: &Config, database: Option<ConnectOptions>) -> Self {
         let (watched, served) = (&config.consumer_databases, &config.dispatch.options.databases);
         let is_new = |database: &&_| watched.iter().all(|known| database_name(known) != database_name(database));
-        // The list may contain the relay's own database under another address, such as a pooler or a standby.
+        // Add the relay's own database, unless `consumers.databases` has it. Compare only the database names, because
+        // the list may reach it through another address, such as a pooler or a standby.
         let own =
             Some(&config.relay.source.connect).filter(|own| watched.iter().all(|known| known.dbname() != own.dbname()));
         let others =
@@ -169,7 +170,8 @@ impl Consumers {
                     ));
                 }
                 match fault {
-                    // Watcher roles from release 0.2.0 can read only some columns, and scripts rely on the exit code.
+                    // A monitoring role from release 0.2.0 can read only some columns. Report that as a remark, so
+                    // that scripts which use such a role still get exit code 0.
                     Some(fault) if fault.code == PRIVILEGE && !found.is_empty() => {
                         remarks.push(explain_read_failure(&fault));
                     }
@@ -204,10 +206,10 @@ impl Consumers {
             };
             let rewound = effect.is_confirmed();
             let lock = if rewound { Some(tables.lock_cleanup(&consumer.stream, reporter).await?) } else { None };
-            // While we waited for the lock, the consumer and the cleanup may have advanced.
+            // Read the row again: the consumer may have advanced while this command waited for the lock.
             let consumer = tables.consumers().await?.into_iter().find(|row| row.name == name).unwrap_or(consumer);
             let stream = stream_of(&self.streams, &consumer, 0).await?;
-            // A new position would hide the gap.
+            // Refuse to rewind a consumer that is at a gap: with a new position, the gap could no longer be detected.
             if let Some(code) = gap(&consumer, &stream, &self.streams).await? {
                 let stream = &consumer.stream;
                 let what = format!(
@@ -220,7 +222,7 @@ impl Consumers {
             }
             // The new position: the last sequence that was stored before `since`.
             let after = stream.last_before(since).await?;
-            let expired = (after > 0 && after < stream.bounds.first).then(|| {
+            let expiry_remark = (after > 0 && after < stream.bounds.first).then(|| {
                 hint!(
                     "the stream has no messages before sequence {}; {} publishes older events. If more messages \
                      expire before the consumer has read them again, the consumer stops, and any of its waiting events \
@@ -229,9 +231,10 @@ impl Consumers {
                     command("replay")
                 )
             });
-            // A new epoch would interrupt the running handlers for nothing.
-            let beyond = beyond_the_stream(since, after >= stream.bounds.last);
-            if let Some(lock) = lock.filter(|_| beyond.is_none()) {
+            // If `since` is in the future, there is nothing to reprocess. Skip the rewind, which would interrupt the
+            // running handlers.
+            let future_time_remark = beyond_the_stream(since, after >= stream.bounds.last);
+            if let Some(lock) = lock.filter(|_| future_time_remark.is_none()) {
                 lock.during(tables.rewind(&consumer, after, stream.stored_at(after).await?, types)).await?;
             }
             let (from, to) = (consumer.position, after.min(consumer.position));
@@ -250,8 +253,8 @@ impl Consumers {
             let report = Rewind { name: consumer.name, stream, from, to, messages, later_types, rewound };
             let what = format!("consumer {name:?} would repeat the effects of its events after sequence {after}");
             Ok(OperationOutcome::of(report)
-                .remarks(beyond)
-                .remarks(expired)
+                .remarks(future_time_remark)
+                .remarks(expiry_remark)
                 .remarks(skipped)
                 .and(effect.confirm(&what)))
         })

@@ -28,10 +28,11 @@ use crate::init::relay_alone;
 use crate::loss::LostEventCount;
 use crate::{Effect, OperationOutcome};
 
-/// The `application_name` of the command's sessions. A pooler keeps them open, so they must not look like a relay's.
+/// The `application_name` of the command's sessions. A pooler may keep them open after the command, and under a relay's
+/// name they would look like a running relay.
 const APPLICATION_NAME: &str = "waljet copy";
 
-/// The gaps that occur in a copy for which `waljet copy` has not been run.
+/// The gap errors that a copy typically causes if `waljet copy` has not been run for it.
 const SIGNS_OF_A_COPY: [Code; 9] = [
     gap::OTHER_CLUSTER,
     gap::STREAM_AHEAD,
@@ -69,7 +70,7 @@ pub fn declare<'a>(config: &'a Config, scope: &'a Scope, effect: Effect) -> Job<
         let mut relay = config.relay.clone();
         let database = if let Scope::Database(database) = scope { &**database } else { &relay.source.connect };
         relay.source.connect = database.named(APPLICATION_NAME);
-        let (installation, contents) = inspect(&relay).await.map_err(hint_owner)?;
+        let (installation, contents) = inspect(&relay).await.map_err(with_owner_hint)?;
         let starts_relay = contents.has_relay && matches!(scope, Scope::Configured);
         if matches!(scope, Scope::Configured | Scope::Dev { starts_nats: false } | Scope::Serve { starts_nats: false })
         {
@@ -81,7 +82,8 @@ pub fn declare<'a>(config: &'a Config, scope: &'a Scope, effect: Effect) -> Job<
         }
 
         let name = database_name(&relay.source.connect);
-        let would = format!("{name} would lose its positions and its unfinished events; make sure that it is the copy");
+        let dry_run_text =
+            format!("{name} would lose its positions and its unfinished events; make sure that it is the copy");
         let next = report::next_steps(config, scope, &contents);
         let stream = starts_relay.then(|| relay.stream.stream.clone());
         let outbox: Vec<_> = relay.tables().map(|(_, name)| name.clone()).collect();
@@ -89,15 +91,16 @@ pub fn declare<'a>(config: &'a Config, scope: &'a Scope, effect: Effect) -> Job<
         let outcome =
             OperationOutcome::of(Separation { skipped_rows, ..Separation::new(name, contents, stream, scope, effect) });
         if !effect.is_confirmed() {
-            return Ok(outcome.and(effect.confirm(&would)));
+            return Ok(outcome.and(effect.confirm(&dry_run_text)));
         }
         if !starts_relay {
-            Box::pin(installation.separate()).await.map_err(hint_owner)?;
+            Box::pin(installation.separate()).await.map_err(with_owner_hint)?;
             return Ok(outcome.remarks(next));
         }
-        // Create the stream first: only NATS knows whether its subjects overlap those of the original's stream.
+        // Create the stream before changing the database. NATS rejects a stream whose subjects overlap those of the
+        // original's stream, and the command should fail without changes then.
         stream::create(&relay).await?;
-        Box::pin(installation.separate()).await.map_err(hint_owner)?;
+        Box::pin(installation.separate()).await.map_err(with_owner_hint)?;
         Ok(match Box::pin(set_up_relay(&relay)).await {
             Ok(()) => outcome.remarks(next),
             failed => outcome.remark("the copy is paused, but its relay is not set up; repeat the command").and(failed),
@@ -143,7 +146,7 @@ async fn set_up_relay(relay: &RelayOptions) -> Result<(), Failure> {
     relay_alone::create(relay).await
 }
 
-fn hint_owner(fault: Fault) -> Fault {
+fn with_owner_hint(fault: Fault) -> Fault {
     if fault.code != PRIVILEGE {
         return fault;
     }

@@ -61,7 +61,7 @@ pub struct DeadLetterListing {
 }
 
 impl DeadLetterListing {
-    /// Returns the JSON output, which must remain an array. Its last element carries the number of omitted entries.
+    /// Returns the JSON output. Scripts expect a plain array, so the number of omitted entries goes into its last one.
     #[must_use]
     pub fn into_array(mut self) -> Vec<Summary> {
         if let Some(last) = self.letters.last_mut() {
@@ -128,10 +128,12 @@ impl<'a> DeadLetters<'a> {
                 true if letters.len() < limit => letters.push(self.summary(&record)),
                 wanted => more += usize::from(wanted),
             };
-            // How many records need all their fields: the listed ones, or all if the filter has to test them.
-            let complete = if filter == Filter::default() { limit } else { usize::MAX };
-            let warning = self.read(&scope, |state| states.contains(&state), complete, each).await?;
-            let of_type = check_type(filter.event_type.as_deref().filter(|_| letters.is_empty() && more == 0))?;
+            // For a webhook target, some fields must be read from the stream. Do that only for the records that are
+            // listed, unless the filter needs those fields to test every record.
+            let full_record_count = if filter == Filter::default() { limit } else { usize::MAX };
+            let warning = self.read(&scope, |state| states.contains(&state), full_record_count, each).await?;
+            // If nothing matches, check whether the type in the filter is malformed.
+            let type_remark = check_type(filter.event_type.as_deref().filter(|_| letters.is_empty() && more == 0))?;
             let remark = match more {
                 0 => letters.is_empty().then(|| self.store.none()),
                 _ => Some(format!("{more} more; --limit {} shows them, too", letters.len() + more)),
@@ -139,7 +141,7 @@ impl<'a> DeadLetters<'a> {
             let how_to_ask = (letters.is_empty() && more == 0 && filter.names_events()).then_some(HOW_TO_ASK);
             Ok(OperationOutcome::of(DeadLetterListing { letters, more })
                 .remarks(warning)
-                .remarks(of_type)
+                .remarks(type_remark)
                 .remarks(remark)
                 .remarks(how_to_ask))
         })

@@ -77,7 +77,7 @@ pub fn detect<'a>(choice: &'a Choice, named: &'a [TableName]) -> Job<'a, Operati
     Box::pin(async move {
         let (given, relay) = (waljet_config::read(&choice.inputs).0, &choice.config.relay);
         let tables = Box::pin(sample(&relay.source.connect, named)).await?;
-        let (mut streams, unread) = match existing_streams(&relay.nats).await {
+        let (mut streams, nats_failure) = match existing_streams(&relay.nats).await {
             Ok(streams) => (streams, None),
             Err(fault) => (Vec::new(), Some(fault.summary())),
         };
@@ -92,9 +92,9 @@ pub fn detect<'a>(choice: &'a Choice, named: &'a [TableName]) -> Job<'a, Operati
         let (plan, warnings) = learned_plan(&guess, &pairing, &samples, &redaction);
         let mut settings = plan.settings();
         let mut detected = read_back(&setting::toml(&settings)).map_err(Failure::usage)?;
-        // Only the sections about messages are read back.
+        // The settings that were parsed back cover only the messages, so set `publisher.shared` by hand.
         detected.relay.lane.shared = plan.stream.is_some();
-        let (samples, failure) = (&samples, unread.as_deref());
+        let (samples, failure) = (&samples, nats_failure.as_deref());
         let evidence = Evidence { samples, pairing: &pairing, guess: &guess, plan: &plan, config: &detected, failure };
         let (comparison, mut lines) = evidence.summary()?;
         lines.extend(warnings);
@@ -103,7 +103,7 @@ pub fn detect<'a>(choice: &'a Choice, named: &'a [TableName]) -> Job<'a, Operati
         let source = SourceOptions { tables: detected.relay.source.tables.clone(), ..relay.source.clone() };
         let slots = Box::pin(add_slot(&mut settings, &source, &given)).await?;
         let handover = Box::pin(Handover::inspect(&source.connect, &tables, named, slots)).await;
-        if unread.is_some() {
+        if nats_failure.is_some() {
             let doubt = "NATS could not be queried. If you have a stream, set NATS_URL and repeat the detection.";
             settings.push(Setting::new("nats.stream", Value::Null).doubt(doubt));
         }
@@ -111,9 +111,10 @@ pub fn detect<'a>(choice: &'a Choice, named: &'a [TableName]) -> Job<'a, Operati
         if let Some(existing) = plan.stream {
             let mut proposed = RelayOptions { stream: detected.relay.stream.clone(), ..relay.clone() };
             proposed.stream.stream.clone_from(&existing.name);
-            // Searching a stream without waljet events for another relay's last event would read thousands of messages.
-            let is_searched = samples.iter().any(|of| of.stream.name == existing.name && of.may_have_waljet_events());
-            if is_searched && let Some(conflict) = gap::other_clusters_events(&proposed).await {
+            // Look for another relay's events only if the sample suggests any. In a stream without events of
+            // waljet, that search would read thousands of messages for nothing.
+            let may_conflict = samples.iter().any(|of| of.stream.name == existing.name && of.may_have_waljet_events());
+            if may_conflict && let Some(conflict) = gap::other_clusters_events(&proposed).await {
                 let what = format!("{} [{}]", conflict.message, conflict.code);
                 lines.push(format!("warning: the relay would not start: {what}; give it subjects of its own"));
                 let doubt = format!("The relay would not start: {what}. Give it subjects that no other relay uses.");
@@ -122,7 +123,7 @@ pub fn detect<'a>(choice: &'a Choice, named: &'a [TableName]) -> Job<'a, Operati
             lines.push(format!("note: {}", plan::order_and_speed(existing, detected.relay.lane.has_keys)));
         }
 
-        // `verify` would report every consumed message as missing.
+        // Do not suggest `verify` for a stream that removes consumed messages: it would report them all as missing.
         let verifiable = plan.stream.filter(|stream| !stream.removes_consumed);
         let next = handover.next_steps(verifiable.map(|stream| stream.name.as_str()));
         let next = if comparison.identical < comparison.compared { as_comments(&next) } else { next };
@@ -166,8 +167,9 @@ fn learned_plan<'a>(
     redaction: &Redaction,
 ) -> (ConfigPlan<'a>, Vec<String>) {
     let (mut plan, mut lines) = (guess.clone(), Vec::new());
-    let of_debezium = Vec::from_iter(pairing.stream.is_none().then(|| debezium::recognize(guess, samples)).flatten());
-    let pairs = if of_debezium.is_empty() { &pairing.tables } else { &of_debezium };
+    let debezium_pairs =
+        Vec::from_iter(pairing.stream.is_none().then(|| debezium::recognize(guess, samples)).flatten());
+    let pairs = if debezium_pairs.is_empty() { &pairing.tables } else { &debezium_pairs };
     let first_stream = pairs.first().and_then(|pairs| pairs.messages.first()).map(|(stream, _)| *stream);
     let Some(stream) = pairing.stream.or(first_stream) else { return (plan, lines) };
     if pairing.stream.is_none() {
@@ -178,6 +180,7 @@ fn learned_plan<'a>(
         ));
     }
     plan.stream = Some(stream);
+    // Keep this plan as a fallback, in case the learned settings are not a valid configuration.
     let unlearned = plan.clone();
     lines.extend(learn::apply(&mut plan, pairs, redaction).into_iter().chain(debezium::expansion_warning(pairs)));
     match read_back(&setting::toml(&plan.settings())) {

@@ -90,7 +90,8 @@ impl HeldLocks {
         self.0.contains(&(lock as u8).to_string())
     }
 
-    /// Returns whether a setup or a reset is under way. The checkpoint then says nothing about the outbox's rows.
+    /// Returns whether a setup or a reset is under way. During that time, the relay's checkpoint does not show which
+    /// rows of the outbox are published.
     pub fn shows_set_up(&self) -> bool {
         self.has(Lock::Stop) || self.has(Lock::Work) && !self.has(Lock::Ready)
     }

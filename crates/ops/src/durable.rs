@@ -38,22 +38,25 @@ pub fn add_to(mut listed: OperationOutcome<Vec<ConsumerState>>, config: &Config)
 /// Warns about durable consumers that will miss events, or are stuck.
 pub(crate) fn checks(config: &Config, stream: &DurableConsumers) -> Vec<Check> {
     let (own, name) = (&config.relay.stream.subject_space, &config.relay.stream.stream);
-    // A type that is used whole in the subject can have any number of tokens.
+    // A type that keeps its dots gives subjects with any number of tokens, so only the wider filters are reliable.
     let has_whole_types = config.relay.tables().any(|(table, _)| table.columns.has_whole_type());
-    let written: Vec<String> = if has_whole_types { own.filters().to_vec() } else { config.relay.route.filters() };
-    // Other publishers may use the stream, too.
-    let foreign = stream.times.bounds.subjects.iter().filter(|subject| !own.covers(subject));
+    let relay_filters: Vec<String> =
+        if has_whole_types { own.filters().to_vec() } else { config.relay.route.filters() };
+    // The stream's subjects that belong to other publishers. A consumer may filter for those, too.
+    let foreign_subjects = stream.times.bounds.subjects.iter().filter(|subject| !own.covers(subject));
     let mut checks = Vec::new();
     for consumer in &stream.consumers {
         let warning =
             |what: String, hint: Hint| Check::warning("consumer", format!("{:?}: {what}", consumer.name), hint);
         let matches = |filter: &String| {
-            written.iter().any(|subject| overlap(filter, subject))
-                || !own.covers(filter) && foreign.clone().any(|subject| overlap(filter, subject))
+            relay_filters.iter().any(|subject| overlap(filter, subject))
+                || !own.covers(filter) && foreign_subjects.clone().any(|subject| overlap(filter, subject))
         };
         if let Some(filter) = consumer.subjects.iter().find(|filter| !matches(filter)) {
-            let what =
-                format!("its filter {filter} matches no subject of the relay, which writes {}", written.join(", "));
+            let what = format!(
+                "its filter {filter} matches no subject of the relay, which writes {}",
+                relay_filters.join(", ")
+            );
             let command =
                 format!("nats consumer edit {} {} --filter FILTER", shell_word(name), shell_word(&consumer.name));
             checks.push(warning(what, hint!("change route.subject, or the filter: {command}")));

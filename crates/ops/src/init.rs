@@ -138,6 +138,7 @@ pub fn init<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn 
                 reporter.warn(&hint!("the rows that {table} has now count as sent, and will not be published"));
             }
         }
+        // From here on, `None` means that the slot existed already.
         let unsent = is_new_slot.then_some(unsent);
         let warnings = if relay.polls() {
             warnings::of_polling(relay, options, roles, unsent).await?
@@ -194,10 +195,11 @@ async fn check_and_create(
              the table, and put it into waljet.toml:\n\n{section}"
         ));
     }
-    let (slot_check, checked) =
+    let (slot_check, check_result) =
         tokio::join!(slot::check(config, request), Box::pin(outbox::check(relay, options, request, &flags)));
-    let checked = match (slot_check, checked) {
-        // The other faults would be about the wrong publication or table.
+    let check_result = match (slot_check, check_result) {
+        // The slot does not fit the configured publication or table. Report only that: the other checks have examined
+        // the wrong object, so their faults would mislead.
         (Err(fault), _) if [PUBLICATION_MISSING, TABLE_MISSING].contains(&fault.code) => Err(fault.into()),
         // Gaps (events may be missing) do not block the setup of a relay that has run before: it handles them itself.
         (Ok(slot_check), Err(Failure { faults, .. }))
@@ -205,9 +207,9 @@ async fn check_and_create(
         {
             Ok((slot_check, Vec::new()))
         }
-        (slot_check, checked) => checked.and_then(|unsent| Ok((slot_check?, unsent))),
+        (slot_check, check_result) => check_result.and_then(|unsent| Ok((slot_check?, unsent))),
     };
-    let (slot_check, unsent) = checked.inspect_err(|_: &Failure| {
+    let (slot_check, unsent) = check_result.inspect_err(|_: &Failure| {
         reporter.remark("nothing was created or changed; fix this first, then repeat the command:");
     })?;
     warn_of_subscribers(&options.connect, Some(&relay.source), reporter).await?;
@@ -300,8 +302,9 @@ async fn create_parts(config: &Config, request: &InitRequest, reporter: &dyn Ste
     Ok(record_server_choice(config).await?)
 }
 
-/// Records that the installation was set up with the current rules for choosing servers. Otherwise it could later look
-/// like one from release 0.4.0: if NATS loses the stream, or if `PGHOST` is another route to the same database.
+/// Records that the installation was set up with the current rules for choosing servers. Without that record, it could
+/// later be mistaken for one from release 0.4.0, which ignored `DATABASE_URL` and `NATS_URL`. That would happen if NATS
+/// lost the stream, or if `PGHOST` pointed to the same database.
 async fn record_server_choice(Config { relay, servers, .. }: &Config) -> Result<(), Fault> {
     if has_pghost_beside_url() && !servers.kept.database {
         presence::note(&relay.source.connect, Variable::DatabaseUrl).await?;
@@ -364,11 +367,11 @@ impl InitRequest {
         let own = Columns::waljet();
         let has = |column: &str| own.required().any(|name| name == column);
         let table = |(table, name): (&OutboxTable, &TableName)| {
-            // A template may also use the optional columns of that table.
+            // Ignore the columns that only templates use: they may be optional columns of waljet's own table.
             let fields = Columns { in_templates: Vec::new(), ..table.columns.clone() };
             // `init` can create only a table that has waljet's own columns.
-            let ours = !fields.has_whole_type() && fields.required().all(has);
-            ProvisionTable { name: name.clone(), form: ours.then_some(form) }
+            let can_create = !fields.has_whole_type() && fields.required().all(has);
+            ProvisionTable { name: name.clone(), form: can_create.then_some(form) }
         };
         let tables = relay.tables().map(table).collect();
         let options = ProvisionOptions::new(source.connect.clone(), tables, &source.publication, &source.slot);

@@ -45,7 +45,7 @@ impl ExactJson {
     /// Parses `json` down to a depth of `levels`. Anything deeper stays verbatim.
     fn read(json: &RawValue, levels: usize) -> Self {
         let (text, inner) = (json.get(), |json| Self::read(json, levels - 1));
-        let taken_apart = match text.bytes().next() {
+        let parsed = match text.bytes().next() {
             Some(b'{') if levels > 0 => serde_json::from_str::<BTreeMap<String, &RawValue>>(text)
                 .map(|members| Self::Object(members.into_iter().map(|(name, value)| (name, inner(value))).collect())),
             Some(b'[') if levels > 0 => serde_json::from_str::<Vec<&RawValue>>(text)
@@ -55,10 +55,10 @@ impl ExactJson {
             _ => return Self::verbatim(json),
         };
         // A string with an unpaired surrogate is valid JSON, but not a valid Rust string.
-        taken_apart.unwrap_or_else(|_| Self::verbatim(json))
+        parsed.unwrap_or_else(|_| Self::verbatim(json))
     }
 
-    /// JSON has line breaks only between its tokens, so they can be left out.
+    /// Keeps the text unparsed, but on one line. Line breaks can be removed, because JSON has them only between tokens.
     fn verbatim(json: &RawValue) -> Self {
         Self::Verbatim(RawValue::from_string(json.get().replace(['\r', '\n'], "")).unwrap_or_else(|_| json.to_owned()))
     }

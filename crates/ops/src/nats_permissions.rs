@@ -91,7 +91,7 @@ pub fn of_process(config: &Config, worker_inbox: &str) -> OperationOutcome<Permi
 
 // Requests of the JetStream API, in which `{}` stands for a stream.
 
-/// A reader has short-lived consumers, whose names the server chooses.
+/// For reading a stream. A reader creates short-lived consumers whose names the server chooses, hence the wildcards.
 const READ: [&str; 5] =
     ["STREAM.INFO.{}", "STREAM.MSG.GET.{}", "CONSUMER.CREATE.{}", "CONSUMER.MSG.NEXT.{}.*", "CONSUMER.DELETE.{}.*"];
 /// For the status, and for `waljet seek --consumer`.
@@ -104,7 +104,8 @@ const STORE: [&str; 3] = ["STREAM.CREATE.{}", "STREAM.INFO.{}", "STREAM.MSG.GET.
 struct Api(Vec<String>);
 
 impl Api {
-    /// A server inside a JetStream domain strips the domain before checking permissions. A server outside it does not.
+    /// Lists both prefixes if a JetStream domain is configured: a server inside the domain strips it before it checks
+    /// permissions, and a server outside does not.
     fn new(config: &Config) -> Self {
         let prefix = config.relay.nats.js_prefix();
         let has_domain = matches!(prefix.split('.').collect::<Vec<_>>()[..], ["$JS", _, "API"]);

@@ -124,11 +124,11 @@ impl StatusCaches {
 
     /// Builds the stages and problems of the timers, the stream, the consumers and the webhooks.
     async fn apart_from_the_relay(&self, config: &Config) -> Overview {
-        let (consumers, durable, webhooks, of_timers) =
+        let (consumers, durable, webhooks, timer_problems) =
             tokio::join!(self.consumers.read(), self.durable.read(), self.targets.read(), self.timers.problems());
-        // The page calculates rates from this time, so it must belong to the counters, which may be from a cache.
+        // The page computes rates from the counters and `read_at`. The counters may be cached, so use their time.
         let read_at = self.durable.last().filter(|_| durable.is_ok()).map_or_else(now, |sample| sample.at);
-        let mut overview = Overview { read_at, problems: of_timers, ..Overview::default() };
+        let mut overview = Overview { read_at, problems: timer_problems, ..Overview::default() };
         // The reads above have just connected to these databases, so their read-only state is known.
         let databases = [&config.relay.source.connect].into_iter().chain(&config.dispatch.options.databases);
         let mut read_only: Vec<_> = databases.filter_map(ConnectOptions::read_only_server).collect();
@@ -161,7 +161,7 @@ impl StatusCaches {
                 of_consumer(consumer),
                 Figures { count, backlog, lag_seconds },
             );
-            // The problem reported for the consumer's database gives the reason.
+            // Do not show a partly read consumer as healthy. The reason is in the problem of its database.
             if let Some(stage) = overview.stages.last_mut().filter(|stage| stage.condition == Condition::Good)
                 && consumer.is_partly_read
             {

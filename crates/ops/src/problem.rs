@@ -33,8 +33,8 @@ impl SystemPart {
     /// Formats one line: the part and its name, what is wrong, and the hint.
     pub(crate) fn line(self, name: &str, what: &Hint, hint: Option<&Hint>) -> Hint {
         let owner = format!("{} {name}", serde_json::json!(self).as_str().unwrap_or_default());
-        let helps = hint.map(|hint| hint!("; {}", hint)).unwrap_or_default();
-        hint!("{}: {}{}", plain_text(owner.trim_end()), what.escaped(), helps)
+        let hint_suffix = hint.map(|hint| hint!("; {}", hint)).unwrap_or_default();
+        hint!("{}: {}{}", plain_text(owner.trim_end()), what.escaped(), hint_suffix)
     }
 }
 

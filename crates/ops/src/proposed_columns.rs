@@ -28,7 +28,7 @@ pub(crate) async fn of_unfit_tables(relay: &RelayOptions) -> Vec<Proposal> {
         // The relay's role may be unable to read the table, and NATS may be down. Then only names and types are used.
         let _ = sample.read_rows(connect).await;
         let mut settings = plan(&[sample], &existing_streams(&relay.nats).await.unwrap_or_default());
-        // Only a column with the subject is a reason to change the route and the stream.
+        // Propose changes to the route and the stream only if a column has the subject. Otherwise keep just `outbox.*`.
         let has_subject = settings.iter().any(|setting| setting.key == "outbox.columns.subject");
         settings.retain(|setting| has_subject || setting.key.starts_with("outbox."));
         keep_configured(&mut settings, &table.columns, &found);

@@ -66,7 +66,7 @@ impl Redaction {
 
     /// Redacts an error message or a response body, which may be JSON.
     pub fn text<'a>(&self, text: &'a str) -> Cow<'a, str> {
-        if self.hides_all { HIDDEN.into() } else { self.within(text, MAX_NESTING) }
+        if self.hides_all { HIDDEN.into() } else { self.redact_nested(text, MAX_NESTING) }
     }
 
     /// Redacts a payload for a report. JSON stays JSON, and anything else becomes a string.
@@ -98,22 +98,22 @@ impl Redaction {
     }
 
     /// Redacts JSON or free text. `levels` is how many more times JSON inside a JSON string is examined.
-    fn within<'a>(&self, text: &'a str, levels: usize) -> Cow<'a, str> {
+    fn redact_nested<'a>(&self, text: &'a str, levels: usize) -> Cow<'a, str> {
         let possible = self.names.possible_in(text);
         let has_url = text.contains(urls::AFTER_SCHEME);
-        // JSON can write any letter of a name as an escape.
+        // Skip the scan if nothing can match. A backslash prevents that, because a JSON escape may hide a name.
         if self.names.is_empty() || possible.is_empty() && !has_url && !text.contains('\\') {
             return text.into();
         }
         match levels {
             _ if !is_json(text) => free_text::without_values(&urls::without_passwords(text), &possible).into(),
             0 => HIDDEN.into(),
-            _ => self.in_json(text, levels - 1).into(),
+            _ => self.redact_json(text, levels - 1).into(),
         }
     }
 
     /// Redacts JSON by scanning from string to string without recursion, so that any nesting depth works.
-    fn in_json(&self, json: &str, levels: usize) -> String {
+    fn redact_json(&self, json: &str, levels: usize) -> String {
         let (mut shown, mut rest) = (String::with_capacity(json.len()), json);
         while let Some(at) = rest.find('"') {
             shown.push_str(&rest[..at]);
@@ -129,7 +129,7 @@ impl Redaction {
                     after
                 }
                 None => {
-                    let inner = self.within(&text, levels);
+                    let inner = self.redact_nested(&text, levels);
                     shown.push_str(&if inner == text { string.to_owned() } else { json!(inner).to_string() });
                     after
                 }

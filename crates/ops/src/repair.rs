@@ -210,13 +210,15 @@ impl Repair {
                 Remedy::CatchUp
             ));
         }
-        let open = self.found.iter().filter(|fault| !request.allows(fault.remedy));
+        let unresolved = self.found.iter().filter(|fault| !request.allows(fault.remedy));
         let faults: Vec<Fault> =
-            open.map(|fault| Fault::new(fault.code, fault.summary()).with_advice(fault.advice.clone())).collect();
+            unresolved.map(|fault| Fault::new(fault.code, fault.summary()).with_advice(fault.advice.clone())).collect();
         let has_steps_left = self.steps.iter().any(|step| !step.done);
-        // Accepting the stream of another database would stop that database's relay.
-        let is_of_another = self.found.iter().any(|fault| fault.code == STREAM_AHEAD && !request.allows(fault.remedy));
-        let next = if is_of_another {
+        // The stream may belong to another database. Suggest no next command, because accepting that gap would stop the
+        // other database's relay.
+        let may_be_foreign_stream =
+            self.found.iter().any(|fault| fault.code == STREAM_AHEAD && !request.allows(fault.remedy));
+        let next = if may_be_foreign_stream {
             None
         } else if has_steps_left {
             let mut flags: Vec<&str> = self.found.iter().filter_map(|fault| fault.remedy.repair_flag()).collect();

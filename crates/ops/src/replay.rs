@@ -103,7 +103,7 @@ pub struct Replay {
     pub plan: ReplayPlan,
     prepared: PreparedReplay,
     /// Whether the events are selected by id or aggregate.
-    names_events: bool,
+    selects_by_name: bool,
     /// Whether any partial replay counts as a failure.
     is_strict: bool,
 }
@@ -121,19 +121,20 @@ pub fn prepare_with_ids<'a>(
     reporter: &'a dyn Reporter,
 ) -> Job<'a, Replay> {
     Box::pin(async move {
-        let names_events = !request.ids.is_empty() || !request.aggregates.is_empty();
+        let selects_by_name = !request.ids.is_empty() || !request.aggregates.is_empty();
         let is_strict = request.is_strict;
         let prepared = replay::prepare_with_ids(relay, request, ids, reporter).await?;
         let mut plan = ReplayPlan::of(&prepared);
         plan.partial = plan.lacks_events() || plan.omitted.relay_at.is_some();
-        // The built-in server loses all other streams at each start, and may be on another machine.
+        // Look for streams that would receive the copies too. Skip that for the built-in server, which keeps no other
+        // streams, and may be on another machine.
         if plan.events > 0 && !relay.has_own_broker {
-            // Some dry runs also work without NATS.
+            // Tolerate an error here, because some dry runs must work without NATS.
             let (stream, subjects) = prepared.destination();
             let found = waljet_jetstream::copiers(&relay.nats, stream, subjects.clone(), None).await;
             plan.copied_to = found.unwrap_or_else(|_| vec![Copier::Unknown]);
         }
-        Ok(Replay { plan, prepared, names_events, is_strict })
+        Ok(Replay { plan, prepared, selects_by_name, is_strict })
     })
 }
 
@@ -145,12 +146,12 @@ impl Replay {
             if self.plan.omitted.expired > 0 {
                 let fault =
                     halt(REPLAY_WINDOW, "nothing can be replayed: the journal no longer has any event of the range");
-                let hint = self.plan.for_expired();
+                let hint = self.plan.expired_hint();
                 return OperationOutcome::of(self.plan).and(Err(fault.hint(hint))).shows_fault(fails);
             }
             let why =
                 if self.plan.from == From::Table { ": the table has no such rows, or they were removed" } else { "" };
-            let how_to_ask = self.names_events.then_some(HOW_TO_ASK);
+            let how_to_ask = self.selects_by_name.then_some(HOW_TO_ASK);
             let result = if self.plan.partial {
                 "no event can be published, but the range may have events that are not included".to_owned()
             } else {
@@ -163,9 +164,9 @@ impl Replay {
             hint!("not possible while the relay runs: {}; {}", fault.message, fault.advice.unwrap_or_default())
         });
         let what = format!("{} would be published to stream {stream:?} once more", counted(*events, "event"));
-        // Nothing is wrong, but scripts rely on the code and the exit code.
+        // A dry run is no error, but it still prints the error code and exits with `Usage`: scripts rely on both.
         let result = format!("dry run: {what}; add --yes to do it [{CONFIRMATION}]");
-        let ids = about_ids(self.prepared.duplicate_window);
+        let ids = ids_remark(self.prepared.duplicate_window);
         OperationOutcome {
             exit: Exit::Usage,
             ..OperationOutcome::of(self.plan).remarks(conflict).remark(ids).remark(result)
@@ -192,8 +193,8 @@ impl Replay {
             let published = prepared.publish(shutdown, &mut show).await;
             let Published { ended, views, gone } =
                 published.inspect_err(|_: &Failure| reporter.advise(&to_continue))?;
-            // The plan counted events whose rows turned out to be gone: it had not read them, or they were deleted
-            // since.
+            // Correct the plan for rows that turned out to be gone. Either the plan counted their events without
+            // reading the rows, or they were deleted in the meantime.
             let newly_gone = gone.saturating_sub(plan.removed.unwrap_or(0));
             if newly_gone > 0 {
                 (plan.events, plan.removed, plan.rows_removed) = (events.saturating_sub(newly_gone), Some(gone), true);
@@ -208,7 +209,8 @@ impl Replay {
                 duplicates: counts.duplicate,
                 seconds,
             });
-            // With new ids, a duplicate is a copy of this very run. With the original ids, the event gets no copy.
+            // With new ids, a duplicate means that this run has published the copy before. With the original ids, it
+            // means that NATS still remembers the original, so the event gets no copy at all.
             let dropped = if plan.keep_ids { counts.duplicate } else { 0 };
             let done = format!(
                 "run {}: published {} in {seconds:.1} s; {} {} published already",
@@ -217,7 +219,7 @@ impl Replay {
                 already_there - dropped,
                 if already_there - dropped == 1 { "was" } else { "were" }
             );
-            let about_dropped = duplicate_window.filter(|_| dropped > 0).map(|window| {
+            let dropped_remark = duplicate_window.filter(|_| dropped > 0).map(|window| {
                 hint!(
                     "NATS dropped {dropped} of the copies as duplicates, because the stream stored their ids within \
                      its duplicate window; wait {}, then publish them: {}",
@@ -242,14 +244,14 @@ impl Replay {
             };
             Ok(OperationOutcome {
                 exit,
-                ..OperationOutcome::of(plan).remark(done).remarks(omissions).remarks(about_dropped).remarks(unfinished)
+                ..OperationOutcome::of(plan).remark(done).remarks(omissions).remarks(dropped_remark).remarks(unfinished)
             })
         })
     }
 }
 
 /// Says what the ids of the copies mean for consumers. There is a duplicate window if the copies keep their ids.
-fn about_ids(duplicate_window: Option<Duration>) -> Hint {
+fn ids_remark(duplicate_window: Option<Duration>) -> Hint {
     match duplicate_window {
         Some(window) => hint!(
             "the copies keep their original Nats-Msg-Id, so NATS drops a copy if the stream stored that id within its \
@@ -289,7 +291,8 @@ impl ReplayPlan {
             || Omitted { relay_at: None, ..self.omitted } != Omitted::default()
     }
 
-    /// Returns whether the exit code reports missing events: any if `is_strict`, and otherwise only if none is left.
+    /// Returns whether the replay must exit with a fault. If `is_strict`, any missing event causes that. Otherwise it
+    /// fails only if events are missing and there are none to publish.
     fn fails(&self, is_strict: bool) -> bool {
         if is_strict { self.partial } else { self.events == 0 && self.lacks_events() }
     }
@@ -297,7 +300,7 @@ impl ReplayPlan {
     /// Says which events of the range are not included, and how to get them.
     pub fn omissions(&self) -> Vec<Hint> {
         let Omitted { ids, unchecked, expired, unknown, gaps, gaps_since, dead_letters, relay_at, .. } = self.omitted;
-        let mut all = Vec::from_iter(self.rows_removed.then(|| self.without_rows()));
+        let mut all = Vec::from_iter(self.rows_removed.then(|| self.removed_rows_hint()));
         let source = self.from.name();
         all.extend((ids > 0).then(|| hint!("{ids} of the ids, which the {source} lacks: {}", command("trace ID"))));
         all.extend(unchecked.then(|| {
@@ -317,7 +320,7 @@ impl ReplayPlan {
             )
         }));
         all.extend((expired > 0).then(|| {
-            let (messages, hint) = (counted(expired, "message"), self.for_expired());
+            let (messages, hint) = (counted(expired, "message"), self.expired_hint());
             hint!("any events among the first {messages}, which have expired from the stream and the journal; {}", hint)
         }));
         all.extend((unknown > 0).then(|| {
@@ -351,7 +354,7 @@ impl ReplayPlan {
     }
 
     /// Describes the events whose outbox rows were deleted.
-    fn without_rows(&self) -> Hint {
+    fn removed_rows_hint(&self) -> Hint {
         let events = self.removed.map_or_else(|| "an unknown number of events".into(), |gone| counted(gone, "event"));
         let rows = if self.removed == Some(1) { "row is" } else { "rows are" };
         let start_flag = if self.from == From::Journal { "--lsn LSN" } else { "--time TIME" };
@@ -360,7 +363,7 @@ impl ReplayPlan {
     }
 
     /// Returns the hint for events that have expired from the stream and the journal.
-    fn for_expired(&self) -> Hint {
+    fn expired_hint(&self) -> Hint {
         let until = self.omitted.expired_before.unwrap_or_else(waljet_job::now);
         let until = headers::commit_time(until).unwrap_or_default();
         hint!("the table may still have their rows: {}", command(format!("replay --until {until}")))

@@ -56,9 +56,9 @@ pub fn clean_up_once(relay: &RelayOptions, effect: Effect) -> Operation<'_, Vec<
         let relay = &relay.with_existing_columns().await?;
         let mut cleaner = cleaner(relay, effect).await?;
         let has_partitions = effect.is_confirmed() && relay.retention.mode == Some(RetentionMode::Partitions);
-        let (checkpoint, stored) = Box::pin(stored(relay, cleaner.history(), effect)).await?;
+        let (checkpoint, published) = Box::pin(published(relay, cleaner.history(), effect)).await?;
         let tables: Vec<_> = relay.tables().collect();
-        // Producers need their partitions even while NATS is unavailable.
+        // Create partitions before checking NATS, because inserts need them even while NATS is down.
         let mut created = Vec::new();
         if has_partitions {
             for (_, name) in &tables {
@@ -67,22 +67,23 @@ pub fn clean_up_once(relay: &RelayOptions, effect: Effect) -> Operation<'_, Vec<
         }
         let (dead_letters, mut all, mut remarks) = (dead_letter_ids(relay).await?, Vec::new(), Vec::new());
         let last = checkpoint.stream.as_ref().map_or(0, |mark| mark.last_sequence);
-        let checked = async {
-            // A dry run may be on another machine than the built-in server.
+        let precheck = async {
+            // A dry run skips this check for the built-in server, which may be on another machine.
             if effect.is_confirmed() || !relay.has_own_broker {
                 check_broker(relay, &checkpoint).await?;
             }
             check_readers(relay, &checkpoint, effect).await
         };
-        let lock = match checked.await {
+        let lock = match precheck.await {
             Err(fault) if !effect.is_confirmed() => {
                 remarks.push(hint!("--yes would remove nothing now: {}", fault.summary()));
                 CleanUpLock::default()
             }
-            checked => checked?,
+            precheck => precheck?,
         };
         let round = async {
-            // As in the relay's own cleanup, events expire first, and retained events keep their rows.
+            // As in the relay's own cleanup, first remove expired events from the stream. Then limit the deletion to
+            // rows that are older than those of the events that remain.
             let until = if effect.is_confirmed() {
                 if let Err(fault) = journal::expire(relay, last).await {
                     remarks.push(hint!("warning: old events stay in the stream: {}", explain_read_failure(&fault)));
@@ -92,7 +93,7 @@ pub fn clean_up_once(relay: &RelayOptions, effect: Effect) -> Operation<'_, Vec<
                 None
             };
             for (index, (table, name)) in tables.into_iter().enumerate() {
-                let Some(clean_up) = clean_up(relay, (table, name), &stored, &dead_letters) else {
+                let Some(clean_up) = clean_up(relay, (table, name), &published, &dead_letters) else {
                     remarks.push(hint!(
                         "{name} has no column with the time of the insert: only a running relay can clean it up"
                     ));
@@ -136,7 +137,8 @@ pub fn clean_up_once(relay: &RelayOptions, effect: Effect) -> Operation<'_, Vec<
     })
 }
 
-/// With `retention.stream`, checks that no consumer or target needs the rows that the checkpoint shows.
+/// With `retention.stream`, fails if a consumer or target has yet to process events up to the checkpoint. Returns the
+/// lock to hold during the cleanup.
 async fn check_readers(relay: &RelayOptions, checkpoint: &Checkpoint, effect: Effect) -> Result<CleanUpLock, Fault> {
     let (readers, lock) = if effect.is_confirmed() {
         Readers::lock(relay).await?
@@ -169,8 +171,9 @@ async fn cleaner(relay: &RelayOptions, effect: Effect) -> Result<Cleaner, Fault>
     Cleaner::connect(&relay.source.connect, &relay.source.slot).await?.ok_or_else(busy)
 }
 
-/// Reads the checkpoint, and the snapshots that show which rows are in the stream. Its `history` must match.
-async fn stored(relay: &RelayOptions, history: History, effect: Effect) -> Result<(Checkpoint, Snapshots), Fault> {
+/// Reads the checkpoint, and the snapshots that show which rows are in the stream. Fails if the checkpoint has a gap,
+/// or belongs to another cluster or timeline than `history`.
+async fn published(relay: &RelayOptions, history: History, effect: Effect) -> Result<(Checkpoint, Snapshots), Fault> {
     let missing = || {
         halt(
             RETENTION,
@@ -206,6 +209,6 @@ async fn stored(relay: &RelayOptions, history: History, effect: Effect) -> Resul
         check_history(&checkpoint, server)?;
     }
     // Fails if the checkpoint has no usable snapshot.
-    let mut stored = Snapshots::of(history);
-    if stored.add(&checkpoint, Instant::now()) { Ok((checkpoint, stored)) } else { Err(missing()) }
+    let mut published = Snapshots::of(history);
+    if published.add(&checkpoint, Instant::now()) { Ok((checkpoint, published)) } else { Err(missing()) }
 }

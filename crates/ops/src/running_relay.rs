@@ -24,7 +24,8 @@ pub(crate) async fn status(config: &Config) -> Result<(RunningRelay, String), St
         return Ok((relay.with("state_age_seconds", &0.0), from));
     }
     let stored = Box::pin(stored::status(config)).await;
-    // A local process without the lease knows what it is waiting for. But it could also be another service's relay.
+    // The database has no status, but a local process may be waiting for the lease, and can say why. Trust it only if
+    // it has named this database, or if some relay reads this outbox: it could belong to another service.
     if stored.is_err()
         && config.servers.is_store_elsewhere
         && let Ok((relay, from)) = ask(config).await
@@ -52,7 +53,8 @@ pub(crate) async fn probe(config: &Config, path: &str) -> Result<(bool, String),
     client::probe(address(config)?, path).await
 }
 
-/// Requests `/livez` from the first admin endpoint that is listening, so that no other part can mask a hung relay.
+/// Requests `/livez` from the first admin endpoint that is listening. The relay's endpoint comes first, so that a
+/// healthy dispatcher or deliverer cannot mask a hung relay.
 pub(crate) async fn probe_container(values: &Effective) -> Result<(bool, String), String> {
     let mut tried = Vec::new();
     for key in ["admin.listen", "dispatch.listen", "deliver.listen"] {

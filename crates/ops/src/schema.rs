@@ -96,9 +96,9 @@ struct PartFiles {
     part: &'static Part,
     definitions: &'static str,
     upgrades: &'static str,
-    /// The oldest version with which a service works, unless it uses a newer option. A role that does not own the part
-    /// skips the upgrade from there on, so a service's migrations do not fail after an operator has installed the part
-    /// with `waljet init`. With 0, a service works without the part.
+    /// The oldest version that is good enough for a service that uses no newer option; 0 if the part is optional. If
+    /// this version is installed, a role that does not own the part skips the upgrade with a warning. Otherwise the
+    /// service's migrations would fail once an operator had installed the part with `waljet init`.
     sufficient: usize,
 }
 
@@ -147,6 +147,7 @@ pub fn script(purposes: Purposes, since: Option<&str>) -> Result<String, Failure
             text.push_str(&migrations_after(files, known));
         }
     }
+    // Move the mark, unless the script starts from a release that has moved it already.
     let mut earlier = RELEASES.iter().take_while(|(name, _)| *name != MOVES_MARK_SINCE);
     if purposes.need_schema() && since.is_none_or(|since| earlier.any(|(name, _)| *name == since)) {
         let block = private_block(OWN_RELATIONS, &format!("EXECUTE $sql$\n{MOVE_MARK}$sql$;"));
@@ -160,7 +161,8 @@ fn outbox_block(purposes: Purposes) -> String {
     let outbox = "to_regclass('public.outbox')";
     let create = private_block(&relations_of(outbox), &only_if(&format!("{outbox} IS NULL"), OUTBOX));
     let create = format!("is_new := is_new OR {outbox} IS NULL;\n{create}");
-    // An ORM may have created the table just before, in a migration of its own. Its reset leaves schema `waljet`.
+    // The outbox can be new although the table and schema `waljet` exist: an ORM's reset leaves the schema, and its
+    // own migration may have just recreated the table. So also mark it if `waljet.outbox_mark` exists.
     let may_be_reset = " OR EXISTS (SELECT FROM pg_tables WHERE schemaname = 'waljet' AND tablename = 'outbox_mark')";
     format!(
         "\nDO $outbox$ DECLARE is_new boolean; BEGIN\nPERFORM pg_advisory_xact_lock({LOCK}, 0);\n\
@@ -206,9 +208,9 @@ fn install_or_upgrade(files: PartFiles) -> String {
     body.push_str("\nIF to_regnamespace('waljet') IS NULL THEN CREATE SCHEMA waljet; END IF;\n");
     for section in sections {
         let sql = format!("{HEADING}{}\n", section.trim_end());
-        // The other sections would undo what an operator has set, such as grants and row-level security. Views are
-        // replaced before the steps change their tables. A query takes its locks in this order, too, and another
-        // order could end in a deadlock.
+        // Only functions and views are replaced in an existing installation. Rerunning the other sections would undo
+        // what an operator has set, such as grants and row-level security. Views are replaced before the upgrade steps
+        // change their tables, because queries lock in that order too, and another order could deadlock.
         if section.starts_with("Functions") || section.starts_with("Views") {
             let _ = write!(body, "\nEXECUTE $sql$\n{sql}$sql$;\n");
         } else {
@@ -286,7 +288,7 @@ mod tests {
         assert_eq!(script(publisher, Some("7")).unwrap_err().exit, Exit::Usage);
     }
 
-    /// The crate keeps its version after a release, while migrations are added. Those must count as later migrations.
+    /// Migrations added after a release do not change the crate's version, so the listed one may be below the latest.
     #[test]
     fn this_release_is_listed_with_all_parts() {
         for PartFiles { part, .. } in [INBOX, CONSUMERS, WEBHOOKS, TIMERS] {

@@ -53,7 +53,7 @@ pub struct SeekPosition {
     /// The first sequence that a NATS client gets, if the built-in server of `waljet serve` has evicted the event.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub evicted_before: Option<u64>,
-    /// The first kept sequence, if events that are gone may have been at or after the LSN or the time, too.
+    /// Set if expired events may also have been at or after the requested LSN or time: the first sequence still kept.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expired_before: Option<u64>,
     /// The consumer that was named.

@@ -125,7 +125,7 @@ pub fn advance(relay: &RelayOptions, to: Lsn, effect: Effect) -> Operation<'_, S
         if confirmed.is_err() {
             return Ok(outcome.and(confirmed));
         }
-        // First, because the slot cannot be moved back if this fails.
+        // Identify the server before the advance: if this failed afterwards, the slot could not be moved back.
         let history = Box::pin(identify(connect)).await?;
         let advanced = slot::advance(connect, name, to).await?;
         let recorded = checkpoint::record_advance(relay, Confirmed { history, lsn: advanced.to }).await;
@@ -156,7 +156,7 @@ async fn with_unread(relay: &RelayOptions, state: SlotState, up_to: Option<Lsn>)
 
 /// Counts the events in the slot that come after the checkpoint.
 async fn count_unread(relay: &RelayOptions, up_to: Option<Lsn>) -> Result<u64, Fault> {
-    // With `replay.window`, the slot stays behind the checkpoint, and still has events that are stored.
+    // With `replay.window`, the slot stays behind the checkpoint, so it also has events that are already published.
     let server = Box::pin(identify(&relay.source.connect)).await?;
     let stored = checkpoint::load(relay).await.ok().flatten().map(|checkpoint| checkpoint.confirmed);
     let stored = stored.filter(|stored| stored.history == server).map_or(Lsn::ZERO, |stored| stored.lsn);
@@ -224,7 +224,7 @@ impl Growth {
         let per_second = |bytes: i64| bytes.saturating_mul(1000) / millis;
         let written = u64::try_from(per_second(end(now)? - end(before)?)).unwrap_or(0);
         let grown = per_second(retained(now)? - retained(before)?);
-        // The limit is in WAL that is written, whatever the slot does meanwhile.
+        // Divide by the rate at which WAL is written, because `safe_wal_size` is the amount that may still be written.
         let safe = now.safe_wal_size.and_then(|safe| u64::try_from(safe).ok());
         let seconds_to_limit = safe.filter(|_| grown > 0).and_then(|safe| safe.checked_div(written));
         Some(Self { wal_bytes_per_second: written, retained_bytes_per_second: grown, seconds_to_limit })
@@ -256,6 +256,7 @@ mod tests {
             ..SlotState::default()
         };
         let growth = |before, now| Growth::between(&before, &now, Duration::from_secs(2)).unwrap();
+        // Over 2 s, the server writes 2000 bytes. The arguments are `restart_lsn`, retained bytes and `safe_wal_size`.
         let stands = growth(at(100, 1000, Some(9000)), at(100, 3000, Some(7000)));
         assert_eq!((stands.wal_bytes_per_second, stands.retained_bytes_per_second), (1000, 1000));
         assert_eq!(stands.seconds_to_limit, Some(7));

@@ -44,7 +44,7 @@ pub const STANDBY_TOO: &str = "standby=ok";
 
 /// The timeout for optional database reads: the admission check, failed events and given-up events. An unreachable
 /// database is reported as a separate problem.
-const NOTES_TIMEOUT: Duration = Duration::from_secs(3);
+const OPTIONAL_READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The total timeout for a read that may try several database hosts. Each host has a shorter timeout of its own.
 const ALL_HOSTS_TIMEOUT: Duration = Duration::from_secs(6);
@@ -144,14 +144,16 @@ pub struct StreamSummary {
 pub fn status(config: &Config) -> Operation<'_, StatusReport> {
     Box::pin(async move {
         let source = &config.relay.source;
-        // Skipping an unreachable host takes longer than the read timeout, so open the shared connection first.
+        // With several hosts, skipping an unreachable one can take longer than the timeouts below. So open the shared
+        // connection first, without a timeout.
         if config.servers.database.has_several_servers() {
             let _ = slot::show(&source.connect, &source.slot).await;
         }
-        // The admission comes first: it can use the session that has read the settings, until a login closes that.
+        // Poll the admission check first. It can then reuse the session that has read the settings, which the login of
+        // another read would close.
         let (objection, relay, others, (given_up, unread_notes)) = tokio::join!(
             biased;
-            timeout(NOTES_TIMEOUT, Box::pin(admission::objection(config))),
+            timeout(OPTIONAL_READ_TIMEOUT, Box::pin(admission::objection(config))),
             relay_status(config),
             overview::apart_from_the_relay(config),
             all_given_up(config),
@@ -164,24 +166,26 @@ pub fn status(config: &Config) -> Operation<'_, StatusReport> {
         {
             return Err(objection.unwrap_or_else(served::not_found).into());
         }
-        // The faults already say that a server cannot be read.
+        // If a server is unreachable, the faults say so. Leave out the "cannot be read" problems that would repeat it.
         let is_unreported = |problem: &Problem| relay.faults.is_empty() || problem.condition != Condition::Unknown;
         relay.report.problems.extend(problems.into_iter().filter(is_unreported));
         if relay.faults.is_empty() {
             relay.report.problems.extend(problems_of_slot(&config.relay).await);
             relay.report.problems.extend(outbox::missing_columns(&config.relay).await);
+            // Rows that the first start left unpublished are a problem while they are recent, and a remark afterwards.
             let unpublished = timeout(ALL_HOSTS_TIMEOUT, Box::pin(first_start::remark(&config.relay))).await;
-            let late = |_| Some("the unpublished rows of the outbox were not counted in time".into());
+            let timeout_remark = |_| Some("the unpublished rows of the outbox were not counted in time".into());
             if matches!(unpublished, Ok(Some(_)))
                 && let Ok(Some(recent)) =
                     timeout(ALL_HOSTS_TIMEOUT, Box::pin(first_start::problem(&config.relay))).await
             {
                 relay.report.problems.push(recent);
             } else {
-                relay.report.remarks.extend(unpublished.unwrap_or_else(late));
+                relay.report.remarks.extend(unpublished.unwrap_or_else(timeout_remark));
             }
         }
-        // All other problems follow from this one, and their hints would start the parts in a copy.
+        // If the database may be a copy, report only that. The other problems follow from it, and their hints would
+        // make the operator start processes in a copy.
         if let Some(objection) = objection {
             let Fault { message, code, advice: hint, .. } = &objection;
             let problem =
@@ -209,8 +213,8 @@ pub fn status(config: &Config) -> Operation<'_, StatusReport> {
     })
 }
 
-/// Returns a hint on restoring throughput after a fallback to `serial` mode. There is none for the built-in server,
-/// whose only other publisher is a replay, and which needs the journal.
+/// Returns a hint on restoring throughput if the relay has fallen back to `serial` mode. The built-in server gets none:
+/// only a replay can cause the fallback there, and `lanes` mode would disable the journal that it needs.
 pub(crate) fn serial_mode_hint(relay: &RelayOptions, running: &RunningRelay) -> Option<Hint> {
     let (stream, mode) = (&running.details.nats.stream, running.details.sink.mode.as_deref());
     let has_fallen_back = mode == Some("serial") && relay.lane.mode == ModeChoice::Auto && !relay.lane.shared;
@@ -237,7 +241,8 @@ async fn problems_of_slot(relay: &RelayOptions) -> Vec<Problem> {
     risks.problems.into_iter().chain(risks.left_over).filter_map(problem).collect()
 }
 
-/// Reads the errors of failed events. Problems do not include them, because the page shows problems without a token.
+/// Reads the errors of failed events. They are kept apart from the problems because they may contain event data, and
+/// the status page shows problems without authentication.
 async fn failures(config: &Config, problems: &[Problem]) -> Vec<Failures> {
     let (mut lister, mut all) = (FailedEventLister::new(config), Vec::new());
     for Problem { name, database, state, .. } in problems {
@@ -246,7 +251,7 @@ async fn failures(config: &Config, problems: &[Problem]) -> Vec<Failures> {
             (Some(database), RETRYING) => (database, FailedEventKind::Failing),
             _ => continue,
         };
-        if let Ok(Some(failed)) = timeout(NOTES_TIMEOUT, lister.list(database, name, kind)).await {
+        if let Ok(Some(failed)) = timeout(OPTIONAL_READ_TIMEOUT, lister.list(database, name, kind)).await {
             all.push(Failures { consumer: name.clone(), database: database.clone(), state, failed });
         }
     }
@@ -263,7 +268,7 @@ async fn all_given_up(config: &Config) -> (Vec<GivenUp>, Vec<Hint>) {
     }
     let mut reads = Vec::new();
     for &(database, part) in &sources {
-        reads.push(timeout(NOTES_TIMEOUT, given_up::read_of(database, part)));
+        reads.push(timeout(OPTIONAL_READ_TIMEOUT, given_up::read_of(database, part)));
     }
     let (mut all, mut unread) = (Vec::new(), Vec::new());
     for (read, (database, _)) in join_all(reads).await.into_iter().zip(sources) {
@@ -271,7 +276,7 @@ async fn all_given_up(config: &Config) -> (Vec<GivenUp>, Vec<Hint>) {
         match read {
             Ok(Ok(notes)) => all.extend(notes),
             Ok(Err(fault)) => unread.push(unknown(explain_read_failure(&fault))),
-            Err(_) => unread.push(unknown(format!("no response within {} s", NOTES_TIMEOUT.as_secs()).into())),
+            Err(_) => unread.push(unknown(format!("no response within {} s", OPTIONAL_READ_TIMEOUT.as_secs()).into())),
         }
     }
     unread.dedup();
@@ -284,12 +289,11 @@ pub fn relay_status(config: &Config) -> Operation<'_, StatusReport> {
         let why = match running_relay::status(config).await {
             Ok((relay, from)) => {
                 let letters = &relay.details.dead_letter_store;
-                let of_colocated_parts = relay.details.parts.iter().filter_map(overview::of_colocated_part);
+                let part_problems = relay.details.parts.iter().filter_map(overview::of_colocated_part);
                 let mut problems = Vec::from_iter(relay.details.holes.as_ref().map(overview::of_holes));
                 let has_gap = !problems.is_empty();
-                problems.extend(
-                    overview::of_dead_letters(letters.dead, letters.parked).into_iter().chain(of_colocated_parts),
-                );
+                problems
+                    .extend(overview::of_dead_letters(letters.dead, letters.parked).into_iter().chain(part_problems));
                 problems.extend(relay.clean_up_fault().map(outbox::failed_clean_up));
                 let answer = StatusResponse::Relay(Box::new(relay));
                 let outcome = OperationOutcome::of(StatusReport::of_relay(from, answer, problems));
@@ -298,7 +302,7 @@ pub fn relay_status(config: &Config) -> Operation<'_, StatusReport> {
             Err(why) if config.servers.is_store_elsewhere => return Ok(Box::pin(without_serve(config, &why)).await),
             Err(why) => why,
         };
-        let (FromServers { answer, without_relay, faults }, blocker, gap, loss, stored, holes) = tokio::join!(
+        let (FromServers { answer, no_relay_problem, faults }, blocker, gap, loss, stored, holes) = tokio::join!(
             ask_servers(&config.relay, stream_state(&config.relay)),
             blocking_session(&config.relay),
             gap::pending(&config.relay),
@@ -306,17 +310,17 @@ pub fn relay_status(config: &Config) -> Operation<'_, StatusReport> {
             checkpoint::load(&config.relay),
             journal::holes(&config.relay)
         );
-        // Only the checkpoint proves that a slot ever existed. The relay may poll, or the stream may be another
-        // relay's.
+        // If the checkpoint cannot be read, a missing slot is no proof of a gap: the slot may never have existed,
+        // because the relay polls, or because the stream's events come from another relay.
         let is_checkpoint_hidden = stored.as_ref().is_err_and(|fault| fault.remedy == Remedy::Grant);
         let gap = gap.filter(|gap| !(is_checkpoint_hidden && gap.code == SLOT_MISSING));
         let mut problems = Vec::from_iter(gap.or(loss).map(gap_problem));
         problems.extend(holes.iter().flatten().map(overview::of_holes));
         let has_gap = !problems.is_empty();
-        let ready = (blocker.is_some() || without_relay.is_some()).then_some(false);
+        let ready = (blocker.is_some() || no_relay_problem.is_some()).then_some(false);
         // A relay would only stop at the gap again, so do not advise starting it yet.
-        let first = blocker.or(without_relay.filter(|_| !has_gap));
-        // A waiting repair is listed first, because the gap's hint to start a repair cannot be followed meanwhile.
+        let first = blocker.or(no_relay_problem.filter(|_| !has_gap));
+        // List a blocking session first: while it exists, the repair that the gap's hint suggests cannot start.
         problems.splice(0..0, first);
         if faults.is_empty() {
             problems.extend(outbox::open_dead_letters(&config.relay).await);
@@ -374,7 +378,7 @@ async fn built_in_stream_state(config: &Config) -> Result<StreamSummary, Fault> 
 struct FromServers {
     answer: StatusResponse,
     /// Set if the slot or the lease shows that no relay is active. An unreachable admin endpoint does not prove that.
-    without_relay: Option<Problem>,
+    no_relay_problem: Option<Problem>,
     /// Why a part of the state is missing.
     faults: Vec<Fault>,
 }
@@ -387,18 +391,18 @@ async fn ask_servers(relay: &RelayOptions, stream: impl Future<Output = Result<S
         let checkpoint = checkpoint.map_err(|fault| faults.push(fault)).ok();
         let stream = stream.map_err(|fault| faults.push(fault)).ok();
         let is_unowned = checkpoint.as_ref().is_some_and(|checkpoint| !checkpoint.owned);
-        let without_relay = is_unowned.then(|| not_running("no relay has the lease for polling"));
+        let no_relay_problem = is_unowned.then(|| not_running("no relay has the lease for polling"));
         FromServers {
             answer: StatusResponse::Polled { polling: true, slot: (), checkpoint, stream },
-            without_relay,
+            no_relay_problem,
             faults,
         }
     } else {
         let (slot, stream) = tokio::join!(slot::show(&relay.source.connect, &relay.source.slot), stream);
-        let without_relay = slot.as_ref().ok().and_then(|slot| unread_slot(relay, slot.as_ref()));
+        let no_relay_problem = slot.as_ref().ok().and_then(|slot| unread_slot(relay, slot.as_ref()));
         let slot = slot.map_err(|fault| faults.push(fault)).ok().flatten().map(Box::new);
         let stream = stream.map_err(|fault| faults.push(fault)).ok();
-        FromServers { answer: StatusResponse::Replicated { slot, stream }, without_relay, faults }
+        FromServers { answer: StatusResponse::Replicated { slot, stream }, no_relay_problem, faults }
     }
 }
 

@@ -133,7 +133,7 @@ pub fn tail<'a>(
             let message = match record {
                 Some(Record::Message(message)) if message.headers.get(headers::MARKER_REASON).is_none() => message,
                 Some(Record::Absent(absent)) => {
-                    leave_out(&mut left_out, absent, reporter);
+                    record_absent_range(&mut left_out, absent, reporter);
                     continue;
                 }
                 _ => continue,
@@ -155,8 +155,13 @@ pub fn tail<'a>(
     })
 }
 
-/// Records an unreadable range for the next event, and reports it at once, because no further event may arrive.
-fn leave_out(left_out: &mut Vec<Absent>, absent @ Absent { from, to, reason }: Absent, reporter: &dyn Reporter) {
+/// Records an unreadable range, which the next event carries in `left_out`. Also reports it at once, because no further
+/// event may arrive. A range with the same reason as a recorded one only extends that one.
+fn record_absent_range(
+    left_out: &mut Vec<Absent>,
+    absent @ Absent { from, to, reason }: Absent,
+    reporter: &dyn Reporter,
+) {
     if let Some(earlier) = left_out.iter_mut().find(|earlier| earlier.reason == reason) {
         earlier.to = to;
         return;
@@ -171,7 +176,8 @@ fn leave_out(left_out: &mut Vec<Absent>, absent @ Absent { from, to, reason }: A
 }
 
 impl Begin {
-    /// Returns the first sequence to read. It precedes the retained events if expired ones may have matched too.
+    /// Returns the first sequence to read. If expired events may also match, returns 1, so that the reader reports them
+    /// as left out.
     async fn find(self, events: &mut Stream) -> Result<u64, Fault> {
         match self {
             Self::Last(count) => {

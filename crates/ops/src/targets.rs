@@ -199,7 +199,7 @@ impl<'a> TargetOperations<'a> {
                 "there are no targets; add one: INSERT INTO waljet.target (name, url) VALUES ('acme', \
                  'https://acme.example/hooks')",
             );
-            Ok(OperationOutcome::of(all).remarks(none).remarks(problems).remarks(self.without_deliverer().await?))
+            Ok(OperationOutcome::of(all).remarks(none).remarks(problems).remarks(self.no_deliverer_remark().await?))
         })
     }
 
@@ -207,14 +207,14 @@ impl<'a> TargetOperations<'a> {
     pub fn show(&'a self, name: &'a str, limit: usize) -> Operation<'a, TargetDetails> {
         Box::pin(async move {
             let (row, status) = self.find(name).await?;
-            let (attempts, unread) = match self.logged(&row).await {
+            let (attempts, unread) = match self.attempt_log(&row).await {
                 Ok(attempts) => (attempts, None),
                 Err(fault) => (Vec::new(), Some(format!("warning: {}", fault.summary()))),
             };
             let more_attempts = attempts.len().saturating_sub(limit);
             let more = (more_attempts > 0)
                 .then(|| format!("{more_attempts} older attempts; --limit {} shows them, too", attempts.len()));
-            let attempts = attempts[more_attempts..].iter().map(|one| self.shown(one)).collect();
+            let attempts = attempts[more_attempts..].iter().map(|one| self.redacted(one)).collect();
             let dead = (status.dead_letters > 0).then(|| {
                 hint!(
                     "to see the dead letters: {}",
@@ -226,7 +226,7 @@ impl<'a> TargetOperations<'a> {
                 OperationOutcome::of(TargetDetails { target: TargetReport::new(row, status), attempts, more_attempts })
                     .remarks(more)
                     .remarks(problem);
-            Ok(outcome.remarks(unread).remarks(dead).remarks(self.without_deliverer().await?))
+            Ok(outcome.remarks(unread).remarks(dead).remarks(self.no_deliverer_remark().await?))
         })
     }
 
@@ -236,7 +236,7 @@ impl<'a> TargetOperations<'a> {
             let (prepared, (row, _)) = (self.prepared()?, self.find(name).await?);
             let secret_version = row.secret_version;
             let secret = TargetSecret { name: name.to_owned(), secret: prepared.secret(row)?, secret_version };
-            // The role may be allowed to read only the targets.
+            // Ignore an error here: the role may have access only to the targets, and not to the record of the key.
             let other_key = self.store.other_key(&prepared).await.ok().flatten();
             Ok(OperationOutcome::of(secret).remarks(other_key.map(|fault| format!("warning: {}", fault.summary()))))
         })
@@ -245,7 +245,7 @@ impl<'a> TargetOperations<'a> {
     /// Changes the secret, and returns the new one.
     pub fn rotate(&'a self, name: &'a str) -> Operation<'a, TargetSecret> {
         Box::pin(async move {
-            // Without the key, nobody would learn the new secret.
+            // Check for the master key before rotating. Without it, the new secret could not be derived and shown.
             self.prepared()?;
             self.store.rotate(&self.find(name).await?.0).await?;
             let previous =
@@ -295,7 +295,7 @@ impl<'a> TargetOperations<'a> {
                 let why = reason.explain(attempt.status);
                 halt(TARGET, format!("webhook target {name:?} has not accepted the test event: {why}"))
             });
-            Ok(OperationOutcome::of(self.shown(&attempt)).missing(refused.into_iter().collect()))
+            Ok(OperationOutcome::of(self.redacted(&attempt)).missing(refused.into_iter().collect()))
         })
     }
 
@@ -315,7 +315,7 @@ impl<'a> TargetOperations<'a> {
             let (row, TargetStatus { name, waiting, .. }) = self.find(name).await?;
             self.store.resume(&row).await?;
             let outcome = OperationOutcome::of(Pause { name, paused: false, waiting: Some(waiting) });
-            Ok(outcome.remarks(self.without_deliverer().await?))
+            Ok(outcome.remarks(self.no_deliverer_remark().await?))
         })
     }
 
@@ -326,14 +326,15 @@ impl<'a> TargetOperations<'a> {
             let stream = Streams::new(self.config).open(&relay.stream.stream, ">").await?;
             let after = stream.last_before(since).await?;
             self.store.resend(&row, after).await?;
-            let younger = (Time(since.0) < row.created_at)
+            let creation_remark = (Time(since.0) < row.created_at)
                 .then(|| format!("the target was created at {}, and gets no older events", row.created_at));
             let Bounds { first, last, last_at, .. } = stream.bounds;
             // The resend begins at the stream's first message, so earlier ones since that time may have expired.
             let has_expired = after > 0 && after < first && last_at.is_none_or(|at| since <= at);
             let expired = has_expired.then(|| format!("the stream has no messages before sequence {first}"));
             let (messages, mut found) = (last.saturating_sub(after), 0);
-            // A customer's request must not read the whole stream.
+            // Count the messages that still exist, but only for an operator: a customer's request must not be able to
+            // trigger a scan of the whole stream.
             let is_counted = matches!(self.viewer, Viewer::Operator)
                 && matches!(
                     timeout(COUNT_TIMEOUT, stream.read(after + 1..last + 1, &mut |_| found += 1)).await,
@@ -343,8 +344,9 @@ impl<'a> TargetOperations<'a> {
             let partial = has_expired || missing > Some(0);
             let outcome =
                 OperationOutcome::of(Resend { name: row.name, after_sequence: after, messages, missing, partial });
+            // Fail only if nothing at all can be resent.
             let outcome = outcome.shows_fault(partial && missing == Some(messages));
-            Ok(outcome.remarks(younger).remarks(expired).remarks(self.without_deliverer().await?))
+            Ok(outcome.remarks(creation_remark).remarks(expired).remarks(self.no_deliverer_remark().await?))
         })
     }
 
@@ -387,8 +389,8 @@ impl<'a> TargetOperations<'a> {
         let mut count = 0;
         let mut take = |message: Message| {
             let (stored_at, event) = (Time(message.position.stored_at), Event::new(message, &stream.stream));
-            let is_delivered = event.replay().is_none_or(|run| replays.iter().any(|accepted| *accepted == *run));
-            count += u64::from(is_delivered && target.mismatch(&event, stored_at).is_none());
+            let is_deliverable = event.replay().is_none_or(|run| replays.iter().any(|accepted| *accepted == *run));
+            count += u64::from(is_deliverable && target.mismatch(&event, stored_at).is_none());
         };
         search.read(search.bounds.first.max(head + 1)..search.bounds.last + 1, &mut take).await?;
         Ok(count)
@@ -421,7 +423,7 @@ impl<'a> TargetOperations<'a> {
     }
 
     /// Decodes the event id and type of an attempt, and redacts its response body.
-    fn shown(&self, attempt: &Attempt) -> Attempt {
+    fn redacted(&self, attempt: &Attempt) -> Attempt {
         let [event_id, event_type] = attempt.id_and_type().map(Into::into);
         let response = attempt.response.as_deref().map(|body| Redaction::of(self.config).text(body).into());
         Attempt { event_id, event_type, response, ..*attempt }
@@ -436,12 +438,12 @@ impl<'a> TargetOperations<'a> {
     }
 
     /// Reads the target's log of attempts, oldest first.
-    async fn logged(&self, target: &TargetRow) -> Result<Vec<Attempt>, Fault> {
+    async fn attempt_log(&self, target: &TargetRow) -> Result<Vec<Attempt>, Fault> {
         attempts(self.config, (&self.store, &self.source), target).await
     }
 
     /// Returns a remark if no deliverer runs.
-    async fn without_deliverer(&self) -> Result<Option<Hint>, Fault> {
+    async fn no_deliverer_remark(&self) -> Result<Option<Hint>, Fault> {
         let owner = self.store.overview().await?.owner;
         Ok(owner.is_none().then(|| hint!("no deliverer runs, so all events wait; start one: {}", StartDeliverer)))
     }

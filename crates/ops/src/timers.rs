@@ -34,7 +34,7 @@ const STUCK_SECONDS: f64 = 60.0;
 /// How long a scrape waits for the timers. After a timeout, the read continues and serves the next scrape.
 const SCRAPE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The argument is `None` if the timers cannot be read.
+/// The metrics of timers. Each function gets `None` if the timers cannot be read.
 const METRICS: [Metric<Option<Late>>; 3] = [
     ("waljet_timers_readable", "1 if the relay can read the timers.", |late| Some(late.is_some().into())),
     ("waljet_timers_overdue_seconds", "How long the oldest timer that has not fired has been due.", |late| {
@@ -108,6 +108,7 @@ impl SampleReader for TimerReader {
 /// Reads the late timers. If they are overdue or unreadable, also finds out what keeps this role from moving them.
 async fn read(timers: &Timers) -> Result<TimerSample, Fault> {
     let late = match timers.late().await {
+        // If the relay's own role lacks the privilege, continue: the check below explains which grant is missing.
         Err(fault) if fault.code == PRIVILEGE && timers.has_role_of_relay().await? => None,
         late => Some(late?),
     };
@@ -186,7 +187,7 @@ pub(crate) async fn check(config: &Config) -> Vec<Check> {
     {
         check = Some(Check::good(name, format!("not in use, and not ready for use ({message})")));
     }
-    // A role that can bypass a row-level security policy through timers is a risk even before it sets one.
+    // Check the policies even if timers are unused: a role could use them to bypass row-level security at any time.
     check.into_iter().chain(timers.check_policies().await.ok().flatten()).collect()
 }
 
@@ -195,7 +196,7 @@ pub(crate) async fn are_wanted(relay: &RelayOptions, timers: &Timers) -> bool {
     relay.timer_mode == TimerMode::On || timers.are_used().await.unwrap_or(true)
 }
 
-/// Finds the waiting timer with an id that `waljet.schedule` has returned, and the first `limit` of an aggregate.
+/// Returns the waiting timer with this `id` (from `waljet.schedule`), and the first `limit` timers of `aggregate`.
 pub(crate) async fn find(
     config: &Config,
     id: Option<&str>,
@@ -209,11 +210,11 @@ pub(crate) async fn find(
     }
     let with_id = if let Some(id) = id { timers.find(id).await? } else { None };
     let filter = Filter { aggregate, ..Filter::default() };
-    let of_aggregate = if aggregate.is_some() { timers.list(filter, limit).await? } else { Vec::new() };
+    let aggregate_timers = if aggregate.is_some() { timers.list(filter, limit).await? } else { Vec::new() };
     let redaction = Redaction::of(config);
-    let shown =
+    let redacted =
         |timer: Timer| Timer { refusal: timer.refusal.map(|error| redaction.text(&error).into_owned()), ..timer };
-    Ok((with_id.map(shown), of_aggregate.into_iter().map(shown).collect()))
+    Ok((with_id.map(redacted), aggregate_timers.into_iter().map(redacted).collect()))
 }
 
 #[cfg(test)]

@@ -85,7 +85,8 @@ pub fn look_up<'a>(
 ) -> Operation<'a, SearchResult> {
     Box::pin(async move {
         let mut results = Box::pin(search::run(config, request, None, reporter)).await?;
-        // A text without a slash is more likely an event id, whose row may be gone. Only a full scan can rule that out.
+        // A text without a slash is probably an event id. If nothing was found, its row may have been deleted, so
+        // search again for just the id, through the whole stream.
         let is_unknown_id = results.is_empty() && request.wanted.id().is_some_and(|id| !id.contains('/'));
         if let Some(whole) = request.for_the_id().filter(|_| is_unknown_id && !results.is_whole()) {
             results = Box::pin(search::run(config, &whole, None, reporter)).await?;
@@ -132,7 +133,8 @@ pub fn trace(config: &Config, TraceRequest { event, patience, content }: TraceRe
     })
 }
 
-/// Names the gaps at which the relay or the deliverer may have given up an event that the stream lacks.
+/// Describes the accepted gaps of the relay and the deliverer that cover the insert time of an event's row, if the
+/// stream lacks that event. It may have been given up there.
 async fn gaps_that_may_cover(config: &Config, finding: &FoundEvent) -> Vec<String> {
     let written = finding.row.as_ref().and_then(|found| found.row.created_at).filter(|_| finding.message.is_none());
     let Some(written) = written else { return Vec::new() };
@@ -189,8 +191,8 @@ async fn all(config: &Config, mut results: Results) -> OperationOutcome<EventLis
         ..Summary::of(finding, finding.state(is_whole), &redaction)
     };
     let events: Vec<_> = findings.iter().zip(followed.effects).map(summary).collect();
-    let waits = events.iter().any(|event| event.state == EventState::Pending);
-    let relay = if waits { Some(RelayResponse::ask(config).await) } else { None };
+    let has_pending = events.iter().any(|event| event.state == EventState::Pending);
+    let relay = if has_pending { Some(RelayResponse::ask(config).await) } else { None };
     let timers: Vec<_> = timers.into_iter().map(|timer| ListedTimer::of(timer, &redaction)).collect();
     let (is_empty, remarks) = (events.is_empty() && timers.is_empty(), remarks(&followed.unread, &warnings));
     let listing = EventListing { events, timers, relay, searched, unread: followed.unread, warnings };
@@ -199,8 +201,9 @@ async fn all(config: &Config, mut results: Results) -> OperationOutcome<EventLis
 
 /// Warns if the checkpoint is unreadable: without it, an event that the relay has yet to publish looks missing.
 fn warn_of_checkpoint(results: &mut Results) {
-    let matters = results.findings.all.iter().any(|found| found.row.is_some() && found.message.is_none());
-    let unread = results.outbox.as_ref().and_then(|outbox| outbox.unread.as_ref()).filter(|_| matters);
+    let has_row_without_message =
+        results.findings.all.iter().any(|found| found.row.is_some() && found.message.is_none());
+    let unread = results.outbox.as_ref().and_then(|outbox| outbox.unread.as_ref()).filter(|_| has_row_without_message);
     results
         .warnings
         .extend(unread.map(|fault| hint!("a missing event may still be pending: {}", explain_read_failure(fault))));

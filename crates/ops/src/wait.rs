@@ -48,7 +48,7 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub struct WaitRequest {
     /// After this time, what still waits is reported.
     pub timeout: Duration,
-    /// Whether to also wait for events committed meanwhile. Those of handlers cannot be told apart from others.
+    /// Whether to also wait for events that are committed during the wait, by handlers or by anyone else.
     pub follows: bool,
 }
 
@@ -86,7 +86,8 @@ pub fn wait<'a>(
             consumers: ConsumerProgress::new(config, &streams),
             targets: TargetProgress::new(config, &database, &streams),
         };
-        // The NATS server of `waljet serve` is only on its machine, so waiting for it would not help.
+        // If the database belongs to a `waljet serve` whose NATS server is unreachable from here, fail at once.
+        // Retrying would not help, because that server listens only on its own machine.
         if !config.relay.has_own_broker
             && streams.client().await.is_err_and(|fault| fault.code == UNREACHABLE)
             && served::has_used(config).await.unwrap_or(false)
@@ -114,13 +115,14 @@ struct Parts<'a> {
 impl Parts<'_> {
     /// Repeats rounds until two end at the same sequences. Returns the dead letters, once nothing else is left.
     async fn rounds(&mut self, request: WaitRequest, poller: &mut Poller) -> Result<Vec<Unfinished>, WaitError> {
-        let mut before: Option<Ends> = None;
+        let mut previous_ends: Option<Ends> = None;
         loop {
             let (ends, mut dead_letters) = Box::pin(self.round(poller)).await?;
-            if !request.follows || before.as_ref() == Some(&ends) {
+            if !request.follows || previous_ends.as_ref() == Some(&ends) {
                 return Ok(dead_letters);
             }
-            if before.replace(ends).is_some() && poller.is_over() {
+            // The streams have grown. The first round has nothing to compare with, so it never causes this timeout.
+            if previous_ends.replace(ends).is_some() && poller.has_timed_out() {
                 let what = "the earlier events are finished, but new events keep arriving";
                 let hint = hint!(
                     "stop the services that publish, or wait only for earlier events: {}",
@@ -140,23 +142,23 @@ impl Parts<'_> {
 
         // The watermark is taken once, at the first successful poll. `end` becomes the stream's last sequence.
         let (mut mark, mut end) = (None, 0);
-        let of_relay = async || {
+        let poll_relay = async || {
             let mark = match &mut mark {
                 Some(mark) => mark,
                 none => none.insert(Box::pin(relay.mark()).await?),
             };
             Box::pin(relay.unfinished(mark, &mut end)).await
         };
-        let mut dead_letters = poller.until_finished(of_relay).await?;
+        let mut dead_letters = poller.until_finished(poll_relay).await?;
 
         let mut ends = Ends::from([(relay.stream_name().to_owned(), end)]);
-        let of_readers = async || {
+        let poll_readers = async || {
             let mut unfinished = dead_letters.clone();
             unfinished.extend(Box::pin(consumers.unfinished(&mut ends)).await?);
             unfinished.extend(Box::pin(targets.unfinished(end)).await?);
             Ok(unfinished)
         };
-        dead_letters = poller.until_finished(of_readers).await?;
+        dead_letters = poller.until_finished(poll_readers).await?;
         Ok((ends, dead_letters))
     }
 }
@@ -168,7 +170,7 @@ impl Poller {
         mut poll: impl AsyncFnMut() -> Result<Vec<Unfinished>, Fault>,
     ) -> Result<Vec<Unfinished>, WaitError> {
         loop {
-            let (reason, ended) = match poll().await {
+            let (reason, final_error) = match poll().await {
                 Ok(found) => match found.iter().find(|one| one.state == UnfinishedState::Waiting) {
                     Some(first) => (first.line(), WaitError::TimedOut(found)),
                     None => return Ok(found),
@@ -176,15 +178,15 @@ impl Poller {
                 Err(fault) if fault.action == Action::Retry => (fault.summary().into(), WaitError::Failed(fault)),
                 Err(fault) => return Err(WaitError::Failed(fault)),
             };
-            if self.is_over() {
-                return Err(ended);
+            if self.has_timed_out() {
+                return Err(final_error);
             }
             self.progress.waits_for(Some(reason));
             sleep((self.began.elapsed() / BACKOFF_DIVISOR).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
         }
     }
 
-    fn is_over(&self) -> bool {
+    fn has_timed_out(&self) -> bool {
         self.began.elapsed() >= self.timeout
     }
 }

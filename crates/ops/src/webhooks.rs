@@ -16,7 +16,8 @@ use crate::streams::Streams;
 
 /// Reads the master key and the files of targets.
 pub fn prepared(config: &Config) -> Result<PreparedSettings, Failure> {
-    // The usual hint would create another key, with which no receiver could verify a request.
+    // If `waljet serve` has the key elsewhere, replace the usual hint to create one. No receiver could verify a request
+    // that is signed with a new key.
     let lacks_key = config.servers.is_store_elsewhere && config.deliver.options.master_key.is_none();
     let hint = "the database does not have the master key; set WALJET_DELIVER__MASTER_KEY to the key of waljet serve";
     PreparedSettings::new(config.deliver.options.clone())
@@ -53,7 +54,8 @@ pub(crate) async fn attempts(
 ) -> Result<Vec<Attempt>, Fault> {
     if config.relay.has_own_broker {
         let kept = targets.attempts(target).await;
-        // A deliverer of release 0.4.0, or one with older tables, has them in its built-in server.
+        // The log is normally in PostgreSQL. If it is empty there, ask the built-in NATS server, where a deliverer of
+        // release 0.4.0, or one with older tables, keeps it.
         if config.servers.is_store_elsewhere || kept.as_ref().is_ok_and(|kept| !kept.is_empty()) {
             return kept;
         }

@@ -49,32 +49,38 @@ pub(super) struct AdmissionFacts {
     pub(super) is_declared_copy: bool,
     pub(super) is_being_restored: bool,
     /// What `waljet serve` has recorded in the database about where it ran, if anything.
-    pub(super) place: Option<InstallationLocation>,
+    pub(super) serve_record: Option<InstallationLocation>,
     /// Whether no relay has run since PostgreSQL started.
     pub(super) is_unused_since_start: bool,
     /// Evidence that an installation other than `waljet dev` has used the database.
-    pub(super) trace: Option<String>,
+    pub(super) foreign_use: Option<String>,
 }
 
 impl DatabaseStatus {
     /// Classifies the database. For an applicant, the first matching rule below decides.
     pub(super) fn of(facts: &AdmissionFacts, applicant: Applicant) -> Self {
-        // Without a record from `waljet serve`, relay, dispatcher and deliverer rely on their own history checks.
-        if facts.is_being_restored && (applicant != Applicant::Other || facts.place.is_some()) {
+        // An unfinished restore blocks everyone, except `Applicant::Other` in a database where `waljet serve` has
+        // recorded nothing. There, the relay, the dispatcher and the deliverer detect a restore with their own checks.
+        if facts.is_being_restored && (applicant != Applicant::Other || facts.serve_record.is_some()) {
             return Self::BeingRestored;
         }
         let objection = match applicant {
-            Applicant::Dev => facts.trace.clone().map(Self::OfAnother),
-            // `waljet run` has always accepted a new database address, and must not need confirmation during an outage.
-            Applicant::Other if facts.place.as_ref().is_some_and(|place| place.is_used_by_run) => None,
+            Applicant::Dev => facts.foreign_use.clone().map(Self::OfAnother),
+            // `waljet run` has used this database. It accepts a new database address, because a failover must not
+            // wait for an operator's confirmation.
+            Applicant::Other if facts.serve_record.as_ref().is_some_and(|serve_record| serve_record.is_used_by_run) => {
+                None
+            }
             // Only `waljet serve` has ever needed `serve.name`, so its absence is no sign of a copy.
             Applicant::Other if facts.lacks_only_the_name() => None,
-            // A file-level copy of a stopped server includes its statistics, so they do not outweigh `serve.name`.
+            // `has_had_relay` comes from PostgreSQL's statistics, which a file copy of a stopped server inherits. So
+            // if no relay has run since PostgreSQL started, a different `serve.name` still counts as a sign of a copy.
             Applicant::Other if facts.name.is_some() && facts.is_unused_since_start => {
                 facts.doubt().map(Self::MayBeCopy)
             }
-            // A migration or a shell often reaches the original by another address.
-            Applicant::Other if facts.place.as_ref().is_some_and(|place| place.has_had_relay) => {
+            // A relay has run here, so a different address is tolerated: a migration or a shell often reaches the
+            // original database by another one.
+            Applicant::Other if facts.serve_record.as_ref().is_some_and(|serve_record| serve_record.has_had_relay) => {
                 facts.doubt().map(Self::OwnForNow)
             }
             Applicant::Serve | Applicant::Other => facts.doubt().map(Self::MayBeCopy),
@@ -100,20 +106,22 @@ impl DatabaseStatus {
 impl AdmissionFacts {
     /// Returns whether the only sign of a copy is that `serve.name` was recorded, but is not configured now.
     fn lacks_only_the_name(&self) -> bool {
-        let place = self.place.as_ref().filter(|place| place.is_of_slot && !place.is_restored);
-        // An address has a slash before the name of its database.
-        self.name.is_none() && place.and_then(|place| place.name.as_ref()).is_some_and(|name| !name.contains('/'))
+        let serve_record =
+            self.serve_record.as_ref().filter(|serve_record| serve_record.is_of_slot && !serve_record.is_restored);
+        // The recorded value is either a `serve.name` or a database address. Only an address contains a slash.
+        self.name.is_none()
+            && serve_record.and_then(|serve_record| serve_record.name.as_ref()).is_some_and(|name| !name.contains('/'))
     }
 
-    /// Returns why the database may be a copy.
+    /// Returns why the database may be a copy, or `None` if nothing suggests that.
     pub(super) fn doubt(&self) -> Option<String> {
-        let place = self.place.as_ref()?;
-        let (before, now) = (place.name.as_ref()?, self.name.as_ref().unwrap_or(&self.address));
-        if place.is_restored {
+        let serve_record = self.serve_record.as_ref()?;
+        let (before, now) = (serve_record.name.as_ref()?, self.name.as_ref().unwrap_or(&self.address));
+        if serve_record.is_restored {
             return Some("it was restored from a dump".to_owned());
         }
-        // Setting `serve.name` for the first time needs no confirmation.
-        (before != now && *before != self.address && !place.is_confirmed)
+        // A recorded value that equals the address means that `serve.name` is set for the first time, which is fine.
+        (before != now && *before != self.address && !serve_record.is_confirmed)
             .then(|| format!("waljet serve has run as {before:?}, and would now run as {now:?}"))
     }
 }
@@ -125,14 +133,15 @@ mod tests {
     #[test]
     fn each_applicant_gets_the_standing_that_the_facts_allow() {
         let new = AdmissionFacts { address: "here/shop".to_owned(), ..AdmissionFacts::default() };
-        let used = AdmissionFacts { is_set_up: true, trace: Some("a checkpoint".to_owned()), ..new.clone() };
+        let used = AdmissionFacts { is_set_up: true, foreign_use: Some("a checkpoint".to_owned()), ..new.clone() };
         let at = |name: &str| InstallationLocation { name: Some(name.to_owned()), ..InstallationLocation::default() };
-        let served = |place| AdmissionFacts { place: Some(place), ..used.clone() };
-        let named = |place| AdmissionFacts { name: Some("production".to_owned()), ..served(place) };
+        let served = |serve_record| AdmissionFacts { serve_record: Some(serve_record), ..used.clone() };
+        let named = |serve_record| AdmissionFacts { name: Some("production".to_owned()), ..served(serve_record) };
         let declared = InstallationLocation { is_restored: true, ..InstallationLocation::default() };
         let worked = |name| InstallationLocation { has_had_relay: true, ..at(name) };
         let confirmed = InstallationLocation { is_confirmed: true, ..at("old/shop") };
         let restarted = |facts| AdmissionFacts { is_unused_since_start: true, ..facts };
+        // Each case has the facts, and the expected status for `Serve`, `Other` and `Dev`, in that order.
         for (facts, expected) in [
             (new.clone(), ["New"; 3]),
             (used.clone(), ["Own", "Own", "OfAnother"]),
@@ -158,7 +167,7 @@ mod tests {
                 named(InstallationLocation { is_restored: true, ..at("production") }),
                 ["MayBeCopy", "MayBeCopy", "OfAnother"],
             ),
-            (AdmissionFacts { is_declared_copy: true, trace: None, ..served(declared) }, ["DeclaredCopy"; 3]),
+            (AdmissionFacts { is_declared_copy: true, foreign_use: None, ..served(declared) }, ["DeclaredCopy"; 3]),
             (AdmissionFacts { is_being_restored: true, ..served(at("here/shop")) }, ["BeingRestored"; 3]),
             (AdmissionFacts { is_being_restored: true, ..new }, ["BeingRestored", "New", "BeingRestored"]),
         ] {

@@ -16,16 +16,17 @@ use crate::webhooks::{missing_headers, source};
 
 /// Runs the webhook checks. `duty` says whether the connected role is known to run the deliverer.
 pub(super) async fn check(config: &Config, duty: Duty) -> Vec<Check> {
-    let is_elsewhere = config.servers.is_store_elsewhere;
+    // The built-in NATS server and the master key of `waljet serve` may be out of reach from this directory.
+    let is_serve_store_elsewhere = config.servers.is_store_elsewhere;
     let mut checks = vec![match master_key(config).await {
-        Err(_) if is_elsewhere && config.deliver.options.master_key.is_none() => {
+        Err(_) if is_serve_store_elsewhere && config.deliver.options.master_key.is_none() => {
             Check::good("master key", "not checked, because only the running process has the key")
         }
         Ok(()) => Check::good("master key", "the key and the files of the targets can be read"),
         Err(fault) => Check::fault("master key", fault),
     }];
     checks.push(targets(config, duty).await.unwrap_or_else(|fault| Check::fault(TARGETS, fault)));
-    if !is_elsewhere {
+    if !is_serve_store_elsewhere {
         checks.push(retention(config).await.unwrap_or_else(|fault| Check::fault(RETENTION, fault)));
     }
     let database = &config.relay.source.connect;
@@ -41,8 +42,8 @@ const RETENTION: &str = "waiting events";
 async fn master_key(config: &Config) -> Result<(), Fault> {
     let prepared = PreparedSettings::new(config.deliver.options.clone())?;
     // If the tables cannot be read, the `targets` check reports that.
-    let other = TargetStore::new(&config.relay.source.connect).other_key(&prepared).await.ok().flatten();
-    other.map_or(Ok(()), Err)
+    let key_mismatch = TargetStore::new(&config.relay.source.connect).other_key(&prepared).await.ok().flatten();
+    key_mismatch.map_or(Ok(()), Err)
 }
 
 /// Checks that the role has the deliverer's privileges, and that a deliverer runs if there are targets.

@@ -10,15 +10,15 @@ use waljet_postgres::{Duty, check_dispatcher, check_journal_reader, dispatcher_g
 /// Checks each database in `dispatch.databases`, whose roles always run the dispatcher. If that key is not set, checks
 /// the database of `postgres.url`; `duty` says whether its role is known to run the dispatcher.
 pub(super) async fn check(config: &Config, duty: Duty) -> Vec<Check> {
-    let is_named = config.dispatch.names_databases;
-    let (duty, mut checks) = (if is_named { Duty::Certain } else { duty }, Vec::new());
+    let has_own_database_list = config.dispatch.names_databases;
+    let (duty, mut checks) = (if has_own_database_list { Duty::Certain } else { duty }, Vec::new());
     let databases = config.dispatch.options.databases.iter();
     let results = join_all(databases.clone().map(|database| check_dispatcher(database, duty, TABLES))).await;
     for (database, found) in databases.zip(results) {
-        let is_used = matches!(found, Ok(Some(_)));
+        let uses_dispatcher = matches!(found, Ok(Some(_)));
         checks.extend(match found {
             Ok(check) => check,
-            // A relay that polls may use a pooler, so its checks do not report this.
+            // The dispatcher needs a direct connection. A polling relay does not, so the relay's checks miss this.
             Err(fault) if fault.code == waljet_postgres::error::POOLER && duty == Duty::Certain => {
                 let (address, name) = (database.addresses(), database.dbname());
                 let what = format!("database {address}/{name} is behind a pooler, expected a direct connection");
@@ -26,10 +26,10 @@ pub(super) async fn check(config: &Config, duty: Duty) -> Vec<Check> {
                     .hint("set dispatch.databases to a URL that connects directly to PostgreSQL");
                 Some(Check::fault("dispatcher", fault))
             }
-            // The checks of the relay report the other faults of its database.
-            Err(fault) => is_named.then(|| Check::fault("dispatcher", fault)),
+            // Without `dispatch.databases`, this is the relay's database, and the relay's checks report the fault.
+            Err(fault) => has_own_database_list.then(|| Check::fault("dispatcher", fault)),
         });
-        if is_used {
+        if uses_dispatcher {
             checks.extend(Box::pin(check_journal_reader(database, &dispatcher_grants())).await.unwrap_or_default());
         }
     }

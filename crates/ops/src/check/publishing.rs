@@ -11,11 +11,12 @@ use crate::status::serial_mode_hint;
 const NAME: &str = "publishing";
 const PUBLISHER_MODE: &str = "publisher mode";
 
-/// An unready relay counts as stalled once it has waited this long for an acknowledgement, even between two errors.
+/// A relay that is not ready counts as stalled after waiting this long for an acknowledgement, even if it reports no
+/// error at the moment.
 const STALLED_SECONDS: f64 = 9.0;
 
-/// Adds the report of this stream's running relay to the NATS `checks`. If `has_fault` is set, another check has
-/// probably already explained why the relay cannot read.
+/// Adds a check about the running relay of this stream to the NATS `checks`. If another check has failed
+/// (`has_fault`), a read failure of the relay is left out, because it probably has the same cause.
 pub(super) async fn add_to(checks: &mut Vec<Check>, config: &Config, has_fault: bool) {
     let Ok((relay, _)) = running_relay::status(config).await else { return };
     // The relay on this machine may belong to another service.

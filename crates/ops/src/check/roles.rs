@@ -30,7 +30,7 @@ pub(super) struct Duties {
 }
 
 impl Duties {
-    /// The configuration does not say which parts run beside the relay, so this also asks a relay that is running.
+    /// Determines which parts the role runs: those in `with`, and those that a running relay hosts in its process.
     pub(super) async fn of(config: &Config, with: Parts) -> Self {
         // The relay on this machine may belong to another service.
         let running = running_relay::status(config).await.ok().map(|(relay, _)| relay.details);
@@ -42,12 +42,13 @@ impl Duties {
     }
 }
 
-/// Handles a read-only role, or the role of a separate dispatcher or deliverer. Instead of hints to grant it the
-/// relay's privileges, reports one fault that asks for the relay's role. Returns whether the role is read-only.
+/// Rewrites `checks` if the connected role is not meant to run the relay: it is read-only, or belongs to a separate
+/// dispatcher or deliverer. Hints to grant it the relay's privileges would be wrong, so they are replaced with one
+/// fault that asks for the relay's role. Returns whether the role is read-only.
 pub(super) async fn name_the_relays_role(relay: &RelayOptions, checks: &mut Vec<Check>) -> bool {
     let is_refusal =
         |check: &Check| matches!(&check.finding, Finding::Fault(fault) if NOT_GRANTED.contains(&fault.code));
-    let Some(first) = checks.iter().position(is_refusal) else { return false };
+    let Some(first_refusal) = checks.iter().position(is_refusal) else { return false };
     let (connect, relay_role) = (&relay.source.connect, other_role_of_relay(relay).await);
     let only_reads = async { SqlSession::connect(connect).await?.holds("read the privileges", ONLY_READS).await };
     let (purpose, name) = match &relay_role {
@@ -55,14 +56,14 @@ pub(super) async fn name_the_relays_role(relay: &RelayOptions, checks: &mut Vec<
         None if only_reads.await.unwrap_or(false) => ("may only read", String::new()),
         None => return false,
     };
-    let later = checks.split_off(first);
+    let remaining_checks = checks.split_off(first_refusal);
     let what = format!("role {:?} {purpose}, so the relay cannot be checked with it", connect.user());
     let hint = format!("to check the relay, connect with its role{name}");
     checks.push(Check::fault("role", Fault::new(PRIVILEGE, what).hint(hint)));
     let is_for_a_relay = |check: &Check| {
         is_refusal(check) || check.remedy == Remedy::Grant || ADVICE_FOR_A_RELAY.contains(&&*check.name)
     };
-    checks.extend(later.into_iter().filter(|check| !is_for_a_relay(check)));
+    checks.extend(remaining_checks.into_iter().filter(|check| !is_for_a_relay(check)));
     relay_role.is_none()
 }
 

@@ -16,16 +16,18 @@ pub(super) async fn check(relay: &RelayOptions) -> Option<Check> {
     let (configured, stream) = (&relay.source.slot, &relay.stream.stream);
     let installation = Installation::inspect(&relay.source).await.ok()?;
     let Relays { own, others } = installation.relays(&relay.source, stream).await.ok()?;
+    // `is_active` is `None` if the slot of a checkpoint no longer exists.
     let mut with_slots = others.iter().filter(|other| other.is_active.is_some() && other.publication.is_some());
     let other = with_slots.find(|other| !other.has_other_tables)?;
     let (slot, risk) = (&other.slot, "events can be stored twice, and out of order");
     // Advise keeping the slot that is in use.
-    let (kept, spare) = if own.is_none() || other.is_active? { (slot, configured) } else { (configured, slot) };
+    let (kept, slot_to_drop) = if own.is_none() || other.is_active? { (slot, configured) } else { (configured, slot) };
     let mut hint = format!("give all relays and commands of this table the same slot, with --slot {kept}");
-    if installation.usable_slots().await.ok()?.contains(spare) {
-        let spare = quote_literal(spare);
-        hint =
-            format!("{hint}; then drop the other one ({DROP_SLOT_WARNING}): SELECT pg_drop_replication_slot({spare});");
+    if installation.usable_slots().await.ok()?.contains(slot_to_drop) {
+        let slot_to_drop = quote_literal(slot_to_drop);
+        hint = format!(
+            "{hint}; then drop the other one ({DROP_SLOT_WARNING}): SELECT pg_drop_replication_slot({slot_to_drop});"
+        );
     }
     let what = format!("slot {slot:?} is also used to publish this outbox to stream {stream:?}: {risk}");
     Some(Check::warning(NAME, what, hint))

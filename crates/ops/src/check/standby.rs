@@ -24,7 +24,7 @@ const PASSED_CHECKS_TTL: Duration = Duration::from_secs(3600);
 #[derive(Debug, Default)]
 pub struct StandbyChecks {
     /// The catalog version read before the checks last passed, and the time at which they passed.
-    passed: Option<(String, Instant)>,
+    last_success: Option<(String, Instant)>,
 }
 
 impl StandbyChecks {
@@ -35,13 +35,14 @@ impl StandbyChecks {
             if config.deliver.is_used() {
                 PreparedSettings::new(config.deliver.options.clone())?;
             }
-            // The catalog version covers only one server. If it cannot be read, the checks explain why.
+            // The catalog version shows changes in one PostgreSQL server only, so results are cached only if no other
+            // server is involved. If it cannot be read, the checks run and report why.
             let has_one_server = config.relay.has_own_broker && !config.dispatch.names_databases;
             let version = if has_one_server { catalog_version(&config.relay.source).await.ok() } else { None };
-            self.passed.take_if(|(then, at)| version.as_ref() != Some(then) || at.elapsed() >= PASSED_CHECKS_TTL);
-            if self.passed.is_none() {
+            self.last_success.take_if(|(then, at)| version.as_ref() != Some(then) || at.elapsed() >= PASSED_CHECKS_TTL);
+            if self.last_success.is_none() {
                 let is_complete = check_servers(config).await?;
-                self.passed = version.filter(|_| is_complete).map(|version| (version, Instant::now()));
+                self.last_success = version.filter(|_| is_complete).map(|version| (version, Instant::now()));
             }
             Ok(())
         })
@@ -53,28 +54,28 @@ fn check_servers(config: &Config) -> Call<'_, Result<bool, Fault>> {
     Box::pin(async move {
         let Preflight { postgres, nats, .. } =
             Preflight::make(&config.relay, &SharedControlConnection::default()).await;
-        let is_complete = postgres.iter().chain(&nats).all(has_result);
+        let is_complete = postgres.iter().chain(&nats).all(is_conclusive);
         if let Some(fault) = postgres.into_iter().chain(nats).find_map(lasting_fault) {
             return Err(fault);
         }
         let checks = dispatcher::check(config, Duty::Certain).await;
-        let is_complete = is_complete && !checks.is_empty() && checks.iter().all(has_result);
+        let is_complete = is_complete && !checks.is_empty() && checks.iter().all(is_conclusive);
         let mut faults: Vec<Fault> = checks.into_iter().filter_map(lasting_fault).collect();
-        // As with the leader, one database of several must not prevent a deployment.
+        // The leader also starts if only some of the dispatcher's databases fail. So fail only if all of them do.
         let serves_none = faults.len() == config.dispatch.options.databases.len();
         faults.pop().filter(|_| serves_none).map_or(Ok(is_complete), Err)
     })
 }
 
 /// Returns whether a check was conclusive, and not cut short by a transient fault. A slot in use is expected here.
-fn has_result(check: &Check) -> bool {
+fn is_conclusive(check: &Check) -> bool {
     !matches!(&check.finding, Finding::Fault(fault) if fault.action == Action::Retry && fault.code != SLOT_ACTIVE)
 }
 
 /// Returns the fault of a check, if it will not go away without an operator.
 fn lasting_fault(check: Check) -> Option<Fault> {
     let Finding::Fault(fault) = check.finding else { return None };
-    // A running relay retries these, because the server's configuration may be corrected.
+    // A running relay retries a rejected login or permission, but it takes an operator to correct them.
     let is_rejection = [AUTHENTICATION, PERMISSION].contains(&fault.code);
     (fault.action == Action::Halt || is_rejection).then_some(fault)
 }

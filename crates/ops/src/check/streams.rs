@@ -65,7 +65,8 @@ pub(super) async fn of_other_services(config: &Config, duty: Duty) -> Vec<Check>
             ),
             Ok(_) => Check::good(name, "the dispatcher can read it"),
             Err(fault) if fault.code == STREAM_MISSING => {
-                // With the `STREAM_MISSING` code, the summary would advise `waljet init` for this service.
+                // Use another code: for `STREAM_MISSING`, the summary would advise `waljet init` in this service, but
+                // the stream belongs to another one.
                 let fault = Fault::new(STREAM, format!("stream {stream:?} of dispatch.streams does not exist"));
                 fault_or_warning(
                     &name,
@@ -95,31 +96,34 @@ pub(super) async fn of_own_readers(config: &Config, delivers: bool) -> Vec<Check
 
 /// Sends the same requests as a dispatcher that reads the stream. Returns the creation time of the stream.
 async fn probe_read_access(client: &Client, nats: &NatsOptions, stream: &str) -> Result<Option<Timestamp>, Fault> {
-    let times = open_stream(client, nats, (stream, ">"), None, 0).await?;
-    times.next(">", times.bounds.last + 1).await?;
+    let opened = open_stream(client, nats, (stream, ">"), None, 0).await?;
+    opened.next(">", opened.bounds.last + 1).await?;
     let requests = Requests::new(client.clone(), &nats.js_prefix());
     let broker = Broker::find(requests.clone(), Some(stream.to_owned()), vec![">".to_owned()]).await?;
-    let selection = Selection { stream, filters: &broker.subjects, from: times.bounds.last, part: Part::Headers };
+    let selection = Selection { stream, filters: &broker.subjects, from: opened.bounds.last, part: Part::Headers };
     let read = match Cursor::open(&requests, selection, 1).await {
         Ok(mut cursor) => {
             // In an empty stream, the request would wait for seconds.
-            let read = if times.bounds.first <= times.bounds.last { cursor.next().await.map(drop) } else { Ok(()) };
+            let read = if opened.bounds.first <= opened.bounds.last { cursor.next().await.map(drop) } else { Ok(()) };
             cursor.close().await;
             match read {
-                // The client reconnects when it receives a message with malformed headers. Readers then ask the leader.
+                // A message with malformed headers makes the client reconnect. That is no permission problem, and real
+                // readers recover by asking the stream's leader.
                 Err(Refused::Failed(cause)) if cause.is::<ConnectionLost>() => Ok(()),
                 read => read,
             }
         }
-        // A reply shows that the user has the permission. A running dispatcher may be using up the consumer limit.
+        // Even an error reply shows that the user has the permission. The stream may just be at its consumer limit,
+        // because a dispatcher is running.
         Err(Refused::Answered(..)) => Ok(()),
         Err(refused) => Err(refused),
     };
     read.map_err(|refused| refused.fault(&format!("read stream {stream:?}")))?;
-    Ok(times.bounds.created)
+    Ok(opened.bounds.created)
 }
 
-/// A dispatcher in another process may have other settings and another user, so its faults are only warnings here.
+/// Returns a failed check if this configuration certainly runs the dispatcher. Otherwise returns a warning, because a
+/// dispatcher in another process may have other settings and another user.
 fn fault_or_warning(name: &str, fault: Fault, duty: Duty) -> Check {
     if duty == Duty::Certain {
         Check::fault(name, fault)

@@ -82,11 +82,12 @@ impl Consumers {
             let name = &*location.name;
             let subscription = subscription_of(&location).await?;
             let patterns = resolve_patterns(name, pattern, &subscription)?;
-            // Events in doubt are counted even if they are left out.
+            // If events can be in doubt, count them even without `--since`, so that the remark can mention them.
             let counted_since =
                 if subscription.recorded_since.is_some() { since } else { subscription.earliest(since) };
             let wanted: Vec<_> = patterns.iter().map(|one| one.range(counted_since)).collect();
-            // A consumer's first types have skipped nothing, and a new environment may have no stream yet.
+            // If each type was declared before the requested time, nothing was skipped. Do not open the stream then,
+            // because it may not exist yet in a new environment.
             let Count { passed_over, in_doubt, is_partial } =
                 if patterns.iter().all(|one| one.declared.since <= counted_since) {
                     Count::default()
@@ -96,17 +97,19 @@ impl Consumers {
                 };
             let event_count = passed_over + if since.is_some() { in_doubt } else { 0 };
 
-            let mut remarks = Vec::from_iter(about_doubt(&subscription, in_doubt, since).map(Hint::from));
+            let mut remarks = Vec::from_iter(in_doubt_remark(&subscription, in_doubt, since).map(Hint::from));
             if is_partial {
                 remarks
                     .push("some events of that time, of any type, were deleted; no backfill can deliver them".into());
             }
+            // A narrower pattern becomes a new declared type, which is only worthwhile if it brings events.
             let is_useful = |one: &&BackfillPattern<'_>| !one.is_narrower() || event_count > 0;
             let requests: Vec<_> = patterns.iter().filter(is_useful).map(|one| one.request(since)).collect();
             if event_count > 0 && patterns.iter().any(BackfillPattern::is_narrower) {
                 remarks.push(hint!("the backfill adds {pattern:?} to the consumer's declared types"));
             }
             let requested = effect.is_confirmed();
+            // This stores the requests. A pattern that still has an unfinished backfill is not stored.
             if requested
                 && location.tables.request_backfills(name, &requests).await? < requests.len()
                 && event_count > 0
@@ -166,7 +169,8 @@ async fn subscription_of(Location { name, tables, consumer, declaration }: &Loca
             .hint(hint!("upgrade them as the owner of schema waljet: {}", command("init --consumer"))));
     }
     if declaration.crew.is_none() {
-        // No dispatcher is running. The next one will notice the dropped types at the current position.
+        // No dispatcher is running, so none has recorded the position at which types were dropped. Assume the
+        // consumer's current position, which is what the next dispatcher will record.
         let noticed = Some((i64::MAX, consumer.as_ref().map_or(0, |row| row.position)));
         subscription.former_types.iter_mut().for_each(|range| range.noticed = range.noticed.or(noticed));
     }
@@ -198,7 +202,7 @@ fn resolve_patterns<'a>(
 }
 
 /// Returns the remark about the events in doubt, if there are any.
-fn about_doubt(subscription: &Subscription, in_doubt: u64, since: Option<i64>) -> Option<String> {
+fn in_doubt_remark(subscription: &Subscription, in_doubt: u64, since: Option<i64>) -> Option<String> {
     let recorded_since = commit_time(Timestamp(subscription.recorded_since.filter(|_| in_doubt > 0)?.min(now().0)))?;
     let result = if since.is_some() { "--since includes them" } else { "to include them, add --since TIME" };
     Some(format!(
@@ -210,7 +214,11 @@ fn about_doubt(subscription: &Subscription, in_doubt: u64, since: Option<i64>) -
 }
 
 /// Fails if dropping a pattern would end a backfill whose events another type of the consumer wants.
-pub(super) fn check_drop(name: &str, subscription: &Subscription, pattern: &str) -> Result<(), Fault> {
+pub(super) fn ensure_drop_spares_backfills(
+    name: &str,
+    subscription: &Subscription,
+    pattern: &str,
+) -> Result<(), Fault> {
     let Some(other) = subscription.sharer_of_backfill(pattern) else { return Ok(()) };
     let what = format!(
         "the backfill of {pattern:?} for consumer {name:?} is not finished, and {other:?} would miss its events"

@@ -20,7 +20,7 @@ use crate::problem::{dead_letters, events};
 /// The error code for a consumer whose position is beyond the end of its stream.
 pub(crate) const WENT_BACK: &str = "consumer-stream-went-back";
 
-/// The causes whose events have failed with an error.
+/// The names of the two causes that stand for events whose handler has returned an error.
 pub(crate) const DEAD_LETTERS: &str = "dead letters";
 pub(crate) const RETRYING: &str = "retrying";
 
@@ -29,7 +29,7 @@ pub(super) const ALL_TYPES: &str = "*";
 /// The code of a consumer that has stopped because a restore may have lost the declaration of a type.
 pub(super) const TYPE_UNSURE: &str = "consumer-type-unsure";
 
-/// The cause for events that were skipped, and so are not waiting.
+/// The name of the cause for events that were skipped before their handler existed. It delays no event.
 const SKIPPED: &str = "skipped events";
 
 /// One reason why events are waiting. It never contains event data.
@@ -90,7 +90,7 @@ pub(crate) fn of(consumer: &ConsumerState) -> Vec<WaitCause> {
         if is_running {
             causes.extend(of_workers(&consumer.name, workers));
         }
-        causes.extend(workers.late_types.iter().filter_map(|late| of_late_type(&consumer.name, late, workers)));
+        causes.extend(workers.late_types.iter().filter_map(|late| late_type_cause(&consumer.name, late, workers)));
     }
     causes.extend(failures(consumer));
     causes
@@ -208,7 +208,7 @@ fn of_workers(consumer: &str, workers: &WorkersState) -> Vec<WaitCause> {
         let hint = hint!("start a worker with this handler, or drop the type: {}", drop);
         causes.push(WaitCause::problem(Stuck, "no handler", what, hint).of_types(&workers.unserved_types));
     }
-    causes.extend(workers.handlers.iter().filter_map(|handler| of_handler(consumer, handler)));
+    causes.extend(workers.handlers.iter().filter_map(|handler| handler_cause(consumer, handler)));
     if workers.is_move_limit_reached {
         let what = "its database has reached the limit for waiting events, so they delay other events in the stream";
         let hint = "let the workers process the waiting events, or raise dispatch.max_moved_events";
@@ -218,7 +218,7 @@ fn of_workers(consumer: &str, workers: &WorkersState) -> Vec<WaitCause> {
 }
 
 /// Returns the cause for a type whose handler came after its first events: a backfill, or the need for one.
-fn of_late_type(consumer: &str, late: &LateType, workers: &WorkersState) -> Option<WaitCause> {
+fn late_type_cause(consumer: &str, late: &LateType, workers: &WorkersState) -> Option<WaitCause> {
     let pattern = &late.pattern;
     let cause = match &late.backfill {
         Some(_) if workers.workers > Some(0) && !workers.runs_backfills => {
@@ -241,7 +241,7 @@ fn of_late_type(consumer: &str, late: &LateType, workers: &WorkersState) -> Opti
     Some(cause.of_types(std::slice::from_ref(pattern)))
 }
 
-fn of_handler(consumer: &str, handler: &HandlerSummary) -> Option<WaitCause> {
+fn handler_cause(consumer: &str, handler: &HandlerSummary) -> Option<WaitCause> {
     let (state, name) = (handler.state.into(), format!("the handler for {}", handler.name()));
     let cause = match (handler.state, &handler.limits) {
         (HandlerState::Working | HandlerState::Retrying | HandlerState::Paused, _) => return None,
@@ -270,7 +270,8 @@ fn of_handler(consumer: &str, handler: &HandlerSummary) -> Option<WaitCause> {
 fn failures(consumer: &ConsumerState) -> impl Iterator<Item = WaitCause> {
     let ConsumerState { dead_letters: dead, behind_dead_letters, failing, postponed, .. } = *consumer;
     let list = list_command(&consumer.name);
-    // A dead letter that later events bypass blocks nothing, and such failures are common. After a day, it is a remark.
+    // Dead letters make the consumer stuck only if they block later events. Those that block nothing are common: they
+    // need attention for a day, and after that `problems::remark` mentions them instead.
     let condition = if dead > consumer.passed { Stuck } else { Attention };
     let causes = [
         (dead > consumer.passed_long_ago).then(|| {

@@ -25,16 +25,17 @@ pub async fn run(config: &Config, mut shutdown: Shutdown) {
     shutdown.draining().await;
 }
 
+/// Deletes the expired events of one database at each interval. A persistent error is logged only once.
 async fn keep_clean(database: ConnectOptions, keep: Duration) {
-    let mut logged = None;
+    let mut last_error_code = None;
     loop {
         let fault = async { connect(&database).await?.forget_discarded(keep).await }.await.err();
-        if let Some(fault) = fault.as_ref().filter(|fault| logged != Some(fault.code)) {
+        if let Some(fault) = fault.as_ref().filter(|fault| last_error_code != Some(fault.code)) {
             let (database, error, hint) =
                 (database_name(&database), fault.summary(), fault.printed_hint().map(display));
             tracing::warn!(database, code = %fault.code, error, hint, "could not delete expired dead letters; retrying");
         }
-        logged = fault.map(|fault| fault.code);
+        last_error_code = fault.map(|fault| fault.code);
         tokio::time::sleep(INTERVAL).await;
     }
 }

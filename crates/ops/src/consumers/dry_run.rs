@@ -46,7 +46,8 @@ impl Consumers {
             .count())
     }
 
-    /// Returns the unread sequences that the consumer gets only because a backfill moved the start of `pattern` back.
+    /// Returns the sequences of unread events that the consumer gets only because of a backfill of `pattern`. They are
+    /// older than the original declaration of that type, so the consumer would otherwise skip them.
     pub(super) async fn backfilled_ahead(
         &self,
         at: &Location,
@@ -58,14 +59,14 @@ impl Consumers {
         let Some(mut own) = own.cloned() else { return Ok(sequences) };
         (own.range.since, own.backfill) = (own.original_since, None);
         without_backfill.types.push(own);
-        let note = |event: &Event, position| {
+        let collect_sequence = |event: &Event, position| {
             if !without_backfill.disposition_of(event, position, RelativePosition::Ahead).is_for_handler() {
                 sequences.push(position.sequence);
             }
             // Only the side effect matters, so the scan selects nothing.
             false
         };
-        self.unread(at, before).await?.all(note).await?;
+        self.unread(at, before).await?.all(collect_sequence).await?;
         Ok(sequences)
     }
 
@@ -85,7 +86,8 @@ impl Consumers {
     }
 }
 
-/// Returns the subscription without `pattern`. A narrower type inherits its start time, and so keeps all its events.
+/// Returns the subscription without `pattern`. The types that `pattern` includes lose their start time here, so that
+/// none of their events counts as lost by the drop.
 fn without(before: &Subscription, pattern: &str) -> Subscription {
     let mut after = before.clone();
     after.types.retain(|other| other.range.pattern != pattern);

@@ -22,11 +22,12 @@ pub(super) struct Class {
     /// The run of `waljet replay` that published the message, if it is a copy.
     replay: Option<String>,
     is_marker: bool,
-    /// The latest of the subscriptions' start times that the message has reached. `after` is the same for sequences.
+    /// The latest of the subscriptions' start times that is not after the message's commit.
     since: Option<i64>,
+    /// The highest of the subscriptions' boundary sequences that is below the message's sequence.
     after: Option<u64>,
     /// The message's sequence, if it needs a class of its own.
-    alone: Option<u64>,
+    own_class_sequence: Option<u64>,
 }
 
 /// Assigns classes, based on the subjects, tenants, times and sequences that a set of subscriptions mentions.
@@ -57,8 +58,9 @@ impl<'a> Classifier<'a> {
     pub(super) fn class_of(&self, event: &Event, position: StreamPosition) -> Class {
         let time = CommitTime::of(event, position.stored_at).at;
         let next = self.times.range(time.saturating_add(1)..).next();
-        // If the row's transaction may have committed after a declaration, the event gets a class of its own.
-        let is_alone =
+        // The commit time may only be an estimate. If the real commit may be after the next start time, subscriptions
+        // must judge this event individually, so it gets a class of its own.
+        let needs_own_class =
             WrittenRow::of(event).zip(next).is_some_and(|(row, next)| row.may_be_committed_since(*next, None));
         Class {
             event_type: event.full_type().into(),
@@ -68,7 +70,7 @@ impl<'a> Classifier<'a> {
             is_marker: event.header(MARKER_REASON).is_some(),
             since: self.times.range(..=time).next_back().copied(),
             after: self.sequences.range(..position.sequence).next_back().copied(),
-            alone: is_alone.then_some(position.sequence),
+            own_class_sequence: needs_own_class.then_some(position.sequence),
         }
     }
 }

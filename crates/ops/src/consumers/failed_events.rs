@@ -60,6 +60,7 @@ pub(crate) enum FailedEventKind {
 
 /// Reads the events of any number of consumers, with one connection to each database.
 pub(crate) struct FailedEventLister {
+    /// Each database with its session, which is opened on first use. A database is removed after an error.
     databases: Vec<(ConnectOptions, Option<SqlSession>)>,
     redaction: Redaction,
 }
@@ -82,10 +83,10 @@ impl FailedEventLister {
         let rows = session.first_column("read the failed events of a consumer", &query(consumer, kind)).await.ok()?;
         self.databases.push((options, Some(session)));
         let FailedEvents { events, more_events } = serde_json::from_str(&rows.concat()).ok()?;
-        Some(FailedEvents { events: events.into_iter().map(|event| self.shown(event)).collect(), more_events })
+        Some(FailedEvents { events: events.into_iter().map(|event| self.redacted(event)).collect(), more_events })
     }
 
-    fn shown(&self, ListedEvent { id, event_type, error }: ListedEvent) -> ListedEvent {
+    fn redacted(&self, ListedEvent { id, event_type, error }: ListedEvent) -> ListedEvent {
         let hides_type = ["aggregate_type", "event_type"].into_iter().any(|column| self.redaction.hides(column));
         ListedEvent {
             id: self.redaction.column("id", headers::decoded(&id)),

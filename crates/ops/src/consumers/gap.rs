@@ -29,7 +29,8 @@ pub struct GapDecision<'a> {
     pub name: &'a str,
     /// The runs of `waljet replay` that fill the gap.
     pub replays: &'a [String],
-    /// For a consumer that has stopped at a new type: whether its database was restored to before that type.
+    /// Whether the database was restored from a backup that lacks the declaration of a type. It applies only to a
+    /// consumer that has stopped because a type seems to be new.
     pub was_restored: bool,
 }
 
@@ -58,7 +59,7 @@ pub(super) async fn accept(
     gap: String,
     effect: Effect,
 ) -> Result<OperationOutcome<GapAcceptance>, Fault> {
-    // This comes first, because the position moves as soon as the gap is accepted.
+    // Count the finished events after the position now, because accepting the gap moves the position.
     let finished_ahead = match consumer {
         Some(consumer) => tables.finished_ahead(consumer).await?,
         None => 0,
@@ -69,21 +70,21 @@ pub(super) async fn accept(
     let has_replays = !replays.is_empty();
     let cost = if has_replays { advice.cost_with_replay() } else { advice.cost_without_replay() };
     let GapCost { missed, repeated } = cost;
-    let stays_open = has_replays && advice.cannot_be_filled();
+    let leaves_events_lost = has_replays && advice.cannot_be_filled();
 
     let accepted = effect.is_confirmed();
     if accepted {
         // If events may stay lost, record that for `waljet status` and `waljet trace`.
-        if stays_open || !has_replays && missed != Some(0) {
-            // A replay has a copy of each event that still has its row.
+        if leaves_events_lost || !has_replays && missed != Some(0) {
+            // With a replay, only events without an outbox row stay lost, so there is no span of rows to record.
             given_up::note(tables, name, &gap, missed, advice.lost_rows().filter(|_| !has_replays)).await?;
         }
         tables.accept_gap(name, &gap, replays).await?;
     }
     let remarks = match (has_replays, accepted) {
-        (true, _) => advice.check_of(replays),
+        (true, _) => advice.replay_remarks(replays),
         (false, false) => match Box::pin(unread_holes(relay, consumer)).await {
-            Ok(Some(holes)) => advice.choices_at(&holes),
+            Ok(Some(holes)) => advice.choices_with_holes(&holes),
             Ok(None) => advice.choices(),
             Err(fault) => [advice::holes_unknown(&fault)].into_iter().chain(advice.choices()).collect(),
         },
@@ -96,7 +97,7 @@ pub(super) async fn accept(
         .remarks(remarks)
         .remark(ORDER_AND_REPEATS)
         .remarks(accepted.then(|| format!("consumer {name:?} continues {how}: it {}", cost.text())))
-        .shows_fault(stays_open)
+        .shows_fault(leaves_events_lost)
         .and(effect.confirm(&result)))
 }
 

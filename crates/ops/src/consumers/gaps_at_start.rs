@@ -32,6 +32,7 @@ pub async fn accept(database: &ConnectOptions, dispatcher: &DispatchStatusTracke
     }
     let (deadline, mut tables, mut has_failed) = (Instant::now() + STARTUP_WINDOW, None, false);
     while Instant::now() < deadline {
+        // Only the first failure is logged.
         if let Err(fault) = Box::pin(accept_gaps(database, &mut tables)).await
             && !std::mem::replace(&mut has_failed, true)
         {
@@ -70,9 +71,11 @@ async fn accept_gaps(database: &ConnectOptions, connection: &mut Option<Consumer
 /// Lets a consumer continue without the events of a gap.
 pub(crate) async fn accept_gap(tables: &ConsumerTables, name: &str, gap: &str) -> Result<(), Fault> {
     if gap.starts_with(UNSURE_TYPE_GAP) {
-        // The flag follows a loss of data, and this choice skips no event.
+        // The consumer has stopped at a type that is either new, or was lost by a restore. `--accept-gap` is used after
+        // a loss of data, so assume a restore (`true`). That choice also skips no event.
         tables.decide_unsure_types(name, true).await?;
     } else {
+        // Record the loss. The number of events and the time of their rows are unknown.
         given_up::note(tables, name, gap, None, None).await?;
     }
     tables.accept_gap(name, gap, &[]).await
@@ -85,12 +88,13 @@ pub(crate) async fn undecided(tables: &ConsumerTables, streams: &Streams, name: 
     let Some(row) = tables.consumers().await?.into_iter().find(|row| row.name == name) else { return Ok(gaps) };
     let (created, position) = (row.stream_created.0, row.stream_position());
     let broker = streams.broker(&row.stream, row.subjects.clone()).await?;
-    let seen = broker.inspect_to_begin(position).await.map_err(|refused| refused.fault("look for gaps"))?;
+    let stream_state = broker.inspect_to_begin(position).await.map_err(|refused| refused.fault("look for gaps"))?;
     // A gap at the position itself. Messages that were removed further ahead are a second gap.
-    let at_start = can_begin(created, position, &seen).err();
-    let created = if at_start.is_some() { seen.created } else { created };
+    let gap_at_position = can_begin(created, position, &stream_state).err();
+    let created = if gap_at_position.is_some() { stream_state.created } else { created };
     let last_removed = ahead_of(streams, &row).await?.removed.into_iter().map(|(_, to)| to).max();
-    let found = [at_start.map(|gap| gap_id(gap, position, created)), last_removed.map(|to| removed_id(created, to))];
+    let found =
+        [gap_at_position.map(|gap| gap_id(gap, position, created)), last_removed.map(|to| removed_id(created, to))];
     for gap in found.into_iter().flatten() {
         if !gaps.contains(&gap) && !tables.has_accepted(name, &gap).await? {
             gaps.push(gap);

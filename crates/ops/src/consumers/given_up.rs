@@ -101,6 +101,7 @@ pub(crate) async fn note(
 ) -> Result<(), Fault> {
     let rows = rows.map(|Span { first, last }| (first.unix_micros(), last.unix_micros()));
     let note = Note { gave_up: gap.to_owned(), at: now().unix_micros(), events, rows };
+    // This only appends the JSON text to `accepted_gaps`. It matches no gap id, so it accepts nothing.
     tables.accept_gap(consumer, &serde_json::json!(note).to_string(), &[]).await
 }
 
@@ -119,7 +120,7 @@ pub(crate) async fn read_of(database: &ConnectOptions, part: SystemPart) -> Resu
     Ok(parse(database, part, notes.into_iter().map(|note| (String::new(), note))))
 }
 
-/// Reads the notes of the relays and of the deliverer in the database of the outbox, as far as the role may.
+/// Reads the notes of the relays and of the deliverer in the outbox database. Skips those that the role may not read.
 pub(crate) async fn read_of_relay_and_deliverer(database: &ConnectOptions) -> Result<Vec<GivenUp>, Fault> {
     let mut all = Vec::new();
     for part in [SystemPart::Relay, SystemPart::Webhooks] {
@@ -140,7 +141,7 @@ fn parse(
     let mut all: Vec<GivenUp> = Vec::new();
     for (consumer, entry) in notes {
         let Ok(Note { gave_up: gap, at, events, rows }) = serde_json::from_str(&entry) else { continue };
-        // A command that failed after writing its note was repeated. Keep only the latest note.
+        // A gap has two notes if the command failed after writing the first, and was repeated. Keep the latest.
         all.retain(|earlier| earlier.consumer != consumer || earlier.gap != gap);
         let time = Timestamp::from_unix_micros;
         let rows = rows.map(|(first, last)| Span { first: time(first), last: time(last) });

@@ -56,8 +56,9 @@ enum LookupResult {
 /// Finds the one consumer of this name, which must have a position.
 pub(crate) async fn find(databases: &[ConnectOptions], name: &str) -> Result<(ConsumerTables, ConsumerRow), Fault> {
     let Location { tables, consumer, .. } = locate(databases, name).await?;
-    let is_new = || halt(CONSUMER, format!("no dispatcher has served consumer {name:?} yet")).hint(StartDispatcher);
-    Ok((tables, consumer.ok_or_else(is_new)?))
+    let not_served_yet =
+        || halt(CONSUMER, format!("no dispatcher has served consumer {name:?} yet")).hint(StartDispatcher);
+    Ok((tables, consumer.ok_or_else(not_served_yet)?))
 }
 
 /// Finds the one database that knows this name, among those that can be read.
@@ -74,8 +75,12 @@ pub(super) fn succeed_unchanged<R>(why: Fault, effect: Effect, report: R) -> Res
     Ok(OperationOutcome::of(report).remark(format!("nothing was changed: {}", why.summary())))
 }
 
-/// Like [`locate`], but a missing consumer may be acceptable. If `is_expected` returns `true` for the names of the
-/// existing consumers, the fault is returned as the inner error, for [`succeed_unchanged`].
+/// Like [`locate`], but lets the caller tolerate a missing consumer. The results are:
+///
+/// - `Ok(Ok(location))`: the consumer was found.
+/// - `Ok(Err(why))`: it does not exist, and `is_expected` accepts that, given the names of the existing consumers. Pass
+///   `why` to [`succeed_unchanged`].
+/// - `Err(fault)`: it is missing unexpectedly, its name is ambiguous, or a database could not be read.
 pub(super) async fn locate_unless(
     databases: &[ConnectOptions],
     name: &str,
@@ -98,7 +103,7 @@ pub(super) async fn locate_unless(
             Err(fault) => first_fault = first_fault.or(Some(fault)),
         }
     }
-    // The consumer may be in the database that could not be read.
+    // If a database could not be read, the consumer may be there. So return that fault instead of "not found".
     let missing = first_fault.map_or_else(|| Ok(missing(databases, name, &others)), Err)?;
     if is_expected(&others) { Ok(Err(missing)) } else { Err(missing) }
 }
@@ -119,7 +124,7 @@ async fn search_database(database: &ConnectOptions, name: &str) -> Result<Lookup
     let tables = connect(database).await?;
     let rows = tables.consumers().await?;
     let declarations = tables.declarations().await?;
-    // A role that sees no consumer may lack all privileges in this database.
+    // Resolve an alias, unless the role sees no consumer at all: it may then lack the privilege for that query.
     let sees_none = rows.is_empty() && declarations.is_empty();
     let name = if sees_none { name.to_owned() } else { tables.present_name(name).await? };
     let consumer = rows.iter().find(|row| row.name == name).cloned();

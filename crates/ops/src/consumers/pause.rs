@@ -62,9 +62,9 @@ impl Consumers {
             }
             tables.pause(name, pattern).await?;
             let outcome = wait_for_confirmation(&tables, request).await?;
-            let until = hint!("the events wait until you run: {}", resume_command(name, pattern)).escaped();
-            let until = outcome.faults.is_empty().then_some(until);
-            Ok(outcome.remarks(until))
+            let resume_hint = hint!("the events wait until you run: {}", resume_command(name, pattern)).escaped();
+            let resume_hint = outcome.faults.is_empty().then_some(resume_hint);
+            Ok(outcome.remarks(resume_hint))
         })
     }
 
@@ -76,12 +76,12 @@ impl Consumers {
             let (name, pattern) = (request.name, request.pattern());
             let (ended, others): (Vec<_>, Vec<_>) = paused.iter().partition(|pause| matches_pattern(pattern, pause));
             tables.resume(name, pattern, &ended).await?;
-            let wider = others.into_iter().filter(|pause| patterns_overlap(pause, pattern)).map(|pause| {
+            let remaining_pauses = others.into_iter().filter(|pause| patterns_overlap(pause, pattern)).map(|pause| {
                 let whole = if pause == ALL_TYPES { "the whole consumer" } else { pause };
                 let command = resume_command(name, pause);
                 hint!("events of {pattern} still wait, because {whole} is paused; to resume it: {}", command).escaped()
             });
-            Ok(wait_for_confirmation(&tables, request).await?.remarks(wider))
+            Ok(wait_for_confirmation(&tables, request).await?.remarks(remaining_pauses))
         })
     }
 
@@ -92,7 +92,7 @@ impl Consumers {
             let what = format!("the type has {} bytes, expected 1 to {MAX_PATTERN_BYTES}", pattern.len());
             return Err(halt(CONSUMER, what).hint("omit the type to apply the command to the whole consumer"));
         }
-        let Location { name: present, tables, declaration, .. } = locate(&self.databases, name).await?;
+        let Location { name: current_name, tables, declaration, .. } = locate(&self.databases, name).await?;
         let Some(DeclarationRow { types, pauses, .. }) = declaration else {
             let what = format!("no worker has declared consumer {name:?}, and only consumers of workers can be paused");
             let retry = command(format!("dead-letters retry --all --yes {}", shell_option("--consumer", name)));
@@ -122,7 +122,7 @@ impl Consumers {
                 halt(CONSUMER, what).hint("specify one of these types, or omit the type for the whole consumer")
             );
         }
-        Ok((tables, present, pauses.types))
+        Ok((tables, current_name, pauses.types))
     }
 }
 
@@ -161,9 +161,11 @@ fn is_applied(DeclarationRow { crew, pauses, .. }: &DeclarationRow) -> bool {
     report.resumes == pauses.resumes && has_all(applied, wanted) && has_all(wanted, applied)
 }
 
-fn not_confirmed(PauseRequest { name, patience, .. }: PauseRequest<'_>, knows_pauses: bool) -> Fault {
+/// Returns the fault for a change that the dispatcher has not applied in time. `has_report` is `false` if the
+/// dispatcher has written no status report at all.
+fn not_confirmed(PauseRequest { name, patience, .. }: PauseRequest<'_>, has_report: bool) -> Fault {
     let dispatcher = format!("the change is stored, but the dispatcher of consumer {name:?}");
-    if knows_pauses {
+    if has_report {
         let what = format!("{dispatcher} has not confirmed it within {} s", patience.as_secs());
         halt(NOT_CONFIRMED, what).hint("repeat the command; the dispatcher's log shows what it is waiting for")
     } else {

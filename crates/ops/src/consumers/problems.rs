@@ -22,7 +22,8 @@ pub(crate) fn of_consumer(consumer: &ConsumerState) -> Vec<Problem> {
             None => explanations.push(what),
         }
     }
-    // If the oldest event may be waiting for an operator, a limit is not the explanation.
+    // Behind a dead letter or a pause, the oldest event may be waiting for an operator. Do not blame a rate limit or
+    // another normal cause for its age then.
     if consumer.behind_dead_letters > 0 || consumer.of_workers.as_ref().is_some_and(|of| !of.paused_types.is_empty()) {
         explanations.clear();
     }
@@ -121,6 +122,7 @@ mod tests {
     #[test]
     fn a_passed_dead_letter_needs_attention_for_a_day_and_hides_no_other_one() {
         let running = ConsumerState { owner: Some("a:1".to_owned()), dead_letters: 2, ..ConsumerState::default() };
+        // Of two dead letters: how many block nothing, how many of those are over a day old, and the severity.
         let cases = [(1, 0, Some(Stuck)), (1, 1, Some(Stuck)), (2, 1, Some(Attention)), (2, 2, None)];
         for (passed, passed_long_ago, condition) in cases {
             let consumer = ConsumerState { passed, passed_long_ago, ..running.clone() };

@@ -232,13 +232,14 @@ impl ConsumerState {
 
     /// Adds what its workers have declared. `has_dispatcher` says whether one serves any consumer of the database.
     fn add_declaration(&mut self, declaration: DeclarationRow, has_dispatcher: bool) {
-        // A dispatcher owns only a few of the consumers without workers. Workers that get no reply declare again.
-        let is_idle = has_dispatcher && declaration.crew.is_none() && !declaration.is_just_declared;
+        // A running dispatcher takes over only a few of the consumers that have no workers, so this one may have no
+        // report. Waiting workers keep repeating their declaration. Without a recent one, it has no worker.
+        let has_no_worker = has_dispatcher && declaration.crew.is_none() && !declaration.is_just_declared;
         self.gap = declaration.gap.as_ref().filter(|id| id.starts_with(UNSURE_TYPE_GAP)).map(|_| TYPE_UNSURE);
         self.has_stopped_at_gap = declaration.gap.is_some();
         let mut workers = WorkersState::from(declaration);
         workers.handlers.iter_mut().for_each(|handler| handler.note_failures(&self.failing_types));
-        if is_idle {
+        if has_no_worker {
             (workers.workers, workers.confirmed_pauses) = (Some(0), workers.paused_types.clone());
         }
         if self.stream.is_empty() {
@@ -247,7 +248,8 @@ impl ConsumerState {
         self.of_workers = Some(workers);
     }
 
-    /// Adds the lag in the stream, or the gap. The position stays before an event that is in the owner's memory.
+    /// Adds the lag in the stream, or the gap. An event that the owner has read but not finished counts as lag, because
+    /// the stored position is still before it.
     async fn compare(&mut self, row: &ConsumerRow, streams: &Streams) -> Result<(), Fault> {
         let stream = &stream_of(streams, row, row.position).await?;
         self.gap = gap(row, stream, streams).await?.or(self.gap);
@@ -319,7 +321,7 @@ impl ConsumerReader {
         };
         let for_watcher =
             |fault: Fault| if fault.code == PRIVILEGE { fault.hint(watch_hint(&self.database)) } else { fault };
-        // In this order, the rows include the events of a backfill that has just ended.
+        // Read the declarations first. If a backfill ends between the two reads, the rows then include its events.
         let (declarations, rows) =
             (tables.declarations().await.map_err(for_watcher)?, tables.consumers().await.map_err(for_watcher)?);
         let mut result = if declarations.is_empty() { tables.check_declarations_readable().await } else { Ok(()) };
@@ -341,18 +343,19 @@ impl ConsumerReader {
             return result;
         }
         let silent = silence::among(streams, &self.streams).await?;
-        // A stream that is missing must not hide the lag of other streams' consumers.
-        let knows_workers = result.is_ok();
+        // Keep going after an error, so that one missing stream does not hide the lag of other streams' consumers.
+        let are_declarations_readable = result.is_ok();
         for (report, row) in reports.iter_mut().zip(&rows) {
             let compared = if silent.contains(&row.stream) {
                 Err(silence::fault(&row.stream))
             } else {
                 report.compare(row, &self.streams).await
             };
-            report.is_partly_read = !knows_workers || compared.is_err();
+            report.is_partly_read = !are_declarations_readable || compared.is_err();
             result = result.and(compared);
         }
-        // The remaining consumers have no position yet. This process may lack the permission to read their streams.
+        // The remaining consumers have no position yet, so only check that their stream exists. Ignore other errors,
+        // because this process may lack the permission to read that stream.
         for workers in reports.iter_mut().skip(rows.len()).filter_map(|report| report.of_workers.as_mut()) {
             if let (Some(stream), None) = (&workers.named_stream, workers.workers)
                 && !silent.contains(stream)
@@ -372,7 +375,7 @@ impl ConsumerReader {
 /// Returns the `waljet-consumer` error code if the stream does not continue at the consumer's position.
 pub(crate) async fn gap(row: &ConsumerRow, stream: &Stream, streams: &Streams) -> Result<Option<&'static str>, Fault> {
     let gap = stream.gap_in_bounds(row.stream_created, row.stream_position()).await?;
-    // The sequences before the first message may have had only the copies of a replay.
+    // Expired messages are no gap if they were only copies from a replay. `ahead_of` takes that into account.
     if matches!(gap, Some(Gap::Expired { .. }))
         && Box::pin(ahead_of(streams, row)).await.is_ok_and(|seen| seen.first <= row.position + 1)
     {

@@ -30,9 +30,9 @@ impl Consumers {
     /// Renames a consumer. Its workers can keep running.
     pub fn rename<'a>(&'a self, old: &'a str, new: &'a str, effect: Effect) -> Operation<'a, Rename> {
         Box::pin(async move {
-            check_form(old, new)?;
+            validate_new_name(old, new)?;
             let report = |renamed| Rename { from: old.to_owned(), to: new.to_owned(), renamed };
-            // A new environment has never had the old name.
+            // The old name may be missing in a new environment, which has no consumers yet or uses the new name.
             let Location { name, tables, .. } =
                 match locate_unless(&self.databases, old, |all| all.is_empty() || all.contains(new)).await? {
                     Ok(location) => location,
@@ -54,7 +54,7 @@ impl Consumers {
                 );
                 return Err(halt(CONSUMER, what).hint(hint).into());
             }
-            check_free(&tables, &name, new).await?;
+            ensure_name_is_free(&tables, &name, new).await?;
             if effect.is_confirmed() {
                 tables.rename(&name, new).await?;
             }
@@ -75,7 +75,7 @@ pub(super) fn refuse_removal_of_alias(given: &str, present: &str) -> Result<(), 
 }
 
 /// Fails if the new name is the old one, is empty or too long, or has control characters or outer white space.
-fn check_form(old: &str, new: &str) -> Result<(), Fault> {
+fn validate_new_name(old: &str, new: &str) -> Result<(), Fault> {
     let expected = if new == old {
         "a name that differs from the old one".to_owned()
     } else if !(1..=MAX_NAME_BYTES).contains(&new.len()) {
@@ -90,7 +90,7 @@ fn check_form(old: &str, new: &str) -> Result<(), Fault> {
 }
 
 /// Fails if the new name is in use. A consumer may reuse one of its own former names.
-async fn check_free(tables: &ConsumerTables, name: &str, new: &str) -> Result<(), Fault> {
+async fn ensure_name_is_free(tables: &ConsumerTables, name: &str, new: &str) -> Result<(), Fault> {
     let holder = tables.present_name(new).await?;
     if holder != new && holder != name {
         let what = format!("{new:?} is a former name of consumer {holder:?}, expected a free name");

@@ -62,7 +62,7 @@ impl Consumers {
     ) -> Operation<'a, Move> {
         Box::pin(async move {
             let MoveRequest { name, stream, since } = request;
-            let (tables, name, consumer) = self.with_settings(name).await?;
+            let (tables, name, consumer) = self.locate_configurable(name).await?;
             let name = &*name;
             let gets_position = effect.is_confirmed() && consumer.as_ref().is_some_and(|row| row.stream != stream);
             // Keeps the outbox cleanup from deleting events while the new position is set.
@@ -125,7 +125,7 @@ impl Consumers {
     /// Lets only a role and its members declare a consumer and claim its events. `None` removes that limit.
     pub fn bind<'a>(&'a self, name: &'a str, role: Option<&'a str>) -> Operation<'a, Binding> {
         Box::pin(async move {
-            let (tables, name, _) = self.with_settings(name).await?;
+            let (tables, name, _) = self.locate_configurable(name).await?;
             if let Some(role) = role
                 && !tables.has_role(role).await?
             {
@@ -139,8 +139,9 @@ impl Consumers {
         })
     }
 
-    /// Finds a consumer of workers whose tables have the columns for a stream and a role.
-    async fn with_settings(&self, name: &str) -> Result<(ConsumerTables, String, Option<ConsumerRow>), Fault> {
+    /// Finds a consumer of workers, and returns its tables, its current name, and its row if it has a position. Fails
+    /// if the tables are too old to store a stream and a role.
+    async fn locate_configurable(&self, name: &str) -> Result<(ConsumerTables, String, Option<ConsumerRow>), Fault> {
         let at = locate(&self.databases, name).await?;
         let DeclarationRow { name, settings: Some(_), .. } = at.declared()? else {
             let what = format!("the tables of consumer {name:?} are too old for this command");

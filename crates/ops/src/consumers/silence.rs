@@ -18,6 +18,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the streams about which NATS does not reply. An error reply counts as a reply.
 pub(super) async fn among(names: BTreeSet<String>, streams: &Streams) -> Result<Vec<String>, Fault> {
+    // Without a NATS connection, there is nothing to probe.
     if streams.client().await?.is_none() {
         return Ok(Vec::new());
     }

@@ -92,15 +92,16 @@ impl Consumers {
             let Some(consumer) = &at.consumer else {
                 let what = format!("no dispatcher has served consumer {name:?} yet, so it has no position in a stream");
                 let why = halt(CONSUMER, what).hint(hint!("start one: {}", StartDispatcher));
-                // Only in a new environment is it certain that no event waits.
+                // Without a position, nothing can be skipped. That is harmless only if the stream is missing or empty.
                 let end = self.streams.end(self.stream_name(&at)).await;
-                let is_new = end.map_or_else(|fault| fault.code == STREAM_MISSING, |last| last == 0);
-                return if is_new {
+                let is_stream_empty = end.map_or_else(|fault| fault.code == STREAM_MISSING, |last| last == 0);
+                return if is_stream_empty {
                     succeed_unchanged(why, effect, report(name, 0, None, false))
                 } else {
                     Err(why.into())
                 };
             };
+            // A dispatcher that supports skips always reports `last_skip`.
             if declaration.crew.is_some_and(|crew| report_of(&crew).is_none_or(|report| report.last_skip.is_none())) {
                 let what = format!("the dispatcher of consumer {name:?} cannot skip events, expected waljet 0.4.0");
                 let hint =
@@ -108,12 +109,13 @@ impl Consumers {
                 return Err(halt(CONSUMER, what).hint(hint).into());
             }
             let (subscription, skipped) = (at.subscription().await?, effect.is_confirmed());
-            // Only a dry run searches for backfills, so that the skip itself also works for one that is stuck.
+            // Only a dry run also counts the events of unfinished backfills. The real skip does not, so that it still
+            // works if a backfill is stuck because the stream cannot be searched.
             let unread = self.unread(&at, &subscription).await?;
             let mut unread = if skipped { unread } else { unread.with_backfills() };
             let unfinished =
                 subscription.backfills().find(|one| skipped && patterns_overlap(&one.wanted.pattern, pattern));
-            let uncounted = unfinished.map(|backfill| &backfill.wanted.pattern).map(|own| {
+            let backfill_remark = unfinished.map(|backfill| &backfill.wanted.pattern).map(|own| {
                 format!("the backfill of {own:?} is not finished; the count lacks the events that it has yet to find")
             });
             let mut skip = Skip {
@@ -148,7 +150,7 @@ impl Consumers {
                 tables.write_skip(consumer, &Skip { is_finished: true, ..skip }).await?;
             }
             let timers = self.waiting_timers(&[pattern], tenant).await;
-            let later = timers.filter(|count| *count > 0).map(|_| {
+            let timers_remark = timers.filter(|count| *count > 0).map(|_| {
                 hint!(
                     "the timers still fire; to see them: {}",
                     command(format!("timers list --type {}", shell_operand(pattern)))
@@ -156,8 +158,8 @@ impl Consumers {
             });
             let what = format!("consumer {name:?} would never process {events} events of {pattern:?}");
             Ok(OperationOutcome::of(report(name, events, timers, skipped))
-                .remarks(uncounted)
-                .remarks(later)
+                .remarks(backfill_remark)
+                .remarks(timers_remark)
                 .and(effect.confirm_with("--yes --reason TEXT", &what)))
         })
     }

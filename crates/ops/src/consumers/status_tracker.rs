@@ -46,7 +46,7 @@ const GAUGES: [Metric<ConsumerState>; 6] = [
 const CAUSES: [Metric<()>; 1] =
     [("waljet_consumer_wait_cause", "1 for each reason why events of the consumer wait.", |()| Some(1.0))];
 
-const OF_HANDLER: [Metric<u64>; 1] = [(
+const HANDLER_GAUGES: [Metric<u64>; 1] = [(
     "waljet_consumer_handler_waiting_events",
     "Events that wait for a handler, in the stream and in the database.",
     |events| Some(*events as f64),
@@ -173,13 +173,13 @@ impl ConsumerStatusTracker {
 
     pub(crate) fn write_metrics(&self, text: &mut String) {
         let watched =
-            self.last_samples(|database, sample| database.is_watched || database.is_own && sample.shows_use());
+            self.last_samples(|database, sample| database.is_watched || database.is_own && sample.has_consumers());
         if watched.is_empty() {
             return;
         }
         let (mut gauges, mut causes, mut readable) =
             (Families::new(&GAUGES), Families::new(&CAUSES), Families::new(&READABLE));
-        let mut handlers = Families::new(&OF_HANDLER);
+        let mut handlers = Families::new(&HANDLER_GAUGES);
         for (database, ConsumerSample { consumers, fault }) in &watched {
             readable.add(&[("database", database)], &fault.is_none());
             for consumer in consumers {
@@ -217,7 +217,7 @@ impl ConsumerStatusTracker {
 
 impl ConsumerSample {
     /// Returns whether the database has consumers. A privilege error occurs only if the tables contain consumers.
-    fn shows_use(&self) -> bool {
+    fn has_consumers(&self) -> bool {
         !self.consumers.is_empty() || self.fault.as_ref().is_some_and(|fault| fault.code == PRIVILEGE)
     }
 }
@@ -227,7 +227,7 @@ struct DatabaseReader {
     reader: reader::ConsumerReader,
     count_demand: CountDemand,
     is_watched: bool,
-    /// The faults of `consumers.databases` are logged. Relay and dispatcher log those of their own databases.
+    /// Whether errors are logged: only for `consumers.databases`. The relay and the dispatcher log their own.
     is_logged: bool,
     /// The error code of the previous read, so that a persistent error is logged only once.
     last_code: Option<Code>,
@@ -251,7 +251,8 @@ impl SampleReader for DatabaseReader {
         Ok(ConsumerSample { consumers, fault })
     }
 
-    /// Reads of a watched database never back off, so that its metrics stay fresh.
+    /// Counts each sample of a watched database as a response, so that the cache never backs off, and the metrics stay
+    /// fresh.
     fn is_response(&self, sample: &ConsumerSample) -> bool {
         self.is_watched || sample.fault.is_none()
     }

@@ -18,7 +18,7 @@ pub(super) struct TypeIndex {
     /// The last sequence of the range.
     pub(super) to: u64,
     /// The last message that was left out because there were too many classes.
-    left_out: u64,
+    last_omitted: u64,
     /// For each class: the sorted indexes of the consumers that get its events, and its sequences.
     classes: HashMap<Class, (Vec<usize>, VecDeque<u64>)>,
 }
@@ -27,7 +27,8 @@ impl TypeIndex {
     /// Moves the start of the range to just after `sequence`, within the size limit for a stream that ends at `last`.
     pub(super) fn begin_after(&mut self, sequence: u64, last: u64) {
         let after = sequence.max(last.saturating_sub(MAX_MESSAGES));
-        // A consumer was rewound, all have passed the range, or the stream has lost its end.
+        // Start over if the indexed range is of no use: a consumer was rewound to before it, all consumers are past it,
+        // or the stream has lost its newest messages.
         if !(self.after..=self.to).contains(&after) || self.to > last {
             *self = Self { to: after, ..Self::default() };
         }
@@ -38,21 +39,22 @@ impl TypeIndex {
         });
     }
 
-    /// Adds the next message.
+    /// Adds the next message. `recipients` returns the indexes of the consumers that get it, and is called only for a
+    /// new class.
     pub(super) fn add(&mut self, sequence: u64, class: Class, recipients: impl FnOnce() -> Vec<usize>) {
         if let Some((_, sequences)) = self.classes.get_mut(&class) {
             sequences.push_back(sequence);
         } else if self.classes.len() < MAX_CLASSES {
             self.classes.insert(class, (recipients(), [sequence].into()));
         } else {
-            self.left_out = sequence;
+            self.last_omitted = sequence;
         }
         self.to = sequence;
     }
 
     /// Returns whether the index contains all messages after `position`, up to `last`.
     pub(super) fn covers(&self, position: u64, last: u64) -> bool {
-        self.after.max(self.left_out) <= position && last <= self.to
+        self.after.max(self.last_omitted) <= position && last <= self.to
     }
 
     /// Counts a consumer's events in each class after `position`, excluding `finished`, which must be sorted.
@@ -78,6 +80,7 @@ mod tests {
 
     use super::*;
 
+    /// Returns an index of sequences 11 to 15, with the types a, b, a, a, b. Only consumer 0 gets them.
     fn index() -> TypeIndex {
         let mut index = TypeIndex::default();
         index.begin_after(10, 15);
@@ -92,6 +95,7 @@ mod tests {
     #[test]
     fn messages_before_the_position_and_finished_ones_after_it_do_not_count() {
         let index = index();
+        // At position 11, with 14 and 15 finished, only 12 (b) and 13 (a) are left.
         assert_eq!(index.count(0, 11, &[14, 15]).collect::<BTreeMap<_, _>>(), [("a", 1), ("b", 1)].into());
         assert_eq!(index.count(1, 11, &[]).count(), 0);
         assert!(index.covers(10, 15) && !index.covers(9, 15) && !index.covers(10, 16));
@@ -99,6 +103,7 @@ mod tests {
 
     #[test]
     fn it_keeps_what_it_has_read_unless_a_consumer_or_the_stream_goes_back() {
+        // The cases: within the range (kept), past it, rewound to before it, and a stream that has lost its end.
         for (position, last, continues_after) in [(13, 20, 15), (17, 20, 17), (5, 20, 5), (12, 14, 12)] {
             let mut index = index();
             index.begin_after(position, last);

@@ -91,7 +91,7 @@ pub(super) struct Counter {
 }
 
 impl Counter {
-    /// Adds the numbers to the consumers of workers whose lag is known. `states` begins with those of `rows`.
+    /// Sets the counts of each consumer of workers whose lag is known. `states[i]` must be the state of `rows[i]`.
     pub(super) async fn count(
         &mut self,
         tables: &ConsumerTables,
@@ -112,10 +112,12 @@ impl Counter {
         if self.backoff_until.is_some_and(|end| Instant::now() < end) {
             return;
         }
-        let in_stream = behind.iter().filter(|(_, lags, _)| *lags).map(|(row, ..)| *row).collect::<Vec<_>>();
+        let in_stream =
+            behind.iter().filter(|(_, has_unread, _)| *has_unread).map(|(row, ..)| *row).collect::<Vec<_>>();
         let scan = async {
             let ends = self.read_streams(&in_stream, (tables, streams)).await?;
-            // This comes second, so that an event which moves into the database meanwhile is counted once.
+            // Read the database after the streams. An event that the dispatcher moves there in between is then known to
+            // have left the stream's backlog, and is counted only once.
             let behind: Vec<_> = behind.iter().map(|(row, ..)| *row).collect();
             Ok::<_, Fault>((ends, tables.unfinished_by_type(&behind).await?))
         };
@@ -124,7 +126,7 @@ impl Counter {
             return;
         };
         let found: HashMap<String, Unfinished> = found.into_iter().collect();
-        for (row, lags, workers) in behind {
+        for (row, has_unread, workers) in behind {
             let Some(unfinished) = found.get(&row.name) else { continue };
             let mut counts = Unprocessed { is_complete: unfinished.is_complete(), ..Unprocessed::none(&workers.types) };
             for (event_type, events) in &unfinished.stored {
@@ -133,7 +135,7 @@ impl Counter {
                     counts.events += events;
                 }
             }
-            if lags {
+            if has_unread {
                 let source = source(row);
                 let Some((index, last)) = self.indexes.get(&source).zip(ends.get(&source)) else { continue };
                 let Some(consumer) = self.subscriptions.iter().position(|(name, _)| *name == row.name) else {
@@ -177,10 +179,11 @@ impl Counter {
             let mut last = None;
             let scan = Box::pin(read((index, &self.subscriptions), &source, (position, &mut last), streams, deadline));
             let result = timeout_at(deadline + GRACE_PERIOD, scan).await;
-            let has_ended = matches!(result, Ok(Ok(())));
+            let has_succeeded = matches!(result, Ok(Ok(())));
             self.refusal = result.ok().and_then(Result::err).filter(|fault| fault.code == PRIVILEGE);
-            // Without the permission to create consumers, NATS returns the first message, and then does not reply.
-            if !has_ended && index.to <= position + 1 {
+            // Back off if the scan failed after at most one message. That is the symptom of a missing permission to
+            // create consumers: NATS returns the first message, and then does not reply.
+            if !has_succeeded && index.to <= position + 1 {
                 self.backoff_until = Some(Instant::now() + REJECTION_BACKOFF / 6);
             }
             ends.extend(last.map(|last| (source, last)));
@@ -230,6 +233,7 @@ mod tests {
         let mut counts = Unprocessed::none(&["*.paid", "order.*", "order.paid"].map(str::to_owned));
         let are_wanted = [("order.paid", 1), ("order.lost", 2), ("user.made", 4)].map(|(kind, n)| counts.add(kind, n));
         assert_eq!(are_wanted, [true, true, false]);
+        // The counts are in pattern order: `*.paid`, `order.*`, `order.paid`.
         assert_eq!((counts.events, counts.by_type.into_values().collect()), (3, vec![0, 2, 1]));
     }
 }

@@ -23,7 +23,7 @@ pub(crate) struct UnreadEvents<'a> {
     /// `None` until a dispatcher has served the consumer.
     row: Option<&'a ConsumerRow>,
     stream: &'a str,
-    search: Stream,
+    reader: Stream,
     subscription: &'a Subscription,
     /// Recently seen event ids, to detect duplicates.
     recent: Recent,
@@ -40,15 +40,15 @@ impl<'a> UnreadEvents<'a> {
         (stream, subscription): (&'a str, &'a Subscription),
     ) -> Result<Self, Fault> {
         let (stream, position) = row.map_or((stream, 0), |row| (&row.stream, row.position));
-        let search = streams.open(stream, ">").await?;
-        let rest = search.bounds.sequences().start.max(position + 1)..search.bounds.sequences().end;
-        Ok(Self { tables, row, stream, search, subscription, recent: Recent::default(), rest })
+        let reader = streams.open(stream, ">").await?;
+        let rest = reader.bounds.sequences().start.max(position + 1)..reader.bounds.sequences().end;
+        Ok(Self { tables, row, stream, reader, subscription, recent: Recent::default(), rest })
     }
 
     /// Extends the scan to the messages before the position that backfills have not searched yet.
     pub(super) fn with_backfills(mut self) -> Self {
         let first = self.subscription.backfills().map(|backfill| backfill.after + 1).fold(self.rest.start, u64::min);
-        self.rest.start = first.max(self.search.bounds.sequences().start);
+        self.rest.start = first.max(self.reader.bounds.sequences().start);
         self
     }
 
@@ -71,6 +71,7 @@ impl<'a> UnreadEvents<'a> {
     ) -> Result<Vec<u64>, Fault> {
         let (end, read_up_to) =
             (self.rest.end.min(self.rest.start + BATCH_SIZE), self.row.map_or(0, |row| row.position));
+        // Sequences up to the position, which await a backfill, and sequences after it, which are simply unread.
         let (mut behind, mut ahead) = (Vec::new(), Vec::new());
         let mut take = |message: Message| {
             let (position, event) = (message.position, Event::new(message, self.stream));
@@ -85,8 +86,9 @@ impl<'a> UnreadEvents<'a> {
                 found.push(position.sequence);
             }
         };
-        self.search.read(self.rest.start..end, &mut take).await?;
+        self.reader.read(self.rest.start..end, &mut take).await?;
         self.rest.start = end;
+        // Events after the position may have been finished out of order, which only the database knows.
         if let Some(row) = self.row.filter(|_| !ahead.is_empty()) {
             ahead = self.tables.unfinished(row, &ahead).await?;
         }
@@ -94,7 +96,7 @@ impl<'a> UnreadEvents<'a> {
     }
 }
 
-/// A sparse bitmap of sequences, so that millions of events need little memory.
+/// A sparse bitmap of sequences, so that millions of events need little memory. It maps `sequence / 64` to 64 bits.
 #[derive(Default)]
 pub(super) struct Sequences(BTreeMap<u64, u64>);
 

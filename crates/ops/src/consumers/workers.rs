@@ -15,7 +15,7 @@ use waljet_fault::{Fault, hint, shell_operand};
 use waljet_job::{Job, halt};
 
 use super::Consumers;
-use super::backfill::{check_drop, wait_for_drop};
+use super::backfill::{ensure_drop_spares_backfills, wait_for_drop};
 use super::causes::ALL_TYPES;
 use super::gap::{GapAcceptance, GapDecision};
 use super::location::{Location, locate, locate_unless, succeed_unchanged};
@@ -108,7 +108,7 @@ impl Consumers {
                 );
             };
             let (pattern, subscription) = (types.remove(index), at.subscription().await?);
-            check_drop(&name, &subscription, &pattern)?;
+            ensure_drop_spares_backfills(&name, &subscription, &pattern)?;
             if crew.as_ref().is_some_and(|crew| crew.workers > 0 && !crew.unserved_types.contains(&pattern)) {
                 let what =
                     format!("cannot drop the event type: a worker of consumer {name:?} has a handler for {pattern:?}");
@@ -117,7 +117,8 @@ impl Consumers {
             let loss = LostEventCount::count(effect, Box::pin(self.count_only_of(&at, &pattern))).await;
             let (dropped, mut remark) = (effect.is_confirmed(), loss.remark());
             if dropped {
-                // The command has to work without the stream, too.
+                // Find the unread events that only a backfill made due. If the stream cannot be read, drop the type
+                // anyway, and warn that a later backfill may miss them.
                 let unread = Box::pin(self.backfilled_ahead(&at, &subscription, &pattern)).await;
                 remark = unread.as_ref().err().map(|fault| {
                     hint!(
@@ -126,6 +127,7 @@ impl Consumers {
                     )
                 });
                 at.tables.drop_type((&name, &subscription), &pattern, &unread.unwrap_or_default()).await?;
+                // End the pauses that no longer apply to any remaining type.
                 for pause in pauses.iter().flat_map(|pauses| &pauses.types) {
                     if pause != ALL_TYPES && !types.iter().any(|other| patterns_overlap(other, pause)) {
                         at.tables.remove_pause(&name, pause).await?;
@@ -139,14 +141,14 @@ impl Consumers {
             let timers = self.waiting_timers(&[&pattern], None).await;
             let own = subscription.types.iter().find(|own| own.range.pattern == pattern);
             let declared_at = own.and_then(|own| own.backfilled_until()).map(Timestamp).and_then(commit_time);
-            let returning = declared_at.map(|time| {
+            let backfill_remark = declared_at.map(|time| {
                 format!(
                     "a later backfill delivers the unprocessed events from before {time}; newer events that are \
                     waiting now are lost"
                 )
             });
             let report = TypeRemoval { name, pattern, types, events: loss.events(), timers, dropped };
-            Ok(OperationOutcome::of(report).remarks(remark).remarks(returning).and(effect.confirm(&what)))
+            Ok(OperationOutcome::of(report).remarks(remark).remarks(backfill_remark).and(effect.confirm(&what)))
         })
     }
 }
@@ -155,18 +157,19 @@ impl Consumers {
 pub(super) async fn with_known_workers(tables: &ConsumerTables, row: DeclarationRow) -> Result<DeclarationRow, Fault> {
     let are_known = |row: &DeclarationRow| {
         let awaits_workers = row.crew.as_ref().and_then(report_of).is_some_and(|report| report.awaits_workers);
-        is_up_to_date(row) && !row.is_between_owners && !awaits_workers
+        has_current_report(row) && !row.is_between_owners && !awaits_workers
     };
     Ok(poll_declaration((tables, &row.name), OWNER_CHANGE_TIMEOUT, are_known).await?.unwrap_or(row))
 }
 
 /// Polls a declaration until the new owner has written its first report, which lists the supported features.
 pub(super) async fn with_first_report(tables: &ConsumerTables, row: DeclarationRow) -> Result<DeclarationRow, Fault> {
-    Ok(poll_declaration((tables, &row.name), OWNER_CHANGE_TIMEOUT, is_up_to_date).await?.unwrap_or(row))
+    Ok(poll_declaration((tables, &row.name), OWNER_CHANGE_TIMEOUT, has_current_report).await?.unwrap_or(row))
 }
 
-/// Until a new owner has written its first report, the row shows the workers that the former one knew.
-fn is_up_to_date(row: &DeclarationRow) -> bool {
+/// Returns `false` while a new dispatcher has taken over, but has not written its first report. Until then, the row
+/// still shows the workers that the previous dispatcher knew.
+fn has_current_report(row: &DeclarationRow) -> bool {
     row.crew.as_ref().is_none_or(|crew| report_of(crew).is_some())
 }
 
@@ -178,7 +181,7 @@ async fn decide_about_types(
     gap: String,
     effect: Effect,
 ) -> Result<OperationOutcome<GapAcceptance>, Fault> {
-    let (tables, earlier) =
+    let (tables, earlier_events) =
         (&at.tables, LostEventCount::count(effect, Box::pin(consumers.count_before_declaration(at))).await);
     let accepted = effect.is_confirmed();
     if accepted {
@@ -195,15 +198,15 @@ async fn decide_about_types(
         )
     });
     let verb = if was_restored { "process" } else { "skip" };
-    let what = format!("consumer {name:?} would {verb} {earlier} from before the declaration of its new types");
+    let what = format!("consumer {name:?} would {verb} {earlier_events} from before the declaration of its new types");
     let replays = replays.to_vec();
     let report = GapAcceptance {
         name: name.to_owned(),
         gap,
         replays,
-        missed: earlier.events().filter(|_| !was_restored),
+        missed: earlier_events.events().filter(|_| !was_restored),
         repeated: None,
         accepted,
     };
-    Ok(OperationOutcome::of(report).remarks(earlier.remark()).remarks(choice).and(effect.confirm(&what)))
+    Ok(OperationOutcome::of(report).remarks(earlier_events.remark()).remarks(choice).and(effect.confirm(&what)))
 }

@@ -47,7 +47,7 @@ pub struct PausedConsumer {
 
 impl Separation {
     pub(super) fn new(database: String, of: Contents, stream: Option<String>, scope: &Scope, effect: Effect) -> Self {
-        // The URL may have a password.
+        // Print a placeholder instead of the real URL, which may contain a password.
         let flag = if matches!(scope, Scope::Database(_)) { " --database URL" } else { "" };
         let paused = |verb: &str, name: String| {
             let resume = command(format!("consumers {verb}{flag} {}", shell_operand(&name)));

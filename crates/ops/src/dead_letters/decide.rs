@@ -98,9 +98,9 @@ impl DeadLetters<'_> {
             let how_to_ask = (is_by_name && none == Some(self.store.none().into())).then_some(HOW_TO_ASK);
             let is_bulk_discard =
                 decision == Decision::Discard && matches!(selection, DeadLetterSelection::Matching(..));
-            let took_more = (is_bulk_discard && count_not_dead(&found) > 0)
+            let waiting_events_remark = (is_bulk_discard && count_not_dead(&found) > 0)
                 .then(|| format!("these were {}; --only-dead keeps those that wait", describe_counts(&found)));
-            Ok(OperationOutcome::of(decisions).remarks(took_more).remarks(none).remarks(how_to_ask))
+            Ok(OperationOutcome::of(decisions).remarks(waiting_events_remark).remarks(none).remarks(how_to_ask))
         })
     }
 
@@ -122,7 +122,8 @@ impl DeadLetters<'_> {
         Ok(why)
     }
 
-    /// Finds the selected dead letters. A filter selects only those that the decision can change.
+    /// Returns each selected number with its record, or with `None` if an `AnyOf` number does not exist. A filter
+    /// selects only the dead letters that the decision can change.
     async fn select(
         &self,
         selection: &DeadLetterSelection,
@@ -147,12 +148,13 @@ impl DeadLetters<'_> {
             }
             DeadLetterSelection::Matching(filter, effect) => {
                 let mut found = Vec::new();
-                // Events that wait only for a paused target have stored copies, which erasing an aggregate must remove.
-                let takes_waiting = decision == Decision::Discard
+                // A filter normally ignores parked events. The exception is discarding an aggregate at a paused target:
+                // the database has copies of its waiting events, and erasing the aggregate's data must remove them.
+                let includes_parked = decision == Decision::Discard
                     && filter.aggregate.is_some()
                     && matches!(&self.store, DeadLetterBackend::Target(_, target) if target.paused);
                 let has_failed = |state| state != DeadLetterState::Parked;
-                let can_change = |state| self.store.allows(decision, state) && (takes_waiting || has_failed(state));
+                let can_change = |state| self.store.allows(decision, state) && (includes_parked || has_failed(state));
                 let each = |record: DeadLetterRecord| {
                     if filter.matches(&record) {
                         found.push((record.number, Some(record)));
@@ -172,8 +174,9 @@ impl DeadLetters<'_> {
                         check_one_aggregate(filter, &found)?;
                     }
                     let verb = if decision == Decision::Retry { "retried" } else { "discarded" };
-                    let takes_more = decision == Decision::Discard && count_not_dead(&found) > 0;
-                    let flags = if takes_more { "--only-dead to keep those that wait, or --yes" } else { "--yes" };
+                    let includes_waiting = decision == Decision::Discard && count_not_dead(&found) > 0;
+                    let flags =
+                        if includes_waiting { "--only-dead to keep those that wait, or --yes" } else { "--yes" };
                     effect.confirm_with(flags, &format!("{} would be {verb}", describe_counts(&found)))?;
                 }
                 Ok(found)
@@ -218,14 +221,17 @@ impl DeadLetters<'_> {
                 let next_tries = self.store.next_tries(&pending).await?;
                 let records = self.numbered(&pending).await?;
                 let left = deadline.saturating_duration_since(Instant::now());
-                let is_too_late = |number| next_tries.get(&number).is_some_and(|pause| *pause > left);
+                let is_next_try_after_deadline = |number| next_tries.get(&number).is_some_and(|pause| *pause > left);
                 for number in std::mem::take(&mut pending) {
                     match records.get(&number).map(|record| (record.letter.state, record)) {
-                        Some((state, record)) if state == DeadLetterState::Dead || is_too_late(number) => {
+                        Some((state, record))
+                            if state == DeadLetterState::Dead || is_next_try_after_deadline(number) =>
+                        {
                             let error = plain_text(&self.summary(record).error);
                             results.add(number, (false, hint!("{failed} again: {error}")));
                         }
                         Some((DeadLetterState::Retry | DeadLetterState::Parked, _)) => pending.push(number),
+                        // The event is queued for its next attempt, and is therefore not listed as a dead letter.
                         None if next_tries.contains_key(&number) => pending.push(number),
                         Some((_, record)) => results.add(number, (true, self.store.why_not(record))),
                         // Consumers and the deliverer remove the row of an event that has succeeded.

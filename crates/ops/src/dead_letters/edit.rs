@@ -63,6 +63,7 @@ impl DeadLetters<'_> {
             }
             self.check_columns(&edit)?;
             let record = self.store.one(number).await?;
+            // The edit is stored here. It also fails if the state has changed since the record was read.
             if record.letter.state != DeadLetterState::Dead
                 || !self.store.edit(number, &edit, history_entry(caller, "edit")).await?
             {
@@ -78,7 +79,8 @@ impl DeadLetters<'_> {
         })
     }
 
-    /// Rejects `column.NAME` for a column that templates read from a field, since that edit would have no effect.
+    /// Rejects `column.NAME` if that column is one of the event's own fields, such as its id. Templates then read the
+    /// field, so editing the column would have no effect.
     fn check_columns(&self, edit: &Edit) -> Result<(), Failure> {
         let tables = &self.config.relay.outbox.tables;
         let is_field = |column: &&str| !tables.is_empty() && tables.iter().all(|table| table.columns.is_field(column));
@@ -105,6 +107,7 @@ impl DeadLetters<'_> {
             NewPayload::Checked(file) | NewPayload::Unchecked(file) => file,
         };
         let content = payload::read(file).map_err(usage)?;
+        // Accept the content as it is, unless it would replace JSON with something that is not JSON.
         if matches!(wanted, NewPayload::Unchecked(_))
             || payload::is_json(&content)
             || !self.store.payload(number).await?.is_some_and(|before| payload::is_meant_as_json(&before))

@@ -23,17 +23,17 @@ use crate::webhooks;
 
 /// The maximum number of concurrent reads. Each returns a message with its payload.
 const MAX_CONCURRENT_READS: usize = 16;
-/// The timeout for opening the stream. After it, the rows are listed anyway, before the status page times out.
+/// The timeout for opening the stream. It is short, so that the status page can still list the rows without NATS.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl DeadLetters<'_> {
-    /// Reads the dead letters in the states that are wanted, in the order of their numbers. The first `complete` of
-    /// them have all their fields. Returns a warning if some of these lack fields.
+    /// Passes each dead letter in a wanted state to `each`, in the order of their numbers. For the first
+    /// `full_record_count` of them, missing fields are read from the stream. Returns a warning if that fails.
     pub(super) async fn read(
         &self,
         scope: &Scope,
         is_wanted: impl Fn(DeadLetterState) -> bool,
-        complete: usize,
+        full_record_count: usize,
         mut each: impl FnMut(DeadLetterRecord),
     ) -> Result<Option<String>, Fault> {
         let DeadLetterBackend::Target(targets, target) = &self.store else {
@@ -44,14 +44,15 @@ impl DeadLetters<'_> {
             };
             return self.store.list(scope, each).await.map(|()| None);
         };
-        // A target is blocked when it has `dead_letter.max_events` open rows, so they fit in memory.
+        // Collecting all rows is safe: a target is blocked once it has `dead_letter.max_events` open rows.
         let mut events = Vec::new();
         targets.events(target, scope, |event| events.extend(is_wanted(event.state).then_some(event))).await?;
-        let without_copy = events.iter_mut().take(complete).filter(|event| head_of(event).subject.is_empty()).collect();
-        let unread = Box::pin(read_heads(self.config, without_copy)).await.err();
+        let without_copy =
+            events.iter_mut().take(full_record_count).filter(|event| head_of(event).subject.is_empty()).collect();
+        let stream_fault = Box::pin(read_heads(self.config, without_copy)).await.err();
         events.into_iter().map(|event| record_of_target(event, target)).for_each(each);
         let warning = "warning: events that have not failed themselves lack their tenant, so --tenant misses them";
-        Ok(unread.map(|fault| format!("{warning}: {}", fault.summary())))
+        Ok(stream_fault.map(|fault| format!("{warning}: {}", fault.summary())))
     }
 }
 
@@ -60,11 +61,11 @@ async fn read_heads(config: &Config, mut events: Vec<&mut WaitingEvent>) -> Resu
     if events.is_empty() {
         return Ok(());
     }
-    let silent =
+    let timeout_fault =
         |_| Fault::new(STREAM, format!("the stream could not be opened within {} s", CONNECT_TIMEOUT.as_secs()));
-    let stream = timeout(CONNECT_TIMEOUT, webhooks::events(config)).await.map_err(silent)??;
-    for some in events.chunks_mut(MAX_CONCURRENT_READS) {
-        let reads: Vec<_> = some.iter_mut().map(|event| read_head(&stream, event)).collect();
+    let stream = timeout(CONNECT_TIMEOUT, webhooks::events(config)).await.map_err(timeout_fault)??;
+    for chunk in events.chunks_mut(MAX_CONCURRENT_READS) {
+        let reads: Vec<_> = chunk.iter_mut().map(|event| read_head(&stream, event)).collect();
         try_join_all(reads).await?;
     }
     Ok(())

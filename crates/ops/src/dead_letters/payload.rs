@@ -36,7 +36,7 @@ pub(super) fn is_meant_as_json(payload: &[u8]) -> bool {
     matches!(text.trim_ascii_start(), [b'{' | b'[', ..]) || is_json(text)
 }
 
-/// Returns the JSON in the content of a file.
+/// Validates the content of a file as JSON, and returns it without a byte-order mark.
 pub(super) fn json(file: &Path, content: &Bytes) -> Result<Bytes, Fault> {
     let fault = || {
         halt(

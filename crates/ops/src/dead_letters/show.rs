@@ -156,19 +156,23 @@ impl DeadLetters<'_> {
         }
     }
 
-    /// Summarizes a dead letter with sensitive values redacted. Of the errors, only a handler's can contain such
-    /// values.
+    /// Summarizes a dead letter with sensitive values redacted. The error is redacted only for a consumer, because only
+    /// a handler's error message can contain event data.
     pub(super) fn summary(&self, record: &DeadLetterRecord) -> Summary {
         let (letter, event) = (&record.letter, &record.letter.event);
         let field = |name, value: &Option<Bytes>| {
             value.as_deref().map(|value| self.redaction.column(name, String::from_utf8_lossy(value)))
         };
-        let is_of_handler = matches!(self.store, DeadLetterBackend::Consumer(..));
+        let is_handler_error = matches!(self.store, DeadLetterBackend::Consumer(..));
         Summary {
             letter: record.number,
             state: letter.state,
             reason: letter.reason.clone(),
-            error: if is_of_handler { self.redaction.text(&letter.error).into_owned() } else { letter.error.clone() },
+            error: if is_handler_error {
+                self.redaction.text(&letter.error).into_owned()
+            } else {
+                letter.error.clone()
+            },
             id: field("id", &event.id),
             aggregate_type: field("aggregate_type", &event.aggregate_type),
             aggregate_id: field("aggregate_id", &event.aggregate_id),
@@ -186,16 +190,16 @@ impl DeadLetters<'_> {
         }
     }
 
-    /// Returns the subject to which a dead letter would be published now, or why it would be rejected. Does not check
-    /// the limits of NATS.
+    /// Returns the subject to which a dead letter would be published now, or as the inner error why it would be
+    /// rejected. The outer error is a failure to read the payload. Does not check the limits of NATS.
     pub(super) async fn preview(&self, record: &DeadLetterRecord) -> Result<Result<String, EventError>, Fault> {
         let (relay, mut letter) = (&self.config.relay, record.letter.clone());
         // Load the payload only if it can affect the result.
         let structured = |options: &CloudEventOptions| options.mode == CloudEventMode::Structured;
-        let is_checked = relay.outbox.tables.iter().any(|table| {
+        let uses_payload = relay.outbox.tables.iter().any(|table| {
             table.json_only || table.columns.template_columns().any(|name| *name == table.columns.payload)
         });
-        if is_checked || relay.headers.cloud_events.as_ref().is_some_and(structured) {
+        if uses_payload || relay.headers.cloud_events.as_ref().is_some_and(structured) {
             letter.event.payload = self.store.payload(record.number).await?;
         }
         Ok(preview(&relay.message_options(), &letter).map(|subject| subject.to_string()))

@@ -67,7 +67,8 @@ impl DeadLetterBackend {
         }
     }
 
-    /// Returns whether a decision can change a dead letter in this state. Only a consumer can bring a retry forward.
+    /// Returns whether a decision can change a dead letter in this state. Only for a consumer does that include an
+    /// event that is already waiting for its next attempt.
     pub(super) fn allows(&self, decision: Decision, state: DeadLetterState) -> bool {
         decision.from(state).is_some() || matches!((self, state), (Self::Consumer(..), DeadLetterState::Retry))
     }

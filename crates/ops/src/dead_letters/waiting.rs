@@ -35,8 +35,8 @@ pub(super) fn head_of(waiting: &WaitingEvent) -> StoredHead {
     StoredHead::parse(&waiting.head).unwrap_or_default()
 }
 
-/// Returns the headers that are not shown as fields. `dead_letter.redact` knows the others by the names of their fields
-/// only.
+/// Returns the headers that are not shown as fields. The others must be left out: `dead_letter.redact` recognizes them
+/// only by their field names, so they would appear unredacted here.
 fn other_headers(event: &Event) -> Value {
     let is_field = |name: &str| {
         [headers::MSG_ID, headers::REPLAY_ID, headers::AGGREGATE_TYPE, headers::AGGREGATE_ID].contains(&name)
@@ -62,7 +62,7 @@ pub(crate) fn record(waiting: WaitingEvent, code: Code) -> DeadLetterRecord {
         ..RawEvent::default()
     };
     let is_skipped = waiting.history.last().is_some_and(|change| change.did == SKIP);
-    let without_error =
+    let fallback_error =
         if is_skipped { "an operator has skipped it" } else { "an earlier event of its aggregate has failed" };
     let letter = DeadLetter {
         position: stored.header(headers::POSITION).and_then(|text| text.parse().ok()).unwrap_or(NO_POSITION),
@@ -71,7 +71,7 @@ pub(crate) fn record(waiting: WaitingEvent, code: Code) -> DeadLetterRecord {
         subject: Some(stored.subject().to_owned()),
         state: waiting.state,
         reason: code.name().to_owned(),
-        error: waiting.error.unwrap_or_else(|| without_error.to_owned()),
+        error: waiting.error.unwrap_or_else(|| fallback_error.to_owned()),
         attempts: waiting.attempts,
         at: waiting.stored_at,
         sent_after: None,
@@ -88,7 +88,8 @@ pub(super) fn record_of_target(waiting: WaitingEvent, target: &TargetRow) -> Dea
     record(waiting, REFUSED)
 }
 
-/// Returns the head of an edited copy, and adds the changes to the entry. The stream keeps the original.
+/// Applies `edit` to the stored subject and headers, and returns the new head. Records each change in `entry`. The
+/// message in the stream is not changed.
 pub(crate) fn edited_head(before: &WaitingEvent, edit: &Edit, entry: &mut HistoryEntry) -> Result<Vec<u8>, Fault> {
     let mut head = head_of(before);
     for (field, value) in &edit.fields {
@@ -108,7 +109,8 @@ pub(crate) fn edited_head(before: &WaitingEvent, edit: &Edit, entry: &mut Histor
             after: value.clone(),
         });
         set_header(&mut head, header, value.as_deref());
-        // The header of the tenant column takes precedence if present. It is empty for an event without a tenant.
+        // If the event has the header of the tenant column, readers prefer that one, so update it too. It stays
+        // present but empty for an event without a tenant.
         if is_tenant && event.header(headers::OWN_TENANT_ID).is_some() {
             set_header(&mut head, headers::OWN_TENANT_ID, Some(value.as_deref().unwrap_or_default()));
         }

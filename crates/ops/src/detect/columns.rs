@@ -39,12 +39,13 @@ impl<'a> Essentials<'a> {
 /// `event_id` may also identify a concert, or be shared by one row per recipient.
 fn id(columns: &[SampledColumn]) -> Option<&SampledColumn> {
     let fits = |column: &&SampledColumn| has_type(column, KEYS) && is_distinct(column);
-    let is_certain = |column: &&SampledColumn| column.is_unique && (!column.is_nullable || column.default.is_some());
+    let is_unique_and_set =
+        |column: &&SampledColumn| column.is_unique && (!column.is_nullable || column.default.is_some());
     let by_name = || named(columns, names::EVENT_ID).chain(named(columns, "id")).filter(fits);
     by_name()
-        .find(is_certain)
+        .find(is_unique_and_set)
         .or_else(|| by_name().find(|column| column.type_name == "uuid" && !column.is_nullable))
-        .or_else(|| columns.iter().filter(fits).find(is_certain))
+        .or_else(|| columns.iter().filter(fits).find(is_unique_and_set))
         .or_else(|| by_name().next())
         .or_else(|| columns.iter().filter(fits).find(|column| column.is_serial))
 }
@@ -188,16 +189,17 @@ impl<'a> ColumnPlan<'a> {
     }
 }
 
-/// Returns the type of the aggregate, and that of the event.
+/// Chooses the columns for the aggregate type and the event type, in that order.
 fn types(table: &TableSample, subject: Option<&SampledColumn>, essentials: Essentials<'_>) -> [ColumnChoice; 2] {
     let fits = |of: &&SampledColumn| has_type(of, "text int2 int4") && is_filled(of) && !essentials.has(of);
     let find = |names| named(&table.columns, names).find(fits);
-    let (of_aggregate, none) = (find(names::AGGREGATE_TYPE), column(None));
-    let Some(of_event) = find(names::EVENT_TYPE) else {
-        let other = subject.or_else(|| find(names::SUBJECT)).or(of_aggregate).or_else(|| find(names::QUEUE));
+    let (aggregate_column, none) = (find(names::AGGREGATE_TYPE), column(None));
+    let Some(event_column) = find(names::EVENT_TYPE) else {
+        // No column is named like an event type. Fall back on another column that tells events apart, or a constant.
+        let other = subject.or_else(|| find(names::SUBJECT)).or(aggregate_column).or_else(|| find(names::QUEUE));
         if other.is_some() {
             let doubt = "No column name identifies the type of the event, so this is a guess.";
-            let unused = of_aggregate.filter(|unused| other.is_some_and(|used| used.name != unused.name));
+            let unused = aggregate_column.filter(|unused| other.is_some_and(|used| used.name != unused.name));
             let without = |unused: &SampledColumn| {
                 ColumnChoice::without_aggregate_type("The subject is the only type of an event", &unused.name)
             };
@@ -209,27 +211,27 @@ fn types(table: &TableSample, subject: Option<&SampledColumn>, essentials: Essen
         return [none, ColumnChoice::new(constant).doubt(doubt)];
     };
     let has_dots = |column| texts(column).any(|text| text.contains('.'));
-    let aggregate_type = match of_aggregate {
-        // Only a whole type keeps its dots in a subject.
-        Some(unused) if has_dots(unused) || has_dots(of_event) => {
+    let aggregate_type = match aggregate_column {
+        // With an aggregate type, dots in the types would be escaped in subjects. Leave it out to keep the dots.
+        Some(unused) if has_dots(unused) || has_dots(event_column) => {
             ColumnChoice::without_aggregate_type("The types have dots", &unused.name)
         }
-        _ => column(of_aggregate).doubt_if(
-            of_aggregate.is_some() && table.rows() == 0,
+        _ => column(aggregate_column).doubt_if(
+            aggregate_column.is_some() && table.rows() == 0,
             "No row shows the types. If event_type has dots, set this to \"\", or they are escaped in subjects.",
         ),
     };
-    [aggregate_type, column(Some(of_event))]
+    [aggregate_type, column(Some(event_column))]
 }
 
 /// Chooses the column of the aggregate id, which is the ordering key.
 fn key<'a>(columns: &'a [SampledColumn], essentials: Essentials<'_>) -> Option<&'a SampledColumn> {
     let keys = named(columns, names::AGGREGATE_ID).filter(|of| has_type(of, KEYS) || of.type_name == "bytea");
-    // A column that the service never fills comes last.
+    // Prefer a column that has a value in at least one sampled row.
     keys.filter(|key| !essentials.has(key)).min_by_key(|key| texts(key).next().is_none())
 }
 
-/// Leaves out headers with which rows would become dead letters.
+/// Chooses `found` as the headers column, unless a sampled row has headers that would make it a dead letter.
 fn headers(found: Option<&SampledColumn>, id: Option<&SampledColumn>) -> ColumnChoice {
     let Some(found) = found else { return column(None) };
     let refusal = found.values.iter().enumerate().find_map(|(row, text)| {
@@ -261,8 +263,8 @@ fn created_at(columns: &[SampledColumn]) -> ColumnChoice {
         return column(Some(found));
     }
     // A NOT NULL timestamp is set at insert, so it is not a poller's sent marker, even with a name such as `sent_at`.
-    let is_later =
+    let is_set_after_insert =
         |name| is_one_of(name, names::DUE_AT) || is_one_of(name, "updated modified expires nextattempt nextretry");
-    let other = columns.iter().filter(fits).find(|column| !column.is_nullable && !is_later(&column.name));
+    let other = columns.iter().filter(fits).find(|column| !column.is_nullable && !is_set_after_insert(&column.name));
     column(other).doubt_if(other.is_some(), "If this is not the time of the insert, set it to \"\".")
 }

@@ -149,10 +149,11 @@ impl Diff {
     }
 
     fn headers(&mut self, old: &RecentMessage, new: &OutboundMessage) {
+        // For each header name: its values in the old message, and in the new one.
         let mut values: BTreeMap<&str, (Vec<&str>, Vec<&str>)> = BTreeMap::new();
         old.headers.iter().for_each(|(name, value)| values.entry(name).or_default().0.push(value));
         sent_headers(new).for_each(|(name, value)| values.entry(name).or_default().1.push(value));
-        // These tell the server what to check or how to commit a batch, and say nothing about the event.
+        // Ignore bookkeeping headers, and those that tell NATS what to check or how to commit a batch.
         let is_instruction =
             |name: &str| ["Waljet-", "Nats-Expected-", "Nats-Batch-"].iter().any(|prefix| name.starts_with(prefix));
         for (name, (old, new)) in values.into_iter().filter(|(name, (old, new))| old != new && !is_instruction(name)) {

@@ -20,18 +20,19 @@ const DEFAULT_PREFIX: &str = "outbox.event.";
 /// The usual limit for the time from an insert to its message, in microseconds.
 const MAX_DELAY_MICROS: i64 = 60_000_000;
 
-/// Returns the router's messages with the rows that they imply. The first table must have the column by which the
-/// router routes by default.
+/// Returns the router's messages, each with a row reconstructed from it. Returns `None` unless the first table has the
+/// column `aggregatetype`, by which the router routes by default.
 pub(super) fn recognize<'a>(guess: &ConfigPlan<'_>, samples: &'a [StreamSample<'a>]) -> Option<Pairs<'a>> {
     let (table, known) = (guess.tables.first()?, guess.stream_of_subject_column());
     let route = table.sample.columns.iter().find(|column| normalized(&column.name) == "aggregatetype")?;
     let router_messages = |sample: &'a StreamSample<'a>| {
-        (sample.stream, Vec::from_iter(sample.messages.iter().filter(|message| is_of_router(message))))
+        (sample.stream, Vec::from_iter(sample.messages.iter().filter(|message| is_router_message(message))))
     };
     let samples = samples.iter().filter(|sample| known.is_none_or(|known| known.name == sample.stream.name));
     let (stream, messages) = samples.rev().map(router_messages).max_by_key(|(_, messages)| messages.len())?;
     let (first, last) = (messages.first()?, messages.last()?);
-    // Rows from the same period would have been paired, so these messages belong to another service.
+    // If the table has rows from the period of these messages, pairing would have matched them. It has not, so the
+    // messages belong to another service.
     let created = column_texts(table.sample, &table.columns.created_at.name);
     if created.filter_map(instant).any(|at| (first.time.0 - MAX_DELAY_MICROS..=last.time.0).contains(&at.0)) {
         return None;
@@ -63,10 +64,11 @@ pub(super) fn recognize<'a>(guess: &ConfigPlan<'_>, samples: &'a [StreamSample<'
     Some(Pairs { rows, messages: messages.iter().map(|message| (stream, *message)).collect() })
 }
 
-/// Warns if the router parses the payload, since a sample without null members does not show the difference.
+/// Warns if the router seems to parse and rewrite the payload. It then drops null members, which the comparison cannot
+/// detect if the sample has none.
 pub(super) fn expansion_warning(pairs: &[Pairs<'_>]) -> Option<String> {
     let mut messages = pairs.iter().flat_map(|pairs| &pairs.messages);
-    messages.any(|(_, message)| is_of_router(message) && is_expanded(&message.body)).then(|| {
+    messages.any(|(_, message)| is_router_message(message) && is_expanded(&message.body)).then(|| {
         "warning: these bodies look like those of Debezium's table.expand.json.payload, which leaves out null \
          members; waljet keeps null members, and derives no schema from a payload"
             .to_owned()
@@ -74,7 +76,7 @@ pub(super) fn expansion_warning(pairs: &[Pairs<'_>]) -> Option<String> {
 }
 
 /// Returns whether a message has the router's `id` header, and one more sign of Debezium.
-fn is_of_router(message: &RecentMessage) -> bool {
+fn is_router_message(message: &RecentMessage) -> bool {
     message.header("id").is_some_and(|id| {
         document(id).is_some()
             || message.subject.starts_with(DEFAULT_PREFIX)

@@ -40,7 +40,8 @@ pub(super) fn apply(plan: &mut ConfigPlan<'_>, pairs: &[Pairs<'_>], redaction: &
             let messages: Vec<_> = pairs.messages.iter().map(|(_, message)| *message).collect();
             let mut learner =
                 Learner { table: &mut *table, sources: &sources, messages: &messages, findings: Vec::new() };
-            // A template for the stored subjects would have the stream transform them twice.
+            // If the stream transforms subjects, the stored ones are not what the relay publishes. A template learned
+            // from them would be transformed a second time, so learn none.
             match plan.stream.is_none_or(|stream| !stream.transforms_subjects).then(|| learner.subject()) {
                 Some(SubjectRange::Below(space)) => template_filters.push(space),
                 Some(SubjectRange::Values(values)) => subjects.extend(values),
@@ -48,7 +49,7 @@ pub(super) fn apply(plan: &mut ConfigPlan<'_>, pairs: &[Pairs<'_>], redaction: &
             }
             learner.id(index == 0);
             learner.body();
-            // All tables have the same header templates.
+            // Header templates apply to all tables, so the first table that has a header decides.
             let new: Vec<_> = learner
                 .headers()
                 .into_iter()
@@ -106,24 +107,26 @@ impl<'a, 'plan> Learner<'a, 'plan> {
     /// Learns the subject column or the subject template. Returns the subjects that it can produce.
     fn subject(&mut self) -> SubjectRange {
         let (observed, mut findings) = (self.observe(|message| Some(&message.subject)), TemplateFindings::default());
-        let mut seen: Vec<_> = observed.iter().map(|(_, subject)| (*subject).to_owned()).collect();
+        let mut seen_subjects: Vec<_> = observed.iter().map(|(_, subject)| (*subject).to_owned()).collect();
         let Some(text) = Text::learn(self.sources, ("subject", "the subject"), false, &observed, &mut findings) else {
-            return self.approximate_subject(seen, &observed);
+            return self.approximate_subject(seen_subjects, &observed);
         };
         self.table.columns.subject = text.whole().and_then(|source| self.sampled(source));
         if self.table.columns.subject.is_some() {
             self.findings.push(findings);
-            return SubjectRange::Values(seen);
+            return SubjectRange::Values(seen_subjects);
         }
-        // In a subject, only the type of an event without an aggregate type keeps its dots.
+        // Dots in a column's value are escaped in subjects, except in the event type of a table without an aggregate
+        // type. So if a column in the template has dots, make it the event type, and drop the aggregate type.
         let has_dots = |source: &&SourceColumn<'_>| {
             self.sampled(source).into_iter().chain([source.column]).flat_map(texts).any(|value| value.contains('.'))
         };
         if let Some(dotted) = text.columns().find(has_dots) {
             self.table.columns.event_type = ColumnChoice::new(dotted.name());
-            let of_aggregate = &mut self.table.columns.aggregate_type;
-            if !of_aggregate.name.is_empty() {
-                *of_aggregate = ColumnChoice::without_aggregate_type("The subjects need the dots", &of_aggregate.name);
+            let aggregate_type_choice = &mut self.table.columns.aggregate_type;
+            if !aggregate_type_choice.name.is_empty() {
+                *aggregate_type_choice =
+                    ColumnChoice::without_aggregate_type("The subjects need the dots", &aggregate_type_choice.name);
             }
         }
         let event_type = &self.table.columns.event_type.name;
@@ -137,11 +140,11 @@ impl<'a, 'plan> Learner<'a, 'plan> {
             Some(Some((tokens, _))) => SubjectRange::Below(format!("{tokens}.>")),
             Some(None) => {
                 let value = |source: &SourceColumn<'_>, row: usize| self.sampled(source)?.values.get(row)?.clone();
-                seen.extend(
+                seen_subjects.extend(
                     (0..self.table.sample.rows())
                         .map(|row| text.write(|source| value(source, row).unwrap_or_default())),
                 );
-                SubjectRange::Values(seen)
+                SubjectRange::Values(seen_subjects)
             }
         };
         self.table.subject = Some(self.keep(template, findings));
@@ -149,10 +152,10 @@ impl<'a, 'plan> Learner<'a, 'plan> {
     }
 
     /// Approximates subjects that the relay computes. Keeps their common prefix, so that they still match the stream.
-    fn approximate_subject(&mut self, seen: Vec<String>, observed: &Observed<'_>) -> SubjectRange {
-        let is_common = |prefix: &&str| seen.iter().all(|subject| subject.starts_with(prefix));
-        let end = self.sources.publish_date_at(&seen[0]).unwrap_or(seen[0].len());
-        let prefixes = seen[0][..end].match_indices('.').map(|(at, _)| &seen[0][..=at]);
+    fn approximate_subject(&mut self, seen_subjects: Vec<String>, observed: &Observed<'_>) -> SubjectRange {
+        let is_common = |prefix: &&str| seen_subjects.iter().all(|subject| subject.starts_with(prefix));
+        let end = self.sources.publish_date_at(&seen_subjects[0]).unwrap_or(seen_subjects[0].len());
+        let prefixes = seen_subjects[0][..end].match_indices('.').map(|(at, _)| &seen_subjects[0][..=at]);
         let prefix = prefixes.filter(is_common).rfind(|prefix| self.sources.may_copy(prefix, observed));
         let range = prefix.map(|prefix| SubjectRange::Below(format!("{prefix}>")));
         self.table.columns.subject = None;
@@ -164,7 +167,7 @@ impl<'a, 'plan> Learner<'a, 'plan> {
                     .to_owned(),
             ],
         });
-        range.unwrap_or(SubjectRange::Values(seen))
+        range.unwrap_or(SubjectRange::Values(seen_subjects))
     }
 
     /// Learns the id column and its prefix, if the `Nats-Msg-Id` of the messages has that form.
@@ -180,7 +183,7 @@ impl<'a, 'plan> Learner<'a, 'plan> {
         // If rows shared an id or had none, NATS would drop their events.
         let Some(column) = self.sampled(source).filter(|column| is_valid && is_distinct(column)) else { return };
         self.table.columns.id = Some(column);
-        // Numeric ids of additional tables get a prefix by default, unless it is set to the empty string.
+        // Additional tables get a default prefix for numeric ids, so for them an empty prefix must be written out.
         self.table.id_prefix =
             Some(self.keep(prefix.to_owned(), findings)).filter(|_| !prefix.is_empty() || !is_first_table);
     }
@@ -200,7 +203,8 @@ impl<'a, 'plan> Learner<'a, 'plan> {
             let template = learner.learn(JsonField { name: &name, path: "$", is_secret: false }, &observed);
             payload = self.sources.all.iter().find(|source| template == Some(embedded(source)));
             let findings = learner.findings;
-            // A template of nothing but constants would hide that the real content is unknown.
+            // If parts of the body are unknown and no column is used, the template would be only constants, and would
+            // hide that the real content was not found. Keep no template then.
             let is_useful = payload.is_none() && (findings.gaps == 0 || !findings.columns.is_empty());
             self.table.body = template.filter(|_| is_useful).map(|template| self.keep(template, findings));
         }
@@ -211,7 +215,7 @@ impl<'a, 'plan> Learner<'a, 'plan> {
 
     /// Chooses the column whose members the present relay has sent as headers, and returns it.
     fn headers_column(&mut self) -> Option<&'a SourceColumn<'a>> {
-        // For each member of each row: whether the message has that header.
+        // For each JSON member of this column in each row: whether the row's message has a header of that name.
         let outcomes = |source: &SourceColumn<'_>| {
             let mut outcomes = Vec::new();
             for (json, message) in source.bytes.iter().zip(self.messages) {
@@ -223,7 +227,8 @@ impl<'a, 'plan> Learner<'a, 'plan> {
         };
         let (guess, payload) = (self.table.columns.headers.name.clone(), &self.table.columns.payload.name);
         let is_sent = |source: &&SourceColumn<'_>| {
-            // A column that the guess has rejected would turn rows into dead letters.
+            // Apart from the guessed column, accept one only if all its sampled values are valid headers. Otherwise
+            // some rows would become dead letters.
             let is_valid = |json: &str| parse_row_headers(&values::content(json)).is_ok();
             let is_allowed =
                 source.name() == guess || self.sampled(source).is_some_and(|column| texts(column).all(is_valid));
@@ -262,7 +267,7 @@ impl<'a, 'plan> Learner<'a, 'plan> {
         let mut observed = self.observe(|message| message.header(name));
         let is_always_sent = observed.len() == self.messages.len();
         let count = observed.len();
-        // The row's own headers need no template.
+        // Ignore the pairs whose row has this header in its headers column, because those need no template.
         observed.retain(|(pair, _)| {
             headers_column.and_then(|source| source.json[*pair].as_ref()?.get(name)).is_none_or(Value::is_null)
         });
@@ -293,8 +298,8 @@ impl<'a, 'plan> Learner<'a, 'plan> {
         };
         // A template would also replace the value in rows that have this header in their own headers column.
         let overrides_rows = observed.len() < count && kind != HeaderKind::ContentType;
-        let is_sound = name != AGGREGATE_ID && !overrides_rows && (is_always_sent || !findings.columns.is_empty());
-        is_sound.then(|| Header { name: name.to_owned(), kind, value: self.keep(template, findings) })
+        let is_reliable = name != AGGREGATE_ID && !overrides_rows && (is_always_sent || !findings.columns.is_empty());
+        is_reliable.then(|| Header { name: name.to_owned(), kind, value: self.keep(template, findings) })
     }
 
     /// Returns whether an accepted template uses this column.

@@ -36,13 +36,14 @@ pub(crate) fn find(columns: &[SampledColumn]) -> Option<SentMark> {
     let has_values = |column: &SampledColumn| texts(column).next().is_some();
     let has_other_mark = status.into_iter().flat_map(texts).any(|value| !is_one_of(value, WAITING))
         || named(columns, names::SENT).any(|column| has_values(column) && unset_condition(column).is_some());
-    // A poller that has a status or a flag may leave the time empty.
-    let is_kept = |column: &&SampledColumn| !has_other_mark || has_values(column);
-    // `enqueued_at` is the time of the insert, unless some rows lack it, or another column has that time.
+    // If the poller evidently marks rows in another column, ignore a column that is empty in all rows.
+    let is_in_use = |column: &&SampledColumn| !has_other_mark || has_values(column);
+    // `enqueued_at` can be the insert time or the sent mark. It is the mark if some rows lack it, or if another column
+    // has the insert time and there is no status column.
     let has_creation_time = named(columns, names::CREATED_AT).any(|column| !is_one_of(&column.name, names::ENQUEUED));
     let is_mark = |column: &&SampledColumn| !is_filled(column) || has_creation_time && status.is_none();
     let candidates = named(columns, names::SENT).chain(named(columns, names::ENQUEUED).filter(is_mark));
-    let direct = candidates.filter(is_kept).find_map(|column| Some((column, Some(unset_condition(column)?))));
+    let direct = candidates.filter(is_in_use).find_map(|column| Some((column, Some(unset_condition(column)?))));
     let (column, unsent) = direct.or_else(|| status.map(|status| (status, waiting_condition(status))))?;
     let status = status.map(|status| status.name.clone()).filter(|name| *name != column.name);
     Some(SentMark { column: column.name.clone(), unsent, status })
@@ -76,15 +77,16 @@ fn waiting_condition(status: &SampledColumn) -> Option<String> {
     let (name, values) = (&status.sql_name, texts(status).collect::<BTreeSet<_>>());
     let literals = |words| values.iter().filter(move |value| is_one_of(value, words)).map(|value| quote_literal(value));
     let condition = if literals(names::SENT).next().is_some() {
-        // This includes the rows that the poller has claimed, or would try again.
+        // Select by exclusion, so that rows which the poller has claimed or would retry count as unsent.
         let ended: Vec<_> = literals(names::SENT).chain(literals(GIVEN_UP)).collect();
         format!("{name} NOT IN ({})", ended.join(", "))
     } else {
-        // The condition runs with the privileges of whoever pastes it, so accept only a plain word from the default.
+        // Take the initial status from the column's default. The user will paste this condition and run it with their
+        // own privileges, so accept only a plain word, never an SQL expression.
         let first = status.default.as_ref().and_then(|sql| sql.split("::").next()).map(|sql| sql.trim_matches('\''));
         let first = first.filter(|word| *word != "NULL" && word.chars().all(|c| c.is_alphanumeric() || c == '_'));
         let first = first.map(quote_literal).or_else(|| literals(WAITING).next())?;
-        // Another value can mean that a row was sent, but also that it waits for a retry.
+        // If the sample has any other value, it is unknown whether that means "sent" or "waits for a retry".
         if status.type_name != "bool" && values.iter().any(|value| quote_literal(value) != first) {
             return None;
         }

@@ -65,8 +65,9 @@ pub(super) struct Candidates<'a>(Vec<(&'a ExistingStream, &'a RecentMessage, Con
 /// The evidence that a message belongs to a row.
 #[derive(Clone, Copy, Debug)]
 struct Match {
-    /// The indexes of the message, and of the table and its row.
+    /// The index of the message among the candidates.
     message: usize,
+    /// The index of the table, and the index of the row in that table.
     row: (usize, usize),
     /// The weighted sum of the matching values. It ranks the rows for a message, and the messages for a row.
     score: usize,
@@ -129,25 +130,27 @@ impl<'a> Candidates<'a> {
     fn pair_all(&self, guess: &ConfigPlan<'_>, rows: &[TableSample]) -> Pairing<'a> {
         let tables = &guess.tables;
         let indexes: Vec<_> = tables.iter().zip(rows).map(|(table, rows)| RowIndex::new(table, rows)).collect();
-        let (mut matches, mut taken) = (Vec::new(), HashMap::new());
+        // `best_scores` has the score so far of each subject and row. Messages are visited newest first.
+        let (mut matches, mut best_scores) = (Vec::new(), HashMap::new());
         for (message, (_, stored, contents)) in self.0.iter().enumerate().rev() {
             let found = indexes.iter().enumerate().flat_map(|(table, index)| index.matches(table, message, contents));
             // On equal scores, prefer a row not yet matched on this subject, then the one closest in time.
             let best = found.max_by_key(|found| {
                 let created = indexes[found.row.0].rows[found.row.1].created;
                 let delay = created.map(|created| Reverse(stored.time.0.abs_diff(created.0)));
-                (found.score, !taken.contains_key(&(&stored.subject, found.row)), delay, found.row)
+                (found.score, !best_scores.contains_key(&(&stored.subject, found.row)), delay, found.row)
             });
             let Some(best) = best else { continue };
-            // Only an id shows that a message is a duplicate. Otherwise its own row may have been deleted.
-            let earlier_score = taken.entry((&stored.subject, best.row)).or_insert(0);
+            // The row may already have a message on this subject. Keep this one too only if it has the row's id (a true
+            // duplicate) or matches better. Otherwise it probably belongs to a similar row that was deleted.
+            let earlier_score = best_scores.entry((&stored.subject, best.row)).or_insert(0);
             if best.has_id || best.score > *earlier_score {
                 *earlier_score = best.score;
                 matches.push(best);
             }
         }
         matches.reverse();
-        // A message of the present relay would have matched the row's subject as well.
+        // If a table has a subject column, a real message matches that column too, so weak matches are not allowed.
         self.keep_credible(&mut matches, tables.iter().all(|table| table.columns.subject.is_none()));
         let (stream, copies) = self.keep_originals(&mut matches);
         // If the real stream is drained or unreadable, a consumer's copies are all that is left to match.
@@ -177,6 +180,7 @@ impl<'a> Candidates<'a> {
         if strong + plausible == 0 && allows_weak {
             // Without better evidence, a subject counts if nearly all of its messages match rows that were sent.
             matches.retain(|found| found.may_be_sent);
+            // For each subject: the number of its messages, and how many of them have a match.
             let mut counts: HashMap<_, (usize, usize)> = HashMap::new();
             self.0.iter().for_each(|(_, message, _)| counts.entry(&message.subject).or_default().0 += 1);
             matches.iter().for_each(|found| counts.entry(subject(found)).or_default().1 += 1);
@@ -192,6 +196,7 @@ impl<'a> Candidates<'a> {
     fn keep_originals(&self, matches: &mut Vec<Match>) -> (Option<&'a ExistingStream>, BTreeSet<String>) {
         let stream = |found: &Match| self.0[found.message].0.name.as_str();
         let rank = |found: &Match| (found.score, Reverse(self.0[found.message].1.time));
+        // For each row, its original message: the best match, and of equal ones the earliest.
         let mut originals: HashMap<_, Match> = HashMap::new();
         for found in matches.iter() {
             let original = originals.entry(found.row).or_insert(*found);
@@ -199,7 +204,8 @@ impl<'a> Candidates<'a> {
                 *original = *found;
             }
         }
-        // Per stream: how often it held another stream's original, minus the reverse; and its number of matches.
+        // For each stream: its lead, and its number of matches. The lead rises for each copy that another stream has of
+        // one of its originals, and falls for each copy that it has itself.
         let mut tally: BTreeMap<&str, (isize, usize)> = BTreeMap::new();
         let mut copies = BTreeSet::new();
         for found in matches.iter() {
@@ -212,6 +218,7 @@ impl<'a> Candidates<'a> {
         let main = tally.into_iter().max_by_key(|(_, (lead, count))| (*lead >= 0, *count)).map(|(name, _)| name);
         copies.retain(|name| Some(*name) != main);
         matches.retain(|found| !copies.contains(stream(found)));
+        // Within the remaining streams, drop weaker matches too, and report the subjects that lose all of theirs.
         let subject = |found: &Match| self.0[found.message].1.subject.as_str();
         let mut dropped: HashSet<_> = matches.iter().map(subject).collect();
         matches.retain(|found| found.score == originals[&found.row].score);
@@ -291,28 +298,32 @@ impl RowIndex {
             let has_long_id = row.ids.iter().any(|(id, is_long)| *is_long && has(id));
             let has_id_header = row.ids.iter().any(|(id, _)| contents.header_ids.contains(id));
             let has_id = has_long_id || has_id_header || row.ids.iter().any(|(id, _)| contents.member_ids.contains(id));
-            // A payload with one member has the digest of that member, so its row is listed twice.
-            let is_own = |digest: &u64| self.by_digest.get(digest).is_some_and(|rows| rows.first() == rows.last());
-            let has_own_payload =
-                row.payloads.iter().any(|(digest, is_long)| *is_long && has(digest) && is_own(digest));
+            // Whether only one row has this digest. Do not test the length of the list: a payload with one member has
+            // the same digest as that member, so its row is listed twice.
+            let is_unique_digest =
+                |digest: &u64| self.by_digest.get(digest).is_some_and(|rows| rows.first() == rows.last());
+            let has_unique_payload =
+                row.payloads.iter().any(|(digest, is_long)| *is_long && has(digest) && is_unique_digest(digest));
             let has_payload = row.payloads.iter().any(|(digest, _)| has(digest))
                 || !row.members.is_empty() && row.members.iter().all(has);
-            // A message with another id is more likely that of a deleted row with the same payload.
-            let is_of_other_row = !contents.header_ids.is_empty() && (row.is_unsent || !has_own_payload);
-            if !has_id && (!has_payload || is_of_other_row) {
+            // If the message has an id header that is not this row's id, it more likely belongs to a deleted row with
+            // the same payload.
+            let suggests_other_row = !contents.header_ids.is_empty() && (row.is_unsent || !has_unique_payload);
+            if !has_id && (!has_payload || suggests_other_row) {
                 return None;
             }
             let is_in_subject = |text: &String| text.len() >= 3 && contents.subject.contains(text);
             let others = row.others.iter().filter(|(digest, text)| has(digest) || is_in_subject(text)).count();
             let is_confirmed = others > 0 || has_id && has_payload;
-            let strength = if has_long_id || !row.is_unsent && (has_own_payload || has_id_header && is_confirmed) {
+            let strength = if has_long_id || !row.is_unsent && (has_unique_payload || has_id_header && is_confirmed) {
                 Strength::Strong
-            } else if is_confirmed || has_own_payload {
+            } else if is_confirmed || has_unique_payload {
                 Strength::Plausible
             } else {
                 Strength::Weak
             };
-            let weights = [(has_long_id, 4), (has_own_payload, 3), (has_id_header, 2), (has_id, 2), (has_payload, 2)];
+            let weights =
+                [(has_long_id, 4), (has_unique_payload, 3), (has_id_header, 2), (has_id, 2), (has_payload, 2)];
             let score =
                 others + weights.iter().filter(|(applies, _)| *applies).map(|(_, weight)| weight).sum::<usize>();
             let has_content = has_id || row.payloads.iter().any(|(digest, is_long)| *is_long && has(digest));

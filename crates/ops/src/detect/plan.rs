@@ -110,7 +110,7 @@ impl<'a> ConfigPlan<'a> {
         all
     }
 
-    /// Returns the stream of a guess, if it stores the subjects in a column.
+    /// Returns the guessed stream, but only if it was recognized from a subject column, which is strong evidence.
     pub(super) fn stream_of_subject_column(&self) -> Option<&'a ExistingStream> {
         self.stream.filter(|_| self.tables.iter().any(|table| table.columns.subject.is_some()))
     }
@@ -146,7 +146,8 @@ impl<'a> ConfigPlan<'a> {
     /// Returns the settings for a stream that exists.
     fn stream_settings(&self, stream: &ExistingStream) -> Vec<Setting> {
         let mut all = vec![Setting::new("nats.stream", stream.name.as_str())];
-        // A service that sets up its stream at each start fails if the settings differ from its own.
+        // Keep the relay from writing its notes into the stream's metadata. A service that sets up its stream at each
+        // start would fail, because the settings would differ from its own.
         all.extend((!stream.has_note).then(|| Setting::new("nats.notes", false)));
         let has_keys = self.tables.iter().all(|table| table.columns.key.is_some());
         let result = format!("With this setting, {}.", order_and_speed(stream, has_keys));
@@ -183,12 +184,12 @@ pub(crate) fn section(index: usize) -> String {
 
 /// Guesses `route.subject` for tables without a subject column.
 fn template(tables: &[TablePlan<'_>], streams: &[ExistingStream]) -> Setting {
-    let is_of_debezium = |table: &TableSample| {
+    let is_debezium_table = |table: &TableSample| {
         let mut types = named(&table.columns, "aggregatetype").flat_map(texts);
         has_preset(table, "debezium") && !types.any(|text| text.contains('.'))
     };
     let has_whole_types = tables.iter().all(|table| table.columns.aggregate_type.name.is_empty());
-    let template = if tables.iter().all(|table| is_of_debezium(table.sample)) {
+    let template = if tables.iter().all(|table| is_debezium_table(table.sample)) {
         "outbox.event.{column.aggregatetype}"
     } else if has_whole_types {
         "outbox.{event_type}"
@@ -213,7 +214,8 @@ fn template(tables: &[TablePlan<'_>], streams: &[ExistingStream]) -> Setting {
         )
 }
 
-/// Consumers of Debezium and Watermill expect the id in headers of their own.
+/// Returns the headers that existing consumers probably expect: the id headers of Debezium and Watermill, and the
+/// content type if a column has it.
 fn usual_headers(tables: &[TableSample]) -> Vec<Header> {
     let header =
         |column, name: &str| Header { name: name.to_owned(), kind: HeaderKind::Column, value: Learned::new(column) };

@@ -12,7 +12,7 @@ use super::mark::{self, SentMark};
 use crate::Redaction;
 
 /// How many rows of a table are shown.
-const SHOWN: usize = 3;
+const MAX_SHOWN_ROWS: usize = 3;
 
 /// What was found in one table.
 #[derive(Debug, Serialize)]
@@ -50,18 +50,24 @@ impl Preview {
     pub(super) fn of(table: &TableSample, detected: &Config, redaction: &Redaction) -> Result<Self, Fault> {
         let (mut messages, mut dead_letters, mut reason) = (Vec::new(), 0, None);
         // The sink adds this header: to each message in chain mode, and to the first one of each batch in fast mode.
-        let of_sink = (!detected.relay.lane.shared).then_some("Nats-Expected-Last-Sequence");
+        let sink_header = (!detected.relay.lane.shared).then_some("Nats-Expected-Last-Sequence");
         for step in table.steps(detected.relay.message_options())?.into_iter().rev() {
             match step {
-                AssemblerStep::Event(message) if messages.len() < SHOWN => messages.push(PreviewMessage {
+                AssemblerStep::Event(message) if messages.len() < MAX_SHOWN_ROWS => messages.push(PreviewMessage {
                     subject: message.subject.to_string(),
                     id: message.id.to_string(),
                     key: redaction.header(AGGREGATE_ID, message.headers.get(AGGREGATE_ID).unwrap_or_default()),
-                    headers: message.headers.iter().map(|(name, _)| name).chain(of_sink).map(str::to_owned).collect(),
+                    headers: message
+                        .headers
+                        .iter()
+                        .map(|(name, _)| name)
+                        .chain(sink_header)
+                        .map(str::to_owned)
+                        .collect(),
                 }),
                 AssemblerStep::Refused(event) => {
                     dead_letters += 1;
-                    // The rows of a sample have no real position.
+                    // The error names the event by its WAL position, which a sampled row lacks. Use its id instead.
                     let id = event.raw.id.as_deref().map(String::from_utf8_lossy);
                     let row =
                         id.map_or_else(|| "a row without an id".to_owned(), |id| format!("the row with id {id:?}"));

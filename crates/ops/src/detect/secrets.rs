@@ -30,7 +30,7 @@ pub(super) fn is_secret_value(redaction: &Redaction, text: &str) -> bool {
             .split_once('@')
             .is_some_and(|(_, host)| host.contains(|c: char| c.is_ascii_alphabetic()) && host.contains('.'))
         || scheme.is_some_and(|scheme| ["bearer", "basic"].contains(&scheme.as_str()))
-        // As in "my-secret-1", but not in a subject such as "auth.token.v1".
+        // Digits together with a secret word, as in "my-secret-1", but not in a subject like "auth.token.v1".
         || text.contains(|c: char| c.is_ascii_digit()) && !text.contains('.') && redaction.header(text, "value") == HIDDEN
         || redaction.text(text) != text
 }

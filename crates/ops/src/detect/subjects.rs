@@ -36,15 +36,16 @@ pub(super) fn decide<'a>(tables: &'a [TableSample], streams: &'a [ExistingStream
     let stored = |stream: &ExistingStream| values.iter().filter(|value| filter_in(stream, value).is_some()).count();
     let has_default = |stream: &ExistingStream| stream.subjects.iter().any(|filter| overlap(filter, DEFAULT_SUBJECTS));
     let has_empty_column = columns.iter().flatten().any(|column| column.values.is_empty());
+    // Choose the stream that stores most of the sampled subjects. Without any, assume the only stream there is.
     let stream = match streams {
         [only] if has_empty_column && values.is_empty() && only.subjects != [DEFAULT_SUBJECTS] => Some(only),
         _ => streams.iter().filter(|stream| stored(stream) > 0).max_by_key(|stream| stored(stream)),
     };
-    let filter = |value: &&str| stream.map_or_else(|| own_filter(value), |stream| filter_in(stream, value));
+    let filter = |value: &&str| stream.map_or_else(|| filter_for_new_stream(value), |stream| filter_in(stream, value));
     let mut filters: BTreeSet<String> = values.iter().filter_map(filter).collect();
-    let of_stream = || stream.into_iter().flat_map(|stream| &stream.subjects);
+    let stream_filters = || stream.into_iter().flat_map(|stream| &stream.subjects);
     if has_empty_column {
-        filters.extend(of_stream().filter(|filter| check_subject_filter(filter).is_ok()).cloned());
+        filters.extend(stream_filters().filter(|filter| check_subject_filter(filter).is_ok()).cloned());
     }
     if filters.is_empty() {
         columns.fill(None);
@@ -55,7 +56,7 @@ pub(super) fn decide<'a>(tables: &'a [TableSample], streams: &'a [ExistingStream
         filters.retain(|filter| !covers(DEFAULT_SUBJECTS, filter));
         filters.insert(DEFAULT_SUBJECTS.to_owned());
     }
-    let unused: Vec<_> = of_stream().filter(|filter| !filters.contains(*filter)).collect();
+    let unused: Vec<_> = stream_filters().filter(|filter| !filters.contains(*filter)).collect();
     let setting = Setting::new("route.subjects", Vec::from_iter(filters))
         .doubt_if(has_template, "One of these has to include route.subject, and the stream has to store all of them.")
         .doubt_if(has_empty_column, "A table has no row that shows its subjects. Remove those of other publishers.")
@@ -72,8 +73,8 @@ pub(super) fn decide<'a>(tables: &'a [TableSample], streams: &'a [ExistingStream
     Subjects { columns, stream, filters: Some(setting) }
 }
 
-/// Returns `route.subjects` for subjects that are known to go to `stream`. `spaces` are the filters of templates that
-/// begin with fixed tokens, and `values` are all other subjects.
+/// Returns `route.subjects` for subjects that are known to go to `stream`. `spaces` has a filter for each template that
+/// begins with fixed tokens. `values` lists the subjects of the other tables one by one.
 pub(super) fn filters_within(
     stream: &ExistingStream,
     spaces: &[String],
@@ -121,11 +122,12 @@ fn column<'a>(table: &'a TableSample, streams: &[ExistingStream]) -> Option<&'a 
     };
     let best = table.columns.iter().filter(fits).filter_map(evidence).min_by_key(|(rank, _)| *rank);
     let has_subjects =
-        |column: &&SampledColumn| is_filled(column) && texts(column).all(|text| own_filter(text).is_some());
+        |column: &&SampledColumn| is_filled(column) && texts(column).all(|text| filter_for_new_stream(text).is_some());
     best.map(|(_, column)| column).or_else(|| named(&table.columns, names::SUBJECT).filter(fits).find(has_subjects))
 }
 
-/// Returns the filter with which a stream stores a subject. A wildcard as its first token becomes that of the subject.
+/// Returns the stream's filter that matches a subject. A leading `*` is replaced with the subject's first token,
+/// because the relay's filters must begin with a fixed token.
 fn filter_in(stream: &ExistingStream, subject: &str) -> Option<String> {
     let found = stream.subjects.iter().find(|filter| covers(filter, subject))?;
     Subject::new(subject).ok()?;
@@ -136,8 +138,8 @@ fn filter_in(stream: &ExistingStream, subject: &str) -> Option<String> {
     check_subject_filter(&filter).is_ok().then_some(filter)
 }
 
-/// Returns the filter for a new stream. An address of another broker, such as `queue:orders`, gets none.
-fn own_filter(subject: &str) -> Option<String> {
+/// Derives a filter for a new stream from a subject. Returns `None` for another broker's address, like `queue:orders`.
+fn filter_for_new_stream(subject: &str) -> Option<String> {
     let is_word = |token: &str| !token.is_empty() && token.chars().all(|c| c.is_alphanumeric() || "-_".contains(c));
     let filter = subject.split_once('.').map_or_else(|| subject.to_owned(), |(first, _)| format!("{first}.>"));
     (subject.split('.').all(is_word) && check_subject_filter(&filter).is_ok()).then_some(filter)

@@ -128,8 +128,9 @@ impl Evidence<'_> {
         move |message| has_others && is_own(message)
     }
 
-    /// Returns the messages on the relay's subjects without a row. A cleanup deletes the oldest rows first, so it
-    /// explains only messages that are older than all pairs and, in a table that keeps sent rows, than all rows.
+    /// Returns the messages on the relay's subjects whose missing row no cleanup explains. Cleanup deletes the oldest
+    /// rows first. So a message should have a row if it is newer than the first paired message or, in a table that
+    /// keeps sent rows, newer than the oldest row.
     fn unpaired(&self) -> Vec<&RecentMessage> {
         let Some(sample) = self.sample() else { return Vec::new() };
         let paired = self.pairing.tables.iter().flat_map(|pairs| &pairs.messages);
@@ -137,8 +138,8 @@ impl Evidence<'_> {
             .filter(|(stream, _)| stream.name == sample.stream.name)
             .map(|(_, message)| message.sequence)
             .collect();
-        let keeping = self.plan.tables.iter().filter(|table| mark::find(&table.sample.columns).is_some());
-        let times = keeping.flat_map(|table| column_texts(table.sample, &table.columns.created_at.name));
+        let tables_keeping_rows = self.plan.tables.iter().filter(|table| mark::find(&table.sample.columns).is_some());
+        let times = tables_keeping_rows.flat_map(|table| column_texts(table.sample, &table.columns.created_at.name));
         let (first, oldest_row) = (paired.iter().min().copied().unwrap_or(0), times.filter_map(instant).min());
         let is_ignored = self.is_ignored();
         let is_unpaired = |message: &&RecentMessage| {

@@ -10,6 +10,7 @@ use super::mark;
 use super::plan::plan;
 use super::setting::{Setting, toml};
 
+/// Builds the table `public.mail` from columns in the notation above.
 fn table(columns: &str) -> TableSample {
     let column = |text: &str| {
         let (definition, values) = text.split_once(" = ").unwrap_or((text, ""));
@@ -29,7 +30,7 @@ fn table(columns: &str) -> TableSample {
     TableSample { name: TableName::new("public", "mail"), columns: columns.split("; ").map(column).collect() }
 }
 
-/// Each stream has the name of its first filter.
+/// Builds one stream from each space-separated list of filters, and names it after its first filter.
 fn streams(all: &[&str]) -> Vec<ExistingStream> {
     let stream = |filters: &&str| {
         let subjects: Vec<_> = filters.split(' ').map(str::to_owned).collect();
@@ -38,7 +39,8 @@ fn streams(all: &[&str]) -> Vec<ExistingStream> {
     all.iter().map(stream).collect()
 }
 
-/// Expects words such as `columns.id=uuid`. A `?` at the end is a doubt, and the value `-` is no setting.
+/// Checks settings against words such as `columns.id=uuid`, whose key may be a suffix of the full key. A trailing `?`
+/// means that the setting has a doubt (a comment for the user), and the value `-` that it is absent.
 fn assert_has(settings: &[Setting], expected: &str) {
     for (key, value) in expected.split(' ').map(|word| word.split_once('=').unwrap()) {
         let shown =
@@ -80,6 +82,7 @@ fn names_types_constraints_and_rows_decide_about_the_columns() {
 
 #[test]
 fn the_streams_decide_about_the_subjects() {
+    // Each case has the columns, the filters of the existing streams, and the expected settings.
     let cases: [(&str, &[&str], &str); 13] = [
         ("topic text = a.x | b.y", &["c.>", "a.> b.*"], "subjects=[a.>,b.*] stream=a.> notes=false shared=true?"),
         ("topic text = a.x", &["a.> b.>"], "columns.subject=topic subjects=[a.>]? route.subject=-"),
@@ -102,6 +105,7 @@ fn the_streams_decide_about_the_subjects() {
 
 #[test]
 fn the_mark_gives_the_condition_for_unsent_rows() {
+    // An empty expectation means that no condition can be derived.
     for (columns, expected) in [
         ("sent_at timestamptz; published_at timestamptz null", "published_at IS NULL"),
         ("is_processed bool null", "is_processed IS NOT TRUE"),

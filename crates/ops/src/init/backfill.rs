@@ -43,12 +43,12 @@ pub fn backfill<'a>(
             reporter.warn(&warning);
         }
         let Some(condition) = request.condition.as_deref() else {
-            check_no_slot(relay).await?;
+            ensure_no_slot(relay).await?;
             return Box::pin(publish(relay, (request, Compare::All), shutdown, reporter)).await;
         };
         let compare = exclude_unmatched_rows(relay, condition, reporter).await?;
-        let mut ended = Box::pin(publish(relay, (request, compare), shutdown, reporter)).await;
-        match &mut ended {
+        let mut run_result = Box::pin(publish(relay, (request, compare), shutdown, reporter)).await;
+        match &mut run_result {
             Ok(Exit::Done) => {
                 unmark(&relay.source).await?;
                 reporter.advise(&hint!("next: {}", StartRelay));
@@ -60,7 +60,7 @@ pub fn backfill<'a>(
                 reporter.advise(&hint!("stopped; after the error below, only this command continues: {}", again));
             }
         }
-        ended
+        run_result
     })
 }
 
@@ -76,7 +76,7 @@ pub(super) async fn has_finished_slot(relay: &RelayOptions) -> Result<bool, Faul
 }
 
 /// Fails if the slot exists already, unless an unfinished backfill or catch-up has left it.
-async fn check_no_slot(relay: &RelayOptions) -> Result<(), Fault> {
+async fn ensure_no_slot(relay: &RelayOptions) -> Result<(), Fault> {
     if has_finished_slot(relay).await? {
         let what = format!(
             "slot {:?} exists: it sends what was committed since it was created, and a backfill must \
@@ -139,7 +139,8 @@ async fn publish(
         reporter.remark("nothing is missing in the stream");
         return Ok(Exit::Done);
     };
-    // Release the record only now, so that a rejected backfill leaves it intact.
+    // A full backfill also publishes the rows that were recorded as predating the slot, so release that record. Do it
+    // only now, so that a rejected backfill leaves the record intact.
     if compare == Compare::All && !Box::pin(EarlierRows::release(&relay.source)).await? {
         reporter.warn(&"the rows that --where has excluded stay unpublished; only --where true includes them".into());
     }
@@ -148,11 +149,11 @@ async fn publish(
     }
     let views = Arc::clone(prepared.views());
     let prepared = if request.is_command { prepared.stopping_at_configuration_errors() } else { prepared };
-    let ended = prepared.run(&mut shutdown, reporter.begin("backfill")).await;
-    if !matches!(ended, Ok(RunOutcome::Done)) {
+    let run_result = prepared.run(&mut shutdown, reporter.begin("backfill")).await;
+    if !matches!(run_result, Ok(RunOutcome::Done)) {
         warn_of_unread_slot(relay, reporter).await;
     }
-    if ended? == RunOutcome::Stopped {
+    if run_result? == RunOutcome::Stopped {
         return Ok(stopped());
     }
     let letters = views.snapshot().pipeline.dead_letters;
@@ -166,7 +167,8 @@ async fn publish(
     Ok(Exit::Done)
 }
 
-/// Replaces the hints of a catch-up, since `waljet repair` does not continue a backfill with a condition.
+/// Makes a hint suggest the command `again`. The default hints of a catch-up suggest `waljet repair`, which does not
+/// continue a backfill with a condition.
 fn advise_to_repeat(fault: &mut Fault, again: &Hint) {
     if fault.code == ROWS_IN_DOUBT {
         fault.set_advice(Some(hint!(

@@ -35,10 +35,11 @@ pub(super) async fn check(relay: &RelayOptions, condition: Option<&str>) -> Resu
     // Fails if something, such as another unfinished backfill, blocks this one.
     block_reason(source, shared, Some(condition)).await?.map_or(Ok(()), Err)?;
     if unfinished(source, shared).await?.is_none() {
-        check_no_relay(relay, condition).await?;
+        ensure_no_relay(relay, condition).await?;
     }
     for (_, table) in relay.tables() {
         check_condition(source, table, condition).await.map_err(|fault| {
+            // Only an SQL error from the server means that the condition itself is wrong.
             if fault.code == PRIVILEGE || ServerError::of(&fault).is_none() {
                 return Failure::from(fault);
             }
@@ -55,7 +56,7 @@ pub(super) async fn check(relay: &RelayOptions, condition: Option<&str>) -> Resu
 }
 
 /// Fails if a relay already has a position: that relay would publish every new row, regardless of the condition.
-async fn check_no_relay(relay: &RelayOptions, condition: &str) -> Result<(), Fault> {
+async fn ensure_no_relay(relay: &RelayOptions, condition: &str) -> Result<(), Fault> {
     let unsent = Installation::inspect(&relay.source).await?.unsent_rows().await?;
     if relay.has_own_broker || unsent.is_some_and(|unsent| unsent.condition.is_some()) {
         return Err(halt(CATCH_UP, "--where cannot select among the rows that waljet serve has left unpublished")
@@ -75,7 +76,7 @@ async fn check_no_relay(relay: &RelayOptions, condition: &str) -> Result<(), Fau
             backfill_command(Some(condition))
         )));
     }
-    // Before the first `init`, there is no table with a lease.
+    // Ignore errors: before the first `init`, the table with the relay's lease does not exist.
     if let Ok(Some(process)) = RepairLock::reader(&relay.source).await {
         return Err(halt(SLOT_ACTIVE, format!("nothing was changed: a relay is running: {process}"))
             .hint("stop it first: it would publish every new row, regardless of --where"));

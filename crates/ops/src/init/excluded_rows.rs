@@ -15,7 +15,8 @@ use waljet_relay::RelayOptions;
 use crate::detect::mark::{self, SIDE_BY_SIDE, SentMark};
 use crate::problem::counted;
 
-/// Checks each table. A failed check is a warning, too: the backfill does not depend on it.
+/// Warns about each table in which `condition` excludes unsent rows. If that cannot be checked, warns about that
+/// instead of failing, because the backfill does not depend on it.
 pub(super) async fn warn_of_unsent(relay: &RelayOptions, condition: &str, reporter: &dyn Reporter) {
     for (_, table) in relay.tables() {
         match warning(relay, table, condition).await {
@@ -47,7 +48,7 @@ async fn warning(relay: &RelayOptions, table: &TableName, condition: &str) -> Re
     };
     let count = count_excluded(&relay.source, table, condition, &unsent).await?;
     let (is, them) = if count == 1 { ("is", "it") } else { ("are", "them") };
-    // The user's condition comes last, because it may end with a comment.
+    // Put the user's condition last: if it ends with an SQL comment, that would swallow whatever follows.
     let mut again = backfill_command(Some(&format!("{unsent} OR {condition}")));
     if !relay.polls() {
         again = hint!("drop the new slot ({DROP_SLOT_WARNING}) with {}, then {}", command("slot drop --yes"), again);

@@ -54,8 +54,9 @@ pub async fn is_due(relay: &RelayOptions) -> Result<bool, Fault> {
 ///
 /// If it is interrupted, it leaves either no checkpoint, or that of an unfinished catch-up, which the relay completes.
 pub async fn begin(relay: &RelayOptions, reporter: &dyn StepReporter) -> Result<(), Failure> {
-    // The supervisor ends the setup by dropping it.
+    // The shutdown signal is a dummy, because the supervisor cancels the setup by dropping this future.
     if let Err(mut failure) = backfill(relay, &InitRequest::default(), Trigger::new().1, reporter).await {
+        // Let the supervisor retry an interrupted backfill, instead of asking the operator to repeat a command.
         for interruption in failure.faults.iter_mut().filter(|fault| fault.code == CATCH_UP) {
             interruption.action = Action::Retry;
             interruption.set_advice(None);
@@ -69,7 +70,7 @@ pub async fn begin(relay: &RelayOptions, reporter: &dyn StepReporter) -> Result<
 /// Says how many rows the first start has left out, and how to publish or delete them.
 pub async fn remark(relay: &RelayOptions) -> Option<Hint> {
     match count_unsent(relay).await {
-        Ok(unsent) => unsent.map(|unsent| hint!("{}; {}", left_out(&unsent), remedies(&unsent))),
+        Ok(unsent) => unsent.map(|unsent| hint!("{}; {}", unsent_rows_text(&unsent), remedies(&unsent))),
         Err(fault) => Some(hint!("the outbox may have unpublished rows: {}", fault.summary())),
     }
 }
@@ -78,7 +79,7 @@ pub async fn remark(relay: &RelayOptions) -> Option<Hint> {
 pub async fn problem(relay: &RelayOptions) -> Option<Problem> {
     let unsent = count_unsent(relay).await.ok()?.filter(|unsent| unsent.is_recent)?;
     Some(
-        Problem::new(SystemPart::Outbox, "", Condition::Attention, "unsent rows", left_out(&unsent))
+        Problem::new(SystemPart::Outbox, "", Condition::Attention, "unsent rows", unsent_rows_text(&unsent))
             .hint(remedies(&unsent)),
     )
 }
@@ -87,7 +88,7 @@ async fn count_unsent(relay: &RelayOptions) -> Result<Option<UnsentCount>, Fault
     Box::pin(async { Installation::inspect(&relay.source).await?.count_unsent_rows().await }).await
 }
 
-fn left_out(unsent: &UnsentCount) -> Hint {
+fn unsent_rows_text(unsent: &UnsentCount) -> Hint {
     hint!("{} of public.outbox from before this installation will not be published", counted(unsent.rows, "row"))
 }
 

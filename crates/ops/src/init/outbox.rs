@@ -35,15 +35,16 @@ pub(super) async fn check(
         Err(faults) => (Vec::new(), faults),
     };
     faults.extend(nats.and_then(Result::err));
-    // A backfill reads these columns from the table, and would leave a slot that the relay cannot use.
+    // A backfill reads the table directly, so it would succeed even if the publication lacks columns. The relay could
+    // then not use the slot that it leaves, so fail now.
     if request.backfill && faults.is_empty() {
         faults.extend(waljet_postgres::unpublished_columns(&relay.source).await?);
     }
-    // A backfill could not publish to such a stream, or would leave a slot that the relay cannot use.
+    // Likewise, fail now if the settings of an existing stream would stop the backfill, or the relay after it.
     if request.backfill && request.is_command && !request.without_stream && faults.is_empty() {
         faults.extend(waljet_jetstream::stream_conflicts(&relay.nats, &relay.stream, relay.lane).await?);
     }
-    // A backfill would stop at these events, after everything else has been created.
+    // Events from another PostgreSQL cluster would stop the backfill only after everything has been created.
     if request.backfill && !request.without_stream && faults.is_empty() {
         faults.extend(gap::other_clusters_events(relay).await);
     }
@@ -90,6 +91,7 @@ pub(super) async fn create(
         waljet_jetstream::init(&relay.nats, &relay.stream, inherited.as_ref()).await?
     };
     for done in streams {
+        // `report` prints the step. The rest applies only to a new stream that replaces a lost one.
         if report(&done) && !relay.has_own_broker && inherited.as_ref().is_some_and(|lost| lost.note.until > 0) {
             if !relay.catches_up && !matches!(relay.invocation.runner, Runner::Dev) {
                 reporter.warn(&hint!(
@@ -98,7 +100,7 @@ pub(super) async fn create(
                     CatchUp
                 ));
             }
-            // The operator can still prevent what the refill would do to other streams.
+            // Warn about the refill's side effects on other streams now, while the operator can still prevent them.
             let checks = waljet_jetstream::check_for_refill(&relay.nats, &relay.stream.stream).await;
             warn_of(&checks.unwrap_or_default(), reporter);
         }
@@ -114,13 +116,14 @@ pub(super) async fn create(
     let options = &ProvisionOptions { last_stored, ..options.clone() };
     let (mut is_new_slot, mut new_tables) = (false, Vec::new());
     let mut each = |done: &StepResult| {
-        // The slot is created last. Otherwise it would skip rows that were written before both the table and the
-        // publication exist.
+        // The slot is the last step, so the value from the last call is the one that counts. It has to be last,
+        // because it would skip rows that are written before both the table and the publication exist.
         is_new_slot = options.create_slot && done.outcome == StepOutcome::Created;
         new_tables.extend(done.table.clone().filter(|_| done.outcome == StepOutcome::Created));
         reporter.step(done.into());
     };
-    // A new bucket has no checkpoint, and the user of `init` need not be allowed to read it.
+    // Read the old checkpoint, to warn if a new slot does not continue it. Skip that for a new bucket: it has no
+    // checkpoint, and the NATS user of `init` may lack the permission to read it.
     let before =
         if had_bucket && options.create_slot { Some(Box::pin(BeforeNewSlot::read(relay)).await) } else { None };
     waljet_postgres::init(options, &mut each).await?;

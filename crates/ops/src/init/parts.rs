@@ -61,7 +61,7 @@ pub fn consumer<'a>(database: &'a ConnectOptions, roles: &'a Roles, reporter: &'
 
 /// Returns the steps of [`consumer`] as SQL.
 pub fn consumer_sql(roles: &Roles) -> String {
-    // Nothing here knows the name of the database.
+    // The database name is unknown here, so pass an empty one. `connect_grant_sql` does not need it.
     let grants = |grantee: Grantee<'_>| statements(&grantee, "");
     let with_connect = |grantee: Grantee<'_>| {
         let connect = connect_grant_sql(grantee.role);
@@ -148,17 +148,17 @@ async fn grant_if_allowed(
     Ok(())
 }
 
-/// Grants what is missing. It warns if the service's role owns the schema: then nothing can limit that role.
+/// Grants what is missing. Warns if `service_role` owns the schema, because privileges cannot restrict an owner.
 async fn grant(
     database: &ConnectOptions,
     grantees: &[Grantee<'_>],
-    of_service: Option<&str>,
+    service_role: Option<&str>,
     reporter: &dyn StepReporter,
 ) -> Result<(), Fault> {
     for grantee in grantees {
         grant_missing(database, grantee, reporter).await?;
     }
-    if let Some(role) = of_service
+    if let Some(role) = service_role
         && let Some(warning) = ownership_warning(database, role).await?
     {
         reporter.warn(&warning.into());

@@ -15,13 +15,13 @@ use super::{InitRequest, StepReporter};
 use crate::servers::OtherTables;
 
 /// The result of [`check`], which [`finish`] acts on.
-pub(super) struct Checked {
+pub(super) struct SlotCheckResult {
     slot_check: SlotDecision,
     other_tables: Option<Box<Check>>,
 }
 
 /// Rejects a table or a publication with which the slot would lose its unread events.
-pub(super) async fn check(config: &Config, request: &InitRequest) -> Result<Checked, Fault> {
+pub(super) async fn check(config: &Config, request: &InitRequest) -> Result<SlotCheckResult, Fault> {
     // Set if no table is configured, and tables other than the default one look like an outbox.
     let others = OtherTables::find(config).await?;
     if let Some(others) = &others {
@@ -30,17 +30,18 @@ pub(super) async fn check(config: &Config, request: &InitRequest) -> Result<Chec
     let is_serve = config.servers.process == Some(ProcessCommand::Serve) && config.servers.found.is_empty();
     let command = if is_serve { StartRelay.into() } else { hint::command(format!("init {}", request.flags(None))) };
     match assess_slot(&config.relay).await? {
+        // The slot needs another publication than the configured one.
         SlotDecision::Use(name) => Err(needs_publication(&config.relay, &name, command)),
         SlotDecision::Refuse(fault) => Err(match (others, fault.advice.clone()) {
             (Some(others), Some(advice)) => fault.hint(hint!("{}; {}", others.hint(), advice)),
             _ => fault,
         }),
-        slot_check => Ok(Checked { slot_check, other_tables: others.map(|others| Box::new(others.warning())) }),
+        slot_check => Ok(SlotCheckResult { slot_check, other_tables: others.map(|others| Box::new(others.warning())) }),
     }
 }
 
 /// Applies the result of [`check`], once the publication exists.
-pub(super) async fn finish(relay: &RelayOptions, checked: &Checked, reporter: &dyn StepReporter) {
+pub(super) async fn finish(relay: &RelayOptions, checked: &SlotCheckResult, reporter: &dyn StepReporter) {
     warn_of(checked.other_tables.as_deref(), reporter);
     let slot = &relay.source.slot;
     let warn_not_moved = |why: &str| {

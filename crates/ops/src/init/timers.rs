@@ -77,7 +77,8 @@ async fn create_and_grant(
             reporter.step(InitStep::Granted(&format!("{granted} to {role}")));
         }
     }
-    // After an upgrade, the server tells such a role only "permission denied for schema waljet".
+    // If timers were just added by an upgrade, existing producer roles lack the privileges for them. Name those roles
+    // now: later, they would get only "permission denied for schema waljet".
     if done.outcome == StepOutcome::Created && roles.producer.is_none() {
         for role in producers_without_timers(connect, outbox).await? {
             let flag = shell_option("--producer", &role);

@@ -15,8 +15,8 @@ use waljet_relay::{RelayOptions, gap};
 
 use super::Roles;
 
-/// A plain backfill would repeat all that a poller has sent.
-const ONLY_SOME: &str = "if another relay has sent some, a backfill needs --where with a condition for the others";
+/// Advice for users of a poller: a backfill without `--where` would republish everything that it has sent.
+const WHERE_HINT: &str = "if another relay has sent some, a backfill needs --where with a condition for the others";
 
 /// Warns about publications whose subscribers would break on waljet's tables. Call this before creating any table.
 pub fn warn_of_subscribers<'a>(
@@ -100,7 +100,7 @@ pub(super) async fn of_slot(
                 "slot {name:?} is new, and the last event in stream {stream:?} is at {last}: events that were committed in \
              between are in no slot; compare the ids in the table with Nats-Msg-Id in the stream"
             ),
-            of_used_stream(relay),
+            used_stream_warning(relay),
         ]);
     }
     let flags = if failover { "--backfill --failover" } else { "--backfill" };
@@ -111,7 +111,7 @@ pub(super) async fn of_slot(
             Err(fault) => ("may have rows from".to_owned(), format!(" ({})", fault.summary())),
         };
         hint!(
-            "{table} {rows} before slot {name:?} was created{why}: they will not be published; {ONLY_SOME}; \
+            "{table} {rows} before slot {name:?} was created{why}: they will not be published; {WHERE_HINT}; \
              to publish them, too, replace the slot ({DROP_SLOT_WARNING}): {}, then {}",
             command("slot drop --yes"),
             command(format!("init {flags}"))
@@ -133,7 +133,7 @@ pub(super) async fn of_polling(
     let unsent =
         unsent.filter(|_| gap.is_none()).unwrap_or_default().into_iter().map(|ExistingRows { table, .. }| {
             hint!(
-                "the rows that {table} has now will not be published; {ONLY_SOME}; to publish them, too: {}",
+                "the rows that {table} has now will not be published; {WHERE_HINT}; to publish them, too: {}",
                 command("init --backfill")
             )
         });
@@ -141,11 +141,11 @@ pub(super) async fn of_polling(
     let faults = faults.into_iter().chain(gap).map(|Fault { message, code, advice: hint, .. }| {
         hint!("the relay will not start: {message} [{code}]; {}", hint.unwrap_or_default())
     });
-    Ok(faults.chain(unsent).chain(is_stream_used.then(|| of_used_stream(relay))).collect())
+    Ok(faults.chain(unsent).chain(is_stream_used.then(|| used_stream_warning(relay))).collect())
 }
 
 /// Warns that the stream has events already. This is no error: the database may have moved, or may share the stream.
-fn of_used_stream(relay: &RelayOptions) -> Hint {
+fn used_stream_warning(relay: &RelayOptions) -> Hint {
     let stream = &relay.stream.stream;
     hint!("stream {stream:?} already has events; if they are another database's, {}", own_stream())
 }

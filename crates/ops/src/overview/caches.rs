@@ -115,7 +115,8 @@ impl SampleReader for OtherRelay {
 
     async fn read(&mut self) -> Result<RelaySample, Fault> {
         let config = &*self.config;
-        // Only an active relay has the full state. The one on this machine may also belong to another service.
+        // Use the status of a running relay only if it is ready, because a standby lacks the full state, and only if it
+        // has this stream, because it may belong to another service. Otherwise ask the servers.
         if let Ok((relay, _)) = running_relay::status(config).await
             && relay.ready
             && relay.details.nats.stream == config.relay.stream.stream

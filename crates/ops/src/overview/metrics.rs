@@ -13,6 +13,7 @@ use crate::streams::DurableConsumers;
 /// How long a scrape waits for the consumers. After a timeout, the read continues and serves the next scrape.
 const SCRAPE_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The gauges of a durable consumer. The `bool` says whether it is stuck.
 const GAUGES: [Metric<(DurableConsumer, bool)>; 4] = [
     ("waljet_durable_consumer_waiting_events", "Messages that a durable consumer has not acknowledged.", |(of, _)| {
         Some(of.waiting as f64)

@@ -106,22 +106,28 @@ pub(super) fn of_webhooks(config: &Config, webhooks: &Webhooks, unread_since: Op
         Problem::new(SystemPart::Webhooks, "", Attention, "late", format!("the deliverer is behind the stream: {what}"))
             .hint("check the log of the deliverer, or its /readyz endpoint")
     });
-    let of_targets = webhooks.targets.iter().filter_map(|target| of_target(&target.status));
-    let of_types = webhooks.with_suspect_patterns.iter().take(IN_OVERVIEW).filter_map(of_patterns);
-    let more_of_types = (webhooks.with_suspect_patterns.len() > IN_OVERVIEW).then(|| {
+    let target_problems = webhooks.targets.iter().filter_map(|target| of_target(&target.status));
+    let pattern_problems = webhooks.with_suspect_patterns.iter().take(IN_OVERVIEW).filter_map(of_patterns);
+    let more_pattern_problems = (webhooks.with_suspect_patterns.len() > IN_OVERVIEW).then(|| {
         let what = format!("more than these {IN_OVERVIEW} targets have a wrong type");
         Problem::new(SystemPart::Webhooks, "", Attention, "wrong type", what).hint(command("targets list"))
     });
     // Failing targets are listed first, so unlisted targets can have problems only if the last listed one does.
     let ends_with_problem = webhooks.targets.last().is_some_and(|last| of_target(&last.status).is_some());
     let unlisted = webhooks.target_count.saturating_sub(webhooks.targets.len() as u64);
-    let cut = (ends_with_problem && unlisted > 0).then(|| {
+    let unlisted_problem = (ends_with_problem && unlisted > 0).then(|| {
         let what = format!("{unlisted} more targets are not listed, and may have problems, too");
         Problem::new(SystemPart::Webhooks, "", Attention, "not listed", what).hint(command("targets list"))
     });
-    let of_deliverer = stopped.into_iter().chain(behind).chain(webhooks.loss.as_deref().map(of_loss));
+    let deliverer_problems = stopped.into_iter().chain(behind).chain(webhooks.loss.as_deref().map(of_loss));
     let overflows = webhooks.overflowing.iter().map(|(name, count)| of_overflow(name, *count));
-    of_deliverer.chain(of_targets).chain(overflows).chain(of_types).chain(more_of_types).chain(cut).collect()
+    deliverer_problems
+        .chain(target_problems)
+        .chain(overflows)
+        .chain(pattern_problems)
+        .chain(more_pattern_problems)
+        .chain(unlisted_problem)
+        .collect()
 }
 
 /// Returns the problem for a target with more waiting events than the database may keep copies of.
@@ -135,8 +141,8 @@ fn of_overflow(name: &str, count: u64) -> Problem {
     Problem::new(SystemPart::Target, name, Attention, "events expire", what).hint(hint)
 }
 
-/// Returns the problem for lost events. The counts are partial: the targets of a message that was never read are
-/// unknown.
+/// Returns the problem for events that were removed before delivery. `counts` has the known losses by target name. They
+/// are lower bounds, because the targets of a message that was never read are unknown.
 fn of_loss(counts: &[(String, u64)]) -> Problem {
     let known = counts.iter().map(|(name, count)| format!("; target {name} has lost {} so far", events(*count)));
     let what = format!("events were removed before they could be delivered{}", known.collect::<String>());
@@ -153,12 +159,12 @@ fn no_deliverer(config: &Config, webhooks: &Webhooks) -> Problem {
     if config.deliver.is_used() || !matches!(config.relay.invocation.runner, Runner::Serve { .. }) {
         return problem("no deliverer runs").hint(StartDeliverer);
     }
-    // A deliverer has run before, so a key exists.
+    // The deliverer has a stored position, so it has run before, and a master key must exist.
     if webhooks.head.is_some() {
         let hint = hint!("{}; if that is already running, it lacks your WALJET_DELIVER__MASTER_KEY", StartDeliverer);
         return problem("no deliverer runs").hint(hint);
     }
-    // A command does not see the secrets of the process, so it must not advise to replace the key.
+    // This command cannot see whether the running process has a key. So advise creating one only if there is none.
     problem("no deliverer runs, and waljet serve starts one only with a master key").hint(hint!(
         "if you have no key yet, create one: openssl rand -hex 32; keep it in WALJET_DELIVER__MASTER_KEY, and start \
          the process again: {}",
@@ -214,7 +220,8 @@ pub(super) fn waiting(count: u64) -> Option<String> {
 
 /// Describes a consumer's backlog: the number of waiting events, and their lag if it is noticeable.
 pub(super) fn backlog(consumer: &ConsumerState) -> Option<String> {
-    // These two counts cannot be added. The messages after the position include some that are done, or in the database.
+    // Without an exact count, show the events in the database and the messages after the position separately. Their sum
+    // would be wrong, because some of those messages are finished, or are also in the database.
     let behind = consumer.lag_messages.filter(|messages| *messages > 0);
     let count = match (consumer.unprocessed(), consumer.waiting, behind) {
         (Some(all), ..) => format!("{} waiting", all.text(all.events)),

@@ -43,19 +43,20 @@ pub(super) fn mentions(text: &str, names: &SecretNames) -> bool {
 
 /// Replaces the value of each of these names.
 pub(super) fn without_values(text: &str, names: &SecretNames) -> String {
-    // `copied` is how much of `text` has been written to `shown`, and `at` is the scan position.
+    // `copied` is how much of `text` has been written to `shown`, and `at` is the scan position. Once a secret name has
+    // occurred (`has_seen_name`), Pydantic's `input_value` counts as one too.
     let (mut shown, mut copied, mut at) = (String::new(), 0, 0);
-    let (lowercase, mut has_name) = (text.to_ascii_lowercase(), false);
+    let (lowercase, mut has_seen_name) = (text.to_ascii_lowercase(), false);
     while at < text.len() {
-        let all = names.listed().chain(has_name.then_some(REPEATED_VALUE));
+        let all = names.listed().chain(has_seen_name.then_some(REPEATED_VALUE));
         let mut here = all.filter(|name| lowercase.as_bytes()[at..].starts_with(name.as_bytes()));
         let value = here.find_map(|name| {
-            has_name = true;
+            has_seen_name = true;
             value_of(name, &text[..at], &text[at + name.len()..])
         });
         let value = value.or_else(|| {
             let name = longer_name_at(text, at, names)?;
-            has_name = true;
+            has_seen_name = true;
             let value = value_of(name, &text[..at], &text[at + name.len()..])?;
             names.hides(name, first_word(value.from)).then_some(value)
         });
@@ -75,7 +76,7 @@ pub(super) fn without_values(text: &str, names: &SecretNames) -> String {
 fn longer_name_at<'a>(text: &'a str, at: usize, names: &SecretNames) -> Option<&'a str> {
     let (_, rest) = text.split_at_checked(at).filter(|(before, _)| !before.ends_with(is_in_identifier))?;
     let (name, after) = rest.split_at(rest.find(|one| !is_in_identifier(one)).unwrap_or(rest.len()));
-    // Such a name is found when the search reaches its end.
+    // Skip an identifier that ends with a listed name: the plain search finds it when it reaches that suffix.
     let lowercase = name.to_ascii_lowercase();
     let ends_in_listed = names.listed().any(|listed| lowercase.ends_with(listed));
     let is_class = after.starts_with(": ") && ERROR_CLASSES.iter().any(|end| name.ends_with(end));
@@ -119,7 +120,7 @@ fn assigned<'a>(name: &str, after: &'a str) -> Option<ValueSpan<'a>> {
     if from.starts_with(':') {
         return None;
     }
-    // On the next line, only a quoted or bracketed value counts.
+    // A quoted or bracketed value may start on the next line. Any other must be on the same line.
     if let Some(after) = after_enclosed(from.trim_start()) {
         return Some(ValueSpan { from: from.trim_start(), after });
     }
@@ -210,7 +211,7 @@ fn is_in_name(character: char) -> bool {
     character.is_alphanumeric() || character == '_'
 }
 
-/// The names of headers and flags have hyphens.
+/// Like [`is_in_name`], but also accepts the hyphens in the names of headers and flags.
 fn is_in_identifier(character: char) -> bool {
     is_in_name(character) || character == '-'
 }

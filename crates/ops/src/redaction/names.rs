@@ -58,15 +58,16 @@ impl SecretNames {
         }
         let words = Words::of(name);
         let is_number = !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_digit());
-        let is_fact = METADATA_WORDS.contains(&words.last());
-        // A listed name must be whole words of `name`, or their plural. A long one may also be the end of a word.
+        let is_metadata = METADATA_WORDS.contains(&words.last());
+        // A listed name must match whole words of `name`, or their plural; a long one may also start inside a word.
+        // If `name` ends in a metadata word, as in `token_count`, the match must include that last word.
         self.0.iter().map(|listed| listed.joined.as_str()).filter(|listed| !listed.is_empty()).any(|listed| {
             words.joined.match_indices(listed).any(|(start, _)| {
                 let end = start + listed.len();
                 let is_plural = !is_number && words.joined[end..].starts_with('s') && words.has_border(end + 1);
                 (words.has_border(start) || listed.len() >= MIN_SUFFIX_LENGTH)
                     && (words.has_border(end) || is_plural)
-                    && (!is_fact || end == words.joined.len())
+                    && (!is_metadata || end == words.joined.len())
             })
         })
     }
@@ -87,8 +88,8 @@ impl Words {
         while let Some(character) = characters.next() {
             if character.is_alphanumeric() {
                 // The last capital of `JWTToken` begins the second word.
-                let is_before_small = characters.peek().is_some_and(|next| next.is_lowercase());
-                let is_new_capital = character.is_uppercase() && (!previous.is_uppercase() || is_before_small);
+                let is_before_lowercase = characters.peek().is_some_and(|next| next.is_lowercase());
+                let is_new_capital = character.is_uppercase() && (!previous.is_uppercase() || is_before_lowercase);
                 if !previous.is_alphanumeric() || is_new_capital || character.is_numeric() != previous.is_numeric() {
                     words.starts.push(words.joined.len());
                 }

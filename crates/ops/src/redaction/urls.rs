@@ -17,11 +17,12 @@ pub(super) fn without_passwords(text: &str) -> String {
 
 /// Takes the text after a scheme. If it has a password, returns the user and the text from the `@` before the host.
 ///
-/// A password may have any of `@`, `/`, `?` and `#`: a URL is often quoted in an error because they were not encoded.
+/// The password may contain `@`, `/`, `?` and `#`. Errors often quote a URL precisely because these were not encoded.
 fn login(text: &str) -> Option<(&str, &str)> {
     const PATH: [char; 3] = ['/', '?', '#'];
     let (user, rest) = text.split(|character: char| character.is_whitespace()).next()?.split_once(':')?;
     let first_at = rest.find('@')?;
+    // In `host:5432/path@x`, the text after the colon is a port, not a password.
     let after_digits = rest.trim_start_matches(|character: char| character.is_ascii_digit());
     let is_port = after_digits.len() < rest.len() && after_digits.starts_with(['/', '?', '#', ',', '"', '\'']);
     if is_port || user.contains(PATH) || user.contains(['[', '"']) {

@@ -35,7 +35,8 @@ use crate::problem::{counted, explain_read_failure};
 use crate::streams::Streams;
 use crate::{copy, served};
 
-/// The journal is written together with the checkpoint, so later events are recorded only in the stream.
+/// A caveat for a catch-up. The journal is written together with the checkpoint, so after a crash only the stream shows
+/// which later events were published.
 const REPEATS_AFTER_CRASH: &str = "if the relay had crashed, the events since its last checkpoint are published again, \
     unless the stream still has them";
 
@@ -53,7 +54,7 @@ pub fn diagnose(config: &Config, request: RepairRequest) -> Job<'_, Repair> {
         Box::pin(names::check(relay, stored.as_ref(), &damage)).await?;
         let running = running_relay(config).await?;
         repair.check_is_original(config, stored.as_ref(), running.is_some()).await?;
-        // A running relay repairs a changed publication by itself.
+        // `check_is_original` has reported another cluster, and a running relay repairs a changed publication itself.
         let is_relevant =
             |fault: &Fault| fault.code != OTHER_CLUSTER && (running.is_none() || fault.code != PUBLICATION_CHANGED);
         repair.found.extend(damage.into_iter().filter(is_relevant));
@@ -73,8 +74,8 @@ pub fn diagnose(config: &Config, request: RepairRequest) -> Job<'_, Repair> {
         let needs_table = repair.found.iter().any(|fault| !is_loss_of_stream(fault));
         // The built-in server starts empty every time, so its stream needs no repair.
         if !relay.has_own_broker {
-            let stored_to = stored.and_then(|stored| stored.stream).map_or(0, |mark| mark.last_sequence);
-            Box::pin(repair.examine_stream(config, request, needs_table.then_some(stored_to))).await?;
+            let checkpoint_sequence = stored.and_then(|stored| stored.stream).map_or(0, |mark| mark.last_sequence);
+            Box::pin(repair.examine_stream(config, request, needs_table.then_some(checkpoint_sequence))).await?;
             if repair.awaits_refill {
                 Box::pin(repair.plan_durable_consumers(relay)).await?;
             }
@@ -94,7 +95,7 @@ pub fn diagnose(config: &Config, request: RepairRequest) -> Job<'_, Repair> {
             repair.unchecked.push(why.into());
         }
         let may_be_restored = needs_table || is_unproven || request.is_original;
-        // If the timers cannot be read, the warning does no harm.
+        // If the timers cannot be read, assume that there are some: a needless warning does no harm.
         repair.may_repeat_timers =
             may_be_restored && !relay.has_own_broker && Box::pin(has_timers(relay)).await.unwrap_or(true);
         repair.steps.sort_by_key(|step| step.kind);
@@ -123,10 +124,12 @@ async fn damage(relay: &RelayOptions, stored: Option<&Checkpoint>) -> Result<Vec
             faults.push(fault);
         }
     }
-    // The setup of `waljet serve` fixes some of them, for example by polling, and reports the others.
+    // Other faults stop the repair, except with `waljet serve`. Its setup works around some of them, for example by
+    // polling, and reports the rest.
     if !faults.is_empty() && !relay.has_own_broker {
         return Err(Failure { exit: Exit::CheckFault, faults });
     }
+    // Add the gap that the relay has recorded, or else the one that it would find, unless it is listed already.
     let pending = if relay.has_own_broker { None } else { gap::pending(relay).await };
     let pending = if pending.is_some() { pending } else { gap::find(relay).await };
     let pending = pending.filter(|gap| found.iter().all(|known| known.code != gap.code));
@@ -150,13 +153,15 @@ impl Repair {
         &mut self,
         config: &Config,
         stored: Option<&Checkpoint>,
-        runs: bool,
+        is_process_running: bool,
     ) -> Result<(), Failure> {
-        // A running process has passed the admission check, possibly with a different database address than ours.
-        let is_served = !runs && served::has_used(config).await.unwrap_or(false);
+        // Use the stricter check of `waljet serve` only if no process is running. A running one has passed that check
+        // already, possibly with another database address than this command has.
+        let is_served = !is_process_running && served::has_used(config).await.unwrap_or(false);
         match admit(config, if is_served { Applicant::Serve } else { Applicant::Other }).await {
             Err(fault) if fault.code == MAY_BE_COPY => {
-                // The usual hint names a command that would store this address as that of the service.
+                // The usual hint suggests `serve --is-original`, which would store this command's database address as
+                // the service's address. That is wrong if the operator connects through a tunnel.
                 let hint = hint!(
                     "if it is a copy, such as for staging: {}; if it is the original, also through a tunnel: {}",
                     command("copy --yes"),
@@ -176,7 +181,8 @@ impl Repair {
         Ok(())
     }
 
-    /// Plans the steps for the stream. A catch-up that follows may republish the events after `catches_up_after`.
+    /// Plans the steps for a stream that is missing, has lost its newest messages, or has holes. `catches_up_after` is
+    /// set if a catch-up follows, which republishes the missing events after that sequence.
     async fn examine_stream(
         &mut self,
         config: &Config,
@@ -184,12 +190,13 @@ impl Repair {
         catches_up_after: Option<u64>,
     ) -> Result<(), Fault> {
         let (relay, name) = (&config.relay, &config.relay.stream.stream);
-        let mut is_new = self.found.iter().any(|fault| fault.code == STREAM_MISSING);
+        let mut needs_new_stream = self.found.iter().any(|fault| fault.code == STREAM_MISSING);
         if !self.found.iter().any(is_loss_of_stream) {
             self.found.extend(gap::stream_loss(relay).await);
         }
+        // Holes after that sequence cannot simply be accepted, because the catch-up would publish their events anyway.
         let would_repeat = |holes: &Holes| catches_up_after.is_some_and(|sequence| holes.last_sequence > sequence);
-        let holes = if is_new { None } else { journal::holes(relay).await? };
+        let holes = if needs_new_stream { None } else { journal::holes(relay).await? };
         // Repairing the lost tail of a shared stream also covers its holes.
         match holes.filter(|holes| !holes.is_in_shared_stream || !self.found.iter().any(is_loss_of_stream)) {
             Some(holes) if holes.is_in_shared_stream => {
@@ -207,7 +214,7 @@ impl Repair {
                 self.found.push(holes.into_fault().asking_for(AcceptGap));
             }
             Some(holes) => {
-                is_new = true;
+                needs_new_stream = true;
                 self.plan(StepKind::DeleteStream, format!("delete stream {name:?}"));
                 self.found.push(if would_repeat(&holes) { holes.into_fault_of_catch_up() } else { holes.into_fault() });
                 self.losses
@@ -217,21 +224,21 @@ impl Repair {
             }
             None => {}
         }
-        if is_new {
+        if needs_new_stream {
             self.plan(StepKind::CreateStream, format!("create stream {name:?} at {}", relay.nats.describe()));
         }
-        self.awaits_refill = is_new || self.found.iter().any(is_loss_of_stream);
+        self.awaits_refill = needs_new_stream || self.found.iter().any(is_loss_of_stream);
         if !self.awaits_refill {
             return Ok(());
         }
         // The last sequence that needs no restoring.
-        let mut intact_to = if is_new { 0 } else { Streams::new(config).end(name).await? };
+        let mut intact_to = if needs_new_stream { 0 } else { Streams::new(config).end(name).await? };
         match journal::how_to_restore(relay).await? {
             Restore::Refill => {}
             Restore::Republish { after } => {
                 // Other publishers may have used the sequences of the lost events.
                 intact_to = intact_to.min(after);
-                self.name_moved_readers(config, is_new).await;
+                self.report_affected_readers(config, needs_new_stream).await;
             }
             Restore::Undecidable(fault) => {
                 self.uses_new_sequences = true;
@@ -257,7 +264,7 @@ impl Repair {
     }
 
     /// Reports the readers that are affected if the lost events get new sequences.
-    async fn name_moved_readers(&mut self, config: &Config, is_stream_new: bool) {
+    async fn report_affected_readers(&mut self, config: &Config, is_stream_new: bool) {
         self.uses_new_sequences = true;
         self.losses.all.push("any lost messages of other publishers".into());
         self.repeats.push(

@@ -13,8 +13,9 @@ use waljet_relay::{RelayOptions, durables, journal};
 use super::{Repair, StepKind};
 use crate::problem::explain_read_failure;
 
-const NOT_RECORDED: &str = "the relay has not recorded any; it needs the NATS permission for CONSUMER.LIST to do so";
-const NOT_PLACED: &str = "it is not at its recorded position; restoring it needs the NATS permissions for \
+const NOT_RECORDED_TEXT: &str =
+    "the relay has not recorded any; it needs the NATS permission for CONSUMER.LIST to do so";
+const NOT_RESTORED_TEXT: &str = "it is not at its recorded position; restoring it needs the NATS permissions for \
     CONSUMER.DURABLE.CREATE and CONSUMER.RESET";
 
 impl Repair {
@@ -27,7 +28,7 @@ impl Repair {
             return Ok(());
         }
         let record = match durables::recorded(relay).await {
-            Ok(record) => record.ok_or_else(|| NOT_RECORDED.into()),
+            Ok(record) => record.ok_or_else(|| NOT_RECORDED_TEXT.into()),
             Err(fault) if fault.action == Action::Halt => Err(explain_read_failure(&fault)),
             Err(fault) => return Err(fault),
         };
@@ -59,8 +60,8 @@ impl Repair {
         Ok(())
     }
 
-    /// Compares the consumers of a rebuilt stream with the record. A later repair can do so too, until a relay has
-    /// replaced the record.
+    /// Checks that the consumers of a rebuilt stream are restored as recorded. This also works in a later run of
+    /// `waljet repair`, until a relay has overwritten the record.
     pub(super) async fn verify_durable_consumers(&mut self, relay: &RelayOptions) {
         if let Err(fault) = self.compare_with_record(relay).await {
             self.durable_consumers.retain(|consumer| consumer.obstacle.is_some());
@@ -71,7 +72,7 @@ impl Repair {
     /// Reports for each recorded consumer whether NATS has it at its recorded position again.
     async fn compare_with_record(&mut self, relay: &RelayOptions) -> Result<(), Fault> {
         let (stream, stored) = (&relay.stream.stream, durables::recorded_if_any(relay).await?);
-        // A journal that had to start again has discarded the record.
+        // If the record is gone, the journal has started afresh, and the events have new sequences.
         let keeps_sequences = stored.is_some() && !journal::is_record_only(relay).await?;
         let was_planned = self.consumer_record.is_some();
         let record = self.consumer_record.take().or(stored).filter(|record| !record.consumers.is_empty());
@@ -83,7 +84,8 @@ impl Repair {
         }
         let admin = ConsumerAdmin::connect(&relay.nats, stream).await?;
         let present = admin.list(usize::MAX).await?.record.consumers;
-        // A running service may have recreated a consumer that NATS cannot move, and read the refill from its start.
+        // A running service may have recreated a consumer that NATS cannot move, and read the refilled stream from the
+        // start. Such a consumer needs no restoring any more, so only report that it got its events twice.
         consumers.retain(|name, lost| {
             let has_read_again = present.get(name).is_some_and(|existing| {
                 existing.continues(lost)
@@ -102,7 +104,8 @@ impl Repair {
             _ if !keeps_sequences => ConsumerReport::without_position(stream, name, lost, state.removes_consumed),
             Some(existing) if existing.continues(lost) => ConsumerReport::restored(name, lost),
             existing => {
-                let obstacle = admin.restore_blocker(existing.unwrap_or(lost)).unwrap_or_else(|| NOT_PLACED.to_owned());
+                let obstacle =
+                    admin.restore_blocker(existing.unwrap_or(lost)).unwrap_or_else(|| NOT_RESTORED_TEXT.to_owned());
                 ConsumerReport::needs_start_sequence(stream, name, lost, obstacle)
             }
         });

@@ -32,7 +32,7 @@ pub fn repair_readers<'a>(config: &'a Config, request: RepairRequest, repair: &'
         if !config.relay.has_own_broker {
             Box::pin(repair.verify_durable_consumers(&config.relay)).await;
         }
-        // The checks of the diagnosis have reported a store that cannot be read.
+        // Ignore a store that cannot be read, because the diagnosis has reported that.
         let dead_letters = RelayDeadLetters::new(&config.relay);
         Box::pin(dead_letters.list(&Scope::Open, |_| repair.dead_letters += 1)).await.ok();
         repair.unchecked.extend(served::unseen_consumers(config).as_ref().map(explain_read_failure));
@@ -59,9 +59,9 @@ impl Repair {
         request: RepairRequest,
     ) -> Result<(), Fault> {
         let streams = Streams::new(config);
-        let (consumers, unread) = ConsumerReader::new(database, streams.clone()).read().await;
-        if let Some(fault) = unread {
-            self.note_unread(&format!("consumers of {}", database_name(database)), fault);
+        let (consumers, read_fault) = ConsumerReader::new(database, streams.clone()).read().await;
+        if let Some(fault) = read_fault {
+            self.record_unchecked(&format!("consumers of {}", database_name(database)), fault);
         }
         for consumer in consumers {
             let (name, Some(code)) = (&consumer.name, consumer.gap) else { continue };
@@ -77,7 +77,8 @@ impl Repair {
             if gaps.is_empty() {
                 continue;
             }
-            // The repair has published the lost events again, and the inbox recognizes those that took effect.
+            // If the repair has republished all lost events, the only risk is that some arrive twice. A consumer with
+            // the inbox option skips those, so it may continue without `--accept-gap`.
             let is_restored = self.uses_new_sequences && !self.losses.loses_events && code == WENT_BACK;
             if let [gap] = &gaps[..]
                 && is_restored
@@ -117,7 +118,7 @@ impl Repair {
             replays: &config.deliver.options.replays,
             is_configured: config.deliver.is_used(),
         };
-        let gaps = webhooks.gaps().await.map_err(|fault| self.note_unread("webhooks", fault)).unwrap_or_default();
+        let gaps = webhooks.gaps().await.map_err(|fault| self.record_unchecked("webhooks", fault)).unwrap_or_default();
         if gaps.is_empty() {
             return Ok(());
         }
@@ -134,7 +135,7 @@ impl Repair {
 
     /// Records readers that could not be checked. A missing privilege is acceptable, but an unreachable server may hide
     /// a gap, so it counts as a fault.
-    fn note_unread(&mut self, readers: &str, fault: Fault) {
+    fn record_unchecked(&mut self, readers: &str, fault: Fault) {
         self.unchecked.push(hint!("{readers}: {}", explain_read_failure(&fault)));
         self.found.extend((fault.action == Action::Retry).then_some(fault));
     }

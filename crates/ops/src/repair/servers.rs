@@ -69,7 +69,8 @@ pub async fn delete_stream(relay: &RelayOptions) -> Result<(), Fault> {
     })
 }
 
-/// Recreates the buckets and the stream. The stream comes last, because its absence makes a repair repeat this step.
+/// Recreates the buckets, and then the stream. If this is interrupted, the stream is still missing, so the next repair
+/// repeats the whole step.
 pub async fn create_stream(relay: &RelayOptions, reporter: &dyn Reporter) -> Result<(), Fault> {
     if let RelayCheckpointStore::Nats(bucket) = RelayCheckpointStore::new(relay, SharedControlConnection::default()) {
         bucket.init(&relay.stream).await?;

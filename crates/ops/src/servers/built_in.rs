@@ -15,6 +15,7 @@ use crate::error::SERVE;
 pub(super) async fn settings(choice: &Choice, installation: &Installation) -> Result<Option<Choice>, Fault> {
     let (config, names_nats) = (&choice.config, choice.names_nats());
     let all = match installation.built_in().await {
+        // The settings cannot be read. That does not matter if the user names a server, and no built-in one is running.
         Err(_) if names_nats && matches!(installation.runs_built_in().await, Ok(false)) => return Ok(None),
         all => all?,
     };
@@ -24,7 +25,7 @@ pub(super) async fn settings(choice: &Choice, installation: &Installation) -> Re
         let own = installation.relays(&config.relay.source, &config.relay.stream.stream).await?.own;
         found.extend(others.into_iter().filter(|_| own.is_none()));
     }
-    // While no process runs, the installation may be moving to the named server.
+    // If the user names a NATS server, ignore a stopped installation: it may be migrating to that server.
     found.retain(|found| found.runs() || !names_nats);
     if found.len() > 1 {
         let slots: Vec<&str> = found.iter().map(|found| &*found.slot).collect();

@@ -12,7 +12,7 @@ use waljet_postgres::presence::{self, Presence};
 
 use super::{CandidateServers, Choice, Load, ServerAccess};
 
-const HINT: &str =
+const CHOOSE_DATABASE_HINT: &str =
     "for the database of DATABASE_URL, unset PGHOST; or set WALJET_POSTGRES__URL to the one that you mean";
 
 /// Sets the database in `choice` (the command's configuration), and returns a warning if it is that of the old rule.
@@ -26,17 +26,18 @@ pub(super) async fn settle(
     }
     let [named, earlier] =
         [false, true].map(|database| choice.with(LegacyServerRules { database, ..choice.inputs.kept }, load));
-    // Release 0.4.0 could not have started.
+    // If the old rule gives no valid configuration, release 0.4.0 cannot have run with these variables.
     let Ok(earlier) = earlier else { return Ok(None) };
     let (new, old) = (named.as_ref().ok().map(|named| &named.config), &earlier.config);
     let (new_login, old_login) = (new.map(|new| &new.relay.source.connect), &old.relay.source.connect);
-    // Another role may lack the relay's privileges, and `waljet serve` treats another address as a sign of a copy.
+    // There is nothing to decide if both rules give the same login, and TLS is not weaker. The role and the address
+    // must match: another role may lack privileges, and `waljet serve` treats another address as a sign of a copy.
     if new_login.is_some_and(|login| login.describe() == old_login.describe() && login.ssl_mode >= old_login.ssl_mode) {
         return Ok(None);
     }
     let name = new_login.map_or_else(|| "no usable database".to_owned(), ToString::to_string);
     let both = format!("{DATABASE_URL} names {name}, but PGHOST and the other variables of libpq name {old_login}");
-    let candidates = CandidateServers { both, earlier: old_login.describe(), hint: HINT };
+    let candidates = CandidateServers { both, earlier: old_login.describe(), hint: CHOOSE_DATABASE_HINT };
     let warning = match compare(old, new).await.map_err(|fault| candidates.undecided(fault))? {
         Earlier::Unused => None,
         // It is the same database, so even a command that deletes something may go ahead.
@@ -61,7 +62,8 @@ enum Earlier {
 async fn compare(old: &Config, new: Option<&Config>) -> Result<Earlier, Fault> {
     let on_same_server = new.filter(|new| new.servers.database.servers == old.servers.database.servers);
     let found = match (installation(old, old).await, on_same_server) {
-        // A shell's variables often lack the password, for which psql would ask.
+        // The old login was rejected, often because the variables lack a password for which psql would prompt. If both
+        // databases are on one server, use the new login to look into the old database.
         (Err(fault), Some(new)) if fault.action != Action::Retry => {
             if new.servers.database == old.servers.database {
                 None
@@ -74,6 +76,7 @@ async fn compare(old: &Config, new: Option<&Config>) -> Result<Earlier, Fault> {
     let Some(found) = found else { return Ok(Earlier::Unused) };
     let Some(new) = new else { return Ok(Earlier::OtherDatabase) };
     match installation(new, new).await {
+        // Both lead to the same installation. Keep the old login, unless it is known to use `DATABASE_URL` already.
         Ok(Some(named)) if named.identity == found.identity => {
             Ok(if found.follows_database_url { Earlier::Unused } else { Earlier::OtherLogin })
         }

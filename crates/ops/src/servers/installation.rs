@@ -52,7 +52,7 @@ impl Choice {
                 return Ok(false);
             }
             let names_nats = self.names_nats();
-            // The server that the user names may be the built-in one.
+            // If the user names a NATS server, the command can use it directly, even if it is the built-in one.
             let needs =
                 if names_nats && matches!(needs, OfServe::Store(_) | OfServe::Check) { OfServe::Source } else { needs };
             let wants_settings = needs != OfServe::Source;
@@ -66,8 +66,8 @@ impl Choice {
                     Err(fault) if needs == OfServe::Settings && !names_nats && fault.action == Action::Retry => {
                         return Err(fault.into());
                     }
-                    // The next login may work. These commands keep their NATS server: `waljet run` may use the default
-                    // one, and they are needed while its database is down.
+                    // The database is unreachable for now, so the names to redact are unknown. Keep the configured NATS
+                    // server, though: `waljet run` may be using it, and these commands must work during an outage.
                     Err(fault) if wants_settings && needs != OfServe::Check && fault.action == Action::Retry => {
                         self.hide_values(&fault, reporter);
                         return Ok(false);
@@ -85,12 +85,13 @@ impl Choice {
                 }
                 _ => None,
             };
+            // Adopt the stored settings, unless the command does not need them, or cannot work from here.
             match (stored, needs) {
                 (Ok(None), _) | (_, OfServe::Source) => {}
                 (_, OfServe::Check) | (Ok(_), OfServe::Store(_)) if built_in_slot.is_none() => {}
                 (Ok(_), OfServe::Store(name)) => return Err(served::needs_store(name).into()),
                 (Ok(Some(stored)), _) => *self = stored,
-                (Err(fault), _) => return self.do_without(fault, needs, reporter).await.map(|()| true),
+                (Err(fault), _) => return self.handle_unreadable_settings(fault, needs, reporter).await.map(|()| true),
             }
             if let Some(Fault { message, advice: hint, .. }) = served::unseen_consumers(&self.config) {
                 reporter.warn(&hint!("{message}; {}", hint.unwrap_or_default()));
@@ -115,7 +116,12 @@ impl Choice {
 
     /// Handles stored settings that could not be read. Fails if the command's result depends on them. Other commands
     /// continue, but without the default NATS server.
-    async fn do_without(&mut self, fault: Fault, needs: OfServe, reporter: &dyn Reporter) -> Result<(), Failure> {
+    async fn handle_unreadable_settings(
+        &mut self,
+        fault: Fault,
+        needs: OfServe,
+        reporter: &dyn Reporter,
+    ) -> Result<(), Failure> {
         if !self.names_nats() {
             match needs {
                 OfServe::Tables => {}
@@ -139,7 +145,7 @@ impl Choice {
     /// Warns that the stored settings are unknown, and hides all event values unless the user has set the names to
     /// hide.
     fn hide_values(&mut self, fault: &Fault, reporter: &dyn Reporter) {
-        // The command's own list would replace the stored one anyway.
+        // If the user has set `dead_letter.redact`, that list overrides the stored one, so nothing is unknown.
         self.config.redacts_all = !waljet_config::read(&self.inputs).0.is_given("dead_letter.redact");
         let effect = if self.config.redacts_all { ", so the values of events are hidden" } else { "" };
         reporter.warn(&hint!("the settings in the database are not known{effect}: {}", explain_read_failure(fault)));
@@ -159,8 +165,8 @@ pub fn with_source_of_serve<'a>(config: &'a Config, inputs: &'a Inputs) -> Call<
 }
 
 async fn inspect(config: &Config, limit: Duration) -> Result<Installation, Fault> {
-    let late = |_| Fault::new(SILENT, format!("the database did not respond within {limit:?}"));
-    timeout(limit, Box::pin(Installation::inspect(&config.relay.source))).await.map_err(late)?
+    let timeout_fault = |_| Fault::new(SILENT, format!("the database did not respond within {limit:?}"));
+    timeout(limit, Box::pin(Installation::inspect(&config.relay.source))).await.map_err(timeout_fault)?
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use waljet_relay::{CheckpointStore, RelayOptions, checkpoint};
 
 use super::{CandidateServers, Choice, Load, ServerAccess};
 
-const HINT: &str = "set WALJET_NATS__URL to the server that you mean";
+const CHOOSE_SERVER_HINT: &str = "set WALJET_NATS__URL to the server that you mean";
 
 /// What the database knows about its stream.
 enum StreamRecord {
@@ -41,7 +41,7 @@ pub(super) async fn settle(
     let (earlier, new) = (earlier?, named.as_ref().ok());
     let name = new.map_or_else(|| "no usable server".to_owned(), Choice::nats_servers);
     let both = format!("{NATS_URL} names {name}, but release 0.4.0 has used {}", earlier.nats_servers());
-    let candidates = CandidateServers { both, earlier: earlier.nats_servers(), hint: HINT };
+    let candidates = CandidateServers { both, earlier: earlier.nats_servers(), hint: CHOOSE_SERVER_HINT };
     let (default, other) = (&earlier.config.relay, new.map(|new| &new.config.relay));
     let uses_default = match record(default).await {
         Ok(Some(record)) => Box::pin(is_on_default_server(record, default, other)).await,
@@ -53,7 +53,9 @@ pub(super) async fn settle(
     match uses_default.map_err(|fault| candidates.undecided(fault)) {
         Ok(true) => candidates.keep(access).map(Some),
         Ok(false) => Ok(None),
-        Err(fault) if access == ServerAccess::Reads => Ok(Some(format!("{}; reading {name}; {HINT}", fault.summary()))),
+        Err(fault) if access == ServerAccess::Reads => {
+            Ok(Some(format!("{}; reading {name}; {CHOOSE_SERVER_HINT}", fault.summary())))
+        }
         Err(fault) => Err(fault.into()),
     }
 }
@@ -72,12 +74,14 @@ async fn is_on_default_server(
         (StreamRecord::Created(time), Ok(Some(stream))) if stream.created == time => Ok(false),
         (StreamRecord::Created(time), on_named) => match stream(default).await? {
             Some(stream) if stream.created == time => Ok(true),
-            // The stream was lost or restored. One that is left on only one of the servers shows which.
+            // Neither server has the recorded stream, so it was lost or restored. Choose the default server only if it
+            // alone has a stream of that name.
             on_default => Ok(on_named?.is_none() && on_default.is_some()),
         },
         (StreamRecord::Unused, Ok(Some(_))) => Ok(false),
-        // The database still has all events, so that stream is not worth waiting for.
+        // Nothing was published yet, so no event can be lost. Treat an unreachable default server as unused.
         (StreamRecord::Unused, _) => Ok(matches!(stream(default).await, Ok(Some(_)))),
+        // Without a record, prefer the named server, unless the default one has a stream with events.
         (StreamRecord::Unknown, Ok(Some(_))) => {
             Ok(matches!(stream(default).await, Ok(Some(stream)) if stream.event.is_some()))
         }
@@ -85,7 +89,8 @@ async fn is_on_default_server(
     }
 }
 
-/// Returns `None` if release 0.4.0 cannot have a stream for this database on the default server.
+/// Reads what the database knows about its stream. Returns `None` if release 0.4.0 cannot have a stream for this
+/// database on the default server.
 async fn record(relay: &RelayOptions) -> Result<Option<StreamRecord>, Fault> {
     let found = presence::read(&relay.source.connect, &relay.source.slot).await?;
     if found.follows_nats_url || !found.has_tables || !found.has_relay && !found.has_readers {

@@ -32,7 +32,7 @@ pub enum UnnamedSlot {
 /// The slots that a command may mean if none is configured, and the default slot is not set up.
 pub(crate) struct OtherSlots {
     names: Vec<String>,
-    /// Set if there is one, and its checkpoint shows that it is the relay of this outbox and this stream.
+    /// Set if exactly one other checkpoint belongs to a relay of this outbox and this stream.
     only: Option<RelayRecord>,
 }
 
@@ -52,7 +52,8 @@ impl OtherSlots {
         }
         let Relays { own, mut others } = relays(installation, config).await?;
         others.retain(|other| !other.has_other_tables && other.slot != DEV_CHECKPOINT);
-        // Before a relay's first start, or without the right to read checkpoints, a slot may be that of another program.
+        // If no checkpoint is visible, list all usable slots in the warning. None of them is adopted, because it may
+        // belong to another program.
         let names = if others.is_empty() { slots } else { others.iter().map(|other| other.slot.clone()).collect() };
         let only = others.pop().filter(|_| others.is_empty());
         Ok((own.is_none() && !names.is_empty()).then_some(Self { names, only }))
@@ -105,15 +106,15 @@ async fn as_relay(given: &Choice, installation: &Installation, relay: &RelayReco
     Ok(choice)
 }
 
-/// Returns whether a relay belongs to `waljet run`, and has read exactly what this configuration would. With fewer
-/// tables or another stream, we would confirm events that it has yet to publish.
+/// Returns whether a relay belongs to `waljet run`, and has read exactly what this configuration would. Otherwise,
+/// adopting its slot would confirm, and so lose, events of tables that this configuration does not publish.
 async fn continues_run(config: &Config, relay: &RelayRecord) -> Result<bool, Fault> {
     let source = &config.relay.source;
-    let unfit = |fault: Fault| if fault.action == Action::Retry { Err(fault) } else { Ok(None) };
+    let none_unless_transient = |fault: Fault| if fault.action == Action::Retry { Err(fault) } else { Ok(None) };
     Ok(relay.is_established
         && relay.polls() == config.relay.polls()
-        && (relay.polls() || fingerprint(source).await.or_else(unfit)? == relay.publication)
-        && !unless_denied(Installation::inspect(source).await?.location().await)?
+        && (relay.polls() || fingerprint(source).await.or_else(none_unless_transient)? == relay.publication)
+        && !or_default_if_denied(Installation::inspect(source).await?.location().await)?
             .is_some_and(|location| location.is_of_slot))
 }
 
@@ -122,20 +123,21 @@ pub(super) async fn follow_serve(
     choice: &mut Choice,
     installation: &Installation,
 ) -> Result<Option<InstallationLocation>, Fault> {
-    let Some(location) = unless_denied(installation.location().await)? else { return Ok(None) };
+    let Some(location) = or_default_if_denied(installation.location().await)? else { return Ok(None) };
     follow_polling(choice, installation).await.map(|()| Some(location))
 }
 
 async fn relays(installation: &Installation, Config { relay, .. }: &Config) -> Result<Relays, Fault> {
-    unless_denied(installation.relays(&relay.source, &relay.stream.stream).await)
+    or_default_if_denied(installation.relays(&relay.source, &relay.stream.stream).await)
 }
 
-/// Treats a privilege error as an empty result. A command that needs the relay's tables reports the grant itself.
-fn unless_denied<T: Default>(read: Result<T, Fault>) -> Result<T, Fault> {
+/// Treats a privilege error as an empty result. A command that really needs these tables reports the error later.
+fn or_default_if_denied<T: Default>(read: Result<T, Fault>) -> Result<T, Fault> {
     read.or_else(|fault| if fault.code == PRIVILEGE { Ok(T::default()) } else { Err(fault) })
 }
 
-/// Polls if the relay of the configured slot does. No setting shows that choice of `waljet serve`.
+/// Switches to polling if the relay of the configured slot polls. `waljet serve` can choose that by itself, so the
+/// configuration does not show it.
 async fn follow_polling(choice: &mut Choice, installation: &Installation) -> Result<(), Fault> {
     if !choice.config.relay.polls() && relays(installation, &choice.config).await?.own.is_some_and(|own| own.polls()) {
         choice.assume("postgres.source", "poll");

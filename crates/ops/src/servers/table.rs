@@ -34,8 +34,8 @@ impl<'a> OtherTables<'a> {
         Check::warning("other tables", what, self.hint())
     }
 
-    /// Fails if the default table is missing, and an existing slot sends one of the others. The relay confirms each
-    /// change that it reads, whatever its table is.
+    /// Fails if the default table is missing, and the existing slot carries changes of one of the other tables. The
+    /// relay confirms every change that it reads, so it would discard that table's events.
     pub(crate) async fn protect_slot(&self) -> Result<(), Fault> {
         let source = &self.relay.source;
         let sent = if self.relay.polls() { Vec::new() } else { sent_in_place_of_outbox(source, &self.tables).await? };

@@ -12,8 +12,8 @@ use super::ALL_HOSTS_TIMEOUT;
 use crate::overview::{self, Condition, Problem, SystemPart};
 use crate::problem::counted;
 
-/// Finds configured columns that were renamed or dropped. The command reads the catalogue itself, so an idle relay
-/// needs no query for this.
+/// Finds configured columns that were renamed or dropped. The command queries the catalog itself, so that an idle relay
+/// does not have to poll for this.
 pub(super) async fn missing_columns(relay: &RelayOptions) -> Vec<Problem> {
     let Ok(Ok(faults)) = timeout(ALL_HOSTS_TIMEOUT, waljet_postgres::missing_columns(&relay.source)).await else {
         return Vec::new();
@@ -44,7 +44,7 @@ pub(super) async fn open_dead_letters(relay: &RelayOptions) -> Vec<Problem> {
     if !matches!(timeout(ALL_HOSTS_TIMEOUT, Box::pin(store.list(&Scope::Open, count))).await, Ok(Ok(()))) {
         return Vec::new();
     }
-    // Parked events are released together with the last dead letter before them.
+    // Once no dead letter is left, the parked events are only waiting for a relay, so they count as released.
     let released = if dead == 0 { released + parked } else { released };
     let unpublished = (released > 0).then(|| {
         let what = format!("a relay still has to publish {}", counted(released, "released dead letter"));

@@ -47,7 +47,7 @@ impl Templates {
 
     /// Reads what a message says about its event.
     pub(super) fn read(&self, message: &Message) -> Fields {
-        // With `""` as the field, only the header counts.
+        // Reads header `name`, or else the subject token for `field`. An empty `field` means the header only.
         let of = |name: &str, field: &str| {
             message
                 .headers
@@ -58,7 +58,7 @@ impl Templates {
         // A replayed copy has its own message id, so prefer the id of the original.
         let id = of(headers::REPLAY_ID, "").or_else(|| of(headers::MSG_ID, "id"));
         if let Some(whole) = message.headers.get(headers::WHOLE_TYPE) {
-            // The tokens of its subject do not line up with those of the template.
+            // This type may contain dots, so the subject's tokens do not line up with the template. Use only headers.
             let (aggregate_id, event_type) =
                 (of(headers::AGGREGATE_ID, ""), Some(headers::decoded(whole).into_owned()));
             return Fields { id, aggregate_type: Some(String::new()), aggregate_id, event_type };

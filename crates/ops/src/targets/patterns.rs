@@ -8,7 +8,7 @@ use crate::problem::{Condition, Problem, SystemPart};
 pub(crate) fn of_patterns(row: &TargetRow) -> Option<Problem> {
     let (pattern, why) = row.suspect_pattern()?;
     let what = format!("its type {pattern:?} {why}, so it probably misses events");
-    // The id needs no quotes, whatever the name is.
+    // Select the row by id, because the name would need SQL quoting.
     let hint = format!("{}: UPDATE waljet.target SET events = '{{TYPE,TYPE}}' WHERE id = {}", why.hint(), row.id);
     Some(Problem::new(SystemPart::Target, &row.name, Condition::Attention, "wrong type", what).hint(hint))
 }

@@ -116,10 +116,10 @@ impl<'a> TargetOperations<'a> {
     pub fn attempts(&'a self, name: &'a str, query: AttemptQuery) -> Operation<'a, Attempts> {
         Box::pin(async move {
             let (row, _) = self.find(name).await?;
-            let page = query.select(self.logged(&row).await?);
+            let page = query.select(self.attempt_log(&row).await?);
             let cursor = page.cursor.map(|cursor| cursor.to_string());
             let more = cursor.as_ref().map(|cursor| format!("for older attempts, add: --cursor {cursor}"));
-            let attempts = page.attempts.iter().map(|attempt| self.shown(attempt).into()).collect();
+            let attempts = page.attempts.iter().map(|attempt| self.redacted(attempt).into()).collect();
             Ok(OperationOutcome::of(Attempts { attempts, cursor }).remarks(more))
         })
     }
@@ -136,9 +136,9 @@ impl<'a> TargetOperations<'a> {
             };
             let entry = history_entry(caller, "retry");
             let resend = EventResend { target: &row, event_id, options, entry: &entry };
-            Box::pin(resend.run(&self.store, &stream, self.logged(&row), events(self.config))).await?;
+            Box::pin(resend.run(&self.store, &stream, self.attempt_log(&row), events(self.config))).await?;
             let outcome = OperationOutcome::of(EventResent { name: row.name, event_id: event_id.to_owned() });
-            Ok(outcome.remarks(self.without_deliverer().await?))
+            Ok(outcome.remarks(self.no_deliverer_remark().await?))
         })
     }
 
@@ -149,7 +149,7 @@ impl<'a> TargetOperations<'a> {
             let entry = history_entry(caller, "retry");
             let dead_letters = self.store.decide_dead(&row, None, (Decision::Retry, &entry)).await?;
             let outcome = OperationOutcome::of(DeadLettersResent { name: row.name, dead_letters });
-            Ok(outcome.remarks(self.without_deliverer().await?))
+            Ok(outcome.remarks(self.no_deliverer_remark().await?))
         })
     }
 

@@ -54,14 +54,15 @@ pub(crate) struct Webhooks {
     /// The sequence up to which the deliverer has read the stream.
     #[serde(skip)]
     pub(crate) head: Option<u64>,
-    /// Targets with an invalid pattern. They look healthy, so `targets` may omit them. An extra entry signals
-    /// truncation.
+    /// Targets with an invalid type pattern. They look healthy, so `targets` may omit them. The list has one entry more
+    /// than `IN_OVERVIEW` if it is truncated.
     #[serde(skip)]
     pub(crate) with_suspect_patterns: Vec<TargetRow>,
-    /// The targets that have lost the most events. Set until an operator accepts the loss.
+    /// The names and counts of the targets that have lost the most events. `None` unless there is an unaccepted loss.
     #[serde(skip)]
     pub(crate) loss: Option<Vec<(String, u64)>>,
-    /// The targets for which the cleanup does not wait, each with the number of its events that have no copy.
+    /// The targets with more waiting events than the database may copy, each with the number of its uncopied events.
+    /// The cleanup does not wait for these targets, so those events can expire.
     #[serde(skip)]
     pub(crate) overflowing: Vec<(String, u64)>,
 }
@@ -76,7 +77,8 @@ pub(crate) struct TargetStatusTracker {
 #[derive(Clone)]
 struct TargetSample {
     status: WebhooksStatus,
-    /// `None` if nobody uses webhooks. It needs further queries, whose failure must not empty the status.
+    /// `Ok(None)` if nobody uses webhooks. This needs further queries, and has its own error so that their failure
+    /// leaves `status` intact.
     webhooks: Result<Option<Webhooks>, Hint>,
     /// The reader that took the sample. A search reuses its connection.
     reader: TargetReader,
@@ -137,7 +139,7 @@ fn start(config: &Arc<Config>, schedule: RefreshSchedule) -> Cache<TargetSample>
 }
 
 impl Webhooks {
-    /// Returns when the first event was stored that the deliverer has not read. No target counts such events yet.
+    /// Returns when the stream stored the deliverer's first unread event. Such events are in no target's backlog yet.
     pub(crate) async fn unread_since(&self, stream: &Stream, subjects: &SubjectSpace) -> Option<Timestamp> {
         let head =
             self.head.filter(|head| *head < stream.bounds.last && self.owner.is_some() && self.target_count > 0)?;
@@ -164,7 +166,7 @@ impl SampleReader for TargetReader {
 
     async fn read(&mut self) -> Result<TargetSample, Fault> {
         let status = match self.status().await {
-            // A database without the tables has no webhooks. That is a fault only for a status, which expects them.
+            // The webhook tables do not exist. The status shows that as a fault, and the overview as "no webhooks".
             Err(fault) if fault.code == TABLES => WebhooksStatus::unread(&fault),
             status => status?,
         };
@@ -188,6 +190,7 @@ impl TargetReader {
         let (targets, totals) = (self.list("").await?, self.store.totals().await?);
         let with_suspect_patterns = self.store.with_suspect_patterns(IN_OVERVIEW + 1).await?;
         let loss = self.store.open_loss().await?;
+        // Skip the query unless a listed target was paused automatically, or there may be unlisted targets.
         let may_overflow = targets.len() == IN_OVERVIEW || targets.iter().any(|of| of.status.pause_cause.is_some());
         let overflowing = if may_overflow { self.store.overflowing(IN_OVERVIEW).await? } else { Vec::new() };
         Ok(Some(Webhooks { owner, target_count, targets, totals, head, with_suspect_patterns, loss, overflowing }))

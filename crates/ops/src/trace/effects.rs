@@ -61,7 +61,7 @@ pub struct PassedOver {
 pub(super) enum TraceDepth {
     /// For a single event. The logs of delivery attempts are read too.
     OneEvent,
-    /// For a list. The timeout is shorter, because the search has used some of the status page's time.
+    /// For a list. The timeout is shorter, because the status page limits the whole request, including the search.
     List,
 }
 
@@ -93,16 +93,17 @@ impl Reaction {
 /// Asks all consumers and targets about these events. Each server is asked once for all of them.
 pub(super) async fn follow(config: &Config, events: &[FoundEvent], depth: TraceDepth) -> Followed {
     let mut followed = Followed { effects: events.iter().map(|_| Effects::default()).collect(), unread: Vec::new() };
-    // An event that the stream has lost may still be a dead letter of a consumer.
+    // Ask nobody if no event has reached the stream. One that the stream has since lost still counts, because it may be
+    // a dead letter of a consumer.
     if !events.iter().any(FoundEvent::may_have_effects) {
         return followed;
     }
     let (databases, limit) = (Consumers::new(config, None).databases, depth.database_timeout());
     let ask = |database| timeout(limit, Box::pin(consumers::of_database(config, database, events)));
     // Durable consumers and targets read only the relay's stream.
-    let is_own = other_stream(events).is_none();
+    let is_relay_stream = other_stream(events).is_none();
     let others = async {
-        if !is_own {
+        if !is_relay_stream {
             return None;
         }
         Some(join(Box::pin(durable_consumers(config)), Box::pin(targets::all(config, events, depth))).await)
@@ -115,16 +116,17 @@ pub(super) async fn follow(config: &Config, events: &[FoundEvent], depth: TraceD
         };
         followed.add(SystemPart::Consumer, response.map_err(|why| hint!("{database}: {}", why)));
     }
-    if let Some((durable, of_targets)) = others {
+    if let Some((durable, target_reactions)) = others {
         followed.add(SystemPart::Consumer, durable.map(|stream| consumers::durable(&stream, events)));
-        followed.add(SystemPart::Target, of_targets.map_err(|fault| explain_read_failure(&fault)));
+        followed.add(SystemPart::Target, target_reactions.map_err(|fault| explain_read_failure(&fault)));
     }
     if followed.unread.is_empty() {
         let redaction = Redaction::of(config);
         for (effects, event) in followed.effects.iter_mut().zip(events) {
             let is_unwanted = effects.consumers.is_empty() && effects.targets.is_empty();
             let stored = event.stored().filter(|_| is_unwanted);
-            effects.unwanted = stored.map(|stored| unwanted(EventNames::of(&stored.event, &redaction), is_own));
+            effects.unwanted =
+                stored.map(|stored| unwanted(EventNames::of(&stored.event, &redaction), is_relay_stream));
         }
     }
     followed
@@ -135,10 +137,10 @@ fn other_stream(events: &[FoundEvent]) -> Option<&str> {
     events.first()?.other_stream.as_deref()
 }
 
-/// Returns the explanation for an event that nobody wants. `is_own` says whether it is in the relay's stream.
-fn unwanted(EventNames { event_type, tenant_id, .. }: EventNames, is_own: bool) -> String {
+/// Returns the explanation for an event that nobody wants. `is_relay_stream` says whether it is in the relay's stream.
+fn unwanted(EventNames { event_type, tenant_id, .. }: EventNames, is_relay_stream: bool) -> String {
     let tenant = tenant_id.map_or_else(|| "without a tenant".to_owned(), |tenant| format!("of tenant {tenant}"));
-    let nobody = if is_own { "no consumer and no target" } else { "no consumer of this service" };
+    let nobody = if is_relay_stream { "no consumer and no target" } else { "no consumer of this service" };
     format!("{nobody} wants this event of type {} {tenant}", event_type.unwrap_or_default())
 }
 

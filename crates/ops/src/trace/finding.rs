@@ -113,8 +113,8 @@ impl FoundEvent {
         self.message.as_ref().or(self.copies.last())
     }
 
-    /// Returns the relay's dead letter, unless it is closed and the event is in the stream. An open one beside a
-    /// message is a different event with the same id.
+    /// Returns the relay's dead letter, but not a closed one whose event is in the stream. If both a message and an
+    /// open dead letter exist, the dead letter is a second event with the same id.
     pub(super) fn letter(&self) -> Option<&Letter> {
         self.letter.as_ref().filter(|letter| self.message.is_none() || is_open(letter.state))
     }
@@ -125,7 +125,8 @@ impl FoundEvent {
             _ if self.message.is_some() => EventState::Stored,
             (Some(letter), _) if is_open(letter) => EventState::DeadLettered,
             _ if !self.copies.is_empty() => EventState::Replayed,
-            // A dead letter that was published later does not count: its message was removed from the stream.
+            // Of the closed dead letters, only a discarded one explains why there is no message. One that was published
+            // later has lost its message in another way, which the cases below describe.
             (Some(DeadLetterState::Discarded), _) => EventState::DeadLettered,
             (_, Some(found)) if found.row.stored == Some(false) => EventState::Pending,
             (_, Some(_)) if is_whole || self.has_expired => EventState::Missing,
@@ -145,7 +146,7 @@ impl FoundEvent {
     }
 
     /// Returns whether its message is still to come.
-    fn is_ahead(&self) -> bool {
+    fn awaits_publishing(&self) -> bool {
         self.state(true) == EventState::Pending || self.message.is_none() && self.letter().is_some_and(Letter::is_open)
     }
 }
@@ -199,18 +200,19 @@ impl FoundEvents {
     /// Returns the events in stream order. An event without a message follows the preceding row, or comes last if it
     /// is still to be published. An event that only a consumer or target still has comes first.
     pub(super) fn in_order(self) -> Vec<FoundEvent> {
+        // The sequence of the latest event that had a message. Events without one sort there too.
         let mut sequence = 0;
         let with_position = |finding: FoundEvent| {
             sequence = finding.message.as_ref().map_or(sequence, |message| message.position.sequence);
             let position = match (&finding.row, finding.stored()) {
-                _ if finding.is_ahead() => u64::MAX,
+                _ if finding.awaits_publishing() => u64::MAX,
                 (None, Some(stored)) => stored.position.sequence,
                 _ => sequence,
             };
             (position, finding)
         };
         let mut positioned: Vec<_> = self.all.into_iter().map(with_position).collect();
-        // `None` sorts first.
+        // The key is `None` for events that only a consumer or target has, so they sort first.
         positioned.sort_by_key(|(position, finding)| (!finding.is_kept_by_reader).then_some(*position));
         positioned.into_iter().map(|(_, finding)| finding).collect()
     }

@@ -11,7 +11,7 @@ pub(super) struct FoundMessage {
 
 impl FoundMessage {
     pub(super) fn new(message: Message, stream: &str) -> Self {
-        // Even an empty payload would keep the buffer of the connection in memory.
+        // Detach the event: even an empty payload slice would keep the connection's whole read buffer alive.
         Self { position: message.position, event: Event::new(message, stream).detached() }
     }
 

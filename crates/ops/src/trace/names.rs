@@ -25,7 +25,7 @@ impl EventNames {
     pub(super) fn of(event: &Event, redaction: &Redaction) -> Self {
         let shown = |column, value: Option<Cow<'_, str>>| value.map(|value| redaction.column(column, value));
         let full_type = Some(event.full_type()).filter(|full_type| !full_type.is_empty());
-        // The type has both columns in it.
+        // The full type contains both columns, so it is hidden if either of them is.
         let column = if redaction.hides("aggregate_type") { "aggregate_type" } else { "event_type" };
         let aggregate_type = shown("aggregate_type", event.aggregate_type()).map(|kind| kind + "/");
         Self {

@@ -74,7 +74,7 @@ impl OutboxSearch {
 
     /// Returns whether a message is of an earlier event than a row, as far as that can be told.
     ///
-    /// The order of the rows decides if it can, because a large transaction gives all of its events the same time.
+    /// It compares the positions of the two rows if possible, because all events of a transaction have the same time.
     pub(super) async fn is_before(&self, message: &FoundMessage, row: &OutboxRow) -> Result<bool, Fault> {
         let (table, ids) = &self.tables[row.table_index];
         if let Some(id) = ids.row_id(message.event.id()).filter(|_| !message.is_copy())
@@ -83,7 +83,8 @@ impl OutboxSearch {
             return Ok(is_before);
         }
         let time = message.event.commit_time().filter(|_| !message.is_copy()).unwrap_or(message.position.stored_at);
-        // The cleanup removes the oldest rows.
+        // The message has no comparable row, so compare times. Without a time, assume that the message is older: its
+        // row was probably cleaned up, and the cleanup removes the oldest rows first.
         Ok(row.row.created_at.is_none_or(|written_at| Timestamp(time) < written_at))
     }
 

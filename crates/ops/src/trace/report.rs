@@ -163,8 +163,8 @@ impl Summary {
         let committed_at = stored.and_then(|stored| stored.event.commit_time()).map(Timestamp);
         let written_at = finding.row.as_ref().and_then(|found| found.row.created_at);
         let mut names = EventNames::of(&finding.event, redaction);
-        // The message takes precedence: a dead letter may have been edited, and without headers the subject is the
-        // type.
+        // Prefer the message's type, because that is what consumers see. It can differ from the row's: a dead letter
+        // may have been edited, and a message without type headers has its subject as its type.
         if let Some(stored) = stored {
             names.event_type = EventNames::of(&stored.event, redaction).event_type;
         }

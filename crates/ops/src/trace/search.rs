@@ -77,7 +77,7 @@ pub(super) struct Results {
     pub(super) timers: Vec<Timer>,
     /// The exact id of the event or timer that has the wanted id. It may differ from what the user has typed.
     id: Option<String>,
-    /// `None` if the role may not read it, or if it was not needed.
+    /// The session on the outbox tables; `None` if the role may not read them, or if they were not needed.
     pub(super) outbox: Option<OutboxSearch>,
     /// Why the role may not read the outbox.
     pub(super) refusal: Option<Fault>,
@@ -85,7 +85,7 @@ pub(super) struct Results {
     has_searched_tables: bool,
     /// The first sequence that the stream still has.
     first_sequence: u64,
-    /// `None` if it has found the wanted id.
+    /// How far back the stream was searched; `None` if the message with the wanted id was found.
     pub(super) searched: Option<Searched>,
     /// Which places could not be searched, and why.
     pub(super) warnings: Vec<Hint>,
@@ -99,7 +99,8 @@ pub(super) async fn run(
     reporter: &dyn Reporter,
 ) -> Result<Results, Fault> {
     let (relay, templates, mut results) = (&config.relay, Templates::new(&config.relay), Results::default());
-    // Only the stream search is paginated, and only the stream shows which events are the newest.
+    // Search the tables only for the first page, because later pages continue in the stream. Skip them for the newest
+    // events too, because only the stream shows which those are.
     if request.before.is_none() && !matches!(request.wanted, Wanted::Newest { .. }) {
         // Search in the order in which an event travels, so that one that moves meanwhile is still found.
         Box::pin(results.add_timers(config, request)).await;
@@ -122,23 +123,26 @@ pub(super) async fn run(
     }
     let began = Instant::now();
     let aggregate = request.wanted.aggregate().filter(|_| request.before.is_none());
-    let in_rows = aggregate.map(|aggregate| Box::pin(waiting::search(config, aggregate, request.limit + 1)));
+    let waiting_search = aggregate.map(|aggregate| Box::pin(waiting::search(config, aggregate, request.limit + 1)));
     let in_stream = Box::pin(stream::search(config, request, &templates, &mut results, reporter));
-    let (searched, waiting) = join(in_stream, OptionFuture::from(in_rows)).await;
+    let (searched, waiting) = join(in_stream, OptionFuture::from(waiting_search)).await;
     searched?;
-    let unstored = results.findings.all.iter().filter(|found| found.row.is_some() && found.message.is_none()).count();
-    // A search can be continued only in the stream.
-    if !results.has_the_id() && unstored >= request.limit {
-        results.warnings.push(hint!("only the newest {unstored} rows of the outbox are listed; it may have more"));
+    let rows_without_message =
+        results.findings.all.iter().filter(|found| found.row.is_some() && found.message.is_none()).count();
+    // Rows without a message cannot be paged through, so warn if there may be more of them.
+    if !results.has_the_id() && rows_without_message >= request.limit {
+        results
+            .warnings
+            .push(hint!("only the newest {rows_without_message} rows of the outbox are listed; it may have more"));
     }
     results.timers.retain(|timer| results.findings.get(&timer.names.id).is_none());
-    let has_nothing = request.before.is_none() && results.is_empty();
-    if let Some(id) = request.wanted.id().filter(|_| has_nothing) {
+    let has_found_nothing = request.before.is_none() && results.is_empty();
+    if let Some(id) = request.wanted.id().filter(|_| has_found_nothing) {
         let rest = SearchRequest { patience: request.patience.saturating_sub(began.elapsed()), ..request.clone() };
         Box::pin(elsewhere::search(config, &rest, id, &mut results)).await;
     }
-    // An event of another stream is always reported alone.
-    let is_settled = results.is_only_id_wanted(&request.wanted) || has_nothing && results.has_the_id();
+    // Do not add the aggregate's waiting events if the text has turned out to be an id, here or in another stream.
+    let is_settled = results.is_only_id_wanted(&request.wanted) || has_found_nothing && results.has_the_id();
     if let Some(waiting) = waiting.filter(|_| !is_settled) {
         results.add_expired(waiting, request, &templates);
     }
@@ -268,7 +272,7 @@ impl Results {
         }
     }
 
-    /// Adds the waiting events that no search of the stream finds, not even a continued one.
+    /// Adds the waiting events whose messages are gone from the stream, so that no page of the search would find them.
     fn add_expired(&mut self, waiting: WaitingEvents, request: &SearchRequest, templates: &Templates) {
         self.warnings.extend(waiting.warnings);
         let (limit, mut added) = (request.limit, 0);

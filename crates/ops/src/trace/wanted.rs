@@ -50,7 +50,7 @@ impl Wanted {
         self.has_id_of(event) || self.aggregate().is_some_and(|wanted| has_aggregate(event, wanted, templates))
     }
 
-    /// The id of a replayed copy leads to its event, too.
+    /// Returns whether the event has the wanted id. A replayed copy matches by its own id, and by that of its original.
     pub(super) fn has_id_of(&self, event: &Event) -> bool {
         self.id().is_some_and(|id| pasted::is_id(id, event.id()) || pasted::is_id(id, event.original_id()))
     }

@@ -32,7 +32,7 @@ struct ConsumerDatabase {
     reader: ConsumerReader,
     session: Option<SqlSession>,
     /// Whether the role has only the privileges of a watcher, which do not include the rows of events.
-    is_only_watched: bool,
+    lacks_event_access: bool,
     /// The state of each consumer's search, by consumer name.
     searches: HashMap<String, UnreadEventSearch>,
 }
@@ -42,7 +42,7 @@ impl<'a> ConsumerProgress<'a> {
         let database = |database| ConsumerDatabase {
             reader: ConsumerReader::new(database, streams.clone()),
             session: None,
-            is_only_watched: false,
+            lacks_event_access: false,
             searches: HashMap::new(),
         };
         Self {
@@ -52,7 +52,8 @@ impl<'a> ConsumerProgress<'a> {
         }
     }
 
-    /// Returns what is not processed. It adds the ends of other services' streams, when it first sees their consumers.
+    /// Returns what the consumers have not finished. Adds another service's stream to `ends` when it first sees a
+    /// consumer of that stream, so that later polls wait for the same sequence.
     pub(super) async fn unfinished(&mut self, ends: &mut Ends) -> Result<Vec<Unfinished>, Fault> {
         let (relay, mut unfinished) = (&self.config.relay, Vec::new());
         for database in &mut self.databases {
@@ -113,17 +114,18 @@ impl ConsumerDatabase {
     /// Returns whether an event up to `end` waits in the database, and not behind a dead letter. The consumer's
     /// position moves past an event once it has such a row, so the position alone does not show that it is processed.
     async fn has_waiting_rows(&mut self, consumer: &ConsumerState, end: u64) -> Result<bool, Fault> {
-        if consumer.waiting > 0 && !self.is_only_watched {
+        if consumer.waiting > 0 && !self.lacks_event_access {
             let query = format!(
                 "SELECT 1 FROM waljet.consumer_event e WHERE {} AND NOT dead AND (sequence <= {end}) IS NOT FALSE
                     AND NOT EXISTS (SELECT FROM waljet.consumer_event
                         WHERE consumer = e.consumer AND key = e.key AND number < e.number AND dead)
                 LIMIT 1",
-                is_of(&consumer.name)
+                rows_condition(&consumer.name)
             );
             match self.first_column(&query).await {
-                Err(fault) if fault.code == PRIVILEGE => self.is_only_watched = true,
-                // A row that has become a dead letter since the counts were read must not be missed.
+                Err(fault) if fault.code == PRIVILEGE => self.lacks_event_access = true,
+                // If a row has become a dead letter since the counts were read, report it as still waiting. The next
+                // poll then lists the dead letter, which would otherwise be missed.
                 rows => return Ok(!rows?.is_empty() || self.dead_letters(consumer).await? != consumer.dead_letters),
             }
         }
@@ -131,7 +133,8 @@ impl ConsumerDatabase {
     }
 
     async fn dead_letters(&mut self, consumer: &ConsumerState) -> Result<u64, Fault> {
-        let query = format!("SELECT count(*) FROM waljet.consumer_event WHERE {} AND dead", is_of(&consumer.name));
+        let query =
+            format!("SELECT count(*) FROM waljet.consumer_event WHERE {} AND dead", rows_condition(&consumer.name));
         Ok(self.first_column(&query).await?.concat().parse().unwrap_or(u64::MAX))
     }
 
@@ -145,7 +148,7 @@ impl ConsumerDatabase {
 }
 
 /// Returns the SQL condition for the rows of one consumer.
-fn is_of(consumer: &str) -> String {
+fn rows_condition(consumer: &str) -> String {
     format!("consumer = (SELECT id FROM waljet.consumer WHERE name = {})", quote_literal(consumer))
 }
 

@@ -63,7 +63,7 @@ impl<'a> RelayProgress<'a> {
         &self.options.stream.stream
     }
 
-    /// Returns the timers that were due at a moment, and have not fired. Those that `waljet copy` has paused never will.
+    /// Reports the timers that were due at `moment`, and have not fired. Ignores those that `waljet copy` has paused.
     pub(super) async fn due_timers(&mut self, moment: Instant) -> Result<Vec<Unfinished>, Fault> {
         let Some(options) = self.options.timers() else { return Ok(Vec::new()) };
         let timers = match self.timers.take() {
@@ -72,7 +72,8 @@ impl<'a> RelayProgress<'a> {
         };
         let mut unfinished = Vec::new();
         if timers.are_used().await? && !timers.yields().await? {
-            // Only durations are compared, because the clocks of two machines differ.
+            // A timer was due at `moment` if it is overdue for at least as long as has elapsed since then. Comparing
+            // durations avoids any skew between this machine's clock and the database's.
             let since = moment.elapsed().as_secs_f64();
             let late = timers.late().await?;
             if late.overdue > 0 && late.overdue_seconds >= since {
@@ -112,7 +113,7 @@ impl<'a> RelayProgress<'a> {
             return waiting(if is_running { "it has not stored all events yet" } else { "no relay reads the outbox" });
         }
 
-        // A retry adds to the stream, so the dead letters come before its end.
+        // Check the dead letters before reading the stream's end, because a retried one still extends the stream.
         let (mut dead, mut parked, mut retried) = (0, 0, 0);
         let count = |record: DeadLetterRecord| match record.letter.state {
             DeadLetterState::Dead => dead += 1,
@@ -140,7 +141,8 @@ impl<'a> RelayProgress<'a> {
     /// configured.
     async fn has_passed(&self, mark: &CommitWatermark, checkpoint: Option<&Checkpoint>) -> Result<bool, Fault> {
         let Some(checkpoint) = checkpoint else {
-            // If checkpoints are in use, the slot proves nothing: it may have replaced a lost slot.
+            // Rely on the slot only if checkpoints are disabled. Otherwise a missing checkpoint means "not yet": the
+            // slot may be a replacement for a lost one, and be ahead of what was published.
             let (CommitWatermark::Position(position), CheckpointStore::None) = (mark, self.options.checkpoint.store)
             else {
                 return Ok(false);

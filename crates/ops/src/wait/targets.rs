@@ -15,8 +15,9 @@ use super::report::Unfinished;
 use crate::overview::SystemPart;
 use crate::streams::Streams;
 
-/// Has a row if the database has ever had a target. It needs no privilege, and the table need not exist.
-const IS_USED: &str = "SELECT 1 FROM pg_class
+/// A query that returns a row if the database has ever had a target. It needs no privilege, and works without the
+/// table.
+const HAS_HAD_TARGETS_QUERY: &str = "SELECT 1 FROM pg_class
     WHERE relname = 'target' AND relnamespace = to_regnamespace('waljet') AND pg_relation_size(oid) > 0";
 
 pub(super) struct TargetProgress<'a> {
@@ -57,13 +58,13 @@ impl<'a> TargetProgress<'a> {
     /// Returns what the deliverer and the targets have not finished up to sequence `end`.
     pub(super) async fn unfinished(&self, end: u64) -> Result<Vec<Unfinished>, Fault> {
         let (relay, is_configured) = (&self.config.relay, !self.config.deliver.options.targets.is_empty());
-        if !is_configured && self.database.first_column("look for targets", IS_USED).await?.is_empty() {
+        if !is_configured && self.database.first_column("look for targets", HAS_HAD_TARGETS_QUERY).await?.is_empty() {
             return Ok(Vec::new());
         }
         let saved = self.read(end).await?;
         let has_unread = saved.head < end && {
             let stream = self.streams.open_after(&relay.stream.stream, saved.head).await?;
-            // Events that the stream removed while no deliverer ran were never sent.
+            // If unread events expired while no deliverer ran, they were never sent, so they count as unfinished.
             let has_missed = !saved.runs && saved.head > 0 && stream.bounds.first > saved.head + 1;
             has_missed
                 || stream.next(&relay.stream.subject_space, saved.head + 1).await?.is_some_and(|(next, _)| next <= end)
@@ -84,7 +85,8 @@ impl<'a> TargetProgress<'a> {
         Ok(unfinished)
     }
 
-    /// Reads everything in one statement, because a save moves events from the position into rows.
+    /// Reads the saved progress in one statement. The deliverer advances its position and writes rows for the waiting
+    /// events together, so separate reads could miss an event.
     async fn read(&self, end: u64) -> Result<Saved, Fault> {
         let parks = self.config.deliver.options.limits.after_dead_letter == AfterDeadLetter::Park;
         let query = format!(

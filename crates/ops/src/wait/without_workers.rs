@@ -49,10 +49,11 @@ impl UnreadEventSearch {
         if self.of != of {
             *self = Self { of, ..Self::default() };
         }
-        // An event may move into the database during the scan, so the result counts only at the next poll.
+        // Report "nothing found" only at the poll after the scan. An event may move into the database during the scan,
+        // and only the next poll's counts include it.
         let is_clear = !self.has_found && self.read_to >= end;
         if !self.has_found && !is_clear {
-            // A role or a user that may not read the events has only the position, and waits for that.
+            // If the scan fails, for example for lack of a privilege, the wait falls back on the consumer's position.
             let read = timeout(SCAN_TIMEOUT, Box::pin(self.read(servers, &consumer.name, (stream, end)))).await;
             self.refusal = read.ok().and_then(Result::err).filter(|fault| fault.code == PRIVILEGE);
         }

@@ -80,7 +80,8 @@ impl GapAdvice<'_> {
         let Some(rows) = self.comparison() else { return GapCost { missed: None, repeated: None } };
         let GapCost { missed, repeated } = self.cost_without_replay();
         GapCost {
-            // The replay restores the lost rows, but not those in doubt. It repeats what the consumer has already.
+            // The replay restores the lost rows, but not those in doubt. It also republishes the other rows of that
+            // time span, which the consumer then gets twice.
             missed: missed.map(|missed| missed.saturating_sub(rows.lost + rows.only_copied).max(rows.in_doubt)),
             repeated: repeated.map(|repeated| repeated + rows.needless + self.finished_ahead.min(rows.lost)),
         }
@@ -96,7 +97,8 @@ impl GapAdvice<'_> {
         matches!(self.loss.outbox, OutboxFinding::RelayHasGap)
     }
 
-    /// Returns when the rows of the lost events were inserted; `None` if the outbox has none of them.
+    /// Returns when the rows of the lost events were inserted, including those in doubt; `None` if the outbox has none
+    /// of them. Without a comparison, any row from `start` until now may be affected.
     pub(super) fn lost_rows(&self) -> Option<Span> {
         let Some(rows) = self.comparison() else { return Some(Span { first: self.start, last: now() }) };
         let last = rows.span.map_or(self.start, |span| span.last);
@@ -149,11 +151,16 @@ impl GapAdvice<'_> {
                 accept_copies
             ),
         };
-        self.why_unfilled().map(Hint::from).into_iter().chain(self.long_transactions(&run)).chain([choice]).collect()
+        self.why_unfilled()
+            .map(Hint::from)
+            .into_iter()
+            .chain(self.long_transaction_warning(&run))
+            .chain([choice])
+            .collect()
     }
 
     /// Lists the options if the stream has holes. A refill preserves the order of the lost events; a replay does not.
-    pub(super) fn choices_at(&self, holes: &Holes) -> Vec<Hint> {
+    pub(super) fn choices_with_holes(&self, holes: &Holes) -> Vec<Hint> {
         let run = format!("gap{}", self.position);
         let accept = command(format!("consumers accept-gap --replay {run} --yes {}", shell_operand(self.name)));
         vec![
@@ -163,9 +170,9 @@ impl GapAdvice<'_> {
     }
 
     /// Reports whether the stream contains the copies from the replays that the operator has specified.
-    pub(super) fn check_of(&self, replays: &[String]) -> Vec<Hint> {
+    pub(super) fn replay_remarks(&self, replays: &[String]) -> Vec<Hint> {
         let mut remarks = Vec::from_iter(self.why_unfilled().map(Hint::from));
-        remarks.extend(replays.first().and_then(|run| self.long_transactions(run)));
+        remarks.extend(replays.first().and_then(|run| self.long_transaction_warning(run)));
         match self.comparison() {
             Some(OutboxComparison { without_copy: 0, lost, only_copied, .. }) => {
                 remarks.push(hint!("the stream has the copies of {} that it had lost", events(lost + only_copied)));
@@ -181,7 +188,7 @@ impl GapAdvice<'_> {
     }
 
     /// Warns that the gap may include events from long transactions, whose rows are older than the consumer's position.
-    fn long_transactions(&self, run: &str) -> Option<Hint> {
+    fn long_transaction_warning(&self, run: &str) -> Option<Hint> {
         let rows = self.comparison().filter(|rows| rows.in_doubt > 0)?;
         let accept =
             format!("consumers accept-gap {} --yes {}", shell_option("--replay", run), shell_operand(self.name));
@@ -225,8 +232,8 @@ impl GapAdvice<'_> {
         let text = |time| commit_time(time).unwrap_or_default();
         let run = shell_option("--run", run);
         match rows {
-            // The replay must read the table: in the WAL, these would be commit times, which are later than the
-            // inserts.
+            // `--from table` makes the replay select by insert time, as this span does. From the WAL, it would select
+            // by commit time, which is later.
             Some(Span { first, last }) => {
                 let until = Timestamp(last.0 + 1);
                 command(format!("replay --since {} {run} --until {} --from table --yes", text(first), text(until)))
@@ -252,6 +259,7 @@ mod tests {
         }
     }
 
+    /// Counts the recommended commands, which are those on a line of their own.
     fn commands(advice: &GapAdvice<'_>) -> usize {
         advice.choices().iter().map(|choice| choice.plain().matches("\n  waljet ").count()).sum()
     }
@@ -268,6 +276,7 @@ mod tests {
     fn after_a_stream_went_back_the_events_without_rows_cannot_be_counted() {
         let rows = OutboxComparison { lost: 4, needless: 1, may_be_cleaned_up: true, ..OutboxComparison::default() };
         let advice = advice(WENT_BACK, OutboxFinding::Compared(rows));
+        // Two messages are stored again, and the replay repeats one more.
         assert_eq!(advice.cost_with_replay(), GapCost { missed: None, repeated: Some(3) });
         assert!(advice.cannot_be_filled() && advice.choices()[0].plain().contains("cleanup"));
     }
@@ -276,6 +285,7 @@ mod tests {
     fn the_events_that_are_finished_after_the_position_may_repeat_too() {
         let rows = || OutboxFinding::Compared(OutboxComparison { lost: 3, ..OutboxComparison::default() });
         let ahead = |damage| GapAdvice { finished_ahead: 9, ..advice(damage, rows()) };
+        // Two messages are stored again, and nine were finished after the position.
         assert_eq!(ahead(WENT_BACK).cost_without_replay().repeated, Some(11));
         assert_eq!(ahead(Damage::Removed(3)).cost_without_replay().repeated, Some(0));
         assert_eq!(ahead(Damage::Removed(3)).cost_with_replay().repeated, Some(3));

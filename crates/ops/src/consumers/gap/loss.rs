@@ -84,7 +84,8 @@ pub(super) struct OutboxComparison {
     pub(super) without_copy: u64,
     /// The copies of lost events whose rows were removed after the replay.
     pub(super) only_copied: u64,
-    /// The rows within `span` whose events the consumer has already received, or gets without a replay.
+    /// The rows within `span` that a replay would publish needlessly: the consumer has had their events, or gets them
+    /// from the stream anyway.
     pub(super) needless: u64,
     /// Whether cleanup may have removed rows after the consumer's position.
     pub(super) may_be_cleaned_up: bool,
@@ -147,7 +148,7 @@ type EventRowTime = (IdDigest, Timestamp);
 #[derive(Default)]
 struct InStream {
     events: HashSet<IdDigest>,
-    /// The events of which the named replays have a copy.
+    /// The events of which the replays that the operator has specified have published a copy.
     copied: HashSet<IdDigest>,
     /// The latest commit of an event after the gap.
     last_commit: Option<Timestamp>,
@@ -162,23 +163,24 @@ impl<'a> LossSearch<'a> {
             let read_at = consumer.stored_at.unwrap_or_default();
             let broker = streams.broker(&consumer.stream, consumer.subjects.clone()).await?;
             let failed = |refused: Refused| refused.fault("find where the consumer continues");
-            // In a merged stream, only the search that the consumer's owner uses knows how far back it goes.
+            // After a loss, NATS may refill a stream that merges several others in a different order, so a plain search
+            // by time is not enough. Use the dispatcher's own search, to get the sequence at which it will continue.
             let continues_after = if broker.is_merged().await.map_err(failed)? {
                 broker.position_at(consumer.stream_position()).await.map_err(failed)?.sequence
             } else {
                 stream.last_before(Timestamp(read_at.0 + 1)).await?
             };
-            // The end of the stream is not an upper bound, because the relay may still be storing these events.
+            // Count up to the old position, not up to the stream's current end: the relay may still be republishing.
             let damage = Damage::WentBack { stored_again: position.saturating_sub(continues_after) };
             return Ok(Self { relay, consumer, streams, stream, damage, continues_after });
         }
-        let without_rows =
-            streams.broker(&consumer.stream, consumer.subjects.clone()).await?.lost_after(position).await;
-        let without_rows = without_rows.map_err(|refused| refused.fault("look for the rows of events"))?;
-        let without_rows: u64 = without_rows.iter().map(|(first, last)| last - first + 1).sum();
+        // The events that only their outbox row could still provide, but whose row is gone too.
+        let unreadable = streams.broker(&consumer.stream, consumer.subjects.clone()).await?.lost_after(position).await;
+        let unreadable = unreadable.map_err(|refused| refused.fault("look for the rows of events"))?;
+        let unreadable: u64 = unreadable.iter().map(|(first, last)| last - first + 1).sum();
         // The unread messages that have expired from the start of the stream.
         let expired_count = stream.bounds.first.saturating_sub(position + 1);
-        let damage = Damage::Removed(expired_count + without_rows + removed_after(streams, consumer).await?);
+        let damage = Damage::Removed(expired_count + unreadable + removed_after(streams, consumer).await?);
         Ok(Self { relay, consumer, streams, stream, damage, continues_after: position })
     }
 
@@ -191,7 +193,8 @@ impl<'a> LossSearch<'a> {
         if matches!(self.damage, Damage::WentBack { .. }) && self.relay_has_gap().await? {
             return Ok(OutboxFinding::RelayHasGap);
         }
-        // Read in the order in which an event travels, so that an event that moves meanwhile does not count as lost.
+        // Read the outbox, then the dead letters, then the stream. An event moves in that order, so one that moves
+        // during these reads is still seen, and does not count as lost.
         let mut rows = self.rows(self.comparison_start()).await?;
         let dead_letters = self.dead_letters().await?;
         let stored = self.stored(replays).await?;
@@ -219,7 +222,8 @@ impl<'a> LossSearch<'a> {
         Timestamp(start(Some(self.consumer)).0 - MAX_TRANSACTION_MICROS)
     }
 
-    /// A relay that has not run since the loss has not stored its gap, but its checkpoint is ahead of the stream.
+    /// Returns whether the relay has a gap of its own. A relay that has not run since the loss has not recorded the
+    /// gap yet, so this also checks whether its checkpoint is ahead of the stream.
     async fn relay_has_gap(&self) -> Result<bool, Fault> {
         let known = checkpoint::load(self.relay).await.ok().flatten().and_then(|checkpoint| checkpoint.stream);
         let last = self.streams.end(&self.consumer.stream).await?;
@@ -227,7 +231,8 @@ impl<'a> LossSearch<'a> {
         Ok(is_ahead || waljet_relay::gap::pending(self.relay).await.is_some())
     }
 
-    /// Returns [`start`], or an earlier time that covers all expired events. Adds their rows, and sorts newest first.
+    /// Returns the insert time from which rows count as unread: [`start`], or earlier if more events have expired than
+    /// there are lost rows since then. Loads older rows into `rows` if needed, and sorts `rows` newest first.
     ///
     /// A lagging relay stores events long after their rows were inserted. The NATS timestamp at the consumer's position
     /// can therefore be later than rows that the consumer has not received.
@@ -319,7 +324,8 @@ impl<'a> LossSearch<'a> {
         stored: &'b InStream,
     ) -> impl Fn(&EventRowTime) -> bool + use<'b> {
         let InStream { events, last_commit, .. } = stored;
-        // The relay has yet to publish later rows. An empty stream still knows the time of its last message.
+        // A row inserted after this time is not lost: the relay has just not published it yet. If there is no event
+        // after the gap, use the time of the stream's last message, which NATS keeps even for an empty stream.
         let published_until = last_commit.or(match self.damage {
             Damage::Removed(_) => self.stream.bounds.last_at.map(|at| Timestamp(at.0 + STRICT_CLOCK_SKEW_MICROS)),
             Damage::WentBack { .. } => None,
@@ -349,7 +355,7 @@ impl<'a> LossSearch<'a> {
         for (id, _) in rows {
             copied.remove(id);
         }
-        // Cleanup begins with the oldest rows.
+        // Cleanup deletes the oldest rows first. So if a row from before the position remains, no later one is gone.
         let has_older_rows = rows.iter().any(may_be_read);
         OutboxComparison {
             lost: lost().count() as u64,

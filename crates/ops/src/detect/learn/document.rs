@@ -59,7 +59,7 @@ fn placeholder_for(source: &SourceColumn<'_>, pair: usize, value: &Value) -> Opt
         _ if source.has_json(pair, value) => {
             (is_typed(source) || has_type(source.column, "text bytea")).then(|| embedded(source))
         }
-        // The comparison shows that the spacing inside the string differs.
+        // The string contains the column's JSON with other spacing. Accept it; the comparison reports the difference.
         Value::String(text) => json(text)
             .filter(|inner| inner.is_object() && source.has_json(pair, inner))
             .map(|_| placeholder(source, ":text")),
@@ -98,7 +98,7 @@ impl<'a> DocumentLearner<'a> {
 
     /// Returns the columns that have the value in some pairs, each with the number of those pairs and its placeholder.
     fn fitting_columns(&self, name: &str, values: &[(usize, Value)]) -> Vec<(usize, &'a SourceColumn<'a>, String)> {
-        // Any empty column equals null, and half of all flags equal false.
+        // A constant null or boolean matches many columns by chance, so it also needs a column with a related name.
         let is_trivial =
             values.iter().all(|(_, value)| (value.is_null() || value.is_boolean()) && *value == values[0].1);
         let fit = |source: &'a SourceColumn<'a>| {
@@ -135,17 +135,18 @@ impl<'a> DocumentLearner<'a> {
         let (redaction, before) = (self.sources.redaction, self.findings.clone());
         // A column whose members the relay seems to have merged into this object.
         let merged = self.sources.all.iter().find(|source| is_merged_into(source, values));
-        // In a list of attributes, one member has the name and another one the value.
-        let has_value = all.iter().any(|(name, _)| normalized(name).ends_with("value"));
+        // Detect an attribute such as `{"name": "password", "value": "x"}`: the secret's name is itself a value, so all
+        // members of the object count as secret.
+        let has_value_member = all.iter().any(|(name, _)| normalized(name).ends_with("value"));
         let names_secret = all.iter().any(|(name, values)| {
-            (has_value || ["name", "key"].contains(&normalized(name).as_str())) && self.names_secret(values[0].1)
+            (has_value_member || ["name", "key"].contains(&normalized(name).as_str())) && self.names_secret(values[0].1)
         });
         let (mut written, space) = (Vec::new(), spacing(observed, "\":"));
         for (name, values) in &all {
             let is_secret = location.is_secret || names_secret || is_secret_name(redaction, name);
             let (path, mut earlier_findings) = (format!("{}.{name}", location.path), self.findings.clone());
             let template = self.learn(JsonField { name, path: &path, is_secret }, values);
-            // A value that only some events have, or that is from inside the payload, is not a constant.
+            // Distrust an apparent constant if only some messages have the member, or if it comes from the payload.
             let is_in_payload = merged
                 .is_some_and(|source| source.json[values[0].0].as_ref().is_some_and(|json| json.get(name).is_some()));
             let is_constant = self.findings.columns.len() == earlier_findings.columns.len();
@@ -159,11 +160,11 @@ impl<'a> DocumentLearner<'a> {
                 }
             }
         }
-        let is_used = |source: &&SourceColumn<'_>| {
+        let is_used_by_member = |source: &&SourceColumn<'_>| {
             self.findings.columns[before.columns.len()..].iter().any(|name| name == source.name())
         };
         // The relay has added or removed members of the payload. The unchanged payload is the closest approximation.
-        if let Some(source) = merged.filter(|source| self.findings.gaps > before.gaps && !is_used(source)) {
+        if let Some(source) = merged.filter(|source| self.findings.gaps > before.gaps && !is_used_by_member(source)) {
             self.findings = TemplateFindings { gaps: before.gaps + 1, ..before };
             self.findings.columns.push(source.name().to_owned());
             return Some(embedded(source));
@@ -182,7 +183,7 @@ impl<'a> DocumentLearner<'a> {
         let item = |index: usize| {
             let items: Vec<_> =
                 observed.iter().zip(&arrays).map(|((pair, _), items)| (*pair, items[index].get())).collect();
-            // In a list of attributes, a value follows its name.
+            // In an array such as `["password", "x"]`, an item is secret if an earlier one names a secret.
             let is_secret = location.is_secret || arrays[0][..index].iter().any(|name| self.names_secret(name.get()));
             self.learn(JsonField { path: &format!("{}[{index}]", location.path), is_secret, ..location }, &items)
         };

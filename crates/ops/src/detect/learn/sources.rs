@@ -89,8 +89,9 @@ impl<'a> SourceColumns<'a> {
     ) -> Self {
         let mark = mark::find(&table.columns).map(|mark| mark.column);
         let is_usable = |column: &&SampledColumn| {
-            let is_of_poller = mark.as_ref() == Some(&column.name) || is_changed_by_poller(column);
-            (!is_of_poller || column.name == plan.created_at.name && !column.is_nullable)
+            let is_updated_by_poller = mark.as_ref() == Some(&column.name) || is_changed_by_poller(column);
+            // A NOT NULL creation time is set at the insert, even if its name looks like that of a poller's column.
+            (!is_updated_by_poller || column.name == plan.created_at.name && !column.is_nullable)
                 && !column.name.contains(['{', '}'])
         };
         let source = |column| {
@@ -127,7 +128,8 @@ impl<'a> SourceColumns<'a> {
             && (observed.len() > 2 || !self.all.iter().any(is_in_payload))
     }
 
-    /// Returns the offset at which a text contains the publish date of a message. Any other date may be a version.
+    /// Returns the offset at which a text contains the publish date of a message. Such text changes daily, so it is no
+    /// constant. Other dates are ignored, because they may be fixed, such as an API version.
     pub(super) fn publish_date_at(&self, text: &str) -> Option<usize> {
         (0..text.len()).find(|at| {
             let date = text.get(*at..at + 10).map(|date| date.replace(['.', '/', '_'], "-"));
@@ -164,10 +166,10 @@ fn is_changed_by_poller(column: &SampledColumn) -> bool {
     let name = normalized(&column.name);
     // An optional number such as `error_code` belongs to the event, unless its name is that of a counter.
     let is_counter = ["attempts", "tries", "errors", "failures", "count"].iter().any(|word| name.contains(word));
-    let is_of_event = !is_counter && has_type(column, NUMBERS) && column.is_nullable && column.default.is_none();
+    let is_event_data = !is_counter && has_type(column, NUMBERS) && column.is_nullable && column.default.is_none();
     [names::SENT, names::STATUS, "updated modified"].iter().any(|names| is_one_of(&column.name, names))
-        || !is_of_event && RETRY_WORDS.split(' ').any(|word| name.contains(word))
-        || !is_of_event && RETRY_PREFIXES.split(' ').any(|word| name.starts_with(word))
+        || !is_event_data && RETRY_WORDS.split(' ').any(|word| name.contains(word))
+        || !is_event_data && RETRY_PREFIXES.split(' ').any(|word| name.starts_with(word))
 }
 
 /// What the pairs could not prove about a template.

@@ -33,19 +33,22 @@ impl<'a> Text<'a> {
         findings: &mut TemplateFindings,
     ) -> Option<Self> {
         let ranked = sources.ranked(name);
-        let fitting = |text: &Self| observed.iter().filter(|(pair, value)| text.fits(*pair, value)).count();
-        // In whole seconds, the time of publishing often equals that of the insert. Only the name tells them apart.
+        let count_fitting = |text: &Self| observed.iter().filter(|(pair, value)| text.fits(*pair, value)).count();
+        // Rounded to seconds, the publish time often equals the insert time by chance. So accept such a match only if
+        // the name of the header or member suggests that column.
         let has_seconds = |source: &&&SourceColumn<'_>| {
             (is_related(source.name(), name) || is_one_of(name, "created occurred time"))
                 && !observed.is_empty()
                 && observed.iter().all(|(pair, text)| source.has_rounded_time(*pair, text, 1_000_000))
         };
         let in_seconds = ranked.iter().find(has_seconds).map(|source| Self(vec![TemplatePart::Column(source)]));
+        // In order of preference: a column that is the whole text, a time in seconds, a template that fits all pairs,
+        // and a template from a small group that fits at least half of them.
         let text = derive(&ranked, observed).filter(|text| text.whole().is_some() || in_seconds.is_none());
         let text = text.or(in_seconds).or_else(|| {
             let guesses = observed.rchunks(GROUP_SIZE).take(MAX_GROUPS).filter_map(|group| derive(&ranked, group));
-            let best = guesses.filter(|text| text.columns().next().is_some()).max_by_key(fitting);
-            best.filter(|text| fitting(text) > 1 && fitting(text) * 2 >= observed.len())
+            let best = guesses.filter(|text| text.columns().next().is_some()).max_by_key(count_fitting);
+            best.filter(|text| count_fitting(text) > 1 && count_fitting(text) * 2 >= observed.len())
         })?;
         if text.literals().any(|literal| is_secret || !sources.may_copy(literal, observed)) {
             return None;
@@ -109,6 +112,7 @@ fn derive<'a>(ranked: &[&'a SourceColumn<'a>], observed: &Observed<'_>) -> Optio
     let sources: Vec<_> = ranked.iter().map(|source| (*source, source.varies(observed))).collect();
     let (mut parts, mut offsets) = (Vec::new(), vec![0; observed.len()]);
     while observed.iter().zip(&offsets).any(|((_, text), offset)| *offset < text.len()) {
+        // If this column comes next in every value: its total length, the column, and its length in each value.
         let lengths = |(source, varies): &(&'a SourceColumn<'a>, bool)| {
             let length =
                 |((pair, text), offset): (&(usize, &str), &usize)| length_at(source, *varies, *pair, text, *offset);

@@ -47,38 +47,39 @@ pub(super) struct Contents {
 impl Contents {
     pub(super) fn of(message: &RecentMessage, redaction: &Redaction) -> Self {
         let mut contents = Self { subject: normalized(&message.subject), ..Self::default() };
+        // Classifies a header or member by its name. `id` is the result for a name that suggests an event id.
         let location = |name: &str, id: Location| match normalized(name).as_str() {
             name if is_id_name(name) => id,
             normalized if normalized.contains("parent") || is_secret_name(redaction, name) => Location::Excluded,
             _ => Location::Other,
         };
-        let of_member = |name: &str| location(name, Location::IdMember);
+        let classify_member = |name: &str| location(name, Location::IdMember);
         for token in message.subject.split('.').chain([message.subject.as_str()]) {
-            contents.add_text(token, Location::Other, &of_member);
+            contents.add_text(token, Location::Other, &classify_member);
         }
         for (name, value) in &message.headers {
-            contents.add_text(value, location(name, Location::IdHeader), &of_member);
+            contents.add_text(value, location(name, Location::IdHeader), &classify_member);
         }
-        contents.add_text(&String::from_utf8_lossy(&message.body), Location::Other, &of_member);
+        contents.add_text(&String::from_utf8_lossy(&message.body), Location::Other, &classify_member);
         contents
     }
 
-    /// Adds a JSON value and its parts, and returns its digest. `of_member` classifies a member by its name.
-    fn add(&mut self, value: &Value, location: Location, of_member: &dyn Fn(&str) -> Location) -> u64 {
+    /// Adds a JSON value and its parts, and returns its digest. `classify_member` classifies a member by its name.
+    fn add(&mut self, value: &Value, location: Location, classify_member: &dyn Fn(&str) -> Location) -> u64 {
         let digest = match value {
-            Value::String(text) => return self.add_text(text, location, of_member),
-            Value::Number(number) => return self.add_text(&number_text(number), location, of_member),
+            Value::String(text) => return self.add_text(text, location, classify_member),
+            Value::Number(number) => return self.add_text(&number_text(number), location, classify_member),
             Value::Array(items) => {
-                hash(items.iter().map(|item| self.add(item, location, of_member)).collect::<Vec<_>>())
+                hash(items.iter().map(|item| self.add(item, location, classify_member)).collect::<Vec<_>>())
             }
             Value::Object(members) => {
                 // A sum does not depend on the order of the members.
                 let mut sum = 0_u64;
                 for (name, value) in members.iter().filter(|(_, value)| !value.is_null()) {
-                    // Debezium wraps the id in an object with a schema.
+                    // Debezium sends the id header as `{"schema": ..., "payload": ID}`, so that member is still the id.
                     let is_inherited = name == "payload" && location == Location::IdHeader;
-                    let inner = if is_inherited { location } else { of_member(name) };
-                    let member = hash((name, self.add(value, inner, of_member)));
+                    let inner = if is_inherited { location } else { classify_member(name) };
+                    let member = hash((name, self.add(value, inner, classify_member)));
                     self.values.insert(member);
                     sum = sum.wrapping_add(member);
                 }
@@ -91,9 +92,9 @@ impl Contents {
     }
 
     /// Adds a text, which may be JSON or base64, and any ids within it. Returns its digest.
-    fn add_text(&mut self, text: &str, location: Location, of_member: &dyn Fn(&str) -> Location) -> u64 {
+    fn add_text(&mut self, text: &str, location: Location, classify_member: &dyn Fn(&str) -> Location) -> u64 {
         if let Some(value) = document(text.trim_start()) {
-            return self.add(&value, location, of_member);
+            return self.add(&value, location, classify_member);
         }
         let digest = scalar_digest(text);
         if location == Location::Excluded {

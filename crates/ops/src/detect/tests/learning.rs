@@ -18,6 +18,7 @@ fn redaction() -> Redaction {
     Redaction::of(&waljet_config::parsed("postgres.url = 'postgres://a@b/c'"))
 }
 
+/// Builds the message for row `number` (1 to 3) from the notation above.
 fn message(text: &str, number: usize) -> RecentMessage {
     let text = text.replace('#', &number.to_string()).replace('@', ["made", "paid", "sent"][number - 1]);
     let words: Vec<_> = text.split(' ').collect();
@@ -31,10 +32,11 @@ fn message(text: &str, number: usize) -> RecentMessage {
     }
 }
 
-/// Returns the number of pairs, and the settings.
+/// Runs the detection on three rows and their messages of the form `text`. Returns the pair count and the settings.
 fn learn(more_columns: &str, text: &str) -> (usize, Vec<super::Setting>) {
     learn_from(3, more_columns, text)
 }
+/// Like `learn`, with messages for only the first `count` rows.
 
 fn learn_from(count: usize, more_columns: &str, text: &str) -> (usize, Vec<super::Setting>) {
     let (tables, streams) = ([table(&format!("{COLUMNS}{more_columns}"))], streams(&["s.> t.*"]));
@@ -48,6 +50,7 @@ fn learn_from(count: usize, more_columns: &str, text: &str) -> (usize, Vec<super
 
 #[test]
 fn a_message_is_paired_by_its_id_or_payload_unless_that_may_be_a_coincidence() {
+    // Each case has the form of the three messages, and how many of them are paired.
     for (text, expected) in [
         (r#"s.x {"n":#}"#, 3),
         (r#"s.x {"data":"{\"n\":#.0}"}"#, 3),
@@ -117,6 +120,8 @@ fn counters_dates_attributes_and_values_of_few_payloads_stay_out_of_templates() 
         assert_has(&settings, "body={version:1,d:{column.payload}}?");
     }
     let (shard, doc) = ("; shard int4 = 7 | 7 | 7", r#"; doc jsonb = {"a":[42,"ann"]} | {"a":[42,"ann"]} | {}"#);
+    // Each case has the number of messages, extra columns, an extra member of the body, and the expected end of the
+    // template. A bare `}` means that the member is left out.
     for (count, columns, member, expected) in [
         (3, shard, r#""version":7"#, ",version:{column.shard}}?"),
         (3, shard, r#""shard":7"#, ",shard:{column.shard}}"),

@@ -42,7 +42,8 @@ pub(super) async fn of_database(
     database: &ConnectOptions,
     events: &[FoundEvent],
 ) -> Result<Reactions, Fault> {
-    // Query these first: their error lists the privileges for a trace, not only those for a watcher.
+    // Run these queries before the reader's. If a privilege is missing, their hint lists all grants that a trace needs,
+    // and the reader's only those for monitoring.
     let (tables, mut reactions) = (connect(database).await?, Vec::new());
     let rows = tables.consumers().await?;
     tables.check_declarations_readable().await?;
@@ -54,14 +55,15 @@ pub(super) async fn of_database(
         .iter()
         .map(|found| (found.event.original_id(), found.stored().map(|stored| stored.position.sequence)))
         .collect();
-    let has_missing = events.iter().any(|found| found.stored().is_none_or(FoundMessage::is_copy));
-    let all_given_up = if has_missing { given_up::read(database).await? } else { Vec::new() };
+    let has_event_without_original = events.iter().any(|found| found.stored().is_none_or(FoundMessage::is_copy));
+    let all_given_up = if has_event_without_original { given_up::read(database).await? } else { Vec::new() };
     let (redaction, own) = (Redaction::of(config), config.relay.stream.stream.as_str());
     let stream = other_stream(events).unwrap_or(own);
     // A consumer has no stream until a dispatcher has served it, unless its workers name one.
     for state in states.into_iter().filter(|state| state.stream == stream || state.stream.is_empty() && stream == own) {
         let row = rows.iter().find(|row| row.name == state.name);
-        // In this order, an event that a backfill stores meanwhile is not taken for a processed one.
+        // Read the subscription before the progress. Otherwise an event that a backfill stores in between would have
+        // neither a row nor a pending backfill, and would look processed.
         let subscription = tables.subscription(&state.name, row).await?;
         let progress = match row {
             Some(row) => tables.progress(row, &positions).await?,
@@ -159,6 +161,7 @@ impl TracedConsumer {
             return None;
         }
         let full_type = found.event.full_type();
+        // Only an event of a subscribed type can have been given up.
         self.subscription.patterns().find(|pattern| matches_pattern(pattern, &full_type))?;
         let created_at = found.row.as_ref()?.row.created_at?;
         self.given_up.iter().find(|gap| gap.rows.is_some_and(|rows| rows.contains(created_at)))
@@ -172,7 +175,7 @@ impl TracedConsumer {
     }
 }
 
-/// Returns an unknown state, because the position of a consumer with a gap may refer to another stream.
+/// Returns the step for a consumer at a gap. The state is unknown, because its position may refer to a lost stream.
 fn at_gap(name: &str, wait_reason: Option<WaitReason>) -> EffectStep {
     EffectStep { state: StepState::Unknown, ..EffectStep::waiting(name, wait_reason) }
 }

@@ -26,7 +26,7 @@ const MAX_ATTEMPT_LOGS: usize = 20;
 /// What all targets have in common.
 struct Deliverer<'a> {
     /// Whether a deliverer is running.
-    runs: bool,
+    is_running: bool,
     /// The runs of `waljet replay` whose copies are delivered.
     replays: &'a [String],
     redaction: Redaction,
@@ -38,17 +38,18 @@ pub(super) async fn all(config: &Config, events: &[FoundEvent], depth: TraceDept
     if !targets.is_installed().await? {
         return Ok(Vec::new());
     }
-    let runs = match targets.overview().await {
+    let is_running = match targets.overview().await {
         Err(fault) if fault.code == TABLES => return Ok(Vec::new()),
         overview => overview?.owner.is_some(),
     };
-    let deliverer = Deliverer { runs, replays: &options.replays, redaction: Redaction::of(config) };
+    let deliverer = Deliverer { is_running, replays: &options.replays, redaction: Redaction::of(config) };
     let positions: Vec<_> = events
         .iter()
         .map(|found| found.stored().map_or((&found.event, None), |stored| (&stored.event, Some(stored.position))))
         .collect();
-    // `passing` counts for each event the targets that do not want it. `with_logs` lists the reactions to refine below.
-    let (mut reactions, mut passing, mut with_logs) = (Reactions::new(), vec![0; events.len()], Vec::new());
+    // `unwanted_counts` has, for each event, the number of targets that do not want it. `with_logs` has the index and
+    // the target of each reaction to which the attempt log adds details below.
+    let (mut reactions, mut unwanted_counts, mut with_logs) = (Reactions::new(), vec![0; events.len()], Vec::new());
     let each = |target: TargetRow, status: TargetStatus, responses: Vec<Result<EventProgress, Mismatch>>| {
         for (index, (found, response)) in events.iter().zip(responses).enumerate() {
             let is_done = matches!(response, Ok(EventProgress::Done)) && deliverer.ignored_run(found).is_none();
@@ -58,9 +59,9 @@ pub(super) async fn all(config: &Config, events: &[FoundEvent], depth: TraceDept
             let reaction = match response {
                 Ok(progress) => deliverer.step(&status, found, progress).map(Reaction::Wants),
                 Err(mismatch) => why_not(&target, mismatch).and_then(|why| {
-                    passing[index] += 1;
+                    unwanted_counts[index] += 1;
                     // There can be thousands of targets.
-                    (passing[index] <= MAX_PASSED_OVER_LISTED)
+                    (unwanted_counts[index] <= MAX_PASSED_OVER_LISTED)
                         .then(|| Reaction::passes_over(SystemPart::Target, &target.name, why))
                 }),
             };
@@ -69,7 +70,7 @@ pub(super) async fn all(config: &Config, events: &[FoundEvent], depth: TraceDept
     };
     targets.progress(options, &positions, each).await?;
     reactions.extend(
-        passing
+        unwanted_counts
             .into_iter()
             .map(|all: usize| Reaction::MorePassOver(all.saturating_sub(MAX_PASSED_OVER_LISTED)))
             .enumerate(),
@@ -93,7 +94,7 @@ impl Deliverer<'_> {
         let name = &target.name;
         let step = match (progress, self.ignored_run(found)) {
             (EventProgress::Open(row), _) => {
-                // The problem of a target that is not paused would only repeat why the event has failed.
+                // Unless the target is paused, its problem would only repeat the error of a failed event.
                 let has_failed = row.attempts > 0 && target.state != "paused";
                 let step = EffectStep::open(
                     name,
@@ -102,7 +103,7 @@ impl Deliverer<'_> {
                     wait_reason(target).filter(|_| !has_failed),
                     &self.redaction,
                 );
-                // Resuming a target also brings its next attempts forward.
+                // Offer to resume the target, because that also makes it retry its failed events at once.
                 if step.state == StepState::Retry { EffectStep { resume: Some("*".to_owned()), ..step } } else { step }
             }
             _ if found.stored().is_none() => return None,
@@ -115,7 +116,7 @@ impl Deliverer<'_> {
             }
             (EventProgress::Done, None) => EffectStep::new(name, StepState::Done, "accepted"),
         };
-        if self.runs || !matches!(step.state, StepState::Waiting | StepState::Sending) {
+        if self.is_running || !matches!(step.state, StepState::Waiting | StepState::Sending) {
             return Some(step);
         }
         let (what, hint) = ("no deliverer runs".to_owned(), Some(Hint::from(StartDeliverer)));
@@ -131,7 +132,7 @@ impl Deliverer<'_> {
 
 fn wait_reason(target: &TargetStatus) -> Option<WaitReason> {
     let resume = ["paused", "unhealthy"].contains(&&*target.state).then(|| "*".to_owned());
-    // A pause holds back every event, so it comes before the dead letters of other aggregates.
+    // Report an operator's pause first, because it delays every event. `of_target` would prefer dead letters.
     if target.state == "paused" && target.pause_cause.is_none() {
         let hint = Some(command(format!("targets resume {}", shell_operand(&target.name))));
         return Some(WaitReason { what: "it is paused".to_owned(), hint, resume });

@@ -33,7 +33,7 @@ const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// What the consumers of some databases know.
 #[derive(Default)]
-struct OfConsumers {
+struct ConsumerFindings {
     /// The streams that they read.
     streams: BTreeSet<String>,
     /// The wanted event, if one of them keeps it, and that consumer's stream.
@@ -41,7 +41,7 @@ struct OfConsumers {
 }
 
 /// What a stream has of the wanted event.
-struct OfStream {
+struct StreamFindings {
     /// The event's message, and its copies published by `waljet replay`.
     messages: Vec<FoundMessage>,
     /// Whether all of the stream was read.
@@ -53,23 +53,25 @@ pub(super) async fn search(config: &Config, request: &SearchRequest, id: &str, r
     let own = &config.relay.stream.stream;
     let targets = TargetStore::new(&config.relay.source.connect);
     let copy = timeout(GRACE_PERIOD, Box::pin(targets.kept_event(id)));
-    let (OfConsumers { mut streams, kept }, copy) = join(ask_consumers(config, id, &mut results.warnings), copy).await;
+    let (ConsumerFindings { mut streams, kept }, copy) =
+        join(ask_consumers(config, id, &mut results.warnings), copy).await;
     if copy.is_err() {
         results.warnings.push(hint!("the events that wait for targets could not be searched in time"));
     }
-    // The outbox search has already reported an unreachable database, and the role may be unable to read the targets.
+    // Ignore errors of the targets' search. The outbox search has reported an unreachable database, and the role need
+    // not have access to the targets.
     let kept = kept.or_else(|| Some((own.clone(), copy.ok()?.ok()??)));
     streams.extend(config.dispatch.options.streams.iter().cloned());
     streams.remove(own);
     // The streams that were searched completely. If one of them lacks a kept event, the event has expired there.
-    let mut whole = Vec::from_iter(results.is_whole().then(|| own.clone()));
+    let mut fully_searched = Vec::from_iter(results.is_whole().then(|| own.clone()));
     let mut searches = FuturesUnordered::new();
     for stream in streams {
         searches.push(Box::pin(ask_stream(config, request, stream)));
     }
     while let Some((stream, response)) = searches.next().await {
         match response {
-            Ok(OfStream { messages, .. }) if !messages.is_empty() => {
+            Ok(StreamFindings { messages, .. }) if !messages.is_empty() => {
                 for stored in messages {
                     results.findings.entry(&stored.event).other_stream = Some(stream.clone());
                     results.add_message(stored, &request.wanted);
@@ -77,7 +79,7 @@ pub(super) async fn search(config: &Config, request: &SearchRequest, id: &str, r
                 results.searched = None;
                 return;
             }
-            Ok(OfStream { is_whole: true, .. }) => whole.push(stream),
+            Ok(StreamFindings { is_whole: true, .. }) => fully_searched.push(stream),
             Ok(_) => results.warnings.push(hint!("only the newest messages of stream {stream:?} were searched")),
             Err(why) => results.warnings.push(hint!("stream {stream:?} could not be searched: {}", why)),
         }
@@ -85,20 +87,20 @@ pub(super) async fn search(config: &Config, request: &SearchRequest, id: &str, r
     let Some((stream, event)) = kept else { return };
     results.id = Some(event.original_id().to_owned());
     let finding = results.findings.entry(&event);
-    (finding.is_kept_by_reader, finding.has_expired) = (true, whole.contains(&stream));
+    (finding.is_kept_by_reader, finding.has_expired) = (true, fully_searched.contains(&stream));
     if stream != *own {
         finding.other_stream = Some(stream);
         results.searched = None;
     }
 }
 
-async fn ask_consumers(config: &Config, id: &str, warnings: &mut Vec<Hint>) -> OfConsumers {
-    let (databases, mut all) = (Consumers::new(config, None).databases, OfConsumers::default());
+async fn ask_consumers(config: &Config, id: &str, warnings: &mut Vec<Hint>) -> ConsumerFindings {
+    let (databases, mut all) = (Consumers::new(config, None).databases, ConsumerFindings::default());
     let ask = |database| timeout(GRACE_PERIOD, Box::pin(ask_database(database, id)));
     let responses = join_all(databases.iter().map(ask)).await;
     for (database, response) in databases.iter().zip(responses) {
         let why = match response {
-            Ok(Ok(OfConsumers { streams, kept })) => {
+            Ok(Ok(ConsumerFindings { streams, kept })) => {
                 all.streams.extend(streams);
                 all.kept = all.kept.or(kept);
                 continue;
@@ -111,22 +113,26 @@ async fn ask_consumers(config: &Config, id: &str, warnings: &mut Vec<Hint>) -> O
     all
 }
 
-async fn ask_database(database: &ConnectOptions, id: &str) -> Result<OfConsumers, Fault> {
+async fn ask_database(database: &ConnectOptions, id: &str) -> Result<ConsumerFindings, Fault> {
     let tables = connect(database).await?;
     let streams: BTreeSet<String> = tables.consumers().await?.into_iter().map(|row| row.stream).collect();
     // Without consumers, the tables may not exist.
     let row = if streams.is_empty() { None } else { tables.kept_event(id).await? };
     let kept =
         row.map(|(stream, head)| (stream, StoredHead::parse(&head).unwrap_or_default().with_payload(Bytes::new())));
-    // A row that cannot be read gives an event without an id.
-    Ok(OfConsumers { streams, kept: kept.filter(|(_, event)| !event.id().is_empty()) })
+    // A row whose head cannot be parsed gives an event without an id, which is dropped here.
+    Ok(ConsumerFindings { streams, kept: kept.filter(|(_, event)| !event.id().is_empty()) })
 }
 
 /// Searches one stream, and returns its name with the result. A stream that does not exist counts as empty.
-async fn ask_stream(config: &Config, request: &SearchRequest, stream: String) -> (String, Result<OfStream, Hint>) {
+async fn ask_stream(
+    config: &Config,
+    request: &SearchRequest,
+    stream: String,
+) -> (String, Result<StreamFindings, Hint>) {
     let limit = request.patience.saturating_add(GRACE_PERIOD);
     let response = match timeout(limit, Box::pin(read_backwards(config, request, &stream))).await {
-        Ok(Err(fault)) if fault.code == STREAM_MISSING => Ok(OfStream { messages: Vec::new(), is_whole: true }),
+        Ok(Err(fault)) if fault.code == STREAM_MISSING => Ok(StreamFindings { messages: Vec::new(), is_whole: true }),
         Ok(response) => response.map_err(|fault| explain_read_failure(&fault)),
         Err(_) => Err(hint!("NATS did not respond in time; {SILENCE_HINT}")),
     };
@@ -134,7 +140,7 @@ async fn ask_stream(config: &Config, request: &SearchRequest, stream: String) ->
 }
 
 /// Reads until it has the event's own message, or the request allows no further step.
-async fn read_backwards(config: &Config, request: &SearchRequest, name: &str) -> Result<OfStream, Fault> {
+async fn read_backwards(config: &Config, request: &SearchRequest, name: &str) -> Result<StreamFindings, Fault> {
     let (stream, began) = (open_other_stream(config, name).await?, Instant::now());
     let all = stream.bounds.sequences();
     let (mut oldest, mut messages, mut is_too_old) = (all.end, Vec::new(), false);
@@ -153,5 +159,5 @@ async fn read_backwards(config: &Config, request: &SearchRequest, name: &str) ->
             break;
         }
     }
-    Ok(OfStream { messages, is_whole: oldest == all.start })
+    Ok(StreamFindings { messages, is_whole: oldest == all.start })
 }

@@ -25,8 +25,8 @@ use crate::trace::found_message::FoundMessage;
 use crate::trace::outbox::{OutboxRow, OutboxSearch};
 use crate::trace::wanted::Wanted;
 
-/// How many messages are read on each side of a row's expected sequence, in the first and in the second pass.
-/// Transactions do not commit in the order of their rows.
+/// How many messages are read on each side of a row's expected sequence, in the first and in the second pass. The
+/// expected sequence is only approximate, because transactions do not commit in the order of their rows.
 const RADII: [u64; 2] = [64, 8192];
 /// The minimum time allowed for locating the messages of rows, even if the request's timeout is shorter.
 const MIN_ROW_SEARCH_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -45,7 +45,7 @@ struct StreamSearch<'a> {
     stream: Stream,
     results: &'a mut Results,
     /// The first and the last of the searched sequences whose events cannot be read, because their rows are gone.
-    without_rows: Option<(u64, u64)>,
+    unreadable_range: Option<(u64, u64)>,
 }
 
 pub(in crate::trace) async fn open_stream(config: &Config) -> Result<Stream, Fault> {
@@ -69,14 +69,15 @@ pub(super) async fn search(
     let all = stream.bounds.sequences();
     results.first_sequence = all.start;
     let start = match request.since {
-        // A search by commit time reads thousands of ids, possibly over a slow connection.
+        // With the built-in server, use the time of storing. A search by commit time would read thousands of ids from
+        // PostgreSQL, possibly over a slow connection.
         Some(time) if relay.has_own_broker => stream.last_before(time).await? + 1,
         Some(time) => find_commit(&stream, SeekTarget::Time(time)).await?.sequence,
         None => all.start,
     };
     let [start, end] = [start, request.before.unwrap_or(all.end)].map(|sequence| sequence.clamp(all.start, all.end));
     let (outbox, mut search) =
-        (results.outbox.take(), StreamSearch { relay, request, templates, stream, results, without_rows: None });
+        (results.outbox.take(), StreamSearch { relay, request, templates, stream, results, unreadable_range: None });
     // Whether the outbox still has the rows of all events in the stream.
     let mut covers_stream = false;
     if let Some(outbox) = &outbox {
@@ -87,13 +88,13 @@ pub(super) async fn search(
     let oldest = Box::pin(search.scan_backwards(start..end, covers_stream, reporter)).await?;
     if !search.has_the_message() {
         search.results.searched = Some(search.searched_range(oldest, covers_stream).await?);
-        if let Some((from, to)) = search.without_rows {
+        if let Some((from, to)) = search.unreadable_range {
             search.results.warnings.push(hint!(
                 "the result may be incomplete: some events from sequence {from} to {to} cannot be read, since their \
                  rows are gone from the outbox"
             ));
         }
-        // A new built-in store leaves the sequence of an event empty if its row is gone.
+        // When the built-in server is refilled at its start, an event whose row is gone leaves an empty sequence.
         let empty = search.stream.bounds.removed;
         if relay.has_own_broker && empty > 0 {
             search.results.warnings.push(hint!(
@@ -119,7 +120,7 @@ impl StreamSearch<'_> {
                 let expected = self.expected_sequence(row, outbox).await?;
                 // A row that the wide pass still expects at the start of the stream is older than all messages.
                 self.results.findings.all[index].has_expired = expected == all.start && radius > RADII[0];
-                // Rows that the stream does not have are all expected at its beginning, or at its end.
+                // Skip a range that was just read. Rows that the stream lacks all map to its beginning or its end.
                 if last_expected.replace(expected) != Some(expected) {
                     let near = expected.saturating_sub(radius).max(all.start)..(expected + radius).min(all.end);
                     self.read(near, 0).await?;
@@ -182,12 +183,13 @@ impl StreamSearch<'_> {
     async fn read(&mut self, mut range: Range<u64>, limit: usize) -> Result<(usize, Option<u64>), Fault> {
         let mut evicted = 0..0;
         if limit == 0 || matches!(self.request.wanted, Wanted::Id(_)) {
-            // Reading only ids needs no outbox rows, so first narrow down the range that is read from the archive.
+            // Only known ids are wanted. Reading evicted messages in full needs their outbox rows, so first scan just
+            // the ids, and narrow that part of the range down to the matches.
             let first_in_store = self.stream.bounds.first_in_store.clamp(range.start, range.end);
             evicted = Box::pin(self.around_known_ids(range.start..first_in_store)).await?;
             range.start = first_in_store;
         }
-        let Self { relay, request: SearchRequest { wanted, .. }, templates, stream, results, without_rows } = self;
+        let Self { relay, request: SearchRequest { wanted, .. }, templates, stream, results, unreadable_range } = self;
         let (mut newest, mut has_more) = (VecDeque::new(), false);
         let mut take = |message| {
             let stored = FoundMessage::new(message, &relay.stream.stream);
@@ -197,12 +199,14 @@ impl StreamSearch<'_> {
             } else if wanted.matches(&stored.event, templates) && stored.event.header(headers::MARKER_REASON).is_none()
             {
                 newest.push_back(stored);
+                // Keep only the newest `limit` matches: this drops the oldest one if there are too many.
                 has_more |= newest.len() > limit && newest.pop_front().is_some();
             }
         };
         let absences = [stream.read(evicted, &mut take).await?, stream.read(range, &mut take).await?].concat();
         for Absent { from, to, .. } in absences.into_iter().filter(|absent| absent.reason == Absence::RowsGone) {
-            *without_rows = Some(without_rows.map_or((from, to), |(first, last)| (first.min(from), last.max(to))));
+            *unreadable_range =
+                Some(unreadable_range.map_or((from, to), |(first, last)| (first.min(from), last.max(to))));
         }
         let found = (newest.len(), newest.front().filter(|_| has_more).map(|first| first.position.sequence));
         newest.into_iter().for_each(|stored| results.add_message(stored, wanted));
@@ -247,7 +251,7 @@ impl StreamSearch<'_> {
         let has_more_rows = findings.iter().filter(|finding| finding.row.is_some()).count() >= self.request.limit;
         let is_conclusive = covers_stream && self.is_outbox_conclusive(covers_stream);
         if is_conclusive && has_more_rows {
-            // The rows have covered the time since the first of them, so the next search begins there.
+            // The outbox has provided all events since its first listed row, so the next page continues before that.
             let first =
                 findings.iter().filter_map(|finding| finding.message.as_ref()).map(|found| found.position.sequence);
             oldest = first.fold(oldest, u64::min);

@@ -24,19 +24,20 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The waiting events found in all databases.
 #[derive(Default)]
 pub(super) struct WaitingEvents {
-    /// The events with their sequences, the oldest first. One that waits for several readers comes several times.
+    /// The events with their sequences, oldest first. An event appears once for each table in which it waits.
     pub(super) events: Vec<(u64, Event)>,
     pub(super) warnings: Vec<Hint>,
 }
 
 /// Reads the oldest `limit` events from each table. The key match is approximate, so the caller checks the headers.
 pub(super) async fn search(config: &Config, aggregate: &str, limit: usize) -> WaitingEvents {
-    let (databases, has_key) = (Consumers::new(config, None).databases, has_key(aggregate));
+    let (databases, key_condition) = (Consumers::new(config, None).databases, key_condition(aggregate));
     let stream = quote_literal(&config.relay.stream.stream);
-    let of_consumers = format!("{has_key} AND consumer IN (SELECT id FROM waljet.consumer WHERE stream = {stream})");
-    let of_targets = format!("{has_key} AND head <> '' AND state <> 'discarded'");
-    let mut tables = vec![(&config.relay.source.connect, "target_event", &of_targets)];
-    tables.extend(databases.iter().map(|database| (database, "consumer_event", &of_consumers)));
+    let consumer_condition =
+        format!("{key_condition} AND consumer IN (SELECT id FROM waljet.consumer WHERE stream = {stream})");
+    let target_condition = format!("{key_condition} AND head <> '' AND state <> 'discarded'");
+    let mut tables = vec![(&config.relay.source.connect, "target_event", &target_condition)];
+    tables.extend(databases.iter().map(|database| (database, "consumer_event", &consumer_condition)));
     let mut searches = Vec::new();
     for (database, table, condition) in &tables {
         searches.push(timeout(QUERY_TIMEOUT, Box::pin(read(database, table, condition, limit))));
@@ -60,7 +61,7 @@ pub(super) async fn search(config: &Config, aggregate: &str, limit: usize) -> Wa
 
 /// Returns the SQL condition for an aggregate as the user has typed it. Only the key before a tab is compared, because
 /// rows that were taken out of their aggregate's order have a suffix.
-fn has_key(aggregate: &str) -> String {
+fn key_condition(aggregate: &str) -> String {
     let (key, mut conditions) = ("split_part(key, chr(9), 1)", Vec::new());
     for (kind, id) in pasted::interpretations(aggregate) {
         for id in pasted::spellings(id) {
@@ -88,7 +89,7 @@ async fn read(
     if session.first_column(context, &exists).await?.is_empty() {
         return Ok(Vec::new());
     }
-    // A row has no sequence if it is from before the present stream.
+    // An event from an earlier incarnation of the stream has no sequence. It gets 0, and so counts as expired.
     let query = format!(
         "SELECT coalesce(sequence, 0) || ' ' || encode(head, 'base64') FROM waljet.{table} WHERE number = ANY (ARRAY(
             SELECT min(number) FROM waljet.{table} WHERE {condition}
