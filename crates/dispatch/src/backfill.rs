@@ -44,6 +44,7 @@ pub async fn count(
     let mut scan = Scan::open(stream, subscription, wanted, 0..stream.last().await?.sequence).await?;
     let (mut count, mut recent) = (Count::default(), Recent::default());
     while let Some(events) = scan.next().await? {
+        // `recent` drops duplicates: `insert` returns false for an id that it has already seen.
         for event in events.iter().filter(|event| recent.insert(&event.arrived.id)) {
             if event.is_too_old_for(subscription) && wanted.iter().any(|range| range.covers(&event.facts())) {
                 let is_in_doubt = Some(event.time.at) < subscription.recorded_since;

@@ -43,9 +43,9 @@ pub(crate) struct SupervisedConsumer {
     pub(crate) listener: Option<AbortHandle>,
     /// When a worker last declared the consumer, in seconds since 1970.
     pub(crate) last_declared_at: f64,
-    /// When there was last a sign of a worker, and of an owner in any process.
-    workers_seen: Option<Instant>,
-    owner_seen: Instant,
+    /// When a worker of the consumer was last seen, and when the consumer last had an owner in any process.
+    workers_seen_at: Option<Instant>,
+    owner_seen_at: Instant,
     /// Whether a warning was logged that the database is a copy, but the consumer reads a stream of the original.
     is_warned_of_original: bool,
 }
@@ -71,8 +71,8 @@ impl SupervisedConsumer {
             next_start: Instant::now(),
             listener: None,
             last_declared_at: 0.0,
-            workers_seen: None,
-            owner_seen: Instant::now(),
+            workers_seen_at: None,
+            owner_seen_at: Instant::now(),
             is_warned_of_original: false,
         }
     }
@@ -88,16 +88,16 @@ impl SupervisedConsumer {
         declared.is_new = read_stream.is_none();
         self.last_declared_at = last_declared_at;
         if has_owner {
-            self.owner_seen = Instant::now();
+            self.owner_seen_at = Instant::now();
         }
         if has_owner && workers > 0 {
             self.note_worker_seen();
         }
         // A stream that this dispatcher leaves to others is an error only if workers wait and no owner appears.
-        let is_neglected = self.has_workers() && self.owner_seen.elapsed() > TAKEOVER_GRACE_PERIOD;
+        let lacks_owner = self.has_workers() && self.owner_seen_at.elapsed() > TAKEOVER_GRACE_PERIOD;
         let (source, fault) = match decision {
             StreamDecision::Reads(source) => (Some(source), None),
-            StreamDecision::LeavesToOthers(fault) => (None, is_neglected.then_some(fault)),
+            StreamDecision::LeavesToOthers(fault) => (None, lacks_owner.then_some(fault)),
             StreamDecision::Rejects(fault) => (None, Some(fault)),
         };
         self.warn_of_original(source.as_ref().filter(|_| reads_original));
@@ -105,6 +105,7 @@ impl SupervisedConsumer {
         if old != declared {
             self.declared.send_replace(declared.clone());
         }
+        // The work subject changes when the database restarts. Running workers still use the old one, so remember it.
         if old.subject != declared.subject {
             self.former_subjects.insert(0, old.subject.clone());
             self.former_subjects.retain(|subject| *subject != declared.subject);
@@ -112,12 +113,13 @@ impl SupervisedConsumer {
         }
         // The engine reads the accepted gaps (losses of events that an operator has accepted) only at its start.
         // Skips are in the same list, but the running engine applies them. A new engine would repeat the running calls.
-        let has_other_gaps = Skip::gaps_beside(&old.accepted_gaps).ne(Skip::gaps_beside(&declared.accepted_gaps))
+        let have_gaps_or_replays_changed = Skip::gaps_beside(&old.accepted_gaps)
+            .ne(Skip::gaps_beside(&declared.accepted_gaps))
             || old.replays != declared.replays;
-        // Until an engine is the owner, it looks for its consumer by the name.
+        // An engine that is not the owner yet looks its consumer up by name, so it has to restart after a rename.
         let is_waiting = |engine: &Engine| matches!(*engine.role.borrow(), Role::Starting | Role::StandBy);
         let has_former_name = old.name != declared.name && self.engine.as_ref().is_some_and(is_waiting);
-        if has_other_gaps || has_former_name || old.subject != declared.subject || self.source != source {
+        if have_gaps_or_replays_changed || has_former_name || old.subject != declared.subject || self.source != source {
             self.abort();
             self.source = source;
             self.problem = None;
@@ -165,18 +167,18 @@ impl SupervisedConsumer {
     }
 
     pub(crate) fn note_worker_seen(&mut self) {
-        self.workers_seen = Some(Instant::now());
+        self.workers_seen_at = Some(Instant::now());
     }
 
     /// Returns whether a listener is needed to notice workers in time. An owner receives their requests itself, and a
     /// standby reads their number from the database.
     pub(crate) fn needs_listener(&self) -> bool {
         let is_served = self.engine.as_ref().is_some_and(|engine| !matches!(*engine.role.borrow(), Role::Starting));
-        !is_served && self.workers_seen.is_none_or(|at| at.elapsed() > WORKER_PRESENCE_TTL / 2)
+        !is_served && self.workers_seen_at.is_none_or(|at| at.elapsed() > WORKER_PRESENCE_TTL / 2)
     }
 
     pub(crate) fn has_workers(&self) -> bool {
-        self.workers_seen.is_some_and(|at| at.elapsed() < WORKER_PRESENCE_TTL)
+        self.workers_seen_at.is_some_and(|at| at.elapsed() < WORKER_PRESENCE_TTL)
     }
 
     /// Returns the consumer's status, or `None` if another dispatcher is responsible for it.
@@ -208,7 +210,8 @@ impl SupervisedConsumer {
                 Role::Blocked(reason) => stall = Some(reason),
             }
         }
-        // A worker with a long `max_silence` does not count while it is silent, but its tasks do.
+        // `workers` omits a worker that has missed heartbeats. With a long `max_silence` it still holds its tasks, so
+        // tasks also count as a sign of a worker.
         if status.workers + status.tasks > 0 {
             self.note_worker_seen();
         }

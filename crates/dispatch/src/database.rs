@@ -29,11 +29,12 @@ const CONTESTED_WRITE_INTERVAL: Duration = Duration::from_secs(10);
 ///
 /// The query runs each second, and describing a thousand consumers is expensive. So it describes them only if their
 /// *version*, which works like an ETag, differs from the known one. The version changes with each row that the
-/// description comes from. Idle owners rely on the version, too. For their sake, it also changes if the tables are
-/// upgraded, or if the clock is set back to before a declaration.
+/// description comes from. An idle owner rereads its declaration only after the version has changed. So the version
+/// also changes if the tables are upgraded, or if the clock is set back to before a declaration.
 ///
-/// The workers of a standby keep repeating the same declaration. While the owner has workers of its own, only the
-/// content of a repeated declaration affects the version.
+/// Workers that are connected to a standby get no reply, so they keep repeating the same declaration, and each
+/// repetition rewrites its row. While the owner has workers of its own, the version therefore uses a hash of that row's
+/// content instead of its `xmin`.
 ///
 /// The *incarnation* identifies one run of the database: it changes with each restart, failover and restore. `to_jsonb`
 /// reads the columns that older versions of the tables lack. Those versions also lack `waljet.is_being_restored`, so
@@ -125,7 +126,7 @@ pub(crate) struct ListedConsumer {
     /// Whether `waljet copy` was run in its database, and whether it reads a stream that the original has used.
     pub(crate) is_in_copy: bool,
     pub(crate) reads_original: bool,
-    /// Whether a process has been its owner in the last seconds, and how many workers that one has reported.
+    /// Whether the consumer has had an owner in the last ten seconds, and how many workers that owner has reported.
     #[serde(skip)]
     pub(crate) has_owner: bool,
     #[serde(skip)]
@@ -133,8 +134,8 @@ pub(crate) struct ListedConsumer {
 }
 
 impl ListedConsumer {
-    /// Returns whether a dispatcher with this `nats.stream` would have given the consumer another stream, had it seen
-    /// the consumer first.
+    /// Returns whether the consumer's workers specify no stream, and it reads another stream than this dispatcher's
+    /// default, `own_stream`. Its stream then depends on which dispatcher happened to see it first.
     fn is_contested(&self, own_stream: &str) -> bool {
         self.named_stream.is_none() && self.read_stream.as_ref().is_some_and(|stream| stream != own_stream)
     }
@@ -166,7 +167,7 @@ pub(crate) struct Declarations<'a> {
     /// Notified whenever the consumers have changed, and before each reconnect after an error.
     changes: watch::Sender<()>,
     /// When the contested consumers were last recorded.
-    noted_at: Option<Instant>,
+    contested_recorded_at: Option<Instant>,
 }
 
 impl<'a> Declarations<'a> {
@@ -178,7 +179,7 @@ impl<'a> Declarations<'a> {
             consumers: Vec::new(),
             version: String::new(),
             changes,
-            noted_at: None,
+            contested_recorded_at: None,
         }
     }
 
@@ -190,7 +191,7 @@ impl<'a> Declarations<'a> {
                 self.changes.send_replace(());
                 self.version.clear();
                 // Always start with a new connection, since only the login shows whether it goes through a pooler.
-                SqlSession::for_consumers(self.options).await.map_err(|fault| self.explain(fault))?
+                SqlSession::for_consumers(self.options).await.map_err(|fault| self.add_hint(fault))?
             }
         };
         // Query again after each repair, until no consumer lacks a type.
@@ -214,7 +215,7 @@ impl<'a> Declarations<'a> {
             (listed.has_owner, listed.workers) = (workers.is_some(), workers.unwrap_or_default());
         }
         if snapshot.has_streams {
-            self.note_contested(&session, &consumers, own_stream).await?;
+            self.record_contested(&session, &consumers, own_stream).await?;
         }
         self.session = Some(session.sharing());
         Ok(consumers)
@@ -223,7 +224,7 @@ impl<'a> Declarations<'a> {
     /// Reads a snapshot. Fails while a dump is being restored.
     async fn query(&self, session: &SqlSession) -> Result<DeclarationSnapshot, Fault> {
         let rows = session.cached("read the declared consumers", &snapshot_query(&self.version)).await;
-        let snapshot: DeclarationSnapshot = serde_json::from_str(&rows.map_err(|fault| self.explain(fault))?.concat())
+        let snapshot: DeclarationSnapshot = serde_json::from_str(&rows.map_err(|fault| self.add_hint(fault))?.concat())
             .map_err(|cause| {
                 Fault::new(TABLES, "waljet.consumer_declaration has a row that cannot be read").cause(cause)
             })?;
@@ -241,7 +242,7 @@ impl<'a> Declarations<'a> {
     }
 
     /// Records the contested consumers in the database for `waljet status`, which does not contact this process.
-    async fn note_contested(
+    async fn record_contested(
         &mut self,
         session: &SqlSession,
         all: &[ListedConsumer],
@@ -249,10 +250,10 @@ impl<'a> Declarations<'a> {
     ) -> Result<(), Fault> {
         let contested = all.iter().filter(|listed| listed.is_contested(own_stream));
         let names: Vec<_> = contested.map(|listed| quote_literal(&listed.declared.name)).collect();
-        if names.is_empty() || self.noted_at.is_some_and(|at| at.elapsed() < CONTESTED_WRITE_INTERVAL) {
+        if names.is_empty() || self.contested_recorded_at.is_some_and(|at| at.elapsed() < CONTESTED_WRITE_INTERVAL) {
             return Ok(());
         }
-        self.noted_at = Some(Instant::now());
+        self.contested_recorded_at = Some(Instant::now());
         let statement = format!(
             "INSERT INTO waljet.consumer_dispatch (consumer, rival_stream, rival_seen_at)
             SELECT id, {}, now() FROM waljet.consumer WHERE name IN ({})
@@ -263,7 +264,7 @@ impl<'a> Declarations<'a> {
         );
         let noted =
             session.value_as_owner("record a consumer that specifies no stream", "consumer_dispatch", &statement).await;
-        noted.map(drop).map_err(|fault| self.explain(fault))
+        noted.map(drop).map_err(|fault| self.add_hint(fault))
     }
 
     /// Writes the `lost` types of a consumer back into the database, and logs a warning.
@@ -279,7 +280,7 @@ impl<'a> Declarations<'a> {
         let done = session
             .value_as_owner("restore the declared event types that were lost", "consumer_type", &statement)
             .await;
-        done.map_err(|fault| self.explain(fault))?;
+        done.map_err(|fault| self.add_hint(fault))?;
         let database = name(self.options);
         let types = lost.keys().collect::<Vec<_>>();
         let hint = hint!(
@@ -298,7 +299,7 @@ impl<'a> Declarations<'a> {
     }
 
     /// Adds a hint to the errors that an operator can fix: a pooler, missing tables or missing privileges.
-    fn explain(&self, fault: Fault) -> Fault {
+    fn add_hint(&self, fault: Fault) -> Fault {
         if fault.code == waljet_postgres::error::POOLER {
             let what = format!("database {} is behind a pooler, expected a direct connection", name(self.options));
             Fault::new(POOLER, what)

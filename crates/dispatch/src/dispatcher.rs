@@ -87,22 +87,24 @@ impl DeclaredConsumer {
         since.map_or(StartPosition::First, |since| StartPosition::At(since.saturating_sub(CLOCK_SKEW)))
     }
 
-    /// Looks up in the relay's journal (its index of published events) which sequence the stream had reached at the
-    /// declaration, if the consumer's own database has no relay for that stream. If the lookup fails, the stream alone
-    /// has to show that nothing is lost.
-    async fn learn_marks(&mut self, journal: ConnectOptions, stream: &str) {
+    /// Adds to `stream_marks` the sequence that the stream had reached when a new consumer was declared, unless its own
+    /// database knows that sequence. The source is the relay's journal (its index of published events). If the lookup
+    /// fails, the mark stays unknown, and only the stream's own state can show that no event is lost.
+    async fn load_marks_from_journal(&mut self, journal: ConnectOptions, stream: &str) {
         if !self.is_new || self.stream_marks.iter().any(|mark| mark.stream == stream) {
             return;
         }
         let journal = JournalTable::new(journal, "", None).read_only();
         let found = timeout(JOURNAL_TIMEOUT, journal.sequences_at(stream, Timestamp(self.declared_at))).await;
         let mark = |(created, sequence)| StreamMark { stream: stream.to_owned(), created, sequence };
+        // A timeout and a failed query both add no mark.
         self.stream_marks.extend(found.into_iter().flatten().flatten().map(mark));
     }
 
     /// Returns when the consumer was first declared, and which sequence `stream` had reached then, if that is known.
     fn origin(&self, stream: &str) -> DeclarationOrigin {
-        // After a restore, a type can count from before the declaration that the database knows.
+        // After a restore, the consumer may have been declared anew, while its restored types start earlier. The stream
+        // marks belong to the new declaration, so they do not apply to that earlier time.
         if let Some(&time) = self.types.0.values().flatten().min().filter(|since| **since < self.declared_at) {
             return DeclarationOrigin { time, mark: None };
         }
@@ -194,7 +196,7 @@ impl Dispatcher {
 
     async fn serve(self, db_writer: DbWriter) -> Result<(), Fault> {
         let Self {
-            consumer: last_read,
+            consumer: latest_declaration,
             changes,
             owners,
             former_subjects,
@@ -208,16 +210,19 @@ impl Dispatcher {
             stop_reason,
             role,
         } = self;
-        let mut consumer = last_read.borrow().clone();
+        let mut consumer = latest_declaration.borrow().clone();
         if let Some(journal) = journal {
-            Box::pin(consumer.learn_marks(journal, &broker.stream)).await;
+            Box::pin(consumer.load_marks_from_journal(journal, &broker.stream)).await;
         }
-        let usual = SchedulerLimits::new(usize::MAX, Retries::default());
+        let default_limits = SchedulerLimits::new(usize::MAX, Retries::default());
         let mut service = ConsumerService {
             start: consumer.start(),
             origin: Some(consumer.origin(&broker.stream)),
             name: consumer.name,
-            limits: SchedulerLimits { queued_bytes: queued_bytes.unwrap_or(usual.queued_bytes), ..usual },
+            limits: SchedulerLimits {
+                queued_bytes: queued_bytes.unwrap_or(default_limits.queued_bytes),
+                ..default_limits
+            },
             abandoned: Abandoned::All,
             replays: consumer.replays,
             accepted: consumer.accepted_gaps,
@@ -237,6 +242,7 @@ impl Dispatcher {
         let mut drained = None;
         let ended = async {
             let Some((takeover, mut lanes)) = service.open(takeover).await? else { return Ok(OwnershipEnd::TakenOver) };
+            // A database job has another reply than the expected one only if this process has lost the ownership.
             // The issuer creates the tickets (fencing tokens) that workers need in order to commit.
             let DbReply::Issuer(issuer) = db_writer.clone().perform(DbJob::Issue(owned, takeover.position)).await?
             else {
@@ -245,15 +251,16 @@ impl Dispatcher {
             let DbReply::Declaration(declaration) = db_writer.clone().perform(DbJob::Declaration(owned)).await? else {
                 return Ok(OwnershipEnd::TakenOver);
             };
-            // The database may have been restored while this process was a standby. Lost types have to be restored
-            // first.
+            // The database may have been restored while this process was a standby. If it lacks types that the
+            // supervisor last read, give up the ownership, so that the supervisor writes them back first.
             let declared = &declaration.subscription.types;
             let types = Types(declared.iter().map(|own| (own.range.pattern.clone(), own.range.since)).collect());
-            if !types.lacking(&last_read.borrow().types).0.is_empty() {
+            if !types.lacking(&latest_declaration.borrow().types).0.is_empty() {
                 return Ok(OwnershipEnd::TakenOver);
             }
-            // Stop at once: finding the event of an unsure type again would take seconds, in which the consumer would
-            // look healthy.
+            // A type is *unsure* if a restore may have lost an earlier declaration of it. If the previous owner stopped
+            // at such a type, stop again at once. Reading on to the event that caused the stop would take seconds, in
+            // which the consumer would look healthy.
             let unsure = declared.iter().filter(|own| own.is_unsure);
             let mut halts = unsure.map(|own| hints::unsure_type(&service.name, &own.range));
             if let Some(halt) = halts.find(|halt| halt.gap == declaration.gap) {
@@ -279,7 +286,7 @@ impl Dispatcher {
                 Dispatch::new(&mut lanes, initial_state),
                 Arc::clone(&ownership),
                 (&service, takeover.created),
-                (last_read.clone(), changes, stop_reason.clone()),
+                (latest_declaration.clone(), changes, stop_reason.clone()),
                 role,
                 results::ResultLog::new(service.name.clone()),
             );

@@ -31,15 +31,16 @@ struct OutboxDatabase {
     connect: ConnectOptions,
     /// When a query last timed out. Locked during a query.
     timed_out_at: Mutex<Option<Instant>>,
-    /// The relay's stream, if the relay writes no refill notes into that stream's settings.
-    without_notes: Option<String>,
+    /// The name of the relay's stream, if its refill notes have to come from the journal. `None` if the relay writes
+    /// them into the stream's settings.
+    stream_without_notes: Option<String>,
     /// The last note that was looked up.
-    known: Mutex<Option<KnownNote>>,
+    cached: Mutex<Option<CachedNote>>,
 }
 
 /// A cached refill note for one state of a stream.
 #[derive(Debug)]
-struct KnownNote {
+struct CachedNote {
     /// The stream's creation time.
     created: String,
     /// Whether the stream had not assigned any sequence yet.
@@ -56,8 +57,8 @@ impl DispatcherOptions {
         Some(Arc::new(OutboxDatabase {
             connect: self.journal.clone()?,
             timed_out_at: Mutex::default(),
-            without_notes: (!self.has_notes).then(|| self.stream.clone()),
-            known: Mutex::default(),
+            stream_without_notes: (!self.has_notes).then(|| self.stream.clone()),
+            cached: Mutex::default(),
         }))
     }
 }
@@ -73,11 +74,12 @@ impl Journal for OutboxDatabase {
 
     fn note<'a>(&'a self, stream: &'a str, created: &'a str, last: u64) -> BoxFuture<'a, Option<RefillNote>> {
         Box::pin(async move {
-            if self.without_notes.as_deref() != Some(stream) {
+            if self.stream_without_notes.as_deref() != Some(stream) {
                 return None;
             }
-            let (mut known, is_unused) = (self.known.lock().await, last == 0);
-            let earlier = known.as_ref().filter(|known| known.created == created);
+            let (mut cached, is_unused) = (self.cached.lock().await, last == 0);
+            let earlier = cached.as_ref().filter(|cached| cached.created == created);
+            // Use the cached note, unless it has expired or the stream has got its first message since.
             if let Some(earlier) = earlier
                 && earlier.is_unused == is_unused
                 && earlier.expires_at.is_none_or(|time| Instant::now() < time)
@@ -87,17 +89,19 @@ impl Journal for OutboxDatabase {
             let response =
                 self.query(Box::pin(async move { self.journal_table().lineage(stream, created).await })).await;
             let (note, may_change) = match response {
+                // The journal began with another stream, so this one may be a refill.
                 Ok(Some(head)) if head.history != created => (note_of_later_stream(head, created, last), true),
                 Ok(_) => (RefillNote::default(), false),
-                // The journal is unreachable, but consumers in other databases have to continue. They identify the
-                // stream by their last message, as long as the stream retains it.
+                // The journal is unreachable, but consumers in other databases have to continue. Use the last note if
+                // the stream already had messages then, and otherwise an empty one. Without a note, a reader recognizes
+                // the stream by the last message that it has read, as long as the stream retains it.
                 Err(_) => {
                     let verified = earlier.filter(|earlier| !earlier.is_unused);
                     (verified.map(|earlier| earlier.note.clone()).unwrap_or_default(), true)
                 }
             };
             let expires_at = may_change.then(|| Instant::now() + NOTE_TTL);
-            *known = Some(KnownNote { created: created.to_owned(), is_unused, note: note.clone(), expires_at });
+            *cached = Some(CachedNote { created: created.to_owned(), is_unused, note: note.clone(), expires_at });
             Some(note)
         })
     }
@@ -126,13 +130,14 @@ impl OutboxDatabase {
     }
 }
 
-/// Returns the refill note for a stream that was created later than the one with which the journal began.
+/// Returns the refill note for a stream that was created later than the one with which the journal began. `last` is the
+/// stream's last sequence.
 fn note_of_later_stream(head: Head, created: &str, last: u64) -> RefillNote {
     // The journal already knows this stream, so its refill has begun.
     if head.created == created {
         RefillNote { until: head.refilled_to.min(head.end), history: Some(head.history) }
     } else if last == 0 && head.end > 0 {
-        // No refill has begun, but all sequences are still free for one.
+        // The stream is still empty, so the relay can refill it with all events of the journal.
         RefillNote { until: head.end, history: Some(head.history) }
     } else {
         RefillNote::default()

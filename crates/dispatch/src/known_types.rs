@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 
 use crate::dispatcher::{DeclaredConsumer, Types};
 
-/// The types of each consumer, with the incarnation of the database (its run between restarts) that had them.
+/// Maps a consumer's name to the incarnation of the database (its run between restarts) in which the consumer was last
+/// seen, and to the types that it had then.
 ///
 /// Within one incarnation, only an operator removes a type or a consumer, and that removal must not be undone.
 #[derive(Debug, Default)]
@@ -19,15 +20,19 @@ impl KnownTypes {
     /// A consumer that is lost as a whole is remembered until a worker declares it again.
     pub(crate) fn compare(&mut self, incarnation: &str, declared: &[&DeclaredConsumer]) -> Option<(String, Types)> {
         for consumer in declared {
-            let Some((_, known)) = self.0.get(&consumer.name).filter(|(had, _)| had != incarnation) else { continue };
+            let Some((_, known)) = self.0.get(&consumer.name).filter(|(seen_in, _)| seen_in != incarnation) else {
+                continue;
+            };
             let lost = consumer.types.lacking(known);
             if !lost.0.is_empty() {
                 return Some((consumer.name.clone(), lost));
             }
         }
-        self.0.retain(|_, (had, _)| had != incarnation);
+        // Forget the entries of this incarnation, so that what an operator has removed stays removed.
+        self.0.retain(|_, (seen_in, _)| seen_in != incarnation);
         for DeclaredConsumer { name, types, original_times, .. } in declared {
-            // A database that has lost a backfill has lost its effects, too, so its events must not count as covered.
+            // Remember each start time as it was before any backfill. A restore that loses a backfill also loses its
+            // effects, so writing the earlier time back would wrongly mark those events as delivered.
             let mut types = types.clone();
             types.0.extend(original_times.0.clone());
             self.0.insert(name.clone(), (incarnation.to_owned(), types));

@@ -56,9 +56,9 @@ impl NatsConnection {
 async fn refresh_max_payload(options: NatsOptions, client: async_nats::Client, limit: watch::Sender<usize>) {
     let connects = || client.statistics().connects.load(std::sync::atomic::Ordering::Relaxed);
     loop {
-        let before = connects();
+        let connects_before = connects();
         let since = tokio::time::Instant::now();
-        while connects() == before && since.elapsed() < MAX_PAYLOAD_TTL {
+        while connects() == connects_before && since.elapsed() < MAX_PAYLOAD_TTL {
             sleep(RECONNECT_DELAY).await;
         }
         limit.send_replace(read_max_payload(&options, &client).await);

@@ -42,19 +42,21 @@ impl Drop for SeedReporter {
     }
 }
 
+/// Reads a number from an environment variable.
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-fn seeds(usual: u64) -> std::ops::Range<u64> {
+/// Returns the seeds to run: `default_count` of them, unless environment variables select others.
+fn seeds(default_count: u64) -> std::ops::Range<u64> {
     let first = number("WALJET_SIM_FIRST_SEED").unwrap_or(0);
-    let count = number("WALJET_SIM_SEEDS").unwrap_or(usual);
+    let count = number("WALJET_SIM_SEEDS").unwrap_or(default_count);
     number("WALJET_SIM_SEED").map_or(first..first + count, |seed| seed..seed + 1)
 }
 
 /// Runs the seeds, and passes each finished world to `add`. Returns whether at least the usual number of seeds ran.
-fn run(usual: u64, new: impl Fn(u64) -> SimWorld, mut add: impl FnMut(&SimWorld)) -> bool {
-    let seeds = seeds(usual);
+fn run(default_count: u64, new: impl Fn(u64) -> SimWorld, mut add: impl FnMut(&SimWorld)) -> bool {
+    let seeds = seeds(default_count);
     for seed in seeds.clone() {
         let _named = SeedReporter(seed);
         let mut world = new(seed);
@@ -63,18 +65,20 @@ fn run(usual: u64, new: impl Fn(u64) -> SimWorld, mut add: impl FnMut(&SimWorld)
         }
         add(&world);
     }
-    seeds.count() as u64 >= usual
+    seeds.count() as u64 >= default_count
 }
 
+/// Handlers run in the consumer's own processes, which crash, freeze and replace each other.
 #[test]
 fn each_event_has_its_effect_once_and_in_order() {
     let mut total = FaultTally::default();
-    let is_whole = run(SEEDS, SimWorld::new, |world| total.add(&world.counts));
+    let ran_all_seeds = run(SEEDS, SimWorld::new, |world| total.add(&world.counts));
     println!("{total:?}");
     // A simulation in which nothing happens proves nothing.
-    assert!(!is_whole || total.all().iter().all(|count| *count > 0), "{total:?}");
+    assert!(!ran_all_seeds || total.all().iter().all(|count| *count > 0), "{total:?}");
 }
 
+/// Dispatchers give the events to unreliable workers. Each kind of incident has to occur in some seed.
 #[test]
 fn each_event_has_its_effect_once_and_in_order_whatever_workers_do() {
     let mut total = BTreeMap::<Incident, u64>::new();
@@ -82,11 +86,12 @@ fn each_event_has_its_effect_once_and_in_order_whatever_workers_do() {
         let incidents = world.worker_set.iter().flat_map(|worker_set| &worker_set.incidents);
         incidents.for_each(|incident| *total.entry(*incident).or_default() += 1);
     };
-    let is_whole = run(SEEDS_WITH_WORKERS, |seed| SimWorld::new(seed).with_workers(), add);
+    let ran_all_seeds = run(SEEDS_WITH_WORKERS, |seed| SimWorld::new(seed).with_workers(), add);
     println!("{total:?}");
-    assert!(!is_whole || total.len() == Incident::COUNT, "{total:?}");
+    assert!(!ran_all_seeds || total.len() == Incident::COUNT, "{total:?}");
 }
 
+/// The database is restored repeatedly, and the stream is refilled from it. Every tenth seed has workers.
 #[test]
 fn each_event_has_its_effect_once_and_in_order_after_restores_of_the_database() {
     let new = |seed: u64| {
@@ -96,6 +101,7 @@ fn each_event_has_its_effect_once_and_in_order_after_restores_of_the_database() 
     run(SEEDS_WITH_RESTORES, new, |_| ());
 }
 
+/// Dispatchers keep stopping while long jobs run. At least one job has to commit under a later owner.
 #[test]
 fn a_job_that_outlives_its_dispatcher_has_its_effect_once_and_in_order() {
     let mut survivors = 0;
@@ -103,22 +109,24 @@ fn a_job_that_outlives_its_dispatcher_has_its_effect_once_and_in_order() {
         let incidents = world.worker_set.iter().flat_map(|worker_set| &worker_set.incidents);
         survivors += incidents.filter(|incident| **incident == Incident::CommittedAfterHandover).count();
     };
-    let is_whole = run(SEEDS_WITH_DEPLOYMENTS, |seed| SimWorld::new(seed).with_workers().with_deployments(), add);
+    let ran_all_seeds = run(SEEDS_WITH_DEPLOYMENTS, |seed| SimWorld::new(seed).with_workers().with_deployments(), add);
     println!("{survivors} jobs have committed under a later owner");
-    assert!(!is_whole || survivors > 0);
+    assert!(!ran_all_seeds || survivors > 0);
 }
 
+/// Types are declared, backfilled, skipped and dropped at random, before or after their events are published.
 #[test]
 fn each_event_has_its_effect_once_whether_its_publisher_or_its_handler_is_deployed_first() {
     let mut total = [0; 3];
     let new = |seed| SimWorld::new(seed).with_workers().with_releases();
-    let is_whole = run(SEEDS_WITH_RELEASES, new, |world| {
+    let ran_all_seeds = run(SEEDS_WITH_RELEASES, new, |world| {
         total.iter_mut().zip(world.backfilled()).for_each(|(sum, more)| *sum += more);
     });
     println!("events of backfills that were given, shelved and taken back: {total:?}");
-    assert!(!is_whole || !total.contains(&0));
+    assert!(!ran_all_seeds || !total.contains(&0));
 }
 
+/// Most handlers have `on_dead="pass"`, so later events may overtake a dead letter, but no other event.
 #[test]
 fn each_event_has_its_effect_once_and_only_a_stored_dead_letter_is_passed() {
     let mut passed = 0;
@@ -126,11 +134,12 @@ fn each_event_has_its_effect_once_and_only_a_stored_dead_letter_is_passed() {
         let world = SimWorld::new(seed).with_workers().with_jobs();
         if seed.is_multiple_of(3) { world.with_deployments() } else { world }
     };
-    let is_whole = run(SEEDS_WITH_JOBS, new, |world| passed += world.passed());
+    let ran_all_seeds = run(SEEDS_WITH_JOBS, new, |world| passed += world.passed());
     println!("{passed} dead letters were passed");
-    assert!(!is_whole || passed > 0);
+    assert!(!ran_all_seeds || passed > 0);
 }
 
+/// Ten seeds run twice each, and have to make the same decisions both times.
 #[test]
 fn a_seed_repeats_its_run_exactly() {
     let digest = |seed| {

@@ -100,7 +100,8 @@ pub enum ConsumerState {
 #[derive(Clone, Debug, Default)]
 pub struct DispatchStatusTracker {
     observations: Arc<Mutex<Observations>>,
-    /// Each task that owns a consumer, or may still acquire one, holds a receiver.
+    /// Why the dispatcher stops. Each engine holds a receiver until it has released its consumer, and each supervisor
+    /// until it starts no more engines. So the channel closes when the handover is complete.
     stop_reason: watch::Sender<Stop>,
 }
 
@@ -110,7 +111,7 @@ struct Observations {
     alive_at: Option<Instant>,
     /// The NATS client, or why connecting has failed. `None` before the first attempt.
     nats: Option<Result<Client, Problem>>,
-    /// The consumers of each database, and why it cannot be read.
+    /// By the name of each database: the status of its consumers, and the problem if it cannot be read.
     databases: BTreeMap<String, (Vec<ConsumerStatus>, Option<Problem>)>,
 }
 
@@ -156,18 +157,18 @@ impl DispatchStatusTracker {
     ///
     /// The handover goes on if this is dropped.
     pub async fn hand_over(&self) {
-        self.give_reason(Stop::WithWorkers);
+        self.set_stop_reason(Stop::WithWorkers);
         self.stop_reason.closed().await;
     }
 
     /// Records before the shutdown that the worker exited unexpectedly, so that its running events count as possible
     /// poison events.
     pub fn note_worker_exit(&self) {
-        self.give_reason(Stop::AfterWorkerExit);
+        self.set_stop_reason(Stop::AfterWorkerExit);
     }
 
     /// Sets the reason for stopping, unless one is already set. `Stop::Alone` is the initial value.
-    fn give_reason(&self, reason: Stop) {
+    fn set_stop_reason(&self, reason: Stop) {
         self.stop_reason.send_modify(|known| *known = if *known == Stop::Alone { reason } else { *known });
     }
 
@@ -195,6 +196,7 @@ impl DispatchStatusTracker {
     /// Records why there is no connection to NATS yet, and logs it if it is new.
     pub fn not_connected(&self, fault: &Fault) {
         let problem = Problem::from(fault);
+        // Store the problem, and log it unless the previous one was the same.
         if !matches!(self.lock().nats.replace(Err(problem.clone())), Some(Err(known)) if known == problem) {
             tracing::warn!(
                 code = problem.code,

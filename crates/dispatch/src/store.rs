@@ -114,8 +114,9 @@ impl ConsumerTables {
             ORDER BY c.name"
         );
         match self.cached(context, &sql, |row| consumer(row, &layout)).await {
+            // A role without privileges gets no error if the database has never had a consumer.
             Err(fault) if fault.code == PRIVILEGE && !self.session.has_had_rows("consumer").await? => Ok(Vec::new()),
-            // The rows may be those of an earlier call, from before an upgrade of the tables.
+            // Cached rows may be from before an upgrade of the tables, so give them the current layout.
             found => Ok(found?.into_iter().map(|row| ConsumerRow { layout: layout.clone(), ..row }).collect()),
         }
     }
@@ -162,7 +163,7 @@ impl ConsumerTables {
             DELETE FROM waljet.consumer_done WHERE consumer = {id} AND sequence > {sequence};
             DELETE FROM waljet.consumer_event WHERE consumer = {id} AND sequence > {sequence}"
         );
-        self.exclusively("rewind", consumer, &statements).await
+        self.execute_exclusively("rewind", consumer, &statements).await
     }
 
     /// Removes a consumer with its waiting events, and with its declaration if workers have made one.
@@ -178,12 +179,12 @@ impl ConsumerTables {
             statements += &format!("DELETE FROM waljet.consumer_declaration WHERE name = ({name});");
         }
         statements += &format!("DELETE FROM waljet.consumer WHERE id = {id}");
-        self.exclusively("remove", consumer, &statements).await
+        self.execute_exclusively("remove", consumer, &statements).await
     }
 
-    /// Runs statements while no transaction of the owner is open. The owner's heartbeat blocks meanwhile, so the lock
-    /// timeout is shorter than its lease.
-    async fn exclusively(self, verb: &str, consumer: &ConsumerRow, statements: &str) -> Result<(), Fault> {
+    /// Runs statements under the consumer's advisory lock, which waits until no transaction of the consumer is open.
+    /// The owner cannot renew its lease meanwhile, so the lock timeout is shorter than that lease.
+    async fn execute_exclusively(self, verb: &str, consumer: &ConsumerRow, statements: &str) -> Result<(), Fault> {
         let id = consumer.id;
         let sql = format!(
             "BEGIN; SET LOCAL lock_timeout = '5s'; SELECT pg_advisory_xact_lock({LOCK}, {id}); {statements}; COMMIT"

@@ -49,6 +49,8 @@ impl ListedConsumer {
         } else if self.named_stream.is_some() {
             StreamDecision::LeavesToOthers(not_served(name, stream, self.is_in_copy))
         } else {
+            // The workers specify no stream, and a dispatcher with another default stream has served the consumer
+            // first.
             let own = &options.stream;
             let what = format!(
                 "consumer {name:?} names no stream; it reads {stream:?}, the nats.stream of the dispatcher that first \

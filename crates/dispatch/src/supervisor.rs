@@ -93,6 +93,7 @@ impl<'a> Supervisor<'a> {
         }
         // A handover waits until all receivers of this channel are dropped.
         drop(stop_reason);
+        // After a handover, the engines keep reporting on long jobs. The drain timeout starts only with the shutdown.
         shutdown.draining().await;
         let drained = async { while self.engines.join_next().await.is_some() {} };
         tokio::select! {
@@ -148,11 +149,13 @@ impl<'a> Supervisor<'a> {
             () = sleep(POLL_INTERVAL) => {}
             Some(ended) = self.engines.join_next_with_id() => match ended {
                 Ok((task, result)) => self.ended(task, result),
+                // The engine was aborted, or has panicked.
                 Err(error) => self.ended(error.id(), Ok(())),
             },
-            Some(heard) = self.listeners.join_next() => {
+            Some(first_heard) = self.listeners.join_next() => {
+                // Also collect the other listeners that have finished, so that one poll serves them all.
                 let others = std::iter::from_fn(|| self.listeners.try_join_next());
-                for identity in others.chain([heard]).flatten() {
+                for identity in others.chain([first_heard]).flatten() {
                     if let Some(consumer) = self.consumers.get_mut(&identity) {
                         consumer.listener = None;
                         consumer.note_worker_seen();
@@ -181,6 +184,7 @@ impl<'a> Supervisor<'a> {
         }
         let mut newest_first: Vec<_> = current.iter_mut().collect();
         newest_first.sort_by(|(_, one), (_, other)| other.last_declared_at.total_cmp(&one.last_declared_at));
+        // Consumers without workers get an engine only if they are among the most recently declared.
         let mut idle_engines = 0;
         for (identity, consumer) in newest_first {
             idle_engines += usize::from(consumer.source.is_some() && !consumer.has_workers());
@@ -222,11 +226,11 @@ impl<'a> Supervisor<'a> {
         consumer: &SupervisedConsumer,
         StreamSelection { stream, subjects }: StreamSelection,
     ) -> Engine {
-        let (stopping, stop) = watch::channel(false);
-        let (role, roles) = watch::channel(Role::default());
+        let (stop_sender, stop) = watch::channel(false);
+        let (role, role_receiver) = watch::channel(Role::default());
         let NatsConnection { requests, max_payload } = self.nats.clone();
         let database = Connector(self.database.clone());
-        // With this level, a log that has only warnings or errors names the consumer, too.
+        // The span has the level `error`, so that it is enabled, and names the consumer, at any log level.
         let span = error_span!("dispatch", consumer = consumer.name(), database = self.name);
         let former_subjects = consumer.former_subjects.clone();
         let (journal, max_moved_events) = (self.options.journal.clone(), self.options.max_moved_events);
@@ -256,8 +260,8 @@ impl<'a> Supervisor<'a> {
         };
         Engine {
             task: self.engines.spawn(engine.instrument(span)),
-            stop: stopping,
-            role: roles,
+            stop: stop_sender,
+            role: role_receiver,
             reported: Instant::now(),
         }
     }
@@ -279,10 +283,12 @@ impl<'a> Supervisor<'a> {
                 "not the owner any more: the connection was lost, or the consumer was taken over, rewound or removed"
             );
         };
-        let pause = if [BROKER, STREAM].contains(&fault.code) { POLL_INTERVAL } else { RESTART_DELAY };
+        let restart_delay = if [BROKER, STREAM].contains(&fault.code) { POLL_INTERVAL } else { RESTART_DELAY };
         let problem = Some(Problem::from(&with_hint(fault, self.database)));
-        // A gap found while reading gets its id at the next start, so restart quickly the first time.
-        consumer.next_start = Instant::now() + if consumer.problem == problem { pause } else { POLL_INTERVAL / 2 };
+        // Restart quickly after a new problem, and wait longer only if it repeats. A gap that was found while reading
+        // gets its id, which the operator needs to accept it, only at the next start.
+        consumer.next_start =
+            Instant::now() + if consumer.problem == problem { restart_delay } else { POLL_INTERVAL / 2 };
         consumer.set_problem(problem);
     }
 }

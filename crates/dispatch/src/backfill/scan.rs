@@ -16,8 +16,8 @@ use waljet_stream::reader::{Gap, Pages, Stream};
 
 use super::search::EarlierEvent;
 
-/// How much earlier a scan starts: event and stream times come from different clocks, and a row may be older than its
-/// commit.
+/// A scan starts this long before the first wanted time, so that it misses no event. Event times and stream times come
+/// from different clocks, and an outbox row may be older than its commit.
 const CLOCK_MARGIN_MICROS: i64 = 3_600_000_000;
 /// How long to wait for a message before checking the state of the stream.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -33,8 +33,8 @@ pub(crate) struct Scan {
     /// The sequences still to scan: the start is the last one read, and the end is the last one wanted.
     positions: Range<u64>,
     /// The length of the whole range, for progress reports.
-    messages: u64,
-    /// The last range of messages that had been removed before the scan reached them.
+    total_messages: u64,
+    /// The last range of sequences, as `(from, to)`, that the stream had removed before the scan reached them.
     pub(crate) missed: Option<(u64, u64)>,
 }
 
@@ -47,20 +47,20 @@ impl Scan {
         positions: Range<u64>,
     ) -> Result<Self, Fault> {
         let since = wanted.iter().map(|range| range.since).min().flatten();
-        let by_time = match since {
+        let sequence_at_since = match since {
             Some(since) => stream.position_at(since.saturating_sub(CLOCK_MARGIN_MICROS)).await?.sequence,
             None => 0,
         };
         let first = stream.sequences().await?.start;
         // Go back by the size of the duplicate detection window, but not beyond the stream's first message.
-        let after = positions.start.max(by_time).saturating_sub(REMEMBERED).max(first.saturating_sub(1));
+        let after = positions.start.max(sequence_at_since).saturating_sub(REMEMBERED).max(first.saturating_sub(1));
         Ok(Self {
             pages: stream.pages(Position::new(after, 0), 2, IDLE_POLL_INTERVAL).await,
             patterns: wanted.iter().map(|range| range.pattern.clone()).collect(),
             replays: subscription.replays.clone(),
             positions: after..positions.end,
             missed: None,
-            messages: positions.end.saturating_sub(after),
+            total_messages: positions.end.saturating_sub(after),
         })
     }
 
@@ -70,7 +70,7 @@ impl Scan {
     }
 
     pub(crate) fn report(&self, progress: &mut dyn Progress) {
-        progress.show(self.messages - self.positions.end.saturating_sub(self.read_to()), self.messages);
+        progress.show(self.total_messages - self.positions.end.saturating_sub(self.read_to()), self.total_messages);
     }
 
     /// Returns the events of the next page, which may extend beyond the end of the range. After that, returns `None`.
@@ -90,16 +90,17 @@ impl Scan {
                 )));
             }
         };
+        // The next page begins after this one, also if its messages had expired.
         self.positions.start = to;
         self.missed = missed.or(self.missed);
         let has_type = |(_, event): &(Position, Event)| {
             let kind = event.full_type();
             self.patterns.iter().any(|pattern| matches_pattern(pattern, &kind))
         };
-        let earlier = |(position, event): (Position, Event)| EarlierEvent {
+        let to_earlier_event = |(position, event): (Position, Event)| EarlierEvent {
             time: CommitTime::of(&event, position.stored_at),
             arrived: Arrived::of_event(position, event.detached(), &self.replays).with_original_id(),
         };
-        Ok(Some(events.into_iter().filter(has_type).map(earlier).collect()))
+        Ok(Some(events.into_iter().filter(has_type).map(to_earlier_event).collect()))
     }
 }

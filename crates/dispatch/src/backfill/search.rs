@@ -59,9 +59,10 @@ impl<M> BackfillSearch<M> {
 
     /// Examines the next event. Events before the search's first position only serve to recognize duplicates.
     pub(crate) fn read(&mut self, event: EarlierEvent<M>) {
-        let is_found =
+        let awaits_backfill =
             self.subscription.disposition(&event.facts()) == EventDisposition::AwaitsBackfill { has_started: true };
-        if self.recent.insert(&event.arrived.id) && is_found {
+        // Every id is recorded, even of an unwanted event. `insert` returns false for a duplicate.
+        if self.recent.insert(&event.arrived.id) && awaits_backfill {
             self.bytes += event.arrived.size;
             self.found.push(event.arrived);
         }
@@ -89,7 +90,7 @@ impl<M> EarlierEvent<M> {
         EventFacts::of(&self.arrived, self.time, RelativePosition::Behind)
     }
 
-    /// Returns whether only another backfill would deliver this event.
+    /// Returns whether the event is older than its type's start time, so that only a new backfill would deliver it.
     pub(super) fn is_too_old_for(&self, subscription: &Subscription) -> bool {
         !self.arrived.ignored && matches!(subscription.disposition(&self.facts()), EventDisposition::TooOld(_))
     }

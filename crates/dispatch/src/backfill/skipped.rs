@@ -17,7 +17,8 @@ const RECENT_WINDOW_MICROS: i64 = 3_600_000_000;
 /// The maximum number of types that are tracked. There can be many, because a type may contain an id.
 const MAX_TYPES: usize = 1_000;
 
-/// When the first skipped event was committed, for each type of event and each index of a pattern that matches it.
+/// Maps an event type, and the index of a range in `recent` that covers it, to the commit time of its first skipped
+/// event.
 type FirstTimes = BTreeMap<(Arc<str>, usize), i64>;
 
 /// Returns the skipped events, if any, for each type that needs a check.
@@ -26,42 +27,44 @@ pub(crate) async fn find_skipped(
     subscription: &Subscription,
 ) -> Result<Vec<(String, Option<SkippedEvents>)>, Fault> {
     let unchecked = || subscription.types.iter().filter(|state| state.needs_check).map(|state| &state.range);
+    // The window that ends at a type's start time, or `None` if that window is empty.
     let shortly_before = |range: &TypeRange| {
         let since = subscription.earliest(Some(range.since?.saturating_sub(RECENT_WINDOW_MICROS)));
         (since < range.since).then(|| TypeRange::new(&range.pattern, since))
     };
     let recent: Vec<_> = unchecked().filter_map(shortly_before).collect();
-    let mut found = FirstTimes::new();
+    let mut first_skipped = FirstTimes::new();
     if !recent.is_empty() {
-        found = first_times(stream, subscription, &recent).await?;
+        first_skipped = first_times(stream, subscription, &recent).await?;
     }
-    // Only now is the whole stream read. A release that deploys its workers first never needs that.
-    if !found.is_empty() {
-        remove_old_types(stream, subscription, &recent, &mut found).await?;
+    // Ruling out old types reads the whole stream, so do it only if something was skipped. A release that deploys its
+    // workers before its publishers never gets here.
+    if !first_skipped.is_empty() {
+        remove_old_types(stream, subscription, &recent, &mut first_skipped).await?;
     }
-    let result = |range: &TypeRange| {
-        let own = found.iter().filter(|((_, index), _)| recent[*index].pattern == range.pattern);
+    let skipped_of = |range: &TypeRange| {
+        let own = first_skipped.iter().filter(|((_, index), _)| recent[*index].pattern == range.pattern);
         let since = own.map(|(_, time)| *time).min();
         since.map(|since| SkippedEvents { since, is_in_doubt: Some(since) < subscription.recorded_since })
     };
-    Ok(unchecked().map(|range| (range.pattern.clone(), result(range))).collect())
+    Ok(unchecked().map(|range| (range.pattern.clone(), skipped_of(range))).collect())
 }
 
 /// Scans the `recent` ranges, and returns when the first filtered-out event of each type was committed.
 async fn first_times(stream: &Stream, subscription: &Subscription, recent: &[TypeRange]) -> Result<FirstTimes, Fault> {
     let mut scan = Scan::open(stream, subscription, recent, 0..stream.last().await?.sequence).await?;
-    let mut found = FirstTimes::new();
-    while found.len() < MAX_TYPES
+    let mut first_skipped = FirstTimes::new();
+    while first_skipped.len() < MAX_TYPES
         && let Some(events) = scan.next().await?
     {
         for event in events.iter().filter(|event| event.is_too_old_for(subscription)) {
             for (index, _) in recent.iter().enumerate().filter(|(_, range)| range.covers(&event.facts())) {
-                let first = found.entry((event.arrived.kind.clone(), index)).or_insert(event.time.at);
+                let first = first_skipped.entry((event.arrived.kind.clone(), index)).or_insert(event.time.at);
                 *first = event.time.at.min(*first);
             }
         }
     }
-    Ok(found)
+    Ok(first_skipped)
 }
 
 /// Removes the types of which the consumer has also filtered out earlier events.
@@ -69,16 +72,18 @@ async fn remove_old_types(
     stream: &Stream,
     subscription: &Subscription,
     recent: &[TypeRange],
-    found: &mut FirstTimes,
+    first_skipped: &mut FirstTimes,
 ) -> Result<(), Fault> {
-    let indexes: BTreeSet<_> = found.keys().map(|(_, index)| *index).collect();
+    let indexes: BTreeSet<_> = first_skipped.keys().map(|(_, index)| *index).collect();
     let all_times: Vec<_> = indexes.into_iter().map(|index| TypeRange::new(&recent[index].pattern, None)).collect();
     let mut scan = Scan::open(stream, subscription, &all_times, 0..stream.last().await?.sequence).await?;
-    while !found.is_empty()
+    while !first_skipped.is_empty()
         && let Some(events) = scan.next().await?
     {
         for event in events.iter().filter(|event| event.is_too_old_for(subscription)) {
-            found.retain(|(kind, index), _| *kind != event.arrived.kind || recent[*index].covers(&event.facts()));
+            // An event from before the recent window shows that its type is not new.
+            first_skipped
+                .retain(|(kind, index), _| *kind != event.arrived.kind || recent[*index].covers(&event.facts()));
         }
     }
     Ok(())

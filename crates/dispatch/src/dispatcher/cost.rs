@@ -25,7 +25,7 @@ const SHAPE_VARIABLE: &str = "WALJET_COST_SHAPE";
 /// The events before the count begins, and those that are counted.
 const WARM_UP: u64 = 2_000;
 const COUNTED: u64 = 2_000;
-/// The time between two requests, and how many tasks each one responses.
+/// The time between two requests, and the maximum number of tasks that each one responds to.
 const REQUEST_INTERVAL: Duration = Duration::from_micros(800);
 const RESPONSES: usize = 4;
 /// Sorted collections make a large service somewhat more expensive. A search of all types costs ten times as much.
@@ -72,6 +72,7 @@ struct CostScenario {
     /// The list of handlers, as JSON.
     handlers: String,
     workers: Vec<FakeWorker>,
+    /// How many requests were processed, how many events were read, and how many of those are done.
     steps: u32,
     read: u64,
     done: u64,
@@ -81,8 +82,9 @@ impl CostScenario {
     fn new(shape: Shape) -> Self {
         let patterns: Vec<_> =
             if shape.has_handlers { (0..shape.types).map(kind).collect() } else { vec!["*".to_owned()] };
-        let usual = patterns.iter().map(|pattern| json!({ "types": [pattern], "batch": shape.batch }));
-        let handlers: Vec<_> = [json!({ "types": ["limited"], "rate": "1/h" })].into_iter().chain(usual).collect();
+        let handlers_by_pattern = patterns.iter().map(|pattern| json!({ "types": [pattern], "batch": shape.batch }));
+        let handlers: Vec<_> =
+            [json!({ "types": ["limited"], "rate": "1/h" })].into_iter().chain(handlers_by_pattern).collect();
         let types = patterns.into_iter().chain(["limited".to_owned()]).map(|one| TypeState::new(one, None)).collect();
         let declaration = Declaration {
             subscription: Subscription { types, ..Subscription::default() }.into(),
@@ -114,6 +116,7 @@ impl CostScenario {
         }
     }
 
+    /// Processes requests until this many more events are done.
     fn process(&mut self, events: u64) {
         let end = self.done + events;
         while self.done < end {
@@ -184,7 +187,7 @@ fn count_these_instructions(
     tasks.into_iter().map(|task| (task.address, task.task)).collect()
 }
 
-/// Valgrind sets its count to zero here.
+/// Processes the counted events. Valgrind resets its count on entering this function, which excludes the warm-up.
 #[inline(never)]
 fn count_from_here(service: &mut CostScenario) {
     let before = service.done;
@@ -213,6 +216,7 @@ fn instructions(shape: Shape) -> f64 {
 mod long {
     use super::*;
 
+    /// Runs itself under valgrind once per shape, and compares each count with that of the plain shape.
     #[test]
     #[ignore = "needs valgrind"]
     fn the_work_for_an_event_does_not_grow_with_the_service() {

@@ -33,13 +33,14 @@ pub(super) struct EarlierEvents {
     subscription: Arc<Subscription>,
     /// Whether any type has a backfill or needs a check. Cached, because it is needed for each event.
     has_work: bool,
-    read_task: Option<BoxFuture<'static, Option<Found>>>,
-    /// The search whose last batch is on its way into the database.
-    paused: Option<Box<(BackfillSearch<Event>, Scan)>>,
+    /// The running background read. It yields `None` after an error.
+    read_task: Option<BoxFuture<'static, Option<ReadResult>>>,
+    /// The state of the search between two batches. It continues from here once its last batch is stored.
+    paused_search: Option<Box<(BackfillSearch<Event>, Scan)>>,
     /// The result of the check for skipped events, by pattern, until it is stored.
-    checked: Option<Vec<(String, Option<SkippedEvents>)>>,
+    check_result: Option<Vec<(String, Option<SkippedEvents>)>>,
     /// The patterns that have to be marked for another such check.
-    to_check_again: Vec<String>,
+    patterns_to_recheck: Vec<String>,
     /// Whether a database change is in progress, so that the subscription is outdated.
     is_changing: bool,
     /// Since when the search has been running without progress.
@@ -53,7 +54,7 @@ struct EarlierEventReader {
 }
 
 /// The result of a background read.
-enum Found {
+enum ReadResult {
     /// The next batch of the backfills, and the search state from which to continue.
     Batch(BackfillBatch<Event>, Box<(BackfillSearch<Event>, Scan)>),
     /// The skipped events, if any, of each checked pattern.
@@ -68,9 +69,9 @@ impl EarlierEvents {
             subscription: Arc::default(),
             has_work: false,
             read_task: None,
-            paused: None,
-            checked: None,
-            to_check_again: Vec::new(),
+            paused_search: None,
+            check_result: None,
+            patterns_to_recheck: Vec::new(),
             is_changing: false,
             searching_since: None,
         }
@@ -79,13 +80,14 @@ impl EarlierEvents {
     /// Applies a new subscription. `late_types` are the types whose older events the owner has just filtered out.
     pub(super) fn follow(&mut self, subscription: &Arc<Subscription>, late_types: Vec<String>) {
         self.is_changing = false;
+        // A running read or an unstored result belongs to the old subscription, so discard it.
         if self.subscription != *subscription || !late_types.is_empty() {
             self.log_backfills(subscription);
             self.has_work = subscription.types.iter().any(|own| own.backfill.is_some() || own.needs_check);
-            (self.subscription, self.read_task, self.checked) = (subscription.clone(), None, None);
+            (self.subscription, self.read_task, self.check_result) = (subscription.clone(), None, None);
         }
         if !subscription.backfills().any(Backfill::is_searching) {
-            (self.searching_since, self.paused) = (None, None);
+            (self.searching_since, self.paused_search) = (None, None);
         }
         for pattern in late_types {
             let consumer = &self.reader.consumer;
@@ -96,12 +98,14 @@ impl EarlierEvents {
                 hint = %hint.printed(),
                 "skipping events that are older than their type's declaration"
             );
-            self.to_check_again.extend(subscription.has_record.then_some(pattern));
+            self.patterns_to_recheck.extend(subscription.has_record.then_some(pattern));
         }
     }
 
     fn log_backfills(&self, new: &Subscription) {
-        let patterns = |of: &Subscription| of.backfills().map(|one| one.wanted.pattern.clone()).collect::<Vec<_>>();
+        let patterns = |subscription: &Subscription| {
+            subscription.backfills().map(|one| one.wanted.pattern.clone()).collect::<Vec<_>>()
+        };
         let (before, now, consumer) = (patterns(&self.subscription), patterns(new), &self.reader.consumer);
         for pattern in now.iter().filter(|pattern| !before.contains(pattern)) {
             tracing::info!(
@@ -117,18 +121,22 @@ impl EarlierEvents {
 
     /// Starts the background read that is needed now, unless one is running.
     pub(super) fn run(&mut self, backfills: &Backfills<Event>) {
-        if !self.has_work || self.read_task.is_some() || self.checked.is_some() || self.is_changing {
+        if !self.has_work || self.read_task.is_some() || self.check_result.is_some() || self.is_changing {
             return;
         }
         let (reader, subscription) = (self.reader.clone(), self.subscription.clone());
         if backfills.wants_batch() {
             self.searching_since.get_or_insert_with(Instant::now);
-            let paused = self.paused.take().filter(|paused| paused.0.backfills().eq(subscription.backfills()));
-            self.read_task =
-                Some(Box::pin(async move { reader.ok_or_back_off(reader.search(&subscription, paused).await).await }));
-        } else if backfills.all().next().is_none() && subscription.unnoticed_drops().is_empty() {
+            // Continue the paused search only if the database has exactly the progress that the search has reached.
+            let paused_search =
+                self.paused_search.take().filter(|paused| paused.0.backfills().eq(subscription.backfills()));
             self.read_task = Some(Box::pin(async move {
-                reader.ok_or_back_off(find_skipped(&reader.stream, &subscription).await.map(Found::Skipped)).await
+                reader.ok_or_back_off(reader.search(&subscription, paused_search).await).await
+            }));
+        } else if backfills.all().next().is_none() && subscription.unnoticed_drops().is_empty() {
+            // The check for skipped events waits until no backfill runs, and all dropped types are recorded.
+            self.read_task = Some(Box::pin(async move {
+                reader.ok_or_back_off(find_skipped(&reader.stream, &subscription).await.map(ReadResult::Skipped)).await
             }));
         }
     }
@@ -143,14 +151,14 @@ impl EarlierEvents {
         let found = ready(self.read_task.as_mut()).await;
         self.read_task = None;
         match found? {
-            Found::Batch(batch, search) => {
+            ReadResult::Batch(batch, search) => {
                 // The backfills have advanced, so the search is not stalled.
                 self.searching_since.take_if(|_| batch.old != batch.new);
-                self.paused = Some(search);
+                self.paused_search = Some(search);
                 Some(batch)
             }
-            Found::Skipped(checked) => {
-                self.checked = Some(checked);
+            ReadResult::Skipped(check_result) => {
+                self.check_result = Some(check_result);
                 None
             }
         }
@@ -164,11 +172,11 @@ impl EarlierEvents {
 
     /// Returns the change that requests another check for skipped events, or else stores and logs the last result.
     fn own_change(&mut self) -> Option<CoverageChange<Event>> {
-        if !self.to_check_again.is_empty() {
-            return Some(CoverageChange::CheckAgain(std::mem::take(&mut self.to_check_again)));
+        if !self.patterns_to_recheck.is_empty() {
+            return Some(CoverageChange::CheckAgain(std::mem::take(&mut self.patterns_to_recheck)));
         }
-        let (checked, consumer) = (self.checked.take()?, &self.reader.consumer);
-        for (pattern, skipped) in checked.iter().filter_map(|(pattern, skipped)| Some((pattern, (*skipped)?))) {
+        let (check_result, consumer) = (self.check_result.take()?, &self.reader.consumer);
+        for (pattern, skipped) in check_result.iter().filter_map(|(pattern, skipped)| Some((pattern, (*skipped)?))) {
             let hint = repair_command(consumer, pattern, skipped);
             tracing::warn!(
                 consumer,
@@ -177,24 +185,24 @@ impl EarlierEvents {
                 "the first events of this type were published before its handler was deployed, and were skipped"
             );
         }
-        Some(CoverageChange::Checked(checked))
+        Some(CoverageChange::Checked(check_result))
     }
 }
 
 impl EarlierEventReader {
-    /// Continues the `paused` search, or starts a new one, until a batch is full or `BATCH_INTERVAL` has passed.
+    /// Continues `paused_search`, or starts a new one, until a batch is full or `BATCH_INTERVAL` has passed.
     async fn search(
         &self,
-        of: &Subscription,
-        paused: Option<Box<(BackfillSearch<Event>, Scan)>>,
-    ) -> Result<Found, Fault> {
-        let mut running = match paused {
-            Some(paused) => paused,
+        subscription: &Subscription,
+        paused_search: Option<Box<(BackfillSearch<Event>, Scan)>>,
+    ) -> Result<ReadResult, Fault> {
+        let mut running = match paused_search {
+            Some(paused_search) => paused_search,
             None => {
                 let wanted: Vec<_> =
-                    of.backfills().filter(|one| one.is_searching()).map(|one| one.wanted.clone()).collect();
-                let search = BackfillSearch::new(of.clone());
-                let scan = Scan::open(&self.stream, of, &wanted, search.positions()).await?;
+                    subscription.backfills().filter(|one| one.is_searching()).map(|one| one.wanted.clone()).collect();
+                let search = BackfillSearch::new(subscription.clone());
+                let scan = Scan::open(&self.stream, subscription, &wanted, search.positions()).await?;
                 Box::new((search, scan))
             }
         };
@@ -205,6 +213,7 @@ impl EarlierEventReader {
         {
             events.into_iter().for_each(|event| search.read(event));
         }
+        // Removed messages matter only if they lie in the range that the backfills still have to search.
         if let Some((from, to)) = scan.missed.take().filter(|(_, to)| *to > search.positions().start) {
             tracing::warn!(
                 consumer = self.consumer,
@@ -213,11 +222,11 @@ impl EarlierEventReader {
                 "the backfill omits messages that the stream no longer retains"
             );
         }
-        Ok(Found::Batch(search.take_batch(scan.read_to()), running))
+        Ok(ReadResult::Batch(search.take_batch(scan.read_to()), running))
     }
 
     /// Returns the result. After an error, logs it, waits for `RETRY_DELAY`, and returns `None`.
-    async fn ok_or_back_off(&self, found: Result<Found, Fault>) -> Option<Found> {
+    async fn ok_or_back_off(&self, found: Result<ReadResult, Fault>) -> Option<ReadResult> {
         if let Err(fault) = &found {
             let (consumer, error) = (&self.consumer, fault.summary());
             tracing::warn!(consumer, code = %fault.code, error, "could not read earlier events, retrying");

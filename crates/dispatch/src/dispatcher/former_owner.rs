@@ -24,11 +24,12 @@ pub(super) async fn report_jobs(
         tracing::info!(jobs = jobs.len(), "released the consumer; its long jobs keep running");
     }
     transport.disown_tasks();
-    let (mut ticks, mut last_tick, mut is_due) = (ticks(TICK_INTERVAL), Instant::now(), false);
-    let mut writing: Option<BoxFuture<'static, Result<DbReply, Fault>>> = None;
-    while !jobs.is_empty() || writing.is_some() {
-        if writing.is_none() && (std::mem::take(&mut is_due) || jobs.has_outcome()) {
-            writing = Some(Box::pin(
+    let (mut ticks, mut last_tick, mut is_report_due) = (ticks(TICK_INTERVAL), Instant::now(), false);
+    let mut pending_write: Option<BoxFuture<'static, Result<DbReply, Fault>>> = None;
+    while !jobs.is_empty() || pending_write.is_some() {
+        // One write at a time: after each tick, or as soon as a job has ended.
+        if pending_write.is_none() && (std::mem::take(&mut is_report_due) || jobs.has_outcome()) {
+            pending_write = Some(Box::pin(
                 db_writer.clone().perform(DbJob::ReportJobs(transport.issuer.owned, jobs.take_reports())),
             ));
         }
@@ -53,11 +54,11 @@ pub(super) async fn report_jobs(
             },
             _ = ticks.tick() => {
                 transport.echo();
-                is_due = true;
+                is_report_due = true;
             }
-            written = ready(writing.as_mut()) => {
+            written = ready(pending_write.as_mut()) => {
                 written?;
-                writing = None;
+                pending_write = None;
             }
         }
     }

@@ -16,7 +16,7 @@ pub const UNSURE_TYPE_GAP: &str = "unsure-type-";
 pub(super) fn for_operator(consumer: &str, situation: Situation<'_>) -> Hint {
     let name = shell_operand(consumer);
     match situation {
-        // The command finds the gap's id in the database.
+        // The hint omits the gap's id, because `accept-gap` looks it up in the database.
         Situation::Gap { .. } => {
             hint!(
                 "first check whether the missing events can be restored to the stream in their original order: {}; if \

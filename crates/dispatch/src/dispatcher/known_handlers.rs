@@ -11,9 +11,9 @@ use serde_json::value::RawValue;
 use super::rules::Handlers;
 
 /// How many lists are cached. The replicas of one service all send the same list.
-const REMEMBERED: usize = 64;
+const MAX_CACHED_LISTS: usize = 64;
 /// The text that precedes the list in a request's JSON.
-const MEMBER: &[u8] = br#""handlers":"#;
+const HANDLERS_KEY: &[u8] = br#""handlers":"#;
 
 /// The most recently parsed lists, each as JSON and in parsed form.
 #[derive(Default)]
@@ -22,10 +22,11 @@ pub(super) struct KnownHandlers(VecDeque<(Box<[u8]>, Handlers)>);
 impl KnownHandlers {
     /// If a request contains a cached list, returns the request with an empty list instead, and the cached handlers.
     ///
-    /// This is only a text search. If the returned request still has handlers, the match was inside another member.
+    /// This is only a text search, which could match inside another JSON member. The caller has to check that the
+    /// returned request really has no handlers left.
     pub(super) fn take_out(&self, request: &[u8]) -> Option<(Vec<u8>, Handlers)> {
-        let member = request.windows(MEMBER.len()).position(|text| text == MEMBER)?;
-        let (before, value) = request.split_at(member + MEMBER.len());
+        let member = request.windows(HANDLERS_KEY.len()).position(|text| text == HANDLERS_KEY)?;
+        let (before, value) = request.split_at(member + HANDLERS_KEY.len());
         let value = value.trim_ascii_start();
         self.0.iter().find_map(|(json, handlers)| {
             let after = value.strip_prefix(&**json)?;
@@ -42,7 +43,7 @@ impl KnownHandlers {
         }
         if let Ok(request) = serde_json::from_slice::<RawHandlers<'_>>(request) {
             self.0.push_front((request.handlers.get().as_bytes().into(), handlers.clone()));
-            self.0.truncate(REMEMBERED);
+            self.0.truncate(MAX_CACHED_LISTS);
         }
     }
 }
@@ -54,6 +55,8 @@ mod tests {
     use super::super::transport::read_request;
     use super::*;
 
+    /// Each request is parsed with an empty cache and twice with a filled one. Some have `"handlers":` in another
+    /// member, and the last two are invalid.
     #[test]
     fn a_request_means_the_same_whether_its_handlers_are_known_or_not() {
         let mut known = KnownHandlers::default();

@@ -45,16 +45,16 @@ impl LookaheadScan {
 
     /// Waits for the next events that the scan has found. Cancel safe.
     pub(super) async fn next(&mut self) -> impl Iterator<Item = LookaheadEntry> + use<> {
-        let mut seen = Vec::new();
+        let mut received = Vec::new();
         if let Some(entries) = &mut self.entries {
-            entries.recv_many(&mut seen, READ_AHEAD).await;
+            entries.recv_many(&mut received, READ_AHEAD).await;
         }
-        // No scan is running, or it has ended.
-        if seen.is_empty() {
+        // No scan is running, or it has ended. Wait forever, so that the caller's `select!` does not spin.
+        if received.is_empty() {
             std::future::pending::<()>().await;
         }
         // Drop the errors, and the messages that no handler would get.
-        seen.into_iter().flatten().flatten()
+        received.into_iter().flatten().flatten()
     }
 }
 

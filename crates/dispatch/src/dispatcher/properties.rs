@@ -109,12 +109,14 @@ fn check_task(task: &Assignment<u64>, handlers: &[HandlerSpec], is_committed: im
     for (index, work) in task.events.iter().enumerate() {
         let takes_it = |handler: &HandlerSpec| handler.types.iter().any(|pattern| matches_pattern(pattern, &work.kind));
         assert_eq!(handlers.iter().position(takes_it), Some(task.handler), "{task:?}");
+        // The previous event of the same aggregate, or 0 if there is none.
         let before = work.message.saturating_sub(AGGREGATES);
         let is_in_task = task.events[..index].iter().any(|earlier| *earlier.message == before);
         assert!(before == 0 || is_in_task || is_committed(before), "{task:?}");
     }
 }
 
+/// One worker gets all events in one batch, and responds "done". With choice 0 it has not committed, and with 4 it has.
 #[test]
 fn the_answer_done_finishes_events_only_if_their_worker_has_committed() {
     let asks = r#""concurrency": 1, "handlers": [{"types": ["*"], "batch": 100}]"#;

@@ -37,7 +37,7 @@ pub(super) const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of messages processed in one go, so that their responses share one commit check.
 const MAX_MESSAGES_PER_POLL: usize = 256;
 /// A new series (generation) of tickets begins when this many rows of `waljet.consumer_done` are kept to guard against
-/// old tickets. Each row can pin 8 kB of an index, for two series.
+/// old tickets. That bounds their cost: each row can keep an 8 kB index page in use, until two series have ended.
 const ROWS_PER_SERIES: usize = 32;
 /// After this many lost echoes, the owner reports that it cannot reach NATS.
 const MAX_LOST_ECHOES: u32 = 10;
@@ -59,7 +59,7 @@ pub(super) struct RemoteWorkers {
     last_tick: Instant,
     /// The echoes sent since the last tick. A count is used because a timer would also run while this process is
     /// frozen.
-    open_echoes: u32,
+    unanswered_echoes: u32,
     /// The declaration as it was last read, and its age in ticks.
     declaration: Option<Declaration>,
     declaration_age: Tick,
@@ -69,18 +69,19 @@ pub(super) struct RemoteWorkers {
     consumer: watch::Receiver<DeclaredConsumer>,
     /// Whether `consumer` has changed, so that the declaration has to be read at once.
     is_outdated: bool,
-    /// The last report, and the status that still has to be written to the database.
-    reported: Option<(usize, Vec<String>, OwnerReport)>,
-    to_report: Option<OwnerStatus>,
+    /// The number of workers, the unserved types and the report that were last published, to detect a change.
+    last_report: Option<(usize, Vec<String>, OwnerReport)>,
+    /// The status that still has to be written to the database.
+    unwritten_status: Option<OwnerStatus>,
     /// Set at each tick: it is time to terminate the transactions of abandoned tasks.
     is_sweep_due: bool,
     /// The watched tasks that wait for the next handover write, and those that wait for the write in progress.
-    unwritten: Vec<Assignment<Event>>,
+    awaiting_handover: Vec<Assignment<Event>>,
     being_written: Vec<Assignment<Event>>,
     /// Whether the last database job was a handover write.
-    has_handed_over: bool,
-    /// The next kind of the other database jobs, which run round-robin.
-    next_kind: usize,
+    was_last_job_handover: bool,
+    /// The index of the kind of job that `other_job` tries first. The kinds take turns.
+    next_job_kind: usize,
     stop_reason: watch::Receiver<Stop>,
 }
 
@@ -116,19 +117,19 @@ impl RemoteWorkers {
             refusals: Repeats::default(),
             ticks: ticks(TICK_INTERVAL),
             last_tick,
-            open_echoes: 0,
+            unanswered_echoes: 0,
             declaration: None,
             declaration_age: 0,
             changes,
             consumer,
             is_outdated: false,
-            reported: None,
-            to_report: None,
+            last_report: None,
+            unwritten_status: None,
             is_sweep_due: false,
-            unwritten: Vec::new(),
+            awaiting_handover: Vec::new(),
             being_written: Vec::new(),
-            has_handed_over: false,
-            next_kind: 0,
+            was_last_job_handover: false,
+            next_job_kind: 0,
             stop_reason,
         }
     }
@@ -170,13 +171,14 @@ impl RemoteWorkers {
                 let needs_reply = self.rules.is_first_in_tick(&address);
                 let declare =
                     needs_reply && (has_former_subject || !self.rules.has_declared(&request.options.handlers));
-                // Revoke only as the current owner: the tickets of another database's owner, or of a successor, are
-                // valid.
+                // Tell the worker which of its tasks can no longer commit. Skip that if the worker may belong to
+                // another database, or if this process may have a successor: the tickets of those owners are valid.
                 if needs_reply && !has_former_subject && self.ownership.is_lease_valid() {
                     let revoked = request.working.iter().zip(tasks).filter(|(task, _)| self.rules.is_revoked(task));
                     self.transport.revoke(&address, revoked.map(|(_, id)| id).collect());
                 }
-                // Report at once: commands rely on the report to reject the removal of something that a worker needs.
+                // When a worker starts or stops, publish the status at once. Commands read it to refuse the removal of
+                // a type or a consumer that still has workers.
                 if self.rules.handle_request(lanes, &address, request, now) {
                     self.publish_status(lanes);
                 }
@@ -204,15 +206,15 @@ impl RemoteWorkers {
     /// status.
     fn send_echo(&mut self, lanes: &KeyedScheduler<Event>) {
         self.transport.echo();
-        self.open_echoes += 1;
-        if self.open_echoes > MAX_LOST_ECHOES {
+        self.unanswered_echoes += 1;
+        if self.unanswered_echoes > MAX_LOST_ECHOES {
             self.publish_status(lanes);
         }
     }
 
     /// Handles an echo: advances the logical clock of the rules, logs what has timed out, and publishes the status.
     fn tick(&mut self, lanes: &mut KeyedScheduler<Event>) {
-        self.open_echoes = 0;
+        self.unanswered_echoes = 0;
         // A late echo means that NATS was down, so the workers could not send heartbeats.
         if std::mem::replace(&mut self.last_tick, Instant::now()).elapsed() > TICK_INTERVAL * 3 / 2 {
             self.rules.note_nats_recovered();
@@ -245,14 +247,15 @@ impl RemoteWorkers {
         status.report.is_search_stalled = self.earlier.is_stalled();
         status.report.obstacle = self.block_reason();
         let report = Some((status.workers, status.unserved_types.clone(), status.report.clone()));
-        // The date differs a little from one call to the next, so it is not compared.
+        // Add the end of each pause only after taking the copy to compare. Its conversion to a date differs a little
+        // on each call, and would look like a change.
         for handler in &mut status.report.handlers {
             handler.paused_until = handler.pause_end.map(|end| self.ownership.date_of(end).0);
         }
-        if self.reported != report {
-            log_breaker_changes(self.reported.as_ref().map(|(.., before)| before), &status.report);
-            self.reported = report;
-            self.to_report = Some(status.clone());
+        if self.last_report != report {
+            log_breaker_changes(self.last_report.as_ref().map(|(.., before)| before), &status.report);
+            self.last_report = report;
+            self.unwritten_status = Some(status.clone());
         }
         if self.ownership.is_lease_valid() {
             self.role.send_replace(self.block_reason().map_or(Role::Owner(status), Role::Blocked));
@@ -273,7 +276,7 @@ impl RemoteWorkers {
 
     /// Ends the selected tasks among those that wait for a handover write, as if their workers had returned them.
     fn withdraw_unsent(&mut self, is_selected: impl Fn(&Assignment<Event>) -> bool) {
-        for waiting in [&mut self.being_written, &mut self.unwritten] {
+        for waiting in [&mut self.being_written, &mut self.awaiting_handover] {
             for assignment in waiting.extract_if(.., |assignment| is_selected(assignment)) {
                 self.rules.end(assignment.task, TaskResponse::Returned);
             }
@@ -282,8 +285,8 @@ impl RemoteWorkers {
 
     fn handover_job(&mut self) -> Option<DbJob> {
         let handover = self.rules.take_handover(self.ownership.since.elapsed())?;
-        self.being_written.append(&mut self.unwritten);
-        self.has_handed_over = true;
+        self.being_written.append(&mut self.awaiting_handover);
+        self.was_last_job_handover = true;
         Some(DbJob::HandOver(self.transport.issuer.owned, handover))
     }
 
@@ -297,12 +300,16 @@ impl RemoteWorkers {
         // Round-robin: with a slow database, the jobs that are due at each tick would otherwise starve the later kinds.
         let kinds = [Self::report_job, Self::sweep_job, Self::series_job, Self::declaration_job, Self::check_job];
         let mut round_robin =
-            kinds.iter().enumerate().cycle().skip(std::mem::take(&mut self.next_kind)).take(kinds.len());
-        round_robin.find_map(|(index, job)| job(self, lanes).inspect(|_| self.next_kind = index + 1))
+            kinds.iter().enumerate().cycle().skip(std::mem::take(&mut self.next_job_kind)).take(kinds.len());
+        round_robin.find_map(|(index, job)| job(self, lanes).inspect(|_| self.next_job_kind = index + 1))
     }
 
     fn report_job(&mut self, _: &KeyedScheduler<Event>) -> Option<DbJob> {
-        self.to_report.take().map(|status| DbJob::Report { owned: self.transport.issuer.owned, status, gap: None })
+        self.unwritten_status.take().map(|status| DbJob::Report {
+            owned: self.transport.issuer.owned,
+            status,
+            gap: None,
+        })
     }
 
     /// Returns the job that terminates the transactions of tasks that are no longer open, if that is due.
@@ -323,6 +330,7 @@ impl RemoteWorkers {
             return Some(DbJob::ChangeCoverage(issuer.owned, change));
         }
         let may_have_changed = self.changes.has_changed().unwrap_or(true);
+        // If the declaration is known to have changed, pass the highest age, so that it is read at once.
         let is_outdated = std::mem::take(&mut self.is_outdated);
         let age = if is_outdated { Tick::MAX } else { self.declaration_age };
         if self.rules.needs_declaration(lanes, age, may_have_changed || is_outdated) {
@@ -346,13 +354,14 @@ impl RemoteWorkers {
                 the dispatcher and the workers"
             )
         });
-        let silence = (self.open_echoes > MAX_LOST_ECHOES).then(|| "NATS does not respond".to_owned());
+        let silence = (self.unanswered_echoes > MAX_LOST_ECHOES).then(|| "NATS does not respond".to_owned());
         silence.or_else(|| self.broker.obstacle().map(|why| why.to_string())).or(too_large)
     }
 }
 
 impl Executor for &mut RemoteWorkers {
     async fn wait(&mut self, lanes: &mut KeyedScheduler<Event>, may_start: bool) -> Result<(), OwnershipEnd> {
+        // Ending the ownership makes the supervisor start a new one, whose task numbers begin at 1 again.
         if self.rules.is_out_of_task_numbers() {
             return Err(OwnershipEnd::TakenOver);
         }
@@ -391,7 +400,8 @@ impl Executor for &mut RemoteWorkers {
         }
         let batch_bytes = self.transport.size_limit.for_packing(self.transport.max_payload());
         let mut assignments = self.rules.assign(lanes, self.ownership.since.elapsed(), batch_bytes);
-        self.unwritten.extend(assignments.extract_if(.., |assignment| assignment.is_watched));
+        // Watched tasks are held back until the handover that lists them is written.
+        self.awaiting_handover.extend(assignments.extract_if(.., |assignment| assignment.is_watched));
         self.send_tasks(&assignments);
     }
 
@@ -405,7 +415,8 @@ impl Executor for &mut RemoteWorkers {
     }
 
     fn may_stop_with_relay(&self) -> bool {
-        // After losing its lease, a process must not wait: the journal then grows with the events of another store.
+        // `Stop::Alone` includes a process that has lost the relay's lease. It must not wait for the journal, which
+        // then grows with the events of another process's store.
         *self.stop_reason.borrow() != Stop::Alone
     }
 
@@ -420,7 +431,7 @@ impl Executor for &mut RemoteWorkers {
 
     fn job(&mut self, lanes: &KeyedScheduler<Event>) -> Option<DbJob> {
         // Alternate with the other jobs, since the handover changes constantly while tasks are watched.
-        if std::mem::take(&mut self.has_handed_over) {
+        if std::mem::take(&mut self.was_last_job_handover) {
             self.other_job(lanes).or_else(|| self.handover_job())
         } else {
             self.handover_job().or_else(|| self.other_job(lanes))
@@ -436,7 +447,7 @@ impl Executor for &mut RemoteWorkers {
                 }
                 let late_types = self.rules.apply_declaration(lanes, declaration);
                 self.earlier.follow(self.rules.subscription(), late_types);
-                // The commands `pause` and `resume` wait for this.
+                // The commands `pause` and `resume` wait until the published status shows their change.
                 if has_changed {
                     self.publish_status(lanes);
                 }
@@ -465,6 +476,7 @@ impl Executor for &mut RemoteWorkers {
                 if let Some(has_log) = has_log {
                     self.rules.note_wait_log(has_log);
                 }
+                // The handover now lists these watched tasks, so send those that have not ended in the meantime.
                 let mut written = std::mem::take(&mut self.being_written);
                 written.retain(|assignment| self.rules.is_open(assignment.task));
                 self.send_tasks(&written);

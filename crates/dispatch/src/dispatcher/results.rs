@@ -15,7 +15,7 @@ const KEPT_TASKS: usize = 10_000;
 /// The events of the tasks that were sent. Stays empty unless the debug lines are enabled.
 pub(super) struct ResultLog {
     consumer: String,
-    /// For each event its type and id, and the number of the attempt.
+    /// By task number, one entry per event: its type and id as one text, and the number of its attempt.
     tasks: BTreeMap<u64, Vec<(String, u32)>>,
 }
 

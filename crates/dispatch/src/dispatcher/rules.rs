@@ -22,9 +22,9 @@
 //! | [`RollCall`] | whether the workers of the previous owner have reported which tasks they still run |
 //! | [`RunningJobs`] | whether the [long jobs](long_jobs) of former owners still run |
 //!
-//! Only [`Tasks`] and [`DeclarationState`] get mutable access to the [`KeyedScheduler`], because only they may remove an event
-//! from it. The other components get at most its [`SchedulerView`](waljet_engine::rules::SchedulerView), a restricted view with
-//! which they cannot lose or repeat an event.
+//! Only [`Tasks`] and [`DeclarationState`] get mutable access to the [`KeyedScheduler`], because only they may remove
+//! an event from it. The other components get at most its [`SchedulerView`](waljet_engine::rules::SchedulerView), a
+//! restricted view with which they cannot lose or repeat an event.
 //!
 //! One process at a time is the consumer's *owner*. It gives events to workers in *tasks*, each with a *ticket* (a
 //! fencing token), and saves a *handover* (its limits and workers) in the database for the next owner. A *tick* is a
@@ -315,7 +315,8 @@ impl<M> Dispatch<M> {
             self.update_inherited_jobs(lanes);
         }
         let mut other_tasks = self.tasks.note_listed(&request.working, self.clock.tick);
-        // A long job uses capacity at its worker, but its label and its events are already counted.
+        // An inherited long job takes up a slot at its worker, so it stays in the list. But `jobs` already accounts for
+        // its limit and its events, so blank its entry, or they would be counted twice.
         other_tasks.iter_mut().filter(|task| self.jobs.includes(task)).for_each(|task| *task = ListedTask::default());
         if self.workers.note_listed(address, request.working.len(), &other_tasks, self.clock) {
             self.count_inherited_calls();
@@ -384,13 +385,13 @@ impl<M> Dispatch<M> {
         self.declared.apply_worker_changes(&self.workers, self.admissions.have_limit_per_tenant());
         self.declared.review_shelf(lanes, &self.workers, self.clock.tick);
         if self.declared.is_by_tenant() {
-            self.tell_tenants_apart(lanes);
+            self.split_queues_by_tenant(lanes);
         }
         self.scheduler.reset();
     }
 
     /// Switches to separate queues for each tenant, unless that has already happened.
-    fn tell_tenants_apart(&mut self, lanes: &mut KeyedScheduler<M>) {
+    fn split_queues_by_tenant(&mut self, lanes: &mut KeyedScheduler<M>) {
         if !lanes.is_by_tenant() {
             lanes.schedule().enable_tenant_fairness();
             self.prefetch.clear_lookahead();
@@ -426,7 +427,8 @@ impl<M> Dispatch<M> {
         self.job_writer.note_end(number);
         self.admissions.end(permit);
         self.scheduler.note_end(permit);
-        // The external service that the handler calls has asked for the pause, so apply it before the database check.
+        // A pause protects the external service that the handler calls, so it starts now, without waiting for the
+        // commit check.
         if let Some(pause) = pause {
             self.pause(permit, pause);
         }
@@ -478,6 +480,7 @@ impl<M> Dispatch<M> {
             let context = FailureContext { now, is_outage: self.admissions.is_down(permit), workers: &self.workers };
             for failed in outcome.apply(lanes, &mut self.failure_history, context) {
                 self.counts.add_failed_event(permit.handler_id, &failed);
+                // Count the failure in the handler's circuit breaker, which may open as a result.
                 if failed.is_first_failure_of_handler && self.admissions.first_attempt_failed(permit, &failed.key, now)
                 {
                     self.on_handler_blocked(permit.handler_id);
@@ -498,11 +501,12 @@ impl<M> Dispatch<M> {
     }
 
     /// Records that the series from [`Dispatch::series_to_end`] has ended. Further tickets belong to a new series.
+    /// `has_deleted` says whether the database has deleted the rows that were kept for the old one.
     pub(crate) fn begin_series(&mut self, has_deleted: bool) {
         self.tasks.begin_series(has_deleted);
     }
 
-    /// Returns the tasks whose transactions may stay open, or `None` if no other transaction needs to be terminated.
+    /// Returns the open tasks if the transactions of all other tasks should now be terminated, and otherwise `None`.
     pub(crate) fn open_tasks(&self, lanes: &KeyedScheduler<M>) -> Option<Vec<u64>> {
         self.tasks.tasks_to_spare(lanes)
     }
@@ -520,11 +524,12 @@ impl<M> Dispatch<M> {
             self.prefetch.request_review();
         }
         // With these responses, the handler itself works, so they close its circuit breaker like a success.
-        let is_no_error = matches!(
+        let is_deliberate_failure = matches!(
             outcome.response(),
             TaskResponse::Failed(FailureKind::RetryLater { .. } | FailureKind::Rejected, _)
         );
-        if (outcome.is_done() || is_no_error)
+        // Record the success. If that closes a circuit breaker, retry the events that failed during the outage.
+        if (outcome.is_done() || is_deliberate_failure)
             && let Some(recovered) = self.admissions.note_success(permit)
         {
             lanes.schedule().retry_early(recovered);

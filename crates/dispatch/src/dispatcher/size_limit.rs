@@ -9,22 +9,22 @@ use std::collections::BTreeMap;
 use super::rules::Tick;
 
 /// No server has a lower limit than this.
-const SMALL: usize = 4096;
+const MIN_SIZE_LIMIT: usize = 4096;
 /// A message is lost if no worker has mentioned its first task after this many ticks (about a second each). Workers
 /// list tasks every two ticks.
-const LOST_AFTER: Tick = 4;
+const LOST_AFTER_TICKS: Tick = 4;
 /// After this time without a loss, the dispatcher tries larger messages again: an operator may have raised the limit.
-const FORGOTTEN_AFTER: Tick = 600;
-/// A single task that exceeds the lowered limit is reported after this many losses, for `REPORTED_FOR` ticks.
+const FORGOTTEN_AFTER_TICKS: Tick = 600;
+/// A single task that exceeds the lowered limit is reported after this many losses, for `REPORTED_FOR_TICKS` ticks.
 const REPORTED_AFTER_LOSSES: u32 = 3;
-const REPORTED_FOR: Tick = 30;
+const REPORTED_FOR_TICKS: Tick = 30;
 
 /// What is known about the sizes that reach the workers.
 #[derive(Debug, Default)]
 pub(super) struct SizeLimit {
     tick: Tick,
     /// The size of the largest message that is known to have arrived.
-    arrived: usize,
+    largest_arrived: usize,
     /// The larger messages still in flight, by their first task: their size, and when they were sent.
     unconfirmed: BTreeMap<u64, (usize, Tick)>,
     loss: Option<MessageLoss>,
@@ -44,19 +44,21 @@ impl SizeLimit {
     /// Returns the size up to which tasks are packed into one message.
     pub(super) fn for_packing(&self, max_payload: usize) -> usize {
         // After a loss, use a quarter of the lost size, or more if a larger message is known to arrive.
-        self.loss.map_or(max_payload, |loss| (loss.size / 4).max(self.arrived).max(SMALL).min(max_payload))
+        self.loss
+            .map_or(max_payload, |loss| (loss.size / 4).max(self.largest_arrived).max(MIN_SIZE_LIMIT).min(max_payload))
     }
 
     /// Returns the size of a single task that is lost again and again.
     pub(super) fn too_large(&self) -> Option<usize> {
-        let is_reported =
-            |loss: &MessageLoss| loss.unavoidable >= REPORTED_AFTER_LOSSES && self.tick - loss.last < REPORTED_FOR;
+        let is_reported = |loss: &MessageLoss| {
+            loss.unavoidable >= REPORTED_AFTER_LOSSES && self.tick - loss.last < REPORTED_FOR_TICKS
+        };
         self.loss.filter(is_reported).map(|loss| loss.size)
     }
 
     /// Starts tracking a message, unless its size is known to arrive.
     pub(super) fn sent(&mut self, first_task: u64, size: usize) {
-        if size > self.arrived.max(SMALL) {
+        if size > self.largest_arrived.max(MIN_SIZE_LIMIT) {
             self.unconfirmed.insert(first_task, (size, self.tick));
         }
     }
@@ -64,9 +66,9 @@ impl SizeLimit {
     /// Records that a worker has listed or responded to a task, which proves that its message arrived.
     pub(super) fn confirmed(&mut self, task: u64) {
         let Some((size, _)) = self.unconfirmed.remove(&task) else { return };
-        self.arrived = self.arrived.max(size);
+        self.largest_arrived = self.largest_arrived.max(size);
         // If a message of the lost size has arrived, the loss had another cause, such as a crashed worker.
-        self.loss = self.loss.filter(|loss| loss.size > self.arrived);
+        self.loss = self.loss.filter(|loss| loss.size > self.largest_arrived);
     }
 
     /// Records that NATS found no subscriber for a task's message, so its size was not the reason for the loss.
@@ -78,13 +80,14 @@ impl SizeLimit {
     pub(super) fn tick(&mut self) -> Option<usize> {
         self.tick += 1;
         let tick = self.tick;
-        let arrived = self.arrived;
-        self.loss = self.loss.filter(|loss| tick - loss.last < FORGOTTEN_AFTER);
+        let largest_arrived = self.largest_arrived;
+        self.loss = self.loss.filter(|loss| tick - loss.last < FORGOTTEN_AFTER_TICKS);
         // When an oversized message closes the connection, later ones are lost too. So only the largest is informative.
-        let is_overdue = |(_, sent): &(usize, Tick)| tick - sent > LOST_AFTER;
+        let is_overdue = |(_, sent): &(usize, Tick)| tick - sent > LOST_AFTER_TICKS;
         let largest = self.unconfirmed.values().copied().filter(is_overdue).map(|(size, _)| size).max();
         self.unconfirmed.retain(|_, message| !is_overdue(message));
-        let size = largest.filter(|size| *size > arrived)?;
+        let size = largest.filter(|size| *size > largest_arrived)?;
+        // Tasks are packed only up to the packing size, so a larger message had a single task that is too large.
         let was_unavoidable = size > self.for_packing(usize::MAX);
         let before = self.loss.unwrap_or(MessageLoss { size, unavoidable: 0, last: tick });
         let unavoidable = before.unavoidable + u32::from(was_unavoidable);
@@ -99,11 +102,13 @@ mod tests {
 
     const MAX_PAYLOAD: usize = 1 << 20;
 
+    /// Sends a message of this size, and lets it time out.
     fn lose(limit: &mut SizeLimit, size: usize) {
         limit.sent(1, size);
-        assert_eq!((0..=LOST_AFTER).filter_map(|_| limit.tick()).collect::<Vec<_>>(), [size]);
+        assert_eq!((0..=LOST_AFTER_TICKS).filter_map(|_| limit.tick()).collect::<Vec<_>>(), [size]);
     }
 
+    /// After a loss, messages have a quarter of the lost size, or the largest size that has arrived.
     #[test]
     fn messages_get_smaller_until_they_arrive_and_larger_again_much_later() {
         let mut limit = SizeLimit::default();
@@ -113,10 +118,11 @@ mod tests {
         limit.sent(2, 100_000);
         limit.confirmed(2);
         assert_eq!((limit.for_packing(MAX_PAYLOAD), limit.too_large()), (100_000, None));
-        (0..FORGOTTEN_AFTER).for_each(|_| assert_eq!(limit.tick(), None));
+        (0..FORGOTTEN_AFTER_TICKS).for_each(|_| assert_eq!(limit.tick(), None));
         assert_eq!(limit.for_packing(MAX_PAYLOAD), MAX_PAYLOAD);
     }
 
+    /// The first loss may be due to packing, so it does not count. The following ones do.
     #[test]
     fn a_single_task_that_never_arrives_is_reported_until_one_of_its_size_does() {
         let mut limit = SizeLimit::default();
@@ -135,6 +141,6 @@ mod tests {
         let mut limit = SizeLimit::default();
         limit.sent(1, 300_000);
         limit.undelivered(1);
-        assert!((0..=LOST_AFTER).all(|_| limit.tick().is_none()));
+        assert!((0..=LOST_AFTER_TICKS).all(|_| limit.tick().is_none()));
     }
 }

@@ -39,7 +39,7 @@ const ECHO: &str = "echo";
 /// The prefix that NATS gives the reply subject of a request from another account. Such a subject is valid for one
 /// reply only, and differs for each request. So the dispatcher could neither tell the workers apart nor send them
 /// tasks.
-const OTHER_ACCOUNT: &str = "_R_.";
+const OTHER_ACCOUNT_PREFIX: &str = "_R_.";
 
 /// A message received from NATS.
 #[derive(Debug)]
@@ -141,7 +141,7 @@ impl WorkerTransport {
 
     fn parse_request(&mut self, message: &Message) -> Option<InboundMessage> {
         let address = WorkerAddress::from(message.reply.as_deref()?);
-        if address.starts_with(OTHER_ACCOUNT) {
+        if address.starts_with(OTHER_ACCOUNT_PREFIX) {
             let error = "the worker is in another NATS account than the dispatcher, expected the same account";
             return Some(InboundMessage::Refused(address, error.to_owned()));
         }
@@ -154,7 +154,7 @@ impl WorkerTransport {
 
     /// Treats the tasks sent so far like those of any former owner.
     pub(super) fn disown_tasks(&mut self) {
-        // No id begins with this.
+        // No task id begins with a hyphen, so none is recognized as this owner's any more.
         "-".clone_into(&mut self.task_prefix);
     }
 
@@ -196,19 +196,20 @@ impl WorkerTransport {
     /// Sends tasks in as few messages as possible. Returns the tasks that exceed `max_payload` alone, with their sizes.
     pub(super) fn send(&mut self, assignments: &[Assignment<Event>]) -> Vec<(u64, usize)> {
         let max_payload = self.max_payload();
-        let packed = self.size_limit.for_packing(max_payload);
+        let packing_limit = self.size_limit.for_packing(max_payload);
         let mut messages = BTreeMap::<&str, TaskMessage<'_>>::new();
         let mut too_large = Vec::new();
         for assignment in assignments {
             let Ok(task) = to_raw_value(&self.to_wire_task(assignment)) else { continue };
             let payloads = assignment.events.iter().map(|work| work.message.payload());
+            // The extra byte is the comma between two tasks in the JSON.
             let size = task.get().len() + 1 + payloads.clone().map(<[u8]>::len).sum::<usize>();
             if ENVELOPE_BYTES + size > max_payload {
                 too_large.push((assignment.task, ENVELOPE_BYTES + size));
                 continue;
             }
             let message = messages.entry(&assignment.address).or_default();
-            if message.first.is_some() && ENVELOPE_BYTES + message.size + size > packed {
+            if message.first.is_some() && ENVELOPE_BYTES + message.size + size > packing_limit {
                 self.send_message(&assignment.address, std::mem::take(message));
             }
             message.first.get_or_insert(assignment.task);
@@ -252,6 +253,7 @@ struct TaskMessage<'a> {
 /// Publishes, unless the client's buffer is full. The owner must not block while NATS is down, and the rules tolerate
 /// lost messages.
 fn try_publish<T>(publish: impl Future<Output = T>) {
+    // Poll the future once. `unconstrained` keeps Tokio's cooperative scheduling from making that poll yield.
     tokio::task::unconstrained(publish).now_or_never();
 }
 
@@ -292,17 +294,17 @@ fn translate(
 ) -> (RequestNames, WorkerRequest) {
     // These take apart a task's id, `PREFIX-NUMBER-LABEL-TOPIC`. `number` accepts only this owner's prefix.
     let number = |task: &str| task.strip_prefix(task_prefix)?.split('-').next()?.parse().ok();
-    let part = |task: &str, index| u64::from_str_radix(task.split('-').nth(index)?, 16).ok();
+    let hex_part = |task: &str, index| u64::from_str_radix(task.split('-').nth(index)?, 16).ok();
     let id = |task: &str| {
-        Some(TaskId { owner: part(task, 0)?.try_into().ok()?, number: task.split('-').nth(1)?.parse().ok()? })
+        Some(TaskId { owner: hex_part(task, 0)?.try_into().ok()?, number: task.split('-').nth(1)?.parse().ok()? })
     };
     let listed = |task: &String| {
         let number: Option<u64> = number(task);
         ListedTask {
             number,
             id: number.is_none().then(|| id(task)).flatten(),
-            label: part(task, 2),
-            topic: part(task, 3),
+            label: hex_part(task, 2),
+            topic: hex_part(task, 3),
         }
     };
     let (mut responses, mut former_responses) = (Vec::new(), Vec::new());
@@ -344,6 +346,7 @@ fn convert_handler(handler: protocol::HandlerSpec) -> HandlerSpec {
     }
 }
 
+/// Returns `None` if neither option is set. `u32::MAX` stands for an unset number of attempts.
 fn retry_policy(retry_for_ms: Option<u64>, attempts: Option<u32>) -> Option<RetryPolicy> {
     let retry_for = retry_for_ms.map(Duration::from_millis);
     (retry_for.is_some() || attempts.is_some())
@@ -381,6 +384,7 @@ fn event_head(work: &Work<Event>) -> EventHead<'_> {
 fn convert_response(response: protocol::WorkerReply) -> TaskResponse {
     let failure = match response.outcome {
         ReportedOutcome::Done => return TaskResponse::Done,
+        // Without a reason, the worker has merely not started the task. With one, the worker itself is at fault.
         ReportedOutcome::Returned if response.reason.is_none() => return TaskResponse::Returned,
         ReportedOutcome::Returned => FailureKind::Worker,
         ReportedOutcome::Rejected => FailureKind::Rejected,

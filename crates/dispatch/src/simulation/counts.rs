@@ -9,8 +9,11 @@ pub(super) struct FaultTally {
     pub(super) taken_over: u64,
     pub(super) gaps: u64,
     pub(super) dead_letters: u64,
+    /// Commits that failed, or whose reply was lost.
     pub(super) lost_replies: u64,
+    /// Messages that were read, but were not new to the consumer.
     pub(super) known: u64,
+    /// Events that were moved into the database.
     pub(super) stored: u64,
 }
 

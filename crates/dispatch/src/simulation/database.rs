@@ -1,4 +1,6 @@
 //! An in-memory model of the consumer's database, which behaves like the real SQL, including the fencing of old owners.
+//!
+//! A pair `(usize, u32)` identifies an event: its aggregate, and its number within that aggregate, counted from 1.
 
 mod coverage;
 mod handover;
@@ -27,7 +29,7 @@ use crate::dispatcher::rules::InitialState;
 /// After this many events, a load returns no further keys, as the real one does after a number of bytes.
 const LOADED_AT_ONCE: usize = 150;
 /// The interval between full scans for due events, as in a real session.
-const BETWEEN_INVENTORIES: Time = Time::from_secs(10);
+const FULL_SCAN_INTERVAL: Time = Time::from_secs(10);
 
 /// A stored event.
 #[derive(Debug)]
@@ -38,11 +40,12 @@ struct EventRow {
     due: Option<Time>,
     dead: bool,
     reason: Option<String>,
-    /// The epoch of the owner that was told that the row is due. A search does not find a row twice.
+    /// The epoch of the owner that was last told that the row is due, or 0. `due` reports a row once to each owner.
     told: u64,
 }
 
 impl EventRow {
+    /// Records a failed attempt. Without a next attempt, the row is a dead letter.
     fn tried(&mut self, tried: &RetryUpdate, now: Time) {
         self.record = tried.record;
         self.reason = tried.reason.clone();
@@ -103,14 +106,17 @@ pub(super) struct SimDatabase {
     pub(super) handover: StoredHandover,
     /// The last task of the present owner whose series of tickets has ended.
     last_void_task: u64,
+    /// The rows of `waljet.consumer_done`, also called *marks*: the messages that are processed or stored.
     done: BTreeSet<Position>,
-    /// The column `id_hash` of these marks.
+    /// The column `id_hash` of the rows in `done`.
     id_hashes: BTreeMap<Position, IdHash>,
+    /// The rows of `waljet.consumer_event`, by their numbers.
     rows: BTreeMap<i64, EventRow>,
     /// The keys with the numbers of their rows.
     index: BTreeSet<(Arc<str>, i64)>,
     last_row: i64,
-    next_inventory: Time,
+    next_full_scan: Time,
+    /// The open transactions.
     open: Vec<SimTransaction>,
     jobs: BTreeMap<TicketId, JobRow>,
     /// The transactions that have claimed as long jobs, so that a takeover does not end them.
@@ -145,7 +151,7 @@ impl SimDatabase {
         }
     }
 
-    /// Returns whether the owner can use the log of waits.
+    /// Writes a change of the handover, unless the owner is outdated. Returns whether it can use the log of waits.
     pub(super) fn hand_over(&mut self, epoch: u64, change: HandoverChange, now: Time) -> bool {
         self.digest.add((&change.handover, change.clears_log, &change.waits));
         epoch == self.epoch && self.handover.write(change, now)
@@ -161,16 +167,18 @@ impl SimDatabase {
     pub(super) fn finish_skip(&mut self) {
         let skip = self.skips.last_mut().unwrap();
         skip.is_finished = true;
-        let is_meant = |EventRow { message, .. }: &EventRow| {
+        let is_skipped = |EventRow { message, .. }: &EventRow| {
             skip.includes(message.position.sequence, message.kind, message.tenant().as_deref())
         };
-        let rows: Vec<_> = self.rows.iter().filter(|(_, row)| is_meant(row)).map(|(number, _)| *number).collect();
+        let rows: Vec<_> = self.rows.iter().filter(|(_, row)| is_skipped(row)).map(|(number, _)| *number).collect();
         for number in rows {
             self.skipped.extend(self.rows[&number].message.event);
             self.delete(number);
         }
     }
 
+    /// Begins a transaction that claims one event. A ticket of a former owner or of an ended series is refused, unless
+    /// it is that of a long job.
     pub(super) fn begin(&mut self, transaction: SimTransaction) -> ClaimResult {
         let SimTransaction { epoch, location, task } = transaction;
         let is_void = matches!(location, EventLocation::Stream(_)) && (1..=self.last_void_task).contains(&task);
@@ -307,13 +315,15 @@ impl SimDatabase {
         was_open
     }
 
+    /// Returns whether the transaction was still open.
     pub(super) fn roll_back(&mut self, transaction: SimTransaction) -> bool {
         let open = self.open.len();
         self.open.retain(|open| *open != transaction);
         self.open.len() < open
     }
 
-    /// Ends all transactions of the previous owner, and makes another process the owner.
+    /// Ends the transactions of the previous owner except those of long jobs, and makes another process the owner.
+    /// Returns the new epoch, and the state that the new owner loads.
     pub(super) fn take_over(&mut self) -> (u64, Opened) {
         self.open.retain(|open| self.exempt.contains(open));
         self.delete_revoked_jobs();
@@ -354,6 +364,7 @@ impl SimDatabase {
     }
 
     fn store(&mut self, events: &[EventToStore<SimMessage>], now: Time) {
+        // An event that already has a mark is done or stored, so a repeated command stores nothing twice.
         let fresh: Vec<_> = events.iter().filter(|event| self.done.insert(event.position)).collect();
         for event in fresh {
             self.id_hashes.insert(event.position, IdHash::of(&event.message.id));
@@ -414,15 +425,15 @@ impl SimDatabase {
         if epoch != self.epoch {
             return Vec::new();
         }
-        let is_inventory = now >= self.next_inventory;
-        if is_inventory {
-            self.next_inventory = now + BETWEEN_INVENTORIES;
+        let is_full_scan = now >= self.next_full_scan;
+        if is_full_scan {
+            self.next_full_scan = now + FULL_SCAN_INTERVAL;
         }
         let mut keys = HashSet::new();
         let mut due = Vec::new();
         for row in self.rows.values_mut().filter(|row| keys.insert(row.key.clone()) && !row.is_blocked(now)) {
             let is_news = std::mem::replace(&mut row.told, epoch) != epoch;
-            if is_news || (is_inventory && row.due.is_none()) {
+            if is_news || (is_full_scan && row.due.is_none()) {
                 due.push(row.key.clone());
             }
         }
@@ -441,7 +452,7 @@ impl SimDatabase {
         count
     }
 
-    /// Returns the attempts of the dead letters.
+    /// Returns how many attempts each dead letter has had.
     pub(super) fn dead_letters(&self) -> Vec<u32> {
         self.rows.values().filter(|row| row.dead).map(|row| row.record.attempts).collect()
     }

@@ -56,6 +56,7 @@ impl Digest {
         }
     }
 
+    /// Adds the result of a failed attempt.
     fn add_tried(&mut self, RetryUpdate { record, next, reason, .. }: &RetryUpdate) {
         let RetryRecord { attempts, retried_for, is_postponed, is_early, was_early_after_outage } = record;
         self.add((attempts, retried_for, is_postponed, is_early, was_early_after_outage, next, reason));

@@ -1,5 +1,9 @@
 //! Hand-written scenarios with workers: cases that random runs rarely reach, or that check more than "once and in
 //! order".
+//!
+//! Tests publish events by listing their aggregates, so `[0, 0, 1]` is two events of aggregate 0 and one of
+//! aggregate 1. An event is written as `(aggregate, number)`, with numbers from 1. A worker is
+//! `(address, concurrency, handler)`.
 
 mod groups;
 mod silence;
@@ -20,6 +24,7 @@ use crate::dispatcher::rules::{
 /// One dispatcher whose servers respond at once.
 struct Scene {
     stream: SimStream,
+    /// The sequence of the last message that was read.
     read: u64,
     database: SimDatabase,
     lanes: KeyedScheduler<SimMessage>,
@@ -30,11 +35,14 @@ struct Scene {
     max_silence: Duration,
     /// The assigned tasks that the test has not yet taken with `next_task`.
     given: Vec<Assignment<SimMessage>>,
+    /// The tasks that workers list as unfinished, each as the worker's address and the task's number.
     pending: Vec<(String, u64)>,
     now: Time,
+    /// Whether rows of `waljet.consumer_done` are kept for old tickets. One test turns that off, to show why they are.
     keeps_rows: bool,
 }
 
+/// Returns a handler that takes up to `batch` events at once, with a timeout of this many seconds.
 fn handler(pattern: &str, batch: usize, seconds: u64) -> HandlerSpec {
     HandlerSpec::new(vec![pattern.to_owned()], Duration::from_secs(seconds), batch)
 }
@@ -44,6 +52,7 @@ fn failure() -> TaskResponse {
 }
 
 impl Scene {
+    /// Returns a scene in which each event has this many attempts, and 100 events fit into memory.
     fn new(attempts: u32, workers: &[(&'static str, usize, HandlerSpec)]) -> Self {
         let mut database = SimDatabase::new(1);
         let limits =
@@ -83,6 +92,7 @@ impl Scene {
         }
     }
 
+    /// Advances by 100 ms: each worker sends a request, and the dispatcher checks commits, reads and assigns tasks.
     fn step(&mut self) {
         self.now += Time::from_millis(100);
         for (address, concurrency, handler) in self.workers.clone() {
@@ -172,10 +182,12 @@ impl Scene {
     }
 }
 
+/// Returns the events of a task, each as `(aggregate, number)`.
 fn events(task: &Assignment<SimMessage>) -> Vec<(usize, u32)> {
     task.events.iter().filter_map(|work| work.message.event).collect()
 }
 
+/// A task is lost or returned, and a second one commits its event. Only the lost task's ticket could still be claimed.
 #[test]
 fn a_row_is_kept_for_the_ticket_of_a_lost_task_but_not_for_that_of_a_returned_one() {
     for (response, is_kept) in [(TaskResponse::Lost, true), (TaskResponse::Returned, false)] {
@@ -190,6 +202,7 @@ fn a_row_is_kept_for_the_ticket_of_a_lost_task_but_not_for_that_of_a_returned_on
     }
 }
 
+/// The only worker is busy, and 30 more events of the same aggregate precede the event of another one.
 #[test]
 fn little_is_read_ahead_until_a_worker_has_free_capacity() {
     let mut scene = Scene::new(3, &[("one", 1, handler("*", 1, 30))]);
@@ -202,6 +215,7 @@ fn little_is_read_ahead_until_a_worker_has_free_capacity() {
     assert_eq!(events(&scene.next_task())[0].0, 1, "it gets the event behind the long lane");
 }
 
+/// One worker finishes 20 independent events. Each commit check covers fewer tasks as fewer events are left.
 #[test]
 fn answers_share_a_query_only_while_the_workers_have_other_events() {
     let mut scene = Scene::new(3, &[("one", 1, handler("*", 1, 30))]);
@@ -219,6 +233,7 @@ fn answers_share_a_query_only_while_the_workers_have_other_events() {
     assert_eq!(queries, [1, 4, 3, 3, 2, 2, 1, 1, 1, 1, 1]);
 }
 
+/// A worker freezes, another one commits its event, and then the first one tries to commit, too.
 #[test]
 fn a_worker_that_wakes_up_after_the_position_has_passed_its_event_has_no_effect() {
     let effects = |keeps_rows| {
@@ -236,6 +251,8 @@ fn a_worker_that_wakes_up_after_the_position_has_passed_its_event_has_no_effect(
     assert_eq!((effects(true), effects(false)), (1, 2), "with the rows that are kept, and without");
 }
 
+/// The worker says "done" without committing, and the event comes again. Then it commits but reports a failure, and the
+/// next event comes.
 #[test]
 fn the_database_decides_against_the_answer() {
     let mut scene = Scene::new(3, &[("a", 1, handler("*", 1, 30))]);
@@ -249,6 +266,7 @@ fn the_database_decides_against_the_answer() {
     assert_eq!(events(&scene.next_task()), [(0, 2)]);
 }
 
+/// One worker fails every task, and another one none, for 90 events of 30 aggregates.
 #[test]
 fn a_broken_worker_makes_no_dead_letters_and_gets_few_events() {
     for attempts in [1, 2] {
@@ -268,6 +286,7 @@ fn a_broken_worker_makes_no_dead_letters_and_gets_few_events() {
     }
 }
 
+/// A batch of four events fails. After that, the first event of aggregate 0 always fails, and aggregate 1 succeeds.
 #[test]
 fn the_events_of_a_failed_batch_come_singly_and_only_that_counts() {
     let mut scene = Scene::new(2, &[("a", 1, handler("*", 100, 30))]);
@@ -290,6 +309,7 @@ fn the_events_of_a_failed_batch_come_singly_and_only_that_counts() {
     assert_eq!((attempts, scene.database.dead_letters()), (vec![1, 2], vec![2]));
 }
 
+/// Six workers run one after the other, and each dies when it gets the event of aggregate 0. Four other events succeed.
 #[test]
 fn an_event_that_ends_each_worker_is_a_dead_letter_and_those_beside_it_are_not() {
     let mut scene = Scene::new(2, &[]);
@@ -311,6 +331,7 @@ fn an_event_that_ends_each_worker_is_a_dead_letter_and_those_beside_it_are_not()
     assert_eq!((scene.database.dead_letters().len(), scene.database.effects.len()), (1, 4));
 }
 
+/// The event of aggregate 1 follows 500 events of aggregate 0, five times as many as fit into memory.
 #[test]
 fn a_long_aggregate_does_not_keep_others_from_being_read() {
     let mut scene = Scene::new(3, &[("a", 2, handler("*", 1, 30))]);
@@ -322,6 +343,7 @@ fn a_long_aggregate_does_not_keep_others_from_being_read() {
     assert!(scene.database.effects.len() < 10, "{:?}", scene.database.effects);
 }
 
+/// 500 events, of one aggregate or of 20, always break their database connection. The event after them has to succeed.
 #[test]
 fn events_that_always_end_their_connection_do_not_keep_others_from_being_read() {
     for aggregates in [1, 20] {
@@ -332,6 +354,7 @@ fn events_that_always_end_their_connection_do_not_keep_others_from_being_read() 
     }
 }
 
+/// Like the previous test, but without a dispatcher: the keyed scheduler alone has to read all 501 messages.
 #[test]
 fn nor_do_they_with_handlers_in_the_same_process() {
     let mut scene = Scene::new(3, &[]);
@@ -354,6 +377,7 @@ fn nor_do_they_with_handlers_in_the_same_process() {
     assert_eq!(read, 501);
 }
 
+/// Every task fails with a server error for a minute. Nothing could overtake, so the stream is not read to its end.
 #[test]
 fn in_an_outage_of_all_workers_most_events_stay_in_the_stream() {
     let mut scene = Scene::new(3, &[("a", 100, handler("*", 1, 30))]);
@@ -362,6 +386,7 @@ fn in_an_outage_of_all_workers_most_events_stay_in_the_stream() {
     assert!(scene.read < 300 && scene.database.dead_letters().is_empty(), "{}", scene.read);
 }
 
+/// 200 aggregates have three events each in the database, and the only worker runs one task at a time.
 #[test]
 fn stored_events_are_loaded_only_as_far_as_there_is_room() {
     let mut scene = Scene::new(3, &[]);
@@ -371,6 +396,7 @@ fn stored_events_are_loaded_only_as_far_as_there_is_room() {
     assert!(scene.lanes.ready_lanes() <= 50, "{} are in memory", scene.lanes.ready_lanes());
 }
 
+/// 200 aggregates wait in the database, twice as many as fit into memory. Each gets a task, although no task ends.
 #[test]
 fn stored_events_behind_slow_handlers_leave_the_room_to_other_aggregates() {
     let mut scene = Scene::new(3, &[]);
@@ -380,6 +406,7 @@ fn stored_events_behind_slow_handlers_leave_the_room_to_other_aggregates() {
     assert_eq!(scene.given.len(), 200);
 }
 
+/// The stored events of 60 aggregates always break their connection. One more stored event and a new one succeed.
 #[test]
 fn stored_events_that_always_end_their_connection_leave_the_room_to_other_aggregates() {
     let mut scene = Scene::new(3, &[]);
@@ -392,6 +419,7 @@ fn stored_events_that_always_end_their_connection_leave_the_room_to_other_aggreg
     assert_eq!(scene.database.effects, [(60, 1), (61, 1)]);
 }
 
+/// A task with a timeout of 600 s runs for 590 s. Its event is stored first, so the position does not wait for it.
 #[test]
 fn the_position_passes_an_event_whose_handler_may_take_long() {
     let mut scene = Scene::new(3, &[("a", 2, handler("*", 1, 600))]);
@@ -402,6 +430,7 @@ fn the_position_passes_an_event_whose_handler_may_take_long() {
     scene.succeed(&task);
 }
 
+/// An event with a single attempt finds no worker, then one without its handler, and finally one with it.
 #[test]
 fn an_event_without_a_handler_waits_in_the_database_and_that_is_no_attempt() {
     let mut scene = Scene::new(1, &[]);
@@ -417,6 +446,7 @@ fn an_event_without_a_handler_waits_in_the_database_and_that_is_no_attempt() {
     assert_eq!((&*task.address, task.events[0].attempt), ("new", 1));
 }
 
+/// An `order.created` without a handler blocks an `order.paid`, until the declared `*` is narrowed to `order.paid`.
 #[test]
 fn the_waiting_events_of_a_dropped_type_let_their_aggregate_continue() {
     let mut scene = Scene::new(1, &[("a", 1, handler("order.paid", 1, 30))]);

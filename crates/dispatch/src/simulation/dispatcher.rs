@@ -11,13 +11,14 @@ use super::worker_set::SimWorkerSet;
 use crate::backfill::{BackfillSearch, EarlierEvent};
 use crate::dispatcher::rules::{Dispatch, Stop};
 
-/// A batch has capacity for three events.
-const BYTES: usize = 3;
+/// The size limit of a task. Each simulated event has one byte, so a batch has at most three events.
+const MAX_TASK_BYTES: usize = 3;
 
 #[derive(Debug)]
 pub(super) struct Dispatcher {
     epoch: u64,
     pub(super) rules: Dispatch<SimMessage>,
+    /// Responses of the database that the rules have not received yet: a commit check, a declaration and a job sync.
     committed: Option<HashSet<EventLocation>>,
     declaration: Option<Declaration>,
     jobs: Option<JobTable>,
@@ -41,6 +42,7 @@ impl Dispatcher {
         self.is_stopping && self.jobs.is_none() && self.rules.is_drained()
     }
 
+    /// Does one randomly chosen thing. With deployments, it may first begin to stop.
     pub(super) fn step(
         &mut self,
         lanes: &mut KeyedScheduler<SimMessage>,
@@ -58,6 +60,7 @@ impl Dispatcher {
             self.rules.stop([Stop::Alone, Stop::WithWorkers, Stop::AfterWorkerExit][random.usize(..3)], now);
         }
         match random.u8(..if worker_set.has_deployments { 24 } else { 16 }) {
+            // Receive the workers' requests, and assign tasks.
             0..6 => {
                 for (address, request) in worker_set.requests(self.epoch, random) {
                     database.digest.add(self.rules.handle_request(lanes, &address, request, now));
@@ -71,7 +74,7 @@ impl Dispatcher {
                 if self.is_stopping {
                     return self.rules.stop_assigning();
                 }
-                let assignments = self.rules.assign(lanes, now, BYTES);
+                let assignments = self.rules.assign(lanes, now, MAX_TASK_BYTES);
                 self.rules.check_nothing_can_start(lanes);
                 database.digest.add_assignments(&assignments);
                 for assignment in assignments {
@@ -80,6 +83,7 @@ impl Dispatcher {
                     }
                 }
             }
+            // Begin or finish a commit check.
             6..12 => {
                 if let Some(committed) = self.committed.take() {
                     self.rules.finish_check(lanes, &committed, now);
@@ -87,6 +91,7 @@ impl Dispatcher {
                     self.committed = Some(database.committed(&locations));
                 }
             }
+            // Apply the last declaration, or else advance the backfills or read the declaration.
             12..15 => match self.declaration.take() {
                 Some(declaration) => database.digest.add(self.rules.apply_declaration(lanes, declaration)),
                 None => {
@@ -98,10 +103,12 @@ impl Dispatcher {
                         self.rules.needs_declaration(lanes, random.u64(1..4), true).then(|| database.declaration());
                 }
             },
+            // Tick, and do the periodic database work.
             15 => {
                 database.digest.add(self.rules.tick(lanes, now));
                 database.digest.add_report(&self.rules);
-                // With deployments, the roll calls would fill most of the run.
+                // With deployments, write no handover. Each new owner would otherwise wait for the previous one's
+                // workers, and those waits would fill most of the run.
                 if let Some(handover) = self.rules.take_handover(now).filter(|_| !worker_set.has_deployments) {
                     self.rules.note_wait_log(database.hand_over(self.epoch, handover, now));
                 }
@@ -112,6 +119,7 @@ impl Dispatcher {
                     database.end_others(self.epoch, &open);
                 }
             }
+            // Begin or finish a sync of the long jobs.
             16.. => match self.jobs.take() {
                 Some(table) => self.rules.finish_job_sync(lanes, Some(table)),
                 None => self.jobs = self.rules.begin_job_sync().and_then(|new| database.sync_jobs(self.epoch, new)),
@@ -121,7 +129,7 @@ impl Dispatcher {
     }
 }
 
-/// Reads some messages for the backfills, with a fresh search each time.
+/// Searches the next `count()` sequences for the backfills, with a fresh search each time, and offers the batch.
 pub(super) fn search(rules: &mut Dispatch<SimMessage>, stream: &SimStream, count: impl FnOnce() -> u64) {
     if !rules.backfills().wants_batch() {
         return;

@@ -48,16 +48,18 @@ pub(super) struct SimProcess {
     lanes: KeyedScheduler<SimMessage>,
     read_state: Reading,
     journaled: Journaled,
-    /// The reader's last message.
+    /// The sequence after which the reader continues. It moves back when the reader starts again.
     cursor: u64,
-    /// The last message that was read for certain, and how often the stream had lost its readers then.
+    /// The furthest message that was read, by which the reader recognizes the stream after a restart.
     last: Position,
+    /// The stream's number of restarts when the reader last checked it.
     restarts: u32,
     handlers: Vec<RunningHandler>,
     /// Set if the process dispatches its events to workers.
     dispatcher: Option<Dispatcher>,
-    /// The last observed state of the stream, with the read and finished positions from before the observation.
-    asked: Option<(u64, Position, Seen)>,
+    /// The last observation of the stream: the last sequence read and the finished position just before it, and what
+    /// NATS reported.
+    observation: Option<(u64, Position, Seen)>,
     /// A command whose reply got lost: it is sent again.
     unacknowledged: Option<StorageCommand<SimMessage>>,
     pub(super) frozen: bool,
@@ -74,11 +76,11 @@ impl SimProcess {
             lanes: KeyedScheduler::new(opened, LIMITS),
             read_state: Reading::new(position),
             journaled: Journaled::new(position),
-            // A few messages before, whose ids are remembered.
+            // Start before the position, to fill the window that detects duplicates.
             cursor: position.sequence.saturating_sub(waljet_engine::rules::REMEMBERED),
             handlers: Vec::new(),
             dispatcher: None,
-            asked: None,
+            observation: None,
             unacknowledged: None,
             frozen: false,
         }
@@ -120,7 +122,7 @@ impl SimProcess {
         }
     }
 
-    /// Runs one randomly chosen step.
+    /// Runs one randomly chosen step. With `chaos`, the step may suffer a fault.
     pub(super) fn step(
         &mut self,
         stream: &SimStream,
@@ -145,6 +147,7 @@ impl SimProcess {
         }
     }
 
+    /// Reads the next message, if there is room for it. First checks that a restarted stream has lost nothing.
     fn read(
         &mut self,
         stream: &SimStream,
@@ -225,6 +228,7 @@ impl SimProcess {
         self.handlers.swap_remove(index);
         // One event in seven cannot be processed until the chaos is over.
         let is_poison = chaos && (event.0 + event.1 as usize).is_multiple_of(7);
+        // 0: the handler fails. 1: the server fails. 3: the reply to the commit is lost. Anything else succeeds.
         let dice = if chaos { random.u8(..20) } else { 20 };
         if is_poison || dice < 2 {
             database.roll_back(transaction);
@@ -239,6 +243,7 @@ impl SimProcess {
         Ok(())
     }
 
+    /// Runs the next database command, or else looks for events that have become due.
     fn command(
         &mut self,
         database: &mut SimDatabase,
@@ -259,6 +264,7 @@ impl SimProcess {
             return Ok(());
         }
         let loaded = database.perform(self.epoch, &command, now);
+        // The command has run, but its reply is lost, so it is sent again.
         if chaos && random.u8(..10) == 0 {
             self.unacknowledged = Some(command);
             return Ok(());
@@ -280,9 +286,9 @@ impl SimProcess {
 
     /// Alternates between observing the stream and advancing the stored position.
     fn heartbeat(&mut self, stream: &SimStream, database: &mut SimDatabase, now: Time) -> Result<(), ExitReason> {
-        let Some((read, position, seen)) = self.asked.take() else {
+        let Some((read, position, seen)) = self.observation.take() else {
             let position = self.lanes.done_to();
-            self.asked = Some((self.read_state.read(), position, stream.seen(position)));
+            self.observation = Some((self.read_state.read(), position, stream.seen(position)));
             return Ok(());
         };
         same_stream(self.created, position, &seen).map_err(|_| ExitReason::Gap)?;

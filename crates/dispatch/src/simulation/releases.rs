@@ -29,6 +29,7 @@ pub(super) struct Releases {
     without_start: Vec<&'static str>,
     /// The prediction made when the faults ended: whether a handler will get each event, where that was certain.
     predicted: Vec<(EventId, bool)>,
+    /// How often `repair` was called.
     repairs: u8,
 }
 
@@ -38,6 +39,7 @@ impl Releases {
         Self::default()
     }
 
+    /// Declares a type with or without its earlier events, drops or skips a type, or requests a backfill.
     pub(super) fn inject_random_event(&mut self, database: &mut SimDatabase, stream: &mut SimStream, random: &mut Rng) {
         check_traces(database, stream);
         stream.clock += 1;
@@ -56,13 +58,13 @@ impl Releases {
         }
     }
 
-    /// Notes what the counts and the dry runs would say now.
+    /// Records for each event whether the commands would now say that a handler gets it. `repair` checks that later.
     pub(super) fn predict(&mut self, database: &SimDatabase, stream: &SimStream) {
         let subscription = database.subscription();
         for (event, message) in originals(stream) {
             let decisions = [RelativePosition::Ahead, RelativePosition::Behind]
                 .map(|position| decision(&subscription, message, position));
-            // A handler may have had the event before it was given up.
+            // Make no prediction for a dropped or skipped event: a handler may have processed it before that.
             if !decisions.iter().any(|one| matches!(one, EventDisposition::Dropped(_) | EventDisposition::Skipped(_))) {
                 self.predicted.push((event, decisions[0].is_for_handler()));
             }
@@ -113,14 +115,17 @@ impl Releases {
                 }
             }
             let in_time = effects.iter().filter(|event| !undeclared.contains(*event) && !dropped.contains(*event));
-            // An event that was taken back is given again, and one without a handler lets those of other types pass.
+            // An event that `drop-type` took back is delivered again by a later backfill, so keep only its last
+            // delivery.
             let given: Vec<_> =
                 (0..given.len()).filter(|at| !given[at + 1..].contains(&given[*at])).map(|at| given[at]).collect();
+            // Backfilled events keep their order. If any were shelved, other types could pass them, so the order is
+            // then checked only within each type.
             let keeps_order_of = |one: &&str| {
-                let is_meant = |event: &&EventId| {
+                let is_compared = |event: &&EventId| {
                     (database.shelved == 0 || kind(**event) == *one) && given.contains(event) && effects.contains(event)
                 };
-                effects.iter().filter(is_meant).eq(given.iter().filter(is_meant))
+                effects.iter().filter(is_compared).eq(given.iter().filter(is_compared))
             };
             // These types have one pattern each. With `start="first"`, one backfill gives all their earlier events.
             let mut with_start = ["late", "foreign"].into_iter().filter(|one| !self.without_start.contains(one));
@@ -143,12 +148,13 @@ fn check_traces(database: &SimDatabase, stream: &SimStream) {
     for (event, message) in originals(stream).filter(|(_, message)| database.has_no_trace_of(message)) {
         let (decision, has_effect) =
             (decision(&subscription, message, RelativePosition::Behind), database.effects.contains(&event));
-        let is_true =
+        let is_correct =
             matches!(decision, EventDisposition::Dropped(_)) || has_effect == (decision == EventDisposition::Wanted);
-        assert!(is_true, "{decision:?} is wrong for {message:?}: {subscription:?}");
+        assert!(is_correct, "{decision:?} is wrong for {message:?}: {subscription:?}");
     }
 }
 
+/// Returns what the subscription does with a message that is ahead of the consumer's position, or behind it.
 fn decision<'a>(
     subscription: &'a Subscription,
     message: &SimMessage,

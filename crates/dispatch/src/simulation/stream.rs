@@ -24,7 +24,7 @@ pub(super) struct SimMessage {
 /// The types of events. Workers never declare the last one, and the one before it only after a while.
 pub(super) const KINDS: [&str; 5] = ["order.created", "order.paid", "user.created", "late", "foreign"];
 
-/// Returns the type of an event of an aggregate.
+/// Returns the type of an event. A fixed table mixes the types within each aggregate, so no random number is needed.
 pub(super) fn kind((aggregate, event): (usize, u32)) -> &'static str {
     KINDS[[0, 0, 1, 1, 0, 2, 3, 1, 4, 2, 2][(3 * aggregate + event as usize) % 11]]
 }
@@ -63,13 +63,15 @@ impl SimMessage {
 
 #[derive(Debug)]
 pub(super) struct SimStream {
+    /// Stands for the stream's creation time. It changes when the stream is recreated.
     pub(super) created: i64,
     /// How often the stream has restarted, and so lost its readers.
     pub(super) restarts: u32,
     pub(super) messages: VecDeque<SimMessage>,
     pub(super) last: Position,
+    /// A logical time, which advances with each stored message.
     pub(super) clock: i64,
-    /// Set if the consumer's database has a journal.
+    /// The last sequence in the relay's journal, if the consumer's database has one.
     pub(super) journal_end: Option<u64>,
     /// How many events each aggregate has.
     pub(super) events: Vec<u32>,
@@ -92,6 +94,7 @@ impl SimStream {
         self.clock += 1;
         self.last = Position::new(self.last.sequence + 1, self.clock);
         let kind = kind(event.unwrap_or_default());
+        // Aggregates belong to tenant 1, tenant 2 or none, in turn.
         let tenant = event.map(|event| event.0 % 3).filter(|tenant| *tenant > 0);
         self.messages.push_back(SimMessage { position: self.last, id, event, kind, tenant, copy });
     }
@@ -116,14 +119,16 @@ impl SimStream {
         self.store("other".into(), None, false);
     }
 
-    /// Stores an event once more: under its own id, or as `waljet replay` does.
+    /// Stores a random event once more: under its own id, or as a copy by `waljet replay`. `loses` says whether the
+    /// stream can lose messages.
     pub(super) fn publish_again(&mut self, random: &mut fastrand::Rng, loses: bool) {
         if self.messages.is_empty() {
             return;
         }
         let SimMessage { id, event, copy, .. } = self.messages[random.usize(..self.messages.len())].clone();
         if event.is_some() && !copy {
-            // The second copy of an event whose first one was lost would come too late.
+            // If the original can be lost, a duplicate with the same id would be delivered out of order. So use only
+            // replayed copies then, which the consumer ignores.
             let copy = loses || random.bool();
             let id = if copy { waljet_event::replayed_id(&id, &self.clock.to_string()).into() } else { id };
             self.store(id, event, copy);
@@ -146,8 +151,8 @@ impl SimStream {
         lost
     }
 
-    /// Refills the stream from the database. Beyond the journal's end only events come back, in the order of each
-    /// aggregate.
+    /// Models a refill after a restore. The messages up to the journal's end stay as they are. Of the later ones, only
+    /// the events come back: in order within each aggregate, but with the aggregates shuffled.
     pub(super) fn fill_anew(&mut self, journal_end: u64, random: &mut fastrand::Rng) {
         let lost = self.go_back((self.last.sequence - journal_end) as usize);
         self.last = self.messages.back().map_or_else(Position::default, |last| last.position);

@@ -3,6 +3,9 @@
 //! The other simulations show that no fault loses or repeats an event. This one checks *when* events start: it records
 //! each call that reaches a *provider*, the external service behind a handler, also across takeovers. It uses the real
 //! memory limits.
+//!
+//! Tests use this notation. `publish(type, tenant, aggregates)` publishes one event per listed aggregate. A provider
+//! returns how long a call takes, and its failure, if any. An event is `(aggregate, number)`, with numbers from 1.
 
 mod backlogs;
 mod deployments;
@@ -33,9 +36,9 @@ const STEP_DURATION: Duration = Duration::from_millis(10);
 const STEPS_IN_A_SECOND: u32 = 100;
 /// The time from the death of a dispatcher until another one is the owner.
 const TAKEOVER_DELAY: Duration = Duration::from_millis(300);
-/// How many messages the lookahead scan reads in a step, and how many commands the database does.
+/// How many messages the lookahead scan reads in a step, and how many commands the database executes in a step.
 const LOOKAHEAD_PER_STEP: usize = 500;
-const COMMANDS: usize = 2;
+const COMMANDS_PER_STEP: usize = 2;
 const RETRY_PERIOD: Duration = Duration::from_secs(3 * 86_400);
 
 /// A call of a handler.
@@ -79,13 +82,16 @@ struct TimedWorker {
     options: WorkerOptions,
     running: Vec<TimedTask>,
     queue: VecDeque<TimedTask>,
+    /// The responses for the next request, each with the epoch of its task's owner and the task's number.
     responses: Vec<(u64, u64, TaskResponse)>,
     next_request: Time,
+    /// The NATS server to which the worker is connected. Only a dispatcher on that server gets its requests.
     server: u32,
 }
 
 impl TimedWorker {
-    /// Returns the worker's next request as the owner with this epoch would parse it, if a request is due.
+    /// Returns the worker's next request, if one is due. `owner` is the epoch of the dispatcher that parses it, or
+    /// `None` for one that has released the consumer.
     fn request(&mut self, owner: Option<u64>, now: Time) -> Option<WorkerRequest> {
         if self.responses.is_empty() && now < self.next_request {
             return None;
@@ -125,6 +131,7 @@ struct TimedOwner {
     epoch: u64,
     lanes: KeyedScheduler<SimMessage>,
     rules: Dispatch<SimMessage>,
+    /// The sequence of the last message that was read.
     read: u64,
     is_stopping: bool,
 }
@@ -135,6 +142,7 @@ struct TimedService {
     stream: SimStream,
     database: SimDatabase,
     owner: Option<TimedOwner>,
+    /// When the next dispatcher takes over, if there is no owner.
     next_owner: Time,
     /// The NATS server of the owner and of new workers.
     server: u32,
@@ -152,10 +160,12 @@ struct TimedService {
     loads: usize,
 }
 
+/// Returns a handler without limits or batches, with a timeout of 30 s.
 fn handler(pattern: &str) -> HandlerSpec {
     HandlerSpec::new(vec![pattern.to_owned()], Duration::from_secs(30), 1)
 }
 
+/// Returns a handler with a `rate` and `max_running`, which count for each tenant or for all together.
 fn limited(pattern: &str, rate: Option<&str>, max_running: Option<usize>, is_per_tenant: bool) -> HandlerSpec {
     HandlerSpec {
         quota: Quota { rate: rate.map(|rate| rate.parse().unwrap()), burst: None, max_running, is_per_tenant },
@@ -163,7 +173,7 @@ fn limited(pattern: &str, rate: Option<&str>, max_running: Option<usize>, is_per
     }
 }
 
-/// Returns the options of a library's worker with these handlers.
+/// Returns the options of a worker with these handlers, which retries for `RETRY_PERIOD` without a limit on attempts.
 fn options(handlers: &[HandlerSpec]) -> WorkerOptions {
     let retry_policy = Some(RetryPolicy { retry_for: Some(RETRY_PERIOD), attempts: u32::MAX });
     WorkerOptions { handlers: handlers.to_vec().into(), retry_policy, ..WorkerOptions::default() }
@@ -178,7 +188,7 @@ fn seconds(seconds: u64) -> Duration {
 }
 
 impl TimedService {
-    /// Returns a service with two workers, each of which runs eight tasks at once.
+    /// Returns a service with two workers, each of which runs eight tasks at once. Its clock is then at three seconds.
     fn new(options: &WorkerOptions, provider: impl FnMut(&Call) -> (Duration, Option<FailureKind>) + 'static) -> Self {
         let mut database = SimDatabase::new(1);
         database.types = vec![TypeState::new("*", None)];
@@ -253,7 +263,7 @@ impl TimedService {
         }
     }
 
-    /// Returns how long it takes until a condition holds.
+    /// Advances the time until a condition holds, and returns how long that took. Fails after an hour.
     fn until(&mut self, condition: impl Fn(&Self) -> bool) -> Duration {
         let start = self.now;
         while !condition(self) {
@@ -263,7 +273,7 @@ impl TimedService {
         self.now - start
     }
 
-    /// Returns how long it takes until an aggregate has had a call.
+    /// Advances the time until the next call for an aggregate starts, and returns how long that took.
     fn until_called(&mut self, aggregate: usize) -> Duration {
         let is_for_it = |call: &Call| call.message.event.is_some_and(|event| event.0 == aggregate);
         self.until(|service| service.calls.iter().rev().take_while(|call| call.at == service.now).any(is_for_it))
@@ -315,6 +325,7 @@ impl TimedService {
         self.max_stored = self.max_stored.max(self.database.stored());
     }
 
+    /// Commits or rolls back the calls whose time is over, and queues their responses.
     fn end_calls(&mut self) {
         for worker in &mut self.workers {
             let has_ended = |task: &mut TimedTask| task.end.is_some_and(|(at, _)| at <= self.now);
@@ -345,6 +356,7 @@ impl TimedService {
         }
     }
 
+    /// Lets the former owners receive the heartbeats of their long jobs, and report them each second.
     fn report_jobs(&mut self) {
         for (server, jobs) in &mut self.former_owners {
             for worker in self.workers.iter_mut().filter(|worker| worker.server == *server) {
@@ -359,6 +371,7 @@ impl TimedService {
         }
     }
 
+    /// Does the owner's work of one step: the tick if it is due, the database jobs, reading, and assigning tasks.
     fn dispatch(&mut self, TimedOwner { epoch, lanes, rules, read, is_stopping }: &mut TimedOwner) {
         let now = self.now;
         let database = &mut self.database;
@@ -397,7 +410,7 @@ impl TimedService {
             let Some(message) = rules.lookahead_start(lanes).and_then(|after| self.stream.next(after)) else { break };
             rules.add_lookahead_entry(lanes, message.lookahead_entry());
         }
-        for _ in 0..COMMANDS {
+        for _ in 0..COMMANDS_PER_STEP {
             let Some(command) = lanes.next_command() else { break };
             let ready_lanes = lanes.ready_lanes();
             database.respond(*epoch, &command, lanes, now);
@@ -420,6 +433,7 @@ impl TimedService {
         }
     }
 
+    /// Lets the workers claim their queued tasks and call the provider, as far as they have free slots.
     fn begin_calls(&mut self) {
         for index in 0..self.workers.len() {
             while self.workers[index].running.len() < self.workers[index].concurrency
@@ -430,6 +444,7 @@ impl TimedService {
                     continue;
                 }
                 let message = task.message().clone();
+                // A handler without a transaction holds no claim while it runs. It claims again in `end_calls`.
                 if self.without_transaction == Some(message.kind) {
                     task.claims().into_iter().for_each(|claim| _ = self.database.roll_back(claim));
                 }

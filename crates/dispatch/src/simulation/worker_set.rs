@@ -50,6 +50,7 @@ struct SimTask {
     label: Option<Label>,
     topic: u64,
     claims: Vec<SimTransaction>,
+    /// Each event as its aggregate, and its number within that aggregate.
     events: Vec<(usize, u32)>,
     is_group: bool,
     is_claimed: bool,
@@ -65,6 +66,7 @@ struct SimWorker {
     tasks: Vec<SimTask>,
     /// The tasks that arrived while the worker was frozen. It reads them after its next request.
     unread: Vec<SimTask>,
+    /// The responses for the next request, each with the `id` of its task.
     responses: Vec<((u64, u64), TaskResponse)>,
     is_frozen: bool,
 }
@@ -72,7 +74,9 @@ struct SimWorker {
 #[derive(Debug)]
 pub(super) struct SimWorkerSet {
     workers: Vec<SimWorker>,
+    /// How many workers have been started, which gives each a new address.
     started: usize,
+    /// Whether the faults have ended.
     pub(super) is_calm: bool,
     /// Whether all tasks are long jobs, and dispatchers stop again and again.
     pub(super) has_deployments: bool,
@@ -137,6 +141,7 @@ impl SimWorkerSet {
         self.start(2, WorkerOptions { handlers, ..WorkerOptions::default() });
     }
 
+    /// Starts a worker with random handlers and options.
     fn start_any(&mut self, random: &mut Rng) {
         let mut handlers = Vec::new();
         for pattern in ["order.paid", "order.*", "user.created", "late"] {
@@ -215,6 +220,7 @@ impl SimWorkerSet {
 
     /// Returns the requests that reach the owner with this epoch.
     pub(super) fn requests(&mut self, epoch: u64, random: &mut Rng) -> Vec<(WorkerAddress, WorkerRequest)> {
+        // A task of this owner is listed by its number, and one of another owner by its ticket.
         let number = |(owner, number): (u64, u64)| (owner == epoch).then_some(number);
         let former = |(owner, number): (u64, u64)| (owner != epoch).then(|| ticket(owner, number).into());
         let listed = |task: &SimTask| ListedTask {
@@ -249,6 +255,7 @@ impl SimWorkerSet {
             };
             self.incidents.extend((!worker.unread.is_empty()).then_some(Incident::WokeUpWithUnreadTasks));
             worker.tasks.append(&mut worker.unread);
+            // One request in 30 is lost, together with its responses.
             if self.is_calm || random.u8(..30) > 0 {
                 requests.push((worker.address.clone(), request));
             }
@@ -256,7 +263,8 @@ impl SimWorkerSet {
         requests
     }
 
-    /// Delivers a task to its worker. Returns false if NATS reports "no responders".
+    /// Delivers a task to its worker. Returns false if NATS reports "no responders", which it does for only half of the
+    /// tasks for a dead worker.
     pub(super) fn receive(&mut self, epoch: u64, assignment: &Assignment<SimMessage>, random: &mut Rng) -> bool {
         let Some(worker) = self.workers.iter_mut().find(|worker| worker.address == assignment.address) else {
             return random.bool();
@@ -294,6 +302,7 @@ impl SimWorkerSet {
         }
         let index = random.usize(..worker.tasks.len());
         let task = &mut worker.tasks[index];
+        // The roll decides the task's fate: 2 is a timeout, and `SimTask::step` has the others. `u8::MAX` is no fault.
         let dice = if self.is_calm { u8::MAX } else { random.u8(..30) };
         let is_slow = (task.is_abandoned && dice > 1) || (self.has_deployments && random.u8(..8) > 0);
         if is_slow && !self.is_calm {
@@ -310,7 +319,10 @@ impl SimWorkerSet {
 }
 
 impl SimTask {
-    /// Claims, fails or commits. Returns the response if it has ended.
+    /// Claims, fails or commits. Returns the response if the task has ended.
+    ///
+    /// Before the claim, a `dice` of 3 returns the task. After it, 3 reports success without a commit, 7 reports a
+    /// failure after a commit, and 4 to 6 and 8 to 10 are honest failures of different kinds.
     fn step(&mut self, database: &mut SimDatabase, dice: u8, incidents: &mut Vec<Incident>) -> Option<TaskResponse> {
         let failed = |failure| Some(TaskResponse::Failed(failure, String::new()));
         if !self.is_claimed {

@@ -1,5 +1,5 @@
 //! The whole simulated system. The seed chooses what happens next, and at the end the effects are compared with the
-//! events.
+//! events. An event is identified by a pair: its aggregate, and its number within that aggregate.
 
 use std::collections::BTreeSet;
 
@@ -17,8 +17,8 @@ use super::worker_set::SimWorkerSet;
 const AGGREGATES: usize = 5;
 /// How many steps have faults. After them, everything has to be finished in a bounded number of steps.
 const STEPS: usize = 600;
-/// The bound on the fault-free steps. They take less than the hour after which an event that waits for a worker is
-/// retried without being woken.
+/// The maximum number of fault-free steps, of 100 ms each. Together they take less than an hour. After an hour, an
+/// event that waits for a worker is retried anyway, which would hide a missing wake-up.
 const STEPS_TO_THE_END: usize = 30_000;
 
 pub(super) struct SimWorld {
@@ -35,12 +35,12 @@ pub(super) struct SimWorld {
     /// The events whose type was not declared when they were stored.
     undeclared: BTreeSet<(usize, u32)>,
     now: Time,
-    /// The events that the stream has lost from its beginning (`lost`), and from its end (`taken_back`). Only a process
-    /// that had read the latter can know of them.
+    /// The events that the stream has lost from its beginning, or by being recreated.
     lost: BTreeSet<(usize, u32)>,
+    /// The events that the stream has lost from its end. The consumer cannot detect that unless it had read them.
     taken_back: BTreeSet<(usize, u32)>,
     /// Whether this seed's stream loses messages.
-    loses: bool,
+    loses_messages: bool,
     pub(super) counts: FaultTally,
 }
 
@@ -59,14 +59,14 @@ impl SimWorld {
             now: Time::ZERO,
             lost: BTreeSet::new(),
             taken_back: BTreeSet::new(),
-            loses: seed % 2 == 1,
+            loses_messages: seed % 2 == 1,
             counts: FaultTally::default(),
         }
     }
 
     /// Lets the stream be the built-in store, and the database be restored again and again.
     pub(super) fn with_restores(mut self) -> Self {
-        self.loses = false;
+        self.loses_messages = false;
         self.stream.journal_end = Some(0);
         self
     }
@@ -99,7 +99,7 @@ impl SimWorld {
 
     /// Deploys handlers before or after their events are published.
     pub(super) fn with_releases(mut self) -> Self {
-        self.loses = false;
+        self.loses_messages = false;
         // At the first deployment, the publisher may run for a while before anything has declared the consumer.
         self.database.types.clear();
         (0..self.random.usize(..30)).for_each(|_| self.publish());
@@ -115,11 +115,12 @@ impl SimWorld {
         [backfilled.iter().map(Vec::len).sum(), *shelved, former_types.iter().map(|range| range.taken_back.len()).sum()]
     }
 
+    /// Runs `STEPS` steps with faults, then steps without faults until all is done, and checks the effects.
     pub(super) fn run(&mut self) -> Result<(), String> {
         for _ in 0..STEPS {
             self.now += Time::from_millis(self.random.u64(..20));
             self.inject_random_event();
-            // The way of an event through a worker has more steps.
+            // An event needs more steps to get through a worker, and even more through a backfill.
             let steps = if self.releases.is_some() {
                 12
             } else if self.worker_set.is_some() {
@@ -145,7 +146,7 @@ impl SimWorld {
             self.now += Time::from_millis(100);
             self.step(false);
             self.counts.dead_letters += self.database.retry_dead_letters(self.now);
-            // Only where the position has come to the end, too, was everything checked that was read.
+            // Wait for the position to reach the end, too: a gap is detected only when the position is stored.
             let is_settled = self.database.position.sequence >= self.stream.last.sequence
                 && self.database.stored() == 0
                 && self.database.subscription().backfills().next().is_none();
@@ -173,12 +174,13 @@ impl SimWorld {
         match self.random.u16(..1000) {
             0..400 => self.publish(),
             400..450 => self.stream.publish_for_others(),
-            450..480 => self.stream.publish_again(&mut self.random, self.loses),
+            450..480 => self.stream.publish_again(&mut self.random, self.loses_messages),
             480..485 if !self.processes.is_empty() => {
                 let process = self.processes.swap_remove(self.random.usize(..self.processes.len()));
                 process.crash(&mut self.database);
                 self.counts.crashes += 1;
             }
+            // The owner freezes, and another process takes over.
             485..500 => {
                 if let Some(owner) = self.processes.last_mut() {
                     owner.frozen = true;
@@ -187,19 +189,20 @@ impl SimWorld {
                 self.take_over();
             }
             500..520 => self.processes.iter_mut().for_each(|process| process.frozen = false),
-            520..526 if self.loses => {
+            520..526 if self.loses_messages => {
                 let lost = self.stream.expire(self.random.usize(..20));
                 self.lose(lost);
             }
-            526..528 if self.loses => {
+            526..528 if self.loses_messages => {
                 let lost = self.stream.go_back(self.random.usize(..10));
                 self.taken_back.extend(lost.into_iter().filter_map(|message| message.event));
             }
-            528 if self.loses => {
+            528 if self.loses_messages => {
                 let lost = self.stream.recreate();
                 self.lose(lost);
             }
-            // A type counts from the time of a message here, which a restore changes.
+            // Declare the type `late`, once. Not with restores: a type starts at a time of the stream's clock here, and
+            // a refill gives the messages new times.
             529..533
                 if self.releases.is_none() && self.database.types.len() == 3 && self.stream.journal_end.is_none() =>
             {
@@ -236,7 +239,8 @@ impl SimWorld {
         }
     }
 
-    /// The database is restored to this moment. What would have happened after it leaves no trace, so it is left out.
+    /// Models a restore of the database to this very moment. Whatever happened after the backup would leave no trace,
+    /// so it need not be simulated.
     fn restore(&mut self) {
         let Some(end) = self.stream.journal_end else { return };
         self.processes.clear();
@@ -282,9 +286,9 @@ impl SimWorld {
         if let Err(end) = end {
             let process = self.processes.remove(index);
             // Only the owner can move the position.
-            let accepts = matches!(end, ExitReason::Gap) && process.epoch == self.database.epoch;
+            let is_gap_of_owner = matches!(end, ExitReason::Gap) && process.epoch == self.database.epoch;
             process.crash(&mut self.database);
-            if accepts {
+            if is_gap_of_owner {
                 self.accept_gap();
             }
         }
@@ -315,7 +319,7 @@ impl SimWorld {
 
     /// Compares the effects with the events.
     fn compare(&mut self) -> Result<(), String> {
-        if !self.loses && self.counts.gaps > 0 {
+        if !self.loses_messages && self.counts.gaps > 0 {
             return Err("a gap was reported, but nothing was lost".to_owned());
         }
         if let Some(releases) = &self.releases {
@@ -333,10 +337,11 @@ impl SimWorld {
             if !effects.iter().all(is_declared) {
                 return Err(format!("an event of aggregate {aggregate} has an effect, but its type was not declared"));
             }
+            // An event may lack its effect only if it vanished from the stream's end, or was lost in a reported gap.
             let is_missing = |event: &u32| is_declared(event) && !effects.contains(event);
             let missing: Vec<u32> = (1..=*events).filter(is_missing).collect();
-            let is_unknown = |event: &u32| !self.taken_back.contains(&(aggregate, *event));
-            let missing: Vec<u32> = missing.into_iter().filter(is_unknown).collect();
+            let was_not_taken_back = |event: &u32| !self.taken_back.contains(&(aggregate, *event));
+            let missing: Vec<u32> = missing.into_iter().filter(was_not_taken_back).collect();
             let was_lost = missing.iter().all(|event| self.lost.contains(&(aggregate, *event)));
             if !was_lost || (!missing.is_empty() && self.counts.gaps == 0) {
                 return Err(format!("events {missing:?} of aggregate {aggregate} have no effect"));

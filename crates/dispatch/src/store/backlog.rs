@@ -45,6 +45,7 @@ pub(super) fn query(readable: &Layout) -> String {
     };
     let event_type = if has("event_type") { "event_type" } else { "NULL::bytea" };
     let events = "waljet.consumer_event WHERE consumer = c.id";
+    // Counts the waiting events of all aggregates that have a dead letter.
     let behind = if has("key") {
         format!(
             "SELECT coalesce(sum((SELECT count(*) FROM {events} AND key = d.key AND NOT dead)), 0)
@@ -78,7 +79,7 @@ impl Backlog {
         let failing_types = row.try_get::<_, Vec<Option<&[u8]>>>("failing_types")?.into_iter().flatten();
         Ok(Self {
             waiting: number("waiting")?,
-            // The time of a row may be from the clock of the NATS server.
+            // A row's time may come from the NATS server's clock, which can be ahead. So the age can be negative.
             age: row.try_get::<_, Option<f64>>("age")?.map(|age| age.max(0.0)),
             failing: number("failing")?,
             failing_types: failing_types.map(|name| String::from_utf8_lossy(name).into_owned()).collect(),

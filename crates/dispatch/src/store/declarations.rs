@@ -13,20 +13,23 @@ use waljet_schema::CONSUMER_LEASE;
 
 use super::{ConsumerTables, is_owned, watch_hint};
 
-/// A stopping owner reports no workers. A standby takes over within this time.
+/// For this long after an owner has stopped, the consumer counts as being between owners. The stopping owner reports no
+/// workers, although they may still run, and a standby takes over within this time.
 const HANDOVER_SECONDS: u32 = 3;
 
-const PAUSES: &str = "d.paused_types, d.resumes";
+const PAUSE_COLUMNS: &str = "d.paused_types, d.resumes";
 
-/// Selects the report only if the current owner wrote it. An owner of an older version leaves its predecessor's report.
-const REPORT: &str = "CASE WHEN s.report -> 'epoch' = to_jsonb(c.epoch) THEN s.report::text END";
+/// Selects the report only if the current owner wrote it. An owner of an older version writes none, so the column would
+/// still have its predecessor's report.
+const REPORT_COLUMN: &str = "CASE WHEN s.report -> 'epoch' = to_jsonb(c.epoch) THEN s.report::text END";
 
-/// A dispatcher with another default stream refreshes `rival_seen_at` every ten seconds.
-const SETTINGS: &str = "d.stream, d.bound_role,
+/// Selects the columns of `Settings`. A dispatcher with another default stream refreshes `rival_seen_at` every ten
+/// seconds, so after 30 s that dispatcher is gone.
+const SETTINGS_COLUMNS: &str = "d.stream, d.bound_role,
     CASE WHEN d.stream IS NULL AND s.rival_seen_at > now() - interval '30 s' THEN s.rival_stream END AS rival_stream";
 
 /// The JSON of the [`LateType`]s. Skipped events are reported for a day, unless a rewind has reached them.
-const LATE_TYPES: &str = "to_json(ARRAY(
+const LATE_TYPES_COLUMN: &str = "to_json(ARRAY(
     SELECT json_build_object('pattern', pattern, 'backfill', backfill - 'except', 'skipped', skipped)
     FROM waljet.consumer_type t WHERE t.name = d.name AND (backfill IS NOT NULL
         OR timestamptz '2000-01-01 00:00+00' + (skipped ->> 'since')::bigint * interval '1 us'
@@ -115,13 +118,13 @@ impl ConsumerTables {
         let context = "read the declarations of workers";
         let Some(layout) = self.readable_declarations().await? else { return Ok(Vec::new()) };
         let has_pauses = layout.has("consumer_declaration", &["paused_types", "resumes"]);
-        let pauses = if has_pauses { PAUSES } else { "NULL::text[] AS paused_types" };
-        let report = if layout.has("consumer_dispatch", &["report"]) { REPORT } else { "NULL::text" };
+        let pauses = if has_pauses { PAUSE_COLUMNS } else { "NULL::text[] AS paused_types" };
+        let report = if layout.has("consumer_dispatch", &["report"]) { REPORT_COLUMN } else { "NULL::text" };
         let has_settings = layout.has("consumer_declaration", &["stream", "bound_role"])
             && layout.has("consumer_dispatch", &["rival_stream", "rival_seen_at"]);
-        let settings = if has_settings { SETTINGS } else { "NULL" };
+        let settings = if has_settings { SETTINGS_COLUMNS } else { "NULL" };
         let late_types =
-            if layout.has("consumer_type", &["since", "backfill", "skipped"]) { LATE_TYPES } else { "'[]'" };
+            if layout.has("consumer_type", &["since", "backfill", "skipped"]) { LATE_TYPES_COLUMN } else { "'[]'" };
         let (is_owned, lease) = (is_owned(), CONSUMER_LEASE.as_secs());
         let sql = format!(
             "SELECT d.name, {settings}, ARRAY(SELECT pattern FROM waljet.consumer_type t WHERE t.name = d.name ORDER BY 1) AS types,
@@ -202,7 +205,8 @@ impl ConsumerTables {
     pub async fn remove_declaration(&self, name: &str) -> Result<(), Fault> {
         let sql = "DELETE FROM waljet.consumer_declaration WHERE name = $1";
         self.query("remove the declaration", sql, &[&name], |_| Ok(())).await?;
-        // A dispatcher may have added the consumer since the caller has looked for it.
+        // A dispatcher may have begun to serve the consumer since the caller checked, and created its row. Remove that
+        // too, unless a worker has declared the consumer again.
         let sql = "DELETE FROM waljet.consumer
             WHERE name = $1 AND NOT EXISTS (SELECT FROM waljet.consumer_declaration WHERE name = $1)";
         self.query("remove the consumer", sql, &[&name], |_| Ok(())).await.map(drop)

@@ -36,6 +36,7 @@ impl ConsumerTables {
 
     /// Returns whether all functions that workers call would follow a rename.
     pub async fn knows_aliases(&self) -> Result<bool, Fault> {
+        // Version 0 means that no inbox is installed.
         let has_older_inbox = (1..INBOX_WITH_ALIASES).contains(&self.session.version_of(INBOX).await?);
         Ok(!has_older_inbox && self.session.version_of(CONSUMERS).await? >= CONSUMERS_WITH_ALIASES)
     }
@@ -48,9 +49,10 @@ impl ConsumerTables {
     pub async fn rename(self, old: &str, new: &str) -> Result<(), Fault> {
         let context = format!("rename consumer {old:?}");
         let (old, new) = (quote_literal(old), quote_literal(new));
-        // After the locks, the next statement sees all types that workers were declaring, and a position that a
-        // dispatcher was adding. It has to be one statement, because the types refer to the declaration by its name.
-        // Without BEGIN, the statements are one transaction that an error ends, so they can be sent again.
+        // Taking the locks first waits for workers that are declaring types, and for a dispatcher that is adding the
+        // consumer, so the updates see their rows. The updates are one statement, because the types refer to the
+        // declaration by its name. There is no BEGIN: after an error, the implicit transaction is rolled back, so the
+        // statements can simply be sent again.
         let sql = format!(
             "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = '5s';
             SELECT FROM waljet.consumer WHERE name = {old} FOR UPDATE;

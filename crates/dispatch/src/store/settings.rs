@@ -54,7 +54,7 @@ impl ConsumerTables {
             UPDATE waljet.consumer_declaration SET stream = {stream}, accepted_gaps = '{{}}', replays = '{{}}'
                 WHERE name = {name}"
         );
-        self.exclusively("move", consumer, &statements).await
+        self.execute_exclusively("move", consumer, &statements).await
     }
 
     /// Lets only a role and its members work for a consumer, or with `None` every role of a worker.
@@ -101,7 +101,7 @@ impl TypesAtRewind {
         let set = |changes: &str| format!("UPDATE waljet.consumer_type SET {changes} WHERE name = {name}");
         let mut statements = String::new();
         if self != Self::Undeclared {
-            // A rewind also brings back the events that were skipped.
+            // A rewind also brings back skipped events, so remove the skips that the consumer has already passed.
             let gaps = without_passed_skips(consumer.position);
             statements +=
                 &format!("UPDATE waljet.consumer_declaration SET accepted_gaps = {gaps} WHERE name = {name};");

@@ -14,7 +14,8 @@ use super::{ConsumerRow, ConsumerTables};
 /// How many rows are read at once. Each has up to 64 KB of headers.
 const PAGE: usize = 500;
 
-/// Whether `entry`, an element of `accepted_gaps`, is a [`Skip`]. In a `CASE`, so that no other entry is read as JSON.
+/// Begins a `CASE` that tests whether `entry`, an element of `accepted_gaps`, is a [`Skip`]. The other entries are not
+/// JSON, and only a `CASE` guarantees that PostgreSQL does not try to cast them.
 const IF_SKIP: &str = r#"CASE WHEN entry LIKE '{%"skip_id":%' THEN"#;
 
 /// Selects waiting events by their sequence and their metadata.
@@ -79,7 +80,7 @@ impl ConsumerTables {
 
     /// Discards the waiting events that a skip covers, except those that a handler has locked. Returns their number.
     ///
-    /// The next event of each aggregate becomes due, since a dispatcher looks only for rows with a time.
+    /// The next event of each affected aggregate gets a `due` time, because a dispatcher looks only for rows with one.
     pub async fn discard_skipped(&self, consumer: &ConsumerRow, skip: &Skip) -> Result<u64, Fault> {
         let sql = format!(
             "WITH gone AS (
@@ -106,8 +107,8 @@ impl ConsumerTables {
         Ok(count)
     }
 
-    /// Reads one page of rows, and filters it here rather than in SQL: only the `head` column has a row's tenant, and
-    /// in rows of older versions also its type.
+    /// Reads the page of rows that follows the row number `after`. It is filtered here rather than in SQL, because only
+    /// the `head` column has a row's tenant, and in rows of older versions also its type.
     async fn page(&self, consumer: &ConsumerRow, matches: EventFilter<'_>, after: i64) -> Result<RowPage, Fault> {
         let sql = format!(
             "SELECT number, coalesce(sequence, 0), CASE WHEN consumer = $1 AND NOT dead THEN head END

@@ -12,7 +12,7 @@ use waljet_schema::LOCK;
 use super::{ConsumerRow, ConsumerTables, subjects, unreadable, with_hint};
 
 impl ConsumerTables {
-    /// Reads which events a consumer gets. Until a dispatcher has served it, it has no row.
+    /// Reads which events a consumer gets. `row` is `None` if no dispatcher has served the consumer yet.
     pub async fn subscription(&self, name: &str, row: Option<&ConsumerRow>) -> Result<Subscription, Fault> {
         let layout = self.layout().await?;
         // A service that uses `waljet-consumer` directly gets all types. Its role may not be able to read the workers'
@@ -49,8 +49,9 @@ impl ConsumerTables {
         Ok(all)
     }
 
-    /// Asks the dispatcher for backfills, each with the declared pattern that includes its type. A narrower type is
-    /// declared beside that pattern. Returns the number of new requests: a type can have only one.
+    /// Asks the dispatcher for backfills. Each request is a declared pattern, and a backfill of a type that this
+    /// pattern includes. If that type is narrower than the pattern, it is declared too, with the pattern's start time.
+    /// Returns the number of requests that were added: a type that already has a backfill gets no second one.
     pub async fn request_backfills(&self, name: &str, requests: &[(&str, Backfill)]) -> Result<usize, Fault> {
         let sql = "
             INSERT INTO waljet.consumer_type AS t
@@ -77,8 +78,8 @@ impl ConsumerTables {
             SET backfill = jsonb_set(backfill, '{except}', coalesce(backfill -> 'except', '[]') || $2::text::jsonb)
             WHERE name = (TABLE noted) AND backfill IS NOT NULL";
         let all = json!(TypeRange { tenant: skip.tenant.clone(), ..TypeRange::new(&skip.pattern, None) }).to_string();
-        let unfound = json!(subscription.skipped_in_backfills(skip)).to_string();
-        self.query("record the skip", sql, &[&consumer.name, &all, &unfound], |_| Ok(())).await.map(drop)
+        let skipped_ranges = json!(subscription.skipped_in_backfills(skip)).to_string();
+        self.query("record the skip", sql, &[&consumer.name, &all, &skipped_ranges], |_| Ok(())).await.map(drop)
     }
 
     /// Removes a declared type. Narrower types inherit its start time if that is earlier, since their events have been
@@ -114,15 +115,17 @@ impl ConsumerTables {
 /// Makes the events that a narrower type inherits from a backfill still count as backfilled.
 const INHERIT_ORIGINAL_SINCE: &str = ", original_since = least(t.original_since, t.since, d.original_since)";
 
-/// Returns a transaction in which the statement `drop` removes the type in row `own`. A trigger adds that type to the
-/// former types, and the last statement records there which of its events have not taken effect.
+/// Returns a transaction that removes a type together with the unprocessed events of its backfills. `own` is the table
+/// and condition that select the type's row, and `drop` is the statement that deletes it. A trigger then adds the type
+/// to the former types, and the last statement records there which of its events have not taken effect.
 ///
 /// A handler also deletes the row of its event, so an event is either processed or removed, never both. The dispatcher
 /// may have the `unread` events in memory. If there are any, it is fenced off, so that its tasks cannot commit.
 fn drop_with_backfilled_events(name: &str, (own, drop): (&str, &str), rows: &BackfilledRows, unread: &[u64]) -> String {
     let id = format!("(SELECT id FROM waljet.consumer WHERE name = {name})");
     let (is_backfilled, has_unread) = (rows.condition(), !unread.is_empty());
-    // Former types have their own entries. Copying them into `cancelled` would double the record with each drop.
+    // `cancelled` records the type's unfinished backfill, without its exceptions for types that were dropped earlier.
+    // Those have their own entries, and copying them would double the size of the record with each drop.
     format!(
         "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = '5s';
         SELECT pg_advisory_xact_lock({LOCK}, {id}) WHERE {has_unread};

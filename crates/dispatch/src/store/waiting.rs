@@ -62,7 +62,7 @@ impl ConsumerTables {
             ) e (number) WHERE $2 IS NULL OR number = ANY ($2) ORDER BY number"
         );
         let named = match scope {
-            Scope::These(numbers) => Some(signed(numbers)),
+            Scope::These(numbers) => Some(to_bigints(numbers)),
             Scope::Open | Scope::All => None,
         };
         let with_discarded = *scope != Scope::Open;
@@ -82,7 +82,7 @@ impl ConsumerTables {
             Ok((number(0)?, Duration::from_millis(number(1)?)))
         };
         let found =
-            self.query("read the times of the next attempts", sql, &[&consumer.id, &signed(numbers)], read).await?;
+            self.query("read the times of the next attempts", sql, &[&consumer.id, &to_bigints(numbers)], read).await?;
         Ok(found.into_iter().collect())
     }
 
@@ -114,7 +114,7 @@ impl ConsumerTables {
         let sql = &if decision == Decision::Retry { retry(consumer) } else { discard() };
         let context = format!("{} dead letter {number}", decision.name());
         let changed =
-            self.query(&context, sql, &[&consumer.id, &number.cast_signed(), &line(entry)], |_| Ok(())).await?;
+            self.query(&context, sql, &[&consumer.id, &number.cast_signed(), &history_line(entry)], |_| Ok(())).await?;
         if let Some(keep) = self.keep.filter(|_| decision == Decision::Discard && !changed.is_empty()) {
             self.forget_discarded(keep).await?;
         }
@@ -154,8 +154,9 @@ impl ConsumerTables {
             WHERE number = $1 AND head = $2 AND dead RETURNING 1";
         let context = format!("edit dead letter {}", before.number);
         let number = before.number.cast_signed();
-        let changed =
-            self.query(&context, sql, &[&number, &before.head, &head, &payload, &line(entry)], |_| Ok(())).await?;
+        let changed = self
+            .query(&context, sql, &[&number, &before.head, &head, &payload, &history_line(entry)], |_| Ok(()))
+            .await?;
         Ok(!changed.is_empty())
     }
 }
@@ -176,8 +177,8 @@ fn retry(consumer: &ConsumerRow) -> String {
 /// Builds the statement that discards an event.
 ///
 /// A handler that is processing the event holds its row lock, so an event is either processed or discarded. The next
-/// event of the aggregate becomes due at the time after that lock wait, since a dispatcher does not revisit earlier
-/// times.
+/// event of the aggregate becomes due at `clock_timestamp()`, and not at `now()`. The statement may have waited for
+/// that lock, and a dispatcher does not look again at times that it has already searched.
 fn discard() -> String {
     format!(
         "WITH gone AS (DELETE FROM waljet.consumer_event WHERE consumer = $1 AND number = $2 RETURNING *),
@@ -193,13 +194,13 @@ fn discard() -> String {
     )
 }
 
-fn signed(numbers: &[u64]) -> Vec<i64> {
+fn to_bigints(numbers: &[u64]) -> Vec<i64> {
     numbers.iter().map(|number| number.cast_signed()).collect()
 }
 
 /// Encodes an entry as a line of an event's history. That is stored as bytes, since the encoding of the database may
 /// lack characters.
-fn line(entry: &HistoryEntry) -> Vec<u8> {
+fn history_line(entry: &HistoryEntry) -> Vec<u8> {
     format!("{}\n", entry.to_json()).into_bytes()
 }
 

@@ -60,7 +60,8 @@ pub(super) struct AdmissionController {
     inherited_calls: HashMap<Label, usize>,
     /// The patterns of the types that operators have paused.
     paused_types: Vec<String>,
-    /// How many runs of `waljet consumers resume` were acted on.
+    /// The number of `waljet consumers resume` runs that have been applied. A higher number in the database is a new
+    /// run.
     resumes: i32,
 }
 
@@ -79,7 +80,7 @@ pub(super) struct AdmissionPermit {
     pub(super) limit: LimitId,
     /// The counter of that limit: the tenant's, or the one for all tenants.
     counter: CounterId,
-    /// The counter that identifies the circuit breaker which the task probes.
+    /// The counter whose circuit breaker applies to the task. It is the one for all tenants while that breaker is open.
     scope: CounterId,
     /// How many calls of the handler were running when the task started, including the task itself.
     calls_at_start: usize,
@@ -270,12 +271,12 @@ impl AdmissionController {
     /// Records that the first attempt of an event failed in its handler. Returns whether that opens the circuit
     /// breaker.
     pub(super) fn first_attempt_failed(&mut self, permit: AdmissionPermit, key: &Arc<str>, now: Time) -> bool {
-        let begins = self
+        let has_opened = self
             .all
             .get_mut(&permit.handler_id)
             .is_some_and(|admission| admission.first_attempt_failed(permit.counter, key, now));
-        self.down.extend(begins.then_some(permit.handler_id));
-        begins
+        self.down.extend(has_opened.then_some(permit.handler_id));
+        has_opened
     }
 
     /// Counts the limited calls that workers are running, but that are not open tasks of this dispatcher.
@@ -339,15 +340,16 @@ impl AdmissionController {
         self.down = self.find_down();
     }
 
-    /// Finds the handlers of independent jobs: all their workers have set `backoff`, `on_dead="pass"` and several
-    /// attempts. The failure of a first attempt then causes neither a dead letter nor a series of quick calls.
+    /// Finds the handlers of *independent jobs*: all their workers have set `backoff`, `on_dead="pass"` and more than
+    /// one attempt. Their first attempts may run even while the circuit breaker is open, because a failure causes
+    /// neither a dead letter nor quick retries. `declared` is the number of attempts for workers that specify none.
     pub(super) fn update_retry_options<'a>(&mut self, workers: impl Iterator<Item = &'a WorkerOptions>, declared: u32) {
         self.all.values_mut().for_each(|admission| admission.has_independent_jobs = admission.has_workers());
         for options in workers {
             for handler in options.handlers.iter() {
                 let attempts = handler.retry_policy.or(options.retry_policy).map_or(declared, |own| own.attempts);
-                let agrees = handler.backoff.is_some() && handler.on_dead == OnDead::Pass && attempts > 1;
-                self.update_handler(handler.handler_id, |admission| admission.has_independent_jobs &= agrees);
+                let is_independent = handler.backoff.is_some() && handler.on_dead == OnDead::Pass && attempts > 1;
+                self.update_handler(handler.handler_id, |admission| admission.has_independent_jobs &= is_independent);
             }
         }
     }
@@ -376,7 +378,7 @@ impl AdmissionController {
         if resumes == self.resumes {
             return None;
         }
-        // Only the pattern of the last run is known.
+        // The database keeps only the pattern of the last run. If several runs were missed, resume all types.
         let resumed = if resumes == self.resumes.wrapping_add(1) { resumed_type } else { "*".to_owned() };
         let overlaps = |pattern: &String| patterns_overlap(pattern, &resumed);
         // A handler without types was inherited and has had no worker yet, so it may match.
@@ -438,7 +440,8 @@ impl AdmissionController {
         all.into_values().collect()
     }
 
-    /// Returns whether a handler's rate is so low that a successor has to know of each start.
+    /// Returns whether a handler's rate interval is longer than the wait after a takeover. The next owner then has to
+    /// know of each start, or it would start the next call too early.
     pub(super) fn has_slow_rate(&self, id: HandlerId) -> bool {
         self.get(id).and_then(|admission| admission.quota().rate).is_some_and(|rate| rate.interval() > SETTLING_PERIOD)
     }
@@ -592,6 +595,7 @@ mod tests {
         check.admits_any() && check.admits_tenant(&Some(tenant.into()))
     }
 
+    /// At one call per second and tenant, tenant `a` starts a call. Half a second later, only tenant `b` may start one.
     #[test]
     fn a_rate_for_each_tenant_holds_back_only_that_tenant() {
         let (mut admissions, id) =
@@ -604,6 +608,7 @@ mod tests {
         assert!(is_admitted(&mut admissions, id, "a", SECOND));
     }
 
+    /// With `max_running` at 2, one own call and one inherited call fill the limit.
     #[test]
     fn the_calls_of_a_former_dispatcher_count_for_max_running() {
         let (mut admissions, id) = admissions_with(Quota { max_running: Some(2), ..Quota::default() });
@@ -616,6 +621,7 @@ mod tests {
         assert!(is_admitted(&mut admissions, id, "a", Time::ZERO));
     }
 
+    /// A pause until second 60 is saved at second 10, and read 20 s later. So 30 s remain for the next owner.
     #[test]
     fn a_pause_outlasts_a_takeover_until_an_operator_ends_it() {
         let (mut admissions, id) = admissions_with(Quota::default());

@@ -21,7 +21,8 @@ impl<M> Dispatch<M> {
         self.update_inherited_jobs(lanes);
         self.declared.confirm_skips(lanes);
         lanes.schedule().resume(now);
-        // Each start frees capacity for a moment, so sampling at each tick could miss these two limits.
+        // Record these two limits here and not at each tick. Each start makes room for a moment, so a sample per tick
+        // could miss them.
         if lanes.is_nearly_full() || !self.wants_message(lanes) {
             self.prefetch.note_backpressure();
         }
@@ -35,6 +36,7 @@ impl<M> Dispatch<M> {
             self.scheduler.note_review();
             assignments.extend(self.assign_ready(lanes, bytes));
         }
+        // Rejecting a poison event frees its worker, so another event may start in its place.
         while self.reject_poison(&mut assignments) {
             assignments.extend(self.assign_ready(lanes, bytes));
         }
@@ -139,7 +141,7 @@ impl<M> Dispatch<M> {
         }
         // Half-open probes rotate through the tenants, which needs one queue per tenant.
         if permit.is_probe && lanes.first(&key).is_some_and(|first| first.tenant.is_some()) {
-            self.tell_tenants_apart(lanes);
+            self.split_queues_by_tenant(lanes);
         }
         if worker.1.has_fixed_attempts() {
             // With a fixed number of attempts, an early retry counts as an attempt like any other.
@@ -164,16 +166,17 @@ impl<M> Dispatch<M> {
     ) -> TaskOptions {
         let (address, offer) = worker;
         let declared = Retries { backoff: offer.backoff, on_dead: offer.on_dead, ..lanes.limits.retries };
-        let own = |RetryPolicy { retry_for, attempts }| Retries { retry_for, attempts, ..declared };
-        let retries = offer.retry_policy.map_or(declared, own);
+        let with_policy = |RetryPolicy { retry_for, attempts }| Retries { retry_for, attempts, ..declared };
+        let retries = offer.retry_policy.map_or(declared, with_policy);
         let is_last_attempt = lanes.first(key).filter(|_| is_single).is_some_and(|first| {
             let record = first.tries.record;
-            // This is the case in which `FailureHistory` gives the event to another worker first.
-            let is_spared = record.attempts + 1 >= retries.attempts
+            // If an event fails its only attempt so far on one worker, `FailureHistory` blames that worker and lets
+            // another one try. So this attempt is not the last one.
+            let gets_another_worker = record.attempts + 1 >= retries.attempts
                 && !offer.has_fixed_attempts()
                 && !self.failure_history.knows_failed_worker(key)
                 && self.workers.have_another_for(&first.kind, address);
-            !is_spared && record.is_next_try_last(retries, self.admissions.is_down(permit))
+            !gets_another_worker && record.is_next_try_last(retries, self.admissions.is_down(permit))
         });
         TaskOptions {
             permit,

@@ -22,7 +22,7 @@ const RETURNING_AFTER: Tick = 5;
 const RETURNING_UNTIL: Tick = 25;
 /// How many ticks the status keeps showing that `max_moved_events` was reached. Each finished event brings the count
 /// below the limit for a moment.
-const MOVE_LIMIT_SHOWN: Tick = 5;
+const MOVE_LIMIT_SHOWN_TICKS: Tick = 5;
 /// The maximum length of a reason in a report, in characters.
 const MAX_REASON_CHARS: usize = 300;
 
@@ -31,6 +31,7 @@ const MAX_REASON_CHARS: usize = 300;
 pub(super) struct OutcomeCounts {
     succeeded: u64,
     failed_tasks: u64,
+    /// The failures by event type.
     failures: BTreeMap<String, Failures>,
     pub(super) results: BTreeMap<HandlerId, HandlerResults>,
     /// How many tasks in a row have failed because of a server or a worker.
@@ -38,7 +39,7 @@ pub(super) struct OutcomeCounts {
     /// Set if the latest task came back without having run.
     returns: Option<Returns>,
     /// When the database last held `max_moved_events` events.
-    move_limit_met: Option<Tick>,
+    move_limit_reached_at: Option<Tick>,
 }
 
 /// An unbroken sequence of tasks that came back without having run.
@@ -75,7 +76,7 @@ impl OutcomeCounts {
     }
 
     pub(super) fn note_move_limit(&mut self, tick: Tick) {
-        self.move_limit_met = Some(tick);
+        self.move_limit_reached_at = Some(tick);
     }
 
     /// Returns how many events have had their effect.
@@ -103,7 +104,7 @@ impl OutcomeCounts {
     }
 
     pub(super) fn has_met_move_limit(&self, tick: Tick) -> bool {
-        self.move_limit_met.is_some_and(|at| tick - at <= MOVE_LIMIT_SHOWN)
+        self.move_limit_reached_at.is_some_and(|at| tick - at <= MOVE_LIMIT_SHOWN_TICKS)
     }
 
     /// Extends the sequence of returned tasks, or ends it if this task has run.
@@ -116,10 +117,10 @@ impl OutcomeCounts {
         };
         let first =
             self.returns.as_ref().filter(|returns| returns.is_ongoing(tick)).map_or(tick, |returns| returns.first);
-        // A database that is not in UTF-8 may lack the other characters.
-        let plain = |c: char| if c.is_ascii() && !c.is_ascii_control() { c } else { '?' };
+        // The reason is stored in the database, whose encoding may not be UTF-8. So keep only printable ASCII.
+        let to_ascii = |c: char| if c.is_ascii() && !c.is_ascii_control() { c } else { '?' };
         self.returns =
-            Some(Returns { first, last: tick, reason: reason.chars().take(MAX_REASON_CHARS).map(plain).collect() });
+            Some(Returns { first, last: tick, reason: reason.chars().take(MAX_REASON_CHARS).map(to_ascii).collect() });
     }
 }
 

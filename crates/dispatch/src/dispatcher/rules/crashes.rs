@@ -46,7 +46,7 @@ pub(super) struct Crashes {
     /// Whether the previous owner crashed together with a worker.
     is_watching: bool,
     /// When each handler got its first task while watching.
-    first_tasks: HashMap<HandlerId, Time>,
+    first_task_times: HashMap<HandlerId, Time>,
     /// Whether a task has started that the handover does not list, and that could also cause a crash.
     has_unwatched_task: bool,
     /// Whether [`Crashes::save`] has changed since [`Crashes::take_change`].
@@ -60,6 +60,7 @@ impl Crashes {
 
     /// Counts a crash for the events of workers that missed the roll call. Only the first call has an effect.
     pub(super) fn conclude(&mut self, roll_call: &RollCall, failure_history: &mut FailureHistory) {
+        // Watch tasks from now on if the previous owner crashed, and one of its workers has disappeared with it.
         self.is_watching |= take(&mut self.has_owner_vanished) && !roll_call.has_found_all();
         for InFlightEvent { worker, key, event, is_only_suspect } in take(&mut self.inherited) {
             self.has_changed = true;
@@ -74,8 +75,9 @@ impl Crashes {
         if !self.is_watching {
             return false;
         }
-        let is_early = now < *self.first_tasks.entry(handler_id).or_insert(now) + WATCH_PERIOD;
-        let is_watched = is_early || crash_count > CrashCount::None;
+        let is_in_watch_period = now < *self.first_task_times.entry(handler_id).or_insert(now) + WATCH_PERIOD;
+        let is_watched = is_in_watch_period || crash_count > CrashCount::None;
+        // The first unwatched task also changes the handover: a watched event may then no longer be the only suspect.
         self.has_changed |= is_watched || !self.has_unwatched_task;
         self.has_unwatched_task |= !is_watched;
         is_watched

@@ -38,10 +38,10 @@ pub(super) struct DeclarationState<M> {
     pub(super) shelf: Shelf,
     skips: Skips,
     pub(super) backfills: Backfills<M>,
-    /// The types that were reported as declared after some of their events.
-    late_types: BTreeSet<String>,
+    /// The types already reported as declared later than some of their events, so that each is reported only once.
+    reported_late_types: BTreeSet<String>,
     /// Whether a worker whose types are all declared has sent a request. Until then, no event is filtered out.
-    has_met_worker: bool,
+    has_seen_declared_worker: bool,
     /// Whether a worker has asked for `fair`.
     is_fair: bool,
     /// Whether tenants are served round-robin, because of `fair` or a per-tenant limit.
@@ -61,8 +61,8 @@ impl<M> DeclarationState<M> {
             backfills,
             shelf: Shelf::inherit(lanes, subscription),
             skips: Skips::new(subscription.skips.clone()),
-            late_types: BTreeSet::new(),
-            has_met_worker: false,
+            reported_late_types: BTreeSet::new(),
+            has_seen_declared_worker: false,
             is_fair: false,
             is_by_tenant: false,
         }
@@ -94,7 +94,7 @@ impl<M> DeclarationState<M> {
 
     /// Records that a worker with these handlers has sent a request.
     pub(super) fn note_worker(&mut self, handlers: &[HandlerSpec]) {
-        self.has_met_worker = self.has_met_worker || self.has_declared(handlers);
+        self.has_seen_declared_worker = self.has_seen_declared_worker || self.has_declared(handlers);
     }
 
     /// Notices which backfills have lost their handlers, or have them again.
@@ -108,7 +108,7 @@ impl<M> DeclarationState<M> {
         shelving.or_else(|| self.backfills.next_change(lanes, &self.shelf.unserved, tick))
     }
 
-    /// Records whether `waljet consumers skip` can proceed.
+    /// Acknowledges the last skip if no write of events is pending, which lets `waljet consumers skip` proceed.
     pub(super) fn confirm_skips(&mut self, lanes: &KeyedScheduler<M>) {
         self.skips.confirm(lanes);
     }
@@ -130,10 +130,12 @@ impl<M> DeclarationState<M> {
     ) -> bool {
         // While events wait or run, an operator's pause and its end are noticed within a tick.
         let is_idle = self.type_filter.is_empty() && lanes.running() + lanes.ready_lanes() == 0;
-        let is_urgent = self.has_met_worker && self.type_filter.is_urgent(lanes);
+        let is_urgent = self.has_seen_declared_worker && self.type_filter.is_urgent(lanes);
         let is_due = if is_idle { may_have_changed && ticks_since >= IDLE_REFRESH_TICKS } else { ticks_since >= 1 };
         let is_needed = is_urgent || is_due;
-        if is_needed && self.has_met_worker {
+        // This read may filter out the events buffered so far, but only once a worker has made contact. Until then, a
+        // restored database may still lack that worker's types.
+        if is_needed && self.has_seen_declared_worker {
             self.type_filter.begin_refresh();
         }
         is_needed
@@ -160,7 +162,7 @@ impl<M> DeclarationState<M> {
         let late = self.type_filter.apply_subscription(lanes, subscription.clone(), barriers);
         self.skips.follow(lanes, subscription.skips.clone());
         self.skips.confirm(lanes);
-        late.into_iter().filter(|pattern| self.late_types.insert(pattern.clone())).collect()
+        late.into_iter().filter(|pattern| self.reported_late_types.insert(pattern.clone())).collect()
     }
 
     /// Discards the ready events of a queue if an operator has dropped its type.
@@ -236,6 +238,7 @@ mod tests {
         (declared, lanes)
     }
 
+    /// The declaration is reread twice. Only the second read, after a worker's request, filters the event out.
     #[test]
     fn an_event_is_passed_over_only_after_a_worker_has_come() {
         let (mut declared, mut lanes) = with_undecided_event();
@@ -247,6 +250,7 @@ mod tests {
         }
     }
 
+    /// The reread declaration has the event's type, so the event enters its lane, and the position stays before it.
     #[test]
     fn an_event_counts_if_its_type_is_declared_while_it_is_undecided() {
         let (mut declared, mut lanes) = with_undecided_event();
@@ -256,6 +260,8 @@ mod tests {
         assert_eq!((lanes.done_to().sequence, lanes.ready_lanes()), (0, 1));
     }
 
+    /// Event 1 is filtered out. Then its type appears, with a start time before the event. The backfill has to search
+    /// up to sequence 1, and must not assume that the start time covered that event.
     #[test]
     fn a_backfill_includes_what_was_passed_over_between_the_time_of_a_declaration_and_its_commit() {
         let (mut declared, mut lanes) = with_undecided_event();

@@ -61,8 +61,8 @@ pub(super) struct Silences {
     all: u8,
     /// The number of crashes in which the event was the only suspect.
     deaths: u8,
-    /// The event that was running at the last crash. It may have committed just before, so matching the lane is not
-    /// enough.
+    /// The event that was running at the last crash. The lane's key alone does not identify it: the event may have
+    /// committed just before the crash, and the next event of the lane must not be blamed.
     crashed_at: Option<EventNumber>,
 }
 
@@ -144,8 +144,8 @@ impl FailureHistory {
     ///
     /// - The worker went silent, and either this is the event's first crash, or the worker had another suspect.
     /// - The failure would be the last attempt, but no earlier failure is remembered, and another worker has a handler
-    ///   for the event. A broken worker alone should make no dead letter. That does not apply if the worker's request
-    ///   has `attempts`.
+    ///   for the event. One broken worker should not be enough to make a dead letter. This does not apply if the user
+    ///   has set `attempts`.
     pub(super) fn attribute_failure(
         &mut self,
         response: &TaskResponse,
@@ -161,7 +161,7 @@ impl FailureHistory {
             TaskResponse::Done => {
                 (FailureKind::Event, "the worker reported success, but its transaction was not committed".to_owned())
             }
-            // A returned or lost task does not come here.
+            // In practice this is `Silence`: returned and lost tasks start again without being attributed.
             TaskResponse::Silence | TaskResponse::Returned | TaskResponse::Lost => self.note_silence(suspects),
         };
         let history = self.histories.entry(suspects.key.clone()).or_default();
@@ -172,7 +172,8 @@ impl FailureHistory {
         (if deserves_another_worker { FailureKind::Worker } else { failure }, reason)
     }
 
-    /// Counts a crash against an event. Returns whether it is a poison event, has used an attempt, or is excused.
+    /// Counts a crash against an event. Returns `Rejected` for a poison event, `Event` if the crash counts as an
+    /// attempt, and `Worker` if the event is not blamed.
     fn note_silence(&mut self, FailureSource { key, is_only_suspect, .. }: FailureSource<'_>) -> (FailureKind, String) {
         let silences = self.suspects.entry(stable_hash(key)).or_default();
         silences.add(is_only_suspect);
@@ -193,7 +194,7 @@ impl FailureHistory {
     /// lane's key.
     pub(super) fn note_crash(&mut self, key: u64, event: EventNumber, is_only_suspect: bool) {
         let silences = self.suspects.entry(key).or_default();
-        // The earlier crashes were those of another event in this lane.
+        // If the earlier crashes were those of another event in this lane, they do not count against this one.
         if silences.crashed_at.replace(event).is_some_and(|earlier| earlier != event) {
             silences.deaths = 0;
         }
@@ -238,7 +239,8 @@ impl FailureHistory {
         }
     }
 
-    /// Notes that a worker is free for the first event of a lane. Returns its history, if it has failed.
+    /// Returns the failure history of a lane's first event, if it has failed or crashed. Call it when a worker is free
+    /// for the event: the first call starts the time that the event may wait for a better worker.
     pub(super) fn note_offered(&mut self, key: &str, tick: Tick) -> Option<&LaneFailures> {
         if self.crash_count(key) > CrashCount::None && !self.histories.contains_key(key) {
             self.histories.insert(key.into(), LaneFailures::default());
@@ -282,6 +284,8 @@ mod tests {
         failure_history.attribute_failure(response, suspects).0
     }
 
+    /// The first crash is blamed on the worker, and the second on the event. The third, under the next owner, makes a
+    /// dead letter.
     #[test]
     fn only_the_second_silent_worker_is_the_fault_of_the_event() {
         let mut failure_history = FailureHistory::default();
@@ -294,6 +298,7 @@ mod tests {
         assert_eq!(last_attempt(&mut failure_history, &TaskResponse::Silence, false), FailureKind::Worker);
     }
 
+    /// A failed last attempt is blamed on the worker once, and only if another worker could take the event.
     #[test]
     fn one_worker_alone_makes_no_dead_letter_while_there_is_another() {
         let failed = TaskResponse::Failed(FailureKind::Event, "no".to_owned());

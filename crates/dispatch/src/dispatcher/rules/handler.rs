@@ -61,6 +61,8 @@ impl HandlerSpec {
 
 /// The handlers of a worker, in the worker's order. Every request lists them all, so they are cheap to clone and
 /// compare.
+///
+/// The index maps each pattern to the position of its handler in the list.
 #[derive(Clone, Debug)]
 pub(crate) struct Handlers(Arc<(Vec<HandlerSpec>, PatternIndex<usize>)>);
 
@@ -127,7 +129,7 @@ impl Quota {
         self.rate.is_some() || self.max_running.is_some()
     }
 
-    /// Returns by how much a burst may be ahead of the rate.
+    /// Returns how long before its regular time a call may start: one rate interval for each extra call of the burst.
     pub(super) fn lead(self) -> Duration {
         self.rate.map_or(Duration::ZERO, |rate| rate.interval() * self.burst.unwrap_or(1).saturating_sub(1))
     }

@@ -26,9 +26,10 @@ use super::handler::stable_hash;
 use super::workers::Workers;
 
 /// After this many ticks, a worker that sends its first request counts as newly deployed.
-const FORMER_WORKERS_RETURN: Tick = 10;
-/// After a handover is written, the next write is delayed by this much for each pause that it contained.
-const DELAY_PER_PAUSE: Duration = Duration::from_micros(100);
+const FORMER_WORKER_TICKS: Tick = 10;
+/// After a handover is written, the next write is delayed by this much for each wait that it contained. So a large
+/// handover is written less often.
+const DELAY_PER_WAIT: Duration = Duration::from_micros(100);
 /// The starts of a burst are written at most once in this interval, so that the database has time for other work.
 const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(100);
 /// With at most this many counters, the waits are stored in the handover itself instead of the log.
@@ -70,9 +71,10 @@ pub(super) struct HandoverWriter {
     is_log_outdated: bool,
     /// Whether the log can be used, and how many waits it has.
     has_log: bool,
-    logged: usize,
-    /// When the last write began, and the earliest time of the next one.
+    logged_waits: usize,
+    /// When the last write began.
     written_at: Time,
+    /// The earliest time of the next write.
     not_before: Time,
     /// The workers of the previous dispatcher, for as long as they may still come.
     former_workers: BTreeSet<u64>,
@@ -139,13 +141,15 @@ impl HandoverWriter {
         let uses_log = self.has_log && counters > FEW_COUNTERS;
         // Write all waits, and not only the changed ones, if the log is outdated, unused, empty or half obsolete.
         let writes_all_waits =
-            take(&mut self.is_log_outdated) || !uses_log || !(1..=2 * counters).contains(&self.logged);
-        let clears_log = writes_all_waits && (take(&mut self.logged) > 0 || uses_log);
+            take(&mut self.is_log_outdated) || !uses_log || !(1..=2 * counters).contains(&self.logged_waits);
+        // A full write replaces the log. It also clears a log that is no longer used, and resets the count.
+        let clears_log = writes_all_waits && (take(&mut self.logged_waits) > 0 || uses_log);
         let changed = take(&mut self.changed_waits);
         let waits = if writes_all_waits { admissions.all_waits(now) } else { admissions.waits_of(changed, now) };
         let (for_log, for_handover) = if uses_log { (waits, Vec::new()) } else { (Vec::new(), waits) };
-        self.logged += for_log.len();
+        self.logged_waits += for_log.len();
 
+        // If only some waits have changed, append them to the log and leave the handover itself as it is.
         let handover = (take(&mut self.is_outdated) || writes_all_waits).then(|| Handover {
             workers: self.known_workers(workers, clock.tick),
             resumes: admissions.resumes(),
@@ -153,22 +157,24 @@ impl HandoverWriter {
             named_quotas: admissions.named_quotas.clone(),
             ..rest
         });
-        let pauses: usize = handover.iter().flat_map(|handover| &handover.admissions).map(SavedAdmission::waits).sum();
-        // Many tenants together start often, however slow the rate of each one is.
-        let between_rows = (DELAY_PER_PAUSE * self.logged.min(counters) as u32).min(MIN_WRITE_INTERVAL);
+        let saved_waits: usize =
+            handover.iter().flat_map(|handover| &handover.admissions).map(SavedAdmission::waits).sum();
+        // A slow rate makes each start due at once, but many tenants together still start often. So space out the
+        // writes to the log in proportion to the number of tenants.
+        let log_delay = (DELAY_PER_WAIT * self.logged_waits.min(counters) as u32).min(MIN_WRITE_INTERVAL);
         self.has_slow_start = false;
         self.written_at = now;
-        self.not_before = now + (DELAY_PER_PAUSE * pauses as u32).max(between_rows);
+        self.not_before = now + (DELAY_PER_WAIT * saved_waits as u32).max(log_delay);
         HandoverChange {
             handover: handover.map(|handover| json!(handover).to_string()),
             clears_log,
-            waits: (!for_log.is_empty()).then(|| (self.logged, json!(for_log).to_string())),
+            waits: (!for_log.is_empty()).then(|| (self.logged_waits, json!(for_log).to_string())),
         }
     }
 
     /// Returns the address hashes of this owner's workers, and of the previous owner's while they may still return.
     fn known_workers(&mut self, workers: &Workers, tick: Tick) -> BTreeSet<u64> {
-        if tick > FORMER_WORKERS_RETURN {
+        if tick > FORMER_WORKER_TICKS {
             self.former_workers.clear();
         }
         let own_workers = workers.addresses().map(|address| stable_hash(address));

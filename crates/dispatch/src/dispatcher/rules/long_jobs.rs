@@ -68,8 +68,8 @@ impl JobWriter {
         self.is_urgent = true;
     }
 
-    /// Records that a task of this owner has ended. Its transaction may have been the last that a takeover would
-    /// terminate.
+    /// Records that a task of this owner has ended, and revokes it if it is a long job. While jobs are recorded, any
+    /// end triggers a sync: the task's transaction may have been the last one that delayed the release.
     pub(super) fn note_end(&mut self, task: u64) {
         self.is_urgent |= !self.recorded.is_empty();
         if self.recorded.remove(&task) {
@@ -84,7 +84,8 @@ impl JobWriter {
         if !is_due {
             return None;
         }
-        // A claim sees a change only after it is committed, so another sync has to check the open transactions.
+        // A worker's claim sees these changes only after they are committed. So a second sync has to follow, to check
+        // which transactions are open by then.
         self.is_urgent = !self.changes.added.is_empty() || !self.changes.revoked.is_empty();
         self.is_takeover_harmless = false;
         self.synced_at = tick;
@@ -99,7 +100,8 @@ impl JobWriter {
         }
     }
 
-    /// Returns whether the owner can release the consumer while `tasks` tasks have no outcome yet.
+    /// Returns whether the owner can release the consumer while `tasks` tasks have no outcome yet. All of them must be
+    /// recorded as long jobs, and a takeover must not terminate any of their transactions.
     pub(super) fn can_release(&self, tasks: usize) -> bool {
         !self.is_urgent && (tasks == 0 || (tasks == self.recorded.len() && self.is_takeover_harmless))
     }

@@ -12,14 +12,14 @@ use waljet_event::matches_pattern;
 pub(super) struct PatternIndex<T> {
     by_prefix: HashMap<String, Vec<(String, T)>>,
     /// The lengths of those prefixes that a `*` follows.
-    lengths: BTreeSet<usize>,
+    prefix_lengths: BTreeSet<usize>,
 }
 
 impl<T> PatternIndex<T> {
     pub(super) fn new<'a>(patterns: impl IntoIterator<Item = (&'a String, T)>) -> Self {
-        let mut index = Self { by_prefix: HashMap::new(), lengths: BTreeSet::new() };
+        let mut index = Self { by_prefix: HashMap::new(), prefix_lengths: BTreeSet::new() };
         for (pattern, value) in patterns {
-            index.lengths.extend(pattern.find('*'));
+            index.prefix_lengths.extend(pattern.find('*'));
             index.by_prefix.entry(prefix_of(pattern).to_owned()).or_default().push((pattern.clone(), value));
         }
         index
@@ -28,14 +28,14 @@ impl<T> PatternIndex<T> {
     /// Returns the values of the patterns that match a type.
     pub(super) fn matching<'a>(&'a self, kind: &'a str) -> impl Iterator<Item = &'a T> {
         // Look up each prefix of the type whose length some pattern uses, and the whole type.
-        let prefixes = self.lengths.range(..kind.len()).filter_map(|length| kind.get(..*length)).chain([kind]);
+        let prefixes = self.prefix_lengths.range(..kind.len()).filter_map(|length| kind.get(..*length)).chain([kind]);
         let candidates = prefixes.filter_map(|prefix| self.by_prefix.get(prefix)).flatten();
         candidates.filter(|(pattern, _)| matches_pattern(pattern, kind)).map(|(_, value)| value)
     }
 
     /// Returns whether the index has a pattern with exactly this text.
     pub(super) fn contains(&self, pattern: &str) -> bool {
-        self.by_prefix.get(prefix_of(pattern)).is_some_and(|filed| filed.iter().any(|(own, _)| own == pattern))
+        self.by_prefix.get(prefix_of(pattern)).is_some_and(|entries| entries.iter().any(|(own, _)| own == pattern))
     }
 }
 

@@ -76,9 +76,10 @@ impl Prefetch {
 
     /// Returns whether another message should be read. While all workers are busy, it would only take memory.
     pub(super) fn wants_message<M>(&self, lanes: &KeyedScheduler<M>, workers: &Workers) -> bool {
-        // A batch does not wait to be filled, so its events have to be there.
-        let has_enough = workers.are_all_busy() && !workers.have_batches() && !self.lookahead.has_blocked_event();
-        let limit = if has_enough { lanes.limits.queued / READ_AHEAD_DIVISOR } else { usize::MAX };
+        // A batch takes only the events that are in memory when it starts. So keep reading if any handler has batches.
+        let has_enough_events =
+            workers.are_all_busy() && !workers.have_batches() && !self.lookahead.has_blocked_event();
+        let limit = if has_enough_events { lanes.limits.queued / READ_AHEAD_DIVISOR } else { usize::MAX };
         lanes.waiting_from_stream() < limit && !self.is_move_limit_reached(lanes)
     }
 
@@ -201,10 +202,12 @@ impl Prefetch {
         demand: &Demand,
     ) -> bool {
         let workers = review.workers;
+        // The limits for which the events of busy handlers currently wait.
         let exhausted =
             demand.busy.iter().filter_map(|id| review.admissions.exhausted_limit(*id, review.now)).collect();
         let mut competitors = self.mix.competitors(schedule.last_read(), review.admissions, workers, &exhausted);
-        // A backlog in the database goes first, so the stream would stand still.
+        // Interleaved handlers normally get their events as the stream is read, and need not overtake. That is not
+        // enough with `fair`, nor while a backlog in the database goes first and the stream stands still.
         if review.declared.is_fair() || schedule.has_backlog() {
             competitors.clear();
         }
@@ -227,6 +230,7 @@ impl Prefetch {
             || schedule.has_loaded_much()
             || self.lookahead.work() > 0
             || admissions.need_probes().next().is_some();
+        // A load or a store brings the next review forward. Without any work, there is no periodic review.
         let after_change = if schedule.take_change() { self.not_before + self.delay } else { Time::MAX };
         self.is_review_wanted |= self.lookahead.has_blocked_event() && has_read_until_full;
         self.review_deadline = has_work.then(|| self.review_deadline.unwrap_or(self.not_before).min(after_change));
@@ -264,22 +268,23 @@ impl<M> Review<'_, M> {
         let mut with_per: Vec<_> = served.iter().copied().filter(|(_, id)| has_per(*id)).collect();
         let lanes: usize = with_per.iter().map(|(queue, _)| schedule.ready_lanes_in(queue)).sum();
         let is_minority = 2 * lanes < schedule.ready_lanes();
+        // Keep the queues of handlers that have enough tenants, as defined above.
         with_per.retain(|&(queue, id)| {
-            is_minority && schedule.tenants_in(queue).any(|of| self.is_open(id, queue, of, self.now))
+            is_minority && schedule.tenants_in(queue).any(|of| self.could_start_by(id, queue, of, self.now))
         });
         let handlers = |queues: &[(&QueueId, HandlerId)]| queues.iter().map(|(_, id)| *id).collect();
         Demand { busy: handlers(served), have_enough_tenants: handlers(&with_per) }
     }
 
     /// Returns whether an event of a tenant could start by the time `by`, given a worker with capacity.
-    fn is_open(&mut self, id: HandlerId, queue: &QueueId, tenant: &Tenant, by: Time) -> bool {
+    fn could_start_by(&mut self, id: HandlerId, queue: &QueueId, tenant: &Tenant, by: Time) -> bool {
         self.visits += 1;
         let attempt = Attempt::of(queue);
-        let waits = self
+        let is_blocked_by_breaker = self
             .admissions
             .get(id)
             .is_some_and(|admission| admission.is_down_for(tenant) && admission.breaker_applies_to(attempt));
-        !waits && self.admissions.earliest_start(id, attempt, Some(tenant), self.now) <= by
+        !is_blocked_by_breaker && self.admissions.earliest_start(id, attempt, Some(tenant), self.now) <= by
     }
 
     /// Returns the workers for a type. `None` if there are none, or if the type is paused.
@@ -303,20 +308,21 @@ impl<M> Review<'_, M> {
         if let Some(breaker) =
             admission.open_breaker_for(tenant).filter(|_| admission.breaker_applies_to(Attempt::First))
         {
-            // A probe takes the newest event, so that bad events do not hide a good one.
+            // The handler is down. A probe takes the newest event, so reading on may find one that succeeds.
             return breaker.is_lasting() || is_idle();
         }
         let wants_tenants = admission.quota().is_per_tenant && !demand.have_enough_tenants.contains(&id);
-        // Retries that wait for a circuit breaker to close do not keep their handler busy.
-        let is_first = if self.declared.is_fair() || wants_tenants || admission.is_down_for(tenant) {
+        // The event must have nothing to wait behind: no waiting first attempt of its type and tenant, or in the plain
+        // case no waiting event of its handler. Retries that an open circuit breaker blocks do not count.
+        let is_next_in_line = if self.declared.is_fair() || wants_tenants || admission.is_down_for(tenant) {
             !schedule.is_waiting(&QueueId { kind: kind.clone(), is_retry: false }, tenant)
         } else {
             is_idle()
         };
-        is_first && opens_soon(self.admissions, id, Attempt::First, Some(tenant), self.now)
+        is_next_in_line && opens_soon(self.admissions, id, Attempt::First, Some(tenant), self.now)
     }
 
-    /// Loads the next events of a queue into memory, which `queues` queues share.
+    /// Loads the next events of a queue into memory. `queues` is the number of queues that share the memory.
     fn load(&mut self, schedule: &mut SchedulerView<'_, M>, queue: &QueueId, route: Option<&Route>, queues: usize) {
         let handler_id = route.map(|route| route.handler_id);
         let positions = self.positions_to_load(schedule, queue, handler_id, queues);
@@ -335,7 +341,8 @@ impl<M> Review<'_, M> {
     ) -> Vec<QueuePosition> {
         let Some(admission) = handler_id.and_then(|id| self.admissions.get(id)) else {
             let stays_paused = self.admissions.is_paused(&queue.kind) && self.declared.includes(&queue.kind);
-            // Otherwise its type was dropped, or has no handler. That is decided for events in memory.
+            // Without a route, the type is paused, dropped or has no handler. Paused events stay in the database. The
+            // others are loaded, because only events in memory can be discarded or set to wait for a handler.
             return if stays_paused { Vec::new() } else { schedule.next_positions(queue, queues, |_| true) };
         };
         let (id, mut positions) = (admission.id(), admission.probe_lanes(queue).cloned().collect::<Vec<_>>());
@@ -343,11 +350,9 @@ impl<M> Review<'_, M> {
         if !(admission.is_down() && admission.breaker_applies_to(attempt))
             && opens_soon(self.admissions, id, attempt, None, self.now)
         {
-            positions.extend(
-                schedule.next_positions(queue, queues, |tenant| {
-                    self.is_open(id, queue, tenant, self.now + PREFETCH_WINDOW)
-                }),
-            );
+            positions.extend(schedule.next_positions(queue, queues, |tenant| {
+                self.could_start_by(id, queue, tenant, self.now + PREFETCH_WINDOW)
+            }));
         }
         positions
     }
@@ -387,6 +392,7 @@ mod tests {
         })
     }
 
+    /// The lookahead scan starts after three stalled ticks, or after one if a limit explains the stall.
     #[test]
     fn the_scout_starts_only_if_the_flow_is_slow_and_an_event_could_start() {
         let slow = ThroughputSample { succeeded: 0, unavailable_in_a_row: 0, is_throttled: false, is_fair: false };

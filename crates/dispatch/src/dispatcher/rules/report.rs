@@ -12,10 +12,11 @@ impl<M> Dispatch<M> {
     /// Returns the workers and their results, and why the events of each handler wait.
     pub(crate) fn status(&self) -> OwnerStatus {
         let Self { clock: Clock { now, tick }, tasks, declared, admissions, workers, counts, .. } = self;
-        // A pattern covers another one if it matches its text.
+        // A declared pattern counts as served if a handler's pattern matches its text, as `order.*` matches
+        // `order.paid`.
         let is_served =
             |declared: &str| workers.options().any(|options| options.handlers.position_for(declared).is_some());
-        // A declared pattern comes from the database, so it can be stored there again.
+        // Report only declared patterns. The report is stored in the database, whose encoding is known to accept those.
         let is_declared = |pattern: &str| declared.has_pattern(pattern);
         let unserved_types: Vec<_> = declared.patterns().filter(|pattern| !is_served(pattern)).cloned().collect();
         // Just after a takeover, a type may only seem unserved, because its workers have not reported yet.

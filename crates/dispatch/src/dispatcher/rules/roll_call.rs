@@ -32,7 +32,8 @@ impl RollCall {
         }
     }
 
-    /// Records a worker's request. It proves that NATS works, so every live worker will send one within a heartbeat.
+    /// Records a worker's request, and shortens the roll call. The request proves that NATS works, so every other live
+    /// worker will send one within a heartbeat interval.
     pub(super) fn handle_request(&mut self, address: &str, now: Time) {
         if !self.missing.is_empty() {
             self.missing.remove(&stable_hash(address));
@@ -45,7 +46,8 @@ impl RollCall {
         self.missing.contains(&worker)
     }
 
-    /// Returns whether all workers survived. An owner that recorded no workers may have crashed with its first one.
+    /// Returns whether all workers of the previous owner have survived. If that owner recorded no workers, the result
+    /// is `false`, because it may have crashed together with its first worker before it could record it.
     pub(super) fn has_found_all(&self) -> bool {
         self.has_former_workers && self.missing.is_empty()
     }

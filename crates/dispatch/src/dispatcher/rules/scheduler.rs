@@ -50,8 +50,8 @@ const MAX_UNCHECKED: usize = 128;
 /// The queues with lanes in memory, in the order in which they are served.
 #[derive(Debug, Default)]
 pub(super) struct Scheduler {
-    /// Whether all queues have been sorted in since the last reset.
-    knows_queues: bool,
+    /// Whether all ready queues have been added to the run queues since the last reset.
+    has_all_queues: bool,
     /// One run queue for each set of worker pools that serves a type. If the pools are busy, its handlers are skipped.
     run_queues: BTreeMap<Arc<[PoolId]>, RunQueue>,
     /// The queues for which no worker has a handler.
@@ -64,7 +64,7 @@ pub(super) struct SchedulingRound {
     /// The maximum size of a task's events in bytes, unless the task has only one event.
     bytes: usize,
     /// The run queues whose workers are all busy.
-    finished: BTreeSet<Arc<[PoolId]>>,
+    busy_pools: BTreeSet<Arc<[PoolId]>>,
     /// The pools at which a handler waits for free capacity. No tasks are queued at them, or that handler would starve.
     reserved: Vec<PoolId>,
     waits_for_storing: bool,
@@ -116,7 +116,8 @@ impl Scheduler {
     /// Returns the queues that have to be [requeued](Scheduler::requeue) before the next event starts.
     pub(super) fn take_outdated_queues<M>(&mut self, schedule: &mut SchedulerView<'_, M>) -> BTreeSet<QueueId> {
         let mut queues = schedule.take_changed_queues();
-        if !std::mem::replace(&mut self.knows_queues, true) {
+        // The first call after a reset returns all ready queues, and not only the changed ones.
+        if !std::mem::replace(&mut self.has_all_queues, true) {
             queues.extend(schedule.ready_queues());
         }
         queues
@@ -161,7 +162,7 @@ impl Scheduler {
         for handler_id in self.wakeups.take_due(now) {
             self.update_handler(admissions.get(handler_id), |handler_queues| handler_queues.reopen(now));
         }
-        SchedulingRound { bytes, finished: BTreeSet::new(), reserved: Vec::new(), waits_for_storing: false }
+        SchedulingRound { bytes, busy_pools: BTreeSet::new(), reserved: Vec::new(), waits_for_storing: false }
     }
 
     /// Starts the events of the next task. Before the next call, count that task against its limits and its worker,
@@ -184,7 +185,7 @@ impl Scheduler {
                     return Some(TaskStart { key, handler_id: route.handler_id, worker, runs });
                 }
                 SearchResult::AllBusy { needs_free_capacity } => {
-                    round.finished.insert(route.pools.clone());
+                    round.busy_pools.insert(route.pools.clone());
                     if needs_free_capacity {
                         round.reserved.extend_from_slice(&route.pools);
                     }
@@ -200,7 +201,8 @@ impl Scheduler {
                     if reason.waits_for_worker {
                         self.wakeups.in_next_round(route.handler_id);
                     }
-                    // A deferred queue is searched again after its delay, and that search finds its opening time again.
+                    // After an expensive search, the queue is deferred, and the end of that delay is the only wake-up.
+                    // The search at that time finds the opening time again.
                     self.close(&route, context.admissions, |handler_queues| {
                         handler_queues.close_queue(&queue, reason.refusals, context.clock.now).or(reason.opening)
                     })?;
@@ -234,7 +236,8 @@ impl Scheduler {
                 .values()
                 .any(|run_queue| run_queue.handler_queues(handler_id).is_some_and(HandlerQueues::is_open))
         };
-        // The next event would wait behind the ready lanes anyway, unless it is that of another handler or tenant.
+        // Until the check, the aggregate's next event cannot start. That costs nothing if it would queue behind other
+        // ready lanes anyway. It might go first if its handler has no open queue, or if tenants take turns.
         let would_wait = |task: &WorkerTask| !lanes.is_by_tenant() && is_open(task.permit.handler_id);
         let can_wait =
             |task: &WorkerTask| !task.permit.is_probe && (would_wait(task) || !task.blocks_later_event(lanes));
@@ -245,11 +248,12 @@ impl Scheduler {
 
     /// Returns the open queue that is served next.
     fn next_queue(&self, round: &SchedulingRound) -> Option<&QueueId> {
-        let unfinished = self.run_queues.iter().filter(|(pools, _)| !round.finished.contains(*pools));
+        let unfinished = self.run_queues.iter().filter(|(pools, _)| !round.busy_pools.contains(*pools));
         unfinished.filter_map(|(_, run_queue)| run_queue.first()).min().map(|(_, queue)| queue)
     }
 
-    /// Blocks a handler or one of its queues, until a call ends or until the time that `close` returns.
+    /// Blocks a handler or one of its queues, until a call ends or until the time that `close` returns. Returns `None`
+    /// if the handler or its run queue is unknown, which ends the round.
     fn close(
         &mut self,
         route: &Route,

@@ -74,13 +74,14 @@ impl<M> Dispatch<M> {
         self.clock.now = now;
         self.stop = Some(stop);
         self.handover.mark_urgent();
+        // The worker has crashed, so the next owner has to learn of all open tasks as possible causes.
         if stop == Stop::AfterWorkerExit {
             self.tasks.watch_all();
             self.crashes.note_all_watched();
         }
         for (task, rows, options) in self.tasks.long_jobs(&self.workers, self.clock) {
-            // This process keeps reporting a blocked worker as alive. If its reports end, a co-located worker is gone,
-            // too.
+            // A worker that stops with this process needs no long `max_silence`. While it is merely blocked, this
+            // process keeps reporting its jobs as alive. When those reports end, the worker is gone as well.
             let max_silence = if stop == Stop::Alone { options.max_silence } else { DEFAULT_SILENCE_TIMEOUT };
             self.job_writer.record(task.number, rows, &LongJobOptions { max_silence, ..options });
         }
@@ -94,7 +95,8 @@ impl<M> Dispatch<M> {
     /// Ends the ownership after draining. Returns the last handover, and the jobs that this process keeps reporting on.
     pub(crate) fn release(mut self, now: Time) -> (HandoverChange, RunningJobs) {
         let mut handover = self.own_handover();
-        // If no unknown call can be running, the next owner need not wait for the workers to report.
+        // The next owner can skip its roll call if only long jobs still run: this owner has stopped on purpose, its own
+        // roll call is over, and no worker runs a task of an even earlier owner.
         let knows_all_calls = self.roll_call.end(now).is_none() && !self.workers.have_inherited_tasks();
         handover.is_drained = knows_all_calls && self.is_planned_stop() && handover.in_flight.is_empty();
         self.jobs.keep_reachable();

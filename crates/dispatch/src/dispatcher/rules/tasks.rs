@@ -59,7 +59,7 @@ pub(super) struct Tasks {
     checking: Vec<(WorkerTask, TaskResponse)>,
     checked_at: Tick,
     /// Whether any task has ended whose transaction may still be open.
-    has_given_up: bool,
+    has_abandoned_task: bool,
     /// The sequences after the stored position for which the ticket of an ended task may still be claimed.
     may_be_claimed_late: BTreeSet<u64>,
     /// The rows of `waljet.consumer_done` that are kept because of such tickets.
@@ -186,6 +186,8 @@ impl Tasks {
             sent: clock.tick,
             listed: clock.tick,
         };
+        // A task with several aggregates has its handler as its topic. While it runs, a later owner then starts no
+        // event of that handler.
         let topic = if let [only] = &task.runs[..] { stable_hash(&only.key) } else { permit.handler_id };
         self.last_number = number;
         self.open.insert(number, task);
@@ -277,6 +279,7 @@ impl Tasks {
         tick: Tick,
         can_wait: impl FnOnce(&[(WorkerTask, TaskResponse)]) -> bool,
     ) -> Option<Vec<EventLocation>> {
+        // Only one check runs at a time. A check may be deferred only if another one has begun in this tick.
         if self.ended.is_empty() || !self.checking.is_empty() || (self.checked_at == tick && can_wait(&self.ended)) {
             return None;
         }
@@ -306,18 +309,22 @@ impl Tasks {
         response: TaskResponse,
         committed: &HashSet<EventLocation>,
     ) -> TaskOutcome {
-        let stands_for_all = self.representative(&task, &response).is_some_and(|one| committed.contains(&one));
+        let is_whole_task_committed = self.representative(&task, &response).is_some_and(|one| committed.contains(&one));
         for run in &mut task.runs {
-            run.done =
-                run.locations.iter().take_while(|location| stands_for_all || committed.contains(location)).count();
+            run.done = run
+                .locations
+                .iter()
+                .take_while(|location| is_whole_task_committed || committed.contains(location))
+                .count();
         }
         let outcome = TaskOutcome::new(task, response);
-        let is_ticket_gone = match outcome.response() {
+        // Unless the task was returned, or is confirmed as done, its worker could still claim the ticket later.
+        let is_ticket_spent = match outcome.response() {
             TaskResponse::Returned => true,
             TaskResponse::Done => outcome.is_done(),
             TaskResponse::Failed(..) | TaskResponse::Lost | TaskResponse::Silence => false,
         };
-        if !is_ticket_gone {
+        if !is_ticket_spent {
             self.remember_possibly_running(outcome.task());
         }
         outcome
@@ -325,8 +332,9 @@ impl Tasks {
 
     /// Returns one event that stands for its whole task, so that the usual batch needs only one row of the query.
     ///
-    /// A task commits all its events or none. So one event tells about all, unless an earlier task for some of them can
-    /// have committed late. That is ruled out only for events of the stream that were never given out twice.
+    /// A task commits all its events or none, so one event normally answers for all. That fails if an earlier task with
+    /// only some of these events has committed late. So the shortcut applies only if the worker reported success, and
+    /// all events come from the stream and have no earlier ticket that may still be claimed.
     fn representative(&self, task: &WorkerTask, response: &TaskResponse) -> Option<EventLocation> {
         let had_no_earlier_task = |location| match location {
             EventLocation::Stream(position) => !self.may_be_claimed_late.contains(&position.sequence),
@@ -341,9 +349,10 @@ impl Tasks {
     /// [`Tasks::rows_to_keep`] then prevents a second effect, and [`Tasks::tasks_to_spare`] gets the transaction
     /// terminated.
     fn remember_possibly_running(&mut self, task: &WorkerTask) {
-        self.has_given_up = true;
+        self.has_abandoned_task = true;
         for location in task.locations() {
-            // An event in a row needs no protection: the row is gone when it is done, and a claim needs that row.
+            // An event that is stored in the database needs no protection. Its claim deletes its row, so a second claim
+            // fails.
             if let EventLocation::Stream(position) = location {
                 self.may_be_claimed_late.insert(position.sequence);
             }
@@ -366,8 +375,8 @@ impl Tasks {
     ///
     /// Terminating is necessary if a task was abandoned, since its transaction may lock an event that is being retried.
     pub(super) fn tasks_to_spare<M>(&self, lanes: &KeyedScheduler<M>) -> Option<Vec<u64>> {
-        let matters = lanes.running() > 0 || lanes.has_stored();
-        (self.has_given_up && matters).then(|| self.open.keys().copied().collect())
+        let may_block_events = lanes.running() > 0 || lanes.has_stored();
+        (self.has_abandoned_task && may_block_events).then(|| self.open.keys().copied().collect())
     }
 
     /// Returns whether the task numbers are exhausted, so that a new ownership has to begin.
@@ -479,10 +488,12 @@ mod tests {
         tasks.begin_check(0, |_| false).unwrap()
     }
 
+    /// Finishes the commit check with these committed sequences, and returns how many events of the task are done.
     fn done_events(tasks: &mut Tasks, committed: &[u64]) -> usize {
         tasks.finish_check(&committed.iter().copied().map(event).collect())[0].done_events()
     }
 
+    /// "Done" without a commit finishes nothing, and a commit finishes the event although its worker went silent.
     #[test]
     fn only_the_database_makes_an_event_done() {
         let mut tasks = Tasks::default();
@@ -492,6 +503,7 @@ mod tests {
         assert_eq!(done_events(&mut tasks, &[1]), 1);
     }
 
+    /// For the batch `[1, 2]`, only event 1 is checked. After a lost task for event 3, both of `[3, 4]` are.
     #[test]
     fn one_event_stands_for_a_batch_unless_an_earlier_task_may_have_committed_a_part() {
         let mut tasks = Tasks::default();
@@ -504,6 +516,7 @@ mod tests {
         assert_eq!(done_events(&mut tasks, &[3]), 1);
     }
 
+    /// Only the lost task and that of the silent worker need their rows, once the position passes them.
     #[test]
     fn a_row_is_kept_for_each_ticket_that_may_still_be_claimed() {
         let mut tasks = Tasks::default();
@@ -517,6 +530,8 @@ mod tests {
         assert_eq!(tasks.rows_to_keep(9), [4]);
     }
 
+    /// Each round loses one task and ends a series. A case is the task's sequence, the rows that may be deleted then,
+    /// and whether the database deletes them.
     #[test]
     fn a_kept_row_outlasts_its_own_series_and_is_named_until_it_is_deleted() {
         let mut tasks = Tasks::default();
@@ -532,6 +547,7 @@ mod tests {
         }
     }
 
+    /// A task is still open when its series should end. That is allowed only if its event is a row in the database.
     #[test]
     fn a_series_waits_for_its_open_tasks_unless_their_events_are_stored() {
         for (location, can_end) in [(event(1), false), (EventLocation::Stored(1), true)] {
@@ -543,6 +559,7 @@ mod tests {
         }
     }
 
+    /// A check that may wait is deferred at tick 0, and begins at tick 1.
     #[test]
     fn a_check_waits_only_until_the_next_beat() {
         let mut tasks = Tasks::default();

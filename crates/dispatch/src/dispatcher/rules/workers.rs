@@ -40,7 +40,8 @@ pub(super) struct Workers {
     has_changed: bool,
     /// The workers that have to return the tasks in their queues.
     recalled: BTreeSet<WorkerAddress>,
-    /// When a worker last left, or none was there. A worker that only restarts comes back soon after this.
+    /// The last tick at which a worker stopped or went silent, or at which none was running. The grace period for
+    /// restarts counts from here.
     last_departure: Tick,
     /// Whether no worker could take another task after the last assignments.
     are_all_busy: bool,
@@ -70,16 +71,17 @@ impl Workers {
     ) -> RequestChanges {
         let tick = clock.tick;
         let known = self.all.get(address);
-        let runs = request.concurrency > 0;
+        let is_now_running = request.concurrency > 0;
         let was_running = known.is_some_and(WorkerState::is_running);
-        let is_same = was_running == runs && known.is_some_and(|worker| *worker.options() == request.options);
+        let is_unchanged =
+            was_running == is_now_running && known.is_some_and(|worker| *worker.options() == request.options);
         let is_new_type = |pattern: &String| !self.options().any(|known| known.handlers.has_pattern(pattern));
         let mut types = request.options.handlers.iter().flat_map(|handler| &handler.types);
         let changes = RequestChanges {
             is_new: known.is_none(),
-            starts_or_stops: was_running != runs,
+            starts_or_stops: was_running != is_now_running,
             was_blocked: known.is_some_and(|worker| tick - worker.last_request() > HEARTBEAT),
-            adds_a_type: !is_same && runs && types.any(is_new_type),
+            adds_a_type: !is_unchanged && is_now_running && types.any(is_new_type),
         };
 
         let worker = self.all.entry(address.clone()).or_default();
@@ -87,16 +89,16 @@ impl Workers {
         // Store them even if they are equal: the next request most likely shares this list of handlers, and then
         // compares by pointer.
         worker.set_options(request.options.clone());
-        if is_same {
+        if is_unchanged {
             self.pools.update_status(address, worker.status(clock));
         } else {
             self.has_changed = true;
             self.pools.remove(address);
-            if runs {
+            if is_now_running {
                 self.pools.add(address, &request.options, worker.status(clock));
             }
         }
-        if !runs {
+        if !is_now_running {
             self.last_departure = tick;
         }
         changes
@@ -110,10 +112,10 @@ impl Workers {
     /// Removes silent workers from their pools, and forgets those without tasks.
     pub(super) fn notice_silence(&mut self, clock: Clock) {
         let tick = clock.tick;
-        let mut has_any_left = false;
+        let mut has_any_gone_silent = false;
         self.all.retain(|address, worker| {
             if worker.notice_silence(tick) {
-                has_any_left = true;
+                has_any_gone_silent = true;
                 self.pools.remove(address);
             }
             self.pools.update_status(address, worker.status(clock));
@@ -121,8 +123,8 @@ impl Workers {
             !worker.is_away() || worker.has_open_task() || (worker.has_inherited_task() && !worker.is_given_up(tick))
         });
         self.with_inherited_tasks.retain(|address| self.all.contains_key(address));
-        self.has_changed |= has_any_left;
-        if has_any_left || !self.any_runs() {
+        self.has_changed |= has_any_gone_silent;
+        if has_any_gone_silent || !self.any_runs() {
             self.last_departure = tick;
         }
     }
@@ -208,11 +210,11 @@ impl Workers {
         self.pools_of(&route).flat_map(|(_, pool, _)| pool.members()).any(|member| member != worker)
     }
 
-    /// Returns whether workers run, but none has a handler for a type, and its events should not wait in memory for
-    /// one.
+    /// Returns whether the events of a type should move into the database to wait for a handler: workers are running,
+    /// none of them handles the type, and the grace period for restarts is over or the memory is full.
     pub(super) fn is_unserved<M>(&self, kind: &Arc<str>, lanes: &KeyedScheduler<M>, tick: Tick) -> bool {
         let has_waited = || tick - self.last_departure >= RESTART_GRACE_TICKS || lanes.is_full();
-        // Without any worker, the stream is the better place to wait.
+        // If no worker runs at all, nothing could overtake the events, so they stay in the stream.
         self.route(kind).is_none() && has_waited() && self.any_runs()
     }
 }
@@ -324,7 +326,8 @@ impl Workers {
         let running = self.all.iter().filter(|(_, worker)| worker.is_running());
         self.pools.check_invariants(running.map(|(address, worker)| {
             let now = worker.status(clock);
-            // Only the capacity of a worker's queue depends on the time between two ticks.
+            // Whether a busy worker may queue tasks depends on its speed, which changes between updates. So the pool's
+            // load is compared only for a worker with free capacity.
             let fits = move |known: pool::WorkerStatus| {
                 known == pool::WorkerStatus { load: if now.free_capacity > 0 { now.load } else { known.load }, ..now }
             };
@@ -348,12 +351,15 @@ mod tests {
         workers.handle_request(&address.into(), &WorkerRequest::idle(concurrency, &[handler]), at(tick))
     }
 
+    /// Returns the addresses of the workers on the route of `order.paid`.
     fn offers(workers: &Workers) -> Vec<String> {
         let route = workers.route(&"order.paid".into());
         let pools = route.iter().flat_map(|route| workers.pools_of(route));
         pools.flat_map(|(_, pool, _)| pool.members()).map(ToString::to_string).collect()
     }
 
+    /// Worker `a` is silent from tick 0 to 7, which exceeds the timeout. Worker `b` stops by sending a concurrency
+    /// of 0.
     #[test]
     fn a_route_follows_workers_that_start_stop_and_become_silent() {
         let mut workers = Workers::default();
@@ -379,6 +385,8 @@ mod tests {
         assert!(workers.get("a").is_none());
     }
 
+    /// A worker with one slot lists a task that this owner has not sent. That makes it busy, and counts against a
+    /// limit.
     #[test]
     fn the_tasks_of_a_former_owner_take_room() {
         let mut workers = Workers::default();

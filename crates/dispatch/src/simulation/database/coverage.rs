@@ -25,7 +25,8 @@ impl SimDatabase {
             && self.skipped.iter().all(|event| Some(*event) != message.event)
     }
 
-    /// A worker declares a type, which may exist already.
+    /// A worker declares a type, which may exist already. With `starts_at_first`, a backfill delivers its earlier
+    /// events.
     pub(in super::super) fn declare(&mut self, pattern: &str, since: Option<i64>, starts_at_first: bool) {
         let types = &mut self.types;
         if let Err(index) = types.binary_search_by(|state| state.range.pattern.as_str().cmp(pattern)) {
@@ -61,6 +62,7 @@ impl SimDatabase {
         self.finish_skip();
     }
 
+    /// Models `waljet consumers drop-type`, which also removes the unprocessed events of the type's backfills.
     pub(in super::super) fn drop_type(&mut self, pattern: &str, stream: &SimStream) {
         let rows = BackfilledRows::of(&self.subscription(), &[pattern.to_owned()]);
         let Some(own) = self.types.extract_if(.., |own| own.range.pattern == pattern).next() else { return };
@@ -68,6 +70,7 @@ impl SimDatabase {
         let counts =
             |message: &&SimMessage| message.event.is_some() && own.range.since <= Some(message.position.stored_at);
         let unread: Vec<_> = ahead.filter(counts).filter(|one| is_among(&rows, one)).map(|one| one.position).collect();
+        // The owner may have these events in memory, so the command fences it off.
         if !unread.is_empty() {
             self.take_over();
         }
@@ -106,6 +109,7 @@ impl SimDatabase {
                 }
             }
             CoverageChange::Backfills { old, new, events } => {
+                // Ignore a change that is based on outdated backfills, or whose boundary the position has not reached.
                 if self.subscription().backfills().ne(&old)
                     || new.iter().any(|one| one.to > Some(self.position.sequence))
                 {
@@ -132,6 +136,7 @@ impl SimDatabase {
         self.declaration()
     }
 
+    /// Shelves the rows that `rows` selects, and restores all others. Returns the old and new keys of changed rows.
     fn shelve(&mut self, rows: &BackfilledRows) -> Vec<Arc<str>> {
         let is_misplaced = |(number, row): &(&i64, &EventRow)| {
             row.key.contains(SHELVED) != is_among(rows, &row.message)
@@ -154,6 +159,7 @@ impl SimDatabase {
     }
 }
 
+/// Returns whether a message is one of the backfilled events that `rows` selects.
 fn is_among(rows: &BackfilledRows, SimMessage { kind, position, .. }: &SimMessage) -> bool {
     rows.types.iter().any(|(pattern, declared_at)| matches_pattern(pattern, kind) && position.stored_at < *declared_at)
         && !rows.except.iter().any(|pattern| matches_pattern(pattern, kind))

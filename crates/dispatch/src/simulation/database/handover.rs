@@ -45,10 +45,12 @@ impl StoredHandover {
         self.log.len()
     }
 
-    /// Does what the trigger `pass_waits_on` does, but counts the times from the last write.
+    /// Merges the log of waits into the column, as the trigger `pass_waits_on` does at a takeover. Here, the remaining
+    /// times are counted from the last write.
     pub(super) fn pass_waits_on(&mut self) {
         let (Some((column, at)), Some((_, last))) = (&mut self.column, self.log.values().last()) else { return };
         *at = *last.max(&*at);
+        // By limit: each counter, with the milliseconds until its next start and until the end of its pause.
         let mut limits = BTreeMap::<u64, Vec<[u64; 3]>>::new();
         for (waits, written_at) in std::mem::take(&mut self.log).into_values() {
             let left = |ms: u64| ms.saturating_sub((*at - written_at).as_millis() as u64);

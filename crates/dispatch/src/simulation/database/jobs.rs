@@ -9,6 +9,7 @@ use super::{SimDatabase, SimTransaction};
 pub(super) struct JobRow {
     job: NewJob,
     is_revoked: bool,
+    /// How often a former owner has reported the job. It stands in for the time of the last report.
     reports: i64,
     outcome: Option<Vec<u8>>,
 }
@@ -40,11 +41,13 @@ impl SimDatabase {
         Some(JobTable { jobs: self.valid_jobs(), has_fenced_transaction })
     }
 
+    /// Deletes the revoked jobs, and terminates their transactions.
     pub(super) fn delete_revoked_jobs(&mut self) {
         self.open.retain(|open| self.jobs.get(&ticket(open.epoch, open.task)).is_none_or(|row| !row.is_revoked));
         self.jobs.retain(|_, row| !row.is_revoked);
     }
 
+    /// Returns the jobs that are not revoked, each with those of its events that still have a row.
     pub(super) fn valid_jobs(&self) -> Vec<StoredJob> {
         let event = |number: &i64| Some((self.rows.get(number)?.key.clone(), *number));
         let stored = |JobRow { job, reports, outcome, .. }: &JobRow| StoredJob {

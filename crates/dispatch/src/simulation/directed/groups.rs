@@ -1,4 +1,6 @@
 //! Scenarios with groups: events that share a transaction, while their handler is called once per event.
+//!
+//! Tests publish events by listing their aggregates. An event is written as `(aggregate, number)`, with numbers from 1.
 
 use std::time::Duration;
 
@@ -10,10 +12,12 @@ use crate::dispatcher::rules::{
 };
 use crate::simulation::stream::SimMessage;
 
+/// Returns a handler with groups of up to `size` events, and a timeout of 30 s per event.
 fn grouping(size: usize) -> HandlerSpec {
     HandlerSpec { has_groups: true, ..handler("*", size, 30) }
 }
 
+/// Returns a scene with one worker, whose groups have up to `size` events. Each event has two attempts.
 fn scene(concurrency: usize, size: usize) -> Scene {
     Scene::new(2, &[("a", concurrency, grouping(size))])
 }
@@ -33,7 +37,7 @@ impl Scene {
         self.rules.handle_request(&mut self.lanes, &address.into(), request, self.now);
     }
 
-    /// Lets this many tasks succeed, and returns their events.
+    /// Lets this many tasks succeed, and returns their events. Checks that each event is at its first attempt.
     fn work(&mut self, tasks: usize) -> Vec<Vec<(usize, u32)>> {
         let next = |_| {
             let task = self.next_task();
@@ -45,6 +49,7 @@ impl Scene {
     }
 }
 
+/// A group of five fails at its third event, `(1, 2)`. That event runs alone, and `(1, 3)` has to wait for it.
 #[test]
 fn only_the_event_that_has_failed_comes_singly_and_that_was_no_attempt() {
     for response in [failure(), TaskResponse::Failed(FailureKind::Rejected, "no".to_owned())] {
@@ -59,6 +64,7 @@ fn only_the_event_that_has_failed_comes_singly_and_that_was_no_attempt() {
     }
 }
 
+/// The worker says that a group of three has failed at index 3, which does not exist.
 #[test]
 fn all_events_come_singly_if_the_answer_names_none_of_them() {
     let mut scene = scene(1, 20);
@@ -68,6 +74,7 @@ fn all_events_come_singly_if_the_answer_names_none_of_them() {
     assert!(scene.work(3).iter().all(|task| task.len() == 1));
 }
 
+/// Each group fails at its second event. After three such rollbacks, the first event runs alone.
 #[test]
 fn an_event_that_makes_the_next_one_fail_comes_singly_in_the_end() {
     let mut scene = scene(1, 20);
@@ -82,6 +89,7 @@ fn an_event_that_makes_the_next_one_fail_comes_singly_in_the_end() {
     assert_eq!(sizes, [10, 9, 8, 1]);
 }
 
+/// The first or the second event of aggregate 0 asks for a retry in 30 s. `before` events of that aggregate precede it.
 #[test]
 fn a_wish_for_a_later_try_holds_back_only_its_event_and_those_behind_it() {
     for before in [0, 1] {
@@ -99,6 +107,7 @@ fn a_wish_for_a_later_try_holds_back_only_its_event_and_those_behind_it() {
     }
 }
 
+/// Six events belong to two tenants or to none, and form one group for each of the three.
 #[test]
 fn a_group_has_one_tenant() {
     let mut scene = scene(1, 20);
@@ -108,6 +117,8 @@ fn a_group_has_one_tenant() {
     assert_eq!(scene.work(3), [[(0, 1), (3, 1)], [(1, 1), (4, 1)], [(2, 1), (0, 2)]]);
 }
 
+/// A worker has four slots, and groups of up to five events. Each case is the number of aggregates, and the expected
+/// sizes of the first four tasks.
 #[test]
 fn aggregates_share_a_transaction_only_if_there_is_no_free_capacity_for_each() {
     for (aggregates, sizes) in [(4, [1, 1, 1, 1]), (10, [3, 3, 2, 2]), (40, [5, 5, 5, 5])] {
@@ -118,6 +129,7 @@ fn aggregates_share_a_transaction_only_if_there_is_no_free_capacity_for_each() {
     }
 }
 
+/// A group of ten gets no response. It is given up only after ten timeouts of 30 s and a margin.
 #[test]
 fn each_event_of_a_group_has_the_whole_time_of_its_handler() {
     let mut scene = scene(1, 20);
@@ -131,6 +143,7 @@ fn each_event_of_a_group_has_the_whole_time_of_its_handler() {
     assert_eq!((group.events.len(), scene.next_task().events.len()), (10, 1));
 }
 
+/// During a deployment, the old worker asks for groups, and the new one sets `max_running` for the same handler.
 #[test]
 fn there_are_no_groups_while_another_worker_limits_the_handler() {
     let limited = HandlerSpec { quota: Quota { max_running: Some(2), ..Quota::default() }, ..handler("*", 1, 30) };

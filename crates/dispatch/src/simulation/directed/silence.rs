@@ -1,4 +1,7 @@
 //! Scenarios with workers that miss their heartbeats, because they have crashed or are blocked.
+//!
+//! A worker sends requests while it is in `scene.workers`, and lists its tasks in `scene.pending`. An event is written
+//! as `(aggregate, number)`.
 
 use std::mem::take;
 use std::time::Duration;
@@ -18,11 +21,13 @@ impl Scene {
         (scene, task)
     }
 
+    /// Starts a worker with this address, or lets the silent one (`"blocked"`) send requests again.
     fn start(&mut self, address: &'static str) {
         self.workers.push((address, 8, handler("*", 1, 5)));
     }
 }
 
+/// Another worker is idle, but gets the event only after `max_silence` seconds, still as its first attempt.
 #[test]
 fn a_silent_worker_keeps_its_task_for_the_time_that_it_has_asked_for() {
     for max_silence in [6, 7, 60] {
@@ -37,6 +42,7 @@ fn a_silent_worker_keeps_its_task_for_the_time_that_it_has_asked_for() {
     }
 }
 
+/// A worker with a `max_silence` of 60 s is silent for 44 s. It keeps its task, but a new event waits for its return.
 #[test]
 fn a_silent_worker_gets_no_tasks_and_does_not_count_until_it_is_back() {
     let (mut scene, task) = Scene::with_silent_worker(60);
@@ -52,6 +58,8 @@ fn a_silent_worker_gets_no_tasks_and_does_not_count_until_it_is_back() {
     scene.succeed(&task);
 }
 
+/// A second task is sent just after the worker has blocked. The worker wakes up in time, but its requests of the first
+/// two seconds do not list that task yet.
 #[test]
 fn tasks_that_lie_in_the_socket_of_a_blocked_worker_are_not_lost() {
     for max_silence in [6, 30] {
@@ -69,6 +77,7 @@ fn tasks_that_lie_in_the_socket_of_a_blocked_worker_are_not_lost() {
     }
 }
 
+/// The worker returns after 20 s without its task, so the task counts as lost long before `max_silence` is over.
 #[test]
 fn a_task_that_a_worker_does_not_list_after_its_silence_either_is_given_out_again() {
     let (mut scene, task) = Scene::with_silent_worker(60);
@@ -79,6 +88,7 @@ fn a_task_that_a_worker_does_not_list_after_its_silence_either_is_given_out_agai
     assert_eq!(take(&mut scene.given).iter().map(events).collect::<Vec<_>>(), [events(&task)]);
 }
 
+/// NATS recovers from an outage every 10 s. That must not restart the dead worker's `max_silence` of 60 s each time.
 #[test]
 fn short_outages_of_the_broker_do_not_leave_a_task_with_a_dead_worker_for_ever() {
     let (mut scene, _) = Scene::with_silent_worker(60);
@@ -91,6 +101,7 @@ fn short_outages_of_the_broker_do_not_leave_a_task_with_a_dead_worker_for_ever()
     assert_eq!(scene.given[0].events[0].attempt, 1, "it was given up for its silence, and has not timed out");
 }
 
+/// With a `max_silence` of an hour, the event is stored before it starts, so the position does not wait for it.
 #[test]
 fn the_position_passes_an_event_whose_worker_may_be_silent_for_long() {
     let (mut scene, task) = Scene::with_silent_worker(3600);

@@ -5,6 +5,7 @@ use super::{Call, TimedService, handler, limited, ms, options, seconds};
 
 const KINDS: [&str; 5] = ["created", "paid", "packed", "shipped", "rated"];
 
+/// 8,000 events of equally slow handlers are interleaved. Each case is the number of types and of aggregates.
 #[test]
 fn a_mixed_backlog_of_slow_handlers_stays_in_the_stream() {
     for (kinds, aggregates) in [(2, 1000), (2, 8000), (5, 3001)] {
@@ -22,6 +23,7 @@ fn a_mixed_backlog_of_slow_handlers_stays_in_the_stream() {
     }
 }
 
+/// Two handlers share a rate or `max_running`, and every eighth event is for the second one.
 #[test]
 fn a_mixed_backlog_of_handlers_with_one_limit_stays_in_the_stream() {
     for (rate, max_running) in [(Some("100/s"), None), (None, Some(4))] {
@@ -33,6 +35,7 @@ fn a_mixed_backlog_of_handlers_with_one_limit_stays_in_the_stream() {
     }
 }
 
+/// Each order has a slow or limited `created`, and then two quick events that have to wait for it.
 #[test]
 fn idle_handlers_whose_events_follow_those_of_the_backlog_do_not_move_it() {
     for first in [handler("created"), limited("created", Some("10/s"), None, false)] {
@@ -52,6 +55,7 @@ fn idle_handlers_whose_events_follow_those_of_the_backlog_do_not_move_it() {
     }
 }
 
+/// Every eleventh event is for a quick handler, and belongs to another aggregate than the slow events around it.
 #[test]
 fn quick_handlers_get_past_a_slow_or_limited_one_with_which_their_events_are_mixed() {
     let cases = [(handler("created"), seconds(1)), (limited("created", Some("10/s"), None, false), ms(10))];
@@ -69,6 +73,7 @@ fn quick_handlers_get_past_a_slow_or_limited_one_with_which_their_events_are_mix
     }
 }
 
+/// Both handlers take 200 ms. The second one gets every hundredth event, or all events from number 5,000 on.
 #[test]
 fn a_slow_handler_gets_past_another_one_if_its_events_are_rare_or_come_later() {
     let rare: fn(usize) -> bool = |number| number % 100 == 0;

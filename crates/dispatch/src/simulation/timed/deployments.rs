@@ -5,9 +5,10 @@ use waljet_engine::rules::{FailureKind, OnDead};
 use super::{Call, TimedService, handler, limited, ms, options, seconds};
 use crate::dispatcher::rules::{HandlerSpec, RetryPolicy, Stop, WorkerOptions};
 
-/// The built-in NATS server, and a shared one.
+/// How a dispatcher stops with the built-in NATS server (together with its workers), and with a shared one (alone).
 const STOPS: [Stop; 2] = [Stop::WithWorkers, Stop::Alone];
 
+/// Returns a quick handler for orders, and one for exports: long jobs of which only one may run at a time.
 fn shop() -> WorkerOptions {
     options(&[handler("order"), HandlerSpec { timeout: seconds(600), ..limited("export", None, Some(1), false) }])
 }
@@ -46,6 +47,7 @@ impl TimedService {
         }
     }
 
+    /// Kills the dispatcher together with its workers, and starts one new worker.
     fn restart_container(&mut self, options: &WorkerOptions) {
         self.kill_workers();
         self.kill_dispatcher();
@@ -58,6 +60,7 @@ impl TimedService {
     }
 }
 
+/// Three deployments happen during an export. New orders start within 3 s, but a second export waits for the first.
 #[test]
 fn a_long_job_outlives_several_dispatchers_and_delays_only_its_aggregate_and_its_limit() {
     for stop in STOPS {
@@ -78,6 +81,7 @@ fn a_long_job_outlives_several_dispatchers_and_delays_only_its_aggregate_and_its
     }
 }
 
+/// After a deployment, the export asks for a pause of 30 s, or fails. The new owner pauses, or counts the attempt.
 #[test]
 fn the_next_dispatcher_follows_the_answer_of_a_long_job() {
     for stop in STOPS {
@@ -94,6 +98,7 @@ fn the_next_dispatcher_follows_the_answer_of_a_long_job() {
     }
 }
 
+/// After a deployment, the export fails and waits for its backoff, or is rejected and lets the next event pass.
 #[test]
 fn the_next_dispatcher_follows_backoff_and_on_dead_of_a_long_job() {
     let options = options(&[HandlerSpec {
@@ -114,6 +119,7 @@ fn the_next_dispatcher_follows_backoff_and_on_dead_of_a_long_job() {
     }
 }
 
+/// The dispatcher is killed or replaced during an export. Only after the crash does the next one revoke the task.
 #[test]
 fn a_long_job_loses_its_ticket_in_a_crash_of_the_dispatcher_but_not_in_a_deployment() {
     for is_crash in [false, true] {
@@ -134,6 +140,7 @@ fn a_long_job_loses_its_ticket_in_a_crash_of_the_dispatcher_but_not_in_a_deploym
     }
 }
 
+/// This export keeps its transaction open, which a takeover would terminate. So the deployment waits for its commit.
 #[test]
 fn a_dispatcher_waits_for_the_open_transaction_of_a_long_handler() {
     let mut service = TimedService::new(&shop(), |_| (seconds(60), None));
@@ -143,6 +150,7 @@ fn a_dispatcher_waits_for_the_open_transaction_of_a_long_handler() {
     assert_eq!((service.calls.len(), service.database.effects.len()), (1, 1));
 }
 
+/// A job with a single attempt is killed by one crash, and then by six deployments that first tell its worker to stop.
 #[test]
 fn deployments_that_kill_a_healthy_job_are_not_held_against_it() {
     let options = WorkerOptions { retry_policy: Some(RetryPolicy { retry_for: None, attempts: 1 }), ..shop() };
@@ -169,10 +177,13 @@ fn deployments_that_kill_a_healthy_job_are_not_held_against_it() {
     }
 }
 
+/// An export crashes the container (dispatcher and worker) each time, soon after its start or late in a long job.
 #[test]
 fn only_the_event_that_ends_each_container_becomes_a_dead_letter() {
     let handlers = [handler("export"), HandlerSpec::new(vec!["export".to_owned()], seconds(600), 1)];
     for (export, kills_after) in handlers.into_iter().zip([ms(10), seconds(20)]) {
+        // Each case: whether the dispatcher sees its worker exit before it ends itself, how many harmless orders run
+        // at the same time, and how many crashes it may take to identify the export.
         for (sees_exit, orders, max_deaths) in [(true, 0, 3), (false, 0, 4), (true, 400, 5), (false, 400, 6)] {
             let options = options(&[handler("order"), export.clone()]);
             let takes = |call: &Call| (if call.message.kind == "export" { seconds(25) } else { ms(900) }, None);
@@ -200,6 +211,8 @@ fn only_the_event_that_ends_each_container_becomes_a_dead_letter() {
     }
 }
 
+/// A task is watched neither normally, nor after a crash of the dispatcher alone, nor after a deployment. After a crash
+/// of the whole container, only the first task is, since the next one comes 12 s later.
 #[test]
 fn tasks_wait_for_the_handover_only_just_after_a_crash_with_a_worker() {
     let mut service = TimedService::new(&shop(), |_| (ms(900), None));

@@ -5,13 +5,16 @@ use waljet_engine::rules::FailureKind;
 use super::{Call, TimedService, handler, limited, ms, options, seconds};
 use crate::dispatcher::rules::{HandlerSpec, WorkerOptions};
 
+/// A number of events that is far more than fits into memory.
 const BACKLOG: usize = 20_000;
 /// The aggregate of the event that comes after the backlog.
 const OTHER: usize = BACKLOG;
 
+/// One event for an idle handler follows a backlog of mails, which are stuck for one of six reasons.
 #[test]
 fn a_backlog_of_one_handler_does_not_hold_back_another() {
     let pause = FailureKind::RetryLater { after: seconds(600), pause: true };
+    // Each case: its name, the handler for mails, and the duration and failure of each of its calls.
     let cases = [
         ("slow", handler("mail"), (seconds(1), None)),
         ("stored first", HandlerSpec { timeout: seconds(60), ..handler("mail") }, (seconds(1), None)),
@@ -32,6 +35,7 @@ fn a_backlog_of_one_handler_does_not_hold_back_another() {
     }
 }
 
+/// Eleven events for an idle handler follow the backlog. Ten belong to aggregates that still have a mail waiting.
 #[test]
 fn an_event_that_could_start_is_found_among_many_that_have_to_wait_for_their_aggregates() {
     let both = options(&[limited("mail", Some("10/s"), None, false), handler("other")]);
@@ -41,6 +45,7 @@ fn an_event_that_could_start_is_found_among_many_that_have_to_wait_for_their_agg
     assert!(service.until_called(OTHER) < seconds(7));
 }
 
+/// One aggregate has two events for an idle handler, each after half of the backlog.
 #[test]
 fn each_event_of_an_aggregate_is_found_if_backlogs_lie_between_them() {
     let both = options(&[limited("mail", Some("10/s"), None, false), handler("other")]);
@@ -53,6 +58,7 @@ fn each_event_of_an_aggregate_is_found_if_backlogs_lie_between_them() {
     assert_eq!(service.calls.iter().filter(|call| call.message.kind == "other").count(), 2);
 }
 
+/// The last event follows the backlog while a call of 5 s for its aggregate still runs. It has to start afterwards.
 #[test]
 fn the_last_event_of_a_handler_is_found_although_its_aggregate_was_busy() {
     let both = options(&[limited("mail", Some("10/s"), None, false), handler("other")]);
@@ -67,6 +73,7 @@ fn the_last_event_of_a_handler_is_found_although_its_aggregate_was_busy() {
     assert_eq!(service.calls.iter().filter(|call| call.message.kind == "other").count(), 6);
 }
 
+/// The first call asks for a retry in 5 s, while 2,000 events wait for a rate of 10/s. (The clock starts at 3 s.)
 #[test]
 fn a_retry_does_not_wait_for_the_backlog() {
     let later = FailureKind::RetryLater { after: seconds(5), pause: false };
@@ -77,6 +84,7 @@ fn a_retry_does_not_wait_for_the_backlog() {
     assert!(service.until_called(0) < seconds(6));
 }
 
+/// An event for another handler moves 6,000 rate-limited mails into the database. Then the dispatcher crashes.
 #[test]
 fn moved_events_keep_their_order_and_their_limit_also_after_a_takeover() {
     let both = options(&[limited("mail", Some("100/s"), None, false), handler("other")]);
@@ -95,6 +103,7 @@ fn moved_events_keep_their_order_and_their_limit_also_after_a_takeover() {
     assert!(service.max_calls_in(seconds(1), |call| call.message.kind == "mail") <= 101);
 }
 
+/// No event is moved into the database if the handlers are fast, or if no later event could start.
 #[test]
 fn a_plain_backlog_stays_in_the_stream() {
     let both = options(&[handler("mail"), handler("other")]);
@@ -115,6 +124,7 @@ fn a_plain_backlog_stays_in_the_stream() {
     }
 }
 
+/// With `max_moved_events` at 500, an event behind 4,000 mails cannot be reached by moving them all.
 #[test]
 fn beyond_the_limit_of_moved_events_the_rest_stays_in_the_stream_and_the_report_says_so() {
     let both = options(&[limited("mail", Some("100/s"), None, false), handler("other")]);
@@ -128,6 +138,7 @@ fn beyond_the_limit_of_moved_events_the_rest_stays_in_the_stream_and_the_report_
     assert_eq!(service.max_stored, 500);
 }
 
+/// 200 mails of 2 s each would occupy all 16 slots for 25 s. The 1,000 quick events after them start within 10 s.
 #[test]
 fn a_slow_handler_leaves_capacity_to_a_fast_one() {
     let provider = |call: &Call| (if call.message.kind == "mail" { seconds(2) } else { ms(10) }, None);
@@ -137,6 +148,8 @@ fn a_slow_handler_leaves_capacity_to_a_fast_one() {
     assert!(service.until_called(1999) < seconds(10));
 }
 
+/// Tenant 1 has a backlog, and two other tenants publish one event each. Each case is the type of those events, and the
+/// duration of all calls.
 #[test]
 fn with_fair_the_backlog_of_one_tenant_does_not_delay_another() {
     for (kind, takes) in [("mail", ms(10)), ("mail", seconds(1)), ("other", ms(100))] {
@@ -161,6 +174,7 @@ fn assert_busy_workers_and_few_loads(service: &mut TimedService) {
     assert!((1..calls / 25).contains(&loads), "{loads} loads for {calls} calls");
 }
 
+/// The event of a second tenant moves the first tenant's backlog into the database, from where it is then processed.
 #[test]
 fn a_backlog_comes_back_from_the_database_in_large_parts_and_leaves_no_worker_idle() {
     let fair = WorkerOptions { is_fair: true, ..options(&[handler("*")]) };
@@ -172,6 +186,7 @@ fn a_backlog_comes_back_from_the_database_in_large_parts_and_leaves_no_worker_id
     service.finish();
 }
 
+/// 4,000 tenants have one aggregate with five events each. Their next events have to be loaded in bulk.
 #[test]
 fn with_more_aggregates_than_the_memory_holds_a_finished_event_causes_no_load() {
     let fair = WorkerOptions { is_fair: true, ..options(&[handler("*")]) };
@@ -182,6 +197,7 @@ fn with_more_aggregates_than_the_memory_holds_a_finished_event_causes_no_load() 
     service.finish();
 }
 
+/// 3,000 tenants have five events each, and a rate of 1/s per tenant. Only the workers limit the total.
 #[test]
 fn many_tenants_with_a_rate_each_use_all_workers() {
     let mut service = TimedService::new(&options(&[limited("mail", Some("1/s"), None, true)]), |_| (ms(10), None));
@@ -193,6 +209,7 @@ fn many_tenants_with_a_rate_each_use_all_workers() {
     assert!(service.max_calls_in(seconds(2), |call| call.message.tenant == Some(1500)) <= 3);
 }
 
+/// Each of 500 tenants has one `sync`, whose limit counts per tenant, and nine mails.
 #[test]
 fn one_handler_with_limits_for_each_tenant_does_not_move_the_plain_backlog_of_all() {
     let handlers = [limited("sync", Some("100/s"), None, true), handler("mail")];
@@ -207,6 +224,7 @@ fn one_handler_with_limits_for_each_tenant_does_not_move_the_plain_backlog_of_al
     assert_eq!(service.max_stored, 0);
 }
 
+/// Tenant 1 has used up its rate for `sync`, and the `sync` of tenant 2 is behind a backlog of slow mails.
 #[test]
 fn a_tenant_at_its_limit_does_not_hide_another_one_behind_the_backlog_of_a_slow_handler() {
     let handlers = [limited("sync", Some("1/m"), None, true), handler("mail")];

@@ -8,6 +8,7 @@ use super::outages::{fails_if, is_down};
 use super::{Call, TimedService, handler, ms, options, seconds};
 use crate::dispatcher::rules::{HandlerSpec, Quota, RetryPolicy, WorkerOptions};
 
+/// Returns a handler with this many attempts, whose dead letters let later events pass.
 fn passing(attempts: u32) -> HandlerSpec {
     HandlerSpec {
         on_dead: OnDead::Pass,
@@ -17,7 +18,7 @@ fn passing(attempts: u32) -> HandlerSpec {
 }
 
 /// Returns a handler with a backoff of a minute, and a second handler whose pattern also matches its type.
-fn patient() -> WorkerOptions {
+fn with_backoff() -> WorkerOptions {
     options(&[HandlerSpec { backoff: Some(seconds(60)), ..handler("job") }, handler("*")])
 }
 
@@ -27,6 +28,7 @@ fn pauses(service: &TimedService, aggregate: usize) -> Vec<Duration> {
     calls.windows(2).map(|calls| calls[1].at - calls[0].at).collect()
 }
 
+/// The first of an aggregate's three events always fails. The other two run only once it is a dead letter.
 #[test]
 fn later_events_pass_a_dead_letter_but_no_event_that_is_still_tried() {
     let group = HandlerSpec { batch: 10, has_groups: true, ..passing(3) };
@@ -39,6 +41,7 @@ fn later_events_pass_a_dead_letter_but_no_event_that_is_still_tried() {
     }
 }
 
+/// A passed dead letter is retried under a new owner and `on_dead="park"`, and fails again. It still blocks nothing.
 #[test]
 fn a_dead_letter_stays_passed_after_a_takeover_and_without_the_option() {
     let mut service = TimedService::new(&options(&[passing(1)]), |call| fails_if(call.message.event == Some((0, 1))));
@@ -53,6 +56,7 @@ fn a_dead_letter_stays_passed_after_a_takeover_and_without_the_option() {
     service.until(|service| service.database.effects == [(0, 2)]);
 }
 
+/// Three dead letters of an aggregate are retried while six later events of it are being processed.
 #[test]
 fn retried_dead_letters_run_neither_beside_each_other_nor_beside_their_aggregate() {
     let provider = |call: &Call| if call.at < seconds(10) { fails_if(true) } else { (seconds(2), None) };
@@ -68,15 +72,17 @@ fn retried_dead_letters_run_neither_beside_each_other_nor_beside_their_aggregate
     }
 }
 
+/// A job keeps failing. New workers and a takeover leave its pauses of about 60 s and 120 s alone, but `resume` does
+/// not.
 #[test]
 fn only_an_operator_shortens_a_backoff() {
-    let mut service = TimedService::new(&patient(), |_| fails_if(true));
+    let mut service = TimedService::new(&with_backoff(), |_| fails_if(true));
     service.publish("job", None, [0]);
     service.advance(seconds(5));
-    service.start_worker(8, &patient());
+    service.start_worker(8, &with_backoff());
     service.advance(seconds(5));
     service.kill_dispatcher();
-    service.start_worker(8, &patient());
+    service.start_worker(8, &with_backoff());
     service.until(|service| service.calls.len() == 3);
     let pauses: Vec<_> = pauses(&service, 0).iter().map(Duration::as_secs).collect();
     assert!(matches!(pauses[..], [60..75, 120..147]), "{pauses:?}");
@@ -85,11 +91,12 @@ fn only_an_operator_shortens_a_backoff() {
     assert!(service.until_called(0) < seconds(5));
 }
 
+/// All calls fail until second 20, which opens the circuit breaker. No event is retried sooner than after 60 s.
 #[test]
 fn neither_the_probes_of_an_outage_nor_its_end_shorten_a_backoff() {
     // With few events, the probes run out of untried ones. With many, one of them closes the breaker early.
     for events in [12, 100] {
-        let mut service = TimedService::new(&patient(), |call| fails_if(call.at < seconds(20)));
+        let mut service = TimedService::new(&with_backoff(), |call| fails_if(call.at < seconds(20)));
         service.publish("job", None, 0..events);
         service.until(is_down);
         assert!(service.finish() < seconds(100));
@@ -98,18 +105,22 @@ fn neither_the_probes_of_an_outage_nor_its_end_shorten_a_backoff() {
     }
 }
 
+/// The first call asks for a retry in 2 s, although the handler's backoff is a minute.
 #[test]
 fn the_time_of_retry_later_counts_instead_of_the_backoff() {
     let mut failure = Some(FailureKind::RetryLater { after: seconds(2), pause: false });
-    let mut service = TimedService::new(&patient(), move |_| (ms(10), failure.take()));
+    let mut service = TimedService::new(&with_backoff(), move |_| (ms(10), failure.take()));
     service.publish("job", None, [0]);
     assert!(service.finish() < seconds(5));
 }
 
+/// Returns a handler of independent jobs, whose first attempts run even while its circuit breaker is open.
 fn independent(attempts: u32) -> HandlerSpec {
     HandlerSpec { backoff: Some(seconds(60)), ..passing(attempts) }
 }
 
+/// Bad jobs have opened the circuit breaker, and then one good job arrives among 199 more bad ones. Each case is a
+/// handler, and the number of bad jobs at the start.
 #[test]
 fn a_good_job_runs_among_any_number_of_bad_ones() {
     let cases = [
@@ -142,6 +153,7 @@ fn a_good_job_runs_among_any_number_of_bad_ones() {
     }
 }
 
+/// One worker has independent jobs, but the others lack one condition for that. So few of 500 failing jobs are called.
 #[test]
 fn first_attempts_wait_in_an_outage_unless_all_workers_have_independent_jobs() {
     let once_by_worker = WorkerOptions {
@@ -158,9 +170,11 @@ fn first_attempts_wait_in_an_outage_unless_all_workers_have_independent_jobs() {
     }
 }
 
+/// All calls fail for ten minutes, and each job has three attempts. None may become a dead letter.
 #[test]
 fn an_outage_does_not_use_up_the_attempts_of_independent_jobs() {
     // Either all jobs are there at once, and retries are the probes, or new jobs keep coming and spare them that.
+    // Each case: the jobs at the start, the new jobs every 5 s, and the maximum number of retries.
     for (at_once, each_round, max_retries) in [(200, 0, 75), (10, 1, 10)] {
         let mut service = TimedService::new(&options(&[independent(3)]), |call| fails_if(call.at < seconds(600)));
         service.publish("job", None, 0..at_once);
@@ -174,6 +188,7 @@ fn an_outage_does_not_use_up_the_attempts_of_independent_jobs() {
     }
 }
 
+/// A new job arrives each second, fails at its first attempt, and succeeds at its second, a minute later.
 #[test]
 fn a_flow_of_jobs_that_all_fail_at_first_does_not_keep_their_retries_waiting() {
     let mut service = TimedService::new(&options(&[independent(2)]), |call| fails_if(call.attempt == 1));

@@ -16,6 +16,7 @@ fn wait_reasons(service: &TimedService) -> Vec<WaitReason> {
     service.status().report.handlers.iter().filter_map(|handler| handler.hindrance).collect()
 }
 
+/// 300 events at 10/s take about 30 s on two workers, although the dispatcher crashes after 10 s.
 #[test]
 fn a_rate_holds_for_all_workers_together_and_across_a_takeover() {
     let mut service = TimedService::new(&options(&[limited("mail", Some("10/s"), None, false)]), |_| (ms(50), None));
@@ -29,6 +30,7 @@ fn a_rate_holds_for_all_workers_together_and_across_a_takeover() {
     assert_eq!(service.max_stored, 0, "nothing else could start, so the events stay in the stream");
 }
 
+/// At one call per minute, the dispatcher crashes 20 s after the first call. The second one starts 40 s later.
 #[test]
 fn a_takeover_neither_repeats_nor_delays_the_start_that_a_slow_rate_allows() {
     let mut service = TimedService::new(&options(&[limited("mail", Some("1/m"), None, false)]), |_| (ms(50), None));
@@ -39,6 +41,7 @@ fn a_takeover_neither_repeats_nor_delays_the_start_that_a_slow_rate_allows() {
     assert_eq!(service.until_called(1).as_millis().div_ceil(1000), 40);
 }
 
+/// After the first call, a release raises the rate from 1/h to 10/s.
 #[test]
 fn a_faster_rate_does_not_wait_for_the_interval_of_the_old_one() {
     let mut service = TimedService::new(&options(&[limited("mail", Some("1/h"), None, false)]), |_| (ms(50), None));
@@ -49,6 +52,8 @@ fn a_faster_rate_does_not_wait_for_the_interval_of_the_old_one() {
     assert!(service.finish() < seconds(3));
 }
 
+/// With `max_running` at 4, three calls of 20 s outlast a crash. More than 70 % of all calls start with the limit in
+/// full use.
 #[test]
 fn max_running_is_used_and_never_exceeded_although_a_takeover_finds_calls_running() {
     let slow = |call: &Call| (if aggregate(call) < 3 { seconds(20) } else { ms(200) }, None);
@@ -62,6 +67,7 @@ fn max_running_is_used_and_never_exceeded_although_a_takeover_finds_calls_runnin
     assert!(full * 10 > service.calls.len() * 7, "{full} of {}", service.calls.len());
 }
 
+/// A worker dies while the backlog still needs 95 s. Its interrupted event starts again within 10 s.
 #[test]
 fn the_events_of_a_dead_worker_do_not_wait_behind_the_backlog_of_a_rate() {
     let mut service =
@@ -75,6 +81,8 @@ fn the_events_of_a_dead_worker_do_not_wait_behind_the_backlog_of_a_rate() {
     service.finish();
 }
 
+/// Workers specify 50/s and 6 calls per tenant, 100/s and 2 calls in total, and no limit. 50/s and 2 calls in total
+/// apply.
 #[test]
 fn of_workers_that_disagree_the_strictest_decides() {
     let mut service = TimedService::new(&options(&[limited("mail", Some("50/s"), Some(6), true)]), |_| (ms(500), None));
@@ -87,6 +95,8 @@ fn of_workers_that_disagree_the_strictest_decides() {
     assert_eq!(service.max_calls_in(ms(10), |_| true), 1);
 }
 
+/// A limited task needs a free slot, but a fast handler's backlog keeps the workers busy. 20 mails at 5/s still take
+/// less than 5 s.
 #[test]
 fn a_limited_handler_gets_its_turn_at_workers_whose_queues_a_fast_one_fills() {
     let both = options(&[limited("mail", Some("5/s"), None, false), handler("fast")]);
@@ -97,6 +107,7 @@ fn a_limited_handler_gets_its_turn_at_workers_whose_queues_a_fast_one_fills() {
     assert!(service.max_calls_in(seconds(1), |call| call.message.kind == "mail") <= 6);
 }
 
+/// Three tenants have 20 events each, in batches of ten, at one call per second and tenant. That makes six calls.
 #[test]
 fn a_batch_is_one_call_and_has_one_tenant_if_the_limits_count_for_each() {
     let batches = HandlerSpec { batch: 10, ..limited("mail", Some("1/s"), None, true) };
@@ -105,6 +116,7 @@ fn a_batch_is_one_call_and_has_one_tenant_if_the_limits_count_for_each() {
     assert_eq!((service.finish().as_secs(), service.calls.len()), (1, 6));
 }
 
+/// Until second 20, each call asks for a retry in 5 s. Events have a single attempt, and all succeed in the end.
 #[test]
 fn retry_later_is_no_attempt_and_its_time_survives_a_takeover_and_a_deployment() {
     let later = FailureKind::RetryLater { after: seconds(5), pause: false };
@@ -121,6 +133,7 @@ fn retry_later_is_no_attempt_and_its_time_survives_a_takeover_and_a_deployment()
     assert_eq!(service.max_calls_in(seconds(5), |call| call.message.event == Some((7, 1))), 1);
 }
 
+/// Each call asks for a retry in 5 s, and `retry_for` is 12 s. After the fourth call, the event is a dead letter.
 #[test]
 fn retry_for_ends_a_handler_that_always_wants_a_later_try() {
     let retry_policy = Some(RetryPolicy { retry_for: Some(seconds(12)), attempts: u32::MAX });
@@ -132,6 +145,7 @@ fn retry_for_ends_a_handler_that_always_wants_a_later_try() {
     assert_eq!((service.calls.len(), service.status().failures["mail"].dead_letters), (4, 1));
 }
 
+/// Aggregate 500 pauses the handler for 10 s. Only the other handler runs in that time, also after a takeover.
 #[test]
 fn a_pause_stops_its_handler_until_its_time_and_then_another_aggregate_goes_first() {
     let pause = FailureKind::RetryLater { after: seconds(10), pause: true };
@@ -151,6 +165,7 @@ fn a_pause_stops_its_handler_until_its_time_and_then_another_aggregate_goes_firs
     assert_ne!(aggregate(&service.calls[calls + 1]), 500);
 }
 
+/// An event of tenant 0 asks for a pause of a minute. That tenant's next event waits, and that of tenant 1 does not.
 #[test]
 fn with_limits_for_each_tenant_a_pause_stops_only_its_tenant() {
     let pause = FailureKind::RetryLater { after: seconds(60), pause: true };
@@ -166,6 +181,7 @@ fn with_limits_for_each_tenant_a_pause_stops_only_its_tenant() {
     assert!(service.until_called(1) < seconds(2), "an operator ends the pause");
 }
 
+/// The paused handler has the pattern `ma*`. Resuming `other` does nothing, but `*il` also matches `mail`.
 #[test]
 fn an_operator_ends_the_pause_of_a_handler_with_any_pattern_that_shares_a_type_with_it() {
     let pause = FailureKind::RetryLater { after: seconds(60), pause: true };
@@ -182,6 +198,7 @@ fn an_operator_ends_the_pause_of_a_handler_with_any_pattern_that_shares_a_type_w
     assert_eq!(service.database.effects, [(1, 1)]);
 }
 
+/// Every call that starts while another one runs has a conflict. Events have a single attempt, and all succeed.
 #[test]
 fn conflicts_are_no_attempts_and_lower_the_concurrency_until_the_events_get_through() {
     let conflicts = |call: &Call| (ms(20), (call.running > 1).then_some(FailureKind::Conflict));
@@ -212,6 +229,7 @@ fn the_limits_hold_whenever_dispatchers_die() {
         let mut dice = random.fork();
         let provider = move |_: &Call| {
             let later = FailureKind::RetryLater { after: ms(dice.u64(..3000)), pause: dice.u8(..4) == 0 };
+            // Each of the four failures hits one call in twenty. One call in twenty may take up to 5 s.
             let failure =
                 [FailureKind::Event, FailureKind::Conflict, FailureKind::Server, later].get(dice.usize(..20)).copied();
             let max_duration = if dice.u8(..20) == 0 { 5000 } else { 100 };
@@ -229,6 +247,7 @@ fn the_limits_hold_whenever_dispatchers_die() {
         }
         service.finish();
 
+        // The peak number of concurrent calls, by tenant, or under `None` for all tenants together.
         let mut running = BTreeMap::new();
         for call in service.calls.iter().filter(|call| call.message.kind == "mail") {
             let peak = running.entry(call.message.tenant.filter(|_| is_per_tenant)).or_default();

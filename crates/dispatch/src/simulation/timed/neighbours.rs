@@ -13,8 +13,11 @@ use crate::simulation::{SeedReporter, seeds};
 
 const LATER: Option<FailureKind> = Some(FailureKind::RetryLater { after: Duration::from_secs(2), pause: false });
 
+/// All calls for tenant 0 fail, so a circuit breaker opens. In each of four rounds, a healthy tenant publishes an
+/// event.
 #[test]
 fn a_tenant_whose_calls_fail_does_not_keep_the_others_waiting() {
+    // Each case: whether the limits count per tenant, and how many seconds the healthy event may wait.
     for (is_per_tenant, bound) in [(true, 1), (false, 20)] {
         let handlers = [limited("sync", None, Some(4), is_per_tenant)];
         let mut service = TimedService::new(&options(&handlers), |call| fails_if(call.message.tenant == Some(0)));
@@ -30,17 +33,19 @@ fn a_tenant_whose_calls_fail_does_not_keep_the_others_waiting() {
             assert!(waited < seconds(bound), "{waited:?} with per: {is_per_tenant}");
             service.kill_dispatcher();
         }
-        let revoked = service.calls.iter().filter(|call| call.message.tenant == Some(0)).count();
-        assert!(!is_per_tenant || revoked < 80, "the outage of the tenant has had {revoked} calls");
+        let failing_calls = service.calls.iter().filter(|call| call.message.tenant == Some(0)).count();
+        assert!(!is_per_tenant || failing_calls < 80, "the outage of the tenant has had {failing_calls} calls");
     }
 }
 
+/// After an outage, each export first asks for a later try, which has to close the circuit breaker. A second outage
+/// is ended by `resume`.
 #[test]
 fn a_wish_for_a_later_try_ends_an_outage_and_so_does_an_operator() {
-    let mut ordered = HashSet::new();
+    let mut first_calls = HashSet::new();
     let provider = move |call: &Call| match call.at < seconds(100) {
         true => fails_if(true),
-        false => (ms(10), if ordered.insert(call.aggregates[0]) { LATER } else { None }),
+        false => (ms(10), if first_calls.insert(call.aggregates[0]) { LATER } else { None }),
     };
     let mut service = TimedService::new(&options(&[handler("export")]), provider);
     service.publish("export", None, 0..500);
@@ -56,6 +61,7 @@ fn a_wish_for_a_later_try_ends_an_outage_and_so_does_an_operator() {
     assert!(!is_down(&service));
 }
 
+/// All calls fail. `sms` has one attempt, `pay` is retried for 3 s, and `mail` for days.
 #[test]
 fn an_event_is_judged_by_its_own_handler_which_is_told_of_the_last_attempt() {
     let policy = |retry_for, attempts| Some(RetryPolicy { retry_for, attempts });
@@ -91,6 +97,7 @@ fn pass_with_killers(service: &mut TimedService, time: Duration, is_killer: impl
     deaths
 }
 
+/// Aggregate 0 crashes each worker that runs it, and the dispatcher crashes every 20 s. The 20 other events succeed.
 #[test]
 fn an_event_that_kills_its_workers_is_a_dead_letter_soon_also_if_waljet_restarts() {
     let mut service = TimedService::new(&options(&[handler("image")]), |_| (seconds(3), None));
@@ -106,6 +113,7 @@ fn an_event_that_kills_its_workers_is_a_dead_letter_soon_also_if_waljet_restarts
     assert_eq!((service.database.effects.len(), service.database.stored()), (20, 1));
 }
 
+/// Exports of 25 s are running when the dispatcher crashes. The next one starts a new mail, but no export again.
 #[test]
 fn after_a_takeover_no_job_starts_beside_itself() {
     for batch in [1, 5] {
@@ -124,6 +132,7 @@ fn after_a_takeover_no_job_starts_beside_itself() {
     }
 }
 
+/// Any batch that contains aggregate 7 asks for a later try. The other 49 events succeed.
 #[test]
 fn an_event_that_is_not_ready_does_not_take_its_batch_with_it() {
     let retry_policy = Some(RetryPolicy { retry_for: Some(seconds(10)), attempts: 9 });
@@ -135,6 +144,7 @@ fn an_event_that_is_not_ready_does_not_take_its_batch_with_it() {
     assert_eq!((service.database.effects.len(), service.database.stored()), (49, 1));
 }
 
+/// A payment always fails. It gets exactly as many calls as `attempts` says, although a third worker starts.
 #[test]
 fn neither_a_second_worker_nor_a_new_one_adds_a_call_to_the_attempts_that_the_user_has_set() {
     for attempts in [1, 7] {
@@ -168,23 +178,27 @@ fn release(random: &mut Rng) -> WorkerOptions {
     ])
 }
 
+/// For 200 s, healthy events arrive among failing ones, while workers and dispatchers crash and releases change types.
 #[test]
 fn each_event_whose_handler_and_aggregate_are_healthy_takes_effect_within_a_bound() {
     for seed in seeds(6) {
         let (_named, mut random) = (SeedReporter(seed), Rng::with_seed(seed));
         // Tenant 0 fails, exports are polled, and one event in seven is never ready for the index.
-        let mut ordered = BTreeMap::<usize, Time>::new();
+        // When the export of each aggregate was first called.
+        let mut first_calls = BTreeMap::<usize, Time>::new();
         let provider = move |call: &Call| match call.message.kind {
             "sync" => fails_if(call.message.tenant == Some(0)),
             "export" => {
-                let since = *ordered.entry(call.aggregates[0]).or_insert(call.at);
+                let since = *first_calls.entry(call.aggregates[0]).or_insert(call.at);
                 (ms(10), LATER.filter(|_| call.at < since + seconds(1)))
             }
             "index" => (ms(10), LATER.filter(|_| call.aggregates.iter().any(|aggregate| aggregate % 7 == 0))),
             kind => fails_if(kind == "broken"),
         };
         let mut service = TimedService::new(&release(&mut random), provider);
-        let (mut healthy, mut next, mut seen) = (BTreeMap::<usize, Time>::new(), KILLERS, 0);
+        // The unfinished healthy aggregates with their publication times, the next new aggregate, and the number of
+        // effects that were checked.
+        let (mut healthy, mut next, mut checked_effects) = (BTreeMap::<usize, Time>::new(), KILLERS, 0);
         for second in 0..300 {
             for _ in 0..if second < 200 { random.usize(..12) } else { 0 } {
                 let (kind, tenant) =
@@ -205,7 +219,7 @@ fn each_event_whose_handler_and_aggregate_are_healthy_takes_effect_within_a_boun
             }
             pass_with_killers(&mut service, seconds(1), |aggregate| aggregate < KILLERS);
             for (aggregate, _) in
-                &service.database.effects[std::mem::replace(&mut seen, service.database.effects.len())..]
+                &service.database.effects[std::mem::replace(&mut checked_effects, service.database.effects.len())..]
             {
                 assert!(healthy.remove(aggregate).is_some(), "aggregate {aggregate} has an effect too many");
             }
@@ -218,6 +232,6 @@ fn each_event_whose_handler_and_aggregate_are_healthy_takes_effect_within_a_boun
                 service.owner.as_ref().map(|owner| owner.rules.status())
             );
         }
-        assert!(healthy.is_empty() && seen > 300, "{seen}");
+        assert!(healthy.is_empty() && checked_effects > 300, "{checked_effects}");
     }
 }

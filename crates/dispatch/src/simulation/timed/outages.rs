@@ -9,6 +9,7 @@ use waljet_engine::rules::FailureKind;
 use super::{Call, TimedService, handler, ms, options, seconds};
 use crate::dispatcher::rules::{RetryPolicy, WorkerOptions};
 
+/// Returns the result of a call of 10 ms, which fails through the fault of its event if `fails` is set.
 pub(super) fn fails_if(fails: bool) -> (Duration, Option<FailureKind>) {
     (ms(10), fails.then_some(FailureKind::Event))
 }
@@ -17,7 +18,7 @@ pub(super) fn is_down(service: &TimedService) -> bool {
     service.status().report.handlers.iter().any(|handler| handler.hindrance == Some(WaitReason::Down))
 }
 
-/// Returns a service whose only event has failed so often that its pauses take minutes.
+/// Returns a service whose only event, of aggregate 0, has failed 14 times, so that its retries are minutes apart.
 fn with_a_long_pause() -> TimedService {
     let mut service = TimedService::new(&options(&[handler("mail")]), |_| fails_if(true));
     service.publish("mail", None, [0]);
@@ -26,9 +27,10 @@ fn with_a_long_pause() -> TimedService {
     service
 }
 
+/// All calls fail for ten minutes, with 2,000 events waiting and a takeover halfway through.
 #[test]
 fn a_provider_that_is_away_gets_few_calls_and_all_events_as_soon_as_it_is_back() {
-    // The time of `retry_for` would be over many times, if it ran.
+    // The outage lasts ten times as long as `retry_for`, so that time must not count while the breaker is open.
     let retry_policy = Some(RetryPolicy { retry_for: Some(seconds(60)), attempts: u32::MAX });
     let short = WorkerOptions { retry_policy, ..options(&[handler("mail")]) };
     let mut service = TimedService::new(&short, |call| fails_if(call.at < seconds(600)));
@@ -46,6 +48,7 @@ fn a_provider_that_is_away_gets_few_calls_and_all_events_as_soon_as_it_is_back()
     assert!(!is_down(&service));
 }
 
+/// All calls fail. Exactly the events that were called are stored, and the others stay in the stream.
 #[test]
 fn in_an_outage_all_failed_events_are_in_the_database_where_operators_see_them() {
     let mut service = TimedService::new(&options(&[handler("mail")]), |_| fails_if(true));
@@ -55,6 +58,7 @@ fn in_an_outage_all_failed_events_are_in_the_database_where_operators_see_them()
     assert_eq!(service.database.stored(), failed.len());
 }
 
+/// Only ten events wait during an outage of 1,000 s. Probes still notice its end within seconds, despite long backoffs.
 #[test]
 fn a_few_aggregates_are_tried_as_often_as_many() {
     let mut service = TimedService::new(&options(&[handler("mail")]), |call| fails_if(call.at < seconds(1000)));
@@ -63,6 +67,7 @@ fn a_few_aggregates_are_tried_as_often_as_many() {
     assert!(service.finish() < seconds(12));
 }
 
+/// 100 good events follow many that always fail. Each case is the number of bad events, and the seconds allowed.
 #[test]
 fn bad_events_do_not_hide_good_ones_of_the_same_type() {
     for (bad, allowed) in [(1000, 30), (6000, 60)] {
@@ -74,6 +79,7 @@ fn bad_events_do_not_hide_good_ones_of_the_same_type() {
     }
 }
 
+/// Each event succeeds only at its second attempt, so only a probe with a retry can close the circuit breaker.
 #[test]
 fn a_handler_that_fails_at_each_first_attempt_is_not_down_for_long() {
     let mut service = TimedService::new(&options(&[handler("mail")]), |call| fails_if(call.attempt == 1));
@@ -81,6 +87,7 @@ fn a_handler_that_fails_at_each_first_attempt_is_not_down_for_long() {
     assert!(service.finish() < seconds(10));
 }
 
+/// All 100 events are rejected, or ask for a later try. Each is called at once, since the breaker stays closed.
 #[test]
 fn rejections_and_wishes_for_a_later_try_are_no_outage() {
     for failure in [FailureKind::Rejected, FailureKind::RetryLater { after: seconds(60), pause: false }] {
@@ -91,6 +98,7 @@ fn rejections_and_wishes_for_a_later_try_are_no_outage() {
     }
 }
 
+/// An event that has failed 14 times sits through two short outages. Only the end of the first brings it a 15th call.
 #[test]
 fn the_end_of_an_outage_makes_a_failed_event_due_once() {
     let mut service = with_a_long_pause();
@@ -105,6 +113,7 @@ fn the_end_of_an_outage_makes_a_failed_event_due_once() {
     }
 }
 
+/// An event has failed 14 times. A new worker gets it at once, and a second new worker only a minute later.
 #[test]
 fn a_new_worker_makes_failed_events_due_at_most_once_a_minute_and_that_is_no_attempt() {
     let mut service = with_a_long_pause();
@@ -119,6 +128,7 @@ fn a_new_worker_makes_failed_events_due_at_most_once_a_minute_and_that_is_no_att
     assert_eq!(service.calls[13..].iter().map(|call| call.attempt).collect::<Vec<_>>(), [14, 15, 15]);
 }
 
+/// While `ma*` is paused, only the `other` event of aggregate 3000 runs. That of aggregate 1 waits behind a mail.
 #[test]
 fn an_operator_pauses_a_type_and_its_end_makes_failed_events_due() {
     let mut service = with_a_long_pause();
@@ -135,6 +145,7 @@ fn an_operator_pauses_a_type_and_its_end_makes_failed_events_due() {
     assert!(service.finish() < seconds(10));
 }
 
+/// The workers have no database until second 30. The status shows their reason until the event has succeeded.
 #[test]
 fn workers_that_return_their_tasks_are_reported_until_one_runs() {
     let no_database = |call: &Call| (ms(10), (call.at < seconds(30)).then_some(FailureKind::Worker));

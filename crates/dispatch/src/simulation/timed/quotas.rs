@@ -6,6 +6,7 @@ use super::{Call, TimedService, handler, limited, ms, options, seconds};
 use crate::dispatcher::rules::{HandlerSpec, Quota, Stop, WorkerOptions};
 use crate::simulation::{SeedReporter, seeds};
 
+/// Returns a handler with ten calls per day for each tenant, and this burst.
 fn daily(burst: u32) -> WorkerOptions {
     let quota = Quota { rate: "10/d".parse().ok(), burst: Some(burst), is_per_tenant: true, ..Quota::default() };
     options(&[HandlerSpec { quota, ..handler("mail") }])
@@ -18,6 +19,7 @@ fn publish_for(service: &mut TimedService, tenants: impl IntoIterator<Item = usi
     }
 }
 
+/// 500 calls are spread over 20 or 200 tenants. In both cases, a call adds fewer than 150 bytes of handover writes.
 #[test]
 fn what_is_written_for_a_call_does_not_grow_with_the_tenants_and_the_log_stays_short() {
     for tenants in [20, 200] {
@@ -36,6 +38,8 @@ fn what_is_written_for_a_call_does_not_grow_with_the_tenants_and_the_log_stays_s
     }
 }
 
+/// Each tenant has a burst of four. Between rounds of random events, the dispatcher stops, crashes or gets a new
+/// worker.
 #[test]
 fn each_tenant_gets_exactly_its_burst_whichever_dispatchers_follow_each_other() {
     for seed in seeds(4) {
@@ -71,6 +75,7 @@ fn each_tenant_gets_exactly_its_burst_whichever_dispatchers_follow_each_other() 
     }
 }
 
+/// The first event of each of 40 tenants asks for a long pause. A crash follows, then `resume`, then another crash.
 #[test]
 fn the_pauses_of_many_tenants_outlast_a_crash_and_so_does_their_end() {
     let pause = Some(FailureKind::RetryLater { after: seconds(600), pause: true });

@@ -5,6 +5,8 @@ use super::{TimedService, handler, ms, options, seconds};
 const AGGREGATES: usize = 500;
 const PAYMENTS: usize = 5 * AGGREGATES;
 
+/// A release backfills five payments per aggregate, and loses its only worker after 50 of them. New orders must not
+/// wait for the rest. Before the release returns, an operator may drop the type, and the dispatcher may crash.
 #[test]
 fn a_withdrawn_backfill_holds_nothing_back_and_later_gives_the_rest_in_order() {
     for (is_dropped, has_new_owner) in [(false, false), (false, true), (true, false), (true, true)] {
@@ -14,7 +16,8 @@ fn a_withdrawn_backfill_holds_nothing_back_and_later_gives_the_rest_in_order() {
         service.database.declare("order", None, false);
         service.advance(seconds(2));
         service.publish("paid", None, (0..AGGREGATES).cycle().take(PAYMENTS));
-        // An owner passes over events only after it has asked for the declaration.
+        // An owner filters events out only after it has begun to reread the declaration. This simulation does not do
+        // that by itself.
         for _ in 0..10 {
             let owner = service.owner.as_mut().unwrap();
             owner.rules.needs_declaration(&owner.lanes, 1, true);
@@ -29,6 +32,7 @@ fn a_withdrawn_backfill_holds_nothing_back_and_later_gives_the_rest_in_order() {
 
         deploy(&mut service);
         service.until(|service| service.database.effects.len() >= 50);
+        // Roll the release back: the worker at index 2 is the only one with the new handler.
         service.kill_worker(2);
         let paid = service.database.effects.len();
         service.publish("order", None, 0..AGGREGATES);

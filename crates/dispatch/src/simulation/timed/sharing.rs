@@ -6,10 +6,12 @@ use waljet_engine::rules::FailureKind;
 use super::{Call, TimedService, handler, limited, ms, options, seconds};
 use crate::dispatcher::rules::{HandlerSpec, Quota};
 
+/// Makes a handler use the limit named `mailer`.
 pub(super) fn sharing(handler: HandlerSpec) -> HandlerSpec {
     HandlerSpec { limit: Some("mailer".to_owned()), ..handler }
 }
 
+/// Both handlers share 10/s, and 1,000 newsletters come first. The first reset starts within a second.
 #[test]
 fn a_password_reset_does_not_wait_for_the_newsletters_with_which_it_shares_a_rate() {
     let handlers = ["news", "reset"].map(|kind| sharing(limited(kind, Some("10/s"), None, false)));
@@ -24,6 +26,7 @@ fn a_password_reset_does_not_wait_for_the_newsletters_with_which_it_shares_a_rat
     assert!(service.max_calls_in(seconds(1), |_| true) <= 11);
 }
 
+/// Only the `reset` worker specifies the shared quota, a burst of five. It dies, and then the dispatcher crashes.
 #[test]
 fn a_shared_quota_outlasts_the_process_that_states_it_until_a_release_or_an_operator_removes_it() {
     for is_type_dropped in [false, true] {
@@ -47,6 +50,7 @@ fn a_shared_quota_outlasts_the_process_that_states_it_until_a_release_or_an_oper
     }
 }
 
+/// All newsletters fail, which does not delay a reset. That reset asks for a pause, which also stops the newsletters.
 #[test]
 fn handlers_with_one_limit_share_a_pause_but_no_outage() {
     let handlers = ["news", "reset"].map(|kind| sharing(handler(kind)));
@@ -66,6 +70,7 @@ fn handlers_with_one_limit_share_a_pause_but_no_outage() {
     assert_eq!(service.calls.len(), calls);
 }
 
+/// The rate is one call in 10 s, with a burst of 50. A crash does not refill the burst, but 1,000 idle seconds do.
 #[test]
 fn a_burst_starts_at_once_after_a_quiet_time_but_not_after_a_restart() {
     let quota = Quota { rate: "8640/d".parse().ok(), burst: Some(50), ..Quota::default() };
@@ -82,6 +87,8 @@ fn a_burst_starts_at_once_after_a_quiet_time_but_not_after_a_restart() {
     assert_eq!(service.calls.len(), 53 + 50);
 }
 
+/// One call has used up a rate, asked for a pause, or filled `max_running`, each for a minute. Then a release replaces
+/// the handler's type `old` with `new`, whose event still has to wait.
 #[test]
 fn a_handler_keeps_its_rate_its_pause_and_its_running_calls_when_a_release_changes_its_types() {
     let pause = Some(FailureKind::RetryLater { after: seconds(60), pause: true });

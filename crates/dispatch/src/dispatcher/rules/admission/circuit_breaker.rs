@@ -18,7 +18,8 @@ use waljet_engine::rules::{QueueId, QueuePosition, Tenant, Time};
 
 /// The breaker opens when the first attempt has failed for this many aggregates in a row.
 const FAILURE_THRESHOLD: usize = 10;
-/// The interval between probes doubles up to the maximum, which leaves one second for loading the event.
+/// The interval between probes doubles up to the maximum. With a second to load the event, probes are then at most ten
+/// seconds apart.
 const INITIAL_PROBE_INTERVAL: Duration = Duration::from_millis(25);
 const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(9);
 /// After this many probes, the interval exceeds one second.
@@ -40,7 +41,7 @@ pub(crate) enum HalfOpenProbe {
 #[derive(Debug, Default)]
 pub(crate) struct CircuitBreaker {
     /// The aggregates whose first attempt has failed since the last success.
-    failed: Vec<Arc<str>>,
+    failed_aggregates: Vec<Arc<str>>,
     /// How many probes have started. `None` while the breaker is closed.
     probes: Option<u32>,
     /// How often the probes have wrapped around to the first tenant.
@@ -102,20 +103,21 @@ impl CircuitBreaker {
 
     /// Records that the first attempt of an event has failed. Returns whether that opens the breaker.
     pub(crate) fn first_attempt_failed(&mut self, key: &Arc<str>, now: Time) -> bool {
-        if self.is_open() || self.failed.contains(key) {
+        if self.is_open() || self.failed_aggregates.contains(key) {
             return false;
         }
-        self.failed.push(key.clone());
+        self.failed_aggregates.push(key.clone());
         self.last_call = now;
-        if self.failed.len() >= FAILURE_THRESHOLD {
+        if self.failed_aggregates.len() >= FAILURE_THRESHOLD {
             self.probes = Some(0);
             self.next_probe = now + INITIAL_PROBE_INTERVAL;
         }
         self.is_open()
     }
 
-    /// Records a failed first attempt that was not a probe. It is as informative as one, so no retry has to spend an
-    /// attempt for a while. The first probe is not postponed, for the reason given at [`HalfOpenProbe::Repeated`].
+    /// Records a failed first attempt that was not a probe. It shows that the handler is still down, so the next probe
+    /// is postponed, which saves a retry from using up an attempt. The very first probe is not postponed: the handler
+    /// may be one that fails at every first attempt, and only a retry would show that it works.
     pub(crate) fn postpone_probe(&mut self, now: Time) {
         self.last_call = now;
         if self.probes > Some(0) {
@@ -125,6 +127,7 @@ impl CircuitBreaker {
 
     /// Records that a probe for this tenant starts, and doubles the interval until the next one.
     pub(crate) fn begin_probe(&mut self, tenant: &Tenant, now: Time) {
+        // A tenant that does not sort after the previous one begins a new round.
         self.rounds = self.rounds.wrapping_add((!self.is_ahead(tenant)).into());
         self.last_tenant = Some(tenant.clone());
         self.last_call = now;

@@ -73,10 +73,11 @@ pub(crate) struct HandlerAdmission {
     /// The number of the handler's most recent task.
     last_task: u64,
     /// Whether the last task was a retry. Retries and first attempts alternate, so neither starves the other.
-    has_served_retry: bool,
-    /// Whether a new worker has this handler, and the earliest time at which that may trigger early retries.
-    is_deployed: bool,
-    next_deployment: Time,
+    was_last_task_retry: bool,
+    /// Whether a new worker with this handler has appeared, and its failed events have not been retried early yet.
+    has_new_worker: bool,
+    /// The earliest time at which a new worker may trigger early retries again.
+    next_early_retry: Time,
     /// Until when the handler counts as limited, because an event has had to wait for `rate` or `max_running`.
     limited_until: Time,
     /// A moving average of the duration of successful calls, per event.
@@ -169,7 +170,7 @@ impl HandlerAdmission {
         Rank {
             running: self.running,
             last_task: self.last_task,
-            repeats_last_kind: self.has_served_retry == queue.is_retry,
+            repeats_last_kind: self.was_last_task_retry == queue.is_retry,
         }
     }
 
@@ -217,7 +218,7 @@ impl HandlerAdmission {
     pub(super) fn start(&mut self, task: u64, is_retry: bool) -> usize {
         self.running += 1;
         self.last_task = task;
-        self.has_served_retry = is_retry;
+        self.was_last_task_retry = is_retry;
         self.running
     }
 
@@ -225,9 +226,10 @@ impl HandlerAdmission {
         self.running -= 1;
     }
 
-    /// Lets another aggregate go first after a pause, so that one event cannot block its handler repeatedly.
+    /// Makes first attempts go next after a pause. Otherwise the event that asked for the pause would be retried first,
+    /// and could pause its handler again and again.
     pub(super) fn note_pause(&mut self) {
-        self.has_served_retry = true;
+        self.was_last_task_retry = true;
     }
 
     /// If a circuit breaker is open for this tenant, makes the call that just started its probe. Returns the probe's
@@ -320,6 +322,7 @@ impl HandlerAdmission {
 
     /// Records that the handler has workers, with these types and this limit.
     pub(super) fn serve(&mut self, types: Vec<String>, (limit, quota): (LimitId, Quota)) {
+        // Without `per`, the breakers of single tenants no longer apply.
         if !quota.is_per_tenant {
             self.breakers.retain(|counter, _| *counter == ALL_TENANTS);
         }
@@ -330,14 +333,14 @@ impl HandlerAdmission {
     }
 
     pub(super) fn note_deployment(&mut self) {
-        self.is_deployed = true;
+        self.has_new_worker = true;
     }
 
     /// Returns whether a new worker has come, and the failed events may be tried now because of that.
     pub(super) fn take_deployment(&mut self, now: Time) -> bool {
-        let is_due = self.next_deployment <= now && take(&mut self.is_deployed);
+        let is_due = self.next_early_retry <= now && take(&mut self.has_new_worker);
         if is_due {
-            self.next_deployment = now + MIN_DEPLOYMENT_INTERVAL;
+            self.next_early_retry = now + MIN_DEPLOYMENT_INTERVAL;
             self.breakers.values_mut().for_each(CircuitBreaker::try_now);
         }
         is_due

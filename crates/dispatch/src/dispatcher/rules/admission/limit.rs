@@ -27,7 +27,8 @@ pub(crate) type LimitId = u64;
 pub(crate) type CounterId = u64;
 pub(super) const ALL_TENANTS: CounterId = 0;
 
-/// A counter, with the milliseconds until its rate allows a start without a burst, and until its pause ends.
+/// A counter's id, the milliseconds until its rate allows a start without a burst, and the milliseconds until its pause
+/// ends. 0 means no wait.
 pub(super) type Wait = (CounterId, u64, u64);
 
 /// What is counted for one tenant, or for all together.
@@ -71,13 +72,14 @@ impl Limit {
     /// `inherited_calls` counts, by label, the running calls that are not tasks of this dispatcher.
     pub(super) fn has_capacity(&self, counter: CounterId, inherited_calls: &HashMap<Label, usize>) -> bool {
         let Some(max_running) = self.quota.max_running else { return true };
-        let own = match counter {
+        let own_calls = match counter {
             // A per-tenant limit has no maximum for all tenants together.
             ALL_TENANTS if self.quota.is_per_tenant => return true,
             ALL_TENANTS => self.running,
             tenant => self.counter(tenant).running,
         };
-        own + inherited_calls.get(&(self.id ^ counter)).unwrap_or(&0) < max_running
+        // `self.id ^ counter` is the label of these calls.
+        own_calls + inherited_calls.get(&(self.id ^ counter)).unwrap_or(&0) < max_running
     }
 
     /// Returns the label of the calls with a counter, if a successor has to count them.
@@ -136,8 +138,8 @@ impl Limit {
 
     /// Applies the quota that the workers report. Shortens any wait from an old rate to what the new rate allows.
     pub(super) fn set_quota(&mut self, quota: Quota, now: Time) {
-        let latest = quota.rate.map_or(Time::ZERO, |rate| now + rate.interval() + quota.lead());
-        self.counters.values_mut().for_each(|counter| counter.next_start = counter.next_start.min(latest));
+        let latest_next_start = quota.rate.map_or(Time::ZERO, |rate| now + rate.interval() + quota.lead());
+        self.counters.values_mut().for_each(|counter| counter.next_start = counter.next_start.min(latest_next_start));
         self.quota = quota;
         self.has_unknown_quota = false;
     }

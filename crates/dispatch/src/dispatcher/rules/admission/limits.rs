@@ -59,9 +59,11 @@ impl LimitRegistry {
         named: &NamedQuotas,
         now: Time,
     ) -> BTreeMap<HandlerId, (LimitId, Quota)> {
+        // Each group of handlers, with the ids of the existing limits that share a mark with it.
         let related: Vec<_> =
             group_handlers(handlers).into_iter().map(|group| (self.related_to(&group), group)).collect();
-        // A handler whose patterns have all changed keeps its waits, if it gets some of the same events.
+        // *Orphans* are limits without workers. A handler whose patterns have all changed shares no mark with its old
+        // limit, so it inherits the waits of the orphans whose types overlap with its own.
         let orphans: Vec<_> = self.0.iter().filter(|(_, entry)| !entry.has_workers).map(|(id, _)| *id).collect();
         self.0.values_mut().for_each(|entry| entry.has_workers = false);
         // Each group takes over the unassigned related limit with the most running calls, or else gets a new one. It
@@ -70,13 +72,13 @@ impl LimitRegistry {
             self.0.entry(*id).and_modify(|entry| entry.marks.clear());
         }
         let mut assigned = BTreeMap::new();
-        for (mut ancestors, group) in related {
-            let free = ancestors.iter().copied().filter(|id| !self.0[id].has_workers);
+        for (mut related_ids, group) in related {
+            let free = related_ids.iter().copied().filter(|id| !self.0[id].has_workers);
             let id = free.max_by_key(|id| self.0[id].limit.running()).unwrap_or_else(|| self.new_id(&group));
-            if ancestors.is_empty() {
-                ancestors.extend(orphans.iter().filter(|id| overlap(&self.0[*id].types, &group.types)));
+            if related_ids.is_empty() {
+                related_ids.extend(orphans.iter().filter(|id| overlap(&self.0[*id].types, &group.types)));
             }
-            let others = ancestors.iter().filter(|other| **other != id);
+            let others = related_ids.iter().filter(|other| **other != id);
             let waits: Vec<_> = others.flat_map(|other| self.0[other].limit.waits(now)).collect();
             let HandlerGroup { handler_ids, marks, types, mut quotas } = group;
             quotas.extend(named.of(&marks));
@@ -95,8 +97,8 @@ impl LimitRegistry {
         self.0.iter().filter(|(_, entry)| !entry.marks.is_disjoint(&group.marks)).map(|(id, _)| *id).collect()
     }
 
-    /// Returns the id of one of the handlers if it is unused. Versions before 0.4.0 identified a limit by its handler's
-    /// id.
+    /// Returns the id for a new limit: that of the group's first handler, or the next unused number. Versions before
+    /// 0.4.0 identified a limit by its handler's id, so they still find the limit after a rollback.
     fn new_id(&self, group: &HandlerGroup) -> LimitId {
         let mut id = group.handler_ids.first().copied().unwrap_or_default();
         while self.0.contains_key(&id) {
@@ -107,6 +109,7 @@ impl LimitRegistry {
 
     /// Ends the pauses that may hold back events of a pattern.
     pub(super) fn resume(&mut self, pattern: &str) {
+        // A limit without types was inherited and has had no worker yet, so it may match.
         let is_resumed = |entry: &&mut LimitEntry| {
             entry.types.is_empty() || entry.types.iter().any(|own| patterns_overlap(own, pattern))
         };

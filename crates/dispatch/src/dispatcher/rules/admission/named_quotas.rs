@@ -35,7 +35,7 @@ impl NamedQuotas {
         }
     }
 
-    /// Forgets the handlers that have none of these patterns. Returns whether there was one.
+    /// Forgets the quotas of handlers that have none of these declared patterns. Returns whether it forgot any.
     pub(crate) fn keep_declared<'a>(&mut self, patterns: impl Iterator<Item = &'a String>) -> bool {
         let (declared, before) = (hashes(patterns), self.0.len());
         self.0.retain(|known| !known.patterns.is_disjoint(&declared));

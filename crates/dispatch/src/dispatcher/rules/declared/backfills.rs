@@ -39,8 +39,8 @@ pub(crate) struct Backfills<M> {
     unfinished: Vec<Backfill>,
     /// The boundaries of the requests, by their patterns.
     boundaries: BTreeMap<String, u64>,
-    /// For each type added under this owner: the sequence up to which events were filtered without that type. The
-    /// type's start time cannot tell, because it precedes the commit of the declaration.
+    /// For each type added under this owner: the sequence up to which events were filtered without that type. It cannot
+    /// be derived from the type's start time, which lies before the commit that made the declaration visible.
     known_after: BTreeMap<String, u64>,
     /// When the last request was found, and how many events have been delivered since then.
     began_at: Tick,
@@ -51,8 +51,9 @@ pub(crate) struct Backfills<M> {
     is_urgent: bool,
     /// Whether events wait in the type filter for the search.
     has_blocked_events: bool,
-    /// The tick at which a change was last tried that may have to be repeated.
-    last_try: Option<Tick>,
+    /// The tick of the last change other than a batch. Such a change may have no effect, and is then repeated only once
+    /// per tick.
+    last_change_tick: Option<Tick>,
     /// Up to where the stream was read when the declaration arrived.
     read_to: u64,
     /// The batch that waits to be stored.
@@ -75,7 +76,7 @@ impl<M> Backfills<M> {
             is_barrier_lifted: false,
             is_urgent: false,
             has_blocked_events: false,
-            last_try: None,
+            last_change_tick: None,
             read_to: 0,
             batch: None,
             storing: Vec::new(),
@@ -111,14 +112,15 @@ impl<M> Backfills<M> {
             self.known_after.insert(added.clone(), type_filter.decided_to(lanes));
         }
         if self.subscription != *new {
-            (self.subscription, self.last_try) = (new.clone(), None);
+            (self.subscription, self.last_change_tick) = (new.clone(), None);
             self.unfinished = new.backfills().cloned().collect();
         }
         self.has_blocked_events = type_filter.has_blocked_events();
         self.read_to = lanes.last_read();
         self.to_adopt.extend(self.storing.drain(..));
 
-        let known = std::mem::take(&mut self.boundaries);
+        // Keep the boundary of each request that has not started, and set one for each new request.
+        let old_boundaries = std::mem::take(&mut self.boundaries);
         for backfill in &self.unfinished {
             let pattern = &backfill.wanted.pattern;
             // `to` is the stored boundary, so this backfill has already started.
@@ -126,19 +128,20 @@ impl<M> Backfills<M> {
                 self.known_after.remove(pattern);
                 continue;
             }
-            if !known.contains_key(pattern) {
+            if !old_boundaries.contains_key(pattern) {
                 (self.began_at, self.delivered, self.is_barrier_lifted) = (tick, 0, false);
             }
             // Events that `drop-type` removed unprocessed are treated like events that were filtered out.
             let taken_back =
                 new.former_types.iter().filter_map(|range| range.taken_back.range(..=self.read_to).next_back());
             let boundary = taken_back.copied().fold(type_filter.passed_to(), u64::max);
-            self.boundaries.insert(pattern.clone(), known.get(pattern).copied().unwrap_or(boundary));
+            self.boundaries.insert(pattern.clone(), old_boundaries.get(pattern).copied().unwrap_or(boundary));
         }
-        let is_in_the_way = type_filter.is_barrier_blocking_reads(lanes);
-        self.is_urgent = is_in_the_way && self.is_barrier_lifted;
+        // Stop holding back new events if they block the reader, or if the backfill is slow or large.
+        let blocks_reading = type_filter.is_barrier_blocking_reads(lanes);
+        self.is_urgent = blocks_reading && self.is_barrier_lifted;
         self.is_barrier_lifted |=
-            is_in_the_way || tick >= self.began_at + MAX_BARRIER_TICKS || self.delivered > MAX_BARRIER_EVENTS;
+            blocks_reading || tick >= self.began_at + MAX_BARRIER_TICKS || self.delivered > MAX_BARRIER_EVENTS;
         self.all().filter_map(|backfill| self.barrier_for(backfill)).collect()
     }
 
@@ -147,7 +150,8 @@ impl<M> Backfills<M> {
         self.to_adopt.extend(keys);
     }
 
-    /// Returns which events after the boundary have to wait for a backfill. `i64::MAX` blocks new events, too.
+    /// Returns which events after the boundary have to wait for a backfill: those committed before the time `before`.
+    /// It is `i64::MAX` while new events have to wait, too.
     fn barrier_for(&self, backfill: &Backfill) -> Option<BackfillBarrier> {
         let pattern = backfill.wanted.pattern.clone();
         let before =
@@ -159,10 +163,12 @@ impl<M> Backfills<M> {
     /// Tells the keyed scheduler about the events that were stored, and lets the position reach the boundaries.
     pub(in super::super) fn update_lanes(&mut self, lanes: &mut KeyedScheduler<M>, clock: Clock) {
         for key in std::mem::take(&mut self.to_adopt) {
+            // A key that the keyed scheduler cannot adopt yet stays in `to_adopt` for the next call.
             let keys = if lanes.adopt(&key) { &mut self.adopted } else { &mut self.to_adopt };
             keys.insert(key);
         }
-        // A paused type, or an event that fails, would keep the position where it is.
+        // A paused type or a failing event could keep the position from ever reaching the boundary. After a short wait,
+        // move the waiting events into the database, which lets the position pass them.
         let is_behind = self.boundaries.values().min().is_some_and(|boundary| lanes.done_to().sequence < *boundary);
         if is_behind && clock.tick >= self.began_at + POSITION_WAIT_TICKS {
             lanes.schedule().spill_stream_lanes(clock.now, usize::MAX);
@@ -176,17 +182,17 @@ impl<M> Backfills<M> {
         unserved: &[String],
         tick: Tick,
     ) -> Option<CoverageChange<M>> {
-        if self.last_try != Some(tick)
-            && let Some(change) = self.notice_drops().or_else(|| self.finish()).or_else(|| self.start(lanes))
+        if self.last_change_tick != Some(tick)
+            && let Some(change) = self.change_for_drops().or_else(|| self.finish()).or_else(|| self.start(lanes))
         {
-            self.last_try = Some(tick);
+            self.last_change_tick = Some(tick);
             return Some(change);
         }
         if self.waits_for_handler(unserved) { None } else { self.store_batch(lanes) }
     }
 
-    /// Returns whether the search should pause. Without their handlers, large backfills would only copy the stream into
-    /// the database. They continue if events or other types wait for them.
+    /// Returns whether the search should pause, because a large backfill has no handler and would only copy the stream
+    /// into the database. It continues if blocked events or another declared type wait for it to end.
     fn waits_for_handler(&self, unserved: &[String]) -> bool {
         let can_wait = |pattern| unserved.contains(pattern) && self.subscription.sharer_of_backfill(pattern).is_none();
         self.delivered > MAX_BARRIER_EVENTS
@@ -195,7 +201,7 @@ impl<M> Backfills<M> {
     }
 
     /// Returns the change that records how far the stream was read when this owner learned of dropped types.
-    fn notice_drops(&self) -> Option<CoverageChange<M>> {
+    fn change_for_drops(&self) -> Option<CoverageChange<M>> {
         let drops = self.subscription.unnoticed_drops();
         (!drops.is_empty()).then_some(CoverageChange::NoticeDrops { drops, read_to: self.read_to })
     }
@@ -234,6 +240,8 @@ impl<M> Backfills<M> {
     /// Returns the change that stores the waiting batch, unless backpressure delays it. Drops an outdated batch.
     fn store_batch(&mut self, lanes: &KeyedScheduler<M>) -> Option<CoverageChange<M>> {
         let is_outdated = self.all().ne(&self.batch.as_ref()?.old);
+        // Backpressure counts the aggregates of earlier batches that are still in progress, unless the reader is
+        // blocked.
         self.adopted.retain(|key| !self.is_urgent && lanes.is_working_on(key));
         let has_capacity = self.adopted.len() + self.to_adopt.len() < MAX_AGGREGATES;
         let batch = self.batch.take_if(|batch| is_outdated || has_capacity || batch.events.is_empty());

@@ -35,12 +35,12 @@ pub(in super::super) struct Shelf {
 impl Shelf {
     /// Starts with all patterns if any row is shelved: a new owner does not know which types the previous one shelved.
     pub(super) fn inherit<M>(lanes: &KeyedScheduler<M>, subscription: &Subscription) -> Self {
-        let is_used = subscription.has_record && lanes.stored_keys().any(|key| key.ends_with(SHELVED));
-        let shelved: Vec<_> = subscription.patterns().filter(|_| is_used).cloned().collect();
+        let has_shelved_rows = subscription.has_record && lanes.stored_keys().any(|key| key.ends_with(SHELVED));
+        let shelved: Vec<_> = subscription.patterns().filter(|_| has_shelved_rows).cloned().collect();
         Self { unserved: shelved.clone(), shelved, ..Self::default() }
     }
 
-    /// Finds the types without a handler. A restart of workers changes nothing.
+    /// Updates `unserved`, the types without a handler. Workers that only restart do not make their types unserved.
     pub(super) fn review<M>(
         &mut self,
         lanes: &KeyedScheduler<M>,
@@ -54,9 +54,10 @@ impl Shelf {
             workers.is_unserved(&kind, lanes, tick) || self.unserved.contains(pattern) && workers.route(&kind).is_none()
         };
         // Only a type that has had a backfill has `original_since`.
-        let is_needed =
+        let has_unserved_backfill =
             subscription.types.iter().any(|own| own.original_since.is_some() && is_unserved(&own.range.pattern));
-        self.unserved = subscription.patterns().filter(|pattern| is_needed && is_unserved(pattern)).cloned().collect();
+        self.unserved =
+            subscription.patterns().filter(|pattern| has_unserved_backfill && is_unserved(pattern)).cloned().collect();
     }
 
     /// Returns whether rows have to get their own keys back before any event starts.
@@ -66,6 +67,7 @@ impl Shelf {
 
     /// Returns the rows to shelve, if it is time to update the database. Pass the result to [`Shelf::finish`].
     pub(super) fn begin(&mut self, subscription: &Subscription, tick: Tick) -> Option<BackfilledRows> {
+        // Nothing to do if the right patterns are shelved, and no sweep for newly stored rows is due.
         if self.shelved == self.unserved && (self.shelved.is_empty() || tick < self.next_sweep) {
             return None;
         }

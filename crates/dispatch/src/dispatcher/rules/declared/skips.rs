@@ -14,14 +14,14 @@ use waljet_event::matches_pattern;
 pub(super) struct Skips {
     all: Vec<Skip>,
     /// The ids of unfinished skips whose events this owner may have read before it knew of the skip.
-    late: BTreeSet<i64>,
+    late_skip_ids: BTreeSet<i64>,
     /// The id of the last skip that the report acknowledges.
     followed: i64,
 }
 
 impl Skips {
     pub(super) fn new(all: Vec<Skip>) -> Self {
-        Self { followed: last_of(&all), all, late: BTreeSet::new() }
+        Self { followed: last_skip_id(&all), all, late_skip_ids: BTreeSet::new() }
     }
 
     /// Applies the skips of the declaration. Until a skip is finished, each call also discards covered events that were
@@ -29,16 +29,16 @@ impl Skips {
     pub(super) fn follow<M>(&mut self, lanes: &mut KeyedScheduler<M>, all: Vec<Skip>) {
         for skip in &all {
             if self.all.iter().all(|known| known.skip_id != skip.skip_id) {
-                self.late.insert(skip.skip_id);
+                self.late_skip_ids.insert(skip.skip_id);
             }
-            if self.late.contains(&skip.skip_id) {
+            if self.late_skip_ids.contains(&skip.skip_id) {
                 lanes.skip_waiting(&skip.history, |sequence, item| {
                     skip.includes(sequence, &item.kind, item.tenant.as_deref())
                 });
             }
             // The command has just finished deleting rows, so the copies in memory are outdated.
             if skip.is_finished && !self.all.contains(skip) {
-                self.late.remove(&skip.skip_id);
+                self.late_skip_ids.remove(&skip.skip_id);
                 lanes.reload(|kind| matches_pattern(&skip.pattern, kind));
             }
         }
@@ -47,8 +47,8 @@ impl Skips {
 
     /// Acknowledges the last skip, once all pending writes of events to the database have completed.
     pub(super) fn confirm<M>(&mut self, lanes: &KeyedScheduler<M>) {
-        if self.followed < last_of(&self.all) && !lanes.is_storing() {
-            self.followed = last_of(&self.all);
+        if self.followed < last_skip_id(&self.all) && !lanes.is_storing() {
+            self.followed = last_skip_id(&self.all);
         }
     }
 
@@ -58,6 +58,6 @@ impl Skips {
     }
 }
 
-fn last_of(skips: &[Skip]) -> i64 {
+fn last_skip_id(skips: &[Skip]) -> i64 {
     skips.iter().map(|skip| skip.skip_id).max().unwrap_or_default()
 }

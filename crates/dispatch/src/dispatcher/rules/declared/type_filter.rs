@@ -35,7 +35,7 @@ pub(in super::super) struct TypeFilter<M> {
     held: EventBuffer<M>,
     /// The sequence of the last event that this owner has filtered out, or else the position at which it started.
     passed_to: u64,
-    /// How many events were undecided when the current read of the declaration began.
+    /// How many events were undecided when the current read of the declaration began. Only those may be filtered out.
     decidable: usize,
     /// Whether an event of a declared type is waiting behind an undecided event.
     delays_an_event: bool,
@@ -105,7 +105,7 @@ impl<M> TypeFilter<M> {
         self.passed_to
     }
 
-    /// Returns a sequence up to which no event waits here, or is still to be read.
+    /// Returns the sequence up to which all events have been read, and none is still buffered here.
     pub(super) fn decided_to(&self, lanes: &KeyedScheduler<M>) -> u64 {
         let waiting = self.held.events.iter().chain(&self.undecided.events);
         waiting.map(|(arrived, _)| arrived.position.sequence.saturating_sub(1)).fold(lanes.last_read(), u64::min)
@@ -160,8 +160,9 @@ impl<M> TypeFilter<M> {
         barriers: Vec<BackfillBarrier>,
     ) -> BTreeSet<String> {
         // The initial types are not reported as late: skipping older events is what the `start` option asked for.
-        let oldest = subscription.types.iter().map(|own| own.range.since).min();
-        let mut late = BTreeSet::new();
+        let oldest_start = subscription.types.iter().map(|own| own.range.since).min();
+        let mut late_patterns = BTreeSet::new();
+        // Start over with empty buffers, and pass each buffered event through the new subscription.
         let Self { undecided, held, decidable, .. } =
             std::mem::replace(self, Self::new(subscription, barriers, self.passed_to));
         for (arrived, committed) in held.events {
@@ -176,21 +177,22 @@ impl<M> TypeFilter<M> {
                 self.enqueue_or_buffer(lanes, arrived, committed);
                 continue;
             }
-            // An unwanted event is older than all types that match it.
+            // The event is unwanted, so any type that matches it starts after it. If such a type is unsure (a restore
+            // may have lost an earlier declaration of it), keep the event until an operator decides.
             let matching = || self.index.matching(event.kind).map(|index| &self.subscription.types[*index]);
             let unsure = matching().find(|own| own.is_unsure).map(|own| own.range.clone());
             if unsure.is_some() {
                 self.unsure = unsure;
                 self.enqueue_or_buffer(lanes, arrived, committed);
             } else {
-                late.extend(
-                    matching().filter(|own| Some(own.range.since) > oldest).map(|own| own.range.pattern.clone()),
+                late_patterns.extend(
+                    matching().filter(|own| Some(own.range.since) > oldest_start).map(|own| own.range.pattern.clone()),
                 );
                 self.passed_to = self.passed_to.max(event.sequence);
                 lanes.pass_over(arrived.position);
             }
         }
-        late
+        late_patterns
     }
 
     /// Discards an event that an operator has skipped. Any other enters its lane, unless it or an earlier event of its

@@ -52,7 +52,7 @@ pub(crate) struct RunningJobs {
     /// Counts only the ticks in which heartbeats could arrive, both from workers and through the database.
     tick: Tick,
     /// The owner's tick at which the table of jobs was last read.
-    read_at: Tick,
+    table_read_at: Tick,
 }
 
 #[derive(Debug)]
@@ -67,10 +67,11 @@ struct LongJob {
     last_heartbeat: Tick,
     /// The time of the former owner's last report. A change counts as a heartbeat.
     reported_at: i64,
-    /// The rows of the lanes that the keyed scheduler has not loaded yet.
-    expected: BTreeMap<Arc<str>, Vec<EventLocation>>,
-    /// The events that the keyed scheduler counts as running.
-    held: Vec<(Arc<str>, Vec<EventLocation>)>,
+    /// The job's events that the keyed scheduler has not loaded from the database yet, by the key of their lane.
+    unloaded_events: BTreeMap<Arc<str>, Vec<EventLocation>>,
+    /// The job's events that the keyed scheduler counts as running, each list with the key of its lane.
+    reserved_events: Vec<(Arc<str>, Vec<EventLocation>)>,
+    /// Set once the job has ended.
     outcome: Option<JobOutcome>,
 }
 
@@ -93,7 +94,7 @@ impl RunningJobs {
             let mut job = LongJob::new(found.ticket, serde_json::from_str(&found.terms).unwrap_or_default(), 0);
             job.read(&found, 0);
             for (key, row) in found.events {
-                job.expected.entry(key).or_default().push(EventLocation::Stored(row));
+                job.unloaded_events.entry(key).or_default().push(EventLocation::Stored(row));
             }
             jobs.all.insert(found.ticket.into(), job);
         }
@@ -120,9 +121,7 @@ impl RunningJobs {
             if was_blocked || request.working.iter().any(|listed| listed.id == Some(*id)) {
                 job.last_heartbeat = self.tick;
             }
-            if let Some((_, outcome)) =
-                request.former_responses.iter().find(|(worker_response, _)| worker_response == id)
-            {
+            if let Some((_, outcome)) = request.former_responses.iter().find(|(task_id, _)| task_id == id) {
                 job.outcome = Some(outcome.clone());
             }
             job.address = Some(address.clone());
@@ -138,7 +137,9 @@ impl RunningJobs {
         for found in stored {
             self.all.entry(found.ticket.into()).and_modify(|job| job.read(found, self.tick));
         }
-        if std::mem::replace(&mut self.read_at, tick) < tick {
+        // Advance the jobs' own clock at most once per tick of the owner, and only after reading the table. So no job
+        // times out while the database is unreachable.
+        if std::mem::replace(&mut self.table_read_at, tick) < tick {
             self.tick();
         }
     }
@@ -180,13 +181,13 @@ impl RunningJobs {
 
     /// Marks the jobs' events as running as soon as they are loaded, so that nothing else can start or move them.
     pub(in super::super) fn reserve_events<M>(&mut self, schedule: &mut SchedulerView<'_, M>) {
-        for LongJob { expected, held, .. } in self.all.values_mut() {
-            expected.retain(|key, rows| {
+        for LongJob { unloaded_events, reserved_events, .. } in self.all.values_mut() {
+            unloaded_events.retain(|key, rows| {
                 let is_own = |item: &&Item<M>| rows.contains(&item.location);
                 let events = schedule.events_of(key).take_while(is_own).count();
                 if events > 0 {
                     let run: Vec<_> = schedule.start_run(key, events).iter().map(|work| work.location).collect();
-                    held.extend((!run.is_empty()).then(|| (key.clone(), run)));
+                    reserved_events.extend((!run.is_empty()).then(|| (key.clone(), run)));
                 }
                 // Keep waiting only for a lane whose events exist, but are not loaded yet.
                 schedule.first(key).is_none() && schedule.has_events_of(key)
@@ -199,11 +200,11 @@ impl RunningJobs {
     pub(in super::super) fn take_ended(&mut self) -> Vec<EndedJob> {
         let mut ended = Vec::new();
         self.all.retain(|_, job| {
-            let can_wait = !job.expected.is_empty() && self.tick - job.last_heartbeat <= MAX_LOAD_TICKS;
+            let can_wait = !job.unloaded_events.is_empty() && self.tick - job.last_heartbeat <= MAX_LOAD_TICKS;
             let is_ready =
                 |outcome: &mut JobOutcome| !(can_wait && matches!(outcome.response, TaskResponse::Failed(..)));
             let Some(outcome) = job.outcome.take_if(is_ready) else { return true };
-            let (address, runs) = (job.address.take().unwrap_or_default(), take(&mut job.held));
+            let (address, runs) = (job.address.take().unwrap_or_default(), take(&mut job.reserved_events));
             ended.push(EndedJob { ticket: job.ticket, options: job.options, address, runs, outcome });
             false
         });
@@ -212,7 +213,7 @@ impl RunningJobs {
 
     #[cfg(any(test, feature = "fuzzing"))]
     pub(in super::super) fn held_events(&self) -> usize {
-        self.all.values().flat_map(|job| &job.held).map(|(_, events)| events.len()).sum()
+        self.all.values().flat_map(|job| &job.reserved_events).map(|(_, events)| events.len()).sum()
     }
 }
 
@@ -252,8 +253,8 @@ impl LongJob {
             last_request: tick,
             last_heartbeat: tick,
             reported_at: 0,
-            expected: BTreeMap::new(),
-            held: Vec::new(),
+            unloaded_events: BTreeMap::new(),
+            reserved_events: Vec::new(),
             outcome: None,
         }
     }

@@ -23,7 +23,7 @@ use super::predecessors::{Aggregates, Kinds, Predecessors};
 /// How many events are noted for a type and tenant.
 const MAX_NOTED: usize = 4;
 /// The maximum number of predecessor sets that are kept for events beyond the `MAX_NOTED` ones.
-const MAX_DROPPED: usize = 16;
+const MAX_SUMMARIZED: usize = 16;
 /// The maximum number of type and tenant pairs that are tracked. Beyond it, further tenants share one entry. Beyond
 /// twice as many, further types are ignored.
 const MAX_TRACKED: usize = 20_000;
@@ -31,8 +31,8 @@ const MAX_TRACKED: usize = 20_000;
 /// total, and per unit of concurrency. The events of faster workers are an ordinary backlog, however long it is.
 const SLOW_TOTAL_RATE: u64 = 500;
 const SLOW_RATE_PER_SLOT: u64 = 25;
-/// Moving events achieves little more than this many per tick, so above it moving does not pay even if a worker is
-/// idle.
+/// Only about this many events per tick can be moved into the database. If the workers finish more, moving would not
+/// reach a later event any sooner, even if a worker is idle.
 const MAX_MOVE_RATE: u64 = 2_000;
 /// For how many ticks reading has to stall before the scan starts, unless a limit explains the stall.
 const STALL_TICKS: Tick = 3;
@@ -80,30 +80,32 @@ struct Notes {
     events: Vec<Note>,
     /// A summary of the events that did not fit into `events` and had no earlier event in memory: each set of
     /// predecessor types, with the sequence of the last event that had it.
-    dropped: Vec<(Kinds, u64)>,
+    summarized: Vec<(Kinds, u64)>,
 }
 
 impl Notes {
     /// Notes an event. If that makes too many, removes one that has to wait anyway, or else summarizes the oldest.
     fn add<M>(&mut self, lanes: &KeyedScheduler<M>, new: Note) {
         let kinds = |note: &Note| note.predecessors.unread_kinds(lanes.last_read());
-        // An event stands for the earlier ones of its aggregate that wait for the same types.
+        // Drop the notes that have been read, and those that the new one makes redundant: earlier events of its
+        // aggregate whose predecessors have the same types.
         self.events.retain(|old| old.sequence > lanes.last_read() && (old.key != new.key || kinds(old) != kinds(&new)));
         self.events.push(new);
         if self.events.len() <= MAX_NOTED {
             return;
         }
-        // The newest note always stays, since its aggregate may be free when all others are read.
+        // Prefer to remove a note whose aggregate already has events in memory, since it cannot start anyway. The
+        // newest note always stays: its aggregate may be free by the time the others are read.
         if let Some(has_to_wait) = self.events.iter().take(MAX_NOTED).position(|note| lanes.has_events_of(&note.key)) {
             self.events.remove(has_to_wait);
             return;
         }
         let oldest = self.events.remove(0);
-        self.dropped.retain(|(others, sequence)| *sequence > lanes.last_read() && *others != kinds(&oldest));
-        self.dropped.insert(0, (kinds(&oldest), oldest.sequence));
+        self.summarized.retain(|(others, sequence)| *sequence > lanes.last_read() && *others != kinds(&oldest));
+        self.summarized.insert(0, (kinds(&oldest), oldest.sequence));
         // The fewer types an event waits for, the more likely it can start.
-        self.dropped.sort_by_key(|(kinds, _)| kinds.count_ones());
-        self.dropped.truncate(MAX_DROPPED);
+        self.summarized.sort_by_key(|(kinds, _)| kinds.count_ones());
+        self.summarized.truncate(MAX_SUMMARIZED);
     }
 
     fn has_unread<M>(&self, lanes: &KeyedScheduler<M>) -> bool {
@@ -113,9 +115,9 @@ impl Notes {
     /// Returns the unread events that wait for no event in the keyed scheduler, each as the types of its predecessors.
     fn candidates<M>(&self, lanes: &KeyedScheduler<M>) -> impl Iterator<Item = Kinds> {
         let last_read = lanes.last_read();
-        let dropped = self.dropped.iter().filter(move |(_, sequence)| *sequence > last_read);
+        let summarized = self.summarized.iter().filter(move |(_, sequence)| *sequence > last_read);
         let noted = self.events.iter().filter(move |note| note.sequence > last_read && !lanes.has_events_of(&note.key));
-        dropped.map(|(kinds, _)| *kinds).chain(noted.map(move |note| note.predecessors.unread_kinds(last_read)))
+        summarized.map(|(kinds, _)| *kinds).chain(noted.map(move |note| note.predecessors.unread_kinds(last_read)))
     }
 }
 
@@ -177,14 +179,15 @@ impl Lookahead {
             return;
         }
         let predecessors = self.aggregates.add(&key, &kind, sequence, lanes.last_read());
-        let mut name = (kind, tenant.filter(|_| lanes.is_by_tenant()));
-        if self.notes.len() >= MAX_TRACKED && !self.notes.contains_key(&name) {
-            name.1 = None;
-            if self.notes.len() >= 2 * MAX_TRACKED && !self.notes.contains_key(&name) {
+        let mut type_and_tenant = (kind, tenant.filter(|_| lanes.is_by_tenant()));
+        // Bound the memory: first merge further tenants into one entry, and then ignore further types.
+        if self.notes.len() >= MAX_TRACKED && !self.notes.contains_key(&type_and_tenant) {
+            type_and_tenant.1 = None;
+            if self.notes.len() >= 2 * MAX_TRACKED && !self.notes.contains_key(&type_and_tenant) {
                 return;
             }
         }
-        self.notes.entry(name).or_default().add(lanes, Note { sequence, key, predecessors });
+        self.notes.entry(type_and_tenant).or_default().add(lanes, Note { sequence, key, predecessors });
     }
 
     /// Decides whether the lookahead scan is needed. Call it at each tick.
@@ -203,10 +206,10 @@ impl Lookahead {
         let cannot_read = take(&mut self.could_not_read) || self.has_blocked_event;
         let could_start = capacity > 0 && progress.unavailable_in_a_row < MAX_UNAVAILABLE_IN_A_ROW;
         let is_stalled = cannot_read && could_start && (is_slow || progress.is_fair);
-        let has_reason = progress.is_fair || progress.is_throttled;
+        let is_stall_expected = progress.is_fair || progress.is_throttled;
 
         self.stalled_for = if is_stalled { self.stalled_for + 1 } else { 0 };
-        self.is_needed = self.stalled_for >= if has_reason { 1 } else { STALL_TICKS };
+        self.is_needed = self.stalled_for >= if is_stall_expected { 1 } else { STALL_TICKS };
         self.has_blocked_event &= self.is_needed;
         if self.is_needed {
             self.scans_until = clock.tick + LINGER_TICKS;
@@ -231,6 +234,7 @@ impl Lookahead {
         }
         self.notes.iter().any(|((kind, tenant), notes)| {
             let mut candidates = notes.candidates(lanes).peekable();
+            // An event is blocked if it would start soon in memory, and so would each type among its predecessors.
             let is_held_back = candidates.peek().is_some()
                 && would_start_soon(kind, tenant)
                 && candidates.any(|kinds| self.aggregates.names(kinds).all(|other| would_start_soon(other, tenant)));

@@ -61,8 +61,8 @@ impl Mix {
         }
     }
 
-    /// Returns the handlers that have a share, and compete with the others for their workers or for one of these
-    /// limits.
+    /// Returns the handlers that have a share, and could not run more calls anyway: their workers are all busy, or
+    /// their limit is among the `exhausted` ones. Moving events into the database would not help them.
     pub(super) fn competitors(
         &mut self,
         last_read: u64,
@@ -71,6 +71,7 @@ impl Mix {
         exhausted: &BTreeSet<LimitId>,
     ) -> BTreeSet<HandlerId> {
         self.series.retain(|_, series| series.last_sequence > last_read);
+        // The estimated time that each handler needs for its interleaved events.
         let mut work = BTreeMap::<HandlerId, Duration>::new();
         let mut competitors = BTreeSet::new();
         for (kind, series) in &self.series {
@@ -80,8 +81,8 @@ impl Mix {
                 admission.time_for_event().unwrap_or(DEFAULT_CALL_DURATION) * series.events;
             let has_capacity = workers.pools_of(&route).any(|(_, pool, _)| pool.free_capacity() > 0);
             // Per-tenant limits and half-open probes need specific events, and not just any.
-            let takes_any = !admission.quota().is_per_tenant && !admission.is_down();
-            if takes_any && (!has_capacity || exhausted.contains(&admission.limit())) {
+            let takes_any_event = !admission.quota().is_per_tenant && !admission.is_down();
+            if takes_any_event && (!has_capacity || exhausted.contains(&admission.limit())) {
                 competitors.insert(route.handler_id);
             }
         }

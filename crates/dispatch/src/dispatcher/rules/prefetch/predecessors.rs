@@ -12,7 +12,7 @@ use std::sync::Arc;
 use super::super::handler::stable_hash;
 
 /// The cache keeps between this many and twice as many aggregates, in two generations. That takes about 5 MiB.
-const REMEMBERED: usize = 50_000;
+const AGGREGATES_PER_GENERATION: usize = 50_000;
 
 /// A set of types, with a bit for each of the first 64 that the lookahead scan has seen.
 pub(super) type Kinds = u64;
@@ -20,6 +20,7 @@ pub(super) type Kinds = u64;
 /// The earlier events of an aggregate that have other types than the event itself.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Predecessors {
+    /// The types of these events, and the sequence of the latest one.
     kinds: Kinds,
     last_sequence: u64,
 }
@@ -44,6 +45,7 @@ struct LastEvent {
 pub(super) struct Aggregates {
     /// The type that each bit of `Kinds` stands for.
     kinds: Vec<Arc<str>>,
+    /// The two generations of the cache. When `newer` is full, it replaces `older`.
     newer: HashMap<u64, LastEvent>,
     older: HashMap<u64, LastEvent>,
 }
@@ -61,7 +63,7 @@ impl Aggregates {
                 last_sequence: last.sequence,
             },
         };
-        if self.newer.len() >= REMEMBERED {
+        if self.newer.len() >= AGGREGATES_PER_GENERATION {
             self.older = take(&mut self.newer);
         }
         self.newer.insert(key, LastEvent { sequence, kind, predecessors });
@@ -86,15 +88,16 @@ impl Aggregates {
 mod tests {
     use super::*;
 
+    /// Only the first 64 of 70 types get a bit. An aggregate is remembered for one generation, but not for two.
     #[test]
     fn beyond_the_bounds_of_types_and_aggregates_an_event_has_no_predecessors() {
         let mut aggregates = Aggregates::default();
         let mut add = |key: usize, kind: usize| aggregates.add(&key.to_string(), &kind.to_string().into(), 1, 0).kinds;
         (0..70).for_each(|number| _ = add(number, number));
         assert_eq!((add(63, 0), add(64, 0)), (1 << 63, 0));
-        (100..REMEMBERED + 100).for_each(|key| _ = add(key, 0));
+        (100..AGGREGATES_PER_GENERATION + 100).for_each(|key| _ = add(key, 0));
         assert_eq!(add(1, 0), 1 << 1);
-        (REMEMBERED..2 * REMEMBERED + 100).for_each(|key| _ = add(key, 0));
+        (AGGREGATES_PER_GENERATION..2 * AGGREGATES_PER_GENERATION + 100).for_each(|key| _ = add(key, 0));
         assert_eq!(add(2, 0), 0);
     }
 }

@@ -55,25 +55,26 @@ impl<'a, M> Candidates<'a, M> {
 
     /// Chooses the lane for the next probe of the circuit breaker that blocks these tenants, which must be sorted.
     fn choose(&self, admissions: &mut AdmissionController, tenants: &[&Tenant]) {
+        // All these tenants share one breaker, so any of them serves to look it up.
         let Some(any) = tenants.first() else { return };
         let Some(breaker) = admissions.get(self.handler_id).and_then(|admission| admission.open_breaker_for(any))
         else {
             return;
         };
         let Some(probe) = breaker.wanted() else { return };
-        let (chosen, probe_time) = (breaker.candidate.clone(), breaker.next_probe().max(self.now));
+        let (earlier_choice, probe_time) = (breaker.candidate.clone(), breaker.next_probe().max(self.now));
         // The rotation continues after the tenant of the last probe.
         let (behind, ahead) = tenants.split_at(tenants.partition_point(|tenant| !breaker.is_ahead(tenant)));
         let mut is_admitted = |tenant: &Tenant| {
             admissions.earliest_start(self.handler_id, Attempt::Retry, Some(tenant), self.now) <= probe_time
         };
         // Keep an earlier choice: its event may take a while to load, and newer events can keep arriving.
-        let stays = chosen.is_some_and(|(queue, position)| {
+        let keeps_earlier_choice = earlier_choice.is_some_and(|(queue, position)| {
             self.queues.contains(&&queue)
                 && self.schedule.is_waiting_at(&queue, &position)
                 && is_admitted(&position.tenant)
         });
-        if stays {
+        if keeps_earlier_choice {
             return;
         }
         let round_robin: Vec<_> = ahead.iter().chain(behind).filter(|tenant| is_admitted(tenant)).collect();

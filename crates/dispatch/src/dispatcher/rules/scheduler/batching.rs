@@ -38,7 +38,8 @@ impl Batching<'_> {
         else {
             return vec![schedule.start_run(key, 1)];
         };
-        // During a deployment, another worker may have a limit for the handler. A group would count as one call.
+        // During a deployment, another worker may have set a limit for the handler. A group would exceed that limit,
+        // because it counts as one call but makes one per event.
         let is_limited_group = offer.has_groups && admission.quota().is_limited();
         if offer.batch == 1
             || is_limited_group
@@ -47,7 +48,8 @@ impl Batching<'_> {
         {
             return vec![schedule.start_run(key, 1)];
         }
-        // A call counts for one tenant, and the events of a group share the settings of their transaction.
+        // All events must have the same tenant if limits count per tenant, or in a group, whose transaction has the
+        // settings of one tenant.
         let has_one_tenant = admission.quota().is_per_tenant || offer.has_groups;
         let own_tenant = first.tenant.clone();
         let has_tenant = |tenant: &Tenant| !has_one_tenant || *tenant == own_tenant;
@@ -55,7 +57,7 @@ impl Batching<'_> {
             worker.options().handlers.position_for(kind) == Some(offer.handler) && !admissions.is_paused(kind)
         };
         let belongs = |item: &Item<M>| has_type(&item.kind) && has_tenant(&item.tenant);
-        let max_lanes = if offer.has_groups { self.share_of_lanes() } else { usize::MAX };
+        let max_lanes = if offer.has_groups { self.max_lanes_per_group() } else { usize::MAX };
         let only_tenant = (has_one_tenant && schedule.is_by_tenant()).then_some(&own_tenant);
         let mut search_budget = SEARCH_BUDGET_PER_EVENT * offer.batch;
 
@@ -94,7 +96,7 @@ impl Batching<'_> {
     ///
     /// The events of a group wait for each other. So the lanes are spread over the free capacity of the workers, and
     /// share a transaction only if they would have to wait anyway.
-    fn share_of_lanes(&self) -> usize {
+    fn max_lanes_per_group(&self) -> usize {
         let capacity: usize = self.context.workers.pools_of(self.route).map(|(_, pool, _)| pool.free_capacity()).sum();
         self.handler_queues.lanes().div_ceil(capacity.max(1))
     }
@@ -127,7 +129,7 @@ impl BatchCapacity {
         let mut taken = 0;
         for item in events.take(self.events) {
             if item.size > self.bytes {
-                // Nothing else fits beside an event that is too large.
+                // The size limit is reached, so close the task for all further lanes, too.
                 self.events = 0;
                 return taken;
             }

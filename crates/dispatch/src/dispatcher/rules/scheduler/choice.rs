@@ -35,6 +35,7 @@ impl WorkerSelector<'_> {
         let Self { workers, route, tick, .. } = *self;
         let pools = || workers.pools_of(route).map(|(_, pool, _)| pool);
         let has_healthy = pools().any(|pool| pool.has_healthy_worker());
+        // Unhealthy workers are avoided only if there is a healthy one.
         let is_trusted = |worker: &WorkerState| !has_healthy || !worker.is_unhealthy();
         // An unhealthy worker still gets one event per tick, which shows whether it has recovered.
         let Some(any) = self.least_busy(|available, worker| is_trusted(worker) || available.last_served != Some(tick))
@@ -45,32 +46,34 @@ impl WorkerSelector<'_> {
         // An event that has never failed can go to any worker.
         let Some(history) = failure_history.note_offered(key, tick) else { return any };
         let waits_for_best = history.waited(tick) < BEST_WORKER_WAIT_TICKS;
-        let has_untried = pools()
+        let has_untried_worker = pools()
             .flat_map(|pool| pool.members())
             .any(|address| !history.has_failed_at(address) && workers.get(address).is_some_and(is_trusted));
         // The best worker is one on which the event has not failed. Suspects (events that ran during a worker's crash)
         // are also kept apart: if a worker crashes with only one suspect, the poison event is identified.
         let is_best = |address: &WorkerAddress, worker: &WorkerState| {
-            (!has_untried || !history.has_failed_at(address))
+            (!has_untried_worker || !history.has_failed_at(address))
                 && (crash_count == CrashCount::None || !worker.has_suspect(CrashCount::Once))
         };
         // After the wait, it is enough that no worker gets two repeated suspects.
-        let is_fit = |worker: &WorkerState| crash_count < CrashCount::Again || !worker.has_suspect(CrashCount::Again);
+        let is_acceptable =
+            |worker: &WorkerState| crash_count < CrashCount::Again || !worker.has_suspect(CrashCount::Again);
         self.least_busy(|available, worker| is_trusted(worker) && is_best(&available.address, worker))
-            .or_else(|| self.least_busy(|_, worker| is_trusted(worker) && !waits_for_best && is_fit(worker)))
+            .or_else(|| self.least_busy(|_, worker| is_trusted(worker) && !waits_for_best && is_acceptable(worker)))
             .unwrap_or(WorkerChoice::Later)
     }
 
     /// Chooses the least busy worker that can take the task and satisfies `fits`.
     fn least_busy(&self, fits: impl Fn(&AvailableWorker, &WorkerState) -> bool) -> Option<WorkerChoice> {
-        let firsts = self.workers.pools_of(self.route).filter_map(|(id, pool, offer)| {
+        // Each pool keeps its workers sorted by load, so take the first one that fits from each pool.
+        let best_per_pool = self.workers.pools_of(self.route).filter_map(|(id, pool, offer)| {
             let may_queue = !self.needs_free_capacity && !self.reserved.contains(&id);
             let mut usable =
                 pool.available_workers().take_while(|available| may_queue || available.has_free_capacity());
             let first = usable.find(|one| self.workers.get(&one.address).is_some_and(|worker| fits(one, worker)));
             Some((first?, offer))
         });
-        let (available, offer) = firsts.min_by_key(|(available, _)| *available)?;
+        let (available, offer) = best_per_pool.min_by_key(|(available, _)| *available)?;
         Some(WorkerChoice::Worker(available.address.clone(), *offer))
     }
 }

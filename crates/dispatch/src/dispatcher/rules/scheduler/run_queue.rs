@@ -86,6 +86,7 @@ impl RunQueue {
         if let Some(priority) = handler_queues.priority.take() {
             self.order.remove(&priority);
         }
+        // The handler's next queue is the better of two: its first queue of first attempts, and its first of retries.
         let firsts = handler_queues.open.iter().filter_map(BTreeSet::first);
         let next =
             firsts.map(|(precedence, queue)| ((admission.rank(queue), *precedence, admission.id()), queue)).min();

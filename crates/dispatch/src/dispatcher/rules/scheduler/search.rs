@@ -52,7 +52,8 @@ pub(super) fn search<M>(
     };
     if !check.admits_any() {
         if queue.is_retry && !check.admission().breaker_applies_to(Attempt::First) {
-            // The handler may still admit first attempts.
+            // The handler runs independent jobs, so its open circuit breaker blocks only retries. Block only this
+            // queue.
             return SearchResult::QueueIsBlocked(QueueBlockReason {
                 opening: check.next_opening(),
                 ..QueueBlockReason::default()

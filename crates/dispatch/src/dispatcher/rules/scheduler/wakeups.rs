@@ -15,9 +15,9 @@ pub(super) struct Wakeups {
     /// The handlers to recheck in the next round.
     due: BTreeSet<HandlerId>,
     /// The handlers to recheck at a given time, earliest first.
-    at_a_time: BTreeSet<(Time, HandlerId)>,
+    by_time: BTreeSet<(Time, HandlerId)>,
     /// The handlers to recheck when a call that counted against their limit ends.
-    after_a_call: BTreeSet<(LimitId, HandlerId)>,
+    by_limit: BTreeSet<(LimitId, HandlerId)>,
 }
 
 impl Wakeups {
@@ -26,35 +26,35 @@ impl Wakeups {
     }
 
     pub(super) fn at(&mut self, time: Time, handler_id: HandlerId) {
-        self.at_a_time.insert((time, handler_id));
+        self.by_time.insert((time, handler_id));
     }
 
     pub(super) fn after_call_of(&mut self, limit: LimitId, handler_id: HandlerId) {
-        self.after_a_call.insert((limit, handler_id));
+        self.by_limit.insert((limit, handler_id));
     }
 
     /// Wakes the handlers that wait for a call with this limit to end.
     pub(super) fn call_has_ended(&mut self, limit: LimitId) {
         let of_limit = (limit, HandlerId::MIN)..=(limit, HandlerId::MAX);
-        for (_, handler_id) in self.after_a_call.range(of_limit).copied().collect::<Vec<_>>() {
-            self.after_a_call.remove(&(limit, handler_id));
+        for (_, handler_id) in self.by_limit.range(of_limit).copied().collect::<Vec<_>>() {
+            self.by_limit.remove(&(limit, handler_id));
             self.due.insert(handler_id);
         }
     }
 
-    /// Wakes all blocked handlers in the next round. Every blocked handler is listed in `after_a_call`.
+    /// Wakes all blocked handlers in the next round. Every blocked handler is listed in `by_limit`.
     pub(super) fn wake_all(&mut self) {
-        self.due.extend(take(&mut self.after_a_call).into_iter().map(|(_, handler_id)| handler_id));
+        self.due.extend(take(&mut self.by_limit).into_iter().map(|(_, handler_id)| handler_id));
     }
 
     pub(super) fn next_time(&self) -> Option<Time> {
-        self.at_a_time.first().map(|(time, _)| *time)
+        self.by_time.first().map(|(time, _)| *time)
     }
 
     /// Returns the handlers to recheck in a round that begins now.
     pub(super) fn take_due(&mut self, now: Time) -> BTreeSet<HandlerId> {
         while self.next_time().is_some_and(|time| time <= now) {
-            self.due.extend(self.at_a_time.pop_first().map(|(_, handler_id)| handler_id));
+            self.due.extend(self.by_time.pop_first().map(|(_, handler_id)| handler_id));
         }
         take(&mut self.due)
     }

@@ -2,8 +2,8 @@
 //!
 //! The database has decided which events are done. The worker's [`TaskResponse`] only explains why the others are not.
 //!
-//! The events of one aggregate wait in a *lane* of the [`KeyedScheduler`], and a [`LaneRun`] is a task's events of one lane. For
-//! each lane in the task, the first row of this table that fits applies:
+//! The events of one aggregate wait in a *lane* of the [`KeyedScheduler`], and a [`LaneRun`] is a task's events of one
+//! lane. For each lane in the task, the first row of this table that fits applies:
 //!
 //! | what is known | what happens |
 //! | --- | --- |
@@ -106,22 +106,22 @@ impl TaskOutcome {
             )
         );
         // The index of the event at which a group has failed, counted from the first event of the current run.
-        let mut culprit = task.failed_event.filter(|_| is_batch && matches!(response, TaskResponse::Failed(..)));
-        let has_culprit = culprit.is_some();
+        let mut failed_index = task.failed_event.filter(|_| is_batch && matches!(response, TaskResponse::Failed(..)));
+        let has_failed_index = failed_index.is_some();
         for LaneRun { key, locations, done } in &task.runs {
             if *done > 0 {
                 applier.finish(key, *done);
             } else if matches!(response, TaskResponse::Returned | TaskResponse::Lost) {
                 applier.lanes.start_again(key);
-            } else if has_culprit {
-                applier.regroup(key, culprit);
+            } else if has_failed_index {
+                applier.regroup(key, failed_index);
             } else if is_batch && !is_unrelated_to_events {
                 applier.lanes.split_run(key);
                 applier.lanes.start_again(key);
             } else {
                 applier.fail(key);
             }
-            culprit = culprit.and_then(|index| index.checked_sub(locations.len()));
+            failed_index = failed_index.and_then(|index| index.checked_sub(locations.len()));
         }
         applier.failed
     }
@@ -145,13 +145,13 @@ impl<M> OutcomeApplier<'_, M> {
         self.postpone_if_wanted(key);
     }
 
-    /// Restarts a lane after its group has failed. `culprit` is the index of the event at which the group failed,
+    /// Restarts a lane after its group has failed. `failed_index` is the index of the event at which the group failed,
     /// counted from this lane's first event. It is `None` if that event was in an earlier lane.
     ///
     /// The failure does not count as an attempt, because another event of the group may have caused it. `RetryLater` is
     /// honoured, since the event must not run again before the requested time.
-    fn regroup(&mut self, key: &Arc<str>, culprit: Option<usize>) {
-        if let Some(index) = culprit {
+    fn regroup(&mut self, key: &Arc<str>, failed_index: Option<usize>) {
+        if let Some(index) = failed_index {
             let postponement = match self.response {
                 TaskResponse::Failed(retry_later @ FailureKind::RetryLater { .. }, reason) => {
                     Some(FailedTry::new(*retry_later, reason.clone()))
@@ -176,26 +176,29 @@ impl<M> OutcomeApplier<'_, M> {
 
     /// Attributes the failure of a lane's first event to the event or the worker, and schedules the retry.
     ///
-    /// The keyed scheduler counts [`FailureKind::Event`] and [`FailureKind::TimedOut`] as attempts, and makes a dead letter at
-    /// once after [`FailureKind::Rejected`]. It counts [`FailureKind::Server`] only if that keeps happening while other events
-    /// succeed, and the other failures never.
+    /// The keyed scheduler counts [`FailureKind::Event`] and [`FailureKind::TimedOut`] as attempts, and makes a dead
+    /// letter at once after [`FailureKind::Rejected`]. It counts [`FailureKind::Server`] only if that keeps happening
+    /// while other events succeed, and the other failures never.
     fn fail(&mut self, key: &Arc<str>) {
         let Some(first) = self.lanes.first(key) else { return };
         let attempts = first.tries.record.attempts;
         let worker = &self.task.address;
-        let suspects = FailureSource {
+        let source = FailureSource {
             key,
             worker,
-            // If the handler was told that it is the last attempt, no other worker gets the event.
+            // This flag lets `attribute_failure` give the event to another worker instead of making it a dead letter.
+            // It stays unset if the handler was already told that this attempt is the last.
             is_last_attempt: attempts + 1 >= self.task.retries.attempts && !self.task.is_last_attempt,
             is_only_suspect: self.task.is_only_suspect,
             has_other_worker: self.context.workers.have_another_for(&first.kind, worker),
         };
-        let (failure, reason) = self.failure_history.attribute_failure(self.response, suspects);
+        let (failure, reason) = self.failure_history.attribute_failure(self.response, source);
         if *self.response == TaskResponse::Silence {
-            // Each new worker triggers an early retry. If the event crashes each of them, those retries have to count.
+            // Early retries normally cost no attempt, and each new worker triggers one. An event that crashes every new
+            // worker would then never use up its attempts, so count this one.
             self.lanes.schedule().set_early(key, false);
         }
+        // Keep to what the handler was told about the last attempt. After a crash, the retry rules decide instead.
         let is_last = (*self.response != TaskResponse::Silence).then_some(self.task.is_last_attempt);
         let FailureContext { is_outage, .. } = self.context;
         let stack = self.task.stack.clone();

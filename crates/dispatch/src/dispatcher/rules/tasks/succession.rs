@@ -24,30 +24,31 @@ impl Tasks {
         clock: Clock,
     ) -> Vec<(&WorkerTask, Vec<i64>, LongJobOptions)> {
         let row = |location| if let EventLocation::Stored(row) = location { Some(row) } else { None };
-        let slow = self.open.values().filter(|task| task.timeout > LONG_JOB_THRESHOLD);
-        slow.filter_map(|task| {
-            let rows: Vec<_> = task.locations().map(row).collect::<Option<_>>()?;
-            let worker = workers.get(&task.address)?;
-            let mut permit = task.permit;
-            // The next owner runs its own half-open probes.
-            permit.is_probe = false;
-            let options = LongJobOptions {
-                worker: stable_hash(&task.address),
-                events: rows.len(),
-                permit,
-                attempts: task.retries.attempts,
-                retry_for: task.retries.retry_for,
-                backoff: task.retries.backoff,
-                on_dead: task.retries.on_dead,
-                is_last_attempt: task.is_last_attempt,
-                timeout: task.timeout,
-                took: clock.now.saturating_sub(task.started),
-                ticks_left: task.last_tick(worker).saturating_sub(clock.tick),
-                max_silence: worker.options().max_silence,
-            };
-            Some((task, rows, options))
-        })
-        .collect()
+        let long_running = self.open.values().filter(|task| task.timeout > LONG_JOB_THRESHOLD);
+        long_running
+            .filter_map(|task| {
+                let rows: Vec<_> = task.locations().map(row).collect::<Option<_>>()?;
+                let worker = workers.get(&task.address)?;
+                let mut permit = task.permit;
+                // The next owner runs its own half-open probes.
+                permit.is_probe = false;
+                let options = LongJobOptions {
+                    worker: stable_hash(&task.address),
+                    events: rows.len(),
+                    permit,
+                    attempts: task.retries.attempts,
+                    retry_for: task.retries.retry_for,
+                    backoff: task.retries.backoff,
+                    on_dead: task.retries.on_dead,
+                    is_last_attempt: task.is_last_attempt,
+                    timeout: task.timeout,
+                    took: clock.now.saturating_sub(task.started),
+                    ticks_left: task.last_tick(worker).saturating_sub(clock.tick),
+                    max_silence: worker.options().max_silence,
+                };
+                Some((task, rows, options))
+            })
+            .collect()
     }
 
     /// Converts a former owner's job into an ended task, so that its events get a commit check.
@@ -64,7 +65,8 @@ impl Tasks {
             took: options.took,
             ..WorkerTask::default()
         };
-        // The failure of a batch must not count against the only one of its events that is loaded.
+        // If only some of the job's events are loaded, treat it as lost. Otherwise the failure of a whole batch could
+        // count against the one event that is in memory.
         let response = if task.locations().count() == options.events { response } else { TaskResponse::Lost };
         if !task.runs.is_empty() {
             self.ended.push((task, response));

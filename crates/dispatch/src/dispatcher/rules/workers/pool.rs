@@ -52,7 +52,7 @@ pub(crate) struct Pool {
     members: BTreeSet<WorkerAddress>,
     available_workers: BTreeSet<AvailableWorker>,
     /// How many members are healthy, and their total free capacity.
-    healthy: usize,
+    healthy_workers: usize,
     free_capacity: usize,
 }
 
@@ -77,7 +77,7 @@ impl Pool {
     }
 
     pub(crate) fn has_healthy_worker(&self) -> bool {
-        self.healthy > 0
+        self.healthy_workers > 0
     }
 
     /// Returns how many further tasks its healthy workers would start at once.
@@ -95,7 +95,7 @@ impl Pool {
             has_batches,
             members: BTreeSet::new(),
             available_workers: BTreeSet::new(),
-            healthy: 0,
+            healthy_workers: 0,
             free_capacity: 0,
         }
     }
@@ -111,10 +111,10 @@ impl Pool {
     }
 
     /// Replaces the status of a member.
-    pub(super) fn change(&mut self, address: &WorkerAddress, before: WorkerStatus, now: WorkerStatus) {
-        if before != now {
+    pub(super) fn change(&mut self, address: &WorkerAddress, before: WorkerStatus, after: WorkerStatus) {
+        if before != after {
             self.remove_from_totals(address, before);
-            self.add_to_totals(address, now);
+            self.add_to_totals(address, after);
         }
     }
 
@@ -122,7 +122,7 @@ impl Pool {
     fn add_to_totals(&mut self, address: &WorkerAddress, status: WorkerStatus) {
         self.available_workers.extend(AvailableWorker::of(address, status));
         if !status.is_unhealthy {
-            self.healthy += 1;
+            self.healthy_workers += 1;
             self.free_capacity += status.free_capacity;
         }
     }
@@ -133,7 +133,7 @@ impl Pool {
             self.available_workers.remove(&available);
         }
         if !status.is_unhealthy {
-            self.healthy -= 1;
+            self.healthy_workers -= 1;
             self.free_capacity -= status.free_capacity;
         }
     }

@@ -53,7 +53,7 @@ pub(crate) struct WorkerState {
     /// How many tasks the worker's last request listed.
     listed: usize,
     /// The number of consecutive failures.
-    failures: u32,
+    failures_in_a_row: u32,
     /// The tick of its last task.
     last_served: Option<Tick>,
     speed: Speed,
@@ -75,7 +75,7 @@ impl WorkerState {
 
     /// Returns whether the worker has failed so often in a row that other workers are preferred.
     pub(crate) fn is_unhealthy(&self) -> bool {
-        self.failures >= UNHEALTHY_AFTER_FAILURES
+        self.failures_in_a_row >= UNHEALTHY_AFTER_FAILURES
     }
 
     /// Returns whether the worker has a task with at least this crash count.
@@ -96,7 +96,8 @@ impl WorkerState {
         self.tasks + self.other_tasks == 0
     }
 
-    /// Returns whether the worker has stopped without a task, and has sent nothing since.
+    /// Returns whether the worker has probably exited: its last request said that it was stopping and listed no task,
+    /// and more than a tick has passed since.
     pub(crate) fn has_ended(&self, tick: Tick) -> bool {
         self.concurrency == 0 && self.listed == 0 && tick - self.last_request > 1
     }
@@ -114,10 +115,11 @@ impl WorkerState {
     /// Returns the worker's load, in thousandths of its concurrency. `None` if it can take no task.
     fn load(&self, clock: Clock) -> Option<usize> {
         // A fast worker may have this many tasks queued beyond its concurrency.
-        let ahead = (self.speed.at(clock.now).before / QUEUE_AHEAD_DIVISOR).min(MAX_QUEUED_PER_SLOT * self.concurrency);
+        let extra_tasks =
+            (self.speed.at(clock.now).previous / QUEUE_AHEAD_DIVISOR).min(MAX_QUEUED_PER_SLOT * self.concurrency);
         let tasks = self.tasks + self.other_tasks;
         let is_present = !self.is_unreachable && clock.tick - self.last_request <= ABSENT_AFTER_TICKS;
-        (is_present && tasks < self.concurrency + ahead).then(|| FULL * tasks / self.concurrency)
+        (is_present && tasks < self.concurrency + extra_tasks).then(|| FULL * tasks / self.concurrency)
     }
 
     /// Returns how many further tasks it would start at once.
@@ -171,8 +173,8 @@ impl WorkerState {
 
     /// Restarts the heartbeat timeout, so that the worker has time to reconnect after a NATS outage.
     pub(super) fn reset_silence(&mut self, tick: Tick) {
-        // A long `max_silence` does not restart. Otherwise repeated short outages could leave tasks with a dead worker
-        // forever.
+        // A worker that was already silent before the outage gets only the default timeout again, and not its whole
+        // `max_silence`. Otherwise repeated short outages could leave tasks with a dead worker forever.
         let excused_until = if self.is_away { tick.saturating_sub(self.extra_silence()) } else { tick };
         self.last_request = self.last_request.max(excused_until);
     }
@@ -198,11 +200,11 @@ impl WorkerState {
     }
 
     pub(super) fn note_success(&mut self) {
-        self.failures = 0;
+        self.failures_in_a_row = 0;
     }
 
     pub(super) fn note_failure(&mut self) {
-        self.failures = self.failures.saturating_add(1);
+        self.failures_in_a_row = self.failures_in_a_row.saturating_add(1);
     }
 
     /// Records the tasks that the worker has listed. Returns whether its inherited calls have changed.
@@ -233,9 +235,10 @@ impl WorkerState {
 /// How many tasks a worker has finished in one [`SPEED_WINDOW`], and in the period before it.
 #[derive(Clone, Copy, Debug, Default)]
 struct Speed {
+    /// The number of the current window, counted from time zero.
     period: u128,
     current: usize,
-    before: usize,
+    previous: usize,
 }
 
 impl Speed {
@@ -245,7 +248,7 @@ impl Speed {
         if period == self.period {
             self
         } else {
-            Self { period, current: 0, before: if period == self.period + 1 { self.current } else { 0 } }
+            Self { period, current: 0, previous: if period == self.period + 1 { self.current } else { 0 } }
         }
     }
 }
