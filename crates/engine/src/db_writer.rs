@@ -34,8 +34,8 @@ pub(crate) const JOB_TIMEOUT: Duration = Duration::from_secs(30);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(3);
 
-/// Each statement has to see what was committed before it, whatever the database's default is. If the connection is
-/// lost and the server does not notice, the locks of the transaction must not stay.
+/// Begins a transaction in which each statement sees all earlier commits, whatever the default isolation level is. The
+/// timeout releases the transaction's locks if the connection is lost and the server does not notice.
 const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL idle_in_transaction_session_timeout = '10s'";
 /// Sets a short lock timeout. A handler's transaction may have locked the row of an event, and waiting for the row
 /// would delay the heartbeat.
@@ -90,7 +90,7 @@ pub enum DbJob {
     },
     /// Continue at this position, in the stream that was created at this time.
     MoveTo(OwnerToken, i64, Position),
-    /// Read the end of the journal of the stream with this name.
+    /// Read the end of the journal of the stream with this name. The token is `None` before this process is the owner.
     JournalEnd(Option<OwnerToken>, String),
     /// Read the journal's floor (its lowest sequence), if this stream is on the built-in NATS server of `waljet serve`.
     StoreFloor(String),
@@ -129,7 +129,7 @@ pub enum DbJob {
     HandOver(OwnerToken, HandoverChange),
     /// Change and read the long jobs that outlive their owners.
     SyncJobs(OwnerToken, JobChanges),
-    /// As a former owner, pass on what workers say about their long jobs.
+    /// As a former owner, store the workers' updates about their long jobs, so that the current owner sees them.
     ReportJobs(OwnerToken, Vec<JobReport>),
     /// Find out which of these events are done.
     Check(OwnerToken, Vec<EventLocation>),
@@ -195,7 +195,7 @@ pub enum DbReply {
     Declaration(Declaration),
     /// The checked events that are done.
     Committed(HashSet<EventLocation>),
-    /// A lock was not available, so nothing was changed. The job must be retried.
+    /// A lock was not available, so nothing was changed. `DbWriter::perform` returns the job in this, for a retry.
     Locked(Option<Box<DbJob>>),
     /// The job is done, and has no result.
     Done,
@@ -290,6 +290,7 @@ impl DbWriter {
                 None if job.owned().is_some() && !matches!(job, DbJob::Release(_)) => return Ok(DbReply::NotOwner),
                 None => self.pool.dedicated().await?,
             };
+            // The two cleanup jobs begin and end one transaction between them, so neither is wrapped in another.
             let reply = if job.only_reads() || matches!(job, DbJob::HoldCleanUp(_) | DbJob::ReleaseCleanUp) {
                 perform(&mut *connection, job).await?
             } else {
@@ -312,8 +313,8 @@ impl DbJob {
     /// Logs the dead letters that this job has stored. The reason is omitted, because a handler's error may contain
     /// event data.
     fn log_dead_letters(&self, consumer: &str) {
-        let Self::Command(_, done) = self else { return };
-        for (_, dead) in done.retry_updates().into_iter().filter(|(_, tried)| tried.next.is_none()) {
+        let Self::Command(_, storage_command) = self else { return };
+        for (_, dead) in storage_command.retry_updates().into_iter().filter(|(_, tried)| tried.next.is_none()) {
             let hint = command(format!("dead-letters list {}", shell_option("--consumer", consumer)));
             let code = "consumer-handler";
             tracing::error!(

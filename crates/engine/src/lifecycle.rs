@@ -113,7 +113,8 @@ impl ConsumerService {
     /// events.
     async fn add(&self) -> Result<(), Fault> {
         if self.origin.is_some() {
-            // Later rounds see the declaration and keep all events, so a dispatcher needs no second connection.
+            // Workers have declared this consumer, and later rounds see the declaration and keep all its events. So it
+            // is enough to wait for the running round, and the lock need not be held while the position is stored.
             self.block_cleanup(&self.keeper).await?;
             self.perform(DbJob::ReleaseCleanUp).await?;
             return self.store_first_position().await;
@@ -141,19 +142,19 @@ impl ConsumerService {
 
     /// Inserts the consumer at its start position, once the journal has reached that position.
     async fn store_first_position(&self) -> Result<(), Fault> {
-        let seen = self.retry_until_response(|| self.broker.inspect_for_new_reader()).await?;
-        let beginning = Position::new(seen.first - 1, 0);
+        let stream_state = self.retry_until_response(|| self.broker.inspect_for_new_reader()).await?;
+        let beginning = Position::new(stream_state.first - 1, 0);
         let position = match self.start {
-            StartPosition::First => self.before_evicted(&seen).await?.unwrap_or(beginning),
-            StartPosition::New => seen.last,
+            StartPosition::First => self.before_evicted(&stream_state).await?.unwrap_or(beginning),
+            StartPosition::New => stream_state.last,
             StartPosition::At(time) => self.last_before(time).await?.unwrap_or(beginning),
         };
         let loss = match self.origin {
-            Some(origin) => origin.loss(&seen, self.is_complete_since(origin).await?),
+            Some(origin) => origin.loss(&stream_state, self.is_complete_since(origin).await?),
             None => None,
         };
         // If events were lost, store a position before the loss, so that every owner detects the gap.
-        let (created, position) = loss.unwrap_or((seen.created, position));
+        let (created, position) = loss.unwrap_or((stream_state.created, position));
         JournalEnd::wait_for(position.sequence, || self.journal_end()).await?;
         let name = self.name.clone();
         let stream = self.broker.stream.clone();
@@ -167,10 +168,10 @@ impl ConsumerService {
         }
     }
 
-    /// Returns the position before the events that the built-in NATS server has evicted, for a reader that can read
-    /// only from that server.
-    async fn before_evicted(&self, seen: &Seen) -> Result<Option<Position>, Fault> {
-        if seen.first <= 1 {
+    /// Returns the position before the oldest event that the built-in NATS server has evicted and can restore. Returns
+    /// `None` if there is no such event before the first message that this process can read.
+    async fn before_evicted(&self, stream_state: &Seen) -> Result<Option<Position>, Fault> {
+        if stream_state.first <= 1 {
             return Ok(None);
         }
         let first = self.retry_until_response(|| self.broker.inspect(Position::default())).await?.first;
@@ -182,19 +183,19 @@ impl ConsumerService {
     async fn wait_for_evicted(&self, broker: &Broker, position: Position) -> Result<Seen, Fault> {
         let (inspect, next) =
             (|| self.retry_until_response(move || broker.inspect_to_begin(position)), position.sequence + 1);
-        let mut seen = inspect().await?;
-        if seen.first > next && self.store_floor().await?.is_some_and(|floor| floor <= next) {
+        let mut stream_state = inspect().await?;
+        if stream_state.first > next && self.store_floor().await?.is_some_and(|floor| floor <= next) {
             tracing::info!(target: LOG, consumer = self.name, next, "waiting for waljet serve to store earlier events");
             for _ in 0..MAX_STORE_POLLS {
                 sleep(RETRY_DELAY).await;
                 // For a moment, the new server has no stream.
-                seen = inspect().await.unwrap_or(seen);
-                if seen.first <= next {
+                stream_state = inspect().await.unwrap_or(stream_state);
+                if stream_state.first <= next {
                     break;
                 }
             }
         }
-        Ok(seen)
+        Ok(stream_state)
     }
 
     async fn store_floor(&self) -> Result<Option<u64>, Fault> {
@@ -204,12 +205,13 @@ impl ConsumerService {
         }
     }
 
-    /// Returns whether the stream shows that it has lost nothing that it stored since a declaration.
+    /// Returns whether the stream provably still has every message that it stored after the declaration.
     async fn is_complete_since(&self, DeclarationOrigin { time, mark }: DeclarationOrigin) -> Result<bool, Fault> {
         if self.last_before(time).await?.is_some() {
             return Ok(true);
         }
-        // The stream's `max_age` cannot rule out a purge. The relay's checkpoint can, so it decides if there is one.
+        // The remaining evidence, the stream's `max_age`, cannot rule out a purge. The relay's checkpoint (`mark`) can,
+        // so if there is one, leave the decision to `DeclarationOrigin::loss`, which compares it with the stream.
         if mark.is_some() {
             return Ok(false);
         }
@@ -228,12 +230,12 @@ impl ConsumerService {
     /// Retries a request about the stream until NATS responds.
     async fn retry_until_response<T, F: Future<Output = Result<T, Refused>>>(
         &self,
-        ask: impl Fn() -> F,
+        request: impl Fn() -> F,
     ) -> Result<T, Fault> {
         let stream = &self.broker.stream;
         let mut failures = Repeats::default();
         loop {
-            match ask().await {
+            match request().await {
                 Ok(response) => return Ok(response),
                 Err(Refused::NotFound) => {
                     let hint = self.hint(Situation::StreamIsMissing);
@@ -270,7 +272,7 @@ impl ConsumerService {
             return Err(Fault::new(SETTINGS, what).hint(self.hint(Situation::StreamIsAnother)).into());
         }
         let broker = self.broker.for_reader(&self.replays);
-        let seen = Box::pin(self.wait_for_evicted(&broker, takeover.position)).await?;
+        let stream_state = Box::pin(self.wait_for_evicted(&broker, takeover.position)).await?;
         if broker.is_merged().await.unwrap_or(false) {
             tracing::warn!(
                 target: LOG,
@@ -280,8 +282,8 @@ impl ConsumerService {
                 "the stream merges several sources: if NATS loses messages, the consumer stops, and then repeats events"
             );
         }
-        if let Err(gap) = can_begin(takeover.created, takeover.position, &seen) {
-            let id = gap_id(gap, takeover.position, seen.created);
+        if let Err(gap) = can_begin(takeover.created, takeover.position, &stream_state) {
+            let id = gap_id(gap, takeover.position, stream_state.created);
             if !self.accepted.contains(&id) {
                 return Err(self.halt(gap, Some(id)));
             }
@@ -294,7 +296,7 @@ impl ConsumerService {
                 "the gap was accepted, continuing after it"
             );
             JournalEnd::wait_for(position.sequence, || self.journal_end()).await?;
-            takeover.created = seen.created;
+            takeover.created = stream_state.created;
             takeover.position = position;
             if let DbReply::NotOwner = self.perform(DbJob::MoveTo(takeover.owned, takeover.created, position)).await? {
                 return Ok(None);
@@ -305,12 +307,12 @@ impl ConsumerService {
         };
         match self.perform(DbJob::JournalEnd(Some(takeover.owned), takeover.stream.clone())).await? {
             DbReply::JournalEnd(Some(_)) => {}
-            // An outbox in another database can be restored while `consumer_done` is not, and then reuses the ids for
-            // other events.
+            // Without a journal here, the outbox is in another database. If only that one is restored, it reuses event
+            // ids for other events. So the marks must not match by id.
             DbReply::JournalEnd(None) => opened.done_ids.clear(),
             _ => return Ok(None),
         }
-        let Some((takeover, opened)) = self.identify(takeover, opened, &seen).await? else { return Ok(None) };
+        let Some((takeover, opened)) = self.identify(takeover, opened, &stream_state).await? else { return Ok(None) };
         Ok(Some((takeover, KeyedScheduler::new(opened, self.limits))))
     }
 
@@ -320,26 +322,27 @@ impl ConsumerService {
         &self,
         takeover: Takeover,
         opened: Opened,
-        seen: &Seen,
+        stream_state: &Seen,
     ) -> Result<Option<(Takeover, Opened)>, Fault> {
         let Takeover { owned, position: stored, .. } = takeover;
-        let position = seen.message.filter(|message| message.is_same_message(stored)).unwrap_or(stored);
+        let position = stream_state.message.filter(|message| message.is_same_message(stored)).unwrap_or(stored);
         let mut done = Vec::new();
         let lacks_fingerprint = |mark: &&Position| mark.fingerprint == 0 && mark.sequence > position.sequence;
         let mut marks_without_fingerprint: Vec<_> =
             opened.done.iter().filter(lacks_fingerprint).filter(|_| owned.has_fingerprints).collect();
-        // Evicted messages are read in pages.
+        // Evicted messages are read in pages, so ask for them in the order of their sequences.
         marks_without_fingerprint.sort_unstable_by_key(|mark| mark.sequence);
         let known_by_id: HashSet<_> = opened.done_ids.values().collect();
         for mark in marks_without_fingerprint {
             let message = self.retry_until_response(|| self.broker.message(mark.sequence, Part::Headers)).await?;
             let Some(message) = message else { continue };
-            // A refilled (republished) message has a slightly different time, which counts unless the id is known.
+            // The mark gets the message's fingerprint if it refers to this message. A refilled (republished) message
+            // has a slightly different time, and is accepted too, unless the mark can be matched by event id anyway.
             if message.position.is_same_message(*mark) || !known_by_id.contains(mark) && is_refill_of(*mark, &message) {
                 done.push(Position { fingerprint: message.position.fingerprint, ..*mark });
             }
         }
-        let created = seen.created;
+        let created = stream_state.created;
         let marks = opened.done.into_iter().chain(done.iter().copied()).collect();
         let has_changed = (created, position) != (takeover.created, stored) || !done.is_empty();
         if has_changed
@@ -372,8 +375,8 @@ impl ConsumerService {
 
     /// Returns whether the loss of removed messages up to this sequence was accepted.
     pub(crate) fn accepts_removed(&self, created: i64, sequence: u64) -> bool {
-        let end = |id: &String| id.rsplit('-').next()?.parse().ok().filter(|end| *id == removed_id(created, *end));
-        self.accepted.iter().filter_map(end).any(|end: u64| end >= sequence)
+        let end_of = |id: &String| id.rsplit('-').next()?.parse().ok().filter(|end| *id == removed_id(created, *end));
+        self.accepted.iter().filter_map(end_of).any(|end: u64| end >= sequence)
     }
 
     /// Reports a gap. It has an id only if the consumer's position is known to be affected.

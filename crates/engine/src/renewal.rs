@@ -45,14 +45,14 @@ impl Owners {
                 connection = None;
                 continue;
             }
-            // An owner with events sends a heartbeat each second.
+            // Leave out the busy owners. They send a heartbeat each second, so their leases are younger than this.
             owners.retain(|owner| owner.is_idle_for(RENEWAL_INTERVAL * 3 / 4));
             if owners.is_empty() {
                 continue;
             }
             let renewal = timeout(JOB_TIMEOUT, renew_once(&database, connection.take(), &owners));
             match renewal.await.unwrap_or_else(|_| Err(SqlError::no_answer())) {
-                Ok(open) => connection = Some(open),
+                Ok(reusable_connection) => connection = Some(reusable_connection),
                 Err(error) => {
                     tracing::debug!(target: LOG, %error, "no lease was renewed, so each owner sends a heartbeat");
                 }
@@ -72,10 +72,10 @@ impl Owners {
 /// transaction.
 async fn renew_once(
     database: &impl Pool,
-    open: Option<Box<dyn Connection>>,
+    reusable_connection: Option<Box<dyn Connection>>,
     owners: &[Arc<Ownership>],
 ) -> Result<Box<dyn Connection>, SqlError> {
-    let mut connection = match open {
+    let mut connection = match reusable_connection {
         Some(connection) => connection,
         None => database.dedicated().await?,
     };

@@ -47,8 +47,8 @@ use crate::ticks;
 
 /// How often the position advances.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
-/// A delay that expires just before the next tick. It begins just after a tick, and an idle owner wakes up only for
-/// ticks.
+/// A delay that is slightly shorter than a tick. An idle owner wakes up only for ticks, so a delay of a full tick that
+/// begins just after one would be noticed a whole tick late.
 const NEXT_TICK_DELAY: Duration = Duration::from_millis(900);
 /// How often an idle owner sends a heartbeat: at every third tick.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2).saturating_add(NEXT_TICK_DELAY);
@@ -106,22 +106,22 @@ pub(crate) struct OwnerSession<O> {
     messages: mpsc::Receiver<Result<(Position, Event), Gap>>,
     /// When the stream was created, which distinguishes it from a later stream with the same name.
     created: i64,
-    /// The position for the next heartbeat.
+    /// The verified position, held back to the end of the journal. The next heartbeat stores it.
     journaled: Journaled,
-    /// Whether a tick or an inspection has come since the end of the journal was read.
+    /// Whether the journal's end may be read again. Only a tick or an inspection sets this, which limits the rate.
     may_ask_journal: bool,
     last_heartbeat: Heartbeat,
     due_scan: DueScan,
     quick_retries: QuickRetries,
     /// Whether the last storage job was a scan for due events.
-    has_scanned_last: bool,
+    was_last_job_scan: bool,
     job: Option<RunningJob>,
     blocked: Option<BlockedJob>,
     /// Whether the last job came from the executor.
-    has_served_executor: bool,
+    was_last_job_from_executor: bool,
     last_inspection: Inspection,
     /// The pending response to the last inspection.
-    inspecting: Option<BoxFuture<'static, Result<Seen, Refused>>>,
+    pending_inspection: Option<BoxFuture<'static, Result<Seen, Refused>>>,
     failed_inspections: Repeats,
     stopping: bool,
     has_logged_copies: bool,
@@ -164,15 +164,15 @@ impl<O: Executor> OwnerSession<O> {
             last_heartbeat: Heartbeat { position: takeover.position, confirmed_at: since },
             due_scan: DueScan::new(since),
             quick_retries: QuickRetries::default(),
-            has_scanned_last: false,
+            was_last_job_scan: false,
             job: None,
             blocked: None,
-            has_served_executor: false,
+            was_last_job_from_executor: false,
             last_inspection: Inspection {
                 began: since,
                 progress: ProgressSnapshot { read: 0, finished: takeover.position },
             },
-            inspecting: None,
+            pending_inspection: None,
             failed_inspections: Repeats::default(),
             stopping: false,
             has_logged_copies: false,
@@ -230,8 +230,8 @@ impl<O: Executor> OwnerSession<O> {
                         return Ok(OwnershipEnd::TakenOver);
                     }
                 }
-                seen = ready(self.inspecting.as_mut()) => {
-                    self.inspecting = None;
+                seen = ready(self.pending_inspection.as_mut()) => {
+                    self.pending_inspection = None;
                     if let Err(end) = self.verify(service, self.last_inspection.progress, seen) {
                         return Ok(end);
                     }
@@ -239,7 +239,7 @@ impl<O: Executor> OwnerSession<O> {
                 Some(key) = self.quick_retries.next() => self.scheduler.mark_due(&key),
                 _ = tick.tick() => {
                     self.inspect_stream(service);
-                    self.may_ask_journal |= self.inspecting.is_none();
+                    self.may_ask_journal |= self.pending_inspection.is_none();
                 }
                 () = stopped(&mut service.stop), if !self.stopping => {
                     self.stopping = true;
@@ -249,7 +249,8 @@ impl<O: Executor> OwnerSession<O> {
         }
     }
 
-    /// Returns whether something is still to be written before a stop, such as the time that a handler has asked for.
+    /// Returns whether the scheduler has writes that must finish before a stop, such as a retry delay that a handler
+    /// has asked for. A stop does not wait for them while a locked row blocks them.
     fn has_writes(&self) -> bool {
         self.blocked.is_none() && self.scheduler.has_writes()
     }
@@ -270,6 +271,7 @@ impl<O: Executor> OwnerSession<O> {
             if position.sequence > self.read_state.read() {
                 self.read_state.received(position.sequence);
             }
+            // A message waits if an unchecked hole precedes it, or if earlier messages still wait.
             if self.holes.has_buffered_messages() || position.sequence > self.read_state.checked() {
                 self.holes.push(position, event);
             } else {
@@ -315,7 +317,7 @@ impl<O: Executor> OwnerSession<O> {
             Some(self.heartbeat())
         } else if std::mem::take(&mut self.may_ask_journal) && self.journaled.is_behind() {
             Some(self.journal_job(service))
-        } else if std::mem::take(&mut self.has_served_executor) {
+        } else if std::mem::take(&mut self.was_last_job_from_executor) {
             // Alternate, so that neither starves.
             self.storage_job().or_else(|| self.executor_job())
         } else {
@@ -352,7 +354,7 @@ impl<O: Executor> OwnerSession<O> {
     }
 
     fn executor_job(&mut self) -> Option<DbJob> {
-        self.executor.job(&self.scheduler).inspect(|_| self.has_served_executor = true)
+        self.executor.job(&self.scheduler).inspect(|_| self.was_last_job_from_executor = true)
     }
 
     /// Returns the scheduler's next job: a blocked command that is due again, a command, or a scan for due events.
@@ -361,7 +363,7 @@ impl<O: Executor> OwnerSession<O> {
             None
         } else if self.blocked.is_some() {
             self.blocked.take_if(|blocked| blocked.retry_at <= Instant::now()).map(|blocked| *blocked.job)
-        } else if std::mem::take(&mut self.has_scanned_last) {
+        } else if std::mem::take(&mut self.was_last_job_scan) {
             // Alternate, because a scan can have hundreds of pages.
             self.command_job().or_else(|| self.due_scan_job())
         } else {
@@ -371,7 +373,7 @@ impl<O: Executor> OwnerSession<O> {
 
     fn due_scan_job(&mut self) -> Option<DbJob> {
         let job = self.scheduler.has_stored().then(|| self.due_scan.job(self.ownership.owned)).flatten();
-        job.inspect(|_| self.has_scanned_last = true)
+        job.inspect(|_| self.was_last_job_scan = true)
     }
 
     fn command_job(&mut self) -> Option<DbJob> {
@@ -424,12 +426,12 @@ impl<O: Executor> OwnerSession<O> {
         let progress = self.progress();
         let last = self.last_inspection;
         let is_needed = progress != last.progress || last.began.elapsed() >= IDLE_INSPECTION_INTERVAL;
-        if is_needed && self.inspecting.is_none() && !self.stopping {
+        if is_needed && self.pending_inspection.is_none() && !self.stopping {
             self.last_inspection = Inspection { began: Instant::now(), progress };
             let broker = service.broker.clone();
             let checked = self.read_state.checked();
             let response = async move { broker.inspect_ahead(progress.finished, checked, progress.read).await };
-            self.inspecting = Some(Box::pin(response));
+            self.pending_inspection = Some(Box::pin(response));
         }
     }
 
@@ -444,6 +446,7 @@ impl<O: Executor> OwnerSession<O> {
         same_stream(self.created, progress.finished, &seen).map_err(OwnershipEnd::Gap)?;
         let end = self.read_state.check(progress.read, &seen).map_err(OwnershipEnd::Gap)?;
         self.check_removed(service, &seen)?;
+        // `end` is the stream's last message, if no message up to it is left for this consumer to read.
         if let Some(last) = end.filter(|_| !self.holes.has_buffered_messages()) {
             self.scheduler.skip_to(last);
         }

@@ -20,7 +20,7 @@ use futures_util::future::BoxFuture;
 /// The prefixes of SQLSTATEs for transient errors, which say nothing about the event: connection failures, a read-only
 /// server after a failover, a transaction that the server terminated, conflicts between transactions, exhausted
 /// resources, and a shutdown.
-const TEMPORARY: &[&str] = &["08", "25006", "25P03", "40", "53", "55P03", "57P", "58"];
+const TRANSIENT_STATE_PREFIXES: &[&str] = &["08", "25006", "25P03", "40", "53", "55P03", "57P", "58"];
 /// The maximum length of an error chain that is followed, because a handler's error may be its own cause.
 const MAX_CAUSES: usize = 32;
 
@@ -65,7 +65,7 @@ pub trait Connection: Send {
     fn rows<'a>(&'a mut self, sql: &'a str, parameters: &'a [String]) -> BoxFuture<'a, Result<Vec<Row>, SqlError>>;
 }
 
-/// A row of a result. A whole backlog can come from the database, so its columns share one string.
+/// A row of a result. Its columns share one string to save allocations, because a backlog can have very many rows.
 #[derive(Debug)]
 pub struct Row {
     texts: String,
@@ -171,7 +171,7 @@ pub fn is_temporary(error: &(dyn Error + 'static)) -> bool {
 
 /// Returns whether an SQLSTATE says nothing about the event.
 pub fn is_temporary_state(state: &str) -> bool {
-    TEMPORARY.iter().any(|begin| state.starts_with(begin))
+    TRANSIENT_STATE_PREFIXES.iter().any(|prefix| state.starts_with(prefix))
 }
 
 /// Returns whether an SQLSTATE is that of a serialization failure or a deadlock.
@@ -197,8 +197,8 @@ pub fn error_text(error: &(dyn Error + 'static)) -> String {
     texts.join(": ")
 }
 
-/// Returns the SQLSTATE of the server's error. The driver's wrapper is not used, because `anyhow` hides the type of the
-/// outermost error.
+/// Returns the SQLSTATE if this is the server's error itself. It does not look for the driver's error that wraps it,
+/// because `anyhow` hides the type of the outermost error from a downcast.
 #[cfg_attr(not(any(feature = "sqlx", feature = "tokio-postgres")), allow(unused, reason = "there is no driver"))]
 fn state(error: &(dyn Error + 'static)) -> Option<String> {
     #[cfg(feature = "sqlx")]

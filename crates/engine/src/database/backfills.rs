@@ -26,7 +26,7 @@ const NOT_RECORDED: &str = "timestamptz '9999-01-01 00:00+00'";
 pub enum CoverageChange<M> {
     /// The owner has noticed that types were dropped.
     NoticeDrops {
-        /// The times of the drops.
+        /// The `dropped_at` times of the former types, which identify the drops.
         drops: Vec<i64>,
         /// The sequence up to which the owner had read the stream.
         read_to: u64,
@@ -41,7 +41,7 @@ pub enum CoverageChange<M> {
         /// The events that the backfills found between `old` and `new`. They are added to the stored events.
         events: Vec<Arrived<M>>,
     },
-    /// The owner has looked for the skipped events of these types.
+    /// The owner has looked for the skipped events of these types. Each pattern has what was found, if anything.
     Checked(Vec<(String, Option<SkippedEvents>)>),
     /// The owner must check these types for skipped events again, because older events of these types have arrived.
     CheckAgain(Vec<String>),
@@ -57,7 +57,7 @@ impl OwnerToken {
         tx: &mut dyn Connection,
         change: &CoverageChange<Event>,
     ) -> Result<Vec<Arc<str>>, SqlError> {
-        let is_own = self.has_own_name();
+        let is_own = self.consumer_name_condition();
         match change {
             CoverageChange::NoticeDrops { drops, read_to } => self.notice_drops(tx, drops, *read_to).await?,
             CoverageChange::Shelve(rows) => return self.shelve(tx, rows).await,
@@ -85,13 +85,14 @@ impl OwnerToken {
         Ok(Vec::new())
     }
 
-    /// Records whether the new owner is a dispatcher. A service that reads the stream itself ignores the declared
-    /// types, so it is unknown which types covered the events that are committed before a dispatcher takes over again.
+    /// Maintains `recorded_since`, the time since which it is known which types covered each event. A Rust service that
+    /// reads the stream itself ignores the declared types, so its takeover sets the sentinel `NOT_RECORDED`. The next
+    /// takeover by a dispatcher replaces the sentinel with the current time.
     pub(super) async fn note_takeover(self, tx: &mut dyn Connection, is_dispatcher: bool) -> Result<(), SqlError> {
-        let is_possible = "SELECT '' FROM pg_attribute
+        let column_is_writable = "SELECT '' FROM pg_attribute
             WHERE attrelid = to_regclass('waljet.consumer_declaration') AND attname = 'recorded_since'
                 AND has_table_privilege(attrelid, 'SELECT') AND has_column_privilege(attrelid, attnum, 'UPDATE')";
-        if tx.rows(is_possible, &[]).await?.is_empty() {
+        if tx.rows(column_is_writable, &[]).await?.is_empty() {
             return Ok(());
         }
         let (since, comparison) =
@@ -99,20 +100,20 @@ impl OwnerToken {
         let statement = format!(
             "UPDATE waljet.consumer_declaration SET recorded_since = {since}
             WHERE {} AND recorded_since {comparison} {NOT_RECORDED}",
-            self.has_own_name()
+            self.consumer_name_condition()
         );
         tx.rows(&statement, &[]).await.map(drop)
     }
 
     /// Returns an SQL condition that selects this consumer's rows in the tables that are keyed by name.
-    fn has_own_name(self) -> String {
+    fn consumer_name_condition(self) -> String {
         format!("name = (SELECT name FROM waljet.consumer WHERE id = {})", self.consumer)
     }
 
     /// Stamps the dropped types with the current time and the last sequence read, which ends their ranges.
     async fn notice_drops(self, tx: &mut dyn Connection, drops: &[i64], read_to: u64) -> Result<(), SqlError> {
-        // The rows of `consumer_done` show how far a former owner got. SKIP LOCKED: a worker that is declaring its
-        // types has locked the row.
+        // A former owner may have read further than this one, which its rows in `consumer_done` show. If a worker that
+        // is declaring its types has locked the declaration, nothing changes, and the drops stay unnoticed for now.
         let statement = format!(
             "UPDATE waljet.consumer_declaration SET former_types = to_jsonb(ARRAY(
                 SELECT CASE WHEN former -> 'noticed' = 'null' AND (former ->> 'dropped_at')::bigint = ANY ('{{{}}}')
@@ -124,22 +125,24 @@ impl OwnerToken {
             WHERE name IN (SELECT name FROM waljet.consumer_declaration WHERE {} FOR NO KEY UPDATE SKIP LOCKED)",
             list(drops.iter()),
             self.consumer,
-            self.has_own_name()
+            self.consumer_name_condition()
         );
         tx.rows(&statement, &[]).await.map(drop)
     }
 
-    /// Locks the backfills, and checks the conditions of [`CoverageChange::Backfills`].
+    /// Locks the rows of the backfills, and returns whether `new` may replace `old`. The query leaves out rows if a
+    /// condition of [`CoverageChange::Backfills`] fails or a row is locked, so that the result differs from `old`.
     async fn may_replace(self, tx: &mut dyn Connection, old: &[Backfill], new: &[Backfill]) -> Result<bool, SqlError> {
         // A backfill without `to` is only requested. Fewer requests afterwards mean that one is starting.
-        let requests = |all: &[Backfill]| all.iter().filter(|backfill| backfill.to.is_none()).count();
+        let count_requests = |all: &[Backfill]| all.iter().filter(|backfill| backfill.to.is_none()).count();
         let stream = format!("(SELECT stream FROM waljet.consumer WHERE id = {})", self.consumer);
-        let may_start = if requests(new) < requests(old) { is_between_rounds(&stream) } else { "true".to_owned() };
+        let may_start =
+            if count_requests(new) < count_requests(old) { is_between_rounds(&stream) } else { "true".to_owned() };
         let statement = format!(
             "SELECT backfill::text FROM waljet.consumer_type WHERE {} AND backfill IS NOT NULL AND {may_start}
                 AND (SELECT done_to FROM waljet.consumer_position WHERE consumer = {}) >= {}
             ORDER BY pattern FOR NO KEY UPDATE SKIP LOCKED",
-            self.has_own_name(),
+            self.consumer_name_condition(),
             self.consumer,
             new.iter().filter_map(|backfill| backfill.to).max().unwrap_or_default()
         );
@@ -156,7 +159,7 @@ impl OwnerToken {
         old: &[Backfill],
         new: &[Backfill],
     ) -> Result<(), SqlError> {
-        let is_own = self.has_own_name();
+        let is_own = self.consumer_name_condition();
         let successor = |pattern: &String| new.iter().find(|backfill| backfill.wanted.pattern == *pattern);
         let patterns = old.iter().map(|backfill| &backfill.wanted.pattern);
         let rows: Value = patterns.map(|pattern| json!([pattern, successor(pattern)])).collect();
@@ -170,7 +173,8 @@ impl OwnerToken {
         );
         tx.rows(&statement, &[rows.to_string()]).await?;
         if new.len() < old.len() {
-            // The finished backfill may have delivered the events that another pattern has skipped.
+            // A backfill has ended. It may have delivered events that are recorded as skipped for an overlapping
+            // pattern, so those records must be checked again.
             let statement =
                 format!("UPDATE waljet.consumer_type SET needs_check = true WHERE {is_own} AND skipped IS NOT NULL");
             tx.rows(&statement, &[]).await?;

@@ -64,7 +64,7 @@ impl Subscription {
     /// Classifies a message that is known to match one of the consumer's subjects.
     pub fn disposition(&self, event: &EventFacts<'_>) -> EventDisposition<'_> {
         self.disposition_among(
-            || self.types.iter().filter(|own| matches_pattern(&own.range.pattern, event.kind)),
+            || self.types.iter().filter(|declared| matches_pattern(&declared.range.pattern, event.kind)),
             event,
         )
     }
@@ -76,34 +76,36 @@ impl Subscription {
         matching: impl Fn() -> I,
         event: &EventFacts<'_>,
     ) -> EventDisposition<'a> {
-        // Whether a declared type applies to the event. If none does, and no requested backfill reaches it either, the
-        // only question is why the consumer does not get it.
-        let is_covered = matching().any(|own| own.range.counts_from(own.range.since, event));
+        // An event is covered if a declared type applies to it. If it is not, and no requested backfill reaches it
+        // either, no handler gets it, and the result only names the reason.
+        let is_covered = matching().any(|declared| declared.range.counts_from(declared.range.since, event));
         let dropped = || self.former_types.iter().find(|range| range.covers(event)).map(EventDisposition::Dropped);
-        if !is_covered && !matching().any(|own| self.has_requested_backfill(own, event)) {
-            let first = || matching().min_by_key(|own| own.range.since);
-            return dropped().or_else(|| first().map(EventDisposition::TooOld)).unwrap_or(EventDisposition::OtherType);
+        if !is_covered && !matching().any(|declared| self.has_requested_backfill(declared, event)) {
+            let earliest_type = || matching().min_by_key(|declared| declared.range.since);
+            return dropped()
+                .or_else(|| earliest_type().map(EventDisposition::TooOld))
+                .unwrap_or(EventDisposition::OtherType);
         }
-        // The disposition unless one of the cases below applies. Those after `Ahead` are for events already passed.
+        // The branches after the one for `Ahead` are for events that the consumer has already passed.
         let default_disposition =
             if is_covered { EventDisposition::Wanted } else { EventDisposition::AwaitsBackfill { has_started: false } };
         if event.is_ignored {
             EventDisposition::Ignored
         } else if event.place == RelativePosition::Ahead {
             self.skips.iter().find(|skip| skip.covers(event)).map_or(default_disposition, EventDisposition::Skipped)
-        } else if matching().flat_map(|own| &own.backfill).any(|backfill| backfill.will_give(event)) {
+        } else if matching().flat_map(|declared| &declared.backfill).any(|backfill| backfill.will_give(event)) {
             EventDisposition::AwaitsBackfill { has_started: true }
-        } else if matching().any(|own| own.range.counts_from(own.declared_at(), event)) {
+        } else if matching().any(|declared| declared.range.counts_from(declared.declared_at(), event)) {
             EventDisposition::Wanted
         } else {
-            // A backfill leaves out what a former type has covered.
+            // Only a backfill can deliver this event, and a backfill leaves out the events that a dropped type covered.
             dropped().unwrap_or(default_disposition)
         }
     }
 
     /// Returns whether a type has a backfill that has not started yet, and reaches back to an event.
-    fn has_requested_backfill(&self, own: &TypeState, event: &EventFacts<'_>) -> bool {
-        let request = own.backfill.as_ref().filter(|backfill| backfill.to.is_none());
-        request.is_some_and(|request| own.range.counts_from(self.earliest(request.wanted.since), event))
+    fn has_requested_backfill(&self, declared: &TypeState, event: &EventFacts<'_>) -> bool {
+        let request = declared.backfill.as_ref().filter(|backfill| backfill.to.is_none());
+        request.is_some_and(|request| declared.range.counts_from(self.earliest(request.wanted.since), event))
     }
 }

@@ -14,14 +14,14 @@ use super::{BY_INDEX, OwnerToken};
 use crate::sql::{Connection, SqlError};
 
 /// How many rows or keys are read at once.
-const PAGE: usize = 2_000;
-/// An operator's change carries a time from before its commit. So the next search begins this many microseconds
-/// earlier.
-const OVERLAP: i64 = 2_000_000;
+const PAGE_SIZE: usize = 2_000;
+/// An operator's command sets `due` before it commits, so a search can pass that time while the row is still invisible.
+/// To find such rows, the next search begins this many microseconds before the end of the last one.
+const OVERLAP_MICROS: i64 = 2_000_000;
 /// Makes the planner return a page in index order. Otherwise, each page would sort all rows after it.
 const IN_ORDER: &str = "SET LOCAL enable_sort = off; SET LOCAL enable_hashagg = off";
 
-/// Where a search continues: after the row with this time, in microseconds since 1970, and this number.
+/// Where a search continues: after the row with this `due` time, in microseconds since 1970, and this row number.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DueCursor {
     due: i64,
@@ -58,18 +58,18 @@ impl OwnerToken {
             "{BY_INDEX}; {IN_ORDER};
             SELECT key, (extract(epoch FROM due) * 1e6)::bigint, number FROM waljet.consumer_event
             WHERE consumer = {consumer} AND due BETWEEN {since} AND now() AND (due, number) > ({since}, {number})
-            ORDER BY due, number LIMIT {PAGE};
+            ORDER BY due, number LIMIT {PAGE_SIZE};
             SELECT (extract(epoch FROM now()) * 1e6)::bigint"
         );
         let mut rows = tx.rows(&statements, &[]).await?;
         let now: i64 = rows.pop().ok_or_else(SqlError::unexpected)?.get(0)?;
         // A full page continues after its last row. Otherwise the search is complete, and restarts shortly before now.
-        let next = match rows.get(PAGE - 1) {
+        let next = match rows.get(PAGE_SIZE - 1) {
             Some(last) => DueCursor { due: last.get(1)?, number: last.get(2)? },
-            None => DueCursor { due: now - OVERLAP, number: 0 },
+            None => DueCursor { due: now - OVERLAP_MICROS, number: 0 },
         };
         let keys = rows.iter().map(|row| row.get::<String>(0).map(Arc::from)).collect::<Result<_, _>>()?;
-        Ok(DuePage { keys, next, has_more: rows.len() >= PAGE })
+        Ok(DuePage { keys, next, has_more: rows.len() >= PAGE_SIZE })
     }
 
     /// Reads the page of the inventory that begins after the key `after`.
@@ -79,11 +79,11 @@ impl OwnerToken {
         let statement = format!(
             "SELECT key, count(*)::text,
                 (min(number) = min(number) FILTER (WHERE NOT {IS_BLOCKED}) IS TRUE)::text
-            FROM waljet.consumer_event WHERE consumer = {} AND key > $1 GROUP BY key ORDER BY key LIMIT {PAGE}",
+            FROM waljet.consumer_event WHERE consumer = {} AND key > $1 GROUP BY key ORDER BY key LIMIT {PAGE_SIZE}",
             self.consumer
         );
         let rows = tx.rows(&statement, &[after.to_owned()]).await?;
-        let last = rows.get(PAGE - 1).map(|row| row.get(0)).transpose()?;
+        let last = rows.get(PAGE_SIZE - 1).map(|row| row.get(0)).transpose()?;
         let mut page = InventoryPage { last, ..InventoryPage::default() };
         for row in rows {
             page.rows += row.get::<usize>(1)?;

@@ -50,8 +50,8 @@ impl<'a> EventFacts<'a> {
 }
 
 impl CommitTime {
-    /// Reads the time from an event's headers. It is comparable with the time of a declaration, which also comes from a
-    /// database clock, and usually from the same one.
+    /// Reads the time from an event's headers, or else uses `stored_at`, when the stream stored the message. A time
+    /// from the headers comes from a database clock, as that of a declaration does, so the two can be compared.
     pub fn of(event: &Event, stored_at: i64) -> Self {
         let row = WrittenRow::of(event);
         Self { at: row.map_or_else(|| event.commit_time().unwrap_or(stored_at), |row| row.at), row }
@@ -63,8 +63,9 @@ impl CommitTime {
         let Some(row) = self.row else { return declared_at <= self.at };
         // The text is "CLUSTER XID". A transaction id is comparable only within the same cluster.
         let oldest = oldest_transaction.and_then(|text| text.split_once(' '));
-        let in_own_cluster = oldest.filter(|(cluster, _)| cluster.parse().is_ok_and(|id| Some(id) == row.cluster));
-        row.may_be_committed_since(declared_at, in_own_cluster.and_then(|(_, running)| running.parse().ok()))
+        let oldest_in_same_cluster =
+            oldest.filter(|(cluster, _)| cluster.parse().is_ok_and(|id| Some(id) == row.cluster));
+        row.may_be_committed_since(declared_at, oldest_in_same_cluster.and_then(|(_, xid)| xid.parse().ok()))
     }
 }
 

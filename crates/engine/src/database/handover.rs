@@ -43,7 +43,8 @@ impl OwnerToken {
         Ok(Some((row.get(0)?, Duration::try_from_secs_f64(row.get(1)?).unwrap_or_default())))
     }
 
-    /// Writes a change. If the change includes the `handover` column, returns whether later changes can use the log.
+    /// Writes a change. Returns whether the `consumer_wait` log exists and the role may write it. That is queried only
+    /// when the `handover` column is written, so the result is otherwise `None`.
     pub(crate) async fn hand_over(
         self,
         tx: &mut dyn Connection,

@@ -46,8 +46,8 @@ pub struct NewJob {
 pub struct JobChanges {
     /// The jobs that the owner is about to leave running.
     pub added: Vec<NewJob>,
-    /// The tickets to revoke. Their transactions are terminated by the next change, when every claim is certain to see
-    /// the revocation.
+    /// The tickets to revoke. This change only marks them as revoked. The next change terminates their transactions,
+    /// because by then the mark is committed, and no new claim can succeed.
     pub revoked: Vec<TicketId>,
 }
 
@@ -99,16 +99,17 @@ impl OwnerToken {
             "(SELECT waljet.work_subject(d.identity)
             FROM waljet.consumer c JOIN waljet.consumer_declaration d USING (name) WHERE c.id = {consumer})"
         );
-        // Delete the jobs that are revoked or outdated, and end their transactions. A task's transaction is recognized
-        // by its advisory lock on the upper half of `owner_lock` and the task number.
+        // Delete the jobs that are revoked (their epoch is NULL) or belong to another epoch or work subject, and end
+        // their transactions. A task's transaction holds an advisory lock whose two keys are the upper half of
+        // `owner_lock` and the task number. `labels` lists these pairs.
         let statement = format!(
             "DELETE FROM waljet.consumer_job
             WHERE consumer = {consumer} AND (epoch, work_subject) IS DISTINCT FROM ({epoch}, {subject})
             RETURNING format('%s/%s', owner_lock >> 32, task)"
         );
-        let invalid = tx.rows(&statement, &[]).await?;
-        if !invalid.is_empty() {
-            let labels = list(invalid.iter().filter_map(|row| row.text(0)));
+        let deleted_jobs = tx.rows(&statement, &[]).await?;
+        if !deleted_jobs.is_empty() {
+            let labels = list(deleted_jobs.iter().filter_map(|row| row.text(0)));
             end_transactions(tx, &format!("format('%s/%s', classid, objid) = ANY ('{{{labels}}}')")).await?;
         }
         if !changes.added.is_empty() || !changes.revoked.is_empty() {
@@ -135,17 +136,18 @@ impl OwnerToken {
                     SELECT json_build_array(key, number) FROM waljet.consumer_event WHERE number = ANY (events)))
             FROM waljet.consumer_job WHERE consumer = {consumer} AND epoch = {epoch}"
         );
-        let jobs = tx.rows(&statement, &[]).await?.iter().map(stored_job).collect::<Result<Vec<_>, _>>()?;
-        let is_fenced = format!(
+        let jobs = tx.rows(&statement, &[]).await?.iter().map(parse_stored_job).collect::<Result<Vec<_>, _>>()?;
+        let lock_holder_query = format!(
             "SELECT EXISTS (SELECT FROM pg_locks
                 WHERE locktype = 'advisory' AND (classid, objid, objsubid) = ({LOCK}, {consumer}, 2)
                     AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
                     AND pid <> pg_backend_pid())::text"
         );
-        Ok(JobTable { has_fenced_transaction: !jobs.is_empty() && query_bool(tx, &is_fenced).await?, jobs })
+        Ok(JobTable { has_fenced_transaction: !jobs.is_empty() && query_bool(tx, &lock_holder_query).await?, jobs })
     }
 
-    /// Stores the workers' updates about their jobs. A former owner may do this, because an update decides nothing.
+    /// Stores the workers' updates about their jobs. This needs no fencing, because only the current owner acts on
+    /// them.
     pub(crate) async fn report_jobs(self, tx: &mut dyn Connection, reports: &[JobReport]) -> Result<(), SqlError> {
         let row = |JobReport { ticket, outcome }: &JobReport| json!({ "owner_lock": ticket.owner_lock, "task": ticket.task, "outcome": outcome.as_ref().map(base64) });
         // The lock prevents a deadlock with a takeover, which updates the same rows.
@@ -164,7 +166,7 @@ async fn query_bool(tx: &mut dyn Connection, query: &str) -> Result<bool, SqlErr
     tx.rows(query, &[]).await?.pop().ok_or_else(SqlError::unexpected)?.get(0)
 }
 
-fn stored_job(row: &Row) -> Result<StoredJob, SqlError> {
+fn parse_stored_job(row: &Row) -> Result<StoredJob, SqlError> {
     let events: Vec<(String, i64)> = serde_json::from_str(&row.get::<String>(5)?).map_err(SqlError::of)?;
     Ok(StoredJob {
         ticket: TicketId { owner_lock: row.get(0)?, task: row.get(1)? },

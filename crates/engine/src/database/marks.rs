@@ -24,7 +24,7 @@ pub(crate) async fn journal_end(db: &mut dyn Connection, stream: &str) -> Result
     }
     let query = end_of(&format!("convert_from(decode('{}', 'base64'), 'UTF8')", base64(stream)));
     match db.rows(&format!("{WITHOUT_WAITING}; {query}"), &[]).await {
-        // While the journal is locked, the position does not advance, but events are still processed.
+        // A locked journal is reported as empty. The position then does not advance, but events are still processed.
         Err(error) if error.state.as_deref() == Some(LOCK_NOT_AVAILABLE) => {
             Ok(Some(JournalEnd { sequence: 0, is_built_in: true }))
         }
@@ -65,26 +65,26 @@ impl OwnerToken {
                 let mark = Position { sequence: row.get(0)?, stored_at: row.get(1)?, fingerprint: row.get(2)? };
                 marks.insert(IdHash(row.get(3)?), mark);
             }
-            marks.extend(self.ids_of_bare_marks(tx, position).await?);
+            marks.extend(self.ids_of_marks_without_fingerprint(tx, position).await?);
         }
         Ok(marks)
     }
 
     /// Finds the ids for marks written by release 0.4.0, which stored neither a fingerprint nor an id for a waiting
     /// event. The id comes from the event's row.
-    async fn ids_of_bare_marks(
+    async fn ids_of_marks_without_fingerprint(
         self,
         tx: &mut dyn Connection,
         position: Position,
     ) -> Result<Vec<(IdHash, Position)>, SqlError> {
         let (consumer, after) = (self.consumer, position.sequence);
-        let bare = format!("waljet.consumer_done d WHERE d.consumer = {consumer} AND d.fingerprint IS NULL");
+        let bare_marks = format!("waljet.consumer_done d WHERE d.consumer = {consumer} AND d.fingerprint IS NULL");
         // No index finds waiting events by sequence. So they are read at most once, and only if such a mark exists.
         let statement = format!(
             "SELECT e.sequence, mark.stored_at, e.event_id FROM waljet.consumer_event e, LATERAL (
-                SELECT d.stored_at FROM {bare} AND d.sequence = e.sequence
+                SELECT d.stored_at FROM {bare_marks} AND d.sequence = e.sequence
                     AND e.published_at = timestamptz '2000-01-01 00:00+00' + d.stored_at * interval '1 us' LIMIT 1) mark
-            WHERE e.consumer = {consumer} AND e.sequence > {after} AND EXISTS (SELECT FROM {bare})"
+            WHERE e.consumer = {consumer} AND e.sequence > {after} AND EXISTS (SELECT FROM {bare_marks})"
         );
         let mut marks = Vec::new();
         for row in tx.rows(&statement, &[]).await? {
@@ -105,8 +105,11 @@ impl OwnerToken {
             format!("({}, {}, {}, {}, {})", from.sequence, from.stored_at, to.sequence, to.stored_at, to.fingerprint)
         }));
         let time = |column| format!("timestamptz '2000-01-01 00:00+00' + m.{column} * interval '1 us'");
-        // A sequence with `ASIDE` added is that of a mark whose event has not arrived again yet.
-        // A restored table may have no statistics. A row that a handler has locked must not delay the heartbeat.
+        // A mark whose event has not been republished yet is set aside: `ASIDE` is added to its sequence. The row of a
+        // stored event never gets such a sequence, hence `% ASIDE` and `< ASIDE`.
+        //
+        // Nested loops are off because a restored table may have no statistics. SKIP LOCKED keeps a row that a handler
+        // has locked from delaying the heartbeat, which runs in this transaction.
         let statements = format!(
             "SET LOCAL enable_nestloop = off;
             WITH m (old_sequence, old_stored_at, sequence, stored_at, fingerprint) AS (VALUES {rows}),

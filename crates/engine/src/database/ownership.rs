@@ -87,7 +87,7 @@ pub enum ClaimResult {
 }
 
 /// Returns the statement that claims an event. It runs at the beginning of the transaction in which the handler makes
-/// its changes.
+/// its changes. `id` is the event's id, and `limit` is the time limit that is passed to `waljet.begin_event`.
 pub fn begin_statement(owned: OwnerToken, (location, id): (EventLocation, &str), limit: Option<Duration>) -> String {
     let event = match location {
         EventLocation::Stream(position) => format!("{}, {}", position.sequence, position.stored_at),
@@ -121,7 +121,8 @@ pub(crate) async fn prepare(tx: &mut dyn Connection) -> Result<Option<Fault>, Sq
     let found: String = first_row(tx.rows(&CONSUMERS.query(), &[]).await?)?.get(0)?;
     let state = State::read(CONSUMERS, &found).ok_or_else(SqlError::unexpected)?;
     if state.version == 0 {
-        // Only the schema's owner may create the functions for workers, and this process does not need them.
+        // The full script creates the functions for workers, which only the schema's owner may do. Any other role
+        // installs the last version without them, because this process does not need them.
         let script = state.upgrade().or_else(|| state.script(&CONSUMERS.between(0, LAST_VERSION_WITHOUT_WORKERS)));
         tx.rows(&script.ok_or_else(SqlError::unexpected)?, &[]).await?;
     } else if state.is_older() && !upgrade(tx, &state).await? {
@@ -135,7 +136,8 @@ pub(crate) async fn prepare(tx: &mut dyn Connection) -> Result<Option<Fault>, Sq
     Ok(state.refusal())
 }
 
-/// Tries an upgrade. A missing privilege or a busy table must not keep the consumer from starting.
+/// Tries an upgrade, and returns whether it succeeded. A failure is not an error, because a missing privilege or a busy
+/// table must not keep the consumer from starting.
 async fn upgrade(tx: &mut dyn Connection, state: &State) -> Result<bool, SqlError> {
     let Some(script) = state.upgrade() else { return Ok(false) };
     tx.rows("SAVEPOINT older; SET LOCAL lock_timeout = '300ms'", &[]).await?;
@@ -149,8 +151,8 @@ async fn upgrade(tx: &mut dyn Connection, state: &State) -> Result<bool, SqlErro
 /// Looks for a consumer that has this name, or had it before a rename.
 pub(crate) async fn find_consumer(tx: &mut dyn Connection, name: &str) -> Result<Option<ConsumerListing>, SqlError> {
     let found = find_consumer_by(tx, "$1", name).await?;
-    let knows_aliases = "SELECT '' WHERE to_regclass('waljet.consumer_alias') IS NOT NULL";
-    if found.is_some() || tx.rows(knows_aliases, &[]).await?.is_empty() {
+    let alias_table_query = "SELECT '' WHERE to_regclass('waljet.consumer_alias') IS NOT NULL";
+    if found.is_some() || tx.rows(alias_table_query, &[]).await?.is_empty() {
         return Ok(found);
     }
     find_consumer_by(tx, "waljet.present_name($1)", name).await
@@ -182,8 +184,8 @@ pub(crate) async fn add_consumer(
 ) -> Result<(), SqlError> {
     let Position { sequence, stored_at, .. } = position;
     let declaration = if is_declared { "FROM waljet.consumer_declaration WHERE name = $1 FOR KEY SHARE" } else { "" };
-    // While a dump is being restored, the column has no unique index yet. Naming the column makes this fail instead of
-    // inserting a duplicate.
+    // While a dump is being restored, `name` has no unique index yet. `ON CONFLICT (name)` then fails, whereas a bare
+    // `ON CONFLICT` would insert a duplicate.
     let statement = format!(
         "WITH added AS (
             INSERT INTO waljet.consumer (name, stream, stream_created) SELECT $1::text, $2::text, {created} {declaration}
@@ -203,9 +205,12 @@ pub(crate) async fn take_over(
     subjects: &[String],
     abandoned: Abandoned,
 ) -> Result<Option<Takeover>, SqlError> {
-    // Only a dispatcher adopts the long jobs of the previous owner. The `pass_jobs_on` trigger reads this setting.
-    let adopts = if abandoned == Abandoned::All { "SET LOCAL waljet.adopts_jobs = on;" } else { "" };
-    let lock = format!("{adopts}{WAIT_FOR_LOCK}; SAVEPOINT unlocked; SELECT pg_advisory_xact_lock({LOCK}, {consumer})");
+    // `Abandoned::All` means that this process is a dispatcher, and only a dispatcher adopts the long jobs of the
+    // previous owner. The `pass_jobs_on` trigger reads this setting.
+    let adopt_jobs_setting = if abandoned == Abandoned::All { "SET LOCAL waljet.adopts_jobs = on;" } else { "" };
+    let lock = format!(
+        "{adopt_jobs_setting}{WAIT_FOR_LOCK}; SAVEPOINT unlocked; SELECT pg_advisory_xact_lock({LOCK}, {consumer})"
+    );
     if let Err(error) = tx.rows(&lock, &[]).await {
         if error.state.as_deref() != Some(LOCK_NOT_AVAILABLE) {
             return Err(error);
@@ -213,9 +218,9 @@ pub(crate) async fn take_over(
         tx.rows("ROLLBACK TO unlocked", &[]).await?;
         if abandoned == Abandoned::All {
             // Another process may have taken over first, in which case these transactions belong to its workers.
-            let is_free =
+            let no_owner_query =
                 format!("SELECT '' FROM waljet.consumer_position p WHERE consumer = $1::integer AND {HAS_NO_OWNER}");
-            if !tx.rows(&is_free, &[consumer.to_string(), LEASE.as_secs().to_string()]).await?.is_empty() {
+            if !tx.rows(&no_owner_query, &[consumer.to_string(), LEASE.as_secs().to_string()]).await?.is_empty() {
                 end_former(tx, consumer).await?;
             }
             return Ok(None);
@@ -239,14 +244,15 @@ pub(crate) async fn take_over(
     );
     let parameters = [process_name(), LEASE.as_secs().to_string(), base64(subjects.join(" "))];
     let Some(row) = tx.rows(&statement, &parameters).await?.pop() else { return Ok(None) };
-    let seen = format!(
+    let lease_renewal = format!(
         "UPDATE waljet.consumer_position SET seen_at = clock_timestamp(), backend = pg_backend_pid()
         WHERE consumer = {consumer}"
     );
-    tx.rows(&seen, &[]).await?;
+    tx.rows(&lease_renewal, &[]).await?;
     let position = Position { sequence: row.get(3)?, stored_at: row.get(4)?, fingerprint: row.get(5)? };
     let owned = OwnerToken::new(consumer, row.get(0)?, &layout);
     owned.note_takeover(tx, abandoned == Abandoned::All).await?;
+    // The subquery in RETURNING sees the row as it was before the UPDATE, so column 6 has the old subjects.
     let former_subjects = String::from_utf8_lossy(&row.bytes(6)?).into_owned();
     let is_added = |subject: &&String| !former_subjects.split(' ').any(|former| covers(former, subject));
     let added_subjects = subjects.iter().filter(is_added).cloned().collect();
@@ -260,10 +266,11 @@ pub(crate) async fn take_over(
 pub(crate) async fn renew(db: &mut dyn Connection, owners: &[OwnerToken]) -> Result<Vec<usize>, SqlError> {
     let consumers = list(owners.iter().map(|owned| owned.consumer));
     let epochs = list(owners.iter().map(|owned| owned.epoch));
-    // As in a heartbeat, the lock keeps a takeover away until the commit. A takeover or a rewind between the snapshot
-    // and the lock has changed `backend`, which the UPDATE compares in the newest version of the row.
+    // As in a heartbeat, the shared lock blocks a takeover until the commit. A takeover or a rewind can still commit
+    // between this statement's snapshot and the lock. Both change `backend`, and the UPDATE rechecks `backend` in the
+    // newest version of the row, so it then renews nothing.
     //
-    // `IS TRUE` makes the server look each backend up in a hash table. As a join, it might compare all with all.
+    // `IS TRUE` keeps the planner from turning `IN` into a join, which might compare each owner with each backend.
     let statements = format!(
         "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = '100ms';
         WITH alive AS MATERIALIZED (
@@ -307,7 +314,8 @@ impl OwnerToken {
     /// applies.
     pub(crate) async fn lock(self, tx: &mut dyn Connection, begin: &str) -> Result<bool, SqlError> {
         let Self { consumer, epoch, .. } = self;
-        // The epoch is read by a statement of its own, which sees what the last holder of the lock has written.
+        // The epoch is read by a separate statement, whose snapshot is taken after the lock is granted. It therefore
+        // sees a takeover that committed while this transaction waited for the lock.
         let statements = format!(
             "{begin}; {NO_FULL_SCAN}; SELECT pg_advisory_xact_lock_shared({LOCK}, {consumer});
             SELECT 1 FROM waljet.consumer WHERE id = {consumer} AND epoch = {epoch}"
@@ -326,7 +334,8 @@ impl OwnerToken {
             done.insert(Position { sequence: row.get(0)?, stored_at: row.get(1)?, fingerprint: row.get(2)? });
         }
         let done_ids = self.done_ids(tx, position).await?;
-        // Fetched all at once, the result would need several times the memory of the keys.
+        // The keys are read through a cursor, because one large result would need several times their own memory. The
+        // DECLARE is sent together with the first FETCH.
         let keys = format!("SELECT DISTINCT key FROM waljet.consumer_event WHERE consumer = {consumer}");
         let mut declare = format!("DECLARE held NO SCROLL CURSOR FOR {keys};");
         let mut held = Vec::new();
@@ -356,7 +365,7 @@ impl OwnerToken {
         let Position { sequence, stored_at, fingerprint } = to;
         let fingerprint = if self.has_fingerprints { format!("fingerprint = {fingerprint},") } else { String::new() };
         // The lower bound avoids rereading rows that are deleted but not yet vacuumed.
-        let passed = (sequence > from).then(|| {
+        let delete_passed_marks = (sequence > from).then(|| {
             format!(
                 "DELETE FROM waljet.consumer_done WHERE consumer = {consumer} AND sequence > {from} \
                  AND sequence <= {sequence} AND sequence <> ALL ('{{{keep}}}');"
@@ -372,7 +381,7 @@ impl OwnerToken {
                     DELETE FROM waljet.consumer_discarded WHERE consumer = {consumer} AND due < now(); \
                 END IF; \
             END $$",
-            passed.unwrap_or_default()
+            delete_passed_marks.unwrap_or_default()
         );
         tx.rows(&statements, &[]).await.map(drop)
     }

@@ -13,7 +13,7 @@ pub struct OwnerReport {
     pub epoch: i64,
     /// The handlers of the running workers.
     pub handlers: Vec<HandlerReport>,
-    /// Whether the owner started so recently that types without a worker may have one that has not sent a request yet.
+    /// Whether the owner has only just started, so that a type without a worker may have one that has not reported yet.
     pub awaits_workers: bool,
     /// Whether tenants are served round-robin.
     pub fair: bool,
@@ -21,8 +21,8 @@ pub struct OwnerReport {
     pub paused_types: Vec<String>,
     /// How many runs of `waljet consumers resume` the owner has acted on.
     pub resumes: i32,
-    /// The id of the last skip that the owner has applied, so that it neither starts nor stores its events; 0 if there
-    /// is none. Older owners report `None`.
+    /// The id of the last `waljet consumers skip` that the owner has applied: it no longer starts or stores the skipped
+    /// events. 0 if there is none. Older owners report `None`.
     pub last_skip: Option<i64>,
     /// Whether the owner and its tables support backfills.
     pub runs_backfills: bool,
@@ -30,7 +30,7 @@ pub struct OwnerReport {
     pub is_search_stalled: bool,
     /// Why no events get from the stream to the workers, although the owner keeps its lease.
     pub obstacle: Option<String>,
-    /// The last reason that a worker gave, while the workers return their tasks instead of running them.
+    /// Set while the workers give their tasks back instead of running them: the last reason that one of them gave.
     pub returning: Option<String>,
     /// Whether events that could start stay in the stream, because the limit on stored events is reached.
     pub is_move_limit_reached: bool,

@@ -38,8 +38,8 @@ impl BackfilledRows {
 
     /// Returns the SQL condition that matches the selected rows.
     ///
-    /// A backfill stores its rows with `published_at` equal to `stored_at`. An earlier event that the consumer read
-    /// from the stream itself has the time of its message.
+    /// A row counts as backfilled if its `published_at` equals its `stored_at`, because a backfill sets both to the
+    /// current time. It also counts if its message was published before the type was declared.
     pub fn condition(&self) -> String {
         let has_type = |pattern| format!("event_type LIKE decode('{}', 'base64')", base64(like_pattern(pattern)));
         let mut is_selected = "false".to_owned();

@@ -64,11 +64,11 @@ impl Subscription {
     /// Returns the expression for the JSON of declaration `d`, whose position is `p`. The former types are included if
     /// the SQL condition `with_former_types` holds.
     pub fn expression(layout: &Layout, with_former_types: &str) -> String {
-        let of_type = |column, otherwise| layout.column_or("consumer_type", column, otherwise);
-        let of_declaration = |column, otherwise| layout.column_or("consumer_declaration", column, otherwise);
+        let type_column = |column, otherwise| layout.column_or("consumer_type", column, otherwise);
+        let declaration_column = |column, otherwise| layout.column_or("consumer_declaration", column, otherwise);
         let micros = |time| format!("(extract(epoch FROM {time}::timestamptz - '2000-01-01 00:00+00') * 1e6)::bigint");
-        // If the database's clock was set back, new events look older than their type. The type then applies from the
-        // consumer's position.
+        // If the database's clock was set back, `since` is in the future, and new events would look too old for their
+        // type. So `counts_after` then makes the type cover every event after the consumer's position.
         format!(
             "json_build_array(ARRAY(
                 SELECT json_build_array(pattern, {since}, CASE WHEN since IS NOT NULL THEN {oldest_transaction} END,
@@ -79,16 +79,16 @@ impl Subscription {
                 CASE WHEN {with_former_types} THEN {former_types} ELSE '[]'::jsonb END,
                 {has_record}, {recorded_since}, accepted_gaps, {replays})::text",
             since = micros("since"),
-            oldest_transaction = of_type("oldest_transaction", "NULL"),
-            counts_after = of_type("counts_after", "NULL"),
-            original_since = micros(of_type("original_since", "NULL")),
-            unsure_until = of_type("unsure_until", "NULL"),
-            backfill = of_type("backfill", "NULL"),
-            needs_check = of_type("needs_check", "false"),
-            former_types = of_declaration("former_types", "'[]'"),
+            oldest_transaction = type_column("oldest_transaction", "NULL"),
+            counts_after = type_column("counts_after", "NULL"),
+            original_since = micros(type_column("original_since", "NULL")),
+            unsure_until = type_column("unsure_until", "NULL"),
+            backfill = type_column("backfill", "NULL"),
+            needs_check = type_column("needs_check", "false"),
+            former_types = declaration_column("former_types", "'[]'"),
             has_record = layout.has("consumer_type", &["backfill"]),
-            recorded_since = micros(of_declaration("recorded_since", "NULL")),
-            replays = of_declaration("replays", "'[]'::json"),
+            recorded_since = micros(declaration_column("recorded_since", "NULL")),
+            replays = declaration_column("replays", "'[]'::json"),
         )
     }
 
@@ -115,7 +115,7 @@ impl Subscription {
 
     /// Returns the declared types and patterns.
     pub fn patterns(&self) -> impl Iterator<Item = &String> {
-        self.types.iter().map(|own| &own.range.pattern)
+        self.types.iter().map(|declared| &declared.range.pattern)
     }
 
     /// Returns the unfinished backfills.
@@ -128,8 +128,8 @@ impl Subscription {
         self.former_types.iter().filter(|range| range.noticed.is_none()).filter_map(|range| range.dropped_at).collect()
     }
 
-    /// Returns another type that may miss events if the backfill of `pattern` were cancelled. A consumer's initial
-    /// types are not affected, because they have received all their events.
+    /// Returns another type that overlaps `pattern`, and so may miss events if the backfill of `pattern` were
+    /// cancelled. The consumer's initial types are not candidates, because they have received all their events.
     pub fn sharer_of_backfill(&self, pattern: &str) -> Option<&String> {
         self.backfills().find(|backfill| backfill.wanted.pattern == pattern)?;
         let first = self.types.iter().map(TypeState::declared_at).min()?;
@@ -137,23 +137,23 @@ impl Subscription {
         later.filter(|other| *other != pattern).find(|other| patterns_overlap(other, pattern))
     }
 
-    /// Returns the events that a skip removes from the unfinished backfills. These events get no rows. They are
-    /// recorded like the events of a type that was dropped before the backfilled type began to apply.
+    /// Returns the events that a skip removes from the unfinished backfills. These events get no rows. Instead, each
+    /// range has the form of a former type that covered them, because a backfill leaves out such events.
     pub fn skipped_in_backfills(&self, skip: &Skip) -> Vec<TypeRange> {
-        let rest = |own: &TypeState| {
-            let (backfill, pattern) = (own.backfill.as_ref()?, &own.range.pattern);
+        let skipped_range = |declared: &TypeState| {
+            let (backfill, pattern) = (declared.backfill.as_ref()?, &declared.range.pattern);
             // A skip applies if one pattern includes the other, and then to the narrower one.
             let mut pairs = [(pattern, &skip.pattern), (&skip.pattern, pattern)].into_iter();
             let (_, narrower) = pairs.find(|(wider, narrower)| matches_pattern(wider, narrower))?;
             Some(TypeRange {
                 tenant: skip.tenant.clone(),
                 known_after: Some(backfill.after),
-                dropped_at: backfill.counted_since.or(own.range.since),
+                dropped_at: backfill.counted_since.or(declared.range.since),
                 noticed: Some((0, 0)),
                 ..TypeRange::new(narrower, self.earliest(backfill.wanted.since))
             })
         };
-        self.types.iter().filter_map(rest).collect()
+        self.types.iter().filter_map(skipped_range).collect()
     }
 
     /// Returns the time from which a backfill really delivers events, given the time that was `asked` for. `None` means
@@ -161,7 +161,8 @@ impl Subscription {
     pub fn earliest(&self, asked: Option<i64>) -> Option<i64> {
         match self.recorded_since {
             Some(recorded) => asked.or(Some(recorded)),
-            // The first types of a consumer have a time only with `start="new"`, which excludes all earlier events.
+            // No backfill goes further back than the consumer's earliest type. That type has a `since` only if the
+            // consumer began with `start="new"`, which excludes all earlier events. `None` sorts before any time.
             None => asked.max(self.ranges().map(|range| range.since).min().flatten()),
         }
     }

@@ -62,7 +62,7 @@ impl Issuer {
     ) -> Result<Self, SqlError> {
         let consumer = owned.consumer;
         let sequence = position.sequence;
-        // The positive numbers of 60 bits: these digits of a UUID are random.
+        // The token is the last 15 hex digits of a UUID, which are all random. So it is a positive number of 60 bits.
         let statements = format!(
             "DELETE FROM waljet.consumer_done WHERE consumer = {consumer} AND sequence <= {sequence};
             WITH random AS MATERIALIZED (
@@ -76,26 +76,28 @@ impl Issuer {
     /// Locks the next series.
     pub(crate) async fn begin_series(self, tx: &mut dyn Connection) -> Result<Self, SqlError> {
         let series = self.series + 1;
-        let statement = format!("SELECT '' WHERE pg_try_advisory_lock({})", self.lock_of(series));
+        let statement = format!("SELECT '' WHERE pg_try_advisory_lock({})", self.lock_key_of(series));
         tx.rows(&statement, &[]).await?.pop().map(|_| Self { series, ..self }).ok_or_else(SqlError::no_answer)
     }
 
-    /// Makes the tickets of the former series invalid. Returns whether it could also delete the rows that were kept.
+    /// Makes the tickets of the former series invalid, and deletes the rows in `former.kept`. Returns false if those
+    /// rows must stay for now, because a claim with such a ticket may still be running.
     pub(crate) async fn end_series(self, tx: &mut dyn Connection, former: &FormerSeries) -> Result<bool, SqlError> {
         if self.series > 1 {
-            tx.rows(&format!("SELECT pg_advisory_unlock({})", self.lock_of(self.series - 1)), &[]).await?;
+            tx.rows(&format!("SELECT pg_advisory_unlock({})", self.lock_key_of(self.series - 1)), &[]).await?;
         }
-        // A claim may have tested that lock just before, and still be about to insert its row. By then the claim holds
-        // the consumer's lock. So every holder of the consumer's lock must also hold the label (an advisory lock that
-        // names its task) of a task that is newer or still open.
-        let (consumer, labels, last) = (self.owned.consumer, self.token >> 32, former.last_task);
+        // A claim may have checked the series' lock just before the unlock, and still be about to insert its row. If
+        // the kept row were deleted now, that insert would succeed, and the event would be processed twice. Such a
+        // claim already holds the consumer's lock. So look for a holder of that lock without the label (an advisory
+        // lock that names its task) of a task that is newer or still open.
+        let (consumer, label_class, last) = (self.owned.consumer, self.token >> 32, former.last_task);
         let (open, kept) = (list(former.open.iter()), list(former.kept.iter()));
         let late_claims = format!(
             "SELECT '' FROM pg_locks
             WHERE locktype = 'advisory' AND objsubid = 2 AND pid IS DISTINCT FROM pg_backend_pid()
                 AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
             GROUP BY virtualtransaction HAVING bool_or(classid = {LOCK} AND objid = {consumer})
-                AND NOT bool_or(classid = {labels} AND (objid > {last} OR objid = ANY ('{{{open}}}')))"
+                AND NOT bool_or(classid = {label_class} AND (objid > {last} OR objid = ANY ('{{{open}}}')))"
         );
         if !tx.rows(&late_claims, &[]).await?.is_empty() {
             return Ok(false);
@@ -107,7 +109,7 @@ impl Issuer {
 
     /// Returns the advisory lock key of a series. The upper 32 bits are the same for all series, because the labels of
     /// tasks are built from them.
-    fn lock_of(self, series: u32) -> i64 {
+    fn lock_key_of(self, series: u32) -> i64 {
         self.token ^ i64::from(series)
     }
 
@@ -123,15 +125,16 @@ impl Issuer {
         let sequences = streamed.iter().map(|position| position.sequence.cast_signed());
         let times = streamed.iter().map(|position| position.stored_at);
         let fingerprints = streamed.iter().filter(|_| has_fingerprints).map(|position| position.fingerprint);
-        let with_id = events.iter().filter(|work| has_id_hashes && matches!(work.location, EventLocation::Stream(_)));
-        let id_hashes = with_id.map(|work| IdHash::of(work.message.id()).0);
+        let events_with_id_hash =
+            events.iter().filter(|work| has_id_hashes && matches!(work.location, EventLocation::Stream(_)));
+        let id_hashes = events_with_id_hash.map(|work| IdHash::of(work.message.id()).0);
         let events = list(sequences.chain(times).chain(fingerprints).chain(id_hashes).chain(stored));
         let sign = if has_fingerprints && !streamed.is_empty() { "-" } else { "" };
-        let lock = if streamed.is_empty() { self.token } else { self.lock_of(self.series) };
+        let lock = if streamed.is_empty() { self.token } else { self.lock_key_of(self.series) };
         format!("{consumer},{epoch},{lock},{task},{limit},{sign}{},{events}", streamed.len())
     }
 
-    /// Ends the transactions of the tasks up to `last` that are not `open`.
+    /// Terminates the workers' transactions for the tasks numbered up to `last`, except for the tasks in `open`.
     pub(crate) async fn end_others(self, tx: &mut dyn Connection, open: &[u64], last: u64) -> Result<(), SqlError> {
         let tasks = format!(
             "classid = {} AND objid <= {last} AND objid <> ALL ('{{{}}}')",

@@ -69,13 +69,13 @@ impl TypeRange {
     /// Returns whether the range includes an event.
     pub fn covers(&self, event: &EventFacts<'_>) -> bool {
         // A dropped type still covers what was committed before the drop, or was read before the drop was noticed.
-        // `None` sorts before any `Some` in the comparisons.
-        let was_read = |(noticed_at, read_to)| event.time.at <= noticed_at && event.sequence <= read_to;
+        // In the comparisons with an `Option`, `None` sorts before any `Some`.
+        let was_read_before_notice = |(noticed_at, read_to)| event.time.at <= noticed_at && event.sequence <= read_to;
         matches_pattern(&self.pattern, event.kind)
-            && self.tenant.as_deref().is_none_or(|own| Some(own) == event.tenant)
+            && self.tenant.as_deref().is_none_or(|only_tenant| Some(only_tenant) == event.tenant)
             && self.known_after < Some(event.sequence)
             && self.counts_from(self.since, event)
-            && (self.noticed.is_none_or(was_read) || Some(event.time.at) <= self.dropped_at)
+            && (self.noticed.is_none_or(was_read_before_notice) || Some(event.time.at) <= self.dropped_at)
             && !self.taken_back.contains(&event.sequence)
             && !self.cancelled.as_ref().is_some_and(|backfill| backfill.will_give(event))
     }

@@ -97,7 +97,7 @@ struct EventJson<'a> {
 }
 
 impl<'a> EventJson<'a> {
-    /// `keys` collects the keys that the statement already contains.
+    /// `keys` has the keys of the earlier events in the same statement. This event's key is added to it.
     fn of(event: &'a EventToStore<Event>, keys: &mut HashSet<&'a str>) -> Self {
         let mut retry_state = RetryStateJson::of(event.tried.as_ref());
         if let Some(line) = event.skipped.as_deref() {
@@ -137,15 +137,16 @@ impl OwnerToken {
         }
         let fingerprint = if self.has_fingerprints { ", fingerprint" } else { "" };
         let id_hash = if self.has_id_hashes { ", id_hash" } else { "" };
-        // An operator may have discarded the last row of a key. Without a `due` time, only the occasional full scan
-        // would find the next event.
+        // An event that only waits behind an earlier row of its key normally gets no `due` time (`pause` is NULL). But
+        // an operator may just have discarded that row. The event is then due now, because otherwise only the
+        // occasional full scan would find it.
         let due = format!(
             "CASE WHEN follows_row AND (SELECT number FROM waljet.consumer_event e
                 WHERE e.consumer = {consumer} AND e.key BETWEEN t.key AND t.key ORDER BY e.key, number LIMIT 1) IS NULL
             THEN now() ELSE now() + pause * interval '1 s' END"
         );
-        // A finished event already has a row in `consumer_done`: its handler has committed, or it was stored and only
-        // the response was lost.
+        // Only events whose row in `consumer_done` is new (`fresh`) are stored. If that row exists, the event's handler
+        // has committed, or an earlier run of this statement stored the event and only its response was lost.
         let statement = format!(
             "WITH t AS (
                 SELECT * FROM json_to_recordset($1::json) t(
@@ -191,18 +192,19 @@ impl OwnerToken {
         number: i64,
         tried: &RetryUpdate,
     ) -> Result<(), SqlError> {
-        let mut more = if self.has_limits {
+        let mut more_assignments = if self.has_limits {
             format!(", ({RECORD_COLUMNS}) = (t.{})", RECORD_COLUMNS.replace(", ", ", t."))
         } else {
             String::new()
         };
         if tried.last_tries.is_some() {
-            more += &format!(", history = {}", failed_attempts::shortened("e.history || decode(t.history, 'base64')"));
+            more_assignments +=
+                &format!(", history = {}", failed_attempts::shortened("e.history || decode(t.history, 'base64')"));
         }
         let statement = format!(
             "UPDATE waljet.consumer_event e
             SET attempts = t.attempts, due = now() + t.pause * interval '1 s', dead = t.dead,
-                key = coalesce(t.own_key, e.key), reason = {REASON}, changed_at = now() {more}
+                key = coalesce(t.own_key, e.key), reason = {REASON}, changed_at = now() {more_assignments}
             FROM json_to_record($1::json) t({RETRY_STATE_COLUMNS}) WHERE e.number = {number}"
         );
         tx.rows(&statement, &[json(&RetryStateJson::of(Some(tried)))?]).await.map(drop)
@@ -234,7 +236,7 @@ impl OwnerToken {
         let [is_selected, is_excepted] = ["$1", "$2"].map(|list| {
             format!("event_type LIKE ANY (ARRAY(SELECT decode(one, 'base64') FROM json_array_elements_text({list}::json) one))")
         });
-        // The type is unknown for a row that an older binary stored.
+        // A row that an older binary stored has no `event_type`. It is retried whichever types are selected.
         let statement = format!(
             "UPDATE waljet.consumer_event
             SET due = clock_timestamp(), is_early = true,
@@ -259,8 +261,8 @@ impl OwnerToken {
         let consumer = self.consumer;
         let record = if self.has_limits { RECORD_COLUMNS } else { DEFAULT_RECORD_COLUMNS };
         let keys = base64(keys.iter().map(|key| &**key).collect::<Value>().to_string());
-        // With "=" instead of BETWEEN, the planner may search the rows in the order of their numbers, through all keys.
-        // Each key has at least one row in the result.
+        // With "=" instead of BETWEEN, the planner may use the index on `number`, and scan the rows of all keys.
+        // The LEFT JOIN gives each key at least one result row. `before` is the size of all earlier result rows.
         let statements = format!(
             "{BY_INDEX};
             SELECT key_index, coalesce(number, 0), is_blocked::text, attempts, retried_for, is_postponed::text,
@@ -291,6 +293,7 @@ fn parse_loaded(rows: &[Row]) -> Result<Loaded<Event>, SqlError> {
         if number == 0 {
             return Ok(Loaded::Nothing);
         } else if row.get(2)? {
+            // This row is blocked (a dead letter, or not due yet), so the later rows cannot start either.
             break;
         }
         // An unreadable row was edited by hand. It stays in the table, and blocks the later events of its key.

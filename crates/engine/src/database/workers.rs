@@ -92,15 +92,16 @@ impl OwnerToken {
         let with_former_types = if layout.has("consumer_type", &["backfill"]) { NEEDS_FORMER_TYPES } else { "false" };
         let subscription = Subscription::expression(&layout, with_former_types);
         let is_in_future = if layout.has_streams() { IS_DECLARED_IN_FUTURE } else { "false" };
-        // The tables may have been upgraded since the takeover, or may be later.
-        let (is_same, version) = (self == Self::new(consumer, epoch, &layout), layout.version);
+        // The query is built for this layout. It returns no row, which makes the owner restart, if the tables were
+        // upgraded since the takeover (the token's flags differ), or are upgraded later (the version differs).
+        let (has_same_features, version) = (self == Self::new(consumer, epoch, &layout), layout.version);
         let statement = format!(
             "PREPARE declaration AS SELECT {subscription}, d.attempts, {pauses}::text, coalesce(s.gap, ''),
                 EXISTS (SELECT FROM waljet.consumer_type t WHERE {is_in_future})::text
             FROM waljet.consumer c JOIN waljet.consumer_declaration d USING (name)
                 JOIN waljet.consumer_position p ON p.consumer = c.id
                 LEFT JOIN waljet.consumer_dispatch s ON s.consumer = c.id
-            WHERE c.id = {consumer} AND c.epoch = {epoch} AND {is_same} AND {VERSION} = {version}"
+            WHERE c.id = {consumer} AND c.epoch = {epoch} AND {has_same_features} AND {VERSION} = {version}"
         );
         db.rows(&statement, &[]).await.map(drop)
     }
@@ -112,8 +113,8 @@ impl OwnerToken {
         let Some(row) = db.rows("EXECUTE declaration", &[]).await?.pop() else { return Ok(None) };
         // Column 4 says whether the clock was set back.
         if row.get(4)? {
-            // Store the position now, because the clock may reach the declared time again before the consumer has read
-            // that far.
+            // Make the type cover all events after the current position. This must be stored: once the clock reaches
+            // the declared time again, nothing else shows that it was set back, and unread events would look too old.
             let statement = format!(
                 "UPDATE waljet.consumer_type t SET counts_after = p.done_to
                 FROM waljet.consumer c JOIN waljet.consumer_position p ON p.consumer = c.id
@@ -136,7 +137,8 @@ impl OwnerToken {
         gap: Option<&str>,
     ) -> Result<(), SqlError> {
         let consumer = self.consumer;
-        // A worker that is declaring has locked the row. The next report follows its first request.
+        // SKIP LOCKED: a worker that is declaring its types may have locked the declaration. That worker's first
+        // request causes another report, which then ties the declaration.
         let statement = format!(
             "WITH tied AS (
                 UPDATE waljet.consumer_declaration SET consumer = {consumer} WHERE name IN (

@@ -121,14 +121,15 @@ pub struct KeyedScheduler<M> {
     held: HashMap<Arc<str>, StoredKeyState>,
     /// The aggregates of the [passed](passing) dead letters that are running.
     retrying_aggregates: HashSet<String>,
-    /// The keys whose first event could start. `ready` is the subset that has this event in memory.
+    /// The run queues. `waiting` has the keys whose first event could start, whether it is in memory or only in the
+    /// database. `ready` is the subset that has this event in memory.
     waiting: Queues,
     ready: Queues,
     /// The queues in which a lane has become ready, or has stopped being ready. `None` until a caller first asks for
     /// them.
     changed_queues: Option<BTreeSet<QueueId>>,
     queue_order: QueueOrder,
-    /// The lanes whose first event is tried again later.
+    /// The lanes whose first event is retried later, each with the end of its pause.
     paused: BTreeSet<(Time, Arc<str>)>,
     /// The events to store, in order. A skipped event does not block its key.
     to_store: VecDeque<EventToStore<M>>,
@@ -136,7 +137,7 @@ pub struct KeyedScheduler<M> {
     storing: Vec<(u64, Option<Arc<str>>)>,
     commands: VecDeque<StorageCommand<M>>,
     /// Whether the last command was a `Store`, so that another kind comes next.
-    has_stored_last: bool,
+    was_last_command_store: bool,
     /// The approximate number of stored events, including those that are still being written.
     stored_events: usize,
     loads: Loads,
@@ -175,7 +176,7 @@ impl<M> KeyedScheduler<M> {
             to_store: VecDeque::new(),
             storing: Vec::new(),
             commands: VecDeque::new(),
-            has_stored_last: false,
+            was_last_command_store: false,
             loads: Loads::default(),
             loaded: MemoryUsage::default(),
             has_changed: false,
@@ -198,7 +199,8 @@ impl<M> KeyedScheduler<M> {
         self.window.done_to()
     }
 
-    /// Returns the marks that have to move, in the transaction that stores this position.
+    /// Returns the rows of `waljet.consumer_done` that must move to other sequences. The caller must move them in the
+    /// transaction that stores `position`.
     pub fn take_moved_marks(&mut self, position: Position) -> Vec<MovedMark> {
         self.done.take_moved(position)
     }
@@ -249,6 +251,7 @@ impl<M> KeyedScheduler<M> {
         self.has_used_quarters(3)
     }
 
+    /// Returns whether at least `quarters` quarters of any limit are used: of the events, the bytes or the window.
     fn has_used_quarters(&self, quarters: usize) -> bool {
         let events = self.events - self.running + self.loads.needed.len();
         let limits = [
@@ -275,6 +278,7 @@ impl<M> KeyedScheduler<M> {
         if !self.window.push(arrived.position) {
             return Read::Known;
         }
+        // `take` comes first, because it must consume an earlier owner's mark even if the message is a duplicate.
         if self.done.take(arrived.position, &arrived.id) || !is_first || arrived.ignored {
             self.pass_over(arrived.position);
             return if is_first && arrived.ignored { Read::Ignored } else { Read::Known };
@@ -307,16 +311,17 @@ impl<M> KeyedScheduler<M> {
         }
     }
 
-    /// Returns the key under which the earlier events of an aggregate wait. They may have arrived without the aggregate
-    /// type, or may have been stored by a version that truncated long keys.
+    /// Returns the key for a new event, which must be the one under which the earlier events of its aggregate wait.
+    /// That is normally `key`. It is `short_key` if they arrived without the aggregate type, and a truncated key if
+    /// they were stored by a version that truncated long keys.
     pub fn key_in_use(&self, key: Arc<str>, short_key: Option<&Arc<str>>) -> Arc<str> {
         if let Some(short) = short_key.filter(|short| self.has_events_of(short)) {
             return short.clone();
         }
-        let is_in_use = |cut: &&str| self.has_events_of(cut) && !self.has_events_of(&key);
-        let cut =
+        let is_in_use = |truncated: &&str| self.has_events_of(truncated) && !self.has_events_of(&key);
+        let truncated =
             short_key.into_iter().chain([&key]).filter_map(|key| EventKey::cut_off(key)).find(is_in_use).map(Arc::from);
-        cut.unwrap_or(key)
+        truncated.unwrap_or(key)
     }
 
     /// Returns when the next event can start: zero for now, a later time, or `None` if something else must happen
@@ -433,6 +438,7 @@ impl<M> KeyedScheduler<M> {
             self.lanes.remove(key);
             return self.load_next(key);
         }
+        // A lane that has made progress goes to the back of its queue. One that was rolled back keeps its rank.
         if events > 0 {
             lane.turn = self.queue_order.last();
         }

@@ -16,7 +16,8 @@ use super::Position;
 /// **Stored data**: a mark that is set aside has this added to its sequence, so that no position reaches it.
 pub(crate) const ASIDE: u64 = 1 << 62;
 
-/// By how many microseconds the journal's time of a message, which the relay takes, may differ from that of NATS.
+/// The largest difference, in microseconds, between a message's time in the journal and its time in NATS. The relay's
+/// clock supplies the first, and the server's clock the second.
 const JOURNAL_TIME_ERROR: u64 = 5_000_000;
 
 /// A hash of an event id, for use in tickets (the workers' fencing tokens), which contain only numbers. The hash is
@@ -60,16 +61,18 @@ impl Marks {
         marks
     }
 
-    /// Returns whether a message is finished, and forgets its marks. A mark that matches only by id is moved to it.
+    /// Returns whether an earlier owner has finished a message, and forgets the message's marks. If a mark matches only
+    /// by id, the event was republished, and a move of that mark to the message's position is queued.
     pub(crate) fn take(&mut self, message: Position, id: &str) -> bool {
-        let here = self.by_sequence.remove(&message.sequence).unwrap_or_default();
-        let is_here = here.into_iter().any(|mark| mark.is_same_message(message));
-        let of_id = if self.by_id.is_empty() { None } else { self.by_id.remove(&IdHash::of(id)) };
-        self.moved.extend(of_id.filter(|_| !is_here).map(|from| MovedMark { from, to: message }));
-        is_here || of_id.is_some()
+        let marks_at_sequence = self.by_sequence.remove(&message.sequence).unwrap_or_default();
+        let matches_position = marks_at_sequence.into_iter().any(|mark| mark.is_same_message(message));
+        let mark_with_id = if self.by_id.is_empty() { None } else { self.by_id.remove(&IdHash::of(id)) };
+        self.moved.extend(mark_with_id.filter(|_| !matches_position).map(|from| MovedMark { from, to: message }));
+        matches_position || mark_with_id.is_some()
     }
 
-    /// Sets aside the marks that `position` would pass, and returns all moves that must be stored before it is.
+    /// Sets aside the unmatched marks that `position` would pass. Returns all pending moves, which must be stored
+    /// before `position` is.
     pub(crate) fn take_moved(&mut self, position: Position) -> Vec<MovedMark> {
         for mark in self.by_id.values_mut().filter(|mark| mark.sequence <= position.sequence) {
             let from = *mark;
@@ -83,7 +86,7 @@ impl Marks {
 /// Returns whether `message` is a republished copy (a refill) of the event that a mark without a fingerprint refers to.
 ///
 /// Release 0.4.0 left a mark without a fingerprint for each event that waited in the database, so only the time can
-/// identify the event. A different event that got the sequence after a restore was first stored later.
+/// identify the event. If a restore gave the sequence to a different event, that event has a later time.
 pub(crate) fn is_refill_of(mark: Position, message: &Message) -> bool {
     message.headers.get(FIRST_STORED).is_some()
         && message.position.stored_at.abs_diff(mark.stored_at) < JOURNAL_TIME_ERROR
@@ -125,6 +128,8 @@ mod tests {
 
     #[test]
     fn a_mark_follows_its_event_to_another_sequence_or_is_set_aside() {
+        // An earlier owner has finished four events, at sequences 3, 4, 7 and 8. After a restore, `moved` arrives at 5
+        // instead of 4, and the position reaches 7 before `passed` arrives at 9.
         let at = |sequence| Position::new(sequence, 100);
         let by_id =
             [("same", 3), ("moved", 4), ("passed", 7), ("later", 8)].map(|(id, mark)| (IdHash::of(id), at(mark)));

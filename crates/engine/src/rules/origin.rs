@@ -23,24 +23,24 @@ impl DeclarationOrigin {
     /// missing.
     ///
     /// `is_complete` says whether an older message or the stream's `max_age` shows that nothing was lost since then.
-    pub(crate) fn loss(self, seen: &Seen, is_complete: bool) -> Option<(i64, Position)> {
-        // Nothing newer is lost if the last message is older than the declaration. The range begins at 1, because a
-        // stream that does not know the time of its last message reports one before 2000.
-        if is_complete || (1..=self.time).contains(&seen.last.stored_at) {
+    pub(crate) fn loss(self, stream: &Seen, is_complete: bool) -> Option<(i64, Position)> {
+        // If the stream's last message is older than the declaration, nothing newer can be lost. A time below 1 does
+        // not count: a stream that does not know the time of its last message reports one before 2000.
+        if is_complete || (1..=self.time).contains(&stream.last.stored_at) {
             return None;
         }
         let (created, sequence) = match self.mark {
-            // A checkpoint has the creation time of the last refilled (rebuilt) stream, while readers use that of the
-            // first stream with these sequences.
-            Some((created, sequence)) if created > seen.created && sequence <= seen.last.sequence => {
-                (seen.created, sequence)
+            // A refill rebuilds the stream with the same sequences. The checkpoint then has the creation time of the
+            // rebuilt stream, while readers keep that of the original. So a later time still means this stream.
+            Some((created, sequence)) if created > stream.created && sequence <= stream.last.sequence => {
+                (stream.created, sequence)
             }
             // The checkpoint applies if it is of this stream, or if the stream was replaced after the declaration.
-            Some(mark @ (created, _)) if created == seen.created || seen.created > self.time => mark,
-            _ => (seen.created, 0),
+            Some(mark @ (created, _)) if created == stream.created || stream.created > self.time => mark,
+            _ => (stream.created, 0),
         };
         // Events may be missing if the stream is another one, or begins beyond the next sequence.
-        (created != seen.created || seen.first > sequence + 1).then_some((created, Position::new(sequence, 0)))
+        (created != stream.created || stream.first > sequence + 1).then_some((created, Position::new(sequence, 0)))
     }
 }
 
@@ -50,11 +50,14 @@ mod tests {
     use super::*;
 
     /// Returns the gap of a consumer that was declared at time 100. The stream has lost messages 1 to 10.
+    ///
+    /// `mark` is the relay's checkpoint: a stream's creation time and a sequence. `created` is the current stream's
+    /// creation time, and `last_stored_at` the time of message 10. `has_older` is the `is_complete` of `loss`.
     fn gap(mark: Option<(i64, u64)>, created: i64, last_stored_at: i64, has_older: bool) -> Option<Gap> {
         let last = Position::new(10, last_stored_at);
-        let seen = Seen { created, first: 11, last, ..Seen::default() };
-        let (created, position) = DeclarationOrigin { time: 100, mark }.loss(&seen, has_older)?;
-        Some(can_begin(created, position, &seen).unwrap_err())
+        let stream = Seen { created, first: 11, last, ..Seen::default() };
+        let (created, position) = DeclarationOrigin { time: 100, mark }.loss(&stream, has_older)?;
+        Some(can_begin(created, position, &stream).unwrap_err())
     }
 
     #[test]

@@ -135,7 +135,8 @@ impl<'a> TenantLanes<'a> {
         Some(Self { tenant: &rest.clone().next()?.0.tenant, rest })
     }
 
-    /// Finds the next tenant without a search, if this one has a single lane. Among many tenants, most have.
+    /// Returns the next tenant's lanes if this tenant has only one lane, which saves a search of the tree. That is the
+    /// common case when there are many tenants.
     fn next_tenant_if_single(&self) -> Option<Self> {
         let mut rest = self.rest.clone();
         rest.next();

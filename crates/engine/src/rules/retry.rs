@@ -26,16 +26,16 @@ const STORE_THRESHOLD: Duration = Duration::from_millis(500);
 pub(crate) const MAX_QUICK_BACKOFF: Duration = Duration::from_secs(10);
 /// The maximum backoff after the quick attempts.
 const MAX_SLOW_BACKOFF: Duration = Duration::from_secs(3600);
-/// The maximum backoff after the quick attempts if `retry_for` is set, where more attempts do not produce a dead letter
-/// sooner.
+/// The maximum backoff after the quick attempts if `retry_for` is set. It can be shorter than `MAX_SLOW_BACKOFF`,
+/// because more frequent attempts do not use up a time budget any sooner.
 const MAX_RETRY_FOR_BACKOFF: Duration = Duration::from_secs(300);
 /// Jitter changes a backoff by up to this fraction, so that events that failed together are not retried together.
 const JITTER: f64 = 0.2;
 /// After this many consecutive failures that look like the server's, while other events succeed, the failure is
 /// attributed to the event.
 const MAX_SERVER_FAILURES: u32 = 3;
-/// After this many consecutive uncounted failures, an event is stuck. If other events succeed, a failure is counted
-/// before this is reached.
+/// After this many consecutive uncounted failures, an event is stuck. The value is above `MAX_SERVER_FAILURES`, so that
+/// while other events succeed, a server failure counts as an attempt before the event is considered stuck.
 const STUCK_THRESHOLD: u32 = MAX_SERVER_FAILURES + 2;
 
 /// How often and for how long an event is tried.
@@ -133,7 +133,8 @@ pub struct FailedTry {
     pub took: Duration,
     /// Whether the handler fails for all events, so that its circuit breaker is open.
     pub is_outage: bool,
-    /// Whether the handler was told that this is the last attempt. If the try counts as an attempt, this value decides.
+    /// Whether the handler was told that this is the last attempt. If so, a failure that counts as an attempt makes a
+    /// dead letter. With `None`, the event's retry state decides that.
     pub is_last: Option<bool>,
 }
 
@@ -159,8 +160,8 @@ impl FailureContext {
         pause.mul_f64(1.0 - self.jitter())
     }
 
-    /// Returns the delay after `attempts` attempts of a handler with `backoff`. Nothing may shorten it, so jitter only
-    /// adds.
+    /// Returns the delay after `attempts` attempts, for a handler whose `backoff` option is `first`. The option is a
+    /// minimum, so jitter only lengthens the delay.
     fn backoff(self, first: Duration, attempts: u32) -> Duration {
         exponential_backoff(first, attempts, first.max(MAX_SLOW_BACKOFF)).mul_f64(1.0 + self.jitter())
     }
@@ -217,10 +218,10 @@ impl RetryRecord {
 
     /// Marks the next try as an early retry, if the event is eligible for one. Returns whether it is.
     pub fn bring_forward(&mut self, is_after_outage: bool) -> bool {
-        let may = self.attempts > 0 && !self.is_postponed && !(is_after_outage && self.was_early_after_outage);
-        self.is_early |= may;
-        self.was_early_after_outage |= may && is_after_outage;
-        may
+        let is_eligible = self.attempts > 0 && !self.is_postponed && !(is_after_outage && self.was_early_after_outage);
+        self.is_early |= is_eligible;
+        self.was_early_after_outage |= is_eligible && is_after_outage;
+        is_eligible
     }
 }
 
@@ -280,15 +281,15 @@ impl RetryState {
         self.record.attempts += u32::from(is_attempt);
         let retry_for = retries.retry_for.filter(|_| !is_early && !is_outage);
         let time_left = retry_for.map(|limit| limit.saturating_sub(self.record.retried_for + took));
-        let is_used_up = if is_attempt {
+        let was_last_try = if is_attempt {
             is_last.unwrap_or_else(|| before.is_next_try_last(retries, is_outage))
         } else {
             before.is_out_of_time(retries, is_outage)
         };
-        if failure == FailureKind::Rejected || is_used_up {
+        if failure == FailureKind::Rejected || was_last_try {
             return RetryDecision::Dead;
         }
-        let (is_stored, pause) = match (failure, retries.backoff) {
+        let (must_store, pause) = match (failure, retries.backoff) {
             // Store the event, because a takeover would forget a delay that is only in memory.
             (FailureKind::RetryLater { after, .. }, _) => (true, after.max(INITIAL_BACKOFF)),
             (_, Some(first)) => (true, context.backoff(first, self.record.attempts)),
@@ -296,20 +297,20 @@ impl RetryState {
             // error.
             _ if is_outage => (true, INITIAL_BACKOFF),
             _ => {
-                let (is_stored, pause) = self.scheduled_pause(failed_try, context.now, retries);
+                let (must_store, pause) = self.scheduled_pause(failed_try, context.now, retries);
                 let pause = if retries.retry_for.is_some() { context.with_jitter(pause) } else { pause };
-                // The last try comes when the time is over.
-                (is_stored, pause.min(time_left.unwrap_or(pause)))
+                // Shorten the pause so that the last try begins when `retry_for` runs out.
+                (must_store, pause.min(time_left.unwrap_or(pause)))
             }
         };
         if time_left.is_some() {
             self.record.retried_for += took + pause;
         }
-        if is_stored { RetryDecision::Store(pause) } else { RetryDecision::Again(pause) }
+        if must_store { RetryDecision::Store(pause) } else { RetryDecision::Again(pause) }
     }
 
-    /// Returns the backoff if the failure says nothing about the event, and so does not count. Returns `None` if it
-    /// counts.
+    /// Updates the counters of uncounted failures. Returns the backoff if this failure says nothing about the event,
+    /// and so does not count as an attempt. Otherwise, resets the counters and returns `None`.
     fn uncounted_backoff(&mut self, failure: FailureKind, context: FailureContext) -> Option<Duration> {
         let others_succeed = self.succeeded.replace(context.succeeded).is_some_and(|before| before < context.succeeded);
         self.server_failures += u32::from(others_succeed && failure == FailureKind::Server);
@@ -335,9 +336,11 @@ impl RetryState {
     fn scheduled_pause(&mut self, failed_try: &FailedTry, now: Time, retries: Retries) -> (bool, Duration) {
         let pause = retries.backoff_after(self.record.attempts);
         self.since.get_or_insert(now);
-        // A takeover forgets the attempts in memory, and would exceed their limit.
+        // If the number of attempts is limited, store the event after each one. A takeover forgets the attempts that
+        // are only in memory, so the event would get too many.
         let is_limited = retries.attempts < u32::MAX;
-        // An event cannot be stored while it runs, and its next try probably takes as long as this one.
+        // An event cannot be stored while it runs. So store it now if it would reach `STORE_THRESHOLD` before its next
+        // try ends, assuming that this takes as long as the failed one.
         let is_late =
             failed_try.failure == FailureKind::TimedOut || self.has_to_be_stored(now + pause + failed_try.took);
         (self.stored || is_limited || is_late, pause)
@@ -371,6 +374,7 @@ mod tests {
     const RETRIES: Retries = Retries::DEFAULT;
     const LONG_RETRY_PERIOD: Duration = Duration::from_secs(3 * 86_400);
 
+    /// Returns rules with a time budget, and no limit on attempts.
     fn for_a_time(retry_for: Duration) -> Retries {
         Retries { attempts: u32::MAX, retry_for: Some(retry_for), ..RETRIES }
     }
@@ -379,6 +383,7 @@ mod tests {
         RetryState::stored(RetryRecord { attempts, ..RetryRecord::default() })
     }
 
+    /// Returns the context of a failure at time `now`, after `succeeded` other events have succeeded.
     fn at(now: Time, succeeded: u64) -> FailureContext {
         FailureContext { now, succeeded, random: now.as_micros() as u16 }
     }
@@ -405,7 +410,8 @@ mod tests {
         }
     }
 
-    /// Fails again and again, and returns each decision with the time since the first failure.
+    /// Fails `times` times, while `others` other events succeed between two failures. Returns each decision with the
+    /// time since the first failure.
     fn fail(mut state: RetryState, failure: FailureKind, others: u64, times: usize) -> Vec<(Time, RetryDecision)> {
         let mut now = Time::ZERO;
         (0..times as u64)
@@ -512,6 +518,7 @@ mod tests {
                 least = (least * 2).min(MAX_SLOW_BACKOFF).max(first);
             }
         }
+        // The largest jitter adds 20% to the 61 seconds.
         assert_eq!(
             FailureContext { random: u16::MAX, ..at(Time::ZERO, 0) }.backoff(Duration::from_secs(61), 1).as_secs(),
             73

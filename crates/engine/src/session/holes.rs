@@ -169,6 +169,7 @@ mod tests {
         let (broker, pause_ends) =
             (Broker::archived(Arc::new(Unknown), vec![">".into()]), Instant::now() + RETRY_DELAY / 10);
         holes.next_check = pause_ends;
+        // Sequence 2 follows the position without a hole. 4 starts a check, and 6 must not start a second one.
         for (sequence, is_asked) in [(2, false), (4, true), (6, true)] {
             read_state.received(sequence);
             holes.begin_check(&read_state, &broker);

@@ -32,8 +32,8 @@ impl<O: Executor> OwnerSession<O> {
         {
             return end;
         }
-        // A relay that stops at the same moment may not have written the end of its journal yet. A timeout around this
-        // loop would drop a job, and so close the connection that the handover needs.
+        // A relay that stops at the same moment may not have written the end of its journal yet, so poll for it. The
+        // deadline is checked between jobs, because cancelling a job closes the connection that the handover needs.
         while self.store_position(service).await
             && self.journaled.is_behind()
             && self.executor.may_stop_with_relay()

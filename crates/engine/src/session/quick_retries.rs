@@ -12,10 +12,10 @@ use crate::rules::{MAX_QUICK_BACKOFF, RetryUpdate, StorageCommand};
 /// The retry timers of the keys that have failed in the last few seconds.
 #[derive(Default)]
 pub(super) struct QuickRetries {
-    /// The backoffs that the database is still recording.
+    /// The backoffs, each with its key, whose command the database has not confirmed yet.
     unwritten: Vec<(Duration, Arc<str>)>,
     /// The running timers: when each backoff ends, and for which key (aggregate).
-    ends: BTreeSet<(Instant, Arc<str>)>,
+    timers: BTreeSet<(Instant, Arc<str>)>,
 }
 
 impl QuickRetries {
@@ -30,7 +30,7 @@ impl QuickRetries {
     /// Starts the timers after the database has replied. The database measures each backoff from an earlier moment, so
     /// the row is due when its timer fires.
     pub(super) fn written(&mut self) {
-        self.ends.extend(self.unwritten.drain(..).map(|(pause, key)| (Instant::now() + pause, key)));
+        self.timers.extend(self.unwritten.drain(..).map(|(pause, key)| (Instant::now() + pause, key)));
     }
 
     /// Waits for the next timer, and returns its key. Returns `None` if there is no timer.
@@ -39,7 +39,7 @@ impl QuickRetries {
     ///
     /// It is cancel safe.
     pub(super) async fn next(&mut self) -> Option<Arc<str>> {
-        sleep_until(self.ends.first()?.0).await;
-        self.ends.pop_first().map(|(_, key)| key)
+        sleep_until(self.timers.first()?.0).await;
+        self.timers.pop_first().map(|(_, key)| key)
     }
 }

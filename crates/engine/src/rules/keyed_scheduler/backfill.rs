@@ -11,8 +11,8 @@ impl<M> KeyedScheduler<M> {
     ///
     /// Returns false while an event of the key from the stream is running or paused. Call it again later.
     pub fn adopt(&mut self, key: &Arc<str>) -> bool {
-        // A lane from the stream must go to the database, behind the backfilled events. Otherwise, the key is noted as
-        // having stored events (`held`), and they are loaded.
+        // If the key has a lane of events from the stream, that lane must go to the database, behind the backfilled
+        // events. If it has none, the key is only noted as having stored events (`held`), and they are loaded.
         match self.lanes.get_mut(key).filter(|lane| !lane.is_loaded()) {
             Some(lane) if lane.state == LaneState::Ready => self.move_to_backlog(key),
             Some(lane) => {

@@ -77,7 +77,8 @@ impl<M> KeyedScheduler<M> {
         {
             // The next rank serves as a logical clock.
             let now = self.queue_order.last();
-            // This visits all queues, so it is done only when it removes at least half of them.
+            // Forget the queues that no longer exist. That visits every entry, so it is done only when it removes at
+            // least half of them.
             if self.queue_order.served.len() > 2 * self.waiting.number_of_queues() {
                 self.queue_order.served.retain(|queue, _| self.waiting.has(queue));
             }
@@ -163,14 +164,18 @@ impl<M> SchedulerView<'_, M> {
         }
     }
 
-    /// Returns the lanes of a queue that are in memory, beginning with the next tenant for which `is_open` is true.
+    /// Returns the lanes of a queue that are in memory, tenant by tenant in round-robin order. `is_open` says whether a
+    /// tenant may start an event now; the lanes of the others are left out.
     pub fn ready_lanes_of<'a>(
         &'a self,
         queue: &'a QueueId,
         mut is_open: impl FnMut(&Tenant) -> bool,
     ) -> impl Iterator<Item = &'a Arc<str>> {
         let tenants = self.ready.tenants_after(queue, self.queue_order.served_tenant(queue));
-        tenants.filter(move |of| is_open(of.tenant)).flat_map(TenantLanes::lanes).map(|(_, key)| key)
+        tenants
+            .filter(move |tenant_lanes| is_open(tenant_lanes.tenant))
+            .flat_map(TenantLanes::lanes)
+            .map(|(_, key)| key)
     }
 
     /// Returns the lanes of one tenant that are in memory, if tenants are served round-robin.
@@ -183,8 +188,8 @@ impl<M> SchedulerView<'_, M> {
         self.ready.get(queue, position)
     }
 
-    /// Returns the positions of a queue that will be served soon and should be prefetched, if `queues` queues share the
-    /// memory.
+    /// Returns the positions of a queue that will be served soon and should be prefetched. `queues` is the number of
+    /// queues that share the memory, and `is_open` selects the tenants that may start an event.
     pub fn next_positions(
         &self,
         queue: &QueueId,
@@ -196,14 +201,18 @@ impl<M> SchedulerView<'_, M> {
         let lanes = capacity.events.min(capacity.bytes / self.loads.usual_size.max(1)) / 2;
         let share = (lanes / queues.max(2)).max(1);
         let tenants = self.waiting.tenants_after(queue, self.queue_order.served_tenant(queue));
-        let tenants: Vec<_> = tenants.filter(|of| is_open(of.tenant)).take(share).collect();
+        let tenants: Vec<_> = tenants.filter(|tenant_lanes| is_open(tenant_lanes.tenant)).take(share).collect();
         let for_each = share / tenants.len().max(1);
-        tenants.into_iter().flat_map(|of| of.lanes().take(for_each)).map(|(position, _)| position.clone()).collect()
+        tenants
+            .into_iter()
+            .flat_map(|tenant_lanes| tenant_lanes.lanes().take(for_each))
+            .map(|(position, _)| position.clone())
+            .collect()
     }
 
     /// Returns the tenants that have a lane in a queue.
     pub fn tenants_in<'a>(&'a self, queue: &'a QueueId) -> impl Iterator<Item = &'a Tenant> {
-        self.waiting.tenants_after(queue, &None).map(|of| of.tenant)
+        self.waiting.tenants_after(queue, &None).map(|tenant_lanes| tenant_lanes.tenant)
     }
 
     /// Returns the positions of the oldest and of the newest lane of a tenant in a queue.
@@ -240,6 +249,7 @@ impl<M> SchedulerView<'_, M> {
                 self.scheduler.load(&key, LoadReason::Prefetch(queue.clone(), position.clone()));
             }
         }
+        // Memory is short, so evict this queue's loaded lanes that are not at the requested positions.
         if self.has_loaded_much() {
             positions.sort_unstable();
             let is_spare = |(position, key): &(&QueuePosition, &Arc<str>)| {

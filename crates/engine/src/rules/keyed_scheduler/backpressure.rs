@@ -98,8 +98,8 @@ impl<M> KeyedScheduler<M> {
         }
     }
 
-    /// Stores the lanes that stayed in memory for a quick retry that has not happened in time. Operators see only the
-    /// errors of stored events.
+    /// Stores the lanes that stayed in memory for a quick retry, if that retry is overdue. Otherwise, operators would
+    /// not see the error, because they see only those of stored events.
     fn store_delayed_retries(&mut self, now: Time) {
         let is_delayed = |lane: &Lane<M>| lane.events.front().is_some_and(|first| first.tries.has_to_be_stored(now));
         for key in self.keys_where(is_delayed) {
@@ -123,13 +123,13 @@ impl<M> KeyedScheduler<M> {
         }
         let paused = self.paused.iter().filter_map(|(_, key)| Some((key, self.lanes.get(key)?)));
         let stuck = paused.filter(|(_, lane)| lane.events.front().is_some_and(|first| first.tries.is_stuck()));
-        let (mut leaving, from_stream): (Vec<_>, Vec<_>) = stuck.partition(|(_, lane)| lane.is_loaded());
+        let (mut to_spill, from_stream): (Vec<_>, Vec<_>) = stuck.partition(|(_, lane)| lane.is_loaded());
         if self.is_full() {
             // Choose the lane that holds back the window, or else the largest.
             let oldest = self.holding_back_the_window();
-            leaving.extend(from_stream.into_iter().max_by_key(|(_, lane)| (lane.begins_with(oldest), lane.bytes())));
+            to_spill.extend(from_stream.into_iter().max_by_key(|(_, lane)| (lane.begins_with(oldest), lane.bytes())));
         }
-        for key in leaving.into_iter().map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+        for key in to_spill.into_iter().map(|(key, _)| key.clone()).collect::<Vec<_>>() {
             self.spill_lane(&key, Some(MAX_QUICK_BACKOFF));
         }
     }
@@ -141,9 +141,9 @@ impl<M> KeyedScheduler<M> {
             return;
         }
         for lane in self.lanes.values_mut().filter(|lane| lane.is_loaded()) {
-            let staying = if let LaneState::Running(events) = lane.state { events } else { 1 };
-            let tail = MemoryUsage::of_stored(lane.events.iter().skip(staying));
-            lane.events.truncate(staying);
+            let kept_events = if let LaneState::Running(events) = lane.state { events } else { 1 };
+            let tail = MemoryUsage::of_stored(lane.events.iter().skip(kept_events));
+            lane.events.truncate(kept_events);
             self.loaded -= tail;
             self.events -= tail.events;
             self.bytes -= tail.bytes;

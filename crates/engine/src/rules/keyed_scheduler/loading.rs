@@ -12,7 +12,8 @@ use super::super::lane::{Item, Lane};
 use super::super::{EventLocation, Loaded, QueueId, QueuePosition, RetryState, StoredEvent};
 use super::{KeyedScheduler, MemoryUsage, StorageCommand, passed_aggregate};
 
-/// The maximum number of keys that one load takes from each of the two lists, and of events for one key.
+/// The maximum number of keys that one load takes from each of `Loads::needed` and `Loads::due`, and the maximum number
+/// of events that it reads for one key.
 const MAX_KEYS_PER_LOAD: usize = 100;
 const MAX_LOAD_DEPTH: usize = 20;
 
@@ -75,7 +76,8 @@ impl<M> KeyedScheduler<M> {
         }
     }
 
-    /// Queues a held key for a load. A key in the backlog is loaded only by a prefetch, and any other key never by one.
+    /// Queues a held key for a load, unless one is pending. A key in the backlog is loaded only for a prefetch, and a
+    /// prefetch loads only keys in the backlog.
     pub(super) fn load(&mut self, key: &Arc<str>, reason: LoadReason) {
         let is_prefetch = matches!(reason, LoadReason::Prefetch(..));
         if let Some(held) = self.held.get_mut(key).filter(|held| !held.loading && held.is_in_backlog == is_prefetch) {
@@ -91,12 +93,14 @@ impl<M> KeyedScheduler<M> {
         }
         let total_capacity = self.load_capacity().events;
         let capacity = total_capacity - self.loaded.events;
-        // With this many lanes, a lane's later events would be evicted again before they could start.
+        // If more keys wait in the database than events fit into memory, loading many events for each key is wasted:
+        // they would be evicted again before they could start.
         let is_crowded = self.waiting.len() + self.loads.due.len() - self.ready.len() >= total_capacity;
         let max_depth = if !is_crowded {
             MAX_LOAD_DEPTH
         } else if self.loads.due.is_empty() {
-            // The second event shows in which queue its lane waits next. That saves a query when the first is done.
+            // The type of the second event says in which queue the lane waits next. Loading it now saves a query when
+            // the first is done.
             2
         } else {
             // After a takeover, most keys are loaded only to find their queue.
@@ -136,7 +140,7 @@ impl<M> KeyedScheduler<M> {
     fn apply_loaded(&mut self, key: &Arc<str>, reason: &LoadReason, loaded: Loaded<M>) {
         let Some(held) = self.held.get_mut(key) else { return };
         held.loading = false;
-        // The key's events are still being written, so it is not really empty.
+        // The load found no rows only because the key's events are still being written. Load it again afterwards.
         if matches!(loaded, Loaded::Nothing) && held.unstored > 0 {
             // A key in the backlog is requested again when its queue reaches it.
             held.load_again = !held.is_in_backlog;
@@ -156,7 +160,7 @@ impl<M> KeyedScheduler<M> {
                     LoadReason::Due if events.iter().all(|event| !event.record.is_retry()) => self.queue_order.early(),
                     LoadReason::Due | LoadReason::Next => self.queue_order.last(),
                 });
-                lane.events.extend(events.into_iter().map(item));
+                lane.events.extend(events.into_iter().map(item_of));
                 lane.events.iter_mut().take(1).for_each(|first| first.is_single |= was_single);
                 let amount = MemoryUsage::of_stored(&lane.events);
                 self.events += amount.events;
@@ -169,7 +173,7 @@ impl<M> KeyedScheduler<M> {
     }
 }
 
-fn item<M>(StoredEvent { row, record, kind, tenant, size, message }: StoredEvent<M>) -> Item<M> {
+fn item_of<M>(StoredEvent { row, record, kind, tenant, size, message }: StoredEvent<M>) -> Item<M> {
     let untried = Item::new(EventLocation::Stored(row), kind, tenant, size, message);
     Item { tries: RetryState::stored(record), is_single: record.attempts > 0, ..untried }
 }

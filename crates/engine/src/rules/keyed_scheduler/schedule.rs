@@ -44,7 +44,8 @@ impl<M> SchedulerView<'_, M> {
 
     /// Starts the first `events` events of a lane, for one transaction. Starts nothing unless the lane is ready.
     pub fn start_run(&mut self, key: &Arc<str>, events: usize) -> Vec<Work<M>> {
-        // With two tasks for one event, the second success would finish the event after it.
+        // If a running lane started again, two tasks would have the same first event. Each success removes the lane's
+        // first event, so the second success would remove one that has never run.
         if self.lanes.get(key).is_none_or(|lane| lane.state != LaneState::Ready) {
             return Vec::new();
         }
@@ -104,7 +105,8 @@ impl<M> SchedulerView<'_, M> {
 
     /// Makes the events that wait for a handler due, because a handler may now exist.
     pub fn wake(&mut self) {
-        // The command may overtake events that are not stored yet, so they are updated here.
+        // The `Wake` command changes only existing rows, and may run before the events in `to_store` are written. So
+        // those are made due here.
         for tried in self.scheduler.to_store.iter_mut().filter_map(|event| event.tried.as_mut()) {
             if tried.reason.as_deref().is_some_and(is_no_handler_reason) {
                 tried.next = tried.next.map(|_| Duration::ZERO);
@@ -124,7 +126,7 @@ impl<M> SchedulerView<'_, M> {
         for (_, state, key) in lanes {
             match state {
                 _ if scheduler.stored_events >= max_stored => return,
-                // If the running event fails, it has to be stored before the others.
+                // A running lane is only flagged. If its event fails, that event must be stored before the later ones.
                 LaneState::Running(_) => {
                     scheduler.lanes.get_mut(&key).into_iter().for_each(|lane| lane.must_spill = true);
                 }
@@ -156,6 +158,8 @@ mod tests {
 
     #[test]
     fn events_that_wait_under_a_key_which_was_cut_off_hold_back_their_aggregate() {
+        // An older version has stored an event under the truncated key `old`. The new event of that aggregate is stored
+        // behind it, while the two keys without stored events each get a lane.
         let (old, other) = ("a".repeat(500), "b".repeat(500));
         let opened = Opened { held: vec![old.as_str().into()], ..Opened::default() };
         let mut scheduler = KeyedScheduler::new(opened, SchedulerLimits::new(usize::MAX, Retries::default()));

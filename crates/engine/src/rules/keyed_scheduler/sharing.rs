@@ -9,7 +9,7 @@ use super::super::lane::{Item, Lane, LaneState};
 use super::KeyedScheduler;
 
 /// An event that was rolled back in this many groups gets its own transaction. This bounds the repeated work. It also
-/// isolates a handler that leaves the transaction broken, so that each group fails at the following event.
+/// finds an event whose handler breaks the transaction without failing, so that the next event always gets the blame.
 const MAX_ROLLBACKS: u8 = 3;
 
 impl<M> KeyedScheduler<M> {

@@ -31,19 +31,20 @@ impl<M> KeyedScheduler<M> {
     /// Discards the events from the stream that are in memory, are not running, and match `is_skipped`, which receives
     /// the sequence and the item.
     pub fn skip_waiting(&mut self, history: &str, is_skipped: impl Fn(u64, &Item<M>) -> bool) {
-        let position = |item: &Item<M>| match item.location {
+        let skipped_position = |item: &Item<M>| match item.location {
             EventLocation::Stream(position) => Some(position).filter(|position| is_skipped(position.sequence, item)),
             EventLocation::Stored(_) => None,
         };
         let history = Arc::<str>::from(history);
-        for key in self.keys_where(|lane| lane.events.iter().any(|item| position(item).is_some())) {
-            let loses_first = self.lanes[&key].running() == 0 && self.first(&key).and_then(position).is_some();
+        for key in self.keys_where(|lane| lane.events.iter().any(|item| skipped_position(item).is_some())) {
+            // A lane's queue depends on its first event, so the lane must leave its queue before that event goes.
+            let loses_first = self.lanes[&key].running() == 0 && self.first(&key).and_then(skipped_position).is_some();
             if loses_first {
                 self.make_idle(&key);
             }
             let Some(lane) = self.lanes.get_mut(&key) else { continue };
             for item in lane.events.split_off(lane.running()) {
-                let Some(position) = position(&item) else {
+                let Some(position) = skipped_position(&item) else {
                     lane.events.push_back(item);
                     continue;
                 };

@@ -53,10 +53,10 @@ impl<M> StorageCommand<M> {
 
     /// Sets the date from which the times of the command's failed attempts are measured.
     pub(crate) fn set_epoch(&mut self, epoch: Timestamp) {
-        let set = |tried: &mut RetryUpdate| tried.last_tries.iter_mut().for_each(|history| history.epoch = epoch);
+        let set_on = |tried: &mut RetryUpdate| tried.last_tries.iter_mut().for_each(|history| history.epoch = epoch);
         match self {
-            Self::Store(events) => events.iter_mut().filter_map(|event| event.tried.as_mut()).for_each(set),
-            Self::Postpone(.., tried) => set(tried),
+            Self::Store(events) => events.iter_mut().filter_map(|event| event.tried.as_mut()).for_each(set_on),
+            Self::Postpone(.., tried) => set_on(tried),
             Self::Load { .. } | Self::Delete(_) | Self::Wake | Self::RetryEarly(_) => {}
         }
     }
@@ -113,15 +113,16 @@ impl<M> KeyedScheduler<M> {
 
     /// Returns the next command for the database.
     pub fn next_command(&mut self) -> Option<StorageCommand<M>> {
-        // Alternate between stores and other commands, so that neither starves. A load must see what the other commands
-        // change.
+        // Alternate between stores and other commands, so that neither starves: another command goes first if the last
+        // one was a store, or if nothing can be stored now. Loads come after the queued commands, because a load must
+        // see their changes.
         let can_store = !self.to_store.is_empty() && self.storing.is_empty();
-        if (take(&mut self.has_stored_last) || !can_store)
+        if (take(&mut self.was_last_command_store) || !can_store)
             && let Some(command) = self.commands.pop_front().or_else(|| self.next_load())
         {
             return Some(command);
         }
-        self.has_stored_last = can_store;
+        self.was_last_command_store = can_store;
         can_store.then(|| self.next_store())
     }
 
