@@ -47,7 +47,7 @@ impl Address {
         self.servers.as_ref().is_some_and(|servers| servers.contains(','))
     }
 
-    /// Returns whether `other` matches every part of this address that is set.
+    /// Returns whether `other` matches every part of this address that is set. An unset part matches anything.
     pub(crate) fn fits(&self, other: &Self) -> bool {
         (self.servers.is_none() || self.servers == other.servers) && (self.name.is_none() || self.name == other.name)
     }

@@ -33,17 +33,17 @@ use super::{Config, LogConfig, check, deliver, libpq, otlp, templates};
 pub(super) fn build(values: &Effective) -> Config {
     let route = check::route(values).expect("the templates were checked");
     let (mut headers, deliver) = (build_headers(values), deliver::build(values));
-    // This header decides which customer receives a webhook. It must always come from the column, because a service may
-    // copy a row's headers from an untrusted request. (`Unclaimed` would let such a header win.)
+    // The tenant header decides which customer receives a webhook, so it must always come from the column. With
+    // `Unclaimed`, a header in the row would win, and a service may have copied that from an untrusted request.
     if deliver.is_used() && headers.tenant_id == FromColumn::Unclaimed {
         headers.tenant_id = FromColumn::Always;
     }
     let outbox = build_outbox(values, &route, &headers);
-    let assumed = assumed(values);
+    let assumed = assumed_columns(values);
     let tracing = build_tracing(values);
     // Warn about unusable OpenTelemetry variables only if tracing is on, or if they would have turned it on.
-    let matters = |ignored: &&Ignored| tracing.is_some() || ignored.path == opentelemetry::ENDPOINT;
-    let ignored = values.ignored.iter().filter(matters).map(|ignored| ignored.why.clone()).collect();
+    let deserves_warning = |ignored: &&Ignored| tracing.is_some() || ignored.path == opentelemetry::ENDPOINT;
+    let ignored = values.ignored.iter().filter(deserves_warning).map(|ignored| ignored.why.clone()).collect();
     let mut relay = RelayOptions {
         invocation: Invocation::default(),
         source: build_source(values, &outbox, &assumed, &route),
@@ -184,7 +184,7 @@ pub(super) fn build(values: &Effective) -> Config {
 }
 
 /// Returns, for each table, the optional columns that are named only by its preset and may therefore not exist.
-fn assumed(values: &Effective) -> Vec<Vec<String>> {
+fn assumed_columns(values: &Effective) -> Vec<Vec<String>> {
     let preset_column = |path: String| match values.entry(&path)? {
         ResolvedKey { origin: ValueOrigin::Preset(_), value: Some(ConfigValue::Text(column)), .. } => {
             Some(column.clone())
@@ -205,16 +205,17 @@ fn build_source(values: &Effective, outbox: &OutboxOptions, assumed: &[Vec<Strin
         let columns = &table.columns;
         let optional = [&columns.headers, &columns.tenant_id, &columns.schema_version].into_iter().flatten();
         let optional = optional.map(String::as_str).filter(|name| constant(name).is_none());
-        let (presumed, named): (Vec<&str>, Vec<&str>) =
+        // An optional column is required if the user has named it, but may be missing if only the preset names it.
+        let (named_by_preset, named_by_user): (Vec<&str>, Vec<&str>) =
             optional.partition(|name| assumed.iter().any(|one| one == name));
         let subject_columns = route.template_of(&table.to_string()).columns();
         let mut all: Vec<String> = Vec::new();
-        for name in columns.required().chain(named).chain(subject_columns) {
+        for name in columns.required().chain(named_by_user).chain(subject_columns) {
             if !all.iter().any(|known| known == name) {
                 all.push(name.to_owned());
             }
         }
-        let assumed = presumed.into_iter().map(str::to_owned).filter(|name| !all.contains(name)).collect();
+        let assumed = named_by_preset.into_iter().map(str::to_owned).filter(|name| !all.contains(name)).collect();
         SourceTable {
             name: TableName::new(&table.schema, &table.name),
             columns: all,
@@ -229,8 +230,8 @@ fn build_source(values: &Effective, outbox: &OutboxOptions, assumed: &[Vec<Strin
         streaming: values.bool("postgres.streaming"),
         wait_until_visible: values.bool("postgres.wait_until_visible"),
         heartbeat: values.duration("postgres.heartbeat"),
-        // A short timeout lets a standby take over as quickly as with polling. It is not used with a replay window,
-        // because each unnecessary reconnect would decode the whole window again.
+        // A short `wal_sender_timeout` lets a standby relay take over as quickly as with polling. It is not used with a
+        // replay window, because it can cause needless reconnects, and each one decodes the whole window again.
         default_sender_timeout: values.duration("replay.window").is_zero().then_some(LEASE),
         ..SourceOptions::new(connect, values.text("postgres.slot"), values.text("postgres.publication"), tables)
     };
@@ -288,38 +289,41 @@ fn build_outbox(values: &Effective, route: &Route, headers: &HeaderOptions) -> O
     let header_columns: Vec<&str> =
         headers.columns.iter().chain(extensions).map(|(column, _)| column.as_str()).collect();
     // The additional columns that routing and headers read from a table.
-    let further = |table: &str| {
+    let extra_columns = |table: &str| {
         let all: BTreeSet<&str> = route.columns_of(table).into_iter().chain(header_columns.iter().copied()).collect();
         all.into_iter().map(str::to_owned).collect::<Vec<_>>()
     };
     let (tables, message_prefix) = (check::tables(values), values.text_if("outbox.message_prefix"));
     let header_template_columns: BTreeSet<&str> =
         headers.templates.iter().flat_map(|header| header.value.columns()).collect();
-    // Header templates apply to all tables and messages, of which only some may have a column.
+    // Header templates apply to all tables and logical messages. With several of these sources, some may lack a
+    // template's column, so the column is required only if there is a single source.
     let is_only_source = tables.len() == 1 && message_prefix.is_none();
     let table = |(prefix, TableName { schema, name }): (String, TableName)| {
         let body = templates::body(values, &prefix);
         let mut in_templates: BTreeSet<&str> = body.iter().flat_map(|body| body.columns()).collect();
         in_templates.extend(header_template_columns.iter().filter(|_| is_only_source));
-        let text = |column: &str| column_names(&values.text(&format!("{prefix}.columns.{column}"))).0;
-        let text_if = |column: &str| Some(column_names(&values.text_if(&format!("{prefix}.columns.{column}"))?).0);
+        // A key may have the form `name|earlier name`. The first two closures return the current name, and the third
+        // returns the pairs of the current and an earlier name.
+        let column = |key: &str| column_names(&values.text(&format!("{prefix}.columns.{key}"))).0;
+        let column_if = |key: &str| Some(column_names(&values.text_if(&format!("{prefix}.columns.{key}"))?).0);
         let earlier = |key: &&str| Some(column_names(&values.text_if(&format!("{prefix}.columns.{key}"))?).1);
         let renamed = values.list(&format!("{prefix}.columns.renamed"));
         let renamed = renamed.iter().flat_map(|column| column_names(column).1);
         let columns = Columns {
-            id: text("id"),
-            aggregate_type: text_if("aggregate_type").unwrap_or_else(|| Columns::NO_AGGREGATE_TYPE.to_owned()),
-            aggregate_id: text("aggregate_id"),
+            id: column("id"),
+            aggregate_type: column_if("aggregate_type").unwrap_or_else(|| Columns::NO_AGGREGATE_TYPE.to_owned()),
+            aggregate_id: column("aggregate_id"),
             allows_null_key: values.is(&format!("{prefix}.null_key"), "own"),
-            event_type: text("event_type"),
-            payload: text_if("payload").unwrap_or_else(|| NO_PAYLOAD.to_owned()),
-            headers: text_if("headers"),
-            tenant_id: text_if("tenant_id"),
-            schema_version: text_if("schema_version"),
-            sequence: text_if("sequence"),
-            xid: text_if("xid"),
-            created_at: text_if("created_at"),
-            further: further(&format!("{schema}.{name}")),
+            event_type: column("event_type"),
+            payload: column_if("payload").unwrap_or_else(|| NO_PAYLOAD.to_owned()),
+            headers: column_if("headers"),
+            tenant_id: column_if("tenant_id"),
+            schema_version: column_if("schema_version"),
+            sequence: column_if("sequence"),
+            xid: column_if("xid"),
+            created_at: column_if("created_at"),
+            further: extra_columns(&format!("{schema}.{name}")),
             optional_in_templates: header_template_columns.difference(&in_templates).map(ToString::to_string).collect(),
             in_templates: in_templates.into_iter().map(str::to_owned).collect(),
             earlier: COLUMN_KEYS.iter().filter_map(earlier).flatten().chain(renamed).collect(),
@@ -330,9 +334,9 @@ fn build_outbox(values: &Effective, route: &Route, headers: &HeaderOptions) -> O
     };
     // The additional JSON members that are read from a logical message, in place of columns.
     let members = |prefix: &String| {
-        let is_further = |name: &&&str| Columns::waljet().required().all(|field| field != **name);
-        let of_templates = header_template_columns.iter().filter(is_further).map(ToString::to_string);
-        further(&format!("message:{prefix}")).into_iter().chain(of_templates).collect::<BTreeSet<_>>()
+        let is_extra = |name: &&&str| Columns::waljet().required().all(|field| field != **name);
+        let template_members = header_template_columns.iter().filter(is_extra).map(ToString::to_string);
+        extra_columns(&format!("message:{prefix}")).into_iter().chain(template_members).collect::<BTreeSet<_>>()
     };
     OutboxOptions {
         tables: tables.into_iter().map(table).collect(),
@@ -341,7 +345,7 @@ fn build_outbox(values: &Effective, route: &Route, headers: &HeaderOptions) -> O
     }
 }
 
-/// Builds `[tracing]`.
+/// Builds `[tracing]`. Returns `None` if tracing is off.
 fn build_tracing(values: &Effective) -> Option<TracingOptions> {
     // A later value replaces an earlier one.
     let mut resource = BTreeMap::from([(SERVICE_NAME.to_owned(), "waljet".to_owned())]);

@@ -29,11 +29,11 @@ const AUTH_KEYS: [&str; 4] = ["nats.credentials", "nats.nkey", "nats.token", "na
 
 /// Adds all faults in combinations of keys. A key with an invalid value counts as set.
 pub(crate) fn check(values: &Effective, faults: &mut Vec<Fault>) {
-    let before = faults.len();
+    let faults_before = faults.len();
     postgres(values, faults);
     let mut invalid = values.faulty.iter().chain(&values.misspelt);
-    // Building the connection options would only repeat an error that is already reported.
-    if faults.len() == before && !invalid.any(|path| path.starts_with("postgres.")) {
+    // Build the connection options only if `[postgres]` has no error so far, because that would repeat the error.
+    if faults.len() == faults_before && !invalid.any(|path| path.starts_with("postgres.")) {
         faults.extend(libpq::connect(values).err());
     }
     outbox(values, faults);
@@ -43,12 +43,12 @@ pub(crate) fn check(values: &Effective, faults: &mut Vec<Fault>) {
     polling::check(values, faults);
     retention(values, faults);
     nats(values, faults);
-    faults.extend(order(values, "retry.initial", "retry.max"));
+    faults.extend(check_order(values, "retry.initial", "retry.max"));
     if values.duration_if("nats.max_age").is_some_and(|age| !age.is_zero()) {
-        faults.extend(order(values, "nats.duplicate_window", "nats.max_age"));
+        faults.extend(check_order(values, "nats.duplicate_window", "nats.max_age"));
     }
     faults.extend(["consumers.databases", "dispatch.databases"].into_iter().filter_map(|path| databases(values, path)));
-    faults.extend(order(values, "deliver.retry_initial", "deliver.retry_max"));
+    faults.extend(check_order(values, "deliver.retry_initial", "deliver.retry_max"));
     faults.extend(super::deliver::check(values));
     faults.extend(["admin.token", "deliver.token"].into_iter().filter_map(|path| token(values, path)));
     faults.extend(log_level(values));
@@ -61,6 +61,7 @@ pub(crate) fn route(effective: &Effective) -> Result<Route, InvalidTemplate> {
     let unsafe_token = if refuse { UnsafeToken::Refuse } else { UnsafeToken::Escape };
     let bounds = Some(effective.list(bounds::KEY)).filter(|filters| !filters.is_empty());
     let route = Route::with_bounds(&text("route.subject").unwrap_or_default(), unsafe_token, bounds.map(Into::into))?;
+    // The tables that have a subject column or a template of their own, instead of `route.subject`.
     let mut own = Vec::new();
     for (prefix, table) in tables(effective) {
         let column = |key: &str| Some(column_names(&effective.text_if(&format!("{prefix}.columns.{key}"))?).0);
@@ -111,7 +112,7 @@ fn postgres(values: &Effective, faults: &mut Vec<Fault>) {
         (true, Some(part)) => faults.push(values.conflict("postgres.url", part)),
         (true, None) => {}
         (false, _) if parts.is_empty() => {
-            // A misspelt key such as `hosts` also shows that the user did not want a URL.
+            // If one of the separate keys is only misspelt, as in `hosts`, that is reported instead of a missing URL.
             if !libpq::parts().any(|part| values.misspelt.contains(part)) {
                 faults.extend(values.missing("postgres.url", "where the database is"));
             }
@@ -129,7 +130,7 @@ fn postgres(values: &Effective, faults: &mut Vec<Fault>) {
             );
         }
     }
-    // The URL may specify the other one of the certificate and its key.
+    // A client certificate needs its key, and the reverse. One of the two may come from the URL instead of a key.
     if !libpq::options(values).is_ok_and(|all| all.get("sslcert").and(all.get("sslkey")).is_some()) {
         faults.extend(values.needs("postgres.sslcert", "postgres.sslkey"));
         faults.extend(values.needs("postgres.sslkey", "postgres.sslcert"));
@@ -141,14 +142,16 @@ fn postgres(values: &Effective, faults: &mut Vec<Fault>) {
     }
     if let Some(ConfigValue::Urls(urls)) = values.value("postgres.url") {
         let url = urls.concat();
-        let known = ["postgres://", "postgresql://"].iter().any(|scheme| url.starts_with(scheme));
+        let has_postgres_scheme = ["postgres://", "postgresql://"].iter().any(|scheme| url.starts_with(scheme));
         let host_and_path = url.rsplit('@').next().unwrap_or_default();
-        if known && host_and_path.split_once('#').is_some_and(|(before, _)| before.ends_with(char::is_whitespace)) {
+        if has_postgres_scheme
+            && host_and_path.split_once('#').is_some_and(|(head, _)| head.ends_with(char::is_whitespace))
+        {
             let what = "expected a URL, found a comment after it";
             let hint = "remove the comment, or move it to its own line in the environment file";
             faults.push(values.invalid_value("postgres.url", what).hint(hint));
         }
-        if !known && (url.contains("://") || !url.contains('=')) {
+        if !has_postgres_scheme && (url.contains("://") || !url.contains('=')) {
             let found = Printable::new(&url).shown;
             let what = format!("expected postgres://user@host:5432/database or key=value pairs, found {found:?}");
             faults.push(values.invalid_value("postgres.url", &what));
@@ -188,15 +191,18 @@ fn outbox(values: &Effective, faults: &mut Vec<Fault>) {
             );
         }
     }
+    // A table without an aggregate type cannot use a subject template that needs one.
     for (section, _) in tables.iter().filter(|(section, _)| values.is(&format!("{section}.columns.aggregate_type"), ""))
     {
         let Some(path) = &bounds::template_key(values, section) else { continue };
         let template = values.plain(path).and_then(|text| text.parse::<Template>().ok());
         if template.is_some_and(|template| template.needs_aggregate_type()) {
-            let absent =
+            let missing_column =
                 format!("it needs a column that the table does not have: {section}.columns.aggregate_type is \"\"");
             faults.push(
-                values.conflict_because(path, &absent).hint("use only {event_type}, which holds the full event type"),
+                values
+                    .conflict_because(path, &missing_column)
+                    .hint("use only {event_type}, which holds the full event type"),
             );
         }
     }
@@ -210,12 +216,12 @@ fn outbox(values: &Effective, faults: &mut Vec<Fault>) {
         if !values.is(&column, "") {
             continue;
         }
-        let absent = format!("it needs a column that the table does not have: {column} is \"\"");
+        let missing_column = format!("it needs a column that the table does not have: {column} is \"\"");
         if values.bool(&header) {
-            faults.push(values.conflict_because(&header, &absent));
+            faults.push(values.conflict_because(&header, &missing_column));
         }
         if subject.contains(&format!("{{{name}}}")) {
-            faults.push(values.conflict_because("route.subject", &absent));
+            faults.push(values.conflict_because("route.subject", &missing_column));
         }
     }
 }
@@ -236,7 +242,7 @@ fn rule_type_patterns(values: &Effective, faults: &mut Vec<Fault>) {
 
 /// Checks the subject templates, the routing rules, and the headers that every event gets.
 fn subjects_and_headers(values: &Effective, faults: &mut Vec<Fault>) {
-    let before = faults.len();
+    let faults_before = faults.len();
     let is_template = |path: &&String| path.ends_with(".subject") && !path.ends_with(".columns.subject");
     for path in values.entries.iter().map(|entry| &entry.path).filter(is_template) {
         let template = values.plain(path).unwrap_or_default();
@@ -247,7 +253,7 @@ fn subjects_and_headers(values: &Effective, faults: &mut Vec<Fault>) {
     }
     let sections: Vec<String> = tables(values).into_iter().map(|(section, _)| section).collect();
     bounds::check(values, &sections, faults);
-    if faults.len() == before
+    if faults.len() == faults_before
         && let Err(error) = route(values)
     {
         let fault =
@@ -319,8 +325,9 @@ fn retention(values: &Effective, faults: &mut Vec<Fault>) {
     if values.bool("retention.detach") && !values.is("retention.mode", "partitions") {
         faults.push(values.conflict_because("retention.detach", "it needs retention.mode = \"partitions\""));
     }
-    let hours = |period: &std::time::Duration| period.as_secs().is_multiple_of(3600) && period.subsec_nanos() == 0;
-    if let Some(period) = values.duration_if("retention.partition").filter(|period| !hours(period)) {
+    let is_whole_hours =
+        |period: &std::time::Duration| period.as_secs().is_multiple_of(3600) && period.subsec_nanos() == 0;
+    if let Some(period) = values.duration_if("retention.partition").filter(|period| !is_whole_hours(period)) {
         let what = format!("expected whole hours, found {}", format_duration(period));
         faults.push(values.invalid_value("retention.partition", &what));
     }
@@ -343,18 +350,20 @@ fn nats(values: &Effective, faults: &mut Vec<Fault>) {
         faults.push(values.conflict("nats.domain", "nats.api_prefix"));
     }
     let urls = values.urls("nats.url");
-    let encode = "in a user, password or token, write , as %2C, / as %2F, ? as %3F, # as %23 and @ as %40";
+    let encoding_hint = "in a user, password or token, write , as %2C, / as %2F, ? as %3F, # as %23 and @ as %40";
     if has_split_url(&urls) {
-        faults.push(values.invalid_value("nats.url", "a URL contains a comma, but commas separate URLs").hint(encode));
+        faults.push(
+            values.invalid_value("nats.url", "a URL contains a comma, but commas separate URLs").hint(encoding_hint),
+        );
     } else if has_ambiguous_comma(&urls) {
         let what = "expected nats:// or tls:// after a comma, found another scheme or the rest of a password";
-        faults.push(values.invalid_value("nats.url", what).hint(encode));
+        faults.push(values.invalid_value("nats.url", what).hint(encoding_hint));
     } else {
         for url in urls.iter().filter(|url| !is_nats_url(url)) {
             let found = printable_urls(std::slice::from_ref(url)).concat();
             let what = format!("expected nats://host:4222 or tls://host:4222, found {found:?}");
             let fault = values.invalid_value("nats.url", &what);
-            faults.push(if url.contains('@') { fault.hint(encode) } else { fault });
+            faults.push(if url.contains('@') { fault.hint(encoding_hint) } else { fault });
         }
     }
     let own = values.text_if("nats.stream").map(|stream| ("nats.stream", stream));
@@ -374,7 +383,7 @@ fn nats(values: &Effective, faults: &mut Vec<Fault>) {
 }
 
 /// Checks that the duration in the `short` key does not exceed the duration in the `long` key.
-fn order(values: &Effective, short: &str, long: &str) -> Option<Fault> {
+fn check_order(values: &Effective, short: &str, long: &str) -> Option<Fault> {
     let (shorter, longer) = (values.duration_if(short)?, values.duration_if(long)?);
     let [a, b] = [shorter, longer].map(format_duration);
     (shorter > longer).then(|| values.conflict_because(short, &format!("{a} is longer than {long}, which is {b}")))
@@ -414,9 +423,9 @@ fn is_nats_url(url: &str) -> bool {
     };
     let (user, host) = rest.rsplit_once('@').unwrap_or(("", rest));
     let port = port_of(host.split(['/', '?', '#']).next().unwrap_or_default());
-    let has_port = port.is_empty() || port.parse::<u16>().is_ok();
-    // The client would read the text after one of these characters as a path.
-    !user.contains(['/', '?', '#']) && !host.is_empty() && !host.contains(char::is_whitespace) && has_port
+    let has_valid_port = port.is_empty() || port.parse::<u16>().is_ok();
+    // The NATS client would read the text after a `/`, `?` or `#` in the login as a path.
+    !user.contains(['/', '?', '#']) && !host.is_empty() && !host.contains(char::is_whitespace) && has_valid_port
 }
 
 /// Returns whether a text is a valid prefix of a subject.
@@ -584,6 +593,7 @@ mod tests {
             ("[postgres]\nulr = \"postgres://a@b/c\"\n", "postgres.ulr (w.toml:2): no such key"),
             ("[postgres]\nhosts = \"a\"\nuser = \"b\"\n", "postgres.hosts (w.toml:2): no such key"),
             ("[Postgres]\nurl = \"postgres://a@b/c\"\n", "Postgres (w.toml:1): no such key"),
+            // The empty text marks a case with two mistakes, of which only the number is checked.
             ("[nats]\nurl = \"postgres://a@b/c\"\npublication = \"x\"\n[postgres]\nurl = \"postgres://a@b/c\"\n", ""),
         ] {
             let found = faults(text);

@@ -17,7 +17,7 @@ pub const DATABASE_URL: &str = "DATABASE_URL";
 const SCHEMES: [&str; 5] = ["postgres", "postgresql", "postgis", "pgsql", "psql"];
 /// An unknown option with one of these prefixes is rejected: ignoring it could weaken security or select another
 /// server.
-const NEVER_IGNORED: [&str; 4] = ["ssl", "gss", "require", "service"];
+const NEVER_IGNORED_PREFIXES: [&str; 4] = ["ssl", "gss", "require", "service"];
 /// The socket directories of common PostgreSQL builds.
 const SOCKET_DIRECTORIES: [&str; 2] = ["/var/run/postgresql", "/tmp"];
 
@@ -61,7 +61,7 @@ impl DatabaseUrl {
         let Ok(given) = Conninfo::parse(&text) else { return Ok(Self { text, ignored: Vec::new() }) };
 
         let (address, query) = split_at_query(rest);
-        let (mut options, ignored) = options_of_libpq(query, &given);
+        let (mut options, ignored) = libpq_options(query, &given);
         for name in ["user", "host"].into_iter().filter(|name| given.get(name).is_none()) {
             let encoded = |value: String| format!("{name}={}", utf8_percent_encode(&value, NON_ALPHANUMERIC));
             options.extend(default(name, &given).map(encoded));
@@ -96,16 +96,17 @@ fn split_at_query(rest: &str) -> (&str, &str) {
 }
 
 /// Returns the libpq options as `name=value` (the last occurrence of a name wins), and the names of ignored options.
-fn options_of_libpq(query: &str, given: &Conninfo) -> (Vec<String>, Vec<String>) {
+fn libpq_options(query: &str, given: &Conninfo) -> (Vec<String>, Vec<String>) {
     let (mut options, mut ignored) = (Vec::new(), Vec::new());
     let mode = |value: &str| format!("sslmode={}", ssl_mode(value));
     for (name, value) in query.split('&').filter_map(|option| option.split_once('=')) {
         match &*percent_decode_str(name).decode_utf8_lossy() {
-            // node-postgres and asyncpg have this option. It comes first, so that `sslmode` has priority.
+            // node-postgres and asyncpg have this option. It is put first, so that a later `sslmode` overrides it.
             "ssl" => options.insert(0, mode(value)),
             "sslmode" => options.push(mode(value)),
+            // Prisma's option. `strict` is translated after the loop, and the other value needs nothing.
             "sslaccept" if ["strict", "accept_invalid_certs"].contains(&value) => {}
-            // In Prisma, this option is the CA certificate.
+            // Without `sslkey`, this is not a client certificate, but Prisma's name for the CA certificate.
             "sslcert" if given.get("sslkey").is_none() => options.push(format!("sslrootcert={value}")),
             // An `@` suggests that the option is really part of a password. Keep it, so that validation reports it.
             other if is_for_another_client(other) && !value.contains('@') => ignored.push(other.to_owned()),
@@ -128,14 +129,15 @@ pub(crate) fn ssl_mode(value: &str) -> &str {
 }
 
 fn is_for_another_client(option: &str) -> bool {
-    !ConnectOptions::knows(option) && !NEVER_IGNORED.iter().any(|start| option.to_ascii_lowercase().starts_with(start))
+    !ConnectOptions::knows(option)
+        && !NEVER_IGNORED_PREFIXES.iter().any(|start| option.to_ascii_lowercase().starts_with(start))
 }
 
 /// Returns the name of the user who runs this process, which is the default role for a URL without one.
 fn local_user() -> Option<String> {
     // Containers often have no `USER` variable, and the statically linked binary cannot ask the C library.
-    let of_system = || String::from_utf8(Command::new("/usr/bin/id").arg("-un").output().ok()?.stdout).ok();
-    let name = std::env::var("USER").ok().filter(|name| !name.is_empty()).or_else(of_system)?;
+    let name_from_id_command = || String::from_utf8(Command::new("/usr/bin/id").arg("-un").output().ok()?.stdout).ok();
+    let name = std::env::var("USER").ok().filter(|name| !name.is_empty()).or_else(name_from_id_command)?;
     Some(name.trim().to_owned()).filter(|name| !name.is_empty())
 }
 

@@ -47,8 +47,8 @@ impl Deliver {
 /// Returns the errors in `[deliver]` and in combinations of each target's keys.
 pub(super) fn check(values: &Effective) -> Vec<Fault> {
     let (mut faults, mut names) = (Vec::new(), HashSet::new());
-    let wrong_proxy = |path: &str| Some(values.invalid_value(path, check_proxy(&values.exposed(path)?).err()?));
-    faults.extend(wrong_proxy("deliver.proxy"));
+    let proxy_fault = |path: &str| Some(values.invalid_value(path, check_proxy(&values.exposed(path)?).err()?));
+    faults.extend(proxy_fault("deliver.proxy"));
     if values.is_set("deliver.master_key") && values.is_set("deliver.master_key_file") {
         faults.push(values.conflict("deliver.master_key", "deliver.master_key_file"));
     }
@@ -56,8 +56,8 @@ pub(super) fn check(values: &Effective) -> Vec<Fault> {
         let path = |key: &str| format!("{TARGETS}.{number}.{key}");
         let is_missing = |key: &&str| !values.is_set(&path(key)) && !values.misspelt.contains(&path(key));
         // A target's URL is a secret, so it is missing from settings that were loaded from the database.
-        let is_stored = values.entry(&path("name")).is_some_and(|name| name.origin == ValueOrigin::Database);
-        for key in ["name", "url"].into_iter().filter(|key| is_missing(key) && !is_stored) {
+        let is_from_database = values.entry(&path("name")).is_some_and(|name| name.origin == ValueOrigin::Database);
+        for key in ["name", "url"].into_iter().filter(|key| is_missing(key) && !is_from_database) {
             let fault = halt(CONFIG_MISSING, format!("{} is not set", path(key)));
             faults.push(fault.hint("each of [[targets]] needs a name and a url to define a webhook target"));
         }
@@ -74,7 +74,7 @@ pub(super) fn check(values: &Effective) -> Vec<Fault> {
         let access = target_access(values, &path);
         let url = values.exposed(&path("url")).and_then(|url| check_url(&url, &access).err());
         faults.extend(url.map(|expected| values.invalid_value(&path("url"), expected)));
-        faults.extend(wrong_proxy(&path("proxy")));
+        faults.extend(proxy_fault(&path("proxy")));
         for (set, missing) in [("cert", "key"), ("key", "cert")] {
             if values.is_set(&path(set)) && is_missing(&missing) {
                 faults.push(values.conflict_because(&path(set), &format!("{} must also be set", path(missing))));
@@ -111,9 +111,9 @@ pub(super) fn build(values: &Effective) -> Deliver {
         log_successes: values.bool("deliver.log_successes"),
         targets: (0..values.count(TARGETS)).map(|number| target(values, number)).collect(),
     };
-    let of_targets =
+    let target_entries =
         values.entries.iter().filter(|entry| entry.path.starts_with(TARGETS) || entry.path == "deliver.proxy");
-    let secret_files = of_targets.filter_map(|entry| values.file(&entry.path)).collect();
+    let secret_files = target_entries.filter_map(|entry| values.file(&entry.path)).collect();
     Deliver { options, listen: values.listen("deliver.listen"), token: values.token("deliver.token"), secret_files }
 }
 
@@ -154,15 +154,15 @@ fn row_access(values: &Effective) -> NetworkAccess {
 
 /// Returns the network permissions of a target in `[[targets]]`, which include those of targets in the database table.
 fn target_access(values: &Effective, path: &dyn Fn(&str) -> String) -> NetworkAccess {
-    let of_rows = row_access(values);
+    let base_access = row_access(values);
     NetworkAccess {
-        allow_networks: [of_rows.allow_networks, networks(values, &path("allow_networks"))].concat(),
-        allow_http: of_rows.allow_http || values.bool(&path("allow_http")),
+        allow_networks: [base_access.allow_networks, networks(values, &path("allow_networks"))].concat(),
+        allow_http: base_access.allow_http || values.bool(&path("allow_http")),
         allow_low_ports: true,
-        timeout: values.duration_if(&path("timeout")).unwrap_or(of_rows.timeout),
-        authorities: values.path(&path("ca")).or(of_rows.authorities),
+        timeout: values.duration_if(&path("timeout")).unwrap_or(base_access.timeout),
+        authorities: values.path(&path("ca")).or(base_access.authorities),
         identity: values.path(&path("cert")).zip(values.path(&path("key"))),
-        proxy: values.exposed(&path("proxy")).or(of_rows.proxy),
+        proxy: values.exposed(&path("proxy")).or(base_access.proxy),
         trusts_proxy: values.is_set(&path("proxy")),
         title_case_headers: values.bool(&path("title_case_headers")),
         headers: if let Some(ConfigValue::Headers(headers)) = values.value(&path("headers")) {
@@ -173,6 +173,7 @@ fn target_access(values: &Effective, path: &dyn Fn(&str) -> String) -> NetworkAc
     }
 }
 
+/// Returns the numbers of a list, or `None` if the key is unset.
 fn numbers<T: std::str::FromStr>(values: &Effective, path: &str) -> Option<Vec<T>> {
     let numbers: Vec<T> = values.list(path).iter().filter_map(|text| text.parse().ok()).collect();
     (!numbers.is_empty()).then_some(numbers)
@@ -201,6 +202,7 @@ mod tests {
         headers = { Authorization = { file = "token" }, X-Key = "s3cret" }
     "#;
 
+    /// Returns the output of `config show`, and the error messages.
     fn read(text: &str) -> (String, Vec<String>) {
         let mut faults = Vec::new();
         let effective = resolve::resolve(
@@ -225,6 +227,7 @@ mod tests {
     #[test]
     fn the_proxy_of_all_targets_does_not_turn_the_address_filter_off() {
         let file = FILE.replace("allow_networks = []", "proxy = 'http://u:s3cret@all.internal:3128'");
+        // Whether the access uses the shared proxy, and whether it trusts its proxy to check addresses.
         let route =
             |access: &NetworkAccess| (access.proxy.clone().unwrap().contains("all.internal"), access.trusts_proxy);
         let shared = parsed(&file).deliver.options;
@@ -244,6 +247,7 @@ mod tests {
 
     #[test]
     fn each_mistake_gives_one_message_that_names_its_key() {
+        // Each case replaces a text in `FILE`, and names the key that the error must be about.
         for (right, wrong, key) in [
             ("allow_http = true", "", "url"),
             ("name =", "nme =", "nme"),

@@ -48,8 +48,8 @@ pub fn server_settings(values: &Effective) -> Vec<(String, Option<serde_json::Va
     values.entries.iter().filter(is_kept).filter_map(setting).collect()
 }
 
-/// Parses the sections of a configuration that shape messages, including overrides from the environment. The servers in
-/// the result are placeholders.
+/// Parses the sections of a configuration that shape messages, including overrides from the environment. The other
+/// sections are dropped, so the servers in the result are placeholders.
 ///
 /// # Errors
 ///

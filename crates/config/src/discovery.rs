@@ -14,8 +14,10 @@ use super::origin::{GivenValue, ValueOrigin};
 use super::running::{ProcessCommand, Settings};
 use super::servers::{self, LegacyServerRules, NATS_URL, PART_KEYS, SERVER_KEYS};
 
-/// Returns the configuration file that a command should use. The client libraries' test helpers always pass the file of
-/// the first process in the directory. If another process started the tests, that process's file is used instead.
+/// Returns the configuration file that a command should use, which is normally `named`, the value of `--config`.
+///
+/// The exception is for the client libraries' test helpers. They always pass the file of the first process in the
+/// directory. If another process has started the tests, that process's file is used instead.
 pub(crate) fn file<'a>(running: &'a [Settings], named: Option<&'a Path>) -> Option<&'a Path> {
     match (running.first(), running.iter().find(|process| is_parent_process(process))) {
         (Some(first), Some(parent)) if first.file.as_deref() == named => parent.file.as_deref(),
@@ -23,7 +25,8 @@ pub(crate) fn file<'a>(running: &'a [Settings], named: Option<&'a Path>) -> Opti
     }
 }
 
-/// Returns the processes that use the command's file and database. Several match only if it specifies no database.
+/// Returns the processes that use the command's file and database. Several match only if the command specifies no
+/// database. If one of them has started the command, only that one is returned.
 pub(crate) fn candidates<'a>(
     running: &'a [Settings],
     file: Option<&Path>,
@@ -46,20 +49,23 @@ fn is_parent_process(process: &Settings) -> bool {
 fn has_database(process: &Settings, given: &[GivenValue], kept: LegacyServerRules) -> bool {
     let has_key = |keys: &[&str], one: &GivenValue| keys.contains(&one.path.as_str());
     // Origins above `Dev` are environment variables and flags.
-    let is_own_variable =
+    let is_database_override =
         |one: &GivenValue| one.origin > ValueOrigin::Dev && (has_key(&SERVER_KEYS, one) || has_key(&PART_KEYS, one));
-    let (has_own_variable, project_url) = (given.iter().any(is_own_variable), exported(DATABASE_URL));
-    if !has_own_variable && project_url.is_none() && given.iter().any(|one| has_key(&SERVER_KEYS, one)) {
-        // The process has read the same file.
+    let (has_database_override, project_url) = (given.iter().any(is_database_override), exported(DATABASE_URL));
+    if !has_database_override && project_url.is_none() && given.iter().any(|one| has_key(&SERVER_KEYS, one)) {
+        // The command's database comes only from the configuration file, and the process has read the same file.
         return true;
     }
-    let (named, of_process) = (named_database(process.command, given, kept), database_of(process, given));
-    // The application's URL may reach the same database through a pooler, or may be for another kind of database.
-    let has_same_url = !has_own_variable && project_url.is_some() && project_url == process.database_url;
+    let (named, from_process) = (named_database(process.command, given, kept), database_of(process, given));
+    // If the command and the process have the same `DATABASE_URL`, they match even if the servers differ: the URL may
+    // lead through a pooler, or may be for another kind of database.
+    let has_same_url = !has_database_override && project_url.is_some() && project_url == process.database_url;
     let Some(named) = named else { return has_same_url };
-    // The command sees the same `PG*` variables that `waljet dev` ignored in favour of its `.env` file.
-    let is_passed_over = !has_own_variable && project_url.is_none() && process.passed_over.as_ref() == Some(&named);
-    named.fits(&of_process) || has_same_url && named.name == of_process.name || is_passed_over
+    // `waljet dev` may have ignored the `PG*` variables in favour of its `.env` file. A command whose database comes
+    // from the same variables still belongs to that process.
+    let is_passed_over =
+        !has_database_override && project_url.is_none() && process.passed_over.as_ref() == Some(&named);
+    named.fits(&from_process) || has_same_url && named.name == from_process.name || is_passed_over
 }
 
 /// Returns the database that `process` would select from the command's settings, or `None` if the settings are invalid.
@@ -77,10 +83,10 @@ fn named_database(process: ProcessCommand, given: &[GivenValue], kept: LegacySer
 fn database_of(process: &Settings, given: &[GivenValue]) -> Address {
     process.database.clone().unwrap_or_else(|| {
         // Release 0.4.0 does not record its database, so derive it from its values, the file, or libpq's variables.
-        let mut of_process: Vec<GivenValue> =
+        let mut from_process: Vec<GivenValue> =
             given.iter().filter(|one| one.origin < ValueOrigin::Dev).cloned().collect();
-        process.add_to(&mut of_process);
-        address(of_process, LegacyServerRules { database: true, nats: true })
+        process.add_to(&mut from_process);
+        address(from_process, LegacyServerRules { database: true, nats: true })
     })
 }
 

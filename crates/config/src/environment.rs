@@ -48,16 +48,17 @@ fn is_ours(name: &str) -> bool {
 /// Returns whether the variable is a Kubernetes service link for a service whose name starts with `waljet`. Kubernetes
 /// adds these variables to every container in the namespace (see "Accessing the Service" in its documentation).
 fn is_service_link(name: &str) -> bool {
-    let port = |tail: &str| {
+    // Matches what follows `_PORT_` in a name such as `WALJET_PORT_9464_TCP_ADDR`.
+    let is_port_and_protocol = |tail: &str| {
         let mut parts = tail.split('_');
-        let number = parts.next().is_some_and(|part| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit()));
-        number && parts.next().is_some_and(|part| matches!(part, "TCP" | "UDP" | "SCTP"))
+        let has_number = parts.next().is_some_and(|part| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit()));
+        has_number && parts.next().is_some_and(|part| matches!(part, "TCP" | "UDP" | "SCTP"))
     };
     !name.contains("__")
         && (name.ends_with("_SERVICE_HOST")
             || name.contains("_SERVICE_PORT")
             || name.ends_with("_PORT")
-            || name.split_once("_PORT_").is_some_and(|(_, tail)| port(tail)))
+            || name.split_once("_PORT_").is_some_and(|(_, tail)| is_port_and_protocol(tail)))
 }
 
 /// Returns the dotted path that a variable stands for.

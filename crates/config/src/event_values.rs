@@ -8,12 +8,13 @@ use waljet_event::check_pattern;
 use super::list::{NOTATIONS, is_in_other_notation, split};
 use super::value::{ConfigValue, RawValue};
 
-/// Parses a list that other keys would reject. Returns `None` if its brackets enclose several items.
+/// Parses a list in an unsupported notation by splitting it at its commas, if the key allows that. Returns `None` if an
+/// item has unbalanced brackets, as in `[a, b]`, because the brackets were then meant to enclose the list.
 pub(super) fn parse(path: &str, raw: &RawValue) -> Option<ConfigValue> {
     let items = split(raw.text().filter(|_| is_compared_with_events(path) && raw.is_unsupported_list())?);
-    let is_whole =
+    let has_balanced_brackets =
         |item: &String| !item.is_empty() && item.matches(['[', '{']).count() == item.matches([']', '}']).count();
-    items.iter().all(is_whole).then_some(ConfigValue::List(items))
+    items.iter().all(has_balanced_brackets).then_some(ConfigValue::List(items))
 }
 
 /// Returns a warning for each item that looks like a mistake. `items` returns the items of one of the `paths`.

@@ -15,7 +15,8 @@ impl Effective {
         format!("{path} ({})", origin.unwrap_or_default())
     }
 
-    /// Returns an error if a required key is not set. A misspelt key has already been reported, so it returns `None`.
+    /// Returns an error if a required key is not set; `what` says what the key specifies. Returns `None` for a key that
+    /// is only misspelt, because that is already reported.
     pub(super) fn missing(&self, path: &str, what: &str) -> Option<Fault> {
         if self.is_set(path) || self.misspelt.contains(path) {
             return None;

@@ -19,7 +19,7 @@ pub(crate) fn read(path: &str, text: &str) -> Result<Vec<GivenValue>, Fault> {
     let mut given = Vec::new();
     let line_ends = text.match_indices('\n').map(|(at, _)| at).collect();
     flatten(&SourceFile { path, line_ends, root: table.get_ref() }, "", table.get_ref(), &mut given);
-    // Sort by line, so that errors are reported in file order.
+    // Sort so that errors are reported in file order. Paths that are not keys come last.
     given.sort_by_cached_key(|given| (Key::find(&given.path).is_none(), line_of(&given.origin)));
     Ok(given)
 }
@@ -33,7 +33,7 @@ struct SourceFile<'a> {
 }
 
 impl SourceFile<'_> {
-    /// Returns whether the file has this table.
+    /// Returns whether the file has a table or a value at this dotted path.
     fn has(&self, path: &str) -> bool {
         let mut tables = vec![self.root];
         path.split('.').all(|name| {
@@ -92,7 +92,8 @@ fn flatten(source_file: &SourceFile<'_>, prefix: &str, table: &DeTable<'_>, give
                 given.push(at(path, headers(inner).map_or(RawValue::Other("a table"), RawValue::Headers)));
             }
             value => {
-                // The keys of a misspelt section are still read. Otherwise each would also be reported as missing.
+                // The keys of a misspelt section are read as those of the intended section, unless the file has that
+                // too. Otherwise each would be reported as missing, in addition to the unknown section.
                 if let DeValue::Table(inner) = value
                     && let Some(meant) =
                         nearest_section(&path).filter(|near| is_section(near) && !source_file.has(near))

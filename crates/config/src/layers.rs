@@ -29,7 +29,8 @@ pub(crate) fn combine(mut given: Vec<GivenValue>, kept: LegacyServerRules, fault
     effective
 }
 
-/// Reads a file. A pipe's content is cached, because choosing the servers may read the configuration several times.
+/// Reads a file. A pipe can be read only once, so its content is cached: choosing the servers may load the
+/// configuration several times.
 pub(crate) fn read_cached(path: &Path) -> io::Result<String> {
     static PIPES: Mutex<BTreeMap<PathBuf, String>> = Mutex::new(BTreeMap::new());
     if path.is_file() {

@@ -135,14 +135,14 @@ impl Config {
 
     /// Prepares all databases for a command that [only reads](ConnectOptions::use_for_reading).
     pub fn use_for_reading(&mut self) {
-        let (outbox, readers) = (&mut self.relay.source.connect, &mut self.dispatch.options);
+        let (outbox, dispatcher) = (&mut self.relay.source.connect, &mut self.dispatch.options);
         outbox.use_for_reading();
-        self.consumer_databases.iter_mut().chain(&mut readers.databases).for_each(ConnectOptions::use_for_reading);
+        self.consumer_databases.iter_mut().chain(&mut dispatcher.databases).for_each(ConnectOptions::use_for_reading);
         if !self.dispatch.names_databases {
-            readers.databases = vec![outbox.direct()];
+            dispatcher.databases = vec![outbox.direct()];
         }
-        readers.journal = readers.journal.as_ref().map(|_| outbox.clone());
-        readers.archive = waljet_relay::journal::archive(&self.relay);
+        dispatcher.journal = dispatcher.journal.as_ref().map(|_| outbox.clone());
+        dispatcher.archive = waljet_relay::journal::archive(&self.relay);
     }
 }
 
@@ -191,8 +191,8 @@ pub fn read(inputs: &Inputs) -> (Effective, Vec<Fault>) {
     let variables: Vec<(OsString, OsString)> = std::env::vars_os().collect();
     let (from_environment, unreadable) = environment::read(&variables);
     given.extend(from_environment);
-    let (common, ignored) = opentelemetry::read(&variables);
-    given.extend(common);
+    let (from_opentelemetry, ignored) = opentelemetry::read(&variables);
+    given.extend(from_opentelemetry);
     faults.extend(unreadable);
     let flag = |(path, flag, value): &(&str, &'static str, String)| GivenValue {
         path: (*path).to_owned(),
@@ -210,6 +210,8 @@ pub fn read(inputs: &Inputs) -> (Effective, Vec<Fault>) {
     }
     let mut effective = layers::combine(given, inputs.kept, &mut faults);
     (effective.file, effective.ignored) = (file, ignored);
+    // The built-in NATS server is used if the settings of a `waljet serve` came from the database, or if they came
+    // from a running one and the user has not chosen another server.
     effective.has_own_nats = inputs.stored.is_some()
         || settings.is_some_and(|settings| settings.has_own_nats) && !effective.is_given("nats.url");
     effective.settings = settings.cloned();

@@ -53,7 +53,7 @@ pub(super) const OPTIONS: [LibpqOption; 15] = [
     known("postgres.application_name", "application_name", "PGAPPNAME"),
 ];
 
-/// Returns the keys that cannot be combined with `postgres.url`.
+/// Returns the keys that cannot be combined with `postgres.url`: host, port, user and database name.
 pub(super) fn parts() -> impl Iterator<Item = &'static str> {
     OPTIONS[..4].iter().map(|option| option.path)
 }
@@ -70,6 +70,7 @@ pub(super) fn replaces_user(effective: &Effective) -> bool {
 pub(super) fn apply_url_precedence(effective: &mut Effective) {
     let Ok(url) = url(effective) else { return };
     let Some(origin) = effective.entry("postgres.url").map(|entry| entry.origin.clone()) else { return };
+    // Only the options after host, port, user and database name can be combined with a URL.
     for LibpqOption { path, name, .. } in &OPTIONS[4..] {
         let has_lower_priority = |entry: &ResolvedKey| {
             entry.path == *path
@@ -89,16 +90,17 @@ pub(super) fn apply_url_precedence(effective: &mut Effective) {
 pub(super) fn fill(effective: &mut Effective, variables: &[(OsString, OsString)], faults: &mut Vec<Fault>) {
     // An unparsable URL is reported later, during validation.
     let Ok(url) = url(effective) else { return };
-    let names_passfile = effective.is_set("postgres.passfile") || url.get("passfile").is_some();
+    let has_passfile = effective.is_set("postgres.passfile") || url.get("passfile").is_some();
     for LibpqOption { path, name, variable } in &OPTIONS {
         let given = variables.iter().find(|(found, value)| found == variable && !value.is_empty());
         // A configured password file takes precedence over `PGPASSWORD`.
-        let is_unset = !effective.is_set(path) && url.get(name).is_none() && (*name != "password" || !names_passfile);
+        let is_unset = !effective.is_set(path) && url.get(name).is_none() && (*name != "password" || !has_passfile);
         let (Some((_, value)), true, Some(key)) = (given, is_unset, Key::find(path)) else { continue };
         let mut text = as_option(name, &value.to_string_lossy()).to_owned();
         if *name == "connect_timeout" {
             match text.trim().parse::<i64>() {
-                // As in a URL, this selects the default, and there is no upper limit.
+                // libpq's timeout is a number of seconds. As in a URL, 0 or less selects the default. A positive value
+                // is set directly, because the key's upper limit does not apply to the variable.
                 Ok(..=0) => continue,
                 Ok(seconds) => {
                     let limit = Duration::from_secs(seconds.unsigned_abs());
@@ -120,7 +122,7 @@ pub(super) fn fill(effective: &mut Effective, variables: &[(OsString, OsString)]
     }
 }
 
-/// Reads a variable as `DATABASE_URL` would read the same option.
+/// Normalizes a variable's value as the same option in `DATABASE_URL` would be, and removes trailing line breaks.
 fn as_option<'a>(name: &str, value: &'a str) -> &'a str {
     let value = value.trim_end_matches(['\r', '\n']);
     if name == "sslmode" { ssl_mode(value) } else { value }
@@ -129,39 +131,43 @@ fn as_option<'a>(name: &str, value: &'a str) -> &'a str {
 /// Applies the TLS requirements of `DATABASE_URL` if another setting points to the same server, so that TLS is not
 /// downgraded by accident. Only an explicit value in waljet's own settings can lower the requirements.
 pub(super) fn keep_tls_of_database_url(effective: &mut Effective) {
-    // `project` has the options of the application's `DATABASE_URL`, and `used` those that are in effect.
-    let (Some(mut project), Ok(own_url), Ok(used)) = (of_database_url(), url(effective), options(effective)) else {
+    // `application` has the options of `DATABASE_URL`, and `effective_options` those that waljet would connect with.
+    let (Some(mut application), Ok(own_url), Ok(effective_options)) =
+        (of_database_url(), url(effective), options(effective))
+    else {
         return;
     };
-    if Address::of(&project).servers != Address::of(&used).servers {
+    if Address::of(&application).servers != Address::of(&effective_options).servers {
         return;
     }
     // In libpq, `sslrootcert=system` implies `verify-full`.
-    if project.get("sslrootcert") == Some("system") && used.get("sslrootcert") != Some("system") {
-        project.set("sslmode", "verify-full");
+    if application.get("sslrootcert") == Some("system") && effective_options.get("sslrootcert") != Some("system") {
+        application.set("sslmode", "verify-full");
     }
     let strength =
         |value: Option<&str>| ["require", "verify-ca", "verify-full"].iter().position(|mode| Some(*mode) == value);
-    let is_own = |name: &str| {
+    let is_set_by_user = |name: &str| {
         effective.is_given(&format!("postgres.{name}"))
             || effective.is_given("postgres.url") && own_url.get(name).is_some()
     };
-    if is_own("sslmode") {
+    if is_set_by_user("sslmode") {
         return;
     }
-    let is_stronger = |name: &&str| strength(project.get(name)) > strength(used.get(name)) && !is_own(name);
+    let is_stronger =
+        |name: &&str| strength(application.get(name)) > strength(effective_options.get(name)) && !is_set_by_user(name);
+    // Take over the modes that are stricter, and the CA certificates if none are configured.
     let mut names: Vec<&str> = ["sslmode", "channel_binding"].into_iter().filter(is_stronger).collect();
-    names.extend(used.get("sslrootcert").is_none().then_some("sslrootcert"));
-    for (name, value) in names.into_iter().filter_map(|name| Some((name, project.get(name)?))) {
+    names.extend(effective_options.get("sslrootcert").is_none().then_some("sslrootcert"));
+    for (name, value) in names.into_iter().filter_map(|name| Some((name, application.get(name)?))) {
         effective.set_from_variable(&format!("postgres.{name}"), DATABASE_URL, ConfigValue::Text(value.to_owned()));
     }
 }
 
 /// Returns the options of `DATABASE_URL`. A missing host or port comes from the variables of libpq.
 fn of_database_url() -> Option<Conninfo> {
-    let mut project = Conninfo::parse(&DatabaseUrl::of_project(&exported(DATABASE_URL)?, true).ok()?.text).ok()?;
-    add_variables(&mut project, &OPTIONS[..2], &exported);
-    Some(project)
+    let mut application = Conninfo::parse(&DatabaseUrl::of_project(&exported(DATABASE_URL)?, true).ok()?.text).ok()?;
+    add_variables(&mut application, &OPTIONS[..2], &exported);
+    Some(application)
 }
 
 /// Returns the options of `postgres.url`, merged with those of the individual keys.
@@ -219,6 +225,7 @@ pub(super) fn databases(effective: &Effective, path: &str) -> Vec<ConnectOptions
     effective.urls(path).iter().filter_map(read).collect()
 }
 
+/// Parses a connection string, and fills in the options that it lacks from the variables that `variable` looks up.
 fn with_variables(text: &str, variable: &dyn Fn(&str) -> Option<String>) -> Result<ConnectOptions, Fault> {
     let mut conninfo = Conninfo::parse(text)?;
     add_variables(&mut conninfo, &OPTIONS, variable);
@@ -227,9 +234,9 @@ fn with_variables(text: &str, variable: &dyn Fn(&str) -> Option<String>) -> Resu
 
 /// Fills in those of `options` that `conninfo` lacks, from libpq's environment variables.
 fn add_variables(conninfo: &mut Conninfo, options: &[LibpqOption], variable: &dyn Fn(&str) -> Option<String>) {
-    let names_passfile = conninfo.get("passfile").is_some();
+    let has_passfile = conninfo.get("passfile").is_some();
     for LibpqOption { name, variable: known, .. } in options {
-        if conninfo.get(name).is_none() && (*name != "password" || !names_passfile) {
+        if conninfo.get(name).is_none() && (*name != "password" || !has_passfile) {
             conninfo.set(name, as_option(name, &variable(known).unwrap_or_default()));
         }
     }

@@ -22,7 +22,7 @@ fn pattern(path: &str) -> String {
     path.split('.').map(part).collect::<Vec<_>>().join(".")
 }
 
-/// Returns the header line of a table. TOML does not number the tables of an array, or the tables inside them.
+/// Returns the TOML header line of a table, such as `[outbox]` or `[[route.rules]]`. It has no array indexes.
 pub(crate) fn header(table: &str) -> String {
     let table = pattern(table);
     let name = table.replace(".*", "");
@@ -78,6 +78,7 @@ pub(crate) fn nearest(path: &str) -> Option<String> {
     let max_distance = 1 + path.len() / 6;
     // A wrong section is more likely than three typos: `postgres.stream` is not meant as `postgres.streaming`.
     let found = within(max_distance.min(2)).or_else(in_other_section).or_else(|| within(max_distance))?;
+    // The known paths have `*` for an array index. Put back the index that the user wrote.
     let number = path.split('.').find(|part| part.parse::<usize>().is_ok()).unwrap_or("0");
     Some(found.replace('*', number))
 }

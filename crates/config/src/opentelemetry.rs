@@ -103,10 +103,11 @@ impl<'a> Variables<'a> {
 
     /// Returns the variable that disables traces, or their export to a collector.
     fn off(&self) -> Option<&'static str> {
-        let says = |name: &'static str, off: fn(&str) -> bool| self.get(name).filter(|value| off(value)).map(|_| name);
-        says("OTEL_SDK_DISABLED", |value| value.eq_ignore_ascii_case("true"))
-            .or_else(|| says("OTEL_TRACES_EXPORTER", |value| !value.split(',').any(|name| name.trim() == "otlp")))
-            .or_else(|| says("OTEL_TRACES_SAMPLER", |value| value == "always_off"))
+        let name_if =
+            |name: &'static str, off: fn(&str) -> bool| self.get(name).filter(|value| off(value)).map(|_| name);
+        name_if("OTEL_SDK_DISABLED", |value| value.eq_ignore_ascii_case("true"))
+            .or_else(|| name_if("OTEL_TRACES_EXPORTER", |value| !value.split(',').any(|name| name.trim() == "otlp")))
+            .or_else(|| name_if("OTEL_TRACES_SAMPLER", |value| value == "always_off"))
     }
 
     /// Returns whether the variables specify gRPC as the protocol.
@@ -115,8 +116,8 @@ impl<'a> Variables<'a> {
         protocol.is_some_and(|(_, protocol)| protocol == "grpc")
     }
 
-    /// Returns the sample ratio for events without a trace context, if the sampler follows the context for all other
-    /// events.
+    /// Returns the sampler's variable, if it is set, and its sample ratio for events without a trace context. The ratio
+    /// is `None` for a sampler that ignores the parent's decision, which waljet does not support.
     fn sampler(&self) -> Option<(&'static str, Option<&'a str>)> {
         let name = "OTEL_TRACES_SAMPLER";
         let ratio = match self.get(name)? {

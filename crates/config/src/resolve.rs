@@ -23,8 +23,8 @@ use super::running::Settings;
 use super::value::{ConfigValue, RawValue, rejected_header};
 use crate::error::{CONFIG_CONFLICT, CONFIG_UNKNOWN_KEY, CONFIG_VALUE, SECRET_FILE};
 
-/// The maximum length of an array of tables. Every index up to the highest takes memory, and a variable can use any
-/// index.
+/// The maximum length of an array of tables. An entry is built for every index up to the highest, so one variable with
+/// a huge index would otherwise use up the memory.
 const MAX_TABLES: usize = 10_000;
 
 /// The maximum number of unknown keys reported individually. Finding a suggestion takes a millisecond for each.
@@ -55,7 +55,7 @@ pub struct Effective {
     pub(super) has_own_nats: bool,
     /// The settings that `waljet dev` or `waljet serve` has added.
     pub(super) settings: Option<Settings>,
-    /// The databases of the running processes that match this command.
+    /// The databases of the running `waljet dev` and `waljet serve` processes that match this command.
     pub(super) found: Vec<Address>,
 }
 
@@ -143,10 +143,10 @@ pub(crate) fn resolve(given: &[GivenValue], read: ReadFile<'_>, faults: &mut Vec
         by_path.entry(&one.path).or_default().push(one);
     }
     let unknown: Vec<&GivenValue> = given.iter().filter(|given| !is_known(&given.path)).collect();
-    let (named, further) = unknown.split_at(unknown.len().min(MAX_UNKNOWN_KEYS));
+    let (named, unreported) = unknown.split_at(unknown.len().min(MAX_UNKNOWN_KEYS));
     faults.extend(named.iter().copied().map(unknown_key));
-    if !further.is_empty() {
-        let fault = halt(CONFIG_UNKNOWN_KEY, format!("{} more keys do not exist", further.len()));
+    if !unreported.is_empty() {
+        let fault = halt(CONFIG_UNKNOWN_KEY, format!("{} more keys do not exist", unreported.len()));
         faults.push(fault.hint(hint!("correct the keys above, then run: {}", command("config validate"))));
     }
     let misspelt = named.iter().filter_map(|unknown| intended_key(unknown, &by_path)).collect();
@@ -227,6 +227,7 @@ fn unknown_key(given: &GivenValue) -> Fault {
         ValueOrigin::Environment(name) => format!("environment variable {name}"),
         origin => format!("{} ({origin})", given.path),
     };
+    // An unknown table or array is probably a misspelt section, so suggest a section before a key.
     let section = nearest_section(&given.path).filter(|_| matches!(given.raw, RawValue::Other(_) | RawValue::List(_)));
     let hint = section.map(str::to_owned).or_else(|| nearest(&given.path)).map_or_else(
         || "`waljet config reference` lists all keys".to_owned(),
@@ -235,30 +236,33 @@ fn unknown_key(given: &GivenValue) -> Fault {
     halt(CONFIG_UNKNOWN_KEY, format!("{shown}: no such key")).hint(hint)
 }
 
-/// Returns the entry for a key from the source with the highest precedence that sets it.
+/// Returns the entry for a key from the source with the highest precedence that sets it, or `None` if none does.
 fn choose(key: &Key, path: &str, given: &GivenByPath<'_>, read: ReadFile<'_>) -> Result<Option<ResolvedKey>, Fault> {
-    let mut ours = given.get(path).cloned().unwrap_or_default();
+    let mut candidates = given.get(path).cloned().unwrap_or_default();
     if key.has_file_twin() {
-        ours.extend(given.get(format!("{path}_file").as_str()).into_iter().flatten().copied());
+        candidates.extend(given.get(format!("{path}_file").as_str()).into_iter().flatten().copied());
     }
-    ours.sort_by(|a, b| b.origin.cmp(&a.origin));
-    let Some(top) = ours.first() else { return Ok(None) };
-    if let Some(other) = ours.get(1).filter(|other| other.origin.same_layer(&top.origin)) {
-        let message = format!("{} ({}) and {} ({}) are both set", top.path, top.origin, other.path, other.origin);
+    candidates.sort_by(|a, b| b.origin.cmp(&a.origin));
+    let Some(winner) = candidates.first() else { return Ok(None) };
+    if let Some(other) = candidates.get(1).filter(|other| other.origin.same_layer(&winner.origin)) {
+        let message = format!("{} ({}) and {} ({}) are both set", winner.path, winner.origin, other.path, other.origin);
         return Err(halt(CONFIG_CONFLICT, message).hint("remove one of them"));
     }
-    let origin = top.origin.clone();
+    let origin = winner.origin.clone();
     let path = path.to_owned();
-    if top.path == path {
-        let value = parse(key, &path, &top.raw, &origin)?;
+    if winner.path == path {
+        let value = parse(key, &path, &winner.raw, &origin)?;
         return Ok(Some(ResolvedKey { path, value: Some(value), origin, secret_file: None }));
     }
     // The winner is the `_file` variant of the key, so read the value from that file.
-    let Some(ConfigValue::Text(file)) = ConfigValue::parse(ValueKind::Path, &top.raw) else {
-        let found = top.raw.shown(ValueKind::Path);
-        return Err(halt(CONFIG_VALUE, format!("{} ({origin}): expected the path of a file, found {found}", top.path)));
+    let Some(ConfigValue::Text(file)) = ConfigValue::parse(ValueKind::Path, &winner.raw) else {
+        let found = winner.raw.shown(ValueKind::Path);
+        return Err(halt(
+            CONFIG_VALUE,
+            format!("{} ({origin}): expected the path of a file, found {found}", winner.path),
+        ));
     };
-    let secret = read_secret(&top.path, &origin, &file, read)?;
+    let secret = read_secret(&winner.path, &origin, &file, read)?;
     let value = parse(key, &path, &RawValue::Untyped(secret), &origin)?;
     Ok(Some(ResolvedKey { path, value: Some(value), origin, secret_file: Some(file) }))
 }
@@ -279,14 +283,14 @@ fn parse(key: &Key, path: &str, raw: &RawValue, origin: &ValueOrigin) -> Result<
     }
     let found = raw.shown(key.kind);
     let fault = halt(CONFIG_VALUE, format!("{path} ({origin}): expected {}, found {found}", key.kind.expects()));
-    let fits = |other: RawValue| ConfigValue::parse(key.kind, &other).is_some();
+    let is_valid_as = |other: RawValue| ConfigValue::parse(key.kind, &other).is_some();
     if let Some(refusal) = rejected_header(raw).filter(|_| matches!(key.kind, ValueKind::HeaderTable)) {
         return Err(halt(CONFIG_VALUE, format!("{path} ({origin}): {refusal}")));
     }
     Err(match raw {
-        RawValue::Text(text) if fits(RawValue::Untyped(text.clone())) => fault.hint("write it without quotes"),
+        RawValue::Text(text) if is_valid_as(RawValue::Untyped(text.clone())) => fault.hint("write it without quotes"),
         RawValue::Integer(_) | RawValue::Decimal(_) | RawValue::Bool(_)
-            if fits(RawValue::Text(raw.shown(key.kind))) =>
+            if is_valid_as(RawValue::Text(raw.shown(key.kind))) =>
         {
             fault.hint("write it in quotes")
         }
@@ -320,7 +324,8 @@ fn apply_preset(effective: &mut Effective, table: &str) {
     let mut columns = Columns::preset(&preset);
     let has_type = effective.is_set(&format!("{table}.columns.event_type"))
         || effective.entry(&format!("{table}.preset")).is_some_and(|entry| entry.origin != ValueOrigin::Default);
-    // If nothing else names the type, the subject is the whole type.
+    // If the user has set a subject column, but neither an event type column nor a preset, the subject also serves as
+    // the event's full type.
     if let Some(subject) = effective.text_if(&format!("{table}.columns.subject")).filter(|_| !has_type) {
         (columns.aggregate_type, columns.event_type) = (String::new(), subject);
     }

@@ -100,23 +100,24 @@ impl Settings {
     pub fn running() -> Vec<Self> {
         let open = |directory: PathBuf| File::open(directory.join(Self::FILE)).ok();
         // Any user can create a file in the temporary directory, so only trust a file that this user owns.
-        let is_own = |file: &File| file.metadata().is_ok_and(|found| found.uid() == geteuid().as_raw());
-        let of_databases =
+        let is_owned_by_user = |file: &File| file.metadata().is_ok_and(|found| found.uid() == geteuid().as_raw());
+        let database_directories =
             fs::read_dir(Self::DATABASES).into_iter().flatten().flatten().map(|directory| directory.path());
-        let files = [PathBuf::from(Self::FOLDER)].into_iter().chain(of_databases).filter_map(open);
+        let files = [PathBuf::from(Self::FOLDER)].into_iter().chain(database_directories).filter_map(open);
         let mut all: Vec<Self> = Vec::new();
         for settings in files.filter_map(read_if_locked) {
+            // The first process has a file in both places, so keep only one entry for each database.
             if all.iter().all(|other| other.database != settings.database) {
                 all.push(settings);
             }
         }
         if all.is_empty() {
-            all.extend(open(Self::spare_folder()).filter(is_own).and_then(read_if_locked));
+            all.extend(open(Self::spare_folder()).filter(is_owned_by_user).and_then(read_if_locked));
         }
         all
     }
 
-    /// Adds the values as a layer.
+    /// Adds the values as a configuration layer, and removes the other sources' values for the `fixed` keys.
     pub(crate) fn add_to(&self, given: &mut Vec<GivenValue>) {
         let origin = if self.command == ProcessCommand::Dev { ValueOrigin::Dev } else { ValueOrigin::Serve };
         given.retain(|other| self.fixed.iter().all(|key| key != other.path.trim_end_matches("_file")));

@@ -13,8 +13,9 @@ use super::value::RawValue;
 /// - Spaces and quotes around a variable's value: `docker run --env-file` keeps them.
 /// - A leading `~` in a path, which normally only a shell expands.
 pub(super) fn clean_up_values(given: &mut [GivenValue], home: Option<&Path>) {
-    // If one variable has quotes by accident, the quotes around a password from the same file are an accident, too.
-    let mut quotes = false;
+    // A secret may really begin and end with a quote. So its quotes are removed only if another variable had quotes
+    // too, which shows that they come from an environment file.
+    let mut has_quoted_variable = false;
     for one in given.iter_mut() {
         let Some(kind) = kind(&one.path) else { continue };
         let is_variable = matches!(one.origin, ValueOrigin::Environment(_));
@@ -28,7 +29,7 @@ pub(super) fn clean_up_values(given: &mut [GivenValue], home: Option<&Path>) {
                 matches!(kind, ValueKind::Text) && super::templates::is_key(&one.path) && text.starts_with('"');
             if let Some(inner) = unquoted(text).filter(|_| !is_json) {
                 *text = inner;
-                quotes = true;
+                has_quoted_variable = true;
             }
         }
         if let (ValueKind::Path, Some(rest), Some(home)) = (kind, text.strip_prefix("~/"), home) {
@@ -38,7 +39,7 @@ pub(super) fn clean_up_values(given: &mut [GivenValue], home: Option<&Path>) {
     let is_secret = |one: &&mut GivenValue| {
         matches!(one.origin, ValueOrigin::Environment(_)) && kind(&one.path).is_some_and(|kind| kind.is_secret())
     };
-    for one in given.iter_mut().filter(|_| quotes).filter(is_secret) {
+    for one in given.iter_mut().filter(|_| has_quoted_variable).filter(is_secret) {
         if let RawValue::Untyped(text) = &mut one.raw
             && let Some(inner) = unquoted(text)
         {

@@ -49,7 +49,8 @@ pub struct ServerSelection {
     pub found: Vec<Address>,
     /// Whether the NATS server is the built-in server of a `waljet serve` that runs elsewhere or is stopped.
     pub is_store_elsewhere: bool,
-    /// The key in which that `waljet serve` lists additional consumer databases, if this command does not set it.
+    /// `dispatch.databases` or `consumers.databases`, if that `waljet serve` has set the key and this command has not.
+    /// The value is withheld from the stored settings, because it contains passwords.
     pub withheld: Option<&'static str>,
     /// Whether the user has set `postgres.slot`.
     pub names_slot: bool,
@@ -59,13 +60,14 @@ pub struct ServerSelection {
 
 impl ServerSelection {
     pub(crate) fn of(values: &Effective) -> Self {
-        let is_variable = values.entry("nats.url").is_some_and(|url| url.origin == ValueOrigin::Libpq(NATS_URL));
+        let is_from_nats_url = values.entry("nats.url").is_some_and(|url| url.origin == ValueOrigin::Libpq(NATS_URL));
         let settings = &values.settings;
-        let of_process = settings.as_ref().and_then(|settings| settings.database_origin.clone());
+        let origin_in_process = settings.as_ref().and_then(|settings| settings.database_origin.clone());
         Self {
             database: libpq::options(values).map(|options| Address::of(&options)).unwrap_or_default(),
-            database_origin: of_process.unwrap_or_else(|| values.database_origin()),
-            follows_nats_url: is_variable && values.urls("nats.url").iter().all(|url| nats_server(url) != DEFAULT_NATS),
+            database_origin: origin_in_process.unwrap_or_else(|| values.database_origin()),
+            follows_nats_url: is_from_nats_url
+                && values.urls("nats.url").iter().all(|url| nats_server(url) != DEFAULT_NATS),
             kept: LegacyServerRules::default(),
             process: settings.as_ref().map(|settings| settings.command),
             found: values.found.clone(),
@@ -88,8 +90,9 @@ impl Effective {
     /// for psql does not count as specifying a database.
     pub fn named_database(&self) -> Option<Address> {
         let options = libpq::options(self).ok()?;
-        let is_whole = self.is_set("postgres.url") || self.is_given("postgres.host");
-        Some(if is_whole { Address::of(&options) } else { Address::as_written(&options) })
+        // Only if the user has chosen the server does the database name default to the role name.
+        let has_chosen_server = self.is_set("postgres.url") || self.is_given("postgres.host");
+        Some(if has_chosen_server { Address::of(&options) } else { Address::as_written(&options) })
     }
 }
 
@@ -97,10 +100,10 @@ impl Effective {
 pub(crate) fn database(others: &[GivenValue], kept: LegacyServerRules) -> Result<Option<GivenValue>, Fault> {
     let is_given = |path: &str| others.iter().any(|given| given.path == path);
     let has_pghost = exported("PGHOST").is_some();
-    // `PGHOST` wins under the rules of release 0.4.0, or if a port or database name is set that a URL would conflict
-    // with.
-    let is_hidden = has_pghost && (kept.database || PART_KEYS.into_iter().any(is_given));
-    let Some(url) = exported(DATABASE_URL).filter(|_| !is_hidden && !SERVER_KEYS.into_iter().any(is_given)) else {
+    // `PGHOST` wins over `DATABASE_URL` under the rules of release 0.4.0. It also wins if `postgres.port` or
+    // `postgres.dbname` is set, because these cannot be combined with a URL.
+    let prefers_pghost = has_pghost && (kept.database || PART_KEYS.into_iter().any(is_given));
+    let Some(url) = exported(DATABASE_URL).filter(|_| !prefers_pghost && !SERVER_KEYS.into_iter().any(is_given)) else {
         return Ok(None);
     };
     match DatabaseUrl::of_project(&url, is_given("postgres.user")) {
@@ -126,10 +129,11 @@ pub(crate) fn nats(kept: LegacyServerRules) -> Option<GivenValue> {
 
 /// Requires TLS if `NATS_URL` uses `tls://` for a server that another setting specifies without TLS.
 pub(crate) fn keep_tls_of_nats_url(values: &mut Effective) {
-    let (named, used) = (exported(NATS_URL).unwrap_or_default(), values.urls("nats.url"));
+    let (application_urls, configured_urls) = (exported(NATS_URL).unwrap_or_default(), values.urls("nats.url"));
     let is_secure = |url: &str| url.starts_with("tls://");
-    let is_weakened = |url: &str| used.iter().any(|own| !is_secure(own) && nats_server(own) == nats_server(url));
-    if named.split(',').map(str::trim).any(|url| is_secure(url) && is_weakened(url))
+    let is_used_without_tls =
+        |url: &str| configured_urls.iter().any(|own| !is_secure(own) && nats_server(own) == nats_server(url));
+    if application_urls.split(',').map(str::trim).any(|url| is_secure(url) && is_used_without_tls(url))
         && !values.is_given("nats.tls.required")
     {
         values.set_from_variable("nats.tls.required", NATS_URL, ConfigValue::Bool(true));

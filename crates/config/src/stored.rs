@@ -51,8 +51,8 @@ pub struct StoredSettings {
     values: BTreeMap<String, Json>,
     /// The keys in [`WITHHELD`] that the process has set.
     ///
-    /// If templates are set, the list also has an object. Releases without templates ignore unknown keys, and would
-    /// replay events with other bodies. They expect only strings here, so they stop with an error instead.
+    /// If templates are set, the list also has an object, on purpose. Releases without templates would ignore the
+    /// template keys, and replay events with the wrong bodies. They expect only strings here, so they fail instead.
     withheld: Vec<Json>,
 }
 
@@ -84,7 +84,8 @@ impl StoredSettings {
 
     /// Adds the values with lower precedence than the command's own. Keys that only a later release knows are skipped.
     pub(crate) fn add_to(&self, given: &mut Vec<GivenValue>, file: &ConfigFileState) {
-        // Two arrays cannot be merged by index. Also, a target that the file no longer lists is about to be removed.
+        // A stored array of tables is dropped if the command has its own, because two arrays cannot be merged by index.
+        // Stored targets are also dropped if there is a file: a target that it does not list is about to be removed.
         let is_replaced = |list: &str| {
             given.iter().any(|own| own.path.starts_with(list)) || list == "targets" && *file == ConfigFileState::Read
         };

@@ -26,8 +26,9 @@ pub(super) fn body(values: &Effective, section: &str) -> Option<ColumnTemplate> 
 
 /// Returns the valid header templates.
 pub(super) fn headers(values: &Effective) -> Vec<HeaderTemplate> {
-    let of_key = |(key, parse): (&str, ParseHeader)| values.list(key).into_iter().flat_map(move |line| parse(&line));
-    HEADER_KEYS.into_iter().flat_map(of_key).collect()
+    let templates_of_key =
+        |(key, parse): (&str, ParseHeader)| values.list(key).into_iter().flat_map(move |line| parse(&line));
+    HEADER_KEYS.into_iter().flat_map(templates_of_key).collect()
 }
 
 /// Returns the value of an entry for display. A header template can hold a constant secret, so it is hidden if the
@@ -36,10 +37,12 @@ pub(super) fn without_secrets(values: &Effective, entry: &ResolvedKey) -> Option
     let Some(ConfigValue::List(lines)) = entry.value.as_ref().filter(|_| is_key(&entry.path)) else {
         return entry.value.clone();
     };
-    let folded = |name: &str| name.to_lowercase().replace(['-', '_'], "");
-    let secrets = Vec::from_iter(values.list("dead_letter.redact").iter().map(|name| folded(name)));
+    let normalized = |name: &str| name.to_lowercase().replace(['-', '_'], "");
+    let secrets = Vec::from_iter(values.list("dead_letter.redact").iter().map(|name| normalized(name)));
     let shown = |line: &String| match line.split_once(':') {
-        Some((name, _)) if secrets.iter().any(|secret| folded(name).contains(secret)) => format!("{name}: {HIDDEN}"),
+        Some((name, _)) if secrets.iter().any(|secret| normalized(name).contains(secret)) => {
+            format!("{name}: {HIDDEN}")
+        }
         _ => line.clone(),
     };
     Some(ConfigValue::List(lines.iter().map(shown).collect()))
@@ -88,6 +91,7 @@ pub(super) fn check(values: &Effective, sections: &[String], faults: &mut Vec<Fa
 
 /// Returns the setting that would send a second header with this name.
 fn other_source(values: &Effective, name: &str) -> Option<&'static str> {
+    // If one of these keys is `true`, its header is always sent from the column.
     let forced = [
         (AGGREGATE_TYPE, "headers.aggregate_type"),
         (EVENT_TYPE, "headers.event_type"),

@@ -31,6 +31,7 @@ impl Effective {
         }
     }
 
+    /// Returns the text of a key that has a default.
     pub(super) fn text(&self, path: &str) -> String {
         self.text_if(path).expect("the key has a default of this kind")
     }
@@ -151,7 +152,7 @@ pub(super) fn column_names(column: &str) -> (String, Vec<(String, String)>) {
         return (column.to_owned(), Vec::new());
     }
     let mut names = column.split('|').map(|name| name.trim().to_owned());
-    let now = names.next().unwrap_or_default();
-    let earlier = names.map(|earlier| (now.clone(), earlier)).collect();
-    (now, earlier)
+    let current = names.next().unwrap_or_default();
+    let earlier = names.map(|earlier| (current.clone(), earlier)).collect();
+    (current, earlier)
 }

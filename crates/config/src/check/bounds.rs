@@ -13,6 +13,7 @@ pub(super) const KEY: &str = "route.subjects";
 /// Adds all errors about `route.subjects` to `faults`. `sections` are the configuration paths of the outbox tables.
 pub(super) fn check(values: &Effective, sections: &[String], faults: &mut Vec<Fault>) {
     let bounds = SubjectSpace::from(values.list(KEY));
+    // These are the tables that take their subjects from a column.
     for section in sections.iter().filter(|section| template_key(values, section).is_none()) {
         let (column, template) = (format!("{section}.columns.subject"), format!("{section}.subject"));
         if values.is_set(&template) {
@@ -24,8 +25,8 @@ pub(super) fn check(values: &Effective, sections: &[String], faults: &mut Vec<Fa
         }
     }
     if !bounds.filters().is_empty() {
-        filters(values, bounds.filters(), faults);
-        templates(values, sections, &bounds, faults);
+        check_filters(values, bounds.filters(), faults);
+        check_templates(values, sections, &bounds, faults);
     }
 }
 
@@ -40,14 +41,14 @@ pub(super) fn template_key(values: &Effective, section: &str) -> Option<String> 
     if values.text_if(&format!("{section}.columns.subject")).is_some() {
         return None;
     }
-    let own = format!("{section}.subject");
-    Some(if values.plain(&own).is_some() { own } else { "route.subject".to_owned() })
+    let table_key = format!("{section}.subject");
+    Some(if values.plain(&table_key).is_some() { table_key } else { "route.subject".to_owned() })
 }
 
 /// Checks that the filters are valid as a stream's subjects: well-formed, not overlapping, and excluding reply inboxes.
-fn filters(values: &Effective, filters: &[String], faults: &mut Vec<Fault>) {
+fn check_filters(values: &Effective, filters: &[String], faults: &mut Vec<Fault>) {
     let inboxes = values.text_if("nats.inbox_prefix").map(|prefix| format!("{prefix}.>"));
-    let mut earlier = FilterTree::default();
+    let mut earlier_filters = FilterTree::default();
     for filter in filters {
         if let Err(why) = check_subject_filter(filter) {
             faults.push(
@@ -55,17 +56,17 @@ fn filters(values: &Effective, filters: &[String], faults: &mut Vec<Fault>) {
             );
         } else if inboxes.as_ref().is_some_and(|inboxes| overlap(inboxes, filter)) {
             faults.push(values.conflict_because(KEY, &format!("{filter:?} includes the replies to nats.inbox_prefix")));
-        } else if let Some(other) = earlier.find_overlap(filter) {
+        } else if let Some(other) = earlier_filters.find_overlap(filter) {
             let what = format!("expected filters that do not overlap, found {other:?} and {filter:?}");
             faults.push(values.invalid_value(KEY, &what));
         } else {
-            earlier.insert(filter);
+            earlier_filters.insert(filter);
         }
     }
 }
 
 /// Checks that each template in use can produce an allowed subject. Otherwise every event would become a dead letter.
-fn templates(values: &Effective, sections: &[String], bounds: &SubjectSpace, faults: &mut Vec<Fault>) {
+fn check_templates(values: &Effective, sections: &[String], bounds: &SubjectSpace, faults: &mut Vec<Fault>) {
     let mut keys: Vec<String> = sections.iter().filter_map(|section| template_key(values, section)).collect();
     keys.extend(values.is_set("outbox.message_prefix").then(|| "route.subject".to_owned()));
     keys.extend((0..values.count("route.rules")).map(|number| format!("route.rules.{number}.subject")));

@@ -44,6 +44,7 @@ impl<'a> FilterTree<'a> {
         for token in filter.split('.') {
             let mut next = Vec::new();
             for Node { children, .. } in matching {
+                // A `>` on either side matches all remaining tokens, so any filter below that child overlaps.
                 let matches_rest = if token == ">" { children.values().next() } else { children.get(">") };
                 if let Some(index) = matches_rest {
                     return Some(self.nodes[*index].example);
@@ -68,6 +69,7 @@ mod tests {
 
     #[test]
     fn the_tree_agrees_with_a_comparison_of_all_pairs() {
+        // Build all filters of up to four tokens that begin with `a`, by extending each of the 17 shorter ones.
         let mut filters = vec!["a".to_owned()];
         for index in 0..17 {
             let start = filters[index].clone();

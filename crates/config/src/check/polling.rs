@@ -4,7 +4,7 @@
 use waljet_fault::Fault;
 use waljet_pipeline::constant;
 
-use super::{Effective, order, tables};
+use super::{Effective, check_order, tables};
 
 /// The columns that polling needs: the key in `outbox.columns`, a suggested column name, and its SQL definition.
 const COLUMNS: [(&str, &str, &str); 2] = [
@@ -44,5 +44,5 @@ pub(super) fn check(values: &Effective, faults: &mut Vec<Fault>) {
             }
         }
     }
-    faults.extend(order(values, "poll.interval", "poll.idle_interval"));
+    faults.extend(check_order(values, "poll.interval", "poll.idle_interval"));
 }

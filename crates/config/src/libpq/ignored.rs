@@ -28,21 +28,28 @@ impl Config {
     /// Returns a message and a hint for each connection security setting in the environment that waljet ignores.
     pub fn ignored_protections(&self) -> Vec<(String, String)> {
         let mut ignored = Vec::new();
-        for (name, demand, instead) in VARIABLES {
-            if exported(name).is_some_and(|value| demand.is_none_or(|demand| demand.eq_ignore_ascii_case(&value))) {
+        for (name, required_value, alternative) in VARIABLES {
+            if exported(name).is_some_and(|value| {
+                required_value.is_none_or(|required_value| required_value.eq_ignore_ascii_case(&value))
+            }) {
                 let message = format!("{name} is set, but waljet ignores this variable");
-                ignored.push((message, format!("{instead}; then unset {name} for waljet")));
+                ignored.push((message, format!("{alternative}; then unset {name} for waljet")));
             }
         }
+        // The options of `DATABASE_URL` matter only if it points to the server that is in use.
         let is_used = of_database_url().is_some_and(|url| Address::of(&url).servers == self.servers.database.servers);
         let Some(url) = exported(DATABASE_URL).filter(|_| is_used) else { return ignored };
-        let has = |start: &str| url.split(['?', '&']).any(|part| part.starts_with(start));
+        let has_option = |start: &str| url.split(['?', '&']).any(|part| part.starts_with(start));
         let connect = &self.relay.source.connect;
-        if has("channelBinding=require") && !connect.requires_channel_binding() {
+        if has_option("channelBinding=require") && !connect.requires_channel_binding() {
             let message = "DATABASE_URL has channelBinding=require, but waljet ignores this option";
             ignored.push((message.to_owned(), REQUIRE_BINDING.to_owned()));
         }
-        if url.contains("jdbc:") && has("ssl=true") && !has("sslmode=") && connect.ssl_mode == SslMode::Require {
+        if url.contains("jdbc:")
+            && has_option("ssl=true")
+            && !has_option("sslmode=")
+            && connect.ssl_mode == SslMode::Require
+        {
             let message = "DATABASE_URL has ssl=true, with which JDBC verifies the server's name, but waljet does not";
             ignored.push((message.to_owned(), REQUIRE_TLS.to_owned()));
         }

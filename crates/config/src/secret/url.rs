@@ -51,7 +51,8 @@ pub struct Printable {
     pub shown: String,
     /// The texts that were replaced.
     hidden: Vec<String>,
-    /// Whether a secret has started among the options. Nothing marks where it ends.
+    /// Whether an option with a possible secret was seen. Its value may contain `&` or spaces, so later unknown options
+    /// may be parts of it, and are hidden completely.
     in_secret: bool,
 }
 
@@ -60,7 +61,7 @@ pub struct Printable {
 enum Scheme {
     /// The text is `user:password`, or only a user.
     Postgres,
-    /// The text is `user:password`, or a token. Also used for an address without a scheme.
+    /// The text is `user:password`, or a token. This is for NATS and HTTP, and for an address without a scheme.
     Known,
     /// All of the text may be secret: in `app://x@host`, the user may be `app` and the password `//x`.
     Unknown,
@@ -90,6 +91,7 @@ enum OptionVisibility {
     Public,
     /// A misspelt public option, or `password`: the name is shown, the value is hidden.
     ValueHidden,
+    /// Any other name. Its value is hidden, and after a secret so is the name.
     Unknown,
 }
 
@@ -114,7 +116,7 @@ impl Printable {
         this
     }
 
-    /// Returns whether a message contains something that is hidden here.
+    /// Returns whether a message contains any word of the hidden texts.
     pub fn is_revealed_by(&self, message: &str) -> bool {
         let words = |text: &str| -> Vec<String> {
             text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty()).map(str::to_owned).collect()
@@ -128,16 +130,16 @@ impl Printable {
         self.hidden.push(text.to_owned());
     }
 
-    /// Writes what follows the scheme. If its parts cannot be told apart, all of it counts as the login.
+    /// Appends what follows the scheme to `shown`. If its parts cannot be told apart, all of it counts as the login.
     fn address(&mut self, scheme: Scheme, text: &str) {
         let of_libpq = UrlParts::of_libpq(text).filter(|_| scheme == Scheme::Postgres);
-        let is_of_libpq = of_libpq.is_some();
+        let is_split_as_in_libpq = of_libpq.is_some();
         let Some(UrlParts { login, location, query }) = of_libpq.or_else(|| UrlParts::split_at_last_at_sign(text))
         else {
             return self.login(scheme, text);
         };
         if let Some(login) = login {
-            let is_only_a_user = is_of_libpq && !login.contains(':');
+            let is_only_a_user = is_split_as_in_libpq && !login.contains(':');
             if is_only_a_user {
                 self.shown.push_str(login);
             } else {
@@ -196,8 +198,9 @@ impl Printable {
             let Some((value, end)) = value.and_then(|value| Some((value, value_end(value)?))) else {
                 return self.hide(rest);
             };
-            // In `app:c2VjcmV0==`, what looks like a name is a login whose `@host` was forgotten.
-            if self.in_secret && visibility(name) == OptionVisibility::Unknown || !has_ports(name) {
+            // Hide the rest if this name may be part of a secret: it is unknown and follows one, or it has a colon
+            // without a port. In `app:c2VjcmV0==`, what looks like a name is a login whose `@host` was forgotten.
+            if self.in_secret && visibility(name) == OptionVisibility::Unknown || !has_only_numeric_ports(name) {
                 return self.hide(rest);
             }
             self.option(name, &after[..after.len() - value.len()], &value[..end]);
@@ -230,14 +233,14 @@ impl<'a> UrlParts<'a> {
             // In `db?password=p@w`, the `@` belongs to the value of an option.
             Some(login) => !login.split_once('?').is_some_and(|(_, query)| query.contains('=')),
             // In `app:hunter2/shop`, the `@host` was forgotten.
-            None => has_ports(location),
+            None => has_only_numeric_ports(location),
         };
         is_certain.then_some(Self { login, location, query })
     }
 }
 
 /// Returns whether every colon after a host is followed by a port number, and not by the rest of `user:password`.
-fn has_ports(location: &str) -> bool {
+fn has_only_numeric_ports(location: &str) -> bool {
     let hosts = location.split('/').next().unwrap_or_default();
     hosts.split(',').all(|host| port_of(host).bytes().all(|byte| byte.is_ascii_digit()))
 }
@@ -293,15 +296,16 @@ pub(crate) fn has_ambiguous_comma(urls: &[String]) -> bool {
 pub fn has_split_url(urls: &[String]) -> bool {
     urls.chunk_by(|_, next| !has_scheme(next)).any(|urls| {
         // The first item has a scheme but no `@`, and a later item looks like the end of its login.
-        let is_rest = |url: &String| url.split_once('@').is_some_and(|(rest, _)| !rest.contains(':'));
-        let begins = has_scheme(&urls[0]) && !urls[0].contains('@');
+        let ends_login = |url: &String| url.split_once('@').is_some_and(|(rest, _)| !rest.contains(':'));
+        let lacks_login_end = has_scheme(&urls[0]) && !urls[0].contains('@');
         let location = urls[0].split_once("://").map_or("", |(_, location)| location);
-        begins && urls[1..].iter().any(|url| is_rest(url) || url.contains('@') && !has_ports(location))
+        lacks_login_end
+            && urls[1..].iter().any(|url| ends_login(url) || url.contains('@') && !has_only_numeric_ports(location))
     })
 }
 
-/// Groups items that may be parts of one URL. Items without a scheme join the previous one: up to the last `@`, or all
-/// of them if there are options.
+/// Groups the items of a list that may be parts of one URL. Items without a scheme join the previous one, up to the
+/// last item with an `@`. If any of them has options (`?` or `=`), all of them join.
 fn groups(urls: &[String]) -> Vec<&[String]> {
     let mut groups = Vec::new();
     for urls in urls.chunk_by(|_, next| !has_scheme(next)) {
