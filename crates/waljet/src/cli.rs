@@ -179,6 +179,7 @@ impl Global {
         choice.settle(self.access, &load, &self.terminal()).await?;
         // Whether `waljet serve` runs this installation. Hints then name that command.
         let is_served = choice.follow(self.needs_of_serve, self.unnamed_slot, &self.terminal()).await?;
+        // Find out which command runs the relay, so that hints tell the user to start the right one.
         if is_served && (self.needs_runner || choice.config.servers.is_store_elsewhere) {
             self.runner.set(Runner::Serve { has_command: false });
         } else if self.needs_runner {
@@ -377,8 +378,8 @@ impl Command {
         }
     }
 
-    /// Returns what the command needs from an installation that `waljet serve` runs. `Store` means that it needs that
-    /// process's NATS server, and has the command's name for the error message.
+    /// Returns what the command needs from an installation that `waljet serve` runs. `Store` means that it needs the
+    /// built-in NATS server of that process. Its text is the command's name, for the error if that server is not there.
     fn needs_of_serve(&self) -> OfServe {
         match self {
             Self::Status(_) => OfServe::Status,
@@ -509,8 +510,8 @@ fn caller() -> Caller {
     Caller { name: user.unwrap_or_else(|| "somebody".to_owned()), reason: None }
 }
 
-/// Blocks until an operation completes. Its steps share a database session, so one call needs fewer logins than
-/// several.
+/// Blocks until an operation completes. The steps of one operation share a database session, so a command saves logins
+/// by running them all in one call.
 fn block_on<T>(operation: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let (runtime, steps) = (runtime()?, waljet_postgres::Steps::begin());
     let result = runtime.block_on(operation);

@@ -91,8 +91,8 @@ impl StepReporter for LogReporter {
 struct ProgressDisplay {
     /// The name of the step.
     what: &'static str,
-    /// Whether lines go to the log, which already reports what the relay waits for.
-    logs: bool,
+    /// Whether lines go to the log instead of the terminal. Waits are then not reported, because the relay logs them.
+    writes_to_log: bool,
     /// Whether to draw a progress bar, which requires standard error to be a terminal.
     draws_bar: bool,
     /// The bar, once there is something to count. It is cleared when it is dropped.
@@ -105,10 +105,10 @@ struct ProgressDisplay {
 }
 
 impl ProgressDisplay {
-    fn new(what: &'static str, logs: bool) -> Self {
+    fn new(what: &'static str, writes_to_log: bool) -> Self {
         Self {
             what,
-            logs,
+            writes_to_log,
             draws_bar: io::stderr().is_terminal(),
             bar: None,
             last_line_at: Instant::now(),
@@ -118,7 +118,7 @@ impl ProgressDisplay {
     }
 
     fn write_line(&self, done: u64, of: u64) {
-        if self.logs {
+        if self.writes_to_log {
             tracing::info!(done, of, "{}", self.what);
         } else {
             print_note(&format!("{}: {done} of {of}", self.what));
@@ -158,19 +158,19 @@ impl waljet_job::Progress for ProgressDisplay {
         self.bar = None;
         let what = self.what;
         match of {
-            0 if self.logs => tracing::info!("{what}: there was nothing to publish"),
+            0 if self.writes_to_log => tracing::info!("{what}: there was nothing to publish"),
             0 => print_note(&format!("{what}: there was nothing to publish")),
             _ => self.write_line(done, of),
         }
     }
 
     fn waits_for(&mut self, reason: Option<Hint>) {
-        let Some(reason) = reason.filter(|_| !self.logs) else {
+        let Some(reason) = reason.filter(|_| !self.writes_to_log) else {
             self.current_wait = None;
             return;
         };
         match &mut self.current_wait {
-            Some((known, since, reported)) if *known == reason => {
+            Some((current_reason, since, reported)) if *current_reason == reason => {
                 if !*reported && since.elapsed() >= WAIT_REPORT_THRESHOLD {
                     *reported = true;
                     print_note(&format!("{}: waiting: {}", self.what, reason.text(&self.invocation)));

@@ -30,7 +30,7 @@ pub(crate) fn print<R: Serialize>(
     let OperationOutcome { report, remarks, exit, faults } = outcome;
     match print_verbatim(&if json { json_text(&report) } else { text(&report) }) {
         Err(failure) if failure.exit != Exit::Done => return Err(failure),
-        // A closed pipe must not hide a fault.
+        // Printing has succeeded, or the pipe is closed. A closed pipe must not hide the remarks and faults.
         _ => remarks.iter().for_each(|remark| print_note(&printed(remark))),
     }
     if faults.is_empty() { Ok(exit) } else { Err(Failure { exit, faults }) }

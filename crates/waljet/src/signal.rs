@@ -31,14 +31,14 @@ pub(crate) fn listen(repeated: RepeatedSigterm) -> Result<Shutdown, Fault> {
     let (mut sigusr1, mut sigusr2) = (install(SignalKind::user_defined1())?, install(SignalKind::user_defined2())?);
     let had_terminal = has_terminal();
     let (trigger, shutdown) = Trigger::new();
-    let state = shutdown.clone();
-    let aborting = if repeated == RepeatedSigterm::Aborts { "a second signal" } else { "Ctrl-C" };
+    let shutdown_state = shutdown.clone();
+    let what_aborts = if repeated == RepeatedSigterm::Aborts { "a second signal" } else { "Ctrl-C" };
     tokio::spawn(async move {
         loop {
             let (name, stops_process) = tokio::select! {
                 _ = terminate.recv() => {
-                    if repeated == RepeatedSigterm::IsIgnored && state.has_begun() {
-                        tracing::info!(signal = "SIGTERM", "still draining; {aborting} aborts");
+                    if repeated == RepeatedSigterm::IsIgnored && shutdown_state.has_begun() {
+                        tracing::info!(signal = "SIGTERM", "still draining; {what_aborts} aborts");
                         continue;
                     }
                     ("SIGTERM", true)
@@ -55,7 +55,7 @@ pub(crate) fn listen(repeated: RepeatedSigterm) -> Result<Shutdown, Fault> {
                 continue;
             }
             match trigger.advance() {
-                Phase::Draining => tracing::info!(signal = name, "draining; {aborting} aborts"),
+                Phase::Draining => tracing::info!(signal = name, "draining; {what_aborts} aborts"),
                 Phase::Running | Phase::Aborting => tracing::warn!(signal = name, "aborting"),
             }
         }

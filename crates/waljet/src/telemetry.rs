@@ -33,7 +33,7 @@ use crate::stderr::Stderr;
 ///
 /// `RUST_LOG` is not a filter, or a log has been started already.
 pub(crate) fn start(config: &Config) -> Result<(), Fault> {
-    install(lines(config)?)
+    install(log_layer(config)?)
 }
 
 /// Where the results of workers and webhooks are printed.
@@ -55,11 +55,11 @@ pub(crate) fn start_with_results(config: &Config, destination: Results) -> Resul
     let results = results.with_writer(writer);
     let results = results.with_ansi(false).fmt_fields(PlainFields(Redaction::of(config))).log_internal_errors(false);
     let results = results.with_filter(Targets::new().with_target(waljet_ops::RESULTS, LevelFilter::DEBUG));
-    install(lines(config)?.and_then(results))
+    install(log_layer(config)?.and_then(results))
 }
 
 /// Builds the layer that writes the log, as JSON or as text, with its filter.
-fn lines(config: &Config) -> Result<impl Layer<Registry> + Send + Sync + use<>, Fault> {
+fn log_layer(config: &Config) -> Result<impl Layer<Registry> + Send + Sync + use<>, Fault> {
     let (log, invocation) = (&config.log, config.relay.invocation.clone());
     let layer = tracing_subscriber::fmt::layer().with_timer(Utc);
     let layer = if is_for_machines(log) {
@@ -112,9 +112,9 @@ const QUIET_NATS_CLIENT: &str = "async_nats=warn,async_nats::connector=off";
 fn filter(log: &LogConfig, variable: Option<String>) -> Result<EnvFilter, Fault> {
     let variable = variable.filter(|text| !text.trim().is_empty());
     let (name, text) = variable.as_ref().map_or(("log.level", &log.level), |text| ("RUST_LOG", text));
-    let chatty = matches!(text.parse(), Ok(LevelFilter::INFO | LevelFilter::DEBUG | LevelFilter::TRACE));
-    let full = if chatty { format!("{text},{QUIET_NATS_CLIENT}") } else { text.clone() };
-    EnvFilter::try_new(targets::with_current_paths(&full)).map_err(|error| {
+    let is_verbose_level = matches!(text.parse(), Ok(LevelFilter::INFO | LevelFilter::DEBUG | LevelFilter::TRACE));
+    let full_filter = if is_verbose_level { format!("{text},{QUIET_NATS_CLIENT}") } else { text.clone() };
+    EnvFilter::try_new(targets::with_current_paths(&full_filter)).map_err(|error| {
         halt(CONFIG_VALUE, format!("{name}: expected a level or a filter, found {text:?}"))
             .cause(error)
             .hint("write a level such as info, or a filter such as info,waljet_postgres=debug")

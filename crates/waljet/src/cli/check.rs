@@ -42,6 +42,7 @@ fn text(results: &[CheckResult], style: Style) -> String {
     };
     let mut text = String::new();
     for (result, line) in results.iter().zip(table(&results.iter().map(row).collect::<Vec<_>>()).lines()) {
+        // The first word is coloured only after the table is aligned, because `table` escapes colour codes.
         let (word, rest) = line.split_once(' ').unwrap_or_default();
         let (word, causes, hint) = match &result.verdict {
             CheckOutcome::Ok => (style.green(word), &[][..], None),

@@ -87,7 +87,8 @@ pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
         }
         Command::Validate => {
             // Only the preliminary configuration has to be valid. An existing installation may have recorded its
-            // servers, and then ignores an invalid variable that names other ones. Such an error is only a warning.
+            // servers, and then ignores an invalid variable that names other ones. So the errors of a full load are
+            // only warnings here.
             read_quietly(global.inputs())?;
             for fault in load(&global.inputs()).err().into_iter().flat_map(|failure| failure.faults) {
                 print_note(&format!(

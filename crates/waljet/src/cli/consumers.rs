@@ -197,39 +197,51 @@ pub(crate) fn run(global: &Global, args: &Consumers) -> Result<Exit, Failure> {
         None | Some(Command::List) if args.database.is_none() => global.print(
             block_on(waljet_ops::durable::add_to(block_on(consumers.list())?, &config))?,
             args.json,
-            |all| list(all),
+            |all| format_list(all),
         ),
-        None | Some(Command::List) => global.print(block_on(consumers.list())?, args.json, |all| list(all)),
+        None | Some(Command::List) => global.print(block_on(consumers.list())?, args.json, |all| format_list(all)),
         Some(Command::Pause(types)) => global.print(block_on(consumers.pause(types.request()))?, args.json, pause_text),
         Some(Command::Resume(types)) => {
             global.print(block_on(consumers.resume(types.request()))?, args.json, pause_text)
         }
         Some(Command::Backfill { consumer: ConsumerArgs { name, yes }, pattern, since }) => {
             let request = BackfillRequest { name, pattern, since: *since };
-            global.print(block_on(consumers.backfill(request, effect(*yes), &global.terminal()))?, args.json, backfill)
+            global.print(
+                block_on(consumers.backfill(request, effect(*yes), &global.terminal()))?,
+                args.json,
+                format_backfill,
+            )
         }
         Some(Command::Rewind { since, before_declaration, consumer: ConsumerArgs { name, yes } }) => {
             let request = RewindRequest { name, since: *since, before_declaration: *before_declaration };
-            global.print(block_on(consumers.rewind(request, effect(*yes), &global.terminal()))?, args.json, rewind)
+            global.print(
+                block_on(consumers.rewind(request, effect(*yes), &global.terminal()))?,
+                args.json,
+                format_rewind,
+            )
         }
         Some(Command::Move { stream, since, consumer: ConsumerArgs { name, yes } }) => {
             let request = MoveRequest { name, stream, since: *since };
-            global.print(block_on(consumers.move_to(request, effect(*yes), &global.terminal()))?, args.json, move_to)
+            global.print(
+                block_on(consumers.move_to(request, effect(*yes), &global.terminal()))?,
+                args.json,
+                format_move,
+            )
         }
         Some(Command::Bind { name, role, .. }) => {
-            global.print(block_on(consumers.bind(name, role.as_deref()))?, args.json, |of| {
-                let role = of
+            global.print(block_on(consumers.bind(name, role.as_deref()))?, args.json, |binding| {
+                let role = binding
                     .role
                     .as_ref()
                     .map_or("every role of a worker".to_owned(), |role| format!("{role}, and its members"));
-                labelled_lines([("consumer", of.name.clone()), ("may work", role)])
+                labelled_lines([("consumer", binding.name.clone()), ("may work", role)])
             })
         }
         Some(Command::Rename { old, new, yes }) => {
-            global.print(block_on(consumers.rename(old, new, effect(*yes)))?, args.json, |of| {
+            global.print(block_on(consumers.rename(old, new, effect(*yes)))?, args.json, |rename| {
                 labelled_lines([
-                    (if of.renamed { "renamed to" } else { "new name" }, of.to.clone()),
-                    ("alias", of.from.clone()),
+                    (if rename.renamed { "renamed to" } else { "new name" }, rename.to.clone()),
+                    ("alias", rename.from.clone()),
                 ])
             })
         }
@@ -238,30 +250,32 @@ pub(crate) fn run(global: &Global, args: &Consumers) -> Result<Exit, Failure> {
         }
         Some(Command::AcceptGap { replay, restored, consumer: ConsumerArgs { name, yes } }) => {
             let decision = GapDecision { name, replays: replay, was_restored: *restored };
-            global.print(block_on(consumers.accept_gap(decision, effect(*yes)))?, args.json, |of| {
+            global.print(block_on(consumers.accept_gap(decision, effect(*yes)))?, args.json, |acceptance| {
                 labelled_lines([
-                    ("consumer", of.name.clone()),
-                    (if of.accepted { "accepted" } else { "gap" }, of.gap.clone()),
+                    ("consumer", acceptance.name.clone()),
+                    (if acceptance.accepted { "accepted" } else { "gap" }, acceptance.gap.clone()),
                 ])
             })
         }
         Some(Command::Skip { consumer: ConsumerArgs { name, yes }, pattern, tenant, reason }) => {
             let caller = Caller { reason: reason.clone(), ..caller() };
             let request = SkipRequest { name, pattern, tenant: tenant.as_deref(), caller };
-            global.print(block_on(consumers.skip(request, effect(*yes)))?, args.json, |of| {
-                let events = (if of.skipped { "skipped" } else { "waiting" }, format!("{} events", of.events));
-                let rows = [("consumer", of.name.clone()), ("type", of.pattern.clone())].into_iter();
+            global.print(block_on(consumers.skip(request, effect(*yes)))?, args.json, |skip| {
+                let events = (if skip.skipped { "skipped" } else { "waiting" }, format!("{} events", skip.events));
+                let rows = [("consumer", skip.name.clone()), ("type", skip.pattern.clone())].into_iter();
                 labelled_lines(
-                    rows.chain(of.tenant.clone().map(|id| ("tenant", id))).chain([events]).chain(timers(of.timers)),
+                    rows.chain(skip.tenant.clone().map(|id| ("tenant", id)))
+                        .chain([events])
+                        .chain(timers_line(skip.timers)),
                 )
             })
         }
         Some(Command::DropType { consumer: ConsumerArgs { name, yes }, pattern }) => {
-            global.print(block_on(consumers.drop_type(name, pattern, effect(*yes)))?, args.json, |of| {
-                let dropped = (if of.dropped { "dropped" } else { "type" }, of.pattern.clone());
-                let rows = [("consumer", of.name.clone()), dropped, ("other types", of.types.join(", "))];
-                let waiting = of.events.map(|events| ("waiting", format!("{events} events")));
-                labelled_lines(rows.into_iter().chain(waiting).chain(timers(of.timers)))
+            global.print(block_on(consumers.drop_type(name, pattern, effect(*yes)))?, args.json, |type_drop| {
+                let dropped = (if type_drop.dropped { "dropped" } else { "type" }, type_drop.pattern.clone());
+                let rows = [("consumer", type_drop.name.clone()), dropped, ("other types", type_drop.types.join(", "))];
+                let waiting = type_drop.events.map(|events| ("waiting", format!("{events} events")));
+                labelled_lines(rows.into_iter().chain(waiting).chain(timers_line(type_drop.timers)))
             })
         }
     }
@@ -272,7 +286,7 @@ pub(super) fn load(global: &Global, url: Option<&str>) -> Result<(Config, consum
     let mut database = url.map(typed_database).transpose().map_err(|fault| Failure::usage([fault]))?;
     database.iter_mut().filter(|_| global.only_reads).for_each(|database| database.use_for_reading());
     let mut inputs = global.inputs();
-    // If the configuration is invalid, try again with `--database` as its database.
+    // The configuration may be invalid only because it has no database. So retry with `--database` as that.
     let choice = read_quietly(inputs.clone()).or_else(|failure| {
         inputs.flags.push(("postgres.url", "--database", url.ok_or(failure)?.to_owned()));
         read_quietly(inputs)
@@ -285,30 +299,36 @@ pub(super) fn load(global: &Global, url: Option<&str>) -> Result<(Config, consum
 const NOT_RUNNING: &str = "not running";
 
 /// Formats the table of consumers, followed by that of their handlers.
-fn list(all: &[ConsumerState]) -> String {
+fn format_list(all: &[ConsumerState]) -> String {
     let handlers = handler_table(all);
     consumer_table(all) + if handlers.is_empty() { "" } else { "\n" } + &handlers
 }
 
 fn consumer_table(all: &[ConsumerState]) -> String {
-    list_of(["consumer", "database", "stream", "owner", "position", "lag", "waiting", "dead letters"], all, |of| {
-        let lag = match (of.gap, of.lag_messages, of.lag_seconds) {
-            (Some(code), ..) => format!("events may be missing [{code}]"),
-            (None, _, None) => "-".to_owned(),
-            (None, Some(0), _) if of.waiting == 0 => "0".to_owned(),
-            (None, None | Some(0), Some(seconds)) => format!("{seconds:.0} s"),
-            (None, Some(messages), Some(seconds)) => format!("{messages} messages, {seconds:.0} s"),
-        };
-        // NATS does not report which client reads a durable consumer.
-        let (database, nobody) = if of.durable.is_some() { ("(durable)", "-") } else { (&*of.database, NOT_RUNNING) };
-        let mut owner = of.owner.as_deref().unwrap_or(nobody).to_owned();
-        if let Some(workers) = of.of_workers.as_ref().and_then(|of| of.workers) {
-            owner += &format!(", {workers} worker{}", if workers == 1 { "" } else { "s" });
-        }
-        let [position, waiting, dead] = [of.position, of.waiting, of.dead_letters].map(|number| number.to_string());
-        let waiting = of.unprocessed().map_or(waiting, |all| all.text(all.events));
-        [of.name.clone(), database.to_owned(), of.stream.clone(), owner, position, lag, waiting, dead]
-    })
+    list_of(
+        ["consumer", "database", "stream", "owner", "position", "lag", "waiting", "dead letters"],
+        all,
+        |consumer| {
+            let lag = match (consumer.gap, consumer.lag_messages, consumer.lag_seconds) {
+                (Some(code), ..) => format!("events may be missing [{code}]"),
+                (None, _, None) => "-".to_owned(),
+                (None, Some(0), _) if consumer.waiting == 0 => "0".to_owned(),
+                (None, None | Some(0), Some(seconds)) => format!("{seconds:.0} s"),
+                (None, Some(messages), Some(seconds)) => format!("{messages} messages, {seconds:.0} s"),
+            };
+            // NATS does not report which client reads a durable consumer.
+            let (database, nobody) =
+                if consumer.durable.is_some() { ("(durable)", "-") } else { (&*consumer.database, NOT_RUNNING) };
+            let mut owner = consumer.owner.as_deref().unwrap_or(nobody).to_owned();
+            if let Some(workers) = consumer.of_workers.as_ref().and_then(|status| status.workers) {
+                owner += &format!(", {workers} worker{}", if workers == 1 { "" } else { "s" });
+            }
+            let [position, waiting, dead] =
+                [consumer.position, consumer.waiting, consumer.dead_letters].map(|number| number.to_string());
+            let waiting = consumer.unprocessed().map_or(waiting, |all| all.text(all.events));
+            [consumer.name.clone(), database.to_owned(), consumer.stream.clone(), owner, position, lag, waiting, dead]
+        },
+    )
 }
 
 fn handler_table(all: &[ConsumerState]) -> String {
@@ -333,13 +353,15 @@ fn pause_text(PauseChange { name, paused_types, .. }: &PauseChange) -> String {
     labelled_lines([("consumer", name.clone()), ("paused", paused)])
 }
 
-fn backfill(of: &consumers::Backfilled) -> String {
-    let events = (if of.requested { "requested" } else { "passed over" }, format!("{} events", of.events));
-    let in_doubt = (of.in_doubt > 0).then(|| ("in doubt", format!("{} events", of.in_doubt)));
-    labelled_lines([("consumer", of.name.clone()), ("type", of.pattern.clone()), events].into_iter().chain(in_doubt))
+fn format_backfill(report: &consumers::Backfilled) -> String {
+    let events = (if report.requested { "requested" } else { "passed over" }, format!("{} events", report.events));
+    let in_doubt = (report.in_doubt > 0).then(|| ("in doubt", format!("{} events", report.in_doubt)));
+    labelled_lines(
+        [("consumer", report.name.clone()), ("type", report.pattern.clone()), events].into_iter().chain(in_doubt),
+    )
 }
 
-fn rewind(consumers::Rewind { name, stream, from, to, messages, rewound, .. }: &consumers::Rewind) -> String {
+fn format_rewind(consumers::Rewind { name, stream, from, to, messages, rewound, .. }: &consumers::Rewind) -> String {
     let verb = if *rewound { "moved" } else { "would move" };
     labelled_lines([
         ("consumer", name.clone()),
@@ -349,7 +371,7 @@ fn rewind(consumers::Rewind { name, stream, from, to, messages, rewound, .. }: &
     ])
 }
 
-fn move_to(consumers::Move { name, from, to, left_behind, messages, moved }: &consumers::Move) -> String {
+fn format_move(consumers::Move { name, from, to, left_behind, messages, moved }: &consumers::Move) -> String {
     let verb = if *moved { "moved" } else { "would move" };
     let stream = match from.as_ref().filter(|from| *from != to) {
         Some(from) => format!("{verb} from {from} to {to}"),
@@ -363,18 +385,18 @@ fn move_to(consumers::Move { name, from, to, left_behind, messages, moved }: &co
     ])
 }
 
-fn removal_text(of: &consumers::Removal) -> String {
-    let in_stream = of.in_stream.map(|events| format!(", {events} in the stream")).unwrap_or_default();
+fn removal_text(removal: &consumers::Removal) -> String {
+    let in_stream = removal.in_stream.map(|events| format!(", {events} in the stream")).unwrap_or_default();
     let rows = [
-        (if of.removed { "removed" } else { "consumer" }, of.name.clone()),
-        ("owner", of.owner.as_deref().unwrap_or(NOT_RUNNING).to_owned()),
-        ("waiting", format!("{} in the database{in_stream}", of.waiting)),
-        ("dead letters", of.dead_letters.to_string()),
+        (if removal.removed { "removed" } else { "consumer" }, removal.name.clone()),
+        ("owner", removal.owner.as_deref().unwrap_or(NOT_RUNNING).to_owned()),
+        ("waiting", format!("{} in the database{in_stream}", removal.waiting)),
+        ("dead letters", removal.dead_letters.to_string()),
     ];
-    labelled_lines(rows.into_iter().chain(timers(of.timers)))
+    labelled_lines(rows.into_iter().chain(timers_line(removal.timers)))
 }
 
 /// Returns the line about pending timers, if there are any.
-fn timers(count: Option<u64>) -> Option<(&'static str, String)> {
+fn timers_line(count: Option<u64>) -> Option<(&'static str, String)> {
     count.filter(|count| *count > 0).map(|count| ("timers", format!("{count} have not fired yet")))
 }

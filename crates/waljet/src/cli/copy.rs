@@ -40,14 +40,15 @@ pub(crate) fn run(global: &Global, args: &CopyArgs) -> Result<Exit, Failure> {
         block_on(copy::declare(&dev.config, &Scope::Dev { starts_nats: dev.starts_nats() }, effect))
     } else {
         let (config, _) = consumers::load(global, args.database.as_deref())?;
-        let named =
+        let named_database =
             args.database.as_deref().map(typed_database).transpose().map_err(|fault| Failure::usage([fault]))?;
-        // A database error is ignored here: the next step reports it, with a hint.
-        if named.is_none() && block_on(served::has_used(&config)).unwrap_or(false) {
+        // If `waljet serve` has used this database, the copy needs that command's configuration. A database error is
+        // ignored here: the next step reports it, with a hint.
+        if named_database.is_none() && block_on(served::has_used(&config)).unwrap_or(false) {
             let serve = Serve::open(Inputs { kept: config.servers.kept, ..global.inputs() })?;
             block_on(copy::declare(serve.config(), &Scope::Serve { starts_nats: serve.starts_nats() }, effect))
         } else {
-            let scope = named.map_or(Scope::Configured, |database| Scope::Database(Box::new(database)));
+            let scope = named_database.map_or(Scope::Configured, |database| Scope::Database(Box::new(database)));
             block_on(copy::declare(&config, &scope, effect))
         }
     };
@@ -55,34 +56,39 @@ pub(crate) fn run(global: &Global, args: &CopyArgs) -> Result<Exit, Failure> {
 }
 
 /// Formats what was paused and removed, or would be. Targets are webhook endpoints.
-fn separation_text(of: &Separation) -> String {
-    let [paused, removed, dropped, begins] = if of.done {
+fn separation_text(separation: &Separation) -> String {
+    let [paused, removed, dropped, begins] = if separation.done {
         ["paused", "removed", "dropped", "begins"]
     } else {
         ["would be paused", "would be removed", "would be dropped", "would begin"]
     };
-    let mut rows = vec![("copy", of.database.clone())];
-    for consumer in &of.consumers {
+    let mut rows = vec![("copy", separation.database.clone())];
+    for consumer in &separation.consumers {
         rows.push(("consumer", format!("{} {paused}; to resume it: {}", consumer.name, consumer.resume.printed())));
     }
-    if let Some(count) = of.targets {
+    if let Some(count) = separation.targets {
         let resume =
             format!("to resume a target that does not point to a customer: {}", command("targets resume NAME"));
         rows.push(("targets", format!("{count} {paused}, as will any new target; {resume}")));
     }
-    if of.timers > 0 {
-        rows.push(("timers", format!("{} {paused}; to let them fire: {}", of.timers, command("timers resume [TYPE]"))));
+    if separation.timers > 0 {
+        rows.push((
+            "timers",
+            format!("{} {paused}; to let them fire: {}", separation.timers, command("timers resume [TYPE]")),
+        ));
     }
-    let Unfinished { relay, consumers, targets } = of.removed_events;
+    let Unfinished { relay, consumers, targets } = separation.removed_events;
     let counts = format!("{relay} of the relay, {consumers} of consumers and {targets} of targets");
     rows.push(("unfinished events", format!("{counts} {removed}")));
     let skipped =
         |rows| format!("all {rows} rows would be skipped, including those that are not published or processed yet");
-    rows.extend(of.skipped_rows.filter(|rows| *rows > 0).map(|rows| ("outbox", skipped(rows))));
-    if of.done {
+    rows.extend(separation.skipped_rows.filter(|rows| *rows > 0).map(|rows| ("outbox", skipped(rows))));
+    if separation.done {
         rows.push(("other events", "are skipped, including those that were not published or processed yet".to_owned()));
     }
-    rows.extend(of.dropped_slots.iter().map(|slot| ("old slot", format!("{slot} {dropped}"))));
-    rows.extend(of.stream.iter().map(|stream| ("relay", format!("{begins} with the next event, in stream {stream}"))));
+    rows.extend(separation.dropped_slots.iter().map(|slot| ("old slot", format!("{slot} {dropped}"))));
+    rows.extend(
+        separation.stream.iter().map(|stream| ("relay", format!("{begins} with the next event, in stream {stream}"))),
+    );
     labelled_lines(rows)
 }

@@ -94,56 +94,56 @@ pub(crate) fn run(global: &Global, args: &DeadLetters) -> Result<Exit, Failure> 
                     let failed = problems.iter().filter(|problem| problem.has_events);
                     listed.remarks.extend(failed.map(overview::Problem::line));
                 }
-                global.print(listed, args.json, |all| list(all, owner))
+                global.print(listed, args.json, |all| format_list(all, owner))
             }
             Command::Show(Show { number, payload, save, json }) => {
                 let request = ShowRequest { number: *number, values: *payload, save: save.clone() };
-                global.print(letters.explain(request).await?, *json, details)
+                global.print(letters.explain(request).await?, *json, format_details)
             }
             Command::Retry(Retry { which, reason, who, wait }) => {
                 let decided =
                     letters.decide(Decision::Retry, which.selection(false)?, who.caller(reason.as_ref())).await?;
                 let pending = decided.report.pending.clone();
-                let exit = global.print(decided, false, results)?;
+                let exit = global.print(decided, false, format_results)?;
                 let Some(limit) = wait else { return Ok(exit) };
-                global.print(letters.wait(pending, *limit).await?, false, results)
+                global.print(letters.wait(pending, *limit).await?, false, format_results)
             }
-            Command::Edit(args) => global.print(letters.edit(args.request()).await?, false, result),
+            Command::Edit(args) => global.print(letters.edit(args.request()).await?, false, format_result),
             Command::Discard(Discard { which, only_dead, reason, who }) => {
                 let decided =
                     letters.decide(Decision::Discard, which.selection(*only_dead)?, who.caller(Some(reason))).await?;
-                global.print(decided, false, results)
+                global.print(decided, false, format_results)
             }
         }
     })
 }
 
-fn results(decisions: &Decisions) -> String {
-    decisions.letters.iter().map(result).collect()
+fn format_results(decisions: &Decisions) -> String {
+    decisions.letters.iter().map(format_result).collect()
 }
 
-fn result(LetterResult { letter, what, .. }: &LetterResult) -> String {
+fn format_result(LetterResult { letter, what, .. }: &LetterResult) -> String {
     format!("{letter}  {}\n", plain_text(&printed(what)))
 }
 
-fn list(letters: &[Summary], owner: DeadLetterOwner<'_>) -> String {
+fn format_list(letters: &[Summary], owner: DeadLetterOwner<'_>) -> String {
     let text = |value: &Option<String>| truncate(&value_text(value));
-    list_of(["number", "state", "reason", "since", "aggregate", "event", "id", "payload"], letters, |of| {
+    list_of(["number", "state", "reason", "since", "aggregate", "event", "id", "payload"], letters, |summary| {
         [
-            of.letter.to_string(),
-            value_text(&of.state),
+            summary.letter.to_string(),
+            value_text(&summary.state),
             match owner {
-                // All events of a consumer have the same code.
-                DeadLetterOwner::Consumer(..) if of.state == DeadLetterState::Parked => "-".to_owned(),
-                DeadLetterOwner::Consumer(..) => truncate(&of.error),
-                DeadLetterOwner::Relay | DeadLetterOwner::Target(_) => truncate(&of.reason),
+                // All dead letters of a consumer have the same code, so show the error text instead.
+                DeadLetterOwner::Consumer(..) if summary.state == DeadLetterState::Parked => "-".to_owned(),
+                DeadLetterOwner::Consumer(..) => truncate(&summary.error),
+                DeadLetterOwner::Relay | DeadLetterOwner::Target(_) => truncate(&summary.reason),
             },
             // The date and the time, to the second.
-            of.set_aside_at.chars().take(19).collect(),
-            format!("{}/{}", text(&of.aggregate_type), text(&of.aggregate_id)),
-            text(&of.event_type),
-            text(&of.id),
-            value_text(&of.payload_bytes.map(human_bytes)),
+            summary.set_aside_at.chars().take(19).collect(),
+            format!("{}/{}", text(&summary.aggregate_type), text(&summary.aggregate_id)),
+            text(&summary.event_type),
+            text(&summary.id),
+            value_text(&summary.payload_bytes.map(human_bytes)),
         ]
     })
 }
@@ -154,24 +154,24 @@ fn truncate(text: &str) -> String {
 }
 
 /// Formats one dead letter for `show`, followed by its payload if that was requested.
-fn details(ExplainedDeadLetter { details, columns, hint, .. }: &ExplainedDeadLetter) -> String {
-    let of = &details.summary;
+fn format_details(ExplainedDeadLetter { details, columns, hint, .. }: &ExplainedDeadLetter) -> String {
+    let summary = &details.summary;
     let [kind, aggregate_type, aggregate_id, id] =
-        [&of.event_type, &of.aggregate_type, &of.aggregate_id, &of.id].map(value_text);
-    let title = match of.state {
+        [&summary.event_type, &summary.aggregate_type, &summary.aggregate_id, &summary.id].map(value_text);
+    let title = match summary.state {
         DeadLetterState::Retry => "failed event",
         DeadLetterState::Parked => "waiting event",
         _ => "dead letter",
     };
     let mut rows = vec![
-        (title, format!("{}, {}", of.letter, value_text(&of.state))),
-        ("reason", format!("{} [{}]", of.error, of.reason)),
+        (title, format!("{}, {}", summary.letter, value_text(&summary.state))),
+        ("reason", format!("{} [{}]", summary.error, summary.reason)),
         ("event", format!("{kind} of {aggregate_type}/{aggregate_id}, id {id}")),
-        ("tenant", value_text(&of.tenant_id)),
-        ("committed", format!("{}, at {}", of.commit_time, of.position)),
-        ("since", format!("{}, attempts {}", of.set_aside_at, of.attempts)),
+        ("tenant", value_text(&summary.tenant_id)),
+        ("committed", format!("{}, at {}", summary.commit_time, summary.position)),
+        ("since", format!("{}, attempts {}", summary.set_aside_at, summary.attempts)),
         ("headers", value_text(&details.headers)),
-        ("payload", value_text(&of.payload_bytes.map(human_bytes))),
+        ("payload", value_text(&summary.payload_bytes.map(human_bytes))),
     ];
     rows.extend(columns.iter().map(|(name, value)| ("column", format!("{name} = {}", json!(value)))));
     rows.extend(details.subject.clone().map(|subject| ("subject", subject)));
@@ -179,10 +179,10 @@ fn details(ExplainedDeadLetter { details, columns, hint, .. }: &ExplainedDeadLet
     rows.extend(details.would_go_to.as_ref().map(published));
     rows.extend(details.would_be_refused.as_ref().map(|why| ("now", format!("it would be rejected: {why}"))));
     rows.extend(hint.as_ref().map(|hint| ("hint", printed(hint))));
-    rows.extend(of.sequence.map(|sequence| ("stream", format!("sequence {sequence}"))));
+    rows.extend(summary.sequence.map(|sequence| ("stream", format!("sequence {sequence}"))));
     let failed = |FailedTry { attempt, at, error }: &FailedTry| ("failed", format!("{at} attempt {attempt}: {error}"));
     rows.extend(details.last_tries.iter().map(failed));
-    rows.extend(details.history.iter().map(|entry| ("history", history(entry))));
+    rows.extend(details.history.iter().map(|entry| ("history", format_history(entry))));
     let frames = details.stack.iter().flat_map(|stack| stack.lines()).enumerate();
     rows.extend(frames.map(|(index, line)| (if index == 0 { "stack" } else { "" }, line.replace('\t', "    "))));
     let payload = match &details.payload {
@@ -193,7 +193,7 @@ fn details(ExplainedDeadLetter { details, columns, hint, .. }: &ExplainedDeadLet
     format!("{}\n{}\n", labelled_lines(rows), waljet_fault::plain_output(&payload))
 }
 
-fn history(HistoryEntry { at, by, did, reason, changes }: &HistoryEntry) -> String {
+fn format_history(HistoryEntry { at, by, did, reason, changes }: &HistoryEntry) -> String {
     let change = |FieldChange { field, before, after }: &FieldChange| {
         format!("{field}: {} became {}", json!(before), json!(after))
     };

@@ -136,11 +136,12 @@ fn errors_page() -> String {
 /// Returns how a running relay handles this code, and which JetStream error codes map to it. Returns `None` if the
 /// relay does not act on the code: errors of other commands, and errors of a relay that is already shutting down.
 fn effect(code: Code) -> Option<String> {
-    // Only the process that started a catch-up (publishing missing events from the table) retries it. The next process
-    // sees an unfinished one as a gap (events may be missing).
+    // The code's own action is a retry, but only the process that started the catch-up (publishing missing events from
+    // the table) retries it. The next process treats an unfinished catch-up as a gap, so the page describes that.
     let action = if code == CATCH_UP { Action::Gap } else { code.action() };
-    let [(_, of_commands), .., (_, of_workers), (_, of_webhooks)] = codes();
-    if code == NOT_DRAINED || [of_commands, of_workers, of_webhooks].concat().iter().any(|(own, _)| *own == code) {
+    let [(_, command_codes), .., (_, worker_codes), (_, webhook_codes)] = codes();
+    if code == NOT_DRAINED || [command_codes, worker_codes, webhook_codes].concat().iter().any(|(own, _)| *own == code)
+    {
         return None;
     }
     let effect = match action {
@@ -211,15 +212,18 @@ fn section(text: &mut String, command: &clap::Command, parent: &clap::Command, p
     if !command.has_subcommands() && !usage.ends_with("[OPTIONS]") {
         text.push_str(&format!("\n```text\n{}\n```\n", usage.trim_start_matches("Usage: ")));
     }
-    let inherits = |arg: &Arg| parent.get_arguments().any(|its| its.is_global_set() && its.get_id() == arg.get_id());
+    let inherits = |arg: &Arg| {
+        parent.get_arguments().any(|inherited| inherited.is_global_set() && inherited.get_id() == arg.get_id())
+    };
     let is_own = |arg: &&Arg| arg.get_id() != "help" && !inherits(arg);
     let own = arguments(command.get_arguments().filter(is_own));
     if !own.is_empty() {
-        let reach = if command.has_subcommands() { "\nThese arguments also apply to its subcommands:\n" } else { "" };
-        text.push_str(&format!("{reach}\n{own}"));
+        let scope_note =
+            if command.has_subcommands() { "\nThese arguments also apply to its subcommands:\n" } else { "" };
+        text.push_str(&format!("{scope_note}\n{own}"));
     }
-    for below in command.get_subcommands().filter(|below| !below.is_hide_set()) {
-        section(text, below, command, &name, level + 1);
+    for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
+        section(text, subcommand, command, &name, level + 1);
     }
 }
 

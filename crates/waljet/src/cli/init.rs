@@ -82,13 +82,14 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
     let needs_nats = args.print || args.backfill || choice.names_nats();
     let config = if args.print { choice.config } else { block_on(resolve_own_database(global, choice))? };
     let Init { partitioned, failover, backfill, .. } = *args;
-    // If the first start of `waljet serve` has left rows unsent, a plain backfill only publishes those.
+    // The first start of `waljet serve` may have left existing rows unpublished. A backfill without `--where` then
+    // publishes only those, and nothing else needs to be set up.
     if backfill && args.condition.is_none() && block_on(first_start::publish_unsent(&config.relay, &global.terminal()))?
     {
         return Ok(Exit::Done);
     }
     let with = CompanionPart::all(&args.with);
-    // The built-in NATS server of `waljet serve` gets its stream from that process.
+    // If the installation uses the built-in NATS server of `waljet serve`, that process creates the stream.
     let without_stream = !needs_nats && block_on(async { Ok(init::is_stream_built_in(&config.relay).await) })?;
     let request = InitRequest {
         partitioned,

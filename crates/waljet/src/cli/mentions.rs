@@ -9,7 +9,7 @@ use waljet_config::keys::KEYS;
 use super::Cli;
 
 /// Words that may follow "waljet" in an ordinary sentence. Any other word after it is treated as a command.
-const SENTENCES: [&str; 48] = [
+const SENTENCE_WORDS: [&str; 48] = [
     "accepts",
     "and",
     "answers",
@@ -269,24 +269,25 @@ fn unknown_commands(text: &str) -> Vec<String> {
         let line = line.split('`').next().unwrap_or_default().split("waljet ").next().unwrap_or_default();
         let words = line.split_whitespace().map(|word| word.trim_matches(|c: char| ",;:.()'\"".contains(c)));
         let mut command = root;
-        let mut flags = false;
+        // After the first flag, a word may be that flag's value, so it is not checked as a subcommand.
+        let mut has_seen_flag = false;
         // Arguments after `--` belong to another program.
         for word in words.skip_while(|word| *word == "--").take_while(|word| *word != "--") {
             if let Some(found) = command.find_subcommand(word) {
                 command = found;
             } else if let Some(flag) = word.strip_prefix("--") {
-                flags = true;
+                has_seen_flag = true;
                 let flag = flag.split('=').next().unwrap_or_default();
                 let known = |command: &clap::Command| command.get_arguments().any(|arg| arg.get_long() == Some(flag));
                 if !known(command) && !known(root) && flag != "help" && flag != "version" {
                     wrong.push(format!("waljet {} --{flag}", command.get_name()));
                 }
-            } else if !flags && command.has_subcommands() && is_word(word) {
-                if command.get_name() != "waljet" || !SENTENCES.contains(&word) {
+            } else if !has_seen_flag && command.has_subcommands() && is_word(word) {
+                if command.get_name() != "waljet" || !SENTENCE_WORDS.contains(&word) {
                     wrong.push(format!("{} {word}", command.get_name()));
                 }
                 break;
-            } else if !flags {
+            } else if !has_seen_flag {
                 break;
             }
         }
@@ -307,17 +308,18 @@ fn unknown_keys(text: &str) -> Vec<String> {
         section.is_some_and(|section| SECTIONS.contains(&section))
     };
     // Names that end like this are hosts, or files such as the `route.ts` of Next.js.
-    let is_no_name = |word: &&str| !word.ends_with(".example") && !word.ends_with(".ts");
-    words.filter(of_section).filter(is_no_name).filter(|word| !is_key(word)).map(str::to_owned).collect()
+    let is_not_host_or_file = |word: &&str| !word.ends_with(".example") && !word.ends_with(".ts");
+    words.filter(of_section).filter(is_not_host_or_file).filter(|word| !is_key(word)).map(str::to_owned).collect()
 }
 
 /// Returns whether a path is a key, the `_file` variant of a secret key, or a section of keys.
 fn is_key(path: &str) -> bool {
     let secret = path.strip_suffix("_file").unwrap_or(path);
-    KEYS.iter().any(|key| key.path == path || (key.path == secret && key.has_file_twin()) || within(key.path, path))
+    KEYS.iter()
+        .any(|key| key.path == path || (key.path == secret && key.has_file_twin()) || is_in_section(key.path, path))
 }
 
-fn within(key: &str, section: &str) -> bool {
+fn is_in_section(key: &str, section: &str) -> bool {
     key.strip_prefix(section).is_some_and(|rest| rest.starts_with('.'))
 }
 

@@ -130,9 +130,10 @@ pub(crate) fn run(global: &Global, args: &Replay) -> Result<Exit, Failure> {
         };
         if !args.yes || replay.plan.events == 0 {
             // Without --run, the real replay generates a different name, so the dry run shows none.
-            let unnamed = if args.yes { "none" } else { "gets its name with --yes" };
-            return global
-                .print(replay.dry_run(), args.json, |plan| text(plan, args.run.as_deref().unwrap_or(unnamed)));
+            let name_placeholder = if args.yes { "none" } else { "gets its name with --yes" };
+            return global.print(replay.dry_run(), args.json, |plan| {
+                text(plan, args.run.as_deref().unwrap_or(name_placeholder))
+            });
         }
         // Print the plan first, so that the user can read it while the replay runs.
         if !args.json {
@@ -148,7 +149,7 @@ pub(crate) fn run(global: &Global, args: &Replay) -> Result<Exit, Failure> {
 fn text(plan: &ReplayPlan, run: &str) -> String {
     let size = match plan.bytes {
         Some(bytes) => format!(" ({})", human_bytes(bytes)),
-        // The rows are read only when they are published.
+        // A plan from the journal has no size, because the rows are read only when they are published.
         None if plan.from == From::Journal && plan.events > 0 => " (fewer if rows are gone)".to_owned(),
         None => String::new(),
     };
@@ -161,8 +162,9 @@ fn text(plan: &ReplayPlan, run: &str) -> String {
         vec![("run", run.to_owned()), ("from", source.to_owned()), ("events", format!("{}{size}", plan.events))];
     let commit =
         |Commit { commit_lsn, commit_time }: &Commit| format!("{commit_lsn}, committed {}", value_text(commit_time));
-    let oldest = if plan.precedes_stream { " (the range begins before the stream's first event)" } else { "" };
-    rows.extend(plan.first.as_ref().map(|first| ("first", commit(first) + oldest)));
+    let early_start_note =
+        if plan.precedes_stream { " (the range begins before the stream's first event)" } else { "" };
+    rows.extend(plan.first.as_ref().map(|first| ("first", commit(first) + early_start_note)));
     rows.extend(plan.last.as_ref().map(|last| ("last", commit(last))));
     if plan.refused > 0 {
         rows.push(("left out", format!("{} rows that can never be published", plan.refused)));

@@ -27,10 +27,11 @@ pub(crate) fn run(global: &Global, args: &Retention) -> Result<Exit, Failure> {
 
 fn text(retention: waljet_relay::Retention, tables: &[TableCleanUp]) -> String {
     let partitions = if retention.detach { "partitions to detach" } else { "partitions to drop" };
-    let table = table_of(["table", "rows", "size", "removable rows", partitions, "deleted"], tables, |of| {
-        let partitions = if of.partitions_due.is_empty() { "-".to_owned() } else { of.partitions_due.join(", ") };
-        let [rows, due, deleted] = [of.rows, of.due, of.deleted].map(|count| count.to_string());
-        [of.table.clone(), rows, human_bytes(of.bytes), due, partitions, deleted]
+    let table = table_of(["table", "rows", "size", "removable rows", partitions, "deleted"], tables, |cleanup| {
+        let partitions =
+            if cleanup.partitions_due.is_empty() { "-".to_owned() } else { cleanup.partitions_due.join(", ") };
+        let [rows, due, deleted] = [cleanup.rows, cleanup.due, cleanup.deleted].map(|count| count.to_string());
+        [cleanup.table.clone(), rows, human_bytes(cleanup.bytes), due, partitions, deleted]
     });
     let mode = match retention.mode {
         Some(_) => "a running relay removes them automatically",

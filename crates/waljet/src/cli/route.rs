@@ -22,16 +22,16 @@ pub(crate) struct RouteSample {
 pub(crate) fn run(global: &Global, args: &RouteSample) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
     global.print(block_on(sample(&config.relay, args.sample))?, args.json, |events| {
-        table_of(["event", "type", "outcome", "subject", "stream", ""], events, |of| {
+        table_of(["event", "type", "outcome", "subject", "stream", ""], events, |routed| {
             let (event_type, subject) =
-                of.message.as_ref().map(|message| (&message.event_type, &message.subject)).unzip();
-            let why = of.why.clone().unwrap_or_default();
+                routed.message.as_ref().map(|message| (&message.event_type, &message.subject)).unzip();
+            let why = routed.why.clone().unwrap_or_default();
             [
-                value_text(&of.id),
+                value_text(&routed.id),
                 value_text(&event_type),
-                of.outcome.to_owned(),
+                routed.outcome.to_owned(),
                 value_text(&subject),
-                value_text(&of.stream),
+                value_text(&routed.stream),
                 why,
             ]
         })

@@ -104,6 +104,7 @@ pub(super) struct ProcessKind<'a> {
 }
 
 /// Runs `part` as a long-running process: sets up the log and signals, resolves the servers, and exports traces.
+/// Returns `T::default()` if a signal arrives before the servers are resolved.
 pub(super) fn run_process<T: Default>(
     global: &Global,
     ProcessKind { name, load, role }: ProcessKind<'_>,

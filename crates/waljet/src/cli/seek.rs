@@ -50,7 +50,7 @@ fn consumer_name(text: &str) -> Result<String, String> {
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Seek) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
-    // clap requires one of the three flags.
+    // clap requires exactly one of `--lsn`, `--time` and `--event`, so `Bound::FIRST` is never really searched for.
     let commit = args.time.map_or(SeekTarget::Lsn(args.lsn.unwrap_or(Bound::FIRST)), SeekTarget::Time);
     let target = args.event.clone().map_or(Landmark::Commit(commit), Landmark::Event);
     let (consumer, subject) = (args.consumer.clone(), args.subject.clone());

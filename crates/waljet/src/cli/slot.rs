@@ -65,27 +65,27 @@ pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
     let relay = &global.load_quietly()?.relay;
     let (change, json) = match *command {
         Command::Show { sample, all, json } => {
-            return global.print(block_on(slot::show(relay, all, sample))?, json, slots);
+            return global.print(block_on(slot::show(relay, all, sample))?, json, format_slots);
         }
         Command::Create { failover, json } => {
             let created =
                 slot::create(relay, if failover { Failover::On } else { Failover::Off }, DEFAULT_CREATE_TIMEOUT);
-            return global.print(block_on(slot::reporting_waits(&global.terminal(), created))?, json, one_slot);
+            return global.print(block_on(slot::reporting_waits(&global.terminal(), created))?, json, format_one_slot);
         }
         Command::Drop { yes, json } => (slot::drop(relay, effect(yes)), json),
         Command::Advance { to, yes, json } => (slot::advance(relay, to, effect(yes)), json),
     };
-    global.print(block_on(change)?, json, |before| one_slot(&before.state))
+    global.print(block_on(change)?, json, |before| format_one_slot(&before.state))
 }
 
-fn one_slot(state: &SlotState) -> String {
+fn format_one_slot(state: &SlotState) -> String {
     table_of(COLUMNS, std::slice::from_ref(state), row)
 }
 
 const COLUMNS: [&str; 7] = ["slot", "database", "active", "confirmed", "WAL kept", "safe", "wal_status"];
 
 /// Formats slots with their WAL growth, followed by anything else that prevents old WAL from being removed.
-fn slots(Slots(slots): &Slots) -> String {
+fn format_slots(Slots(slots): &Slots) -> String {
     let mut rows = vec![COLUMNS.iter().chain(&["grows", "safe for"]).map(|&name| name.to_owned()).collect()];
     rows.extend(slots.iter().map(|slot| [&row(&slot.state)[..], &growth(slot.growth)].concat()));
     let holders = slots.iter().flat_map(|slot| slot.held_back.iter().flatten());

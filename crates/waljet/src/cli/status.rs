@@ -77,7 +77,8 @@ fn probe(global: &Global, check: Probe) -> Result<Exit, Failure> {
         Probe::Live => probe_relay("/livez"),
         Probe::Ready => probe_relay("/readyz"),
         Probe::Standby => probe_relay(&format!("/readyz?{}", status::STANDBY_TOO)),
-        // A health check does not get the flags of the process, so its configuration may be incomplete.
+        // A container's health check does not get the flags of the process, so its configuration may be incomplete.
+        // It is therefore read without validation.
         Probe::Container => block_on(status::probe_container(&waljet_config::read(&global.inputs()).0)),
     };
     global.print(response?, false, |response| waljet_fault::plain_output(response).into_owned())

@@ -144,43 +144,47 @@ pub(crate) fn run(global: &Global, args: &TargetsArgs) -> Result<Exit, Failure> 
     let config = global.load_quietly()?;
     let (targets, json) = (targets::TargetOperations::new(&config), args.json);
     match args.command.as_ref().unwrap_or(&Command::List) {
-        Command::List => global.print(block_on(targets.list())?, json, |all| list(all)),
-        Command::Show { target, limit } => global.print(block_on(targets.show(&target.name, *limit))?, json, details),
+        Command::List => global.print(block_on(targets.list())?, json, |all| format_list(all)),
+        Command::Show { target, limit } => {
+            global.print(block_on(targets.show(&target.name, *limit))?, json, format_details)
+        }
         Command::Secret { target, rotate } => {
             let secret = if *rotate { targets.rotate(&target.name) } else { targets.secret(&target.name) };
-            global.print(block_on(secret)?, json, |of| format!("{}\n", of.secret))
+            global.print(block_on(secret)?, json, |report| format!("{}\n", report.secret))
         }
-        Command::Test(target) => global.print(block_on(targets.test(&target.name))?, json, attempt),
-        Command::Pause(target) => global.print(block_on(targets.pause(&target.name))?, json, pause),
-        Command::Resume(target) => global.print(block_on(targets.resume(&target.name))?, json, pause),
+        Command::Test(target) => global.print(block_on(targets.test(&target.name))?, json, format_attempt),
+        Command::Pause(target) => global.print(block_on(targets.pause(&target.name))?, json, format_pause),
+        Command::Resume(target) => global.print(block_on(targets.resume(&target.name))?, json, format_pause),
         Command::Attempts { target, event, limit, cursor } => {
             let query = AttemptQuery { event: event.clone(), limit: *limit, cursor: *cursor };
             global.print(block_on(targets.attempts(&target.name, query))?, json, |page| attempt_table(&page.attempts))
         }
         Command::Credentials { target, from } => {
             let new = read_credentials(from.as_deref()).map_err(|fault| Failure::usage([fault]))?;
-            global.print(block_on(targets.set_credentials(&target.name, &new))?, json, credentials)
+            global.print(block_on(targets.set_credentials(&target.name, &new))?, json, format_credentials)
         }
         Command::Resend { target, since: Some(since), .. } => {
-            global.print(block_on(targets.resend(&target.name, *since))?, json, resend)
+            global.print(block_on(targets.resend(&target.name, *since))?, json, format_resend)
         }
         Command::Resend { target, event: Some(id), .. } => {
-            global.print(block_on(targets.resend_event(&target.name, id, caller()))?, json, |of| {
-                format!("{} gets event {} again\n", plain_text(&of.name), plain_text(&of.event_id))
+            global.print(block_on(targets.resend_event(&target.name, id, caller()))?, json, |resent| {
+                format!("{} gets event {} again\n", plain_text(&resent.name), plain_text(&resent.event_id))
             })
         }
         Command::Resend { target, .. } => {
-            global.print(block_on(targets.resend_dead(&target.name, caller()))?, json, |of| {
-                format!("{} gets its {} dead letters again\n", plain_text(&of.name), of.dead_letters)
+            global.print(block_on(targets.resend_dead(&target.name, caller()))?, json, |resent| {
+                format!("{} gets its {} dead letters again\n", plain_text(&resent.name), resent.dead_letters)
             })
         }
-        Command::AcceptKey { yes } => global.print(block_on(targets.accept_key(effect(*yes)))?, json, key_acceptance),
-        Command::AcceptGap { yes } => global.print(block_on(targets.accept_gap(effect(*yes)))?, json, |of| {
-            let open = if of.events_lost { "not accepted yet" } else { "none" };
-            labelled_lines([("lost events", if of.accepted { "accepted" } else { open }.to_owned())])
+        Command::AcceptKey { yes } => {
+            global.print(block_on(targets.accept_key(effect(*yes)))?, json, format_key_acceptance)
+        }
+        Command::AcceptGap { yes } => global.print(block_on(targets.accept_gap(effect(*yes)))?, json, |acceptance| {
+            let open = if acceptance.events_lost { "not accepted yet" } else { "none" };
+            labelled_lines([("lost events", if acceptance.accepted { "accepted" } else { open }.to_owned())])
         }),
         Command::Remove { target, yes } => {
-            global.print(block_on(targets.remove(&target.name, effect(*yes)))?, json, removal)
+            global.print(block_on(targets.remove(&target.name, effect(*yes)))?, json, format_removal)
         }
     }
 }
@@ -199,15 +203,18 @@ fn read_credentials(file: Option<&Path>) -> Result<NewCredentials, Fault> {
 /// How many characters of a response fit in a table.
 const MAX_RESPONSE_CHARS: usize = 60;
 
-fn list(targets: &[TargetReport]) -> String {
+fn format_list(targets: &[TargetReport]) -> String {
     list_of(["target", "host", "state", "delivered", "waiting", "dead letters", "last failure"], targets, |target| {
-        let of = &target.status;
-        let [delivered, waiting, dead] = [of.delivered, of.waiting, of.dead_letters].map(|count| count.to_string());
-        let failure =
-            of.last_status.map(|code| format!("status {code}")).or(of.last_reason.map(|reason| reason.to_string()));
-        let failure = failure.map(|what| format!("{} {what}", time_text(of.last_failure_at)));
+        let status = &target.status;
+        let [delivered, waiting, dead] =
+            [status.delivered, status.waiting, status.dead_letters].map(|count| count.to_string());
+        let failure = status
+            .last_status
+            .map(|code| format!("status {code}"))
+            .or(status.last_reason.map(|reason| reason.to_string()));
+        let failure = failure.map(|what| format!("{} {what}", time_text(status.last_failure_at)));
         [
-            of.name.clone(),
+            status.name.clone(),
             value_text(&target.host),
             state(target).to_owned(),
             delivered,
@@ -218,14 +225,15 @@ fn list(targets: &[TargetReport]) -> String {
     })
 }
 
-fn details(TargetDetails { target, attempts, .. }: &TargetDetails) -> String {
-    let (options, of) = (&target.options, &target.status);
-    let failure =
-        of.last_reason.map(|reason| format!("{}, {}", time_text(of.last_failure_at), reason.explain(of.last_status)));
-    let since = of.waiting_since.map(|since| format!(", the oldest since {}", time_text(Some(since))));
+fn format_details(TargetDetails { target, attempts, .. }: &TargetDetails) -> String {
+    let (options, status) = (&target.options, &target.status);
+    let failure = status
+        .last_reason
+        .map(|reason| format!("{}, {}", time_text(status.last_failure_at), reason.explain(status.last_status)));
+    let since = status.waiting_since.map(|since| format!(", the oldest since {}", time_text(Some(since))));
     let rate = options.rate.as_ref().map_or_else(|| "none".to_owned(), value_text);
     let text = labelled_lines([
-        ("target", of.name.clone()),
+        ("target", status.name.clone()),
         ("host", value_text(&target.host)),
         ("events", options.events.join(", ")),
         ("tenant", options.tenant_id.clone().unwrap_or_else(|| "(all)".to_owned())),
@@ -235,13 +243,13 @@ fn details(TargetDetails { target, attempts, .. }: &TargetDetails) -> String {
         ),
         ("signature", format!("{}, secret version {}", value_text(&options.signature), target.secret_version)),
         ("state", state(target).to_owned()),
-        ("delivered", of.delivered.to_string()),
-        ("waiting", format!("{}{}", of.waiting, since.unwrap_or_default())),
-        ("dead letters", of.dead_letters.to_string()),
-        ("expired", of.expired.to_string()),
-        ("last success", time_text(of.last_success_at)),
+        ("delivered", status.delivered.to_string()),
+        ("waiting", format!("{}{}", status.waiting, since.unwrap_or_default())),
+        ("dead letters", status.dead_letters.to_string()),
+        ("expired", status.expired.to_string()),
+        ("last success", time_text(status.last_success_at)),
         ("last failure", value_text(&failure)),
-        ("waits until", time_text(of.next_request_at)),
+        ("waits until", time_text(status.next_request_at)),
     ]);
     if attempts.is_empty() {
         return text;
@@ -251,21 +259,21 @@ fn details(TargetDetails { target, attempts, .. }: &TargetDetails) -> String {
 }
 
 fn attempt_table(attempts: &[AttemptReport]) -> String {
-    table_of(["time", "event", "type", "try", "status", "latency", "reason", "response"], attempts, |of| {
+    table_of(["time", "event", "type", "try", "status", "latency", "reason", "response"], attempts, |attempt| {
         [
-            time_text(Some(of.at)),
-            of.event_id.to_string(),
-            of.event_type.to_string(),
-            of.attempt.to_string(),
-            value_text(&of.status),
-            format!("{:.0} ms", of.latency_seconds * 1000.0),
-            value_text(&of.reason),
-            of.response.iter().flat_map(|text| text.trim().chars().take(MAX_RESPONSE_CHARS)).collect(),
+            time_text(Some(attempt.at)),
+            attempt.event_id.to_string(),
+            attempt.event_type.to_string(),
+            attempt.attempt.to_string(),
+            value_text(&attempt.status),
+            format!("{:.0} ms", attempt.latency_seconds * 1000.0),
+            value_text(&attempt.reason),
+            attempt.response.iter().flat_map(|text| text.trim().chars().take(MAX_RESPONSE_CHARS)).collect(),
         ]
     })
 }
 
-fn credentials(TargetState { target, credentials }: &TargetState) -> String {
+fn format_credentials(TargetState { target, credentials }: &TargetState) -> String {
     let origin = if credentials.imported_secret { "imported" } else { "derived" };
     labelled_lines([
         ("target", target.status.name.clone()),
@@ -284,29 +292,29 @@ fn state(target: &TargetReport) -> &str {
     }
 }
 
-fn attempt(of: &Attempt) -> String {
+fn format_attempt(attempt: &Attempt) -> String {
     labelled_lines([
-        ("webhook-id", of.event_id.to_string()),
-        ("status", value_text(&of.status)),
-        ("latency", format!("{:.0} ms", of.latency_ms)),
-        ("response", value_text(&of.response.as_deref().map(str::trim))),
+        ("webhook-id", attempt.event_id.to_string()),
+        ("status", value_text(&attempt.status)),
+        ("latency", format!("{:.0} ms", attempt.latency_ms)),
+        ("response", value_text(&attempt.response.as_deref().map(str::trim))),
     ])
 }
 
-fn pause(Pause { name, waiting, .. }: &Pause) -> String {
+fn format_pause(Pause { name, waiting, .. }: &Pause) -> String {
     match waiting {
         None => format!("paused  {}\n", plain_text(name)),
         Some(waiting) => format!("resumed  {}, with at least {waiting} waiting events\n", plain_text(name)),
     }
 }
 
-fn resend(Resend { name, messages, partial, .. }: &Resend) -> String {
+fn format_resend(Resend { name, messages, partial, .. }: &Resend) -> String {
     let partial = if *partial { "partial: some of these events may no longer be in the stream\n" } else { "" };
     format!("{} gets its events among the last {messages} messages of the stream again\n{partial}", plain_text(name))
 }
 
-fn key_acceptance(of: &KeyAcceptance) -> String {
-    let state = match of {
+fn format_key_acceptance(acceptance: &KeyAcceptance) -> String {
+    let state = match acceptance {
         KeyAcceptance { accepted: true, .. } => "accepted",
         KeyAcceptance { key_changed: true, .. } => "changed",
         _ => "not changed",
@@ -314,11 +322,11 @@ fn key_acceptance(of: &KeyAcceptance) -> String {
     labelled_lines([("master key", state.to_owned())])
 }
 
-fn removal(of: &Removal) -> String {
+fn format_removal(removal: &Removal) -> String {
     labelled_lines([
-        (if of.removed { "removed" } else { "target" }, of.name.clone()),
-        ("waiting", (of.waiting + of.unread.unwrap_or_default()).to_string()),
-        ("dead letters", of.dead_letters.to_string()),
+        (if removal.removed { "removed" } else { "target" }, removal.name.clone()),
+        ("waiting", (removal.waiting + removal.unread.unwrap_or_default()).to_string()),
+        ("dead letters", removal.dead_letters.to_string()),
     ])
 }
 

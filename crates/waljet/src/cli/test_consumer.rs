@@ -65,15 +65,16 @@ const MAX_LISTED_IDS: usize = 3;
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &TestConsumer) -> Result<Exit, Failure> {
     let (config, mut consumers) = consumers::load(global, args.database.as_deref())?;
-    // Never use a database from `consumers.databases`: those hold the effects of real events.
-    let named = consumers.databases.pop().filter(|_| args.database.is_some());
+    // Take a database from this list only if it is that of `--database`. Otherwise the list comes from the
+    // configuration, and its databases hold the effects of real events.
+    let named_database = consumers.databases.pop().filter(|_| args.database.is_some());
     let program = std::env::current_exe().unwrap_or_else(|_| "waljet".into());
     let file = global.config.iter().flat_map(|file| ["--config".into(), file.into()]);
     let TestConsumer { events, keys, kills, replicas, seed, .. } = *args;
     let request = Request {
         command: args.command.clone(),
         dispatcher: [program.into(), "dispatch".into()].into_iter().chain(file).collect(),
-        database: named.unwrap_or_else(|| config.relay.source.connect.clone()),
+        database: named_database.unwrap_or_else(|| config.relay.source.connect.clone()),
         effects: args.effects.clone(),
         kind: Kind {
             aggregate_type: args.aggregate_type.clone(),
@@ -99,10 +100,10 @@ fn text(report: &Report) -> String {
             (ids[..ids.len().min(MAX_LISTED_IDS)].join(", "), if ids.len() > MAX_LISTED_IDS { ", …" } else { "" });
         if ids.is_empty() { "0".to_owned() } else { format!("{}: {shown}{more}", ids.len()) }
     };
-    let to = report.replicas.map(|replicas| format!(" to {replicas} workers")).unwrap_or_default();
+    let workers_text = report.replicas.map(|replicas| format!(" to {replicas} workers")).unwrap_or_default();
     let (killed, stopped, failed) = (faults.killed, faults.stopped_seconds.unwrap_or(0), faults.database_failures);
     let mut text = labelled_lines([
-        ("events", format!("{events} of {keys} aggregates, delivered {} times in all{to}", faults.delivered)),
+        ("events", format!("{events} of {keys} aggregates, delivered {} times in all{workers_text}", faults.delivered)),
         ("faults", format!("killed {killed} times, stopped for {stopped} s, the database failed {failed} times")),
         ("repeat", format!("--seed {seed}")),
         ("lost", ids(&differences.lost)),

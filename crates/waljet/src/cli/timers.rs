@@ -57,8 +57,8 @@ pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
         }
         Command::Resume { pattern, json } => {
             let resumed = block_on(timers::resume(&config.relay, pattern.as_deref()))?;
-            global.print(resumed, *json, |of| {
-                labelled_lines([("type", of.pattern.clone()), ("resumed", of.resumed.to_string())])
+            global.print(resumed, *json, |report| {
+                labelled_lines([("type", report.pattern.clone()), ("resumed", report.resumed.to_string())])
             })
         }
     }

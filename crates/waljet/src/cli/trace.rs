@@ -47,6 +47,7 @@ pub(crate) fn run(global: &Global, args: &Trace) -> Result<Exit, Failure> {
         Some(text) => Wanted::IdElseAggregate(text),
         None => Wanted::Aggregate(args.aggregate.clone().unwrap_or_default()),
     };
+    // `--since` already limits the search, so it needs no timeout.
     let timeout = if args.since.is_some() { Duration::MAX } else { SEARCH_TIMEOUT };
     let request =
         SearchRequest { wanted, since: args.since, before: args.before, limit: MAX_LISTED_EVENTS, patience: timeout };

@@ -52,6 +52,7 @@ pub(crate) fn run(global: &Global, args: &Verify) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
     let Verify { since, until, wait, max_lag, limit, .. } = *args;
     let usage = |fault| Failure::usage([fault]);
+    // Without `--since`, this is false, because `None` sorts before any `Some`.
     if since >= Some(until.unwrap_or_else(now)) {
         let fault = halt(VERIFY, "the time span is empty: --since must be in the past, and before --until");
         return Err(usage(fault.hint(hint!("for example: {}", command("verify --since 24h --until 1h")))));

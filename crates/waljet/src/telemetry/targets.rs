@@ -35,7 +35,8 @@ pub(super) fn with_current_paths(filter: &str) -> String {
         .split(',')
         .map(|directive| directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len())))
         .collect();
-    // Of two directives with the same target, the later one applies. That has to be the more specific one.
+    // Several directives can match one renamed module, and each adds a directive for its current path. Of those, the
+    // last one applies, so sort the most specific (longest) target to the end.
     directives.sort_by_key(|(target, _)| target.len());
     let mut added = String::new();
     for (earlier, current) in RENAMED {

@@ -24,8 +24,11 @@ const UNREADABLE: &str = "does not exist, or cannot be read";
 pub(super) fn text(status: &StatusReport, style: Style) -> String {
     let problem = |problem: &Problem| {
         let title = if problem.condition == Condition::Stuck { "STUCK" } else { "attention" };
-        let errors =
-            status.failures.iter().filter(|failures| failures.belong_to(problem)).flat_map(|of| of.failed.lines());
+        let errors = status
+            .failures
+            .iter()
+            .filter(|failures| failures.belong_to(problem))
+            .flat_map(|failures| failures.failed.lines());
         [(title, printed(&problem.line()))]
             .into_iter()
             .chain(errors.map(|line| ("", line)))
@@ -36,7 +39,7 @@ pub(super) fn text(status: &StatusReport, style: Style) -> String {
         status.problems.iter().partition(|problem| problem.part == SystemPart::Relay);
     let mut rows: Vec<StatusLine> = of_relay.into_iter().flat_map(problem).collect();
     let mut other_problems: Vec<StatusLine> = others.into_iter().flat_map(problem).collect();
-    // If the relay is not ready, the reason is also printed before the problems of other components.
+    // If a running relay is not ready, the other problems are held back until the reason has been printed.
     if !matches!(&status.answer, StatusResponse::Relay(relay) if !relay.ready) {
         rows.append(&mut other_problems);
     }
@@ -60,7 +63,7 @@ pub(super) fn text(status: &StatusReport, style: Style) -> String {
             rows.extend(stream(state.as_ref()));
         }
         StatusResponse::Replicated { slot: state, stream: stream_state } => {
-            // A running relay sends the same JSON.
+            // Convert the state through JSON into the type that a running relay reports, to share its formatter.
             rows.push(slot(serde_json::from_value(serde_json::json!(state)).ok().as_ref()));
             rows.extend(stream(stream_state.as_ref()));
         }
@@ -107,7 +110,7 @@ fn readiness(RunningRelay { ready, details, .. }: &RunningRelay) -> Vec<StatusLi
 /// Formats the connections, positions and counts of a running relay.
 fn details(relay: &RelayDetails) -> Vec<StatusLine> {
     let RelayDetails { source, sink, window, events, postgres, nats, .. } = relay;
-    let (lag, behind) =
+    let (lag, lag_seconds_text) =
         (value_text(&relay.lag_bytes.map(human_bytes)), value_text(&relay.lag_seconds.map(|lag| format!("{lag:.1}"))));
     let (bytes, max_bytes) = (human_bytes(window.bytes), human_bytes(window.max_bytes));
     let mut rows = vec![
@@ -125,7 +128,7 @@ fn details(relay: &RelayDetails) -> Vec<StatusLine> {
         ),
         ("received", value_text(&source.received_lsn)),
         ("confirmed", value_text(&source.confirmed_lsn)),
-        ("lag", format!("{lag}, {behind} s, oldest unacknowledged {:.1} s", window.oldest_unacked_seconds)),
+        ("lag", format!("{lag}, {lag_seconds_text} s, oldest unacknowledged {:.1} s", window.oldest_unacked_seconds)),
         ("in flight", format!("{} of {} events, {bytes} of {max_bytes}", window.events, window.max_events)),
         (
             "events",
@@ -194,7 +197,9 @@ fn dead_letters(DeadLetters { dead, parked, reasons, fault }: &DeadLetters) -> V
         _ => format!(", and {parked} later events wait"),
     };
     let mut rows = vec![("dead letters", format!("{dead} open at the relay{parked}{more}"))];
-    rows.extend(reasons.iter().map(|(code, of)| ("", format!("{code}: {} open, {} waiting", of.dead, of.parked))));
+    rows.extend(
+        reasons.iter().map(|(code, counts)| ("", format!("{code}: {} open, {} waiting", counts.dead, counts.parked))),
+    );
     rows.extend(fault.as_ref().map(|fault| ("", format!("they cannot be read: {}", fault.message))));
     rows
 }

@@ -50,7 +50,7 @@ impl Screen {
 /// Refreshes until Ctrl-C, which counts as success.
 pub(super) async fn watch(config: &Config, args: &super::StatusArgs, mut shutdown: Shutdown) -> Result<Exit, Failure> {
     let (screen, interval) = (Screen::new(args.json), args.interval);
-    // The relay's count of events at the previous refresh, for the rate.
+    // The relay's count of settled events at the previous refresh, and the time of that refresh, for the rate.
     let mut before = None;
     // The time of the last full refresh, with what it found.
     let mut last_full_refresh: Option<(Instant, Vec<Problem>, Vec<GivenUp>)> = None;
@@ -62,6 +62,7 @@ pub(super) async fn watch(config: &Config, args: &super::StatusArgs, mut shutdow
             let read = if is_full_refresh { status(config) } else { relay_status(config) };
             let OperationOutcome { report: mut status, faults, .. } = read.await?;
             match &last_full_refresh {
+                // A quick refresh asks only the relay, so keep the other components' problems from the last full one.
                 Some((_, problems, given_up)) if !is_full_refresh => {
                     status.problems.retain(|problem| problem.part == SystemPart::Relay);
                     status
@@ -113,7 +114,8 @@ fn settled(status: &StatusReport) -> Option<u64> {
     Some(relay.details.events.settled())
 }
 
-/// Returns the events per second since the previous refresh; `None` if the relay did not run, or was restarted.
+/// Returns the events per second between two samples, each a count of settled events and its time. Returns `None` if a
+/// sample is missing because no relay ran, or if the count has fallen because the relay was restarted.
 fn rate(before: Option<(u64, Instant)>, now: Option<(u64, Instant)>) -> Option<f64> {
     let ((before, since), (now, at)) = (before?, now?);
     Some(now.checked_sub(before)? as f64 / at.duration_since(since).as_secs_f64().max(0.001))

@@ -26,7 +26,7 @@ pub(super) fn of_event(trace: &Trace) -> String {
     let mut rows = vec![("event", event.names.id.clone())];
     rows.extend(event.names.event_type.as_ref().map(|_| ("type", type_and_owner(&event.names))));
     rows.push(state(event));
-    rows.extend(timer.iter().flat_map(of_timer));
+    rows.extend(timer.iter().flat_map(timer_rows));
     if let Some(name) = &event.other_stream {
         rows.push(("from", format!("another service, through stream {name}")));
     } else if event.state != EventState::Scheduled {
@@ -40,9 +40,9 @@ pub(super) fn of_event(trace: &Trace) -> String {
     for ReplayedCopy { run, sequence, stored_at } in copies {
         rows.push(("copy", format!("of replay {run}, sequence {sequence}, stored {}", value_text(stored_at))));
     }
-    rows.extend(event.dead_letter.iter().flat_map(of_letter));
-    rows.extend(relay.iter().flat_map(of_relay));
-    rows.extend(of_effects(&event.effects));
+    rows.extend(event.dead_letter.iter().flat_map(dead_letter_rows));
+    rows.extend(relay.iter().flat_map(relay_rows));
+    rows.extend(effect_rows(&event.effects));
     rows.extend(unread.iter().chain(warnings).map(|why| ("attention", printed(why))));
     rows.extend(searched.as_ref().map(search_extent));
     rows.extend((event.state == EventState::Unknown).then(search_hint));
@@ -62,20 +62,20 @@ pub(super) fn of_aggregate(aggregate: &str, listing: &EventListing) -> String {
     for event in events {
         rows.push(("event", format!("{}, at {}", title(&event.names), value_text(&event.at))));
         rows.extend((event.state != EventState::Stored).then(|| state(event)));
-        rows.extend(event.dead_letter.iter().flat_map(of_letter));
-        rows.extend(of_effects(&event.effects));
+        rows.extend(event.dead_letter.iter().flat_map(dead_letter_rows));
+        rows.extend(effect_rows(&event.effects));
         rows.push(blank_line());
     }
     for ListedTimer { names, timer } in timers {
         rows.push(("timer", title(names)));
-        rows.extend(of_timer(timer));
+        rows.extend(timer_rows(timer));
         rows.push(blank_line());
     }
     if rows.is_empty() {
         rows.push(("found", format!("no event and no timer of {aggregate}; its events may have expired")));
         rows.push(search_hint());
     }
-    rows.extend(relay.iter().flat_map(of_relay));
+    rows.extend(relay.iter().flat_map(relay_rows));
     rows.extend(unread.iter().chain(warnings).map(|why| ("attention", printed(why))));
     rows.extend(searched.as_ref().map(search_extent));
     if let Some(before) = searched.as_ref().and_then(|searched| searched.before) {
@@ -98,7 +98,7 @@ fn state(Summary { state, meaning, .. }: &Summary) -> (&'static str, String) {
     ("state", format!("{}: {meaning}", value_text(state)))
 }
 
-fn of_timer(Timer { due_at, every, zone, refusal, paused, .. }: &Timer) -> Rows {
+fn timer_rows(Timer { due_at, every, zone, refusal, paused, .. }: &Timer) -> Rows {
     let mut rows = vec![("due", value_text(due_at))];
     rows.extend(every.as_ref().zip(zone.as_ref()).map(|(every, zone)| ("every", format!("{every} in {zone}"))));
     rows.extend(refusal.as_ref().map(|error| ("refused", format!("{error}; the relay will retry it"))));
@@ -107,12 +107,12 @@ fn of_timer(Timer { due_at, every, zone, refusal, paused, .. }: &Timer) -> Rows 
 }
 
 /// Formats the event's dead letter at the relay.
-fn of_letter(Letter { letter, state, reason, error }: &Letter) -> Rows {
+fn dead_letter_rows(Letter { letter, state, reason, error }: &Letter) -> Rows {
     let what = format!("{letter}, {}: {error} [{reason}]", value_text(state));
     vec![("dead letter", what), ("hint", command(format!("dead-letters show {letter}")))]
 }
 
-fn of_relay(RelayResponse { reason, readiness, .. }: &RelayResponse) -> Rows {
+fn relay_rows(RelayResponse { reason, readiness, .. }: &RelayResponse) -> Rows {
     let summary = match readiness {
         Some(readiness) if readiness.ready => "ready: the event will be published soon".to_owned(),
         _ => format!("not ready: {}", reason.as_deref().unwrap_or("no reason was reported")),
@@ -122,7 +122,7 @@ fn of_relay(RelayResponse { reason, readiness, .. }: &RelayResponse) -> Rows {
 }
 
 /// Formats the event's state at each consumer and target, and why others have passed it over.
-fn of_effects(Effects { consumers, targets, passed_over, more_passed_over, unwanted }: &Effects) -> Rows {
+fn effect_rows(Effects { consumers, targets, passed_over, more_passed_over, unwanted }: &Effects) -> Rows {
     let mut rows = Rows::new();
     for (part, steps) in [("consumer", consumers), ("target", targets)] {
         for step in steps {
@@ -138,6 +138,7 @@ fn of_effects(Effects { consumers, targets, passed_over, more_passed_over, unwan
         rows.extend(passed_over.iter().map(line));
         rows.extend((*more_passed_over > 0).then(|| ("not for", format!("{more_passed_over} more"))));
     } else {
+        // Some consumer or target wants the event, so mention only the others that have its type.
         rows.extend(passed_over.iter().filter(|other| other.has_type).map(line));
     }
     rows
