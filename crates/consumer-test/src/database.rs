@@ -21,10 +21,11 @@ use crate::listener::Listener;
 const OUTAGE_DURATION: Duration = Duration::from_secs(2);
 /// The SQL calls that record an event as processed. Only connections that have sent one get a failed commit.
 const CLAIM_CALLS: [&[u8]; 3] = [b"waljet.first_time", b"waljet.claim", b"waljet.begin_event"];
-/// The values of `sslmode` with which clients may compare the host's name with the certificate.
-const VERIFYING: [&str; 3] = ["require", "verify-ca", "verify-full"];
+/// The values of `sslmode` with which clients may compare the host's name with the certificate. The proxy's address
+/// would fail that check, so these clients connect directly.
+const VERIFYING_SSL_MODES: [&str; 3] = ["require", "verify-ca", "verify-full"];
 /// The characters that need no encoding in a part of a URL.
-const PART: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const URL_PART: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// Environment variables, by name.
 pub(crate) type Variables = BTreeMap<&'static str, String>;
@@ -46,7 +47,7 @@ impl DatabaseProxy {
         let faults = Arc::new(DatabaseFaults::default());
         let variable = |name| variables.get(name).cloned().unwrap_or_default();
         let mut listener = None;
-        if !VERIFYING.contains(&&*variable("PGSSLMODE")) {
+        if !VERIFYING_SSL_MODES.contains(&&*variable("PGSSLMODE")) {
             let (host, port, faults) = (variable("PGHOST"), variable("PGPORT"), faults.clone());
             let serve = move |client| serve(client, (host.clone(), port.clone()), faults.clone());
             let port = listener.insert(Listener::start(serve).await?).port;
@@ -58,7 +59,7 @@ impl DatabaseProxy {
 
 /// Adds `DATABASE_URL`, for clients that take a URL.
 pub(crate) fn with_url(mut variables: Variables) -> Variables {
-    let part = |name| utf8_percent_encode(variables.get(name).map_or("", String::as_str), PART).to_string();
+    let part = |name| utf8_percent_encode(variables.get(name).map_or("", String::as_str), URL_PART).to_string();
     let [user, password, host, port, database] = ["PGUSER", "PGPASSWORD", "PGHOST", "PGPORT", "PGDATABASE"].map(part);
     let password = if password.is_empty() { password } else { format!(":{password}") };
     variables.insert("DATABASE_URL", format!("postgres://{user}{password}@{host}:{port}/{database}"));
@@ -118,7 +119,8 @@ impl DatabaseFaults {
         state.count += u64::from(!std::mem::replace(&mut state.outage_was_noticed, true));
     }
 
-    fn should_fail_commit(&self) -> bool {
+    /// Consumes a pending `fail_next_commit`, and counts it as a failure. Returns whether one was pending.
+    fn take_commit_failure(&self) -> bool {
         let mut state = self.state();
         let fails = std::mem::take(&mut state.fails_commit);
         state.count += u64::from(fails);
@@ -144,7 +146,7 @@ async fn serve(client: TcpStream, (host, port): (String, String), faults: Arc<Da
     };
     if !faults.is_down() {
         tokio::select! {
-            // Nothing passes after an outage has begun.
+            // Check for an outage first, so that no more bytes are forwarded once it has begun.
             biased;
             _ = outages.changed() => {}
             ended = connection => return ended,
@@ -159,10 +161,11 @@ async fn forward(client: TcpStream, server: impl AsyncRead + AsyncWrite, faults:
     let (mut from_client, mut to_client) = client.into_split();
     let (mut from_server, mut to_server) = tokio::io::split(server);
     let requests = async {
-        let (mut bytes, mut marks_events) = (Vec::with_capacity(16 << 10), false);
+        let (mut bytes, mut has_claimed_event) = (Vec::with_capacity(16 << 10), false);
         while from_client.read_buf(&mut bytes).await? > 0 {
-            marks_events = marks_events || CLAIM_CALLS.iter().any(|mark| contains(&bytes, mark));
-            if marks_events && commits(&bytes) && faults.should_fail_commit() {
+            has_claimed_event = has_claimed_event || CLAIM_CALLS.iter().any(|call| contains(&bytes, call));
+            // Closing the connection instead of forwarding the `COMMIT` makes the server roll back.
+            if has_claimed_event && contains_commit(&bytes) && faults.take_commit_failure() {
                 break;
             }
             to_server.write_all(&bytes).await?;
@@ -177,7 +180,7 @@ async fn forward(client: TcpStream, server: impl AsyncRead + AsyncWrite, faults:
 }
 
 /// Returns whether the bytes contain a `COMMIT` statement. A wrong result only moves a fault to another moment.
-fn commits(bytes: &[u8]) -> bool {
+fn contains_commit(bytes: &[u8]) -> bool {
     contains(bytes, b"commit\0") || contains(bytes, b"commit;")
 }
 

@@ -24,9 +24,9 @@ impl<'a> Effects<'a> {
     /// Reads the effects again, updates the progress display, and returns how many events of the test have an effect.
     pub(crate) async fn read(&mut self) -> Result<usize, Fault> {
         self.ids = self.test.session.first_column("read the effects", &self.test.request.effects).await?;
-        let (given, ids) = (&self.test.events.given, self.ids.iter().collect::<HashSet<_>>());
-        let count = given.iter().filter(|event| ids.contains(&event.id)).count();
-        self.progress.show(count as u64, given.len() as u64);
+        let (generated, ids) = (&self.test.events.generated, self.ids.iter().collect::<HashSet<_>>());
+        let count = generated.iter().filter(|event| ids.contains(&event.id)).count();
+        self.progress.show(count as u64, generated.len() as u64);
         Ok(count)
     }
 }
@@ -53,29 +53,30 @@ pub struct Differences {
 
 impl Differences {
     /// Compares events with effects. Effects of other events, such as those of an earlier test, are ignored.
-    pub(crate) fn between(given: &[PublishedEvent], effects: &[String]) -> Self {
-        let indexes: HashMap<&str, usize> = given.iter().enumerate().map(|(at, event)| (&*event.id, at)).collect();
-        // The number of effects of each event, and for each key the highest index that has had an effect so far.
-        let mut times = vec![0_usize; given.len()];
+    pub(crate) fn between(generated: &[PublishedEvent], effects: &[String]) -> Self {
+        let indexes: HashMap<&str, usize> = generated.iter().enumerate().map(|(at, event)| (&*event.id, at)).collect();
+        // `effect_counts` has the number of effects of each event. `latest` has, for each key, the highest index of an
+        // event that has had an effect so far. An event's first effect is out of order if its index is lower.
+        let mut effect_counts = vec![0_usize; generated.len()];
         let mut latest: HashMap<&str, usize> = HashMap::new();
-        let mut found = Self::default();
+        let mut differences = Self::default();
         for (id, &at) in effects.iter().filter_map(|id| indexes.get_key_value(&**id)) {
-            times[at] += 1;
-            match times[at] {
+            effect_counts[at] += 1;
+            match effect_counts[at] {
                 1 => {
-                    let latest = latest.entry(&*given[at].key).or_insert(at);
+                    let latest = latest.entry(&*generated[at].key).or_insert(at);
                     if *latest > at {
-                        found.reordered.push((*id).to_owned());
+                        differences.reordered.push((*id).to_owned());
                     }
                     *latest = at.max(*latest);
                 }
-                2 => found.duplicated.push((*id).to_owned()),
+                2 => differences.duplicated.push((*id).to_owned()),
                 _ => {}
             }
         }
-        let lost = given.iter().zip(&times).filter(|(_, times)| **times == 0);
-        found.lost = lost.map(|(event, _)| event.id.clone()).collect();
-        found
+        let lost = generated.iter().zip(&effect_counts).filter(|(_, count)| **count == 0);
+        differences.lost = lost.map(|(event, _)| event.id.clone()).collect();
+        differences
     }
 
     /// Returns whether there are no differences.
@@ -88,14 +89,15 @@ impl Differences {
 mod tests {
     use super::*;
 
-    /// Compares effects with the events `a1 a2 b1 a3 b2`, whose first letter is their key.
+    /// Compares effects with the events `a1 a2 b1 a3 b2`, whose first letter is their key. Returns the lost, the
+    /// duplicated and the reordered events.
     fn differences(effects: &str) -> [String; 3] {
-        let given = |id: &str| PublishedEvent { id: id.to_owned(), key: id[..1].to_owned() };
-        let given: Vec<PublishedEvent> = "a1 a2 b1 a3 b2".split(' ').map(given).collect();
+        let generated = |id: &str| PublishedEvent { id: id.to_owned(), key: id[..1].to_owned() };
+        let generated: Vec<PublishedEvent> = "a1 a2 b1 a3 b2".split(' ').map(generated).collect();
         let effects: Vec<String> = effects.split_whitespace().map(str::to_owned).collect();
-        let found = Differences::between(&given, &effects);
-        assert_eq!(found.is_empty(), found == Differences::default());
-        [found.lost, found.duplicated, found.reordered].map(|ids| ids.join(" "))
+        let differences = Differences::between(&generated, &effects);
+        assert_eq!(differences.is_empty(), differences == Differences::default());
+        [differences.lost, differences.duplicated, differences.reordered].map(|ids| ids.join(" "))
     }
 
     #[test]

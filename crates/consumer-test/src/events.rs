@@ -25,7 +25,7 @@ pub struct Kind {
 #[derive(Debug)]
 pub(crate) struct Events {
     /// The id and the aggregate of each event, to compare with the consumer's effects.
-    pub(crate) given: Vec<PublishedEvent>,
+    pub(crate) generated: Vec<PublishedEvent>,
     /// The NATS message of each event.
     pub(crate) messages: Vec<OutboundMessage>,
 }
@@ -44,10 +44,10 @@ impl Events {
         random: &mut fastrand::Rng,
     ) -> Result<Self, Fault> {
         let time = now();
-        // Each aggregate has at least one event. The others are random.
+        // The first events cover each aggregate once. The remaining events get random aggregates.
         let key = |n: u32| if n < keys { n } else { random.u32(..keys) };
         let keys: Vec<u32> = (0..count).map(key).collect();
-        let given: Vec<PublishedEvent> =
+        let generated: Vec<PublishedEvent> =
             keys.iter().map(|key| PublishedEvent { id: id(), key: (key + 1).to_string() }).collect();
         let row = |event: &PublishedEvent| RawEvent {
             id: Some(text(&event.id)),
@@ -57,7 +57,7 @@ impl Events {
             payload: Some(text(&kind.payload)),
             ..RawEvent::default()
         };
-        let rows: Vec<RawEvent> = given.iter().map(row).collect();
+        let rows: Vec<RawEvent> = generated.iter().map(row).collect();
         let history = History { system_id: 1, timeline: 1 };
         let position = |at: usize| Position { history, commit_lsn: Lsn(at as u64 + 1), ordinal: 0 };
         let rows = rows.iter().enumerate().map(|(at, row)| (row, position(at), time));
@@ -67,7 +67,7 @@ impl Events {
                 .cause(error)
                 .hint("choose different test events with --aggregate-type, --event-type and --payload")
         })?;
-        Ok(Self { given, messages })
+        Ok(Self { generated, messages })
     }
 }
 
@@ -99,10 +99,10 @@ mod tests {
         let config = parsed("[postgres]\nurl = \"postgres://a@b/c\"\n[route]\nsubject = \"outbox.x.{aggregate_id}\"\n");
         let events =
             Events::new(&config.relay.message_options(), &kind(), 50, 7, &mut fastrand::Rng::with_seed(1)).unwrap();
-        let keys: HashSet<&str> = events.given.iter().map(|event| &*event.key).collect();
-        let ids: HashSet<&str> = events.given.iter().map(|event| &*event.id).collect();
+        let keys: HashSet<&str> = events.generated.iter().map(|event| &*event.key).collect();
+        let ids: HashSet<&str> = events.generated.iter().map(|event| &*event.id).collect();
         assert_eq!((keys.len(), ids.len()), (7, 50));
-        for (event, message) in events.given.iter().zip(&events.messages) {
+        for (event, message) in events.generated.iter().zip(&events.messages) {
             assert_eq!(message.subject.as_str(), format!("outbox.x.{}", event.key));
             assert_eq!(message.headers.get("Nats-Msg-Id"), Some(&*event.id));
             assert_eq!((event.id.len(), &event.id[14..15]), (36, "4"));

@@ -46,7 +46,7 @@ const ONE_TRANSACTION: Rule = Rule {
     what: "lost: the consumer was killed while processing the event, and treated the redelivery as already processed",
     fix: "call waljet.first_time in the same transaction as the effect; check that autocommit is off between the two",
 };
-const ERRORS_COUNT: Rule = Rule {
+const NO_ACK_AFTER_ERROR: Rule = Rule {
     name: "no-acknowledgement-after-error",
     what: "lost: the database failed while the consumer worked on the event, and it acknowledged the message",
     fix: "after an error, do not acknowledge the message: exit, or retry the same message",
@@ -58,7 +58,7 @@ const NOTHING_SKIPPED: Rule = Rule {
           savepoint that was set after waljet.first_time; check that --effects returns the effects of all events, and \
           that the consumer handles the type that --aggregate-type and --event-type specify",
 };
-const GOES_ON: Rule = Rule {
+const KEEPS_PROGRESSING: Rule = Rule {
     name: "goes-on",
     what: "lost: the consumer stopped making progress, and left messages unprocessed",
     fix: "check the consumer's output; after an error it has to exit or retry the same message, and it has \
@@ -76,7 +76,7 @@ const IN_ORDER: Rule = Rule {
     fix: "create the durable consumer with max_ack_pending 1, and fetch the next message after the acknowledgement; \
           for more speed, use one consumer for each partition of the subjects",
 };
-const ONE_TRANSACTION_OF_TWO: Rule = Rule {
+const ONE_TRANSACTION_WHILE_SUSPENDED: Rule = Rule {
     what: "took effect after a later event of the same aggregate: a process was suspended while processing the event, \
         and the next process treated the event as already processed",
     ..ONE_TRANSACTION
@@ -93,7 +93,7 @@ const WORKER_FAILS: Rule = Rule {
     what: "lost: the workers did not finish the event, or an earlier one of its aggregate",
     fix: "check the workers' output; --payload sets the data that the handler gets; each kill counts as an attempt, so \
         allow at least three attempts",
-    ..GOES_ON
+    ..KEEPS_PROGRESSING
 };
 const WORKER_REPEATS: Rule = Rule {
     what: "took effect more than once: the effect was committed although the handler's transaction was rolled back",
@@ -115,26 +115,29 @@ pub(crate) fn findings_for_workers(differences: &Differences, done: &HashSet<Str
 }
 
 /// Explains each difference by the fault injected while the consumer processed the event. `injected` has the faults by
-/// sequence, and `left` is the number of unprocessed messages.
+/// sequence, and `unprocessed` is the number of unprocessed messages.
 pub(crate) fn findings(
     differences: &Differences,
-    given: &[PublishedEvent],
+    generated: &[PublishedEvent],
     injected: &HashMap<u64, Injection>,
-    left: u64,
+    unprocessed: u64,
 ) -> Vec<Finding> {
-    let sequences: HashMap<&str, u64> = given.iter().zip(1..).map(|(event, sequence)| (&*event.id, sequence)).collect();
+    let sequences: HashMap<&str, u64> =
+        generated.iter().zip(1..).map(|(event, sequence)| (&*event.id, sequence)).collect();
     let injected = |id: &String| sequences.get(&**id).and_then(|sequence| injected.get(sequence));
+    // If messages are left, the consumer has stalled, which explains a loss by itself. Only an event that was
+    // acknowledged just before a kill is certainly lost for another reason.
     let rule_of_lost = |id: &String| match injected(id) {
         Some(Injection::KillAfterAck) => &COMMIT_FIRST,
-        Some(fault) if left == 0 && fault.is_of_database() => &ERRORS_COUNT,
-        Some(_) if left == 0 => &ONE_TRANSACTION,
-        None if left == 0 => &NOTHING_SKIPPED,
-        _ => &GOES_ON,
+        Some(fault) if unprocessed == 0 && fault.is_database_fault() => &NO_ACK_AFTER_ERROR,
+        Some(_) if unprocessed == 0 => &ONE_TRANSACTION,
+        None if unprocessed == 0 => &NOTHING_SKIPPED,
+        _ => &KEEPS_PROGRESSING,
     };
     let lost = differences.lost.iter().map(|id| (rule_of_lost(id), id));
     let duplicated = differences.duplicated.iter().map(|id| (&FIRST_TIME, id));
     let rule_of_reordered = |id: &String| match injected(id) {
-        Some(Injection::Stop) => &ONE_TRANSACTION_OF_TWO,
+        Some(Injection::Stop) => &ONE_TRANSACTION_WHILE_SUSPENDED,
         _ => &IN_ORDER,
     };
     let reordered = differences.reordered.iter().map(|id| (rule_of_reordered(id), id));
@@ -161,11 +164,13 @@ fn grouped<'a>(breaches: impl Iterator<Item = (&'static Rule, &'a String)>) -> V
 mod tests {
     use super::*;
 
-    fn rules(differences: &Differences, left: u64) -> Vec<(&'static str, String)> {
-        let given = |id: &str| PublishedEvent { id: id.to_owned(), key: "1".to_owned() };
-        let given: Vec<PublishedEvent> = ["a", "b", "c", "d"].map(given).into();
+    /// Returns each broken rule with its events. Of the events `a` to `d`, `a` had a kill after its acknowledgement,
+    /// `b` a kill during the work, `c` no fault, and `d` a suspension.
+    fn rules(differences: &Differences, unprocessed: u64) -> Vec<(&'static str, String)> {
+        let generated = |id: &str| PublishedEvent { id: id.to_owned(), key: "1".to_owned() };
+        let generated: Vec<PublishedEvent> = ["a", "b", "c", "d"].map(generated).into();
         let injected = HashMap::from([(1, Injection::KillAfterAck), (2, Injection::KillAtWork), (4, Injection::Stop)]);
-        let found = findings(differences, &given, &injected, left);
+        let found = findings(differences, &generated, &injected, unprocessed);
         found.into_iter().map(|finding| (finding.rule, finding.events.join(" "))).collect()
     }
 

@@ -13,7 +13,8 @@ use super::proxy::{FaultHook, MessageDelivery, ProxyAction, TaskResponse};
 use super::report::FaultCounts;
 use super::schedule::{Ack, FaultSchedule, Injection};
 
-/// The fractional parts of this number's multiples are spread evenly between 0 and 1, for any number of multiples.
+/// The step by which `WorkTime::phase` advances. Multiples of this number, modulo 1, are spread evenly between 0 and 1,
+/// so that even a few faults hit different moments of an event's processing.
 const GOLDEN_RATIO: f64 = 0.618_033_988_749_895;
 /// The weight of the latest processing time in the exponential moving average.
 const SMOOTHING_FACTOR: f64 = 0.2;
@@ -58,15 +59,15 @@ pub(super) struct InjectorState {
     /// The processes that a kill ends.
     pub(super) groups: Vec<ProcessGroup>,
     /// A fault that comes in the middle of the work, and when.
-    next: Option<(Instant, Injection)>,
+    scheduled_fault: Option<(Instant, Injection)>,
     /// Messages that were delivered and not acknowledged, and when they were delivered.
-    open: HashMap<MessageDelivery, Instant>,
+    unacknowledged: HashMap<MessageDelivery, Instant>,
     /// Messages that killed processes did not acknowledge.
     pub(super) abandoned: Vec<MessageDelivery>,
     /// The fault that happened while the consumer processed an event, by the sequence of the event.
     pub(super) injected: HashMap<u64, Injection>,
     /// How long the consumer usually processes an event at its first delivery.
-    work: WorkTime,
+    work_time: WorkTime,
     pub(super) counts: FaultCounts,
     /// When the last message or acknowledgement passed.
     pub(super) last: Instant,
@@ -83,11 +84,11 @@ impl Injector {
             schedule,
             stream: stream.to_owned(),
             groups: Vec::new(),
-            next: None,
-            open: HashMap::new(),
+            scheduled_fault: None,
+            unacknowledged: HashMap::new(),
             abandoned: Vec::new(),
             injected: HashMap::new(),
-            work: WorkTime { phase, ..WorkTime::default() },
+            work_time: WorkTime { phase, ..WorkTime::default() },
             counts: FaultCounts::default(),
             last: Instant::now(),
             refused: None,
@@ -101,8 +102,8 @@ impl Injector {
     }
 
     /// Makes the database fail.
-    pub(super) fn fail_database(&self, how: Injection) {
-        if how == Injection::Outage { self.database.begin_outage() } else { self.database.fail_next_commit() }
+    pub(super) fn fail_database(&self, injection: Injection) {
+        if injection == Injection::Outage { self.database.begin_outage() } else { self.database.fail_next_commit() }
     }
 
     /// Waits for a fault that comes in the middle of the work, and returns it.
@@ -112,16 +113,16 @@ impl Injector {
     /// May be cancelled.
     pub(super) async fn fault(&self) -> Injection {
         loop {
-            let next = self.state().next;
-            let Some((at, fault)) = next else {
+            let scheduled_fault = self.state().scheduled_fault;
+            let Some((at, fault)) = scheduled_fault else {
                 self.due.notified().await;
                 continue;
             };
             tokio::time::sleep_until(at.into()).await;
-            // The consumer may have been killed meanwhile.
+            // Return the fault only if it is still scheduled. A kill during the sleep has cancelled it.
             let mut state = self.state();
-            if state.next == next {
-                state.next = None;
+            if state.scheduled_fault == scheduled_fault {
+                state.scheduled_fault = None;
                 return fault;
             }
         }
@@ -130,26 +131,26 @@ impl Injector {
 
 impl InjectorState {
     /// Kills all processes at once.
-    pub(super) fn kill(&mut self, how: Injection) {
+    pub(super) fn kill(&mut self, injection: Injection) {
         self.groups.drain(..).for_each(ProcessGroup::kill);
         self.counts.killed += 1;
-        self.hit(how);
+        self.record_fault(injection);
         self.abandon();
         // Data that the killed process had sent may still arrive. It must not cause a fault for the next process.
         self.schedule.paused = true;
     }
 
     /// Records the fault for all events that the consumer is processing.
-    pub(super) fn hit(&mut self, how: Injection) {
-        for delivery in self.open.keys() {
-            self.injected.entry(delivery.sequence).or_insert(how);
+    pub(super) fn record_fault(&mut self, injection: Injection) {
+        for delivery in self.unacknowledged.keys() {
+            self.injected.entry(delivery.sequence).or_insert(injection);
         }
     }
 
     /// Notes that no process works on the delivered events any more.
     pub(super) fn abandon(&mut self) {
-        self.abandoned.extend(self.open.drain().map(|(delivery, _)| delivery));
-        self.next = None;
+        self.abandoned.extend(self.unacknowledged.drain().map(|(delivery, _)| delivery));
+        self.scheduled_fault = None;
     }
 }
 
@@ -159,19 +160,20 @@ impl FaultHook for Injector {
         let now = Instant::now();
         state.counts.delivered += 1;
         state.last = now;
-        state.open.insert(delivery.clone(), now);
+        state.unacknowledged.insert(delivery.clone(), now);
         if self.database.is_down() {
-            return state.hit(Injection::Outage);
+            return state.record_fault(Injection::Outage);
         }
-        if state.next.is_some() {
+        // Only one fault is scheduled at a time.
+        if state.scheduled_fault.is_some() {
             return;
         }
         let Some(fault) = state.schedule.delivered(&delivery.consumer, delivery.sequence) else { return };
-        if fault.is_of_database() {
+        if fault.is_database_fault() {
             self.fail_database(fault);
-            state.hit(fault);
+            state.record_fault(fault);
         } else {
-            state.next = Some((now + state.work.next_moment(), fault));
+            state.scheduled_fault = Some((now + state.work_time.next_moment(), fault));
             self.due.notify_one();
         }
     }
@@ -179,22 +181,24 @@ impl FaultHook for Injector {
     fn acknowledged(&self, delivery: &MessageDelivery) -> ProxyAction {
         let mut state = self.state();
         state.last = Instant::now();
-        let ack = if state.injected.get(&delivery.sequence).is_some_and(|fault| fault.is_of_database()) {
-            // A second delivery would repair the loss of an event that was acknowledged after an error.
+        let ack = if state.injected.get(&delivery.sequence).is_some_and(|fault| fault.is_database_fault()) {
+            // The consumer has acknowledged an event whose database work was made to fail. Forward this
+            // acknowledgement: the usual redelivery would process the event again, and hide that it was lost.
             self.database.end_outage();
             state.schedule.pass(&delivery.consumer, delivery.sequence)
         } else {
             state.schedule.acknowledged(&delivery.consumer, delivery.sequence)
         };
-        // Only the first acknowledgement of an event shows how long the work takes.
-        if let Some(begun) = state.open.get(delivery).filter(|_| ack != Ack::Pass) {
+        // Only the first acknowledgement of an event shows how long the work takes. A redelivery is only deduplicated.
+        if let Some(begun) = state.unacknowledged.get(delivery).filter(|_| ack != Ack::Pass) {
             let took = begun.elapsed();
-            state.work.record(took);
+            state.work_time.record(took);
         }
         match ack {
             Ack::Inject(Injection::KillAfterAck) => {
-                state.open.remove(delivery);
-                // This replaces an earlier fault: after this one, the event is not delivered again.
+                state.unacknowledged.remove(delivery);
+                // For this event, the kill replaces any earlier fault, because the event is not delivered again. For
+                // the consumer's other open events, it is a kill in the middle of the work.
                 state.injected.insert(delivery.sequence, Injection::KillAfterAck);
                 state.kill(Injection::KillAtWork);
                 ProxyAction::Pass
@@ -204,7 +208,7 @@ impl FaultHook for Injector {
                 ProxyAction::Withhold
             }
             ack => {
-                state.open.remove(delivery);
+                state.unacknowledged.remove(delivery);
                 if ack == Ack::Pass { ProxyAction::Pass } else { ProxyAction::Again }
             }
         }

@@ -98,13 +98,13 @@ impl Processes {
         (group, how)
     }
 
-    /// Waits briefly after a process has exited on its own. Fails if that keeps happening without any event.
+    /// Waits briefly after a process has exited on its own. Fails if that keeps happening with no delivery in between.
     /// `delivered` is the number of events delivered so far, and `how` is the exit status.
-    pub(super) async fn pause_after_own_end(&mut self, delivered: u64, how: &str) -> Result<(), Fault> {
-        let times = if self.idle_exits.1 == delivered { self.idle_exits.0 + 1 } else { 1 };
-        self.idle_exits = (times, delivered);
-        if times >= MAX_IDLE_EXITS {
-            let what = format!("the consumer exited {times} times without receiving an event: {how}");
+    pub(super) async fn pause_after_own_exit(&mut self, delivered: u64, how: &str) -> Result<(), Fault> {
+        let exits = if self.idle_exits.1 == delivered { self.idle_exits.0 + 1 } else { 1 };
+        self.idle_exits = (exits, delivered);
+        if exits >= MAX_IDLE_EXITS {
+            let what = format!("the consumer exited {exits} times without receiving an event: {how}");
             return Err(halt(CONSUMER_TEST, what)
                 .hint("check the consumer's output; it has to keep running until it is killed"));
         }

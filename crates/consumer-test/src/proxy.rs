@@ -77,17 +77,17 @@ async fn serve(client: TcpStream, upstream: &str, hook: &dyn FaultHook) -> io::R
     }
 }
 
-/// Forwards the result of `change` for each frame, until `change` returns `None`.
+/// Forwards what `rewrite` returns for each frame. Ends when it returns `None`, which closes the connection.
 async fn forward_frames(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
-    change: impl Fn(Frame) -> Option<Bytes>,
+    rewrite: impl Fn(Frame) -> Option<Bytes>,
 ) -> io::Result<()> {
     let mut frames = Frames::default();
     while from.read_buf(&mut frames.buffer).await? > 0 {
         let refused = |_: NotNats| io::Error::new(io::ErrorKind::InvalidData, "this is not the NATS protocol");
         while let Some(frame) = frames.next().map_err(refused)? {
-            let Some(bytes) = change(frame) else { return Ok(()) };
+            let Some(bytes) = rewrite(frame) else { return Ok(()) };
             to.write_all(&bytes).await?;
         }
     }
@@ -97,6 +97,7 @@ async fn forward_frames(
 /// Returns what NATS gets instead of a frame from the consumer, or `None` to close the connection.
 fn from_consumer(frame: Frame, hook: &dyn FaultHook) -> Option<Bytes> {
     let Some((subject, payload)) = frame.published() else { return Some(frame.bytes) };
+    // An acknowledgement has the payload `+ACK`, or none.
     if let Some(delivery) = MessageDelivery::parse(subject).filter(|_| payload.is_empty() || payload == b"+ACK") {
         return match hook.acknowledged(&delivery) {
             ProxyAction::Pass => Some(frame.bytes),
@@ -114,7 +115,7 @@ fn from_consumer(frame: Frame, hook: &dyn FaultHook) -> Option<Bytes> {
 
 /// Replaces an acknowledgement with a NAK. Keeps the reply subject, so a client that waits for a reply gets one.
 fn nak_frame(frame: &Frame, subject: &str) -> Bytes {
-    match frame.asks() {
+    match frame.publish_reply_subject() {
         Some(reply) => publish(&format!("{subject} {reply}"), NAK),
         None => publish(subject, NAK),
     }

@@ -30,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a process stays suspended after JetStream has redelivered its message to another process.
 const EXTRA_STOP_DURATION: Duration = Duration::from_secs(2);
 /// How long a process is suspended if it never acknowledges. It may hold a lease of its own, which has to expire.
-const LEASE: Duration = Duration::from_secs(20);
+const STOP_DURATION_WITHOUT_ACKS: Duration = Duration::from_secs(20);
 /// How long NATS may take to notice that the connection of a killed process is closed.
 const DISCONNECT_DELAY: Duration = Duration::from_millis(50);
 
@@ -60,8 +60,8 @@ struct ConsumerRun<'a> {
     /// Notified when the second part of the events may be published.
     publish_rest: Arc<Notify>,
     effects: Effects<'a>,
-    /// When the consumer was last at work, or its effects changed.
-    since: Instant,
+    /// When the consumer was last at work, or its effects changed. The test ends `SETTLE_PERIOD` after this.
+    last_activity: Instant,
 }
 
 /// Runs the consumer until it has processed all events, or stops working.
@@ -79,20 +79,20 @@ pub(crate) async fn test(test: &Test<'_>) -> Result<RunOutcome, Fault> {
         stopped: None,
         publish_rest: Arc::new(Notify::new()),
         effects: Effects::new(test),
-        since: Instant::now(),
+        last_activity: Instant::now(),
     };
     run.start()?;
     if let Some(subject) = run.await_reader().await? {
         return Ok(RunOutcome::Worker { subject });
     }
-    let (given, unprocessed) = if test.stream.progress().await?.acknowledges {
-        (&test.events.given[..], run.until_idle().await?)
+    let (generated, unprocessed) = if test.stream.progress().await?.acknowledges {
+        (&test.events.generated[..], run.until_idle().await?)
     } else {
-        (&test.events.given[..run.in_parts().await?], 0)
+        (&test.events.generated[..run.in_parts().await?], 0)
     };
-    let differences = Differences::between(given, &run.effects.ids);
+    let differences = Differences::between(generated, &run.effects.ids);
     let state = run.injector.state();
-    let findings = findings(&differences, given, &state.injected, unprocessed);
+    let findings = findings(&differences, generated, &state.injected, unprocessed);
     let faults = FaultCounts { stopped_seconds: run.stopped.map(|time| time.as_secs()), ..state.counts };
     Ok(RunOutcome::Report(Report { unprocessed, ..Report::new(test, faults, differences, findings) }))
 }
@@ -145,7 +145,7 @@ impl ConsumerRun<'_> {
         let mut poll = interval(POLL_INTERVAL);
         injector.state().last = Instant::now();
         loop {
-            let wakes = self.suspended.map(|(_, at)| at);
+            let resume_at = self.suspended.map(|(_, at)| at);
             tokio::select! {
                 done = &mut publishing, if !published => {
                     done?;
@@ -153,7 +153,7 @@ impl ConsumerRun<'_> {
                 }
                 fault = injector.fault() => self.inject(fault).await?,
                 ended = self.processes.ended() => self.ended(ended).await?,
-                () = sleep_until(wakes.unwrap_or_else(Instant::now).into()), if wakes.is_some() => self.wake(),
+                () = sleep_until(resume_at.unwrap_or_else(Instant::now).into()), if resume_at.is_some() => self.wake(),
                 _ = poll.tick() => {
                     self.check_refusal()?;
                     if let Some(left) = self.poll(published).await? {
@@ -172,13 +172,14 @@ impl ConsumerRun<'_> {
                 state.kill(fault);
                 return Ok(());
             }
-            state.hit(fault);
+            state.record_fault(fault);
             state.groups.first().copied()
         };
         let Some(group) = group else { return Ok(()) };
         group.stop();
         let progress = self.test.stream.progress().await?;
-        let pause = if progress.acknowledges { progress.ack_wait + EXTRA_STOP_DURATION } else { LEASE };
+        let pause =
+            if progress.acknowledges { progress.ack_wait + EXTRA_STOP_DURATION } else { STOP_DURATION_WITHOUT_ACKS };
         self.stopped = Some(pause);
         self.suspended = Some((group, Instant::now() + pause));
         self.start()
@@ -203,7 +204,7 @@ impl ConsumerRun<'_> {
             (before > state.groups.len(), state.counts.delivered)
         };
         if has_exited_itself {
-            self.processes.pause_after_own_end(delivered, &how).await?;
+            self.processes.pause_after_own_exit(delivered, &how).await?;
         }
         if self.processes.count() > 0 {
             return Ok(());
@@ -215,8 +216,8 @@ impl ConsumerRun<'_> {
         self.start()
     }
 
-    /// Asks NATS to deliver the messages of ended processes again at once. This saves time, and only happens if
-    /// each consumer has one message at a time: then no other message can overtake meanwhile.
+    /// Asks NATS to redeliver the messages of ended processes at once, instead of after `ack_wait`. This is done only
+    /// if each consumer has one message at a time. Otherwise, it could hide that later messages overtake these.
     async fn redeliver_abandoned(&mut self) -> Result<(), Fault> {
         let abandoned = std::mem::take(&mut self.injector.state().abandoned);
         if abandoned.is_empty() || !self.test.stream.progress().await?.one_at_a_time {
@@ -229,7 +230,8 @@ impl ConsumerRun<'_> {
         Ok(())
     }
 
-    /// Checks the progress of the consumer. Returns how many messages are left if it has stopped working.
+    /// Checks the progress of the consumer. Returns how many messages are left once it has been idle, with no new
+    /// effects, for `SETTLE_PERIOD`. `published` says whether all events are in the stream.
     async fn poll(&mut self, published: bool) -> Result<Option<u64>, Fault> {
         let progress = self.test.stream.progress().await?;
         let all = self.test.request.events.into();
@@ -240,21 +242,22 @@ impl ConsumerRun<'_> {
         let idle_timeout = IDLE_TIMEOUT + progress.ack_wait;
         let is_done = progress.open == 0 && self.suspended.is_none();
         if is_done && !published && last.elapsed() >= SETTLE_PERIOD {
-            // This is also necessary if no process was stopped.
+            // Normally, resuming the suspended process releases the remaining events. But the consumer has finished the
+            // first part and no process is suspended, so release them here.
             self.publish_rest.notify_one();
         }
         let is_idle = is_done && published || self.suspended.is_none() && last.elapsed() > idle_timeout;
         self.effects.progress.show(acknowledged.min(all), all);
         if !is_idle {
-            self.since = Instant::now();
+            self.last_activity = Instant::now();
             return Ok(None);
         }
         let before = self.effects.ids.len();
         self.effects.read().await?;
         if self.effects.ids.len() != before {
-            self.since = Instant::now();
+            self.last_activity = Instant::now();
         }
-        Ok((self.since.elapsed() >= SETTLE_PERIOD).then_some(progress.open))
+        Ok((self.last_activity.elapsed() >= SETTLE_PERIOD).then_some(progress.open))
     }
 
     /// Fails if the consumer wanted to read another stream.

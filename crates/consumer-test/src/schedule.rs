@@ -24,7 +24,7 @@ pub(crate) enum Injection {
 
 impl Injection {
     /// Whether the database fails, and the process is left alone.
-    pub(crate) fn is_of_database(self) -> bool {
+    pub(crate) fn is_database_fault(self) -> bool {
         matches!(self, Self::Outage | Self::FailedCommit)
     }
 
@@ -53,7 +53,7 @@ pub(crate) enum Ack {
 /// Decides when faults happen, and that each event is delivered twice.
 #[derive(Debug)]
 pub(crate) struct FaultSchedule {
-    /// From which event on each fault is due.
+    /// The remaining faults in order, each with the stream sequence from which it is due.
     due: VecDeque<(u64, Injection)>,
     /// The acknowledged events, as pairs of JetStream consumer and sequence.
     acknowledged: HashSet<(String, u64)>,
@@ -67,7 +67,7 @@ impl FaultSchedule {
         let mut faults = KILLS.repeat(kills as usize);
         faults.extend([Injection::Outage, Injection::FailedCommit].repeat(kills.div_ceil(2) as usize));
         random.shuffle(&mut faults);
-        // In the middle, so that there is something left to do for the process that wakes up.
+        // The stop comes in the middle, so that events are left for the suspended process when it is resumed.
         faults.insert(faults.len() / 2, Injection::Stop);
         // Each fault gets an equal share of the events, and a random sequence within that share.
         let share = events as f64 / faults.len() as f64;
@@ -76,8 +76,8 @@ impl FaultSchedule {
         Self { due, acknowledged: HashSet::new(), paused: false }
     }
 
-    /// Returns what to do while the consumer works on an event. There is nothing to do for one that it has processed
-    /// already.
+    /// Returns the fault to inject while the consumer works on this delivery, if one is due. A redelivery of an
+    /// acknowledged event gets none.
     pub(crate) fn delivered(&mut self, consumer: &str, sequence: u64) -> Option<Injection> {
         if self.acknowledged.contains(&(consumer.to_owned(), sequence)) {
             return None;
@@ -85,7 +85,7 @@ impl FaultSchedule {
         self.take(sequence, |fault| !fault.needs_ack())
     }
 
-    /// Returns what to do with an acknowledgement.
+    /// Decides about an acknowledgement. The first one of an event causes a fault or a redelivery; later ones pass.
     pub(crate) fn acknowledged(&mut self, consumer: &str, sequence: u64) -> Ack {
         if !self.acknowledged.insert((consumer.to_owned(), sequence)) {
             return Ack::Pass;
@@ -94,14 +94,14 @@ impl FaultSchedule {
         fault.map_or(Ack::Again, Ack::Inject)
     }
 
-    /// Records an acknowledgement that passes in any case.
+    /// Records an acknowledgement that must be forwarded without a fault or a redelivery.
     pub(crate) fn pass(&mut self, consumer: &str, sequence: u64) -> Ack {
         self.acknowledged.insert((consumer.to_owned(), sequence));
         Ack::Pass
     }
 
     /// Takes all faults for a consumer that never acknowledges: one for each part of the events. The part after the
-    /// stop has none, nor has the last.
+    /// stop has none, nor has the last. Kills that need an acknowledgement become kills during the work.
     pub(crate) fn take_for_parts(&mut self) -> Vec<Option<Injection>> {
         let parts = |(_, fault): (u64, Injection)| match fault {
             Injection::Stop => vec![Some(fault), None],
@@ -156,7 +156,7 @@ mod tests {
                 }
                 assert_eq!(schedule.acknowledged("c", sequence), Ack::Pass);
             }
-            // The last ones may have been due too late for what they are about.
+            // A fault that is due only at the last events may have had no delivery or acknowledgement left to use.
             assert!(schedule.due.len() <= 2, "seed {seed}: {schedule:?}");
             assert!(twice >= events - 2 * u64::from(kills));
             if schedule.due.is_empty() {

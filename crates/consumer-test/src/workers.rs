@@ -98,7 +98,7 @@ impl<'a> WorkerRun<'a> {
                 break;
             }
         }
-        // A second effect may still come.
+        // Wait a little longer, because a duplicate effect may still appear.
         self.supervise(SETTLE_PERIOD).await?;
         self.effects.read().await?;
         self.report()
@@ -143,7 +143,7 @@ impl<'a> WorkerRun<'a> {
         self.supervise(MIN_STOP_DURATION.saturating_sub(since.elapsed()).max(SETTLE_PERIOD)).await?;
         self.stopped = self.stopped.max(Some(since.elapsed()));
         self.replicas.state().wake();
-        // Give the resumed replica time to do harm before a fault can kill it.
+        // Give the resumed replica time to commit stale work, before the next fault can kill it.
         self.await_replicas().await?;
         self.supervise(SETTLE_PERIOD).await?;
         Ok(is_working)
@@ -151,7 +151,7 @@ impl<'a> WorkerRun<'a> {
 
     /// Lets time pass, injects the faults that are due, and starts replicas again that have ended.
     async fn supervise(&mut self, time: Duration) -> Result<(), Fault> {
-        let mut over = std::pin::pin!(sleep(time));
+        let mut deadline = std::pin::pin!(sleep(time));
         loop {
             tokio::select! {
                 fault = self.dispatcher.ended() => return Err(fault),
@@ -159,12 +159,12 @@ impl<'a> WorkerRun<'a> {
                     let Some(end) = self.replicas.state().ended(group) else { continue };
                     if !end.was_killed {
                         let delivered = self.replicas.state().counts.delivered;
-                        self.processes.pause_after_own_end(delivered, &how).await?;
+                        self.processes.pause_after_own_exit(delivered, &how).await?;
                     }
                     self.start_replica(end.replica)?;
                 }
                 () = self.replicas.inject_at_work() => {}
-                () = &mut over => return Ok(()),
+                () = &mut deadline => return Ok(()),
             }
         }
     }
@@ -177,7 +177,7 @@ impl<'a> WorkerRun<'a> {
             return Err(halt(CONSUMER_TEST, what)
                 .hint("specify a type that the worker handles, with --aggregate-type and --event-type"));
         }
-        let differences = Differences::between(&self.test.events.given[..self.published], &self.effects.ids);
+        let differences = Differences::between(&self.test.events.generated[..self.published], &self.effects.ids);
         let findings = findings_for_workers(&differences, &state.done);
         let unprocessed = differences.lost.iter().filter(|id| !state.done.contains(*id)).count() as u64;
         let faults = FaultCounts { stopped_seconds: self.stopped.map(|time| time.as_secs()), ..state.counts };

@@ -48,7 +48,7 @@ impl Frames {
     }
 }
 
-/// Returns the operation of a line that a payload follows, and its other words.
+/// Splits a line into its operation and its other words, if the operation is one that has a payload.
 fn words(line: &str) -> Option<(&str, std::str::SplitAsciiWhitespace<'_>)> {
     let mut words = line.split_ascii_whitespace();
     let operation = words.next()?;
@@ -71,7 +71,7 @@ impl Frame {
     }
 
     /// Returns the reply subject of a message that a client publishes.
-    pub(super) fn asks(&self) -> Option<&str> {
+    pub(super) fn publish_reply_subject(&self) -> Option<&str> {
         let (operation, words) = words(self.line()?)?;
         let words: Vec<&str> = words.collect();
         (operation == "PUB" && words.len() == 3).then(|| words[1])
@@ -85,7 +85,7 @@ impl Frame {
             "HMSG" => 2,
             _ => return None,
         };
-        // Subject, subscription, perhaps the reply, and the sizes.
+        // The words are the subject, the subscription id, an optional reply subject, and the sizes.
         let words: Vec<&str> = words.collect();
         (words.len() == 3 + sizes).then(|| words[2])
     }
@@ -105,6 +105,7 @@ impl Frame {
         let (operation, mut words) = words(self.line()?)?;
         let total: usize = words.next_back()?.parse().ok()?;
         let headers = if operation.starts_with('H') { words.next_back()?.parse().ok()? } else { 0 };
+        // The frame ends with the payload and a line break of two bytes.
         let end = self.bytes.len().checked_sub(2)?;
         self.bytes.get(end.checked_sub(total.checked_sub(headers)?)?..end)
     }

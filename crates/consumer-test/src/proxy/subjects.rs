@@ -18,7 +18,8 @@ impl MessageDelivery {
     /// Parses the subject on which a message is acknowledged.
     pub(super) fn parse(subject: &str) -> Option<Self> {
         let words: Vec<&str> = subject.strip_prefix("$JS.ACK.")?.split('.').collect();
-        // Newer servers put domain and account first, then stream, consumer, times delivered, sequence, …
+        // The tokens are stream, consumer, delivery count, stream sequence, and more. Newer servers put the domain and
+        // the account before them, which makes at least 9 tokens.
         let [stream, consumer, _, sequence] = *words.get(if words.len() < 9 { 0..4 } else { 2..6 })? else {
             return None;
         };

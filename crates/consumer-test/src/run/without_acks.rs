@@ -12,7 +12,8 @@ use waljet_fault::Fault;
 use super::ConsumerRun;
 use crate::{IDLE_TIMEOUT, SETTLE_PERIOD};
 
-/// The interval between queries of the effects while a fault is pending. It must be too short to finish a part.
+/// The interval between queries of the effects while a fault is pending. It must be so short that the consumer cannot
+/// finish a whole part between two queries.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The interval between queries of the effects while no fault is pending.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -26,10 +27,11 @@ impl ConsumerRun<'_> {
         let mut published = 0;
         for (number, fault) in faults.iter().enumerate() {
             let end = messages.len() * (number + 1) / faults.len();
+            // While the part is being published, wait for its first effect, and then inject the fault.
             let is_working = async {
                 let Some(fault) = *fault else { return Ok(true) };
                 let is_working = self.await_effects(end.min(published + 1), FAST_POLL_INTERVAL).await?;
-                if fault.is_of_database() {
+                if fault.is_database_fault() {
                     self.injector.fail_database(fault);
                 } else {
                     self.inject(fault).await?;
@@ -42,14 +44,14 @@ impl ConsumerRun<'_> {
             if !is_working || !self.await_effects(end, SLOW_POLL_INTERVAL).await? {
                 return Ok(published);
             }
-            // The part after a suspension is for the new process. Then the old one is resumed, and gets time to do
-            // harm.
-            if let (None, Some((_, wakes))) = (fault, self.suspended) {
-                self.supervise(wakes.saturating_duration_since(Instant::now())).await?;
+            // The part after a suspension has no fault, and the new process has just finished it. Now resume the old
+            // process, and give it time to write stale effects.
+            if let (None, Some((_, resume_at))) = (fault, self.suspended) {
+                self.supervise(resume_at.saturating_duration_since(Instant::now())).await?;
                 self.supervise(SETTLE_PERIOD).await?;
             }
         }
-        // A second effect may still come.
+        // Wait a little longer, because a duplicate effect may still appear.
         self.supervise(SETTLE_PERIOD).await?;
         self.await_effects(published, SLOW_POLL_INTERVAL).await?;
         Ok(published)
@@ -81,14 +83,14 @@ impl ConsumerRun<'_> {
 
     /// Lets time pass, restarts the consumer if it ends, and continues a stopped process whose time has come.
     async fn supervise(&mut self, time: Duration) -> Result<(), Fault> {
-        let mut over = std::pin::pin!(sleep(time));
+        let mut deadline = std::pin::pin!(sleep(time));
         loop {
             tokio::select! {
                 ended = self.processes.ended() => self.ended(ended).await?,
-                () = &mut over => break,
+                () = &mut deadline => break,
             }
         }
-        if self.suspended.is_some_and(|(_, wakes)| wakes <= Instant::now()) {
+        if self.suspended.is_some_and(|(_, resume_at)| resume_at <= Instant::now()) {
             self.wake();
         }
         Ok(())

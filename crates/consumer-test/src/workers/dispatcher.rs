@@ -23,9 +23,9 @@ impl Dispatcher {
     /// Starts a dispatcher for the test's stream. `subject` is the subject of the worker's requests.
     pub(super) async fn start(test: &Test<'_>, subject: &str) -> Result<Self, Fault> {
         refuse_used_consumer(&test.session, subject).await?;
-        let earlier = test.session.first_column("read the consumers", "SELECT id FROM waljet.consumer").await?;
+        let existing_ids = test.session.first_column("read the consumers", "SELECT id FROM waljet.consumer").await?;
         let stream = quote_literal(test.stream.name());
-        let new_consumers = format!("stream = {stream} AND id <> ALL ('{{{}}}')", earlier.join(","));
+        let new_consumers = format!("stream = {stream} AND id <> ALL ('{{{}}}')", existing_ids.join(","));
 
         let database = test.request.database.clone();
         let mut environment = with_url(database.environment()?.into_iter().collect());
@@ -65,7 +65,8 @@ impl Dispatcher {
     }
 }
 
-/// Fails if the worker's consumer already has a position, necessarily in another stream, or is in another database.
+/// Fails if the worker has declared its consumer in another database, or if the consumer already has a position. The
+/// test's stream is new, so that position would belong to another stream.
 async fn refuse_used_consumer(session: &SqlSession, subject: &str) -> Result<(), Fault> {
     let subject = quote_literal(subject);
     let declared = format!("FROM waljet.consumer_declaration d WHERE waljet.work_subject(identity) = {subject}");
@@ -75,8 +76,9 @@ async fn refuse_used_consumer(session: &SqlSession, subject: &str) -> Result<(),
         return Err(halt(CONSUMER_TEST, what)
             .hint("make the worker connect to DATABASE_URL, or specify the worker's database with --database"));
     };
-    let used = format!("SELECT name {declared} AND EXISTS (SELECT FROM waljet.consumer c WHERE c.name = d.name)");
-    if session.first_column(context, &used).await?.is_empty() {
+    let has_position_query =
+        format!("SELECT name {declared} AND EXISTS (SELECT FROM waljet.consumer c WHERE c.name = d.name)");
+    if session.first_column(context, &has_position_query).await?.is_empty() {
         return Ok(());
     }
     let what = format!("consumer {name:?} already has a position in another stream, but the test needs a new consumer");

@@ -66,11 +66,11 @@ pub(super) struct ReplicaStates {
     stopped: Option<(usize, Instant)>,
     /// The events whose worker was killed or suspended. Each such fault costs an attempt, and too many make a dead
     /// letter.
-    hit: HashSet<String>,
+    faulted_events: HashSet<String>,
     /// The events that a worker has reported as done.
     pub(super) done: HashSet<String>,
     pub(super) counts: FaultCounts,
-    work: WorkTime,
+    work_time: WorkTime,
 }
 
 #[derive(Debug, Default)]
@@ -136,11 +136,12 @@ impl ReplicaStates {
         self.replicas.iter().all(|replica| replica.is_polling && !replica.is_killed)
     }
 
-    /// Injects the fault at the next opportunity.
+    /// Arms a fault, which is injected at the next opportunity. `None` arms nothing.
     pub(super) fn arm(&mut self, fault: Option<WorkerFault>) {
         self.armed = fault;
     }
 
+    /// Returns whether no fault is armed or scheduled any more.
     pub(super) fn has_fired(&self) -> bool {
         self.armed.is_none() && self.at_work.is_none()
     }
@@ -166,14 +167,14 @@ impl ReplicaStates {
     /// Takes the armed fault if it fits, and if none of the replica's events has had a fault.
     fn take_armed_fault(&mut self, number: usize, fits: impl Fn(WorkerFault) -> bool) -> Option<WorkerFault> {
         let replica = &self.replicas[number];
-        let is_spared = replica.is_killed || replica.events().any(|id| self.hit.contains(id));
+        let is_spared = replica.is_killed || replica.events().any(|id| self.faulted_events.contains(id));
         self.armed.take_if(|fault| !is_spared && fits(*fault))
     }
 
     /// Kills or stops a replica.
     fn inject(&mut self, number: usize, fault: WorkerFault) {
         let replica = &mut self.replicas[number];
-        self.hit.extend(replica.events().cloned());
+        self.faulted_events.extend(replica.events().cloned());
         if matches!(fault, WorkerFault::Stop(_)) {
             replica.group.into_iter().for_each(ProcessGroup::stop);
             self.stopped = Some((number, Instant::now()));
@@ -214,7 +215,7 @@ impl FaultHook for Observer {
             WorkerFault::Outage => self.replicas.database.begin_outage(),
             WorkerFault::FailedCommit => self.replicas.database.fail_next_commit(),
             WorkerFault::Kill(Moment::AtWork) | WorkerFault::Stop(Moment::AtWork) => {
-                state.at_work = Some((now + state.work.next_moment(), self.number, fault));
+                state.at_work = Some((now + state.work_time.next_moment(), self.number, fault));
                 self.replicas.due.notify_one();
             }
             WorkerFault::Kill(_) | WorkerFault::Stop(_) => state.inject(self.number, fault),
@@ -234,8 +235,8 @@ impl FaultHook for Observer {
             let task = state.replicas[self.number].open.remove(&response.task);
             if let Some((task, since)) = task.filter(|_| response.is_done()) {
                 // The time of a task whose worker was stopped says nothing about the handler.
-                if !task.events.iter().any(|event| state.hit.contains(&event.id)) {
-                    state.work.record(since.elapsed());
+                if !task.events.iter().any(|event| state.faulted_events.contains(&event.id)) {
+                    state.work_time.record(since.elapsed());
                 }
                 state.done.extend(task.events.into_iter().map(|event| event.id));
             }
