@@ -65,20 +65,20 @@ pub(super) async fn body(request: Request, limit: usize) -> Result<Bytes, Reject
     to_bytes(request.into_body(), limit).await.map_err(|_| Rejection::request(StatusCode::PAYLOAD_TOO_LARGE, too_large))
 }
 
-/// Middleware against DNS rebinding: checks the `Host` header if the listener is on a loopback address, in which case
-/// `name` is set. Otherwise another site could point its own host name at this machine, and a browser would treat this
-/// endpoint as part of that site.
+/// Middleware against DNS rebinding, in which another site points its own host name at this machine, so that a browser
+/// treats this endpoint as part of that site. `name` is the configured host name. It is set, and the `Host` header is
+/// checked, only if the listener is on a loopback address.
 pub(super) async fn require_known_host(State(name): State<Option<Arc<str>>>, request: Request, next: Next) -> Response {
-    if let Some(own) = name
-        && let Err(rejection) = check_host(request.headers(), &own)
+    if let Some(configured_name) = name
+        && let Err(rejection) = check_host(request.headers(), &configured_name)
     {
         return rejection.into_response();
     }
     next.run(request).await
 }
 
-/// Checks that `Host` is a loopback name or the configured name. Every browser sends this header.
-fn check_host(headers: &HeaderMap, own: &str) -> Result<(), Rejection> {
+/// Checks that `Host` is a loopback name or the configured name. A request without it passes: it is not from a browser.
+fn check_host(headers: &HeaderMap, configured_name: &str) -> Result<(), Rejection> {
     let Some(host) = headers.get(header::HOST) else { return Ok(()) };
     let host = host.to_str().unwrap_or_default();
     let name = match host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
@@ -86,7 +86,7 @@ fn check_host(headers: &HeaderMap, own: &str) -> Result<(), Rejection> {
         None => host.split(':').next().unwrap_or_default(),
     };
     let is = |known: &str| name.eq_ignore_ascii_case(known);
-    if is("localhost") || is(own) || name.parse::<IpAddr>().is_ok_and(|address| address.is_loopback()) {
+    if is("localhost") || is(configured_name) || name.parse::<IpAddr>().is_ok_and(|address| address.is_loopback()) {
         return Ok(());
     }
     let what = format!("expected localhost or 127.0.0.1 in the Host header, found {host:?}");
@@ -97,7 +97,7 @@ fn check_host(headers: &HeaderMap, own: &str) -> Result<(), Rejection> {
 /// CSRF check: accepts a request only if it comes from the status page itself, or not from a browser at all.
 pub(super) fn check_same_origin(headers: &HeaderMap) -> Result<(), Rejection> {
     let text = |name: HeaderName| headers.get(name).map(|value| value.to_str().unwrap_or_default());
-    // Only the browser can set this header, and it is correct behind a proxy too.
+    // Prefer this header to `Origin`: a page cannot forge it, and it stays correct if a proxy rewrites `Host`.
     if let Some(relation) = text(HeaderName::from_static("sec-fetch-site")) {
         let what =
             format!("a browser may send this request only from the status page, but Sec-Fetch-Site is {relation}");

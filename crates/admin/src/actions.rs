@@ -117,7 +117,7 @@ async fn handle_action(
     };
     perform(&process, action, remote, request).await.inspect_err(|Rejection { status, fault }| {
         let what = "an action over HTTP was rejected";
-        // Rate-limit the warning, so that someone who is guessing tokens cannot flood the log.
+        // `note_refusal` rate-limits the warning, so that someone who is guessing tokens cannot flood the log.
         if process.note_refusal(fault.code, what) {
             warn!(action, %remote, status = status.as_u16(), code = %fault.code, error = fault.summary(), "{what}");
         }
@@ -160,18 +160,20 @@ async fn perform(
         "action requested over HTTP"
     );
     let relay = || process.relay().ok_or_else(|| bad_request("expected a consumer or a target"));
-    let types = consumer.as_ref().map(|name| PauseRequest {
+    let pause_request = consumer.as_ref().map(|name| PauseRequest {
         name,
         pattern: pattern.as_deref(),
         patience: CONFIRMATION_TIMEOUT,
     });
     // Pause and resume return from here. Only retry and discard go on to select dead letters.
-    let decision = match (action, target, types) {
+    let decision = match (action, target, pause_request) {
         ("pause", Some(name), _) => return respond_with_timeout(TargetOperations::new(config).pause(name)).await,
         ("resume", Some(name), _) => return respond_with_timeout(TargetOperations::new(config).resume(name)).await,
-        ("pause", None, Some(types)) => return respond_with_timeout(body_request.consumers(config).pause(types)).await,
-        ("resume", None, Some(types)) => {
-            return respond_with_timeout(body_request.consumers(config).resume(types)).await;
+        ("pause", None, Some(pause_request)) => {
+            return respond_with_timeout(body_request.consumers(config).pause(pause_request)).await;
+        }
+        ("resume", None, Some(pause_request)) => {
+            return respond_with_timeout(body_request.consumers(config).resume(pause_request)).await;
         }
         ("pause", None, None) => return Ok(respond(&process::pause(relay()?, caller))),
         ("resume", None, None) => return Ok(respond(&process::resume(relay()?, &caller))),
@@ -259,6 +261,7 @@ pub(super) async fn respond_with_timeout<R: Serialize>(
 ) -> Result<Response, Rejection> {
     let faults = match timeout(OPERATION_TIMEOUT, operation).await {
         Ok(Ok(OperationOutcome { report, faults, .. })) if faults.is_empty() => return Ok(respond(&report)),
+        // The operation has failed, or has finished with faults. The arm below it is the timeout.
         Ok(Ok(OperationOutcome { faults, .. }) | Err(Failure { faults, .. })) => faults,
         Err(_) => Vec::new(),
     };
@@ -272,8 +275,8 @@ pub(super) async fn respond_with_timeout<R: Serialize>(
 /// Returns the HTTP status for an error. 503 tells a client to retry, which does not help if the requested item does
 /// not exist, so those errors get 404. A database without the webhook tables counts as having no such target.
 fn status_of(fault: &Fault) -> StatusCode {
-    let is_not_there = [DEAD_LETTER, CONSUMER, TARGET, TABLES].contains(&fault.code);
-    if is_not_there { StatusCode::NOT_FOUND } else { StatusCode::SERVICE_UNAVAILABLE }
+    let is_not_found = [DEAD_LETTER, CONSUMER, TARGET, TABLES].contains(&fault.code);
+    if is_not_found { StatusCode::NOT_FOUND } else { StatusCode::SERVICE_UNAVAILABLE }
 }
 
 fn respond(report: &impl Serialize) -> Response {

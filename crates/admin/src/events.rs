@@ -52,13 +52,13 @@ async fn event(State(process): State<Arc<RunningProcess>>, head: Parts) -> Resul
 async fn events(State(process): State<Arc<RunningProcess>>, head: Parts) -> Result<Response, Rejection> {
     authorize(&process.config, &head.headers)?;
     // An HTML form also submits its empty fields.
-    let filled = |name| parameter(&head.uri, name).filter(|value| !value.is_empty());
-    let wanted = match ["search", "type", "tenant"].map(filled) {
+    let non_empty = |name| parameter(&head.uri, name).filter(|value| !value.is_empty());
+    let wanted = match ["search", "type", "tenant"].map(non_empty) {
         [Some(text), None, None] => Wanted::IdOrAggregate(text),
         [None, event_type, tenant] => Wanted::Newest { event_type, tenant },
         _ => return Err(bad_request("the type and tenant parameters cannot be combined with the search parameter")),
     };
-    check_type(filled("type").as_deref())?;
+    check_type(non_empty("type").as_deref())?;
     let before = sequence(&head.uri, "before")?;
     let request = SearchRequest { wanted, since: None, before, limit: MAX_LISTED, patience: LIST_SCAN_TIMEOUT };
     run_search(trace::list(&process.config, &request)).await
@@ -67,9 +67,9 @@ async fn events(State(process): State<Arc<RunningProcess>>, head: Parts) -> Resu
 /// Lists the timers that fire next.
 async fn waiting_timers(State(process): State<Arc<RunningProcess>>, head: Parts) -> Result<Response, Rejection> {
     authorize(&process.config, &head.headers)?;
-    let filled =
+    let non_empty =
         ["type", "aggregate", "tenant"].map(|name| parameter(&head.uri, name).filter(|value| !value.is_empty()));
-    let [pattern, aggregate, tenant] = filled.each_ref().map(Option::as_deref);
+    let [pattern, aggregate, tenant] = non_empty.each_ref().map(Option::as_deref);
     check_type(pattern)?;
     run_search(timers::list(&process.config, Filter { pattern, aggregate, tenant, ..Filter::default() }, MAX_LISTED))
         .await

@@ -59,8 +59,6 @@ impl Admin {
             MainPart::Dispatcher(_) => ("dispatch.listen", &config.dispatch.listen),
             MainPart::Deliverer(_) => ("deliver.listen", &config.deliver.listen),
         };
-        // If a default address is in use, run without the endpoint, so that a standby on the same machine needs no
-        // settings.
         let Some(Listen { address: listen, is_default: is_optional }) = listen else { return Ok(None) };
         let listener = match TcpListener::bind(listen) {
             Ok(listener) => listener,
@@ -68,6 +66,8 @@ impl Admin {
                 let fault =
                     halt(ADMIN_LISTEN, format!("could not listen on {listen} for the admin endpoint")).cause(error);
                 let fault = fault.hint(format!("set {key} to a free address of this machine, or to \"off\""));
+                // If a default address is in use, run without the endpoint, so that a standby on the same machine needs
+                // no settings.
                 if !is_optional {
                     return Err(fault);
                 }

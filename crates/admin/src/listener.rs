@@ -61,7 +61,7 @@ impl LimitedListener {
                 // If the connection has just closed, its permit is free anyway.
                 let _ = oldest.send(());
             }
-            // The semaphore is never closed.
+            // The semaphore is never closed, so only the timeout can fail. The loop then evicts the next connection.
             if let Ok(Ok(permit)) = timeout(EVICTED_IDLE_TIMEOUT, Arc::clone(&self.permits).acquire_owned()).await {
                 return permit;
             }
@@ -83,7 +83,7 @@ impl Listener for LimitedListener {
                     let stream = LimitedStream {
                         stream,
                         remaining_bytes: MAX_REQUEST,
-                        line_ends: 0,
+                        consecutive_line_breaks: 0,
                         accepted: Instant::now(),
                         end: Box::pin(tokio::time::sleep(self.lifetime)),
                         extended_deadline: Arc::default(),
@@ -135,7 +135,7 @@ pub(super) struct LimitedStream {
     /// How many more bytes may be read.
     remaining_bytes: usize,
     /// The number of consecutive line breaks just received. It stays at 2, which marks the end of the headers.
-    line_ends: u8,
+    consecutive_line_breaks: u8,
     accepted: Instant,
     /// The timer for the deadline that currently applies.
     end: Pin<Box<Sleep>>,
@@ -148,22 +148,23 @@ pub(super) struct LimitedStream {
 
 impl LimitedStream {
     fn has_headers(&self) -> bool {
-        self.line_ends == 2
+        self.consecutive_line_breaks == 2
     }
 
     fn find_end_of_headers(&mut self, received: &[u8]) {
         for byte in received {
             match byte {
                 _ if self.has_headers() => return,
-                b'\n' => self.line_ends += 1,
+                b'\n' => self.consecutive_line_breaks += 1,
                 b'\r' => {}
-                _ => self.line_ends = 0,
+                _ => self.consecutive_line_breaks = 0,
             }
         }
     }
 
     /// Moves the timer if the connection was evicted or extended, and returns whether the deadline has passed.
-    fn is_expired(&mut self, cx: &mut Context<'_>) -> bool {
+    fn poll_expired(&mut self, cx: &mut Context<'_>) -> bool {
+        // `eviction` becomes `None` when the signal has arrived. Until then, polling it registers the waker.
         self.eviction.take_if(|eviction| Pin::new(eviction).poll(cx).is_ready());
         let eviction_deadline =
             self.accepted + if self.has_headers() { EVICTED_REQUEST_TIMEOUT } else { EVICTED_IDLE_TIMEOUT };
@@ -176,7 +177,7 @@ impl LimitedStream {
 
     /// Returns the socket's result, or a timeout error if the socket is still pending after the deadline.
     fn apply_deadline<T>(&mut self, cx: &mut Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-        if polled.is_pending() && self.is_expired(cx) {
+        if polled.is_pending() && self.poll_expired(cx) {
             return Poll::Ready(Err(io::Error::from(io::ErrorKind::TimedOut)));
         }
         polled

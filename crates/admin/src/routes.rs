@@ -37,13 +37,15 @@ pub(crate) fn router(process: RunningProcess, allowed_host: Option<Arc<str>>) ->
         .merge(events::routes())
         .merge(target_routes.unwrap_or_default())
         .layer(middleware::from_fn_with_state(allowed_host, access::require_known_host))
+        // A layer applies only to the routes before it, so `/livez` is exempt from the `Host` check.
         .route("/livez", get(livez))
         .layer(middleware::from_fn_with_state(invocation, print_hints))
         .layer(middleware::map_response(add_security_headers))
         .with_state(Arc::new(process))
 }
 
-/// Middleware that makes hints in responses include this process's global flags.
+/// Middleware that makes hints in responses include this process's global flags. They are in effect only inside
+/// `printing`, so each poll of the handler is wrapped in it.
 async fn print_hints(State(invocation): State<Invocation>, request: Request, next: middleware::Next) -> Response {
     let mut response = pin!(next.run(request));
     poll_fn(|context| invocation.printing(|| response.as_mut().poll(context))).await

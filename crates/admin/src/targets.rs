@@ -82,6 +82,7 @@ async fn serve(
     let permit = limiter.acquire(customer).await;
     let _permit =
         permit.ok_or_else(|| unavailable("too many concurrent requests to the /targets routes".to_owned()))?;
+    // The operation may take longer than the listener normally keeps a connection open.
     remote.keep_open(limit + PERMIT_TIMEOUT);
     let result = timeout(limit, routes.perform(request, &remote)).await;
     result
@@ -93,16 +94,16 @@ impl Routes {
         let TargetRequest { name, tenant, verb } = request;
         let (targets, name) = (self.deliverer.targets_of_service(tenant), name.as_str());
         let caller = Caller { name: format!("the service at {}", remote.address), reason: None };
-        let action = verb.change();
+        let action = verb.logged_name();
         let response = match verb {
             Verb::State => respond(targets.state(name).await),
             Verb::Secret => respond(targets.secret(name).await).map_err(|rejection| match rejection.status {
-                // The stored secret is invalid, not the request.
+                // The stored secret is invalid, not this request, so 400 would mislead the client.
                 StatusCode::BAD_REQUEST => Rejection { status: StatusCode::CONFLICT, ..rejection },
                 _ => rejection,
             }),
             Verb::Credentials(new) => respond(targets.set_credentials(name, &new).await),
-            // The report says whether the endpoint has accepted the event.
+            // A failed test delivery is not an error here. The report says whether the endpoint has accepted the event.
             Verb::Test => respond(targets.test(name).await.map(|outcome| outcome.map(AttemptReport::from))),
             Verb::Attempts(query) => respond(targets.attempts(name, query).await),
             Verb::ResendEvent(id) => respond(targets.resend_event(name, &id, caller).await),

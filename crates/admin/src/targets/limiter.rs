@@ -46,25 +46,25 @@ impl RequestLimiter {
     /// Waits for a permit. Returns `None` if the customer's queue is full or the wait times out.
     pub(super) async fn acquire(&self, customer: Customer) -> Option<RequestPermit<'_>> {
         // The reference count is the number of this customer's running and waiting requests.
-        let own =
-            Some(self.customer_semaphore(customer)).filter(|own| Arc::strong_count(own) <= MAX_QUEUED_PER_CUSTOMER)?;
-        let both = async {
+        let semaphore = Some(self.customer_semaphore(customer))
+            .filter(|semaphore| Arc::strong_count(semaphore) <= MAX_QUEUED_PER_CUSTOMER)?;
+        let both_permits = async {
             Some(RequestPermit {
-                _per_customer: own.acquire_owned().await.ok()?,
+                _per_customer: semaphore.acquire_owned().await.ok()?,
                 _total: self.total.acquire().await.ok()?,
             })
         };
-        timeout(PERMIT_TIMEOUT, both).await.ok()?
+        timeout(PERMIT_TIMEOUT, both_permits).await.ok()?
     }
 
     /// Returns the customer's semaphore, creating it if needed, and forgets those that no request uses.
     fn customer_semaphore(&self, customer: Customer) -> Arc<Semaphore> {
         let mut all = self.by_customer.lock().unwrap_or_else(PoisonError::into_inner);
-        all.retain(|_, own| own.strong_count() > 0);
-        let known = all.entry(customer).or_default();
-        let own = known.upgrade().unwrap_or_else(|| Arc::new(Semaphore::new(MAX_CONCURRENT_PER_CUSTOMER)));
-        *known = Arc::downgrade(&own);
-        own
+        all.retain(|_, semaphore| semaphore.strong_count() > 0);
+        let weak = all.entry(customer).or_default();
+        let semaphore = weak.upgrade().unwrap_or_else(|| Arc::new(Semaphore::new(MAX_CONCURRENT_PER_CUSTOMER)));
+        *weak = Arc::downgrade(&semaphore);
+        semaphore
     }
 }
 

@@ -52,7 +52,7 @@ pub(super) enum Verb {
 
 impl Verb {
     /// Returns the operation's name for the log, or `None` if it changes nothing.
-    pub(super) fn change(&self) -> Option<&'static str> {
+    pub(super) fn logged_name(&self) -> Option<&'static str> {
         match self {
             Self::State | Self::Secret | Self::Test | Self::Attempts(_) => None,
             Self::Credentials(_) => Some("credentials"),
