@@ -113,7 +113,7 @@ struct RelayParts<S> {
     store: RelayCheckpointStore,
     /// The connection that the journal shares with the checkpoint.
     shared: Option<SharedConnection>,
-    /// Whether a replay publishes to the same stream.
+    /// Whether a replay is publishing to the same stream at the moment.
     replays: watch::Receiver<bool>,
     /// The kind of run.
     run: RunMode,
@@ -141,6 +141,7 @@ fn assemble_with<S: ChangeSource>(
     let status_tracker = Arc::new(StatusTracker::new(metrics.map_err(fault)?, options));
     let lane = PublisherOptions { matching: parts.run.matching(), ..config.lane };
     let sink = JetStreamSink::new(config.nats.clone(), config.stream.clone(), lane).with_replay_status(parts.replays);
+    // A catch-up is the only run that matches events by id. A run that is neither endless nor by id is a replay.
     let (endless, by_id) = (matches!(parts.run, RunMode::Continuous), matches!(parts.run, RunMode::CatchUp));
     // A replay does not write the journal. The running relay records the replay's copies.
     let recorder = journal::recorder(config, parts.shared, sink.stream_of_journal()).filter(|_| endless || by_id);
@@ -182,7 +183,7 @@ fn assemble_with<S: ChangeSource>(
         headers: config.headers.clone(),
         window: config.window,
         checkpoint_interval: config.checkpoint.interval,
-        // Without a window, a source ends as soon as all events are stored.
+        // A finite run gets no replay window (WAL that is kept on purpose), so that it ends once all events are stored.
         replay_window: if endless { config.replay_window } else { ReplayWindow::default() },
         retry: config.retry,
         dead_letters: DeadLetterOptions { by_id, ..config.dead_letters },

@@ -43,18 +43,20 @@ const CLEANUP_ROUND_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) async fn run(config: &RelayOptions, shared: SharedConnection, views: &StatusViews) -> Infallible {
     let Some(journal) = journal::table(config, Some(shared)) else { return pending().await };
     let servers = ServerSurveyor { config, views, writes: AtomicU64::new(0), survey_millis: AtomicU64::new(0) };
-    let (mut logged, mut seen, mut unchanged_rounds) = (None, None, 0_u64);
-    let mut settled = None;
+    let (mut last_logged_code, mut previous_state, mut unchanged_rounds) = (None, None, 0_u64);
+    let mut cleanup_progress = None;
     servers.checkpoint_changed().await;
-    // A round checks after 1, 2, 4, ... rounds without a change in the stream. A due boundary or a fault starts over.
+    // While the stream is unchanged, only rounds 1, 2, 4, ... query whether a boundary is due. A change in the stream,
+    // a due boundary or a fault resets the count.
     loop {
         let messages = views.sink.borrow().messages;
-        let now = (views.is_reading(), views.checkpoint().stream_sequence, messages);
-        unchanged_rounds = if seen.replace(now) == Some(now) { unchanged_rounds + 1 } else { 1 };
+        let stream_state = (views.is_reading(), views.checkpoint().stream_sequence, messages);
+        unchanged_rounds =
+            if previous_state.replace(stream_state) == Some(stream_state) { unchanged_rounds + 1 } else { 1 };
         let should_check = unchanged_rounds.is_power_of_two() || unchanged_rounds.is_multiple_of(MAX_IDLE_INTERVALS);
         let draw = async {
             let is_due = should_check && views.is_reading() && Boundary::is_due(&journal).await?;
-            if is_due && !is_left_to_clean_up(config, &journal, &mut settled).await? {
+            if is_due && !is_left_to_clean_up(config, &journal, &mut cleanup_progress).await? {
                 Boundary::draw(&journal, &servers).await?;
             }
             Ok::<_, Fault>(is_due)
@@ -64,11 +66,11 @@ pub(crate) async fn run(config: &RelayOptions, shared: SharedConnection, views: 
             unchanged_rounds = 0;
         }
         match was_due {
-            Ok(_) => logged = None,
+            Ok(_) => last_logged_code = None,
             // The relay already reports an unreachable server, and the startup checks report an unusable journal.
-            Err(fault) if !views.is_reading() || fault.code == JOURNAL || logged == Some(fault.code) => {}
+            Err(fault) if !views.is_reading() || fault.code == JOURNAL || last_logged_code == Some(fault.code) => {}
             Err(fault) => {
-                logged = Some(fault.code);
+                last_logged_code = Some(fault.code);
                 log_fault!(
                     warn,
                     fault,
@@ -82,11 +84,11 @@ pub(crate) async fn run(config: &RelayOptions, shared: SharedConnection, views: 
 }
 
 /// Returns whether the cleanup is about to delete the rows of the expired events, which makes a new boundary
-/// unnecessary. `settled` remembers the sequence that the cleanup has reached, and when that was first seen.
+/// unnecessary. `cleanup_progress` holds the sequence that the cleanup has reached, and when that was first seen.
 async fn is_left_to_clean_up(
     config: &RelayOptions,
     journal: &JournalTable,
-    settled: &mut Option<(u64, Instant)>,
+    cleanup_progress: &mut Option<(u64, Instant)>,
 ) -> Result<bool, Fault> {
     if !journal::deletes_expired_rows(config) {
         return Ok(false);
@@ -94,17 +96,18 @@ async fn is_left_to_clean_up(
     let Some((Boundary { limits: Some(_), settled_to, .. }, floor)) = journal.boundary().await? else {
         return Ok(false);
     };
-    settled.take_if(|(known, _)| *known != settled_to);
+    cleanup_progress.take_if(|(known_sequence, _)| *known_sequence != settled_to);
     let cleanup_timeout = journal::row_margin(config) + config.retention.interval + CLEANUP_ROUND_TIMEOUT;
     // True if the cleanup has passed all expired events, or has not been stuck at its sequence for too long.
-    Ok(floor <= settled_to + 1 || settled.get_or_insert((settled_to, Instant::now())).1.elapsed() < cleanup_timeout)
+    Ok(floor <= settled_to + 1
+        || cleanup_progress.get_or_insert((settled_to, Instant::now())).1.elapsed() < cleanup_timeout)
 }
 
 /// Gives [`Boundary::draw`] access to PostgreSQL and NATS.
 struct ServerSurveyor<'a> {
     config: &'a RelayOptions,
     views: &'a StatusViews,
-    /// How many checkpoints the relay had stored at the end of the last wait.
+    /// The relay's count of checkpoint writes when `checkpoint_changed` last looked at it.
     writes: AtomicU64,
     /// How long the last survey (a scan of the outbox tables) took.
     survey_millis: AtomicU64,
@@ -119,6 +122,7 @@ impl Surveyor for ServerSurveyor<'_> {
         loop {
             sleep_until(next_aligned_tick(CHECKPOINT_POLL_INTERVAL)).await;
             let stored = self.views.checkpoint();
+            // Remember the current count, and return if it differs from the remembered one.
             if stored.stream_sequence.is_some() && self.writes.swap(stored.writes, Ordering::Relaxed) != stored.writes {
                 return;
             }
@@ -132,11 +136,12 @@ impl Surveyor for ServerSurveyor<'_> {
         survey
     }
 
+    /// Returns the ids of the open dead letters if they are stored in NATS. Fails if NATS has lost data meanwhile.
     async fn dead_letters_in_broker(&self, checkpoint: &Checkpoint) -> Result<Vec<String>, Fault> {
         if self.config.dead_letter_store != DeadLetterStore::Nats {
             return Ok(Vec::new());
         }
-        let open = dead_letter_ids(self.config).await?;
-        check_broker(self.config, checkpoint).await.map(|()| open)
+        let open_ids = dead_letter_ids(self.config).await?;
+        check_broker(self.config, checkpoint).await.map(|()| open_ids)
     }
 }

@@ -31,10 +31,10 @@ impl<'a> NatsStreamView<'a> {
 impl BrokerView for NatsStreamView<'_> {
     async fn stream(&self) -> Result<StreamMark, Fault> {
         let RelayOptions { nats, stream, .. } = self.config;
-        let now = waljet_jetstream::read_stream_mark(self.client().await?, nats, stream).await?;
+        let stream_mark = waljet_jetstream::read_stream_mark(self.client().await?, nats, stream).await?;
         Ok(match self.claim {
-            Some(claim) => claim.own_part(now),
-            None => now,
+            Some(claim) => claim.own_part(stream_mark),
+            None => stream_mark,
         })
     }
 

@@ -81,14 +81,15 @@ pub fn prepare<'a>(
                 .hint(hint!("to continue without them: {}", AcceptGap))
                 .asking_for(AcceptGap));
         }
-        // Unless this catch-up is itself a backfill with a condition, an unfinished one blocks it.
+        // An unfinished backfill with a condition blocks every catch-up except the one that completes that backfill.
         if !matches!(options.compare, Compare::Chosen | Compare::ChosenAfterExpiry) {
             backfill::block_reason(&config.source, &SharedControlConnection::default(), None)
                 .await?
                 .map_or(Ok(()), Err)?;
         }
         let servers = Box::pin(RecoveryServers::read(config, options.compare)).await?;
-        // Everything is checked again: another relay may have published what was missing.
+        // Another relay may have published the missing events while this one had no lock, so `Recovery::prepare` looks
+        // for them again under the lock, and may find nothing to do.
         let owner = Arc::new(Box::pin(RecoveryLock::acquire(&servers.config)).await?);
         let options = RecoveryOptions { compare: owner.compare(options.compare).await?, ..options };
         let mut servers = servers.owned_by(Arc::clone(&owner), new_slot);
@@ -168,7 +169,8 @@ impl PreparedCatchUp {
                 PassPublisher { servers: &servers, tables, store, shutdown, progress, views, on_slot_pass, on_error };
             let recovered = tokio::select! {
                 biased;
-                // The next attempt recognizes, by id, any events that another relay publishes in the meantime.
+                // The lock is lost, so stop at once. If another relay publishes events now, the next attempt recognizes
+                // them by id.
                 fault = servers.owner.lost() => return Err(fault.into()),
                 recovered = Box::pin(recovery.run(&servers, &mut publisher)) => recovered,
             };

@@ -37,7 +37,7 @@ impl RelayCheckpointStore {
 
     /// Returns the entry of the configured store that holds the count of the dead letters kept in JetStream.
     pub fn for_dead_letter_count(config: &RelayOptions) -> Self {
-        // No slot has a slash in its name.
+        // No slot has a slash in its name, so this entry cannot collide with a checkpoint.
         Self::named(config, &format!("{}/dead-letters", config.source.slot), SharedControlConnection::default())
     }
 
@@ -80,7 +80,8 @@ pub fn load(config: &RelayOptions) -> Call<'_, Result<Option<Checkpoint>, Fault>
     })
 }
 
-/// Like [`load`], but reads as the table's owner. `waljet init` must not lend a superuser's privileges to that owner.
+/// Like [`load`], but reads with the role of the table's owner. `waljet init` may run as a superuser, and would
+/// otherwise run code that the owner has attached to the table with a superuser's privileges.
 pub fn load_as_owner(config: &RelayOptions) -> Call<'_, Result<Option<Checkpoint>, Fault>> {
     Box::pin(async move {
         match RelayCheckpointStore::new(config, SharedControlConnection::default()) {
@@ -94,6 +95,7 @@ pub fn load_as_owner(config: &RelayOptions) -> Call<'_, Result<Option<Checkpoint
 pub fn record_advance(config: &RelayOptions, to: Confirmed) -> Call<'_, Result<(), Fault>> {
     Box::pin(async move {
         let store = RelayCheckpointStore::new(config, SharedControlConnection::default());
+        // A checkpoint that is permanently unreadable is treated like a missing one: there is nothing to update.
         let stored = match store.load().await {
             Err(fault) if fault.action == Action::Halt => None,
             loaded => loaded?,

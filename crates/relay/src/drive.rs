@@ -71,7 +71,7 @@ pub(crate) async fn drive(
     on_progress: &mut dyn FnMut(&StatusViews),
 ) -> Result<(RunOutcome, Arc<StatusViews>), Failure> {
     let mut done = relay.pipeline.source().done();
-    let finished = done.clone();
+    let source_done = done.clone();
     let (stop, stopped) = watch::channel(false);
     let mut running = Box::pin(relay.pipeline.run(stopped));
     let mut aborting = shutdown.clone();
@@ -96,7 +96,7 @@ pub(crate) async fn drive(
             }
             ended = &mut running => {
                 ended?;
-                let ended = if *finished.borrow() { RunOutcome::Done } else { RunOutcome::Stopped };
+                let ended = if *source_done.borrow() { RunOutcome::Done } else { RunOutcome::Stopped };
                 return Ok((ended, relay.views));
             }
         }
@@ -108,14 +108,15 @@ fn lasting_configuration_error(status: PipelineStatus) -> Option<Fault> {
     // The dead-letter store can have a fault that blocks no event, so use only the fault that the status reports.
     let mut faults = status.sink.fault.into_iter().chain(status.dead_letters.fault);
     let fault = faults.find(|fault| status.code.as_deref() == Some(fault.code))?;
-    // While the stream is being read back, the last fault may already be fixed.
+    // Wait if the fault is recent. Also wait while the sink is connecting and reading the stream back, because the
+    // fault that it still shows may already be fixed.
     if fault.seconds < CONFIGURATION_ERROR_TIMEOUT.as_secs_f64() || status.sink.state == ConnectionState::Connecting {
         return None;
     }
     // With `dead_letter.order = "halt"`, an event that can never be published blocks all later ones.
     let is_blocked = status.sink.state == ConnectionState::Blocked;
     let codes = nats::CODES.iter().chain(waljet_pipeline::error::CODES).map(|(code, _)| *code);
-    let blocking = codes.filter(|code| is_blocked && code.action() == Action::DeadLetter);
-    let code = CONFIGURATION_ERRORS.into_iter().chain(blocking).find(|code| code.name() == fault.code)?;
+    let blocking_codes = codes.filter(|code| is_blocked && code.action() == Action::DeadLetter);
+    let code = CONFIGURATION_ERRORS.into_iter().chain(blocking_codes).find(|code| code.name() == fault.code)?;
     Some(halt(code, fault.message).with_advice(fault.hint))
 }

@@ -49,16 +49,18 @@ pub fn assess_slot(relay: &RelayOptions) -> Call<'_, Result<SlotDecision, Fault>
                 (matches!(gap::last_stored(relay).await, Ok(Some(_))), None)
             }
             Ok(None) => (false, None),
-            // The role of `init` need not be allowed to read a checkpoint.
+            // The role of `init` may lack the privilege to read the checkpoint. So assume that a relay has run, unless
+            // the checkpoint is known to be missing.
             Err(fault) => (fault.code != CHECKPOINT_MISSING || fault.remedy == Remedy::Grant, None),
         };
         if !has_run {
             return Ok(before_first_run(relay, &found).await);
         }
         // A relay that has run knows its position, so it can catch up after its own publication was dropped.
-        let earlier = found.others.into_iter().find(|other| Some(&other.fingerprint) == known_fingerprint.as_ref());
-        Ok(match (found.configured, earlier) {
-            (Configured::Missing, Some(earlier)) => SlotDecision::Use(earlier.name),
+        let earlier_publication =
+            found.others.into_iter().find(|other| Some(&other.fingerprint) == known_fingerprint.as_ref());
+        Ok(match (found.configured, earlier_publication) {
+            (Configured::Missing, Some(earlier_publication)) => SlotDecision::Use(earlier_publication.name),
             (Configured::Missing, None) => {
                 let slot = &relay.source.slot;
                 SlotDecision::Warn(hint!(
@@ -76,17 +78,17 @@ pub fn assess_slot(relay: &RelayOptions) -> Call<'_, Result<SlotDecision, Fault>
 async fn before_first_run(relay: &RelayOptions, found: &ExistingSlot) -> SlotDecision {
     let SourceOptions { slot, publication, .. } = &relay.source;
     let may_have_events = found.has_had_rows || relay.outbox.message_prefix.is_some();
-    // How many unread events the slot sends through the configured publication, if it can use that.
-    let sent = match found.configured {
+    // How many unread events the slot sends through the configured publication. `None` if it cannot use that one.
+    let sent_events = match found.configured {
         Configured::MaybeNewer if !may_have_events && found.others.is_empty() => return SlotDecision::Ready,
         Configured::MaybeNewer => match count_unread_events(relay, publication).await {
-            Ok(sent) => sent,
-            // The relay will report it if the slot fails.
+            Ok(sent_events) => sent_events,
+            // The events could not be counted. If the slot really is unusable, the relay reports that later.
             Err(_) => return SlotDecision::Ready,
         },
         _ => None,
     };
-    if let Some(name) = better_publication(relay, found, sent).await {
+    if let Some(name) = better_publication(relay, found, sent_events).await {
         return SlotDecision::Use(name);
     }
     let may_serve_another = found.reader.is_some() || !found.unrelated.is_empty() || !found.others.is_empty();
@@ -95,7 +97,7 @@ async fn before_first_run(relay: &RelayOptions, found: &ExistingSlot) -> SlotDec
             SlotDecision::Refuse(no_publication(relay, found))
         }
         Configured::Missing => SlotDecision::Skip,
-        Configured::MaybeNewer if may_have_events && sent.unwrap_or(0) == 0 => SlotDecision::Warn(hint!(
+        Configured::MaybeNewer if may_have_events && sent_events.unwrap_or(0) == 0 => SlotDecision::Warn(hint!(
             "slot {slot:?} sends no events through publication {publication:?}, which may be newer than they are; if \
              events are unread, {}",
             recreate_slot_hint()
@@ -126,7 +128,8 @@ fn no_publication(relay: &RelayOptions, found: &ExistingSlot) -> Fault {
 async fn better_publication(relay: &RelayOptions, found: &ExistingSlot, mut max_events: Option<u64>) -> Option<String> {
     let mut best = None;
     for other in &found.others {
-        // Counting fails while another client reads the slot, or if the slot has too much WAL.
+        // Counting fails while another client reads the slot, or if the slot has too much WAL. The candidate then
+        // counts as usable with no events, which still beats `None` (unusable).
         let events = count_unread_events(relay, &other.name).await.unwrap_or(Some(0));
         if events > max_events {
             (best, max_events) = (Some(other.name.clone()), events);

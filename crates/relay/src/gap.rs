@@ -29,16 +29,17 @@ use crate::{Call, CheckpointStore, RelayOptions};
 /// A slot that was never read from is merely missing, and `init` creates it.
 pub async fn mark_lost_slot(config: &RelayOptions, checks: &mut [Check]) {
     let codes: &[_] = if config.polls() { &[CHECKPOINT_MISSING] } else { &[SLOT_MISSING, SLOT_INVALIDATED] };
-    let gone = checks.iter_mut().find_map(|check| match &mut check.finding {
+    let lost_slot_fault = checks.iter_mut().find_map(|check| match &mut check.finding {
         Finding::Fault(fault) if codes.contains(&fault.code) => Some(fault),
         _ => None,
     });
-    let Some(fault) = gone else { return };
+    let Some(fault) = lost_slot_fault else { return };
     hint_at_catch_up(fault);
     // If NATS does not respond, another check reports it.
     if let Ok(Some(last)) = last_stored(config).await {
         if config.polls() {
-            // With a cause, the tables are not set up for polling yet: the checkpoint may well exist.
+            // A fault with a cause means that the query failed because the tables are not set up for polling yet. The
+            // checkpoint may still exist, so this is not known to be a gap.
             if fault.cause.is_some() {
                 return;
             }
@@ -58,13 +59,15 @@ pub async fn mark_lost_slot(config: &RelayOptions, checks: &mut [Check]) {
         && let Ok(Some(stored)) = checkpoint::load(config).await
         && (config.catches_up || stored.stream.as_ref().is_some_and(|stream| stream.last_sequence > 0))
     {
-        // The stream shows no event, but there is a checkpoint, and it counted messages or catch-ups are enabled.
+        // The stream has no event, but a checkpoint exists. That is a gap if the checkpoint counted messages (which
+        // have expired since), or if catch-ups are enabled.
         fault.action = Action::Gap;
         fault.message.push_str(&format!("; events that were committed after {} are in no slot", stored.confirmed.lsn));
         gap::add_time(fault, &stored);
         ask_for_catch_up(fault);
     }
-    // Slots are not carried over when a database moves to another cluster.
+    // If the checkpoint comes from another cluster, the database has moved, and slots do not move with it. That case
+    // has its own advice.
     if fault.action == Action::Gap
         && let Ok(Some(stored)) = checkpoint::load(config).await
         && let Ok(now) = waljet_postgres::identify(&config.source.connect).await
@@ -88,7 +91,7 @@ pub(crate) async fn mark_lost_stream(config: &RelayOptions, checks: &mut [Check]
         Finding::Fault(fault) if fault.code == STREAM_MISSING => Some(fault),
         _ => None,
     });
-    // A checkpoint in NATS is lost with the stream, so the hint keeps both possibilities.
+    // A checkpoint in NATS is lost with the stream. A first start then looks like a loss, so the hint stays as it is.
     let Some(fault) = missing.filter(|_| config.checkpoint.store == CheckpointStore::Postgres) else { return };
     match checkpoint::load_as_owner(config).await.map(|stored| stored.and_then(|stored| stored.stream)) {
         Ok(Some(known)) if known.stream == config.stream.stream && known.last_sequence > 0 => {
@@ -99,7 +102,7 @@ pub(crate) async fn mark_lost_stream(config: &RelayOptions, checks: &mut [Check]
             fault.remedy = CatchUp;
         }
         // The checkpoint could not be read, so the hint stays as it is.
-        Err(unread) if unread.code != CHECKPOINT_MISSING => {}
+        Err(load_fault) if load_fault.code != CHECKPOINT_MISSING => {}
         _ => fault.set_advice(Some(Remedy::Init.into())),
     }
 }
@@ -164,7 +167,8 @@ pub fn pending(config: &RelayOptions) -> Call<'_, Option<Fault>> {
                 return Some(fault);
             }
         }
-        // Without the checkpoint, a stream of another database cannot be told from one that an operator has accepted.
+        // Give up if the checkpoint is unreadable. Without it, foreign events that an operator has accepted would be
+        // reported as a gap again.
         let stored = stored.ok()?;
         if let Some(gap) = stored.as_ref().and_then(|stored| stored.gap.as_deref()) {
             return Some(pending_gap(gap));
@@ -182,15 +186,16 @@ pub fn pending(config: &RelayOptions) -> Call<'_, Option<Fault>> {
 pub fn stream_loss(config: &RelayOptions) -> Call<'_, Option<Fault>> {
     Box::pin(async move {
         // Read the checkpoint first: a running relay saves it only after the stream has the events.
-        let seen = checkpoint::load(config).await.ok()??.stream?;
-        match compare_stream(&NatsStreamView::new(config, None), Some(&seen)).await.ok()? {
-            (now, None) => crate::journal::lost_end(config, &seen, &now).await.ok()?,
+        let recorded_mark = checkpoint::load(config).await.ok()??.stream?;
+        match compare_stream(&NatsStreamView::new(config, None), Some(&recorded_mark)).await.ok()? {
+            (now, None) => crate::journal::detect_lost_tail(config, &recorded_mark, &now).await.ok()?,
             (_, loss) => loss,
         }
     })
 }
 
-/// Detects that the stream ends with an event that the database cannot have. A relay does not store this gap.
+/// Detects that the stream ends with an event that the database cannot have: it is from another cluster, or beyond the
+/// end of the WAL. A relay does not record this gap in its checkpoint, so it has to be detected anew.
 async fn stream_ahead(config: &RelayOptions, stored: Option<Checkpoint>) -> Option<Fault> {
     let client = waljet_jetstream::connect(&config.nats).await.ok()?;
     let now = waljet_jetstream::read_stream_mark(&client, &config.nats, &config.stream).await.ok()?;
@@ -262,13 +267,14 @@ pub fn unconfirmed<'a>(
         let (connect, now) = (&config.source.connect, NatsStreamView::new(config, None).stream().await?);
         let history = waljet_postgres::identify(connect).await?;
         let is_known = |last| stored.stream.as_ref().is_some_and(|known| known.includes(&now.created, last));
+        // If the checkpoint knows the stream's last event, only the database can still differ from it.
         let Some(last) = now.event.filter(|last| !is_known(*last)).map(|last| last.position) else {
             let is_behind = !config.polls() && wal_end(config).await.is_some_and(|end| end < stored.confirmed.lsn);
             let is_same = stored.confirmed.history == history && !is_behind;
             return Ok(if is_same { Unconfirmed::Nothing } else { Unconfirmed::Unproven });
         };
-        // A round is one query of a polling relay. Without a record of a later one, the database may have been
-        // restored.
+        // A round is one query of a polling relay, and is recorded in the database. If no round after the stream's last
+        // event is recorded, the database may have been restored to an earlier state.
         let lacks_round = format!(
             "NOT EXISTS (SELECT FROM waljet.round WHERE lsn > '{0}') \
              AND NOT EXISTS (SELECT FROM waljet.checkpoint WHERE confirmed_lsn > '{0}')",

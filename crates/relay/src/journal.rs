@@ -30,7 +30,7 @@ pub(crate) use self::cache::capacity;
 pub(crate) use self::checks::check_access;
 pub use self::checks::checks;
 pub use self::loss::{Restore, how_to_restore, is_stream_replaced};
-pub(crate) use self::loss::{count_lost_events, lost_end};
+pub(crate) use self::loss::{count_lost_events, detect_lost_tail};
 pub(crate) use self::originals::OriginalMessages;
 pub(crate) use self::rows::Tables;
 pub use self::spare::{Filled, StandbyStream};
@@ -38,7 +38,8 @@ pub use self::spare::{Filled, StandbyStream};
 pub use crate::compat::journal::*;
 use crate::{Call, RelayOptions, RetentionMode, checkpoint};
 
-/// The longest time between a row's insert and its commit for which the row is still kept as long as its event.
+/// How long a transaction may take from a row's insert to its commit. Up to this, the row is sure to be kept as long as
+/// its event.
 const MAX_TRANSACTION_AGE: Duration = Duration::from_secs(60);
 
 /// Returns the journal table, unless the configuration disables the journal.
@@ -100,7 +101,8 @@ pub fn for_new_stream(config: &RelayOptions) -> Call<'_, Result<Option<Inherited
             .and_then(|stored| stored.stream)
             .map_or(0, |mark| mark.last_sequence);
         let mut inherited = InheritedSettings::default();
-        // Only waljet sets the built-in server's settings. A journal that is behind the checkpoint has outdated ones.
+        // The new stream inherits the lost one's settings, with two exceptions: the built-in server's settings are not
+        // the user's, and a journal that is behind the checkpoint may have outdated ones.
         if !config.has_own_broker && head.end >= until {
             inherited.settings = head.settings;
         }
@@ -132,8 +134,8 @@ pub fn accept_holes(config: &RelayOptions) -> Call<'_, Result<(), Fault>> {
     })
 }
 
-/// Counts the events after a sequence for which a repair would find no row. `None` if the journal does not have them
-/// all.
+/// Counts the events after the sequence `after` whose outbox rows are gone, so that a repair could not restore them.
+/// `None` if the journal does not cover all published events, so that they cannot be counted.
 pub fn without_rows(config: &RelayOptions, after: u64) -> Call<'_, Result<Option<u64>, Fault>> {
     Box::pin(async move {
         let Some(journal) = table(config, None) else { return Ok(None) };
@@ -155,7 +157,8 @@ pub fn without_rows(config: &RelayOptions, after: u64) -> Call<'_, Result<Option
 /// journal, it appears only in the log.
 pub(crate) async fn note_accepted(config: &RelayOptions, gap: Call<'_, Option<Fault>>) -> Result<(), Fault> {
     let Some(journal) = table(config, None) else { return Ok(()) };
-    // Query the holes first: with unresponsive servers, `gap` would wrongly find nothing.
+    // Query the holes first. `gap` returns `None` if a server does not respond, and a failure here keeps that from
+    // being taken for "no gap".
     let holes = holes(config).await;
     // If there is a gap, the operator is accepting that, and may never have seen the holes.
     let Some(gap) = gap.await else {
@@ -168,13 +171,14 @@ pub(crate) async fn note_accepted(config: &RelayOptions, gap: Call<'_, Option<Fa
     let Some(stored) = checkpoint::load(config).await? else {
         return Ok(());
     };
-    // The next boundary includes the rows that are given up, so that no later catch-up publishes them.
+    // Clear the boundary (the watermark of rows that a catch-up ignores). The next one then covers the rows that are
+    // given up here, so no later catch-up publishes them.
     journal.change(JournalChange::Boundary(None)).await?;
     journal.note_given_up(&format!("{}-{}", gap.code, stored.confirmed.lsn), stored.at).await
 }
 
-/// Removes the first events from the journal if their rows are gone, up to the sequence `last`.
-/// Returns whether that has read a whole table, for lack of an index.
+/// Removes the oldest events from the journal if their rows are gone, up to the sequence `last`.
+/// Returns whether this had to scan a whole table for lack of an index.
 pub fn trim(config: &RelayOptions, last: u64) -> Call<'_, Result<bool, Fault>> {
     Box::pin(trim_with(config, Tables::new(config), last))
 }
@@ -189,7 +193,8 @@ pub(crate) async fn trim_with(config: &RelayOptions, mut tables: Tables<'_>, las
     Ok(tables.were_scanned())
 }
 
-/// Removes the pages of expired events that have waited for the cleanup, up to the sequence `last`.
+/// Removes the pages of expired events up to the sequence `last`. They were kept because the cleanup finds the rows to
+/// delete by the ids in them.
 ///
 /// # Errors
 ///
@@ -213,8 +218,8 @@ pub async fn expire(config: &RelayOptions, last: u64) -> Result<(), Fault> {
     upkeep::expire(&journal, &stream, (config.retention.keep, waljet_job::now()), last).await
 }
 
-/// With `retention.stream`, returns a time before the rows of all events up to the sequence `last` that have not
-/// expired.
+/// Returns the time from which the cleanup must keep rows, because their events (up to the sequence `last`) have not
+/// expired yet. `None` if there is no such event, or without `retention.stream`.
 ///
 /// Rows are not written in the order of their commits. Removing them by their own age would leave holes among the
 /// oldest events, at which a new consumer stops.

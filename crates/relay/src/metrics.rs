@@ -94,7 +94,7 @@ impl RelayMetrics {
 /// Returns how much WAL may be written before a slot loses what it needs.
 fn safe_bytes(slot: &SlotState) -> f64 {
     match slot.safe_wal_size {
-        // It goes below 0 until the next checkpoint removes the WAL.
+        // The value is negative from when the limit is passed until PostgreSQL's next checkpoint removes the WAL.
         Some(safe) => safe.max(0) as f64,
         None if slot.invalidated().is_some() => 0.0,
         None => f64::INFINITY,

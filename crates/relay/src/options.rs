@@ -79,7 +79,7 @@ pub struct RelayOptions {
     pub labels: LabelOptions,
     /// `[tracing]`; `None` if it is off.
     pub tracing: Option<TracingOptions>,
-    /// Tracing variables that are ignored, each with the reason.
+    /// One warning for each environment variable about tracing that is ignored, with the reason.
     pub ignored: Vec<String>,
     /// `shutdown.drain_timeout`.
     pub drain_timeout: Duration,

@@ -47,12 +47,12 @@ impl Preflight {
             let clean_up = check_clean_up(&config.source.connect, None, &tables, cleans_up(config));
             let (mut postgres, mut nats, in_broker, clean_up) =
                 tokio::join!(Box::pin(postgres), nats, Box::pin(in_broker), clean_up);
-            // If a server does not respond, its first check has already reported that.
-            let reached = |checks: &[Check]| checks.len() > 1;
-            if reached(&nats) {
+            // If a server does not respond, its only check is the one that says so. Further checks would repeat that.
+            let was_reached = |checks: &[Check]| checks.len() > 1;
+            if was_reached(&nats) {
                 nats.extend(in_broker);
             }
-            if reached(&postgres) {
+            if was_reached(&postgres) {
                 postgres.extend(clean_up);
             }
             // Users cannot change the built-in server's settings, so warnings about them are useless.
@@ -70,8 +70,8 @@ impl Preflight {
     /// warnings that are listed in `strict` back into faults.
     pub async fn compare_checkpoint(&mut self, config: &RelayOptions) {
         for check in self.strict.drain(..) {
-            if let Some(softened) = self.postgres.iter_mut().find(|other| other.name == check.name) {
-                *softened = check;
+            if let Some(downgraded) = self.postgres.iter_mut().find(|other| other.name == check.name) {
+                *downgraded = check;
             }
         }
         if let Some(fault) = gap::find(config).await {
@@ -111,13 +111,13 @@ impl Preflight {
     /// Summarizes the faults and names the command to run next. `runs` is whether a relay is running.
     /// `command` builds the command line of `init`, `check` or `run` for the parts that were checked.
     pub fn summary(&self, runs: bool, command: impl Fn(&str) -> Hint) -> Hint {
-        let (mut faults, mut made_by_init, mut warnings, mut init) = (0, 0, 0, false);
+        let (mut faults, mut made_by_init, mut warnings, mut needs_init_for_warning) = (0, 0, 0, false);
         for (_, check) in self.checks() {
             match &check.finding {
                 Finding::Good(_) => {}
                 Finding::Warning { .. } => {
                     warnings += 1;
-                    init |= check.remedy == Remedy::Init;
+                    needs_init_for_warning |= check.remedy == Remedy::Init;
                 }
                 Finding::Fault(fault) => {
                     faults += 1;
@@ -133,7 +133,7 @@ impl Preflight {
             _ => format!("{count} {what}s"),
         };
         let next = match faults {
-            0 if init => command("init"),
+            0 if needs_init_for_warning => command("init"),
             0 if runs => hint::command("status"),
             0 => command("run"),
             _ if made_by_init == faults => command("init"),
@@ -149,7 +149,8 @@ async fn in_database(config: &RelayOptions, shared: SharedControlConnection) -> 
         Box::pin(check_stores(config, ServerKind::Database, &shared)),
         Box::pin(journal::check_access(config, Some(SharedConnection::Control(shared.clone())))),
     );
-    // The journal is created and granted with the checkpoint. One cause gives one message.
+    // The journal's tables are created and granted together with the checkpoint's. If the checkpoint's check has
+    // failed, the journal's would report the same cause again.
     let journal = journal.filter(|_| matches!(checkpoint, Some(Check { finding: Finding::Good(_), .. })));
     [checkpoint, letters, journal].into_iter().flatten().collect()
 }
@@ -160,13 +161,13 @@ enum ServerKind {
     Nats,
 }
 
-/// Checks the checkpoint store and the dead-letter store, if they are on the given server.
+/// Returns the checks of the checkpoint store and of the dead-letter store. Each is `None` unless it is on `server`.
 async fn check_stores(
     config: &RelayOptions,
-    end: ServerKind,
+    server: ServerKind,
     shared: &SharedControlConnection,
 ) -> (Option<Check>, Option<Check>) {
-    let is_here = |is_in_broker: bool| is_in_broker == (end == ServerKind::Nats);
+    let is_here = |is_in_broker: bool| is_in_broker == (server == ServerKind::Nats);
     let checkpoint = async {
         let store = RelayCheckpointStore::new(config, shared.clone());
         if is_here(config.checkpoint.store == CheckpointStore::Nats) { Some(store.check().await) } else { None }
@@ -180,8 +181,9 @@ async fn check_stores(
 
 /// Changes the hint for a missing publication to `waljet init` if the table is missing too, since that creates both.
 fn hint_at_init(checks: &mut [Check]) {
-    let is = |check: &Check, code: Code| matches!(&check.finding, Finding::Fault(fault) if fault.code == code);
-    if !checks.iter().any(|check| is(check, TABLE_MISSING)) {
+    let has_fault_code =
+        |check: &Check, code: Code| matches!(&check.finding, Finding::Fault(fault) if fault.code == code);
+    if !checks.iter().any(|check| has_fault_code(check, TABLE_MISSING)) {
         return;
     }
     for check in checks {

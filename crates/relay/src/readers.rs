@@ -54,7 +54,7 @@ impl CleanupBlocker {
 /// The combined progress of all readers.
 #[derive(Clone, Debug)]
 pub struct Readers {
-    /// The low watermark: no reader needs an event up to this sequence.
+    /// The low watermark: all readers are done with the events up to and including this sequence.
     pub(crate) done_to: u64,
     /// The slowest reader, if it still needs events that are older than `retention.keep`.
     pub hold: Option<CleanupBlocker>,
@@ -69,11 +69,11 @@ impl Readers {
         Box::pin(async move {
             let Some(journal) = Self::journal(config) else { return Ok(Self::NOBODY) };
             let targets = ReadTargets::ForCleanUp(config.retention.keep);
-            let mut all = reader_positions(&config.source.connect, &config.stream.stream, Some(targets)).await?;
+            let mut positions = reader_positions(&config.source.connect, &config.stream.stream, Some(targets)).await?;
             for database in &config.reader_databases {
-                all.extend(reader_positions(database, &config.stream.stream, None).await?);
+                positions.extend(reader_positions(database, &config.stream.stream, None).await?);
             }
-            Self::of(all, &journal, config.retention.keep).await
+            Self::from_positions(positions, &journal, config.retention.keep).await
         })
     }
 
@@ -86,7 +86,7 @@ impl Readers {
             let lock =
                 CleanUpLock::for_round(&config.source.connect, &config.reader_databases, &config.stream.stream).await?;
             let keep = config.retention.keep;
-            Ok((Self::of(lock.reader_positions(keep).await?, &journal, keep).await?, lock))
+            Ok((Self::from_positions(lock.reader_positions(keep).await?, &journal, keep).await?, lock))
         })
     }
 
@@ -97,11 +97,15 @@ impl Readers {
     }
 
     /// Finds the slowest reader, and those that still need events older than `keep`.
-    async fn of(mut all: Vec<ReaderPosition>, journal: &JournalTable, keep: Duration) -> Result<Self, Fault> {
-        all.sort();
-        let Some(done_to) = all.first().map(|slowest| slowest.done_to) else { return Ok(Self::NOBODY) };
+    async fn from_positions(
+        mut positions: Vec<ReaderPosition>,
+        journal: &JournalTable,
+        keep: Duration,
+    ) -> Result<Self, Fault> {
+        positions.sort();
+        let Some(done_to) = positions.first().map(|slowest| slowest.done_to) else { return Ok(Self::NOBODY) };
         let mut blockers = Vec::new();
-        for reader in all.into_iter().take(NAMED_READERS) {
+        for reader in positions.into_iter().take(NAMED_READERS) {
             let Some(age) = journal.age_after(reader.done_to).await?.filter(|age| *age > keep) else { break };
             blockers.push(CleanupBlocker {
                 kind: reader.kind,
@@ -136,13 +140,14 @@ pub(crate) struct PassedCheckpoints {
 }
 
 impl PassedCheckpoints {
-    /// Takes the latest checkpoint, and returns one that the readers have passed since the last call.
+    /// Takes the latest checkpoint. Returns it, or else the remembered older one, if all readers have passed it.
     pub(crate) fn advance(&mut self, latest: &Checkpoint, readers: &Readers) -> Option<Checkpoint> {
         // The remembered checkpoint is void after a change of cluster, timeline or stream.
         let awaited = self.next.take().filter(|next| {
             next.confirmed.history == latest.confirmed.history
                 && next.stream.as_ref().map(|mark| &mark.created) == latest.stream.as_ref().map(|mark| &mark.created)
         });
+        // Keep waiting for the remembered checkpoint until it is passed, and only then remember a newer one.
         let (passed, next) = match awaited {
             _ if readers.have_passed(latest) => (Some(latest.clone()), None),
             Some(awaited) if !readers.have_passed(&awaited) => (None, Some(awaited)),
@@ -174,6 +179,8 @@ mod tests {
             let latest = Checkpoint { stream: Some(mark), ..Checkpoint::new(confirmed, Timestamp(0)) };
             passed.advance(&latest, &Readers { done_to, hold: None }).as_ref().map(sequence)
         };
+        // Each step is the latest checkpoint's sequence, and how far the readers are. Checkpoint 10 is remembered until
+        // they pass it in the third step. In the last step, they have reached the latest one.
         let found = [(10, 5), (20, 9), (30, 25), (40, 29), (50, 50)].map(|(latest, done_to)| advance(latest, done_to));
         assert_eq!(found, [None, None, Some(10), None, Some(50)]);
     }

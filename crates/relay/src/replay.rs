@@ -100,7 +100,7 @@ pub struct Found {
 enum Events {
     Wal {
         source: Box<ReplaySource>,
-        /// Holds the WAL until the source has its own copy of the slot.
+        /// The source that has counted the events. Its slot retains the WAL until `source` has its own copy of it.
         kept: Box<ReplaySource>,
         selection: ReplaySelection,
     },
@@ -187,7 +187,8 @@ pub fn prepare_with_ids<'a>(
             let (removed, has_compared_all) = removed::count(relay, &found.request, found.survey.events).await;
             (found.removed, found.omitted.unchecked) = (removed, !has_compared_all);
         }
-        // Without atomic batches, copies would keep only per-aggregate order. The table gives no more than that anyway.
+        // If the stream has no atomic batches, the automatic mode would keep only the order within each aggregate. Use
+        // `serial` to keep the total order, unless the source is the table, which does not have that order anyway.
         if found.source() != From::Table
             && relay.lane.mode != ModeChoice::Lanes
             && relay::needs_exclusive_stream(&config).await?
@@ -196,7 +197,8 @@ pub fn prepare_with_ids<'a>(
         }
         let (mut published, mut duplicate_window) = (None, None);
         if ids == CopyIds::Original {
-            // NATS would drop the restored events as duplicates of their copies, which workers and webhooks ignore.
+            // If the stream has lost events, it must be repaired first. Otherwise NATS would drop the restored events
+            // as duplicates of these copies, and workers and webhooks, which ignore copies, would never get them.
             if config.stream.stream == relay.stream.stream
                 && let Some(loss) = crate::gap::stream_loss(relay).await
             {
@@ -206,7 +208,8 @@ pub fn prepare_with_ids<'a>(
             let client = waljet_jetstream::connect(&config.nats).await?;
             duplicate_window =
                 Some(waljet_jetstream::duplicate_window(&client, &config.nats, &config.stream.stream).await?);
-            // The acknowledgement of a batch does not say which of its messages were duplicates.
+            // With their original ids, copies can be duplicates, and the acknowledgement of a batch does not say which
+            // ones were. So use a mode without batches.
             config.lane.mode =
                 if relay.lane.mode == ModeChoice::Lanes { ModeChoice::Lanes } else { ModeChoice::Serial };
         }
@@ -269,14 +272,14 @@ async fn destination(relay: &RelayOptions, request: &ReplayRequest) -> Result<Re
     if let Some(template) = &request.subject {
         config = routed(config, template)?;
         let client = waljet_jetstream::connect(&config.nats).await?;
-        // The subjects of a template have one prefix.
+        // All subjects of a template begin with the same fixed text, so a single filter matches them.
         let space = config.stream.subject_space.single_filter().unwrap_or_default();
         let stream = waljet_jetstream::stream_of(&client, &config.nats, space).await?;
         if let Some(named) = request.stream.as_ref().filter(|named| **named != stream) {
             let what = format!("the subjects {space:?} belong to stream {stream:?}, not to stream {named:?}");
             return Err(halt(REPLAY, what).hint("choose another --subject, or omit --stream"));
         }
-        // The relay evicts messages only from its own stream.
+        // Only the relay's own stream is a size-limited cache. Another stream is treated like one of any server.
         config.has_own_broker &= stream == relay.stream.stream;
         config.stream.stream = stream;
     }

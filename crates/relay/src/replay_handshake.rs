@@ -40,7 +40,7 @@ impl ReplayHandshake {
         Self { slot, connection, is_automatic, is_requested: watch::Sender::new(false) }
     }
 
-    /// Returns whether a replay runs, for the sink.
+    /// Returns a channel that tells the sink whether a replay is running.
     pub(crate) fn watch(&self) -> watch::Receiver<bool> {
         self.is_requested.subscribe()
     }
@@ -49,9 +49,9 @@ impl ReplayHandshake {
     /// fault.
     pub(crate) async fn poll_request(&self) {
         if self.is_automatic
-            && let Ok(now) = ReplayLock::Request.is_held(&self.slot, &self.connection).await
+            && let Ok(is_held_now) = ReplayLock::Request.is_held(&self.slot, &self.connection).await
         {
-            self.is_requested.send_if_modified(|known| std::mem::replace(known, now) != now);
+            self.is_requested.send_if_modified(|was_held| std::mem::replace(was_held, is_held_now) != is_held_now);
         }
     }
 
@@ -70,6 +70,7 @@ impl ReplayHandshake {
             if (may_chain || is_requested()) && is_reading() {
                 self.poll_request().await;
             }
+            // Hold the acknowledgement lock only while a replay asks for it and the sink is out of `chain` mode.
             acknowledgement = if is_requested() && mode() != Some(PublisherMode::Chain) && is_reading() {
                 let held = keep_acknowledgement(acknowledgement, source).await;
                 held.inspect_err(|fault| debug!(error = fault.summary(), "could not acknowledge the replay yet")).ok()

@@ -51,7 +51,7 @@ struct NextScans {
     /// The next trimming of the journal.
     trim: Instant,
     /// The next full scan of the large tables.
-    walk: Instant,
+    full_scan: Instant,
 }
 
 /// Returns how the relay removes stored rows, which decides the privileges that it needs.
@@ -71,16 +71,18 @@ pub fn old_partitions(config: &RelayOptions) -> OldPartitions {
 /// Cleans up at each interval, if `retention.mode` or `retention.stream` is set.
 pub(crate) async fn run(config: &RelayOptions, views: &StatusViews) -> Infallible {
     if !config.retention.stream && (config.retention.mode.is_none() || config.outbox.tables.is_empty()) {
-        return follow_deletions(config, views).await;
+        return trim_after_external_deletes(config, views).await;
     }
     let (mut cleaner, mut deletes) = (None, Deletes::default());
     let (mut stored, mut passed) = (Snapshots::default(), PassedCheckpoints::default());
-    let mut due = NextScans { trim: Instant::now(), walk: Instant::now() };
+    let mut next_scans = NextScans { trim: Instant::now(), full_scan: Instant::now() };
     let mut schedule = CleanupSchedule::new(config);
-    let mut logged: Option<Code> = None;
+    let mut last_logged_code: Option<Code> = None;
     loop {
         sleep(config.retention.interval).await;
-        // A checkpoint in JetStream is not rolled back with the database. Only an active relay notices a restore.
+        // A checkpoint in JetStream is not rolled back when the database is restored, and only a relay that reads the
+        // source notices that. So with such a checkpoint, and with polling, a relay that is not reading removes
+        // nothing.
         if (config.polls() || config.checkpoint.store == CheckpointStore::Nats) && !views.is_reading() {
             cleaner = None;
             continue;
@@ -88,9 +90,9 @@ pub(crate) async fn run(config: &RelayOptions, views: &StatusViews) -> Infallibl
         if !Box::pin(schedule.should_run_round()).await {
             continue;
         }
-        match clean(config, (&mut cleaner, &mut deletes), (&mut stored, &mut passed), &mut due, views).await {
+        match clean(config, (&mut cleaner, &mut deletes), (&mut stored, &mut passed), &mut next_scans, views).await {
             Ok(()) => {
-                logged = None;
+                last_logged_code = None;
                 views.set_cleanup_fault(None);
                 close(config, (&mut cleaner, &mut deletes));
             }
@@ -103,7 +105,7 @@ pub(crate) async fn run(config: &RelayOptions, views: &StatusViews) -> Infallibl
                     views.set_cleanup_fault(Some(without_row_values(&fault)));
                 }
                 // The cleanup is retried at each interval, but the same fault is logged only once.
-                if logged.replace(fault.code) != Some(fault.code) {
+                if last_logged_code.replace(fault.code) != Some(fault.code) {
                     log_fault!(warn, fault, "the outbox is not cleaned up");
                 }
                 if fault.code == STANDBY {
@@ -131,7 +133,7 @@ fn without_row_values(fault: &Fault) -> FaultSummary {
 }
 
 /// Trims the journal when the service, or its own cleanup job, deletes the rows. Otherwise it would grow forever.
-async fn follow_deletions(config: &RelayOptions, views: &StatusViews) -> Infallible {
+async fn trim_after_external_deletes(config: &RelayOptions, views: &StatusViews) -> Infallible {
     if config.why_no_journal().is_some() {
         return pending().await;
     }
@@ -146,7 +148,7 @@ async fn follow_deletions(config: &RelayOptions, views: &StatusViews) -> Infalli
             continue;
         }
         match trim().await {
-            // The trimming had to scan a whole table.
+            // The trimming had to scan a whole table, so do it less often.
             Ok(true) => sleep(SLOW_TRIM_INTERVAL).await,
             Ok(false) => {}
             // The relay reports an unreachable server, and `waljet check` reports a table that the role may not read.
@@ -155,33 +157,39 @@ async fn follow_deletions(config: &RelayOptions, views: &StatusViews) -> Infalli
     }
 }
 
-/// Runs one round of the cleanup. `cleaner` is the connection, with the options that fit the existing columns. `stored`
-/// collects the PostgreSQL snapshots whose visible rows are published, and no longer needed by any reader.
+/// Runs one round of the cleanup. The arguments are the state that is kept between rounds:
+///
+/// - `cleaner` is the open connection, if any, with the options that fit the existing columns.
+/// - `deletes` carries a closed cleaner's state over to the next one.
+/// - `stored` collects the PostgreSQL snapshots whose visible rows are published, and no longer needed by any reader.
+/// - `passed` tracks which checkpoints all readers have passed.
 async fn clean(
     config: &RelayOptions,
     (cleaner, deletes): (&mut Option<(Cleaner, RelayOptions)>, &mut Deletes),
     (stored, passed): (&mut Snapshots, &mut PassedCheckpoints),
-    due: &mut NextScans,
+    next_scans: &mut NextScans,
     views: &StatusViews,
 ) -> Result<(), Fault> {
     if cleaner.is_none() {
         // If another relay has the lock, that one cleans up.
-        let Some(found) = Cleaner::connect(&config.source.connect, &config.source.slot).await? else { return Ok(()) };
-        *cleaner = Some((found.after(std::mem::take(deletes)), config.with_existing_columns().await?));
+        let Some(connected) = Cleaner::connect(&config.source.connect, &config.source.slot).await? else {
+            return Ok(());
+        };
+        *cleaner = Some((connected.after(std::mem::take(deletes)), config.with_existing_columns().await?));
     }
-    let Some((open, fitted)) = cleaner else { return Ok(()) };
-    let config = &Box::new(fitted.clone());
+    let Some((open_cleaner, fitted_options)) = cleaner else { return Ok(()) };
+    let config = &Box::new(fitted_options.clone());
     // Producers need their partitions even while NATS is down.
     if config.retention.mode == Some(RetentionMode::Partitions) {
         for (_, name) in config.tables() {
-            let created = open.create_partitions(name, config.retention.partition, config.polls()).await?;
+            let created = open_cleaner.create_partitions(name, config.retention.partition, config.polls()).await?;
             if !created.is_empty() {
                 info!(table = %name, created = created.join(", "), "partitions changed");
             }
         }
     }
     let Some(checkpoint) = checkpoint::load(config).await? else { return Ok(()) };
-    if checkpoint.confirmed.history != open.history() {
+    if checkpoint.confirmed.history != open_cleaner.history() {
         return Err(Fault::new(
             waljet_postgres::error::UNAVAILABLE,
             "cannot tell which rows are published: the checkpoint belongs to another cluster or timeline",
@@ -190,16 +198,18 @@ async fn clean(
     if checkpoint.stream.is_none() || checkpoint.gap.is_some() || views.holes().is_some() {
         return Ok(());
     }
-    // This needs a connection, too, so it comes before the lock takes one.
-    let checked = async {
+    // Check NATS before taking the lock: both need a database connection, and this way only one is open at a time. A
+    // failure counts only later, so that the blocking reader is still reported.
+    let checked_dead_letters = async {
         let dead = dead_letter_ids(config).await?;
         check_broker(config, &checkpoint).await.map(|()| dead)
     };
-    let dead = checked.await;
+    let dead = checked_dead_letters.await;
     let (readers, lock) = Readers::lock(config).await?;
     views.set_cleanup_blocker(readers.hold.clone());
     let round = async {
-        // Continue only if the readers have passed a checkpoint, and its snapshot can be used.
+        // Move on to the newest checkpoint that all readers have passed, and add its snapshot to `stored`. If there is
+        // no such checkpoint, or its snapshot is unusable, this round removes nothing.
         if !passed.advance(&checkpoint, &readers).is_some_and(|passed| stored.add(&passed, Instant::now())) {
             return Ok(());
         }
@@ -208,11 +218,15 @@ async fn clean(
         // Expire events before deleting their rows, so that an interrupted round leaves no holes among the retained
         // events. The rows are deleted even if the stream rejects the purge.
         let expired = Box::pin(journal::expire(config, last)).await;
-        let Some((open, _)) = cleaner.as_mut().filter(|_| config.retention.mode.is_some()) else { return expired };
+        let Some((open_cleaner, _)) = cleaner.as_mut().filter(|_| config.retention.mode.is_some()) else {
+            return expired;
+        };
         let mut outbox = Tables::new(config);
-        let swept_to = Box::pin(remove(config, (open, &mut outbox), (tables, last), &mut due.walk, views)).await?;
+        let swept_to =
+            Box::pin(remove(config, (open_cleaner, &mut outbox), (tables, last), &mut next_scans.full_scan, views))
+                .await?;
         close(config, (cleaner, deletes));
-        Box::pin(trim(config, outbox, last, &mut due.trim)).await;
+        Box::pin(trim(config, outbox, last, &mut next_scans.trim)).await;
         journal::release_pages(config, swept_to).await.and(expired)
     };
     lock.during(Box::pin(round)).await
@@ -231,11 +245,11 @@ async fn trim(config: &RelayOptions, outbox: Tables<'_>, last: u64, next_trim: &
     if Instant::now() < *next_trim {
         return;
     }
-    let pauses = journal::trim_with(config, outbox, last).await.unwrap_or_else(|fault| {
+    let should_postpone = journal::trim_with(config, outbox, last).await.unwrap_or_else(|fault| {
         log_fault!(warn, fault, "the journal is not trimmed");
         fault.action != Action::Retry
     });
-    if pauses {
+    if should_postpone {
         *next_trim = Instant::now() + SLOW_TRIM_INTERVAL;
     }
 }
@@ -246,11 +260,13 @@ async fn remove(
     config: &RelayOptions,
     (cleaner, outbox): (&mut Cleaner, &mut Tables<'_>),
     (tables, last): (Vec<CleanUp<'_>>, u64),
-    next_walk: &mut Instant,
+    next_scan: &mut Instant,
     views: &StatusViews,
 ) -> Result<u64, Fault> {
     let (until, mut large) = (journal::before_kept_rows(config, last).await?, Vec::new());
-    let (is_walk_due, mut has_walked) = (Instant::now() >= *next_walk, false);
+    let (is_scan_due, mut has_scanned) = (Instant::now() >= *next_scan, false);
+    // A small table is simply scanned. A large one is cleaned below by the ids in the journal if that is possible, and
+    // otherwise by a full scan whenever one is due.
     for table in tables {
         let (name, clean_up) = (table.table, CleanUp { until, ..table });
         if config.retention.mode == Some(RetentionMode::Partitions) {
@@ -265,18 +281,19 @@ async fn remove(
             count(views, name, cleaner.delete(&clean_up).await?);
         } else if journal::deletes_expired_rows(config) {
             large.push(clean_up);
-        } else if is_walk_due {
+        } else if is_scan_due {
             count(views, name, cleaner.delete(&clean_up).await?);
-            has_walked = true;
+            has_scanned = true;
         }
     }
-    if has_walked {
-        *next_walk = Instant::now() + config.retention.keep / SCANS_PER_RETENTION;
+    if has_scanned {
+        *next_scan = Instant::now() + config.retention.keep / SCANS_PER_RETENTION;
     }
     let by_journal = LargeTables { config, cleaner, tables: &large, views };
     if let Some(swept_to) = Box::pin(by_journal.delete(outbox, last, until)).await? {
         return Ok(swept_to);
     }
+    // The journal or an index is missing, so scan the large tables after all.
     for clean_up in &large {
         count(views, clean_up.table, cleaner.delete(clean_up).await?);
     }
@@ -315,7 +332,8 @@ pub fn clean_up<'a>(
     let created_at = table.columns.created_at.as_deref();
     let keep = config.retention.keep;
     let ids = config.outbox.event_ids(table);
-    // Without the time of the insert, the snapshot shows how old a row is.
+    // With a time column, the newest snapshot will do, since the column shows a row's age. Without one, a row is known
+    // to be old enough only if it is visible in a snapshot that is older than `keep`.
     let snapshot = if created_at.is_some() { stored.latest() } else { stored.older_than(keep, Instant::now()) };
     Some(CleanUp {
         table: name,
@@ -327,7 +345,7 @@ pub fn clean_up<'a>(
         until: None,
         stored: &snapshot?.snapshot,
         polled: config.polls().then_some(config.source.slot.as_str()),
-        // A dead letter may be older than the table's id prefix. Then it has the id of its row.
+        // A dead letter from before the table got its id prefix has the plain id of its row, which is used as it is.
         dead: dead.iter().map(|id| ids.row_id(id).unwrap_or(id)).collect(),
     })
 }

@@ -72,7 +72,7 @@ impl RelayHandle {
 pub struct RelayService<'a> {
     config: &'a RelayOptions,
     on_gap: OnGap,
-    /// Whether `on_gap` was used for accepting a gap, which it does only once.
+    /// Whether the main loop has run before. `OnGap::Accept` applies to the first run only.
     has_started: AtomicBool,
     /// The position at which to stop, if this relay runs for `waljet repair`.
     repair_target: Option<RepairTarget>,
@@ -136,35 +136,35 @@ impl<'a> RelayService<'a> {
             let Err(mut failure) = Box::pin(self.publish(gap, traces, shutdown)).await else { return Ok(()) };
             // --accept-gap is about what was found at the start only.
             gap = Gap::Refuse;
-            if Box::pin(self.waits_for_repair(&failure, shutdown)).await? {
+            if Box::pin(self.wait_for_other_repair(&failure, shutdown)).await? {
                 if shutdown.has_begun() {
                     return Ok(());
                 }
                 continue;
             }
             // Why a refill was not possible. It is reported only if no catch-up closes the gap.
-            let mut refusal = None;
+            let mut refill_refusal = None;
             if self.config.why_no_journal().is_none() && catch_ups.needs_refill(&failure.faults) {
                 match Box::pin(self.refill(shutdown, reporter)).await? {
-                    // The stream is whole again, but the gap also needs a catch-up.
-                    RefillOutcome::Completely if !CatchUps::is_closed_by_refill(&failure.faults) => {}
-                    RefillOutcome::Completely | RefillOutcome::ByAnother => continue,
-                    RefillOutcome::Not(why) => refusal = why,
+                    // The stream is whole again, but the gap has another cause too, so go on to the catch-up.
+                    RefillOutcome::Complete if !CatchUps::is_closed_by_refill(&failure.faults) => {}
+                    RefillOutcome::Complete | RefillOutcome::ByAnotherRelay => continue,
+                    RefillOutcome::Impossible(why) => refill_refusal = why,
                     RefillOutcome::Undecidable(fault) => {
                         failure.faults.push(fault);
                         return Err(failure);
                     }
-                    RefillOutcome::Stopped => return Err(stopped_during("refill")),
+                    RefillOutcome::Stopped => return Err(stopped_during_fault("refill")),
                 }
             }
             let begins = catch_ups.begins(&failure.faults);
-            failure.faults.extend(refusal);
+            failure.faults.extend(refill_refusal);
             if !begins {
                 return Err(failure);
             }
             if Box::pin(self.catch_up(failure.faults, &mut catch_ups, shutdown, reporter)).await? == RunOutcome::Stopped
             {
-                return Err(stopped_during("catch-up"));
+                return Err(stopped_during_fault("catch-up"));
             }
         }
     }
@@ -175,13 +175,13 @@ impl<'a> RelayService<'a> {
         self.on_gap == OnGap::CatchUp && self.config.checkpoint.store == CheckpointStore::Postgres
     }
 
-    /// Returns which gaps a catch-up may repair: any, or only those from a changed publication.
+    /// Returns which gaps a catch-up may repair: any, or only those that a changed publication has caused.
     fn policy(&self) -> Policy {
         if self.on_gap == OnGap::CatchUp || self.config.catches_up { Policy::Any } else { Policy::Publication }
     }
 }
 
-fn stopped_during(repair: &str) -> Failure {
+fn stopped_during_fault(repair: &str) -> Failure {
     let what = format!("stopped in the middle of a {repair}: some events are not published yet");
     Fault::new(NOT_DRAINED, what).hint(format!("nothing is lost: the next start repeats the {repair}")).into()
 }

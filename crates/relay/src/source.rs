@@ -153,7 +153,7 @@ impl FiniteSource {
     }
 }
 
-// No source overrides another method that has a default.
+// The trait's methods with defaults are not forwarded, because none of these sources overrides one.
 impl ChangeSource for FiniteSource {
     async fn connect(&mut self, resume: Option<Resume>) -> Result<Identity, Fault> {
         forward!(self, [Wal, Table, Journal], source => source.connect(resume).await)

@@ -49,11 +49,12 @@ impl StandbyReadiness {
                     self.record(rejection.as_ref());
                     rejection.iter().for_each(log_blocking_fault);
                 }
-                CheckResult::Failed(before) => {
+                CheckResult::Failed(previous_fault) => {
                     let preflight = Preflight::make(config, &SharedControlConnection::default()).await;
                     match self.record_preflight(&preflight) {
-                        // Each round logs in several times, and the servers log each rejection.
-                        Some(fault) if fault.code.name() == before.code => {
+                        // The same fault again: back off, since each round logs in several times and the servers log
+                        // each rejection.
+                        Some(fault) if fault.code.name() == previous_fault.code => {
                             sleep(backoff).await;
                             backoff = LOGIN_INTERVAL.min(backoff * 2);
                         }

@@ -42,7 +42,7 @@ pub fn record_existing(config: &RelayOptions, is_new_slot: bool) -> Call<'_, Res
             Some(Checkpoint { stream: None, gap: None, visible: Some(first), .. }) if config.polls() => Some(first),
             _ => return Ok(0),
         };
-        // The user of `init` need not be allowed to read messages.
+        // Ignore a failure to read the stream: the NATS user of `init` need not be allowed to read messages.
         if NatsStreamView::new(config, None).stream().await.is_ok_and(|stream| stream.event.is_some()) {
             let what = format!(
                 "stream {:?} already has events from waljet, so the existing rows may be events that a relay has \
@@ -53,8 +53,9 @@ pub fn record_existing(config: &RelayOptions, is_new_slot: bool) -> Call<'_, Res
                 halt(CATCH_UP, what).hint("a repair without --yes is a dry run that counts the rows it would publish")
             );
         }
-        let stream = end_of(stream_state(config).await?);
-        // The slot is read after the snapshot is taken, so that it shows each of its own rows in that snapshot.
+        let stream = stream_before_relay(stream_state(config).await?);
+        // Take the snapshot first and read the slot afterwards. Otherwise a row that is committed in between would be
+        // in the snapshot but not among the slot's ids, and would be recorded as an earlier row.
         let recording = Recording::begin(&config.source, &[]).await?;
         let in_slot = if config.polls() { Vec::new() } else { ids_in_slot(config).await? };
         let mut rows = 0;
@@ -111,16 +112,19 @@ pub fn warn_of_unread_history<'a>(config: &'a RelayOptions, unsent: Unsent<'a>) 
 
 /// Returns whether a row that meets a condition was written before a time. A row without a time counts.
 async fn has_row_before(config: &RelayOptions, condition: &str, time: &str) -> Result<bool, Fault> {
-    let (config, mut tests) = (config.with_existing_columns().await?, Vec::new());
+    let (config, mut conditions) = (config.with_existing_columns().await?, Vec::new());
     for (table, name) in config.tables() {
         let written = table.columns.created_at.as_deref().map_or_else(|| "NULL".to_owned(), quote_ident);
         let (table, time) = (name.quoted(), quote_literal(time));
-        // The line break ends a comment.
-        tests.push(format!(
+        // The line break ends an SQL comment that the user's condition may end with.
+        conditions.push(format!(
             "EXISTS (SELECT FROM {table} WHERE ({condition}\n) AND ({written} >= {time}::timestamptz) IS NOT TRUE)"
         ));
     }
-    SqlSession::read_only(&config.source.connect).await?.holds("look for old unsent rows", &tests.join(" OR ")).await
+    SqlSession::read_only(&config.source.connect)
+        .await?
+        .holds("look for old unsent rows", &conditions.join(" OR "))
+        .await
 }
 
 async fn ids_in_slot(config: &RelayOptions) -> Result<Vec<String>, Fault> {
@@ -142,7 +146,7 @@ async fn read_slot(config: &RelayOptions, each: impl FnMut(SurveyedEvent<'_>) + 
     let mut source = ReplaySource::new(config.source.clone(), None, to);
     let everything = ReplaySelection { to, ..ReplaySelection::default() };
     let read = Box::pin(survey(&mut source, config.message_options(), &everything, each, |_| {}));
-    let too_long = || {
+    let timeout_fault = || {
         halt(
             CATCH_UP,
             format!(
@@ -151,7 +155,7 @@ async fn read_slot(config: &RelayOptions, each: impl FnMut(SurveyedEvent<'_>) + 
             ),
         )
     };
-    timeout(SLOT_READ_TIMEOUT, read).await.map_err(|_| too_long())??;
+    timeout(SLOT_READ_TIMEOUT, read).await.map_err(|_| timeout_fault())??;
     Ok(())
 }
 
@@ -171,15 +175,16 @@ pub struct Excluded {
 pub fn record_excluded<'a>(config: &'a RelayOptions, condition: &'a str) -> Call<'a, Result<Excluded, Fault>> {
     Box::pin(async move {
         let (source, tables) = (&config.source, Vec::from_iter(config.tables()));
-        let (stored, now) = (checkpoint::load(config).await?, stream_state(config).await?);
+        let (stored, current_stream) = (checkpoint::load(config).await?, stream_state(config).await?);
         // Where the messages from before this relay end: as recorded if a relay has run, and otherwise at the stream's
         // end.
         let stream = if stored.is_some_and(|stored| stored.stream.is_some() || stored.gap.is_some()) {
             EarlierRows::read(source, &tables).await?.stream.unwrap_or_default()
         } else {
-            end_of(now.clone())
+            stream_before_relay(current_stream.clone())
         };
-        // The poller's last transaction may still be marking its rows.
+        // The old poller's last transaction may still be marking rows as sent, so `begin` is given the tables to wait
+        // for.
         let names = Vec::from_iter(source.tables.iter().map(|table| &table.name));
         let (recording, mut rows) = (Recording::begin(source, &names).await?, 0);
         for table in tables {
@@ -189,7 +194,7 @@ pub fn record_excluded<'a>(config: &'a RelayOptions, condition: &'a str) -> Call
             backfill::mark(source, condition).await?;
         }
         recording.commit().await?;
-        Ok(Excluded { rows, stream_has_all: has_all_since(&now, &stream) })
+        Ok(Excluded { rows, stream_has_all: has_all_since(&current_stream, &stream) })
     })
 }
 
@@ -201,10 +206,11 @@ pub fn unfinished_backfill(config: &RelayOptions) -> Call<'_, Option<Fault>> {
 }
 
 /// Returns whether a stream has removed only messages from before the relay.
-pub(crate) fn has_all_since(now: &StreamState, before: &StreamBefore) -> bool {
-    let last_before_relay = if now.created == before.created { before.sequence } else { 0 };
+pub(crate) fn has_all_since(current_stream: &StreamState, before: &StreamBefore) -> bool {
+    let last_before_relay = if current_stream.created == before.created { before.sequence } else { 0 };
     // Either the relay has added nothing, or its first message is still there and none was deleted.
-    now.last <= last_before_relay || now.first <= last_before_relay + 1 && now.deleted == 0
+    current_stream.last <= last_before_relay
+        || current_stream.first <= last_before_relay + 1 && current_stream.deleted == 0
 }
 
 /// Reads the state of the relay's stream.
@@ -213,6 +219,6 @@ pub async fn stream_state(config: &RelayOptions) -> Result<StreamState, Fault> {
     StreamOfJournal::on_client(&client, &config.nats, &config.stream).state().await
 }
 
-fn end_of(stream: StreamState) -> StreamBefore {
+fn stream_before_relay(stream: StreamState) -> StreamBefore {
     StreamBefore { created: stream.created, sequence: stream.last }
 }

@@ -71,7 +71,8 @@ async fn move_timers(
     let mut mover = Mover { views, last_events, repeats: Repeats::default() };
     loop {
         sleep(IDLE_POLL_INTERVAL).await;
-        // A service without timers gets no further connection. A polling relay has none that it could share.
+        // Connect only if the source's connection sees that timers are used, so that a service without them costs no
+        // further connection. A polling relay has no such connection to ask, so it always connects.
         if !views.is_reading() || !(config.polls() || shared.sees_timers().await) {
             continue;
         }
@@ -114,9 +115,9 @@ impl Mover<'_> {
 
     /// Moves timers as they come due, until the statement may be outdated.
     async fn move_as_due(&mut self, timers: &Timers, statement: &MoveStatement) -> Result<(), Fault> {
-        let (planned, lasts) =
+        let (planned_at, plan_lifetime) =
             (Instant::now(), if statement.awaits_upgrade() { BLOCKED_RETRY_DELAY } else { REPLAN_INTERVAL });
-        while self.views.is_reading() && planned.elapsed() < lasts {
+        while self.views.is_reading() && planned_at.elapsed() < plan_lifetime {
             let pause = if self.may_move() {
                 timers.next_due(statement, TIMER_POLL_INTERVAL).await?
             } else {
@@ -128,7 +129,7 @@ impl Mover<'_> {
                 continue;
             }
             match self.drain(timers, statement).await {
-                // The table may have changed.
+                // The outbox table has rejected rows. Its columns may have changed, so leave the loop and plan anew.
                 Ok(Drained { refused: 1.., .. }) => {
                     let hint = hint!(
                         "{} names a rejected timer, and {} shows its error",
@@ -140,7 +141,7 @@ impl Mover<'_> {
                     );
                     break;
                 }
-                // Open transactions have locked the due timers.
+                // Nothing was moved, because open transactions have locked the due timers.
                 Ok(Drained { moved: 0, .. }) => sleep(TIMER_POLL_INTERVAL / 2).await,
                 Ok(_) => {
                     if self.repeats.is_over() {
@@ -157,29 +158,30 @@ impl Mover<'_> {
 
     /// Moves all timers that are due, but not faster than the stream stores their events.
     async fn drain(&self, timers: &Timers, statement: &MoveStatement) -> Result<Drained, Fault> {
-        let (mut all, settled) = (Drained::default(), self.views.settled());
+        let (mut totals, settled) = (Drained::default(), self.views.settled());
         while self.may_move() {
             let moving = timers.move_due(statement);
             let batch = self
                 .last_events
-                .note(self.views, moving, |batch| batch.as_ref().map_or(0, |batch| batch.moved))
+                .track_move(self.views, moving, |batch| batch.as_ref().map_or(0, |batch| batch.moved))
                 .await?;
-            all.moved += batch.moved;
-            all.refused += batch.refused;
+            totals.moved += batch.moved;
+            totals.refused += batch.refused;
             if !batch.is_full || batch.moved == 0 {
                 break;
             }
-            // This query lets the next batch start after this batch's timers, in case skipping over them has become
-            // slow.
+            // The result is not needed. As a side effect, this query lets the next batch start after the timers just
+            // moved, instead of skipping over their dead rows again.
             timers.next_due(statement, TIMER_POLL_INTERVAL).await?;
+            // Backpressure: wait while too many of the moved timers are not yet stored in the stream.
             let began = Instant::now();
-            while self.views.settled() + MAX_UNPUBLISHED_TIMERS < settled + all.moved
+            while self.views.settled() + MAX_UNPUBLISHED_TIMERS < settled + totals.moved
                 && began.elapsed() < BACKPRESSURE_TIMEOUT
             {
                 sleep(BACKPRESSURE_POLL_INTERVAL).await;
             }
         }
-        Ok(all)
+        Ok(totals)
     }
 
     fn may_move(&self) -> bool {

@@ -43,15 +43,15 @@ impl CatchingUp {
 pub(crate) struct Refilling {
     pub(crate) progress: RefillProgress,
     /// The fault that ended the last attempt. The refill will be retried.
-    pub(crate) waits_for: Option<(Code, String)>,
-    /// How to fix the fault in `waits_for`.
+    pub(crate) last_fault: Option<(Code, String)>,
+    /// How to fix the fault in `last_fault`.
     pub(crate) hint: Option<Hint>,
 }
 
 impl Refilling {
     /// Writes the refill's progress into `status`.
     pub(super) fn apply_to(self, status: &mut PipelineStatus) {
-        let state = match (self.waits_for, self.progress) {
+        let state = match (self.last_fault, self.progress) {
             (Some((_, fault)), _) => format!("the refill of lost messages is waiting to retry: {fault}"),
             (None, RefillProgress { total: 0, .. }) => "comparing the stream with the journal".to_owned(),
             (None, RefillProgress { done, total }) => {
@@ -137,7 +137,7 @@ impl From<&Fault> for FaultSummary {
 
 /// Explains why a connected source delivers no events, and how to fix it.
 pub(super) fn source_stall(source: &SourceState, now: Instant, database: &str) -> Option<FaultSummary> {
-    // Rows are being skipped, and the position does not move.
+    // The publication does not send the outbox rows, so the relay sees no events and must not advance its position.
     if let PublicationState::Fault { code, message, hint } = source.publication.clone() {
         return Some(FaultSummary { code, message, hint });
     }
@@ -145,10 +145,10 @@ pub(super) fn source_stall(source: &SourceState, now: Instant, database: &str) -
     if let Some(fault) = source.slot.as_ref().and_then(SlotState::held_up).or_else(invisible) {
         return Some(FaultSummary { code: fault.code.to_string(), message: fault.message, hint: fault.advice });
     }
-    let silent = now.saturating_duration_since(source.refreshed?);
-    (silent >= UNRESPONSIVE_THRESHOLD).then(|| {
+    let silence = now.saturating_duration_since(source.refreshed?);
+    (silence >= UNRESPONSIVE_THRESHOLD).then(|| {
         let why = source.control_fault.as_ref().map(|fault| format!(": {fault}")).unwrap_or_default();
-        let message = format!("the database at {database} has not responded for {} s{why}", silent.as_secs());
+        let message = format!("the database at {database} has not responded for {} s{why}", silence.as_secs());
         FaultSummary { code: SILENT.to_string(), message, hint: None }
     })
 }

@@ -54,8 +54,9 @@ pub struct StatusViews {
     pub(super) holes: Option<watch::Receiver<Option<Holes>>>,
     /// The reader that keeps the built-in store above its size limit.
     pub(super) holder: Option<watch::Receiver<Option<EvictionBlocker>>>,
+    /// The value of `late_reader` in the status. `None` unless the stream is in the built-in store.
     pub(super) late_reader: Option<watch::Receiver<Option<LateReader>>>,
-    /// The result of `shortfall`. `None` unless the stream is in the built-in store.
+    /// Evicted events that a consumer can read only from the store. `None` unless the stream is in the built-in store.
     pub(super) shortfall: Option<watch::Receiver<Option<Shortfall>>>,
     pub(super) metrics: RelayMetrics,
     /// Holds all metrics.
@@ -152,13 +153,13 @@ impl StatusViews {
 
     /// Records which reader blocks the cleanup, and logs a warning when the blockage begins.
     pub(crate) fn set_cleanup_blocker(&self, cleanup_blocker: Option<CleanupBlocker>) {
-        let mut shown = self.cleanup_blocker.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(blocker) = cleanup_blocker.as_ref().filter(|_| shown.is_none()) {
+        let mut current_blocker = self.cleanup_blocker.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(blocker) = cleanup_blocker.as_ref().filter(|_| current_blocker.is_none()) {
             tracing::warn!(code = %RETENTION, hint = %blocker.hint().printed(), "{}", blocker.describe());
             self.process.changes.note(RelayComponent::Relay, Some(RETENTION.name()), blocker.describe());
         }
         self.metrics.set_cleanup_blocker(cleanup_blocker.as_ref());
-        *shown = cleanup_blocker;
+        *current_blocker = cleanup_blocker;
     }
 
     /// Records why the cleanup failed. `None` means that it succeeded.
@@ -241,11 +242,11 @@ impl StatusViews {
         let mut sink = self.sink.clone();
         let mut connected = false;
         while sink.changed().await.is_ok() {
-            let now = sink.borrow_and_update().connected;
-            if connected && !now {
+            let is_connected = sink.borrow_and_update().connected;
+            if connected && !is_connected {
                 self.status_tracker.metrics.reconnects.with_label_values(&["nats"]).inc();
             }
-            connected = now;
+            connected = is_connected;
         }
         std::future::pending().await
     }
@@ -299,8 +300,8 @@ impl StatusViews {
         }
         // Events that are committed during a pause are not received, so the lag counts from the start of the pause.
         if let Some(paused) = self.process.pause.current() {
-            let waits = now().0.saturating_sub(paused.at.0).max(0) as f64 / 1e6;
-            status.lag_seconds = Some(status.lag_seconds.map_or(waits, |lag| lag.max(waits)));
+            let paused_seconds = now().0.saturating_sub(paused.at.0).max(0) as f64 / 1e6;
+            status.lag_seconds = Some(status.lag_seconds.map_or(paused_seconds, |lag| lag.max(paused_seconds)));
         }
         (status, postgres)
     }
@@ -311,7 +312,8 @@ impl StatusViews {
         let Some(source_fault) = status.source.fault.as_ref().map(|fault| fault.code) else { return false };
         let is_slot_taken = source_fault == SLOT_ACTIVE.name();
         match self.process.standby.result() {
-            // An outage affects the active relay too, so it is no reason to replace the standby.
+            // The checks have passed, so this relay can take over if it only waits for the slot. An outage does not
+            // count against it while there is another relay, since that one is affected too.
             CheckResult::Passed(_) => is_slot_taken || is_outage(source_fault) && self.has_other_reader(),
             CheckResult::Failed(FaultSummary { code, message, hint }) if is_slot_taken => {
                 let waiting = status.reason.take().unwrap_or_default();
@@ -334,7 +336,7 @@ impl StatusViews {
         let stands_by = matches!(self.idle(), Some(Idle::StandingBy));
         let mut can_take_over = stands_by || self.assess_standby(&mut status);
         if let Some(paused) = self.process.pause.current() {
-            // The pause would continue after a takeover.
+            // A paused standby would still be paused after a takeover, so it cannot replace the active relay.
             (status.ready, status.code, can_take_over) = (false, None, false);
             (status.reason, status.hint) = pause_reason(&paused, status.lag_bytes.unwrap_or_default());
         }
@@ -351,7 +353,7 @@ impl StatusViews {
             nats: self.sink.borrow().clone(),
             dead_letters,
             refill: self.refilling().map(|refill| refill.progress),
-            refill_fault: self.refilling().and_then(|refill| Some(refill.waits_for?.0)),
+            refill_fault: self.refilling().and_then(|refill| Some(refill.last_fault?.0)),
             stands_by,
             can_take_over,
             clean_up_fault: self.clean_up_fault.lock().unwrap_or_else(PoisonError::into_inner).clone(),

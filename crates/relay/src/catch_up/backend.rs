@@ -58,15 +58,15 @@ pub(super) struct RecoveryServers<O = Arc<RecoveryLock>> {
     pub(super) has_stream: bool,
     /// Whether the counts are for the dry run of a repair.
     pub(super) is_dry_run: bool,
-    /// Where the messages from before the relay end, if that was recorded.
+    /// The stream's last sequence before this relay began to publish to it, if that was recorded.
     pub(super) stream_before: Option<StreamBefore>,
-    /// For each table, the condition that a row is an event that may be missing.
+    /// For each table, an SQL condition that selects the rows that may be missing events. `None` selects all rows.
     pub(super) filters: Vec<Option<String>>,
     /// For each table, the columns that show the age of a row.
     pub(super) ages: Vec<AgeColumns>,
-    /// The relay's slot as it was found.
+    /// The state of the relay's slot at the last `read_server`. `None` if it does not exist, or with polling.
     slot: Option<SlotState>,
-    /// The rows of the snapshot, once it is taken.
+    /// The source that reads the rows of the snapshot. Set by `snapshot`, and moved out by `take_source`.
     source: Option<TableSource>,
 }
 
@@ -82,16 +82,17 @@ impl RecoveryServers<()> {
         let ages = AgeColumns::of(&config.source.connect, &tables).await?;
         let EarlierRows { mut conditions, stream: stream_before, by_condition } =
             Box::pin(EarlierRows::read(&config.source, &tables)).await?;
+        // A comparison of all rows includes the earlier rows, unless a backfill's condition has excluded them.
         if compare == Compare::All && !by_condition {
             conditions.fill(None);
         }
         // A row passes if it was written after the database was copied, and is neither unsent nor an earlier row.
         let filter = |((table, name), earlier): ((&OutboxTable, &TableName), Option<String>)| {
-            let written = table.columns.created_at.as_deref().zip(copied_at.as_deref());
-            let is_new = written.map(|(column, time)| format!("{} >= {time}", quote_ident(column)));
+            let column_and_copy_time = table.columns.created_at.as_deref().zip(copied_at.as_deref());
+            let is_new = column_and_copy_time.map(|(column, time)| format!("{} >= {time}", quote_ident(column)));
             let unsent = unsent.clone().filter(|_| *name == TimerOptions::default_outbox());
-            let is_own = unsent.into_iter().chain(earlier).map(|is| format!("({is}) IS NOT TRUE"));
-            is_new.into_iter().chain(is_own).reduce(|one, other| format!("{one} AND {other}"))
+            let not_excluded = unsent.into_iter().chain(earlier).map(|is| format!("({is}) IS NOT TRUE"));
+            is_new.into_iter().chain(not_excluded).reduce(|one, other| format!("{one} AND {other}"))
         };
         let filters = tables.into_iter().zip(conditions).map(filter).collect();
         let (new_slot, claim, has_stream) = (NewSlot::default(), None, true);
@@ -110,7 +111,7 @@ impl RecoveryServers<()> {
         })
     }
 
-    /// Adds the right to run a catch-up.
+    /// Attaches the recovery lock, which allows a catch-up, and applies the publication's row filters.
     pub(super) fn owned_by(mut self, owner: Arc<RecoveryLock>, new_slot: NewSlot) -> RecoveryServers {
         self.narrow(owner.filters().cloned());
         let Self { config, has_stream, is_dry_run, stream_before, filters, ages, slot, source, .. } = self;
@@ -132,7 +133,7 @@ impl RecoveryServers<()> {
 }
 
 impl<O> RecoveryServers<O> {
-    /// Leaves out the rows that do not meet the condition of their table.
+    /// Adds a further SQL condition to the filter of each table. `None` leaves that table's filter as it is.
     pub(super) fn narrow(&mut self, conditions: impl IntoIterator<Item = Option<String>>) {
         for (filter, condition) in self.filters.iter_mut().zip(conditions) {
             *filter = condition.into_iter().chain(filter.take()).reduce(|one, other| format!("({one}) AND ({other})"));
@@ -155,12 +156,12 @@ impl<O> RecoveryServers<O> {
         if self.is_dry_run && self.config.route.drops_events() {
             let mut source = TableSource::preview(&self.config.source.connect, &self.table_rows(stored)).await?;
             let all = ReplaySelection { to: source.end(), ..ReplaySelection::default() };
-            let note = |event: SurveyedEvent<'_>| {
+            let collect_dropped = |event: SurveyedEvent<'_>| {
                 if let SurveyedEvent::Dropped(id) = event {
                     dropped.insert(IdDigest::of(id));
                 }
             };
-            survey(&mut source, self.config.message_options(), &all, note, |_| {}).await?;
+            survey(&mut source, self.config.message_options(), &all, collect_dropped, |_| {}).await?;
         }
         Ok(dropped)
     }
@@ -177,7 +178,7 @@ impl<O> RecoveryServers<O> {
 }
 
 impl RecoveryServers {
-    /// Takes the rows of the snapshot.
+    /// Moves out the source that reads the snapshot's rows.
     pub(super) fn take_source(&mut self) -> Result<TableSource, Fault> {
         self.source.take().ok_or_else(|| Fault::new(CATCH_UP, "no snapshot of the tables was taken"))
     }
@@ -242,8 +243,8 @@ impl RecoveryBackend for RecoveryServers {
         Ok(())
     }
 
-    // If the relay's slot is `kept`, a temporary slot provides the snapshot. Otherwise the relay's slot is created
-    // anew.
+    // If the relay's slot is still usable (`kept`), it is left alone, and a temporary slot exports the snapshot.
+    // Otherwise the relay's slot is created anew, and exports it.
     async fn snapshot(&mut self, kept: bool, stored: Option<&Visible>) -> Result<TableSnapshot, Fault> {
         let tables = self.table_rows(stored);
         let NewSlot { failover, wait } = self.new_slot;

@@ -48,11 +48,11 @@ pub fn forecast(config: &RelayOptions, stream: StreamFound, needs_table: bool) -
         let last_in_stream = if servers.has_stream { stream_state(config).await?.last } else { 0 };
         let history = identify(&config.source.connect).await?;
         // Whether the lost events would get new sequences instead of their old ones.
-        let republishes = stream != StreamFound::Intact
+        let gets_new_sequences = stream != StreamFound::Intact
             && !config.has_own_broker
             && matches!(journal::how_to_restore(config).await?, Restore::Republish { .. });
         let refill = match table.as_ref().zip(head.as_ref()) {
-            Some((table, head)) if republishes => {
+            Some((table, head)) if gets_new_sequences => {
                 let history = servers.has_stream.then_some(history);
                 Box::pin(journal::count_lost_events(config, (table, head), history)).await?
             }
@@ -65,7 +65,7 @@ pub fn forecast(config: &RelayOptions, stream: StreamFound, needs_table: bool) -
         let is_from_slot = !needs_table && head.is_some();
         let forecast = Forecast {
             history,
-            // Without a journal, a new stream gets all rows.
+            // A new stream without a journal gets all rows, so the checkpoint is then ignored.
             stored: stored.filter(|_| servers.has_stream || head.is_some()),
             journal: table.as_ref().map(|table| table as &dyn Journal).zip(head),
             stream_went_back: stream == StreamFound::WentBack,
@@ -73,7 +73,8 @@ pub fn forecast(config: &RelayOptions, stream: StreamFound, needs_table: bool) -
             in_doubt: config.in_doubt,
         };
         let counted = Box::pin(forecast.count(&mut servers)).await?;
-        // Events that come from the slot are certain, and so is their order.
+        // If the missing events can be read from the slot, none is in doubt and their order is known. Only the number
+        // of rows is then reported.
         let counted = if is_from_slot { Missing { rows: counted.rows, ..Missing::default() } } else { counted };
         Ok(Missing { refill, ..counted })
     })

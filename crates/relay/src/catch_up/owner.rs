@@ -38,7 +38,7 @@ impl RecoveryLock {
                 RelayCheckpointStore::Postgres(_) => {
                     RelayCheckpointStore::Postgres(Box::new(lock.checkpoints(&config.source)))
                 }
-                elsewhere => elsewhere,
+                other_store => other_store,
             };
             return Ok(Self::Slot(Box::new(lock), Box::new(store)));
         }
@@ -70,8 +70,8 @@ impl RecoveryLock {
 
     /// Returns the publication's row filter for each table, followed by `None` without end. Polling has no filters.
     pub(super) fn filters(&self) -> impl Iterator<Item = &Option<String>> {
-        let known = if let Self::Slot(lock, _) = self { lock.filters() } else { &[] };
-        known.iter().chain(std::iter::repeat(&None))
+        let row_filters = if let Self::Slot(lock, _) = self { lock.filters() } else { &[] };
+        row_filters.iter().chain(std::iter::repeat(&None))
     }
 
     /// Returns what a polling relay found when it took the lease.
@@ -134,7 +134,7 @@ impl Checkpoints for RecoveryLock {
                 RelayCheckpointStore::Nats(bucket) => Box::pin(bucket.save_under(lock, checkpoint, replace)).await,
                 store => store.save(checkpoint, replace).await,
             },
-            // The catch-up reads the rows of all recorded rounds.
+            // Keep no recorded polling rounds: the catch-up reads the rows of all of them itself.
             Self::Poll(leased) => leased.database.replace(checkpoint, &[]).await,
         }
     }

@@ -24,7 +24,7 @@ pub(super) type OnPass = Box<dyn Fn(&Arc<StatusViews>) + Send + Sync>;
 /// Publishes what the passes find missing.
 pub(super) struct PassPublisher<'a> {
     pub(super) servers: &'a RecoveryServers,
-    /// The relay that reads the tables, and the number of rows to read.
+    /// The relay that reads the tables, and the number of rows to read. `None` once that pass has begun.
     pub(super) tables: Option<(AssembledRelay<FiniteSource>, u64)>,
     /// Holds the checkpoint of the passes in memory.
     pub(super) store: PassStore,
@@ -64,7 +64,8 @@ impl PassPublisher<'_> {
         match Box::pin(drive(relay, self.on_error, self.shutdown, &mut |_| views.mark_alive())).await {
             Ok((RunOutcome::Done, _)) => Ok(Passed::All),
             Ok((RunOutcome::Stopped, _)) => Ok(Passed::Stopped),
-            // The slot cannot decode this range, but the plan allows for moving it past the range.
+            // The publication did not exist in this range, so the slot cannot decode it. If the plan allows moving the
+            // slot past the range, this is no failure.
             Err(failure) if slot.goes_past && failure.faults.iter().all(|fault| fault.code == PUBLICATION_MISSING) => {
                 Ok(Passed::Blocked)
             }
@@ -83,7 +84,7 @@ impl Passes for PassPublisher<'_> {
             Pass::FormerTables(slot, to) => {
                 let source = self.servers.slot_source(&slot, to);
                 let source = match &self.servers.owner.server().publication {
-                    Some(now) => source.skipping_tables_of(now),
+                    Some(current_fingerprint) => source.skipping_tables_of(current_fingerprint),
                     None => source,
                 };
                 self.slot(slot, source).await

@@ -87,7 +87,8 @@ impl<O> RecoveryServers<O> {
         let is_warning = |check| matches!(check, Some(Check { finding: Finding::Warning { .. }, .. }));
         match Box::pin(store.list(scope, each)).await {
             Err(fault) if fault.code == DEAD_LETTERS_MISSING => Ok(()),
-            // A role may lack the privileges for a table that was never used. The check of the store then only warns.
+            // A role may lack the privileges for a dead-letter table that was never used. The store's check then gives
+            // only a warning, and the store counts as empty.
             Err(_) if is_warning(store.check(&SharedControlConnection::default()).await) => Ok(()),
             listed => listed,
         }

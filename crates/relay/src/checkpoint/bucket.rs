@@ -80,12 +80,13 @@ impl Checkpoints for NatsStore {
     async fn load(&self) -> Result<Option<Checkpoint>, Fault> {
         let stored = self.bucket.load().await?;
         let (None, Some(relay)) = (&stored, &self.relay) else { return Ok(stored) };
-        // With any other action, the relay would treat the store as unusable and start without it.
+        // There is no checkpoint: either this is a first start, or NATS has lost it. If finding out fails, force a
+        // retry. With any other action, the relay would treat the store as unusable and start without it.
         let slot = Box::pin(slot_position_if_events_lost(relay))
             .await
             .map_err(|fault| Fault { action: Action::Retry, ..fault })?;
         let Some(slot) = slot else { return Ok(None) };
-        // Another relay may just have begun.
+        // Another relay may have started and saved a checkpoint during the queries above, so read the key once more.
         Ok(self.bucket.load().await?.or_else(|| Some(after_lost_checkpoint(slot, now()))))
     }
 

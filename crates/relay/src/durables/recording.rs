@@ -30,11 +30,11 @@ pub(crate) async fn run(config: &RelayOptions, shared: SharedConnection, views: 
     let (mut interval, mut has_warned) = (STARTUP_INTERVAL, false);
     loop {
         sleep_until(next_aligned_tick(interval)).await;
-        // Consumers skip a hole (a lost message in the middle of the stream), so its repair needs their earlier
-        // positions.
+        // Do not record while the stream has a hole (a lost message in its middle). Consumers skip the hole, and its
+        // repair needs the positions that they had before.
         let is_publishing = views.is_reading() && views.sink.borrow().connected && views.holes().is_none();
         let Some(checkpoint_sequence) = views.checkpoint().stream_sequence.filter(|_| is_publishing) else {
-            // Another relay may write the record meanwhile.
+            // This relay is not publishing, so another one may write the record. Forget the cached copy.
             (recorder.admin, recorder.stored, interval) = (None, None, STARTUP_INTERVAL);
             continue;
         };
@@ -78,6 +78,7 @@ impl ConsumerRecorder<'_> {
         else {
             return Ok(());
         };
+        // Write only a changed record. The database refuses it while a pending refill still needs the old one.
         if self.stored.as_ref() == Some(&record)
             || !self.journal.store_durable_consumers(&record.to_json(), &record.stream_created).await?
         {
@@ -103,8 +104,9 @@ fn next_record(
         return None;
     }
     for consumer in record.consumers.values_mut() {
-        // A refill guarantees the old sequences only up to the checkpoint. And the built-in store is refilled from the
-        // lowest ack floor, which a consumer with a rarely matching filter would otherwise hold back.
+        // A refill guarantees the old sequences only up to the checkpoint, so a higher ack floor is lowered to it. In
+        // the built-in store, a consumer with nothing left to read is also raised to it: that store is refilled from
+        // the lowest ack floor, and a consumer whose filter rarely matches would keep that floor low for no reason.
         if consumer.ack_floor > checkpoint_sequence || has_own_broker && consumer.is_caught_up {
             consumer.ack_floor = checkpoint_sequence;
         }

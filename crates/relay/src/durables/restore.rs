@@ -67,15 +67,16 @@ impl<'a> ConsumerRestore<'a> {
             // A service that has recreated its consumer keeps the settings that it has now.
             let existing = present.record.consumers.get(name);
             // The first message that the consumer has not acknowledged, and that the stream can have.
-            let next = present.first_sequence.max(lost.ack_floor + 1);
+            let start_sequence = present.first_sequence.max(lost.ack_floor + 1);
+            // An existing consumer that already continues the lost one is left alone. Any other is moved or created.
             let positioned = match (existing, self.admin.restore_blocker(existing.unwrap_or(lost))) {
                 (Some(existing), _) if existing.continues(lost) => Ok(()),
                 (_, Some(reason)) => {
                     self.skipped.push(skip(reason));
                     continue;
                 }
-                (Some(existing), None) => self.admin.move_to(name, existing, next).await,
-                (None, None) => self.admin.create_at(name, lost, next).await,
+                (Some(existing), None) => self.admin.move_to(name, existing, start_sequence).await,
+                (None, None) => self.admin.create_at(name, lost, start_sequence).await,
             };
             match positioned {
                 Ok(()) => self.positioned.push(name.clone()),
@@ -100,7 +101,7 @@ impl<'a> ConsumerRestore<'a> {
         if self.record.is_truncated {
             warn!(code = %REFILL, stream, "only the first {MAX_RECORDED_CONSUMERS} durable consumers were recorded");
         }
-        self.skipped.iter().for_each(warn_of);
+        self.skipped.iter().for_each(warn_not_restored);
         consumers > 0
     }
 
@@ -108,7 +109,7 @@ impl<'a> ConsumerRestore<'a> {
     /// to other events, so any consumer positioned beyond the end is moved back.
     pub(crate) async fn abandon(self, stream: &StreamState) -> Result<(), Fault> {
         let last_sequence = stream.last;
-        // An interrupted attempt may have placed consumers too, so only NATS knows where they are.
+        // An earlier, interrupted attempt may have positioned consumers too, so ask NATS instead of `self.positioned`.
         let present = match self.admin.list(usize::MAX).await {
             Ok(present) => present.record.consumers,
             Err(fault) if fault.code == PERMISSION => BTreeMap::new(),
@@ -122,7 +123,7 @@ impl<'a> ConsumerRestore<'a> {
                     Ok(()) => {}
                 }
             }
-            warn_of(&ConsumerReport::without_position(self.stream, name, lost, stream.removes_consumed));
+            warn_not_restored(&ConsumerReport::without_position(self.stream, name, lost, stream.removes_consumed));
         }
         Ok(())
     }
@@ -133,7 +134,7 @@ fn is_transient(fault: &Fault) -> bool {
     [DISCONNECTED, TIMEOUT, STREAM_LEADERLESS, JETSTREAM_UNAVAILABLE].contains(&fault.code)
 }
 
-fn warn_of(consumer: &ConsumerReport) {
+fn warn_not_restored(consumer: &ConsumerReport) {
     warn!(
         code = %REFILL,
         consumer = consumer.name,

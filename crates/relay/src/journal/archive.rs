@@ -24,7 +24,7 @@ use waljet_stream::{Absences, Archive, Excerpt, Extent, Message, PackedHeaders, 
 use super::originals::OriginalMessages;
 use crate::RelayOptions;
 
-/// Limits of one excerpt, in rows and in bytes. Readers share one connection, so each request must be short.
+/// Limits of one excerpt, in rows and in bytes. Readers share one connection, so a long request would delay the others.
 const MAX_EXCERPT_ROWS: u64 = 1024;
 const MAX_EXCERPT_BYTES: usize = 4 << 20;
 /// The maximum number of sequences in an excerpt that has only ids.
@@ -147,12 +147,16 @@ impl ArchiveReader {
 
     /// Serves requests in order. It never waits for a reader, so a slow reader cannot keep a snapshot open.
     async fn serve(self: Arc<Self>, mut requests: mpsc::Receiver<ExcerptRequest>) {
+        // The outer loop waits with no connection. The inner loop reuses one until no request comes for `IDLE_TIMEOUT`.
         while let Some(first) = requests.recv().await {
             let (mut outbox, mut next) = (OriginalMessages::new(&self.config), Some(first));
             while let Some((range, part, reply)) = next {
                 outbox.part = part;
-                let late = |_| Err(Fault::new(JOURNAL, format!("the outbox was not read within {EXCERPT_TIMEOUT:?}")));
-                let read = timeout(EXCERPT_TIMEOUT, Box::pin(self.read(range, &mut outbox))).await.unwrap_or_else(late);
+                let on_timeout =
+                    |_| Err(Fault::new(JOURNAL, format!("the outbox was not read within {EXCERPT_TIMEOUT:?}")));
+                let read =
+                    timeout(EXCERPT_TIMEOUT, Box::pin(self.read(range, &mut outbox))).await.unwrap_or_else(on_timeout);
+                // After a fault or a timeout, the connection may be in the middle of a query, so replace it.
                 if read.is_err() {
                     outbox = OriginalMessages::new(&self.config);
                 }
@@ -163,6 +167,7 @@ impl ArchiveReader {
         }
     }
 
+    /// Rebuilds the messages of `range`. The excerpt ends early if it reaches the limit of rows or bytes.
     async fn read<'a>(
         &'a self,
         range: RangeInclusive<u64>,
@@ -193,7 +198,8 @@ fn excerpt(head: &Head, range: RangeInclusive<u64>, messages: Vec<Message>) -> E
     let (last, mut lost) = (*range.end(), Vec::<(u64, u64)>::new());
     let mut present = messages.iter().map(|message| message.position.sequence).peekable();
     for sequence in range.filter(|at| present.next_if_eq(at).is_none() && !head.is_deleted(*at)) {
-        let first = lost.pop_if(|(_, before)| *before + 1 == sequence).map_or(sequence, |(first, _)| first);
+        // Extend the previous range (first and last sequence) if it ends right before this sequence.
+        let first = lost.pop_if(|(_, range_end)| *range_end + 1 == sequence).map_or(sequence, |(first, _)| first);
         lost.push((first, sequence));
     }
     Excerpt { messages, lost, last }

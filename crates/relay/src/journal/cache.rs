@@ -14,19 +14,19 @@ use crate::RelayOptions;
 /// How long the relay waits for the database of another service.
 const OTHER_DATABASE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Returns the cache, if the stream is one.
+/// Returns the cache if the stream is in the built-in store, and otherwise `None`.
 pub(super) fn cache(config: &RelayOptions) -> Option<Cache> {
     let other_databases = Mutex::new(vec![Vec::new(); config.reader_databases.len()]);
     Some(Cache::new(capacity(config)?, CacheBacking { config: config.clone(), other_databases }))
 }
 
-/// Returns the stream's size limit, if the stream is a cache.
+/// Returns how much the stream may hold before old events are evicted. `None` unless it is in the built-in store.
 pub(crate) fn capacity(config: &RelayOptions) -> Option<Capacity> {
-    // At `nats.max_bytes`, the stream rejects new messages.
-    let of_stream = Capacity(config.stream.max_bytes.unwrap_or(u64::MAX));
-    config
-        .has_own_broker
-        .then(|| config.max_store.map_or(Capacity::ALL, |max_bytes| Capacity::of_directory(max_bytes).min(of_stream)))
+    // At `nats.max_bytes`, the stream rejects new messages, so eviction has to keep it below that limit too.
+    let stream_limit = Capacity(config.stream.max_bytes.unwrap_or(u64::MAX));
+    config.has_own_broker.then(|| {
+        config.max_store.map_or(Capacity::ALL, |max_bytes| Capacity::of_directory(max_bytes).min(stream_limit))
+    })
 }
 
 /// The database behind the cache. It keeps no connection open, since evictions are rare.
@@ -51,13 +51,13 @@ impl Backing for CacheBacking {
             let targets = ReadTargets::ForEviction(target_replays);
             let mut all = reader_positions(&source.connect, &stream.stream, Some(targets)).await?;
             let mut other_databases = self.other_databases.lock().await;
-            for (database, known) in reader_databases.iter().zip(other_databases.iter_mut()) {
-                if let Ok(Ok(read)) =
+            for (database, last_known) in reader_databases.iter().zip(other_databases.iter_mut()) {
+                if let Ok(Ok(positions)) =
                     timeout(OTHER_DATABASE_TIMEOUT, reader_positions(database, &stream.stream, None)).await
                 {
-                    *known = read;
+                    *last_known = positions;
                 }
-                all.extend_from_slice(known);
+                all.extend_from_slice(last_known);
             }
             Ok(all)
         })

@@ -24,7 +24,7 @@ const NAME: &str = "journal";
 const WITHOUT_NOTES: &str = "nats.notes is false, so only readers with access to the journal wait for a refill: after \
     a loss, another service's dispatcher and the Rust crate without a dispatcher stop at a gap";
 /// How many of the newest messages are sampled, and how many bytes of journal pages are read for the sample.
-const SAMPLE: u64 = 1000;
+const SAMPLE_MESSAGES: u64 = 1000;
 const SAMPLE_BYTES: usize = 512 * 1024;
 /// The sampled messages are rebuilt, newest first, until they total this many bytes.
 const MEASURED_BYTES: usize = 64 << 20;
@@ -41,14 +41,14 @@ pub(crate) async fn check_access(config: &RelayOptions, shared: Option<SharedCon
 pub fn checks(config: &RelayOptions) -> Call<'_, Vec<Check>> {
     Box::pin(async move {
         match config.why_no_journal() {
-            Some(setting) => vec![off(setting)],
+            Some(setting) => vec![journal_off_check(setting)],
             None if check_access(config, None).await.is_some() => Vec::new(),
             None => check_stream(config).await.unwrap_or_default(),
         }
     })
 }
 
-fn off(reason: &str) -> Check {
+fn journal_off_check(reason: &str) -> Check {
     Check::good(NAME, format!("off, because {reason}: if NATS loses messages, the relay cannot refill the stream"))
 }
 
@@ -60,19 +60,19 @@ async fn check_stream(config: &RelayOptions) -> Result<Vec<Check>, Fault> {
     let Some(journal) = table(config, None) else { return Ok(Vec::new()) };
     let head = usable_head(&journal).await?.filter(|head| head.stream == state.name);
     // A relay in `auto` mode chooses its mode at the start, and the journal shows what it has chosen.
-    let no_refill = match (&state.unsuitable, config.why_no_refill()) {
+    let no_refill_reason = match (&state.unsuitable, config.why_no_refill()) {
         (Some(setting), _) => Some(format!("stream {:?} has {setting}", state.name)),
         (None, Some(setting)) => Some(setting.to_owned()),
         (None, None) => {
             head.as_ref().filter(|head| head.is_record_only).map(|_| "the relay publishes in lanes mode".to_owned())
         }
     };
-    let mut checks = vec![match (&no_refill, &head) {
+    let mut checks = vec![match (&no_refill_reason, &head) {
         (Some(reason), _) => Check::good(NAME, format!("{}, because {reason}", JournalMode::Record.describe())),
         (None, Some(head)) => extent(&journal, head).await?,
         (None, None) => Check::good(NAME, "on; the relay begins writing it when it starts"),
     }];
-    if no_refill.is_some() {
+    if no_refill_reason.is_some() {
         return Ok(checks);
     }
     if !config.stream.notes {
@@ -91,7 +91,7 @@ async fn check_stream(config: &RelayOptions) -> Result<Vec<Check>, Fault> {
         checks.push(Check::warning(NAME, message, hint));
     }
     checks.extend(holes(config).await?.map(|holes| Check::warning(NAME, holes.describe(), holes.hint)));
-    checks.extend(removed_rows(config, &state));
+    checks.extend(check_row_retention(config, &state));
     checks.extend(waljet_jetstream::check_for_refill(&config.nats, &state.name).await?);
     match Box::pin(check_rows(config, &state)).await {
         Ok(check_rows) => checks.extend(check_rows),
@@ -121,12 +121,13 @@ async fn check_rows(config: &RelayOptions, state: &StreamState) -> Result<Vec<Ch
     let rules = id_rules(config).await?;
     let mut lookup = RowLookup::open(&config.source, &config.outbox).await?.with_id_rules(&rules, &config.outbox);
     let mut checks = Vec::new();
-    for (table, create) in lookup.without_index() {
+    for (table, create_index_sql) in lookup.without_index() {
         let message = format!(
             "no index finds the rows of table {table} by their ids: restoring lost messages (a refill) would scan the \
              whole table repeatedly"
         );
-        let hint = create.unwrap_or_else(|| "give the id the type uuid, bigint or text, and an index".to_owned());
+        let hint =
+            create_index_sql.unwrap_or_else(|| "give the id the type uuid, bigint or text, and an index".to_owned());
         checks.push(Check::warning(NAME, message, hint));
     }
     let entries = newest_entries(config, state).await?;
@@ -154,7 +155,7 @@ async fn check_sizes(config: &RelayOptions, mut entries: Vec<JournalEntry>) -> R
     }
     let stream = &config.stream.stream;
     let Some(limit) = waljet_jetstream::largest_message(&config.nats, stream).await else { return Ok(None) };
-    let (mut outbox, mut measured) = (OriginalMessages::new(config), 0);
+    let (mut outbox, mut measured_bytes) = (OriginalMessages::new(config), 0);
     entries.reverse();
     outbox.look_up(&entries).await?;
     for (index, entry) in entries.iter().enumerate() {
@@ -169,8 +170,8 @@ async fn check_sizes(config: &RelayOptions, mut entries: Vec<JournalEntry>) -> R
             let hint = "raise max_payload of the server or max_msg_size of the stream, or shorten the event's row";
             return Ok(Some(Check::warning(NAME, message, hint)));
         }
-        measured += size;
-        if measured > MEASURED_BYTES {
+        measured_bytes += size;
+        if measured_bytes > MEASURED_BYTES {
             break;
         }
     }
@@ -181,18 +182,19 @@ async fn check_sizes(config: &RelayOptions, mut entries: Vec<JournalEntry>) -> R
 async fn newest_entries(config: &RelayOptions, state: &StreamState) -> Result<Vec<JournalEntry>, Fault> {
     let Some(journal) = table(config, None) else { return Ok(Vec::new()) };
     let Some(head) = journal.head().await?.filter(|head| head.stream == state.name) else { return Ok(Vec::new()) };
-    let from = head.end.saturating_sub(SAMPLE - 1).max(head.floor).max(state.first);
+    let from = head.end.saturating_sub(SAMPLE_MESSAGES - 1).max(head.floor).max(state.first);
     let pages = journal.pages(from, SAMPLE_BYTES).await?;
-    // Our own cleanup may have removed the rows of old pages. A row is older than its commit, hence the margin.
+    // If the cleanup is on, skip the pages whose rows it may have deleted on purpose. Only pages younger than half of
+    // `retention.keep` are used, because a row is older than its commit.
     let keep = i64::try_from((config.retention.keep / 2).as_micros()).unwrap_or(i64::MAX);
     let kept_since = config.retention.mode.map(|_| Timestamp(waljet_job::now().0.saturating_sub(keep)));
-    let young = pages.iter().filter(|page| page.oldest_row_at >= kept_since);
+    let recent_pages = pages.iter().filter(|page| page.oldest_row_at >= kept_since);
     // If the stream has other publishers, only the pages of what this relay has sent count.
-    let own = young.filter(|page| !head.is_shared || page.source() == PageSource::Sent);
+    let own_pages = recent_pages.filter(|page| !head.is_shared || page.source() == PageSource::Sent);
     let needs_row = |entry: &JournalEntry| {
         entry.origin == EntryOrigin::Row && !entry.id.is_empty() && !head.is_deleted(entry.sequence)
     };
-    Ok(own
+    Ok(own_pages
         .filter_map(JournalPage::entries)
         .flatten()
         .filter(|entry| entry.sequence >= from && needs_row(entry))
@@ -200,7 +202,7 @@ async fn newest_entries(config: &RelayOptions, state: &StreamState) -> Result<Ve
 }
 
 /// Warns if cleanup removes the rows of messages that the stream still has.
-fn removed_rows(config: &RelayOptions, state: &StreamState) -> Option<Check> {
+fn check_row_retention(config: &RelayOptions, state: &StreamState) -> Option<Check> {
     let keep = config.retention.mode.filter(|_| !config.retention.stream).map(|_| config.retention.keep)?;
     let kept = match state.max_age {
         Some(age) if age <= keep => return None,

@@ -81,30 +81,31 @@ pub(crate) async fn count_lost_events(
         stored =
             waljet_jetstream::ids_since(&client, &config.nats, (&stream.stream, &stream.subject_space), &from).await?;
     }
-    let (mut reader, mut lost, mut has_seen_stored) =
+    let (mut reader, mut lost, mut has_reached_stream) =
         (JournalReader::new(journal, None, head.floor..=head.end), 0, false);
     while let Some(entries) = reader.next_entries().await? {
         for entry in entries.iter().filter(|entry| !entry.id.is_empty() && !head.is_deleted(entry.sequence)) {
             if !stored.contains(&IdDigest::of(&entry.id)) {
                 lost += 1;
-            } else if !has_seen_stored {
-                // The stream's limits have removed the events before its oldest one.
-                (lost, has_seen_stored) = (0, true);
+            } else if !has_reached_stream {
+                // This is the oldest event that the stream still has. The ones before it were removed by the
+                // stream's limits, not lost, so start counting again.
+                (lost, has_reached_stream) = (0, true);
             }
         }
     }
     Ok(lost)
 }
 
-/// Returns the fault for a stream that lacks its newest events, although it has reached the sequence in `seen`, the
-/// checkpoint's record of the stream.
-pub(crate) async fn lost_end(
+/// Returns a fault if the stream lacks its newest events although its last sequence looks right. `recorded_mark` is
+/// the stream's state according to the checkpoint, and `current_mark` is its state now.
+pub(crate) async fn detect_lost_tail(
     config: &RelayOptions,
-    seen: &StreamMark,
-    now: &StreamMark,
+    recorded_mark: &StreamMark,
+    current_mark: &StreamMark,
 ) -> Result<Option<Fault>, Fault> {
     let Some(table) = table(config, None).filter(|_| !config.has_own_broker) else { return Ok(None) };
     let client = waljet_jetstream::connect(&config.nats).await?;
     let stream = StreamOfJournal::on_client(&client, &config.nats, &config.stream);
-    journal::lost_end(&table, &stream, (Some(seen), now.event), waljet_job::now()).await
+    journal::lost_end(&table, &stream, (Some(recorded_mark), current_mark.event), waljet_job::now()).await
 }

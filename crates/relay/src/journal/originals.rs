@@ -24,12 +24,13 @@ pub(crate) struct OriginalMessages<'a> {
     pub(super) part: Part,
     /// How the journal's event ids were made from row ids, if the caller has already read that.
     pub(super) id_rules: Option<Vec<IdRule>>,
-    /// Opened for the first lost event. Many refills have nothing to do, and need no access to the tables.
+    /// The row lookup, and what turns its rows into messages. Opened for the first lost event, since many refills have
+    /// nothing to do and need no access to the tables.
     tables: Option<(RowLookup, Restorer)>,
-    /// The task of [`open_ahead`](Self::open_ahead).
+    /// The task that `open_ahead` has started to open `tables` in the background, if any.
     opening: JoinSet<Result<(RowLookup, Restorer), Fault>>,
     dead_letters: RelayDeadLetters,
-    /// The dead letters among the entries that are looked up.
+    /// The dead letters of the entries that the last `look_up` was given.
     letters: HashMap<EventIdentity, DeadLetterRecord>,
 }
 
@@ -103,6 +104,7 @@ impl Originals for OriginalMessages<'_> {
     }
 }
 
+/// Returns the key by which an entry's dead letter is found: its WAL position and commit time.
 fn dead_letter_key(entry: &JournalEntry) -> EventIdentity {
     (entry.position.commit_lsn, entry.position.ordinal, entry.commit_time)
 }

@@ -65,10 +65,11 @@ pub(crate) async fn refill(
         let positioned_at = now();
         let refilled = refill.repair((&broker, &stored), (policy, now()), on_progress).await;
         match consumers {
-            // The next attempt continues the refill.
+            // After a temporary fault, leave the consumers as they are: the next attempt continues the refill.
             _ if refilled.as_ref().is_err_and(|fault| fault.action == Action::Retry) => {}
             Some(mut consumers) if matches!(refilled, Ok(Ok(_) | Err(RefillBlockReason::DeadLettersAreLost))) => {
-                // A journal with missing pages can still be enough, if their messages have expired.
+                // The consumers were not positioned in advance if the journal lacked pages. The refill has succeeded
+                // anyway (their messages had expired), so position them now.
                 if !consumers.has_positioned() {
                     Box::pin(consumers.position_consumers()).await?;
                 }
@@ -76,7 +77,8 @@ pub(crate) async fn refill(
                     process.note_consumers_restored(positioned_at);
                 }
             }
-            // Unless the policy allows a catch-up, the relay stops here, so no sequence is given to another event.
+            // The refill has failed, and a catch-up may now give the lost sequences to other events, so move the
+            // consumers back. With `RefillPolicy::None` the relay stops instead, and the positions stay valid.
             Some(consumers) if policy != RefillPolicy::None => {
                 Box::pin(consumers.abandon(&stream_state(config).await?)).await?;
             }
@@ -88,8 +90,8 @@ pub(crate) async fn refill(
                 let sink = JetStreamSink::new(config.nats.clone(), config.stream.clone(), lane);
                 // The other sink stays open, since `stream` uses its connection.
                 let (journal, stream, originals) = (&journal, &stream, OriginalMessages::new(config));
-                let mut again = Refill { journal, stream, sink, originals, cache: None };
-                Box::pin(again.republish((&broker, &stored), (block_reason, policy, now()), on_progress)).await?
+                let mut republisher = Refill { journal, stream, sink, originals, cache: None };
+                Box::pin(republisher.republish((&broker, &stored), (block_reason, policy, now()), on_progress)).await?
             }
             repaired => repaired.map(drop),
         };
@@ -126,8 +128,8 @@ async fn restore_consumers<'a>(
     let stream = StreamOfJournal::on_client(&client, &config.nats, &config.stream);
     let state = stream.state().await?;
     let is_replaced = checkpoint.stream.as_ref().is_some_and(|lost| lost.created != state.created);
-    // Unless the policy allows it, a refill of a new stream only resumes one that was interrupted.
-    // `first > last` means that the stream is empty, so no refill has begun.
+    // With `RefillPolicy::None`, a new stream is refilled only if an earlier refill was interrupted. An empty stream
+    // (`first > last`) shows that none has begun.
     if !is_replaced || policy == RefillPolicy::None && state.first > state.last {
         return Ok(None);
     }

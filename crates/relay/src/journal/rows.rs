@@ -36,9 +36,9 @@ impl OutboxRows for Tables<'_> {
                 }
             };
             let found = lookup.exist(entries).await?;
-            // The events of logical messages and of other relays never had a row.
+            // If logical messages are enabled, an event without a known id prefix may be one, and never had a row.
             let has_only_rows = self.config.outbox.message_prefix.is_none();
-            // An id with an unknown prefix cannot be looked up, so its row is assumed to exist.
+            // Otherwise an id with an unknown prefix cannot be looked up, so its row is assumed to exist.
             let may_exist =
                 |entry: &JournalEntry| has_only_rows && !entry.id.is_empty() && lookup.has_unknown_prefix(entry);
             Ok(entries.iter().zip(found).map(|(entry, is_found)| is_found || may_exist(entry)).collect())

@@ -18,7 +18,7 @@ use crate::RelayOptions;
 pub struct StandbyStream<'a> {
     config: &'a RelayOptions,
     journal: JournalTable,
-    /// The end of the journal when the stream was last filled.
+    /// The journal's last sequence when the stream was last filled. `None` before the first fill.
     filled_to: Option<u64>,
 }
 
@@ -54,13 +54,14 @@ impl<'a> StandbyStream<'a> {
         let stream = sink.stream_of_journal().of_built_in_server();
         let mut refill =
             Refill { journal, stream: &stream, sink, originals: OriginalMessages::new(config), cache: cache(config) };
-        // The journal is not empty, so rows will be needed.
+        // The journal is not empty, so rows will be needed: connect to their tables in the background now.
         if head.end >= head.floor {
             refill.originals.open_ahead(head.id_rules.clone());
         }
         let filled = Box::pin(refill.fill_spare((head.end, now()), on_progress)).await?;
         let state = stream.state().await?;
-        // Messages that the stream already has belong to another numbering than the journal's.
+        // The stream is unusable if its messages were numbered by an earlier journal, in which the same sequences meant
+        // other events.
         if filled == Err(RefillBlockReason::SequencesAreUsed) || state.history != head.history && state.last > 0 {
             return Ok(Filled::Outdated);
         }

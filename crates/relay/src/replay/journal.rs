@@ -90,7 +90,8 @@ pub(super) struct Range {
 #[derive(Default)]
 pub(super) struct Count {
     pub(super) survey: Survey,
-    /// The events whose rows are gone. `None` if no row was read: these events are in `survey` then.
+    /// The number of events whose rows are gone. `None` if no row was read, in which case `survey` includes such
+    /// events.
     pub(super) gone: Option<u64>,
     pub(super) omitted: Omitted,
     /// The latest event in the range.
@@ -127,26 +128,28 @@ impl JournalSnapshot {
         self.stream.is_some() && !self.head.is_record_only
     }
 
-    /// Finds the range of a request. That reads the whole journal, since any part of it may have the same LSNs.
+    /// Finds the range of a request. This reads the whole journal, since the same LSNs may occur in several parts of
+    /// it.
     pub(super) async fn find(
         self,
         relay: &RelayOptions,
         request: &ReplayRequest,
         reporter: &dyn Reporter,
     ) -> Result<Range, Fault> {
-        let moment = CommitPoint::now(relay).await?;
+        let search_start = CommitPoint::now(relay).await?;
         let bound = request.from_lsn.unwrap_or(Bound::FIRST);
         let (mut from, mut to) = (Locator::new(bound), request.to_lsn.map(Locator::new));
         let first = self.first_sequence(relay, request).await?;
         self.scan(first..=self.head.end, (&mut from, &mut to), reporter).await?;
-        // The journal is written once a second, so it may lack the newest events.
-        let (stored, is_current) = moment.wait(relay).await?;
+        // The journal is written once a second, so it may lack the newest events. Give the relay time to store what was
+        // committed before this search began, and then scan what was added.
+        let (stored, has_relay_caught_up) = search_start.wait(relay).await?;
         let mark = stored.as_ref().and_then(|stored| stored.stream.as_ref());
         let mut last = mark.map_or(0, |mark| mark.last_sequence).max(self.head.end);
         if self.head.is_record_only {
             // A record-only journal does not use stream sequences, so the stream cannot supply the newest events.
             last = self.journal.head().await?.map_or(last, |head| head.end.max(last));
-        } else if let Some((stream, _)) = self.stream.as_ref().filter(|_| !is_current) {
+        } else if let Some((stream, _)) = self.stream.as_ref().filter(|_| !has_relay_caught_up) {
             last = last.max(stream.state().await?.last);
         }
         self.scan(self.head.end + 1..=last, (&mut from, &mut to), reporter).await?;
@@ -163,11 +166,12 @@ impl JournalSnapshot {
                 .is_some_and(|newest| matches!(bound, Bound::Lsn(_)) && bound.is_after(&newest.position)),
         };
         // Whether the relay has published everything up to the end of the request.
-        let has_end = is_current || end.is_some_and(|end| end.next.is_some());
+        let has_end = has_relay_caught_up || end.is_some_and(|end| end.next.is_some());
         let expired = if has_beginning { 0 } else { first - 1 };
         let mut gaps = self.journal.periods_given_up().await?;
         if !gaps.is_empty() {
-            // A gap has no sequences, so it is compared with the times of the events around the range.
+            // A gap is a period and has no sequences. Keep the gaps that overlap the time between the last event before
+            // the range and the first one after it.
             let before = self.first_commit_time(begin.previous..=begin.previous).await?.max(request.since);
             let after = self.first_commit_time(end.map_or(last, |end| end.previous) + 1..=last).await?;
             let after = after.into_iter().chain(request.until).min();
@@ -183,7 +187,8 @@ impl JournalSnapshot {
         };
         Ok(Range {
             snapshot: self,
-            // A dead letter of the range may have been retried, and so stored, long after the range's end.
+            // Read up to the newest event, not only to the range's end: a dead letter of the range may have been
+            // retried, and so stored, much later.
             sequences: first.max(begin.previous + 1)..=last,
             ranks: from,
             from: begin.rank,
@@ -194,8 +199,9 @@ impl JournalSnapshot {
         })
     }
 
-    /// Returns the sequence at which the search begins. Cleanup raises the journal's floor above the rows it deletes.
-    /// After that, only the stream can tell how many events of the range were affected.
+    /// Returns the sequence at which the search begins. That is the journal's first one, unless the stream reaches
+    /// further back: the cleanup removes events from the journal with their rows, and then only the stream can tell how
+    /// many events of the range are gone.
     async fn first_sequence(&self, relay: &RelayOptions, request: &ReplayRequest) -> Result<u64, Fault> {
         let floor = self.head.floor.max(1);
         let first = self.journal.pages(floor, 0).await?.first().map_or(floor, |page| page.first().min(floor));
@@ -253,7 +259,8 @@ impl Range {
         Ok(Count { omitted: self.omitted(config, &reader).await?, ..count })
     }
 
-    /// Counts the events, and those whose rows were deleted. The aggregates of deleted rows are unknown, so all count.
+    /// Counts the events by reading their rows, and separately those whose rows were deleted. The aggregate of a
+    /// deleted row is unknown, so it counts as gone even if `--aggregate` would not have selected it.
     pub(super) async fn count_rows(&self, config: &RelayOptions, reporter: &dyn Reporter) -> Result<Count, Fault> {
         let (mut reader, mut outbox) = (self.snapshot.reader(&self.sequences), OriginalMessages::new(config));
         let (mut count, mut gone, mut show) = (Count::default(), 0, progress(reporter, "counting", &self.sequences));
@@ -292,7 +299,8 @@ impl Range {
                         gone.fetch_add(1, Ordering::Relaxed);
                         continue;
                     };
-                    // The subject that an operator has given to a dead letter does not follow --subject.
+                    // If an operator has edited a dead letter's subject, --subject does not replace it. It may then lie
+                    // outside the destination's subjects, and cannot be published there.
                     let subject = message.subject.as_str();
                     if entry.origin == EntryOrigin::Row || config.stream.subject_space.covers(subject) {
                         feed.push(message).await;
@@ -313,11 +321,12 @@ impl Range {
 
     /// Returns whether an entry is within the bounds, and passes the filters that need no row.
     fn has(&self, entry: &JournalEntry) -> bool {
-        self.spans(entry.sequence, &entry.position) && self.selection.may_include(&entry.id, entry.commit_time)
+        self.is_within_bounds(entry.sequence, &entry.position)
+            && self.selection.may_include(&entry.id, entry.commit_time)
     }
 
     /// Returns whether an event is within the LSN bounds.
-    fn spans(&self, sequence: u64, position: &Position) -> bool {
+    fn is_within_bounds(&self, sequence: u64, position: &Position) -> bool {
         let rank = self.ranks.rank(sequence, position);
         self.from <= rank && self.to.is_none_or(|to| rank < to)
     }
@@ -336,7 +345,10 @@ impl Range {
     /// Completes the omissions after `reader` has read the range: unknown sequences and open dead letters.
     async fn omitted(&self, config: &RelayOptions, reader: &JournalReader<'_>) -> Result<Omitted, Fault> {
         let mut dead_letters = 0;
-        let add = |record: DeadLetterRecord| dead_letters += u64::from(self.spans(u64::MAX, &record.letter.position));
+        // An open dead letter has no sequence yet, so it is ranked as if it were stored after all other events.
+        let add = |record: DeadLetterRecord| {
+            dead_letters += u64::from(self.is_within_bounds(u64::MAX, &record.letter.position))
+        };
         Box::pin(RelayDeadLetters::new(config).list(&Scope::Open, add)).await?;
         Ok(Omitted { unknown: reader.unknown(), dead_letters, ..self.omitted })
     }

@@ -67,7 +67,7 @@ async fn remove_published(
         return Ok(());
     }
     if let Some(journal) = JournalSnapshot::open(relay).await? {
-        // The time in a row says little about when its event was published.
+        // Search the whole journal, not only the request's range: a row's time says little about when it was published.
         let everything = ReplayRequest { from_lsn: None, to_lsn: None, since: None, until: None, ..request.clone() };
         let includes_stream = journal.includes_stream();
         Box::pin(journal.find(relay, &everything, reporter)).await?.remove_ids(ids).await?;

@@ -40,8 +40,9 @@ pub(super) async fn find(given: &RelayOptions, has_lsns: bool) -> Result<RelayOp
     if relay.checkpoint.store != CheckpointStore::Postgres {
         return Ok(relay);
     }
-    // A replay from the table also works for a role that may not read the checkpoints.
+    // Ignore a failure: a replay from the table must also work for a role that may not read the checkpoints.
     let Relays { own, others } = Relays::read(&relay.source, &relay.stream.stream).await.unwrap_or_default();
+    // Prefer the relay of the configured slot. If that slot is only the default and has no relay, use the stream's one.
     let found = match (own, &others[..]) {
         (Some(own), _) => own,
         (None, [only]) if relay.source.slot == DEFAULT_SLOT => only.clone(),
@@ -74,7 +75,7 @@ pub(super) async fn find(given: &RelayOptions, has_lsns: bool) -> Result<RelayOp
 
 /// A point in commit order: separates what is committed now from what is committed later.
 pub(super) enum CommitPoint {
-    /// For a relay that polls.
+    /// A PostgreSQL snapshot as text, for a relay that polls.
     Snapshot(String),
     /// For a relay that reads the WAL.
     Position(Lsn),
@@ -126,8 +127,8 @@ pub(super) async fn needs_exclusive_stream(relay: &RelayOptions) -> Result<bool,
 
 /// Returns why [`acquire_replay_lock`] would fail, as far as that is known without disturbing the relay.
 pub(super) async fn conflict(relay: &RelayOptions) -> Result<Option<Fault>, Fault> {
-    let is_fixed = relay.lane.mode != ModeChoice::Auto;
-    Ok((is_fixed && needs_exclusive_stream(relay).await? && is_read(relay).await?)
+    let is_mode_fixed = relay.lane.mode != ModeChoice::Auto;
+    Ok((is_mode_fixed && needs_exclusive_stream(relay).await? && is_read(relay).await?)
         .then(|| exclusive_publisher_fault(relay)))
 }
 

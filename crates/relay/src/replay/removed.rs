@@ -41,31 +41,33 @@ struct Tally {
 pub(super) async fn count(config: &RelayOptions, request: &ReplayRequest, rows: u64) -> (Option<Removed>, bool) {
     let (mut tally, limit) = (Tally::default(), if request.is_strict { Duration::MAX } else { COMPARISON_TIMEOUT });
     // A failed comparison does not prevent the replay.
-    let has_all = timeout(limit, Box::pin(tally.compare(config, request, rows))).await.ok().and_then(Result::ok);
-    let events = (has_all.is_some() && !tally.is_upper_bound).then_some(tally.without_row);
-    ((tally.without_row > 0).then_some(Removed { events }), has_all == Some(true))
+    let is_complete = timeout(limit, Box::pin(tally.compare(config, request, rows))).await.ok().and_then(Result::ok);
+    let events = (is_complete.is_some() && !tally.is_upper_bound).then_some(tally.without_row);
+    ((tally.without_row > 0).then_some(Removed { events }), is_complete == Some(true))
 }
 
 impl Tally {
-    /// Returns `false` if events may have left both the stream and the table.
+    /// Counts the range's events with and without a row. Returns whether the result is complete: `false` if some events
+    /// may be gone from both the stream and the table, and so were not counted.
     async fn compare(&mut self, config: &RelayOptions, request: &ReplayRequest, rows: u64) -> Result<bool, Fault> {
         let stream = kept_events(config, &waljet_jetstream::connect(&config.nats).await?, 0).await?;
-        // PostgreSQL's epoch is before every commit.
+        // Without `--since`, begin at `Timestamp(0)`: PostgreSQL's epoch is before every commit.
         let since = request.since.unwrap_or(Timestamp(0));
         let begin = find_commit(&stream, SeekTarget::Time(since)).await?;
         let end = match request.until {
             Some(until) => find_commit(&stream, SeekTarget::Time(until)).await?.sequence,
             None => stream.bounds.last + 1,
         };
-        // Deleted messages have no time, so those right before the first event may belong to the range.
+        // The range's beginning may be gone from the stream. That includes a deleted message right before the first
+        // event, whose time is unknown.
         let lacks_beginning = begin.may_lack_earlier
             || begin.deleted > 0
                 && begin.sequence > stream.bounds.first
                 && stream.clone().with_subjects(">").message(begin.sequence - 1, Detail::Ids).await?.is_none();
         // The sequences of the range for which no message has been seen yet.
-        let mut unseen = end.saturating_sub(begin.sequence);
-        // Shortcut: as many sequences as rows, so none seems to be missing.
-        if unseen == rows && !lacks_beginning && !request.is_strict {
+        let mut unseen_sequences = end.saturating_sub(begin.sequence);
+        // Shortcut: if the range has as many sequences as the table has rows in it, assume that no row is missing.
+        if unseen_sequences == rows && !lacks_beginning && !request.is_strict {
             return Ok(true);
         }
         let (mut records, selection) = (stream.records(begin.sequence..end, Detail::Headers), request.filters());
@@ -75,7 +77,7 @@ impl Tally {
                 Record::Message(message) => {
                     let entry = entry(&message).filter(|entry| selection.may_include(&entry.id, entry.commit_time));
                     batch.extend(entry.filter(|_| self.may_select(&message, &request.aggregates)));
-                    unseen -= 1;
+                    unseen_sequences -= 1;
                 }
                 // These events are gone from the stream too, so filters cannot be applied to them.
                 Record::Absent(absent) => {
@@ -90,7 +92,7 @@ impl Tally {
         self.add(tables.exist(&batch).await?);
         // A table that reaches further back than the stream is assumed complete, unless waljet itself deletes rows.
         let table_has_more = rows > self.with_row && config.retention.mode.is_none();
-        Ok(table_has_more || !(lacks_beginning || unseen > 0 && begin.deleted > 0))
+        Ok(table_has_more || !(lacks_beginning || unseen_sequences > 0 && begin.deleted > 0))
     }
 
     fn add(&mut self, have_rows: Vec<bool>) {
@@ -99,7 +101,8 @@ impl Tally {
         }
     }
 
-    /// Returns whether the message may belong to one of `aggregates`. Its headers may lack the aggregate type.
+    /// Returns whether the message may belong to one of `aggregates`. If the id matches but the headers have no
+    /// aggregate type, it is accepted, and the tally is marked as an upper bound.
     fn may_select(&mut self, message: &Message, aggregates: &[String]) -> bool {
         let [id, kind, whole_type] = [headers::AGGREGATE_ID, headers::AGGREGATE_TYPE, headers::WHOLE_TYPE]
             .map(|name| headers::decoded(message.headers.get(name).unwrap_or_default()));

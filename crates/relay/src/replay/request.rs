@@ -91,9 +91,9 @@ impl ReplayRequest {
 
     /// Returns the number of distinct ids, if the request selects by id only.
     pub(super) fn named_events(&self) -> Option<u64> {
-        let has_more = self.has_lsns() || self.since.or(self.until).is_some() || !self.aggregates.is_empty();
+        let has_other_filters = self.has_lsns() || self.since.or(self.until).is_some() || !self.aggregates.is_empty();
         let ids: BTreeSet<_> = self.ids.iter().map(|id| id.to_ascii_lowercase()).collect();
-        (!has_more).then_some(ids.len() as u64)
+        (!has_other_filters).then_some(ids.len() as u64)
     }
 
     /// Returns the filters other than the LSN bounds.
@@ -152,8 +152,8 @@ pub(super) fn new_run() -> String {
 
 /// Validates a run name that the user has given.
 pub(super) fn checked_run(run: String) -> Result<String, Fault> {
-    let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-    if !run.is_empty() && run.len() <= MAX_RUN_LENGTH && run.chars().all(fits) {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    if !run.is_empty() && run.len() <= MAX_RUN_LENGTH && run.chars().all(is_allowed) {
         return Ok(run);
     }
     let what = format!("--run {run:?}: expected up to {MAX_RUN_LENGTH} letters, digits, '-', '_' and '.'");

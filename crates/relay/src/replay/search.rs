@@ -51,7 +51,8 @@ impl SourceSearch<'_> {
                     None => self.in_journal(snapshot).await,
                 },
             },
-            // Logical messages exist only in the WAL.
+            // Without `--since`, read the table. If there is none, the events are logical messages, which only the WAL
+            // has.
             From::Auto if request.since.is_none() && !relay.outbox.tables.is_empty() => self.in_table().await,
             From::Auto => match self.in_wal().await? {
                 Some(found) => Ok(found),
@@ -77,7 +78,8 @@ impl SourceSearch<'_> {
         let range = Box::pin(snapshot.find(relay, request, reporter)).await?;
         // Even without `replay.window`, the slot retains the WAL that a stopped relay has not read.
         let may_use_wal = request.from == From::Auto && wal::may_have(relay, request).await?;
-        // The replay itself finds the rows that are gone, so it need not read each row twice.
+        // A replay that publishes will notice missing rows by itself, so counting need not read the rows too. They are
+        // read for a dry run, to filter by aggregate, or to decide whether the WAL is the better source.
         let count = if request.publish && request.aggregates.is_empty() && !may_use_wal {
             Box::pin(range.count_entries(config, reporter)).await?
         } else {
@@ -89,7 +91,7 @@ impl SourceSearch<'_> {
         {
             return Ok(found);
         }
-        // Fix the source and the bounds, so that a resumed run selects the same events.
+        // Pin the source and the bounds, so that a resumed run selects the same events.
         let request = ReplayRequest {
             from: From::Journal,
             from_lsn: request.from_lsn.or_else(|| request.since.is_none().then_some(Bound::FIRST)),
@@ -139,8 +141,8 @@ impl SourceSearch<'_> {
             if self.ids == CopyIds::Original { self.read_table().await? } else { (Vec::new(), 0) };
         let rows = self.rows()?;
         let (source, events) = TableSource::replay(&rows).await?;
-        // Fix the upper bound now, so that a resumed run excludes later commits too. A request by id needs no bound.
-        // The bound is also omitted if it would exclude a row, such as one with a timestamp in the future.
+        // Pin the upper bound to the present, so that a resumed run excludes later commits too. A request by id needs
+        // no bound. None is set either if it would exclude a row, such as one with a timestamp in the future.
         if request.until.is_none() && request.ids.is_empty() {
             let now = server_time(&config.source.connect).await?;
             if let Some(time) = headers::commit_time(now)

@@ -44,13 +44,13 @@ pub(super) fn find(search: SourceSearch<'_>) -> Call<'_, Result<Found, Fault>> {
         for bound in request.from_lsn.into_iter().chain(request.to_lsn) {
             check_history(relay, bound, request.from).await?;
         }
-        // `unseen_rows` has the table's rows in the range. Each event in the WAL removes its row, so none should
-        // remain.
+        // If it is unclear whether the WAL reaches back far enough, `unseen_rows` gets the table's rows in the range.
+        // Each event in the WAL removes its row, so any row that remains is missing from the WAL.
         let (mut coverage, mut unseen_rows) = (SlotCoverage::Complete, HashSet::new());
         if let (None, Some(since)) = (request.from_lsn, request.since) {
-            let begins = may_cover(relay, since).await?.ok_or_else(|| too_old(relay))?;
-            request.from_lsn = Some(Bound::Lsn(begins));
-            if !has_earlier_event(relay, begins, since).await? {
+            let slot_start = slot_start_if_covering(relay, since).await?.ok_or_else(|| too_old_fault(relay))?;
+            request.from_lsn = Some(Bound::Lsn(slot_start));
+            if !has_earlier_event(relay, slot_start, since).await? {
                 // The table is read first, so that all its rows are committed before the end of the WAL.
                 match ids_in_table(search).await? {
                     Some(rows) => unseen_rows = rows,
@@ -62,7 +62,8 @@ pub(super) fn find(search: SourceSearch<'_>) -> Call<'_, Result<Found, Fault>> {
         }
         let end = end_of_wal(&config.source.connect).await?;
         if !unseen_rows.is_empty() && (request.until.is_some() || request.to_lsn.is_some()) {
-            // A row that was committed after the end of the range is not missing from the WAL.
+            // A row that was written within the range may have been committed after its end. It is not missing from
+            // the WAL, so look for it up to the WAL's end.
             let open_ended = selection(&ReplayRequest { until: None, to_lsn: None, ..request.clone() }, end);
             let mut wal = Box::new(ReplaySource::new(config.source.clone(), request.from_lsn.map(Bound::lsn), end));
             let each = |found: SurveyedEvent<'_>| {
@@ -108,8 +109,8 @@ pub(super) fn find(search: SourceSearch<'_>) -> Call<'_, Result<Found, Fault>> {
 pub(super) async fn may_have(relay: &RelayOptions, request: &ReplayRequest) -> Result<bool, Fault> {
     Ok(match (request.from_lsn, request.since) {
         _ if relay.polls() => false,
-        (Some(from), _) => beginning(relay).await?.is_some_and(|begins| begins <= from.lsn()),
-        (None, Some(since)) => may_cover(relay, since).await?.is_some(),
+        (Some(from), _) => slot_position(relay).await?.is_some_and(|slot_start| slot_start <= from.lsn()),
+        (None, Some(since)) => slot_start_if_covering(relay, since).await?.is_some(),
         (None, None) => false,
     })
 }
@@ -126,16 +127,17 @@ pub(super) fn selection(request: &ReplayRequest, end: Lsn) -> ReplaySelection {
 /// Checks that a bound belongs to the server's cluster and timeline. In another history, the same LSN means other
 /// events.
 async fn check_history(relay: &RelayOptions, bound: Bound, from: From) -> Result<(), Fault> {
-    let meant = match bound {
+    // Find the position that the bound refers to. A plain LSN has no history, so it is looked up in the stream.
+    let bound_position = match bound {
         Bound::Position(position) => Some(position),
         Bound::Lsn(_) if from == From::Wal => None,
         Bound::Lsn(_) => match seek(relay, SeekTarget::Lsn(bound)).await {
             Err(fault) if fault.code == POSITION_UNCLEAR => return Err(fault),
-            // A replay to another stream does not need this one.
+            // Ignore any other fault: a replay to another stream must work even if the relay's stream is unavailable.
             found => found.ok().and_then(|found| found.position),
         },
     };
-    let Some(Position { history, commit_lsn, .. }) = meant else { return Ok(()) };
+    let Some(Position { history, commit_lsn, .. }) = bound_position else { return Ok(()) };
     let (connect, now) = (&relay.source.connect, identify(&relay.source.connect).await?);
     let is_ancestor = history.system_id == now.system_id && history.timeline < now.timeline;
     if history == now || is_ancestor && commit_lsn < timeline_start(connect, history.timeline + 1).await? {
@@ -147,10 +149,10 @@ async fn check_history(relay: &RelayOptions, bound: Bound, from: From) -> Result
         .hint(hint!("replay by time instead, which reads the table: {}", command("replay --since TIME"))))
 }
 
-/// Returns whether the WAL from `begins` on has an event from before a time, and so everything that was committed
-/// later.
-async fn has_earlier_event(relay: &RelayOptions, begins: Lsn, since: Timestamp) -> Result<bool, Fault> {
-    let first = match seek(relay, SeekTarget::Lsn(Bound::Lsn(begins))).await {
+/// Returns whether the WAL from `slot_start` on has an event that was committed before `since`. If so, it also has all
+/// that were committed after `since`.
+async fn has_earlier_event(relay: &RelayOptions, slot_start: Lsn, since: Timestamp) -> Result<bool, Fault> {
+    let first = match seek(relay, SeekTarget::Lsn(Bound::Lsn(slot_start))).await {
         Err(fault) if fault.code == POSITION_UNCLEAR => return Ok(false),
         first => first?,
     };
@@ -176,12 +178,12 @@ async fn ids_in_table(search: SourceSearch<'_>) -> Result<Option<HashSet<IdDiges
 
 /// Returns where the slot's WAL begins, if it has all events that the relay has published since a time; `None` if it
 /// does not, or if that is not known.
-async fn may_cover(relay: &RelayOptions, since: Timestamp) -> Result<Option<Lsn>, Fault> {
-    let Some(begins) = beginning(relay).await? else { return Ok(None) };
+async fn slot_start_if_covering(relay: &RelayOptions, since: Timestamp) -> Result<Option<Lsn>, Fault> {
+    let Some(slot_start) = slot_position(relay).await? else { return Ok(None) };
     let found = seek(relay, SeekTarget::Time(since)).await?;
-    // If this is the first message of the stream, earlier events may be gone. If messages were deleted, any event may
-    // be gone.
-    // The built-in server of `waljet serve` is only a cache: the journal in PostgreSQL knows the earlier events.
+    // The stream must show the first event since that time. It may not if the event found is the stream's first
+    // message, or if messages were deleted, unless the stream has never removed any. The first case does not apply to
+    // the built-in server of `waljet serve` if the journal in PostgreSQL supplies all earlier events.
     let journal_has_all = relay.has_own_broker && found.first_sequence <= 1;
     if found.sequence <= found.first_sequence && !journal_has_all || found.deleted > 0 {
         let client = waljet_jetstream::connect(&relay.nats).await?;
@@ -189,15 +191,15 @@ async fn may_cover(relay: &RelayOptions, since: Timestamp) -> Result<Option<Lsn>
             return Ok(None);
         }
     }
-    Ok(Some(begins).filter(|begins| found.first_commit.is_none_or(|first| first >= *begins)))
+    Ok(Some(slot_start).filter(|slot_start| found.first_commit.is_none_or(|first| first >= *slot_start)))
 }
 
 /// Returns the slot's confirmed position, from which it can still send changes.
-async fn beginning(relay: &RelayOptions) -> Result<Option<Lsn>, Fault> {
+async fn slot_position(relay: &RelayOptions) -> Result<Option<Lsn>, Fault> {
     Ok(slot::show(&relay.source.connect, &relay.source.slot).await?.and_then(|slot| slot.confirmed_flush))
 }
 
-fn too_old(relay: &RelayOptions) -> Fault {
+fn too_old_fault(relay: &RelayOptions) -> Fault {
     halt(
         REPLAY_WINDOW,
         format!(

@@ -27,7 +27,7 @@ pub(super) struct LargeTables<'a> {
 
 impl LargeTables<'_> {
     /// Deletes the rows of the expired events up to the sequence `last`, and returns [`Sweep::done_to`]. `None` if the
-    /// journal or an index is missing, so that only a walk can find them. `outbox` gets the lookup for later use.
+    /// journal or an index is missing, so that only a walk can find them. The row lookup is left in `outbox` for reuse.
     pub(super) async fn delete(
         &self,
         outbox: &mut Tables<'_>,
@@ -37,27 +37,30 @@ impl LargeTables<'_> {
         let config = self.config;
         let Some(journal) = journal::table(config, None).filter(|_| !self.tables.is_empty()) else { return Ok(None) };
         let Some(head) = journal::usable_head(&journal).await? else { return Ok(None) };
-        let Some((is_due, page)) = journal.walk().await? else { return Ok(None) };
-        if is_due {
-            self.walk(&journal, page).await?;
+        let Some((is_walk_due, resume_page)) = journal.walk().await? else { return Ok(None) };
+        if is_walk_due {
+            self.walk(&journal, resume_page).await?;
         }
         let lookup = match self.cleaner.lookup(&config.source, &config.outbox).await {
             Ok(lookup) if head.end >= last && lookup.without_index().next().is_none() => lookup,
-            // A walk needs no privilege on the id.
+            // If the role may not read the id column, fall back to a walk, which does not need it.
             Err(fault) if fault.code != PRIVILEGE => return Err(fault),
             _ => return Ok(None),
         };
         let lookup = outbox.lookup.insert(lookup.with_id_rules(&head.id_rules, &config.outbox));
-        let by_age = Timestamp(waljet_job::now().0.saturating_sub(config.retention.keep.as_micros() as i64));
+        let age_limit = Timestamp(waljet_job::now().0.saturating_sub(config.retention.keep.as_micros() as i64));
         // The events below the journal's floor have expired. Their rows must also be old enough.
-        let mut sweep = Sweep::new(last.min(head.floor.saturating_sub(1)), by_age.min(until.unwrap_or(by_age)));
+        let mut sweep = Sweep::new(last.min(head.floor.saturating_sub(1)), age_limit.min(until.unwrap_or(age_limit)));
         while let Some(entries) = sweep.next_entries(&journal).await? {
             for batch in entries.chunks(MAX_IDS_PER_STATEMENT) {
                 // If not all rows were deleted, tell the sweep which ones still exist.
                 if self.delete_rows_of(lookup, batch).await? != batch.len() as u64 {
                     let exist = lookup.exist(batch).await?;
                     let waiting = if exist.contains(&true) { self.count_waiting(lookup, batch).await? } else { 0 };
-                    sweep.note_remaining(batch.iter().zip(exist).filter_map(|(of, is)| is.then_some(of)), waiting);
+                    sweep.note_remaining(
+                        batch.iter().zip(exist).filter_map(|(entry, exists)| exists.then_some(entry)),
+                        waiting,
+                    );
                 }
             }
         }
@@ -67,8 +70,8 @@ impl LargeTables<'_> {
     async fn delete_rows_of(&self, lookup: &mut RowLookup, entries: &[JournalEntry]) -> Result<u64, Fault> {
         let mut total = 0;
         for clean_up in self.tables {
-            let Some(has_id) = lookup.has_id_of(clean_up.table, entries) else { continue };
-            let rows = self.cleaner.delete_by_id(clean_up, &has_id).await?;
+            let Some(id_condition) = lookup.has_id_of(clean_up.table, entries) else { continue };
+            let rows = self.cleaner.delete_by_id(clean_up, &id_condition).await?;
             count(self.views, clean_up.table, rows);
             total += rows;
         }
@@ -78,8 +81,8 @@ impl LargeTables<'_> {
     async fn count_waiting(&self, lookup: &mut RowLookup, entries: &[JournalEntry]) -> Result<u64, Fault> {
         let mut total = 0;
         for clean_up in self.tables {
-            let Some(has_id) = lookup.has_id_of(clean_up.table, entries) else { continue };
-            total += self.cleaner.count_waiting(clean_up, &has_id).await?;
+            let Some(id_condition) = lookup.has_id_of(clean_up.table, entries) else { continue };
+            total += self.cleaner.count_waiting(clean_up, &id_condition).await?;
         }
         Ok(total)
     }

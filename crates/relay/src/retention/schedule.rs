@@ -24,21 +24,22 @@ const MAX_ROUND_INTERVAL: Duration = Duration::from_secs(1800);
 pub(super) struct CleanupSchedule<'a> {
     config: &'a RelayOptions,
     /// The options that fit the columns of the tables.
-    fitted: Option<Box<RelayOptions>>,
-    /// When the last round began, if nothing was due then. An idle round still vacuums, and clears the report of a
-    /// blocking reader. A new process needs neither.
-    idle_round: Option<Instant>,
+    fitted_options: Option<Box<RelayOptions>>,
+    /// When the last round began, if nothing was due then; `None` makes the next round run. So one idle round follows
+    /// each busy one, to vacuum and to clear the report of a blocking reader. A new process needs neither.
+    last_idle_round: Option<Instant>,
 }
 
 impl<'a> CleanupSchedule<'a> {
     pub(super) fn new(config: &'a RelayOptions) -> Self {
-        Self { config, fitted: None, idle_round: Some(Instant::now()) }
+        Self { config, fitted_options: None, last_idle_round: Some(Instant::now()) }
     }
 
     /// Returns whether a round has to run now.
     pub(super) async fn should_run_round(&mut self) -> bool {
         let RelayOptions { source, retention, .. } = self.config;
-        // Partitions also have to be created.
+        // Never skip a round if logins are no concern, if partitions have to be created ahead of time, or if there is
+        // no journal to query.
         if !source.connect.has_common_connection()
             || retention.mode == Some(RetentionMode::Partitions)
             || self.config.why_no_journal().is_some()
@@ -49,33 +50,33 @@ impl<'a> CleanupSchedule<'a> {
             debug!(code = %fault.code, error = fault.summary(), "could not look for old events");
             true
         });
-        if !is_due && self.idle_round.is_some_and(|began| began.elapsed() < MAX_ROUND_INTERVAL) {
+        if !is_due && self.last_idle_round.is_some_and(|began| began.elapsed() < MAX_ROUND_INTERVAL) {
             return false;
         }
-        self.idle_round = (!is_due).then(Instant::now);
+        self.last_idle_round = (!is_due).then(Instant::now);
         true
     }
 
     /// Lets the next round run, because the last one has failed.
     pub(super) fn repeat(&mut self) {
-        self.idle_round = None;
+        self.last_idle_round = None;
     }
 
     async fn is_any_due(&mut self) -> Result<bool, Fault> {
-        let fitted = match self.fitted.take() {
-            Some(fitted) => fitted,
+        let fitted_options = match self.fitted_options.take() {
+            Some(fitted_options) => fitted_options,
             None => Box::new(self.config.with_existing_columns().await?),
         };
         let session = SqlSession::common(&self.config.source.connect);
-        let is_due = session.holds("look for old events", &is_any_old(&fitted)).await?;
-        self.fitted = Some(fitted);
+        let is_due = session.holds("look for old events", &any_old_sql(&fitted_options)).await?;
+        self.fitted_options = Some(fitted_options);
         Ok(is_due)
     }
 }
 
 /// Returns the SQL condition that an event or a row is older than `retention.keep`, or that the daily full scan of a
 /// large table (the walk) is due.
-fn is_any_old(config: &RelayOptions) -> String {
+fn any_old_sql(config: &RelayOptions) -> String {
     let limit = format!("now() - interval '1 second' * {}", config.retention.keep.as_secs_f64());
     let mut conditions = vec![format!(
         "(SELECT least(oldest_row_at, stored_at) FROM waljet.journal_page WHERE slot = {slot} \
@@ -84,7 +85,7 @@ fn is_any_old(config: &RelayOptions) -> String {
     )];
     let since = config.retention.rows_since.map_or_else(|| "'-infinity'".to_owned(), timestamptz);
     for (table, name) in config.tables().filter(|_| config.retention.mode.is_some()) {
-        // Without the column, only the snapshots of all rounds show the age of a row.
+        // Without a time column, a row's age is known only from the snapshots that the rounds take, so all must run.
         let Some(created_at) = &table.columns.created_at else { return "true".to_owned() };
         let has_old = format!(
             "EXISTS (SELECT FROM (SELECT {} AS at FROM {} LIMIT {FIRST_ROWS}) first WHERE at >= {since} AND at < {limit})",

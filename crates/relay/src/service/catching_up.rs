@@ -34,21 +34,21 @@ const STANDBY_DELAY: Duration = Duration::from_secs(1);
 const LEASE_ATTEMPTS: u8 = 10;
 
 impl RelayService<'_> {
-    /// Publishes the events lost with the slot by reading the table, and retries as often as necessary. `lost` has the
-    /// faults that revealed the gap. `Done` also means that another process has taken over the repair.
+    /// Publishes the events lost with the slot by reading the table, and retries as often as necessary. `gap_faults`
+    /// revealed the gap. `Done` is also returned if another process has taken over the repair.
     pub(super) async fn catch_up(
         &self,
-        mut lost: Vec<Fault>,
+        mut gap_faults: Vec<Fault>,
         catch_ups: &mut CatchUps,
         shutdown: &mut Shutdown,
         reporter: &dyn Reporter,
     ) -> Result<RunOutcome, Failure> {
-        for fault in &lost {
+        for fault in &gap_faults {
             let what = "publishing the missing events from the table";
             warn!(code = %fault.code, error = fault.summary(), "{what}");
             self.process.changes.note(RelayComponent::Relay, Some(fault.code.name()), what);
         }
-        let (mut last_warned, mut attempts) = (None, 0);
+        let (mut last_warned_code, mut attempts) = (None, 0);
         let mut lease_attempts = 1..LEASE_ATTEMPTS;
         loop {
             attempts += 1;
@@ -72,13 +72,13 @@ impl RelayService<'_> {
                 }
                 NextStep::Repeat | NextStep::GiveUp => {
                     // Report both the gap and why the catch-up could not close it.
-                    lost.extend(failure.faults);
-                    return Err(Failure { exit: Exit::Gap, faults: lost });
+                    gap_faults.extend(failure.faults);
+                    return Err(Failure { exit: Exit::Gap, faults: gap_faults });
                 }
             }
             for fault in &failure.faults {
                 // Some faults last until an operator fixes them, so do not repeat the warning.
-                if last_warned.replace(fault.code) != Some(fault.code) {
+                if last_warned_code.replace(fault.code) != Some(fault.code) {
                     log_fault!(warn, fault, "the catch-up starts again");
                 }
             }
@@ -86,9 +86,9 @@ impl RelayService<'_> {
                 () = shutdown.draining() => return Ok(RunOutcome::Stopped),
                 () = tokio::time::sleep(CATCH_UP_RETRY_DELAY) => {}
             }
-            // The catch-up may be blocked by a hole in the stream, which a concurrent repair fixes by replacing the
-            // stream.
-            if self.other_repair(&SharedControlConnection::default()).await.is_some() {
+            // A hole in the stream may block this catch-up. If `waljet repair` is running meanwhile, it replaces the
+            // stream, so leave the work to it.
+            if self.running_repair_fault(&SharedControlConnection::default()).await.is_some() {
                 return Ok(RunOutcome::Done);
             }
             // Refill first: the catch-up would give new sequences to messages that the stream has lost meanwhile.
@@ -96,10 +96,10 @@ impl RelayService<'_> {
                 match Box::pin(self.refill(shutdown, reporter)).await? {
                     RefillOutcome::Stopped => return Ok(RunOutcome::Stopped),
                     RefillOutcome::Undecidable(fault) => {
-                        lost.push(fault);
-                        return Err(Failure { exit: Exit::Gap, faults: lost });
+                        gap_faults.push(fault);
+                        return Err(Failure { exit: Exit::Gap, faults: gap_faults });
                     }
-                    RefillOutcome::Completely | RefillOutcome::ByAnother | RefillOutcome::Not(_) => {}
+                    RefillOutcome::Complete | RefillOutcome::ByAnotherRelay | RefillOutcome::Impossible(_) => {}
                 }
             }
         }
@@ -107,8 +107,9 @@ impl RelayService<'_> {
 
     /// Returns whether another polling relay has the lease, and has not closed the gap.
     ///
-    /// This prevents a livelock. The lease is free between a refill and its catch-up, so the other relay can take it
-    /// for its own refill. If this relay restarted at once, it would do the same in return, and neither would catch up.
+    /// The caller then retries only the catch-up, which prevents a livelock. The lease is free between a refill and its
+    /// catch-up, so the other relay can take it for its own refill. If this relay started over with a refill, it would
+    /// in turn take the lease away from the other one's catch-up, and neither would ever catch up.
     async fn competes_for_lease(&self, failure: &Failure) -> bool {
         self.config.polls()
             && self.repair_target.is_none()
@@ -119,14 +120,14 @@ impl RelayService<'_> {
     /// Reports what blocks the catch-up or refill, and waits until the other relay releases the recovery lock.
     pub(super) async fn stand_by(&self, views: &StatusViews, cause: Option<&Fault>) {
         let show = |cause: Option<&Fault>| match cause {
-            // Do not report it as a source fault, which would make a repair give up.
+            // `set_start_fault` would count this wait as a source fault, and a repair gives up on a lasting one.
             Some(fault) if self.repair_target.is_some() => views.set_idle(fault.into()),
             Some(fault) => views.set_start_fault(fault),
             None => {}
         };
         show(cause);
         tokio::time::sleep(STANDBY_DELAY).await;
-        // The next start reports an unresponsive database.
+        // If the database does not respond, stop waiting: the next start of the relay reports that.
         waits::observe(CatchUpLock::released(&self.config.source), show).await.ok();
     }
 

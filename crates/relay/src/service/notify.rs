@@ -32,7 +32,7 @@ pub(crate) fn start(relay: &RelayHandle, invocation: &Invocation) -> JoinSet<()>
 
 /// Reports in a loop; `watchdog` is the time after which systemd restarts a relay that does not report.
 async fn notify_periodically(socket: OsString, watchdog: Option<Duration>, relay: RelayHandle, invocation: Invocation) {
-    // Twice in that time, as sd_watchdog_enabled(3) advises.
+    // Report at least twice per watchdog timeout, as sd_watchdog_enabled(3) advises.
     let mut heartbeat = tokio::time::interval(
         watchdog.map_or(NOTIFY_INTERVAL, |limit| NOTIFY_INTERVAL.min(limit / 2)).max(Duration::from_millis(1)),
     );

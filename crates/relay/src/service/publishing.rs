@@ -54,28 +54,29 @@ impl RelayService<'_> {
             "starting"
         );
         let control = relay.pipeline.source().control();
-        // With `--catch-up`, as with the setting, a slot that was lost before the first event is a gap.
-        let for_checks = Box::new(RelayOptions { catches_up: self.policy() == Policy::Any, ..config.clone() });
+        // `--catch-up` acts like the setting: the checks then report a lost slot as a gap even if the stream has never
+        // had an event.
+        let check_options = Box::new(RelayOptions { catches_up: self.policy() == Policy::Any, ..config.clone() });
         let checks = async {
-            let preflight = Preflight::make(&for_checks, &control).await;
+            let preflight = Preflight::make(&check_options, &control).await;
             // The relay of a repair is never a standby.
             if self.repair_target.is_none() {
                 self.process.standby.record_preflight(&preflight);
             }
-            let checked = checked(preflight);
-            // An unfinished backfill takes priority, because the hints of all other faults would not work. The pipeline
-            // reports an unresponsive database.
+            let preflight_result = evaluate_preflight(preflight);
+            // An unfinished backfill is reported instead of any other fault, because no other hint works until it is
+            // finished. If this query fails, go on: the pipeline reports an unresponsive database.
             if let Ok(Ok(Some(fault))) =
                 timeout(LOCK_QUERY_TIMEOUT, Box::pin(backfill::block_reason(&config.source, &control, None))).await
             {
                 return Err(fault.into());
             }
-            self.other_repair(&control).await.map_or(checked, |fault| Err(fault.into()))
+            self.running_repair_fault(&control).await.map_or(preflight_result, |fault| Err(fault.into()))
         };
         tokio::select! {
             biased;
             () = shutdown.draining() => return Err(stopped_before_connecting()),
-            checked = with_heartbeat(&relay.views, checks) => checked?,
+            preflight_result = with_heartbeat(&relay.views, checks) => preflight_result?,
         }
         if gap == Gap::Accept
             && let Err(fault) = Box::pin(journal::note_accepted(config, crate::gap::pending(config))).await
@@ -84,7 +85,7 @@ impl RelayService<'_> {
         }
         if let Some(repair_target) = &self.repair_target {
             let reached = Box::pin(repair_target.reached(config, &relay.views));
-            return confirmed(Box::pin(pipeline(relay.pipeline, reached, shutdown)).await?, &relay.views);
+            return require_confirmed(Box::pin(run_pipeline(relay.pipeline, reached, shutdown)).await?, &relay.views);
         }
         let timers = Box::pin(timers::until_stop(config, &control, &relay.views, shutdown.clone()));
         let boundary = Box::pin(boundary::run(config, relay.pipeline.source().shared_connection(), &relay.views));
@@ -94,7 +95,9 @@ impl RelayService<'_> {
         let handshake =
             replays.acknowledge_requests(&config.source, relay.views.sink.clone(), || relay.views.is_reading());
         tokio::select! {
-            stopped = Box::pin(pipeline(relay.pipeline, timers, shutdown)) => confirmed(stopped?, &relay.views),
+            stopped = Box::pin(run_pipeline(relay.pipeline, timers, shutdown)) => {
+                require_confirmed(stopped?, &relay.views)
+            }
             never = boundary => match never {},
             never = consumers => match never {},
             never = Box::pin(handshake) => match never {},
@@ -106,7 +109,7 @@ impl RelayService<'_> {
 
 /// Logs the checks of both servers. A fault that may be temporary is left to the pipeline, which retries. Any other
 /// fault stops the start.
-fn checked(preflight: Preflight) -> Result<(), Failure> {
+fn evaluate_preflight(preflight: Preflight) -> Result<(), Failure> {
     for (end, check) in preflight.checks() {
         match &check.finding {
             Finding::Good(found) => tracing::debug!(end, check = check.name, found, "check passed"),
@@ -124,7 +127,7 @@ fn checked(preflight: Preflight) -> Result<(), Failure> {
                 let hint = fault.printed_hint().map(display);
                 warn!(end, check = check.name, code = %fault.code, error = fault.summary(), hint, "waiting until this is fixed");
             }
-            // Printed at the end, all together.
+            // Returned below, and printed together when the process exits.
             Finding::Fault(_) => {}
         }
     }
@@ -138,7 +141,7 @@ fn checked(preflight: Preflight) -> Result<(), Failure> {
 
 /// Runs the pipeline, and drains it when `until` completes: when a repair reaches its target, or when the first signal
 /// has stopped the timers. A second signal aborts the pipeline.
-async fn pipeline(
+async fn run_pipeline(
     pipeline: Pipeline<RelaySource, JetStreamSink, RelayCheckpointStore, RelayDeadLetters>,
     mut until: impl Future<Output = ()> + Unpin,
     aborting: &mut Shutdown,
@@ -150,14 +153,14 @@ async fn pipeline(
     loop {
         tokio::select! {
             biased;
-            // 1. Nothing may keep the second signal waiting.
+            // 1. The second signal comes first, so that no other branch can delay it.
             () = aborting.aborting() => {
                 let fault = halt(ABORTED, "aborted by a second signal before all events were acknowledged");
                 return Err(fault.hint("nothing is lost: events that were not confirmed are read again at the next start").into());
             }
-            // 2. The first signal is passed on once.
+            // 2. Tell the pipeline to drain. The guard keeps `until` from being polled after it has completed.
             () = &mut until, if !*stop.borrow() => drop(stop.send_replace(true)),
-            // 3. The work itself.
+            // 3. The pipeline has ended.
             Some(ended) = running.join_next() => {
                 let ended = ended.unwrap_or_else(|error| resume_unwind(error.into_panic()));
                 return ended.map_err(|mut fault| {
@@ -171,13 +174,13 @@ async fn pipeline(
 
 /// Turns a shutdown into an error unless everything is confirmed. Only then is it safe to change the stream or the
 /// subjects before the next start.
-fn confirmed(stopped: Stopped, views: &StatusViews) -> Result<(), Failure> {
+fn require_confirmed(stopped: Stopped, views: &StatusViews) -> Result<(), Failure> {
     let status = views.snapshot();
     if stopped.drained {
-        // If another relay has the slot, that relay is responsible for confirming.
-        // Without the source's cluster and timeline, the relay has never reached the database.
-        let knows = status.is_standby() || status.pipeline.source.history.is_some();
-        return if knows { Ok(()) } else { Err(stopped_before_connecting()) };
+        // An empty pipeline proves nothing if the relay has never reached the database (it then knows no cluster and
+        // timeline). A standby needs no proof, since the relay that has the slot is responsible for confirming.
+        let is_confirmed = status.is_standby() || status.pipeline.source.history.is_some();
+        return if is_confirmed { Ok(()) } else { Err(stopped_before_connecting()) };
     }
     let events = Some(status.pipeline.window.events).filter(|events| *events > 0);
     let events = events.map_or_else(|| "events".to_owned(), |events| format!("{events} events"));

@@ -24,12 +24,12 @@ const REFILL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// How a refill has ended.
 pub(super) enum RefillOutcome {
-    /// The stream has all that the checkpoint (the relay's saved position) counts as stored.
-    Completely,
+    /// The stream again has every message that the checkpoint (the relay's saved position) counts as stored.
+    Complete,
     /// Another relay is doing the refill, or has done it.
-    ByAnother,
-    /// The refill is impossible. The fault says why, and is `None` if the relay simply has no journal.
-    Not(Option<Fault>),
+    ByAnotherRelay,
+    /// The refill is impossible. The fault says why, and is `None` if the relay has no journal at all.
+    Impossible(Option<Fault>),
     /// Only the operator can say which events are lost, so no catch-up may follow.
     Undecidable(Fault),
     /// The process is stopping.
@@ -53,34 +53,35 @@ impl RelayService<'_> {
         }
     }
 
+    /// Repeats the refill after temporary faults. Returns an error only if `waljet repair` has used up its attempts.
     async fn refill_until_done(&self, views: &StatusViews, reporter: &dyn Reporter) -> Result<RefillOutcome, Fault> {
-        let (mut last_logged, mut attempts) = (None, 0);
+        let (mut last_logged_code, mut attempts) = (None, 0);
         loop {
             attempts += 1;
             let fault = match Box::pin(self.refill_once(views, reporter)).await {
-                Ok(Ok(())) => return Ok(RefillOutcome::Completely),
-                Ok(Err(RefillBlockReason::NoJournal)) => return Ok(RefillOutcome::Not(None)),
-                Ok(Err(block_reason)) => return Ok(RefillOutcome::Not(Some(self.refused(block_reason)))),
+                Ok(Ok(())) => return Ok(RefillOutcome::Complete),
+                Ok(Err(RefillBlockReason::NoJournal)) => return Ok(RefillOutcome::Impossible(None)),
+                Ok(Err(block_reason)) => return Ok(RefillOutcome::Impossible(Some(self.refusal_fault(block_reason)))),
                 Err(fault) if fault.code == SLOT_ACTIVE => {
                     info!(code = %fault.code, error = fault.summary(), "the repair waits for another relay");
                     self.stand_by(views, Some(&fault)).await;
-                    return Ok(RefillOutcome::ByAnother);
+                    return Ok(RefillOutcome::ByAnotherRelay);
                 }
                 Err(fault) if fault.code == CATCH_UP_BLIND => return Ok(RefillOutcome::Undecidable(fault)),
                 Err(fault) if fault.action == Action::Retry => fault,
-                Err(fault) => return Ok(RefillOutcome::Not(Some(self.failed(fault)))),
+                Err(fault) => return Ok(RefillOutcome::Impossible(Some(self.failure_fault(fault)))),
             };
             if self.gives_up(attempts) {
                 return Err(fault);
             }
             // Some faults last until an operator fixes them, so do not repeat the warning.
-            if last_logged.replace(fault.code) == Some(fault.code) {
+            if last_logged_code.replace(fault.code) == Some(fault.code) {
                 debug!(code = %fault.code, error = fault.summary(), "the refill starts again");
             } else {
                 log_fault!(warn, fault, "the refill starts again");
             }
-            let waits_for = Some((fault.code, fault.summary()));
-            views.set_refilling(Refilling { waits_for, hint: fault.advice, ..Refilling::default() });
+            let last_fault = Some((fault.code, fault.summary()));
+            views.set_refilling(Refilling { last_fault, hint: fault.advice, ..Refilling::default() });
             tokio::time::sleep(REFILL_RETRY_DELAY).await;
         }
     }
@@ -91,7 +92,7 @@ impl RelayService<'_> {
         views: &StatusViews,
         reporter: &dyn Reporter,
     ) -> Result<Result<(), RefillBlockReason>, Fault> {
-        let mut shown = None;
+        let mut progress_bar = None;
         let mut show = |progress: RefillProgress| {
             let begin = || {
                 let (stream, what) = (&self.config.stream.stream, "the stream has lost messages: refilling it");
@@ -99,7 +100,7 @@ impl RelayService<'_> {
                 self.process.changes.note(RelayComponent::Relay, Some(REFILL.name()), what);
                 reporter.begin("refilling the stream")
             };
-            shown.get_or_insert_with(begin).show(progress.done, progress.total);
+            progress_bar.get_or_insert_with(begin).show(progress.done, progress.total);
             views.set_refilling(Refilling { progress, ..Refilling::default() });
         };
         let refill_policy = match self.policy() {
@@ -111,7 +112,7 @@ impl RelayService<'_> {
     }
 
     /// Returns the fault for a refill that is impossible or not allowed, with a hint that fits the reason.
-    fn refused(&self, block_reason: RefillBlockReason) -> Fault {
+    fn refusal_fault(&self, block_reason: RefillBlockReason) -> Fault {
         let hint = match block_reason {
             RefillBlockReason::NewStream => {
                 hint!(
@@ -138,7 +139,7 @@ impl RelayService<'_> {
     }
 
     /// Returns the fault for a refill that has failed, and that a retry cannot help.
-    fn failed(&self, cause: Fault) -> Fault {
+    fn failure_fault(&self, cause: Fault) -> Fault {
         let fault = Fault::new(REFILL_REFUSED, format!("stream {:?} could not be refilled", self.config.stream.stream));
         fault.with_advice(cause.advice.clone()).cause(cause)
     }

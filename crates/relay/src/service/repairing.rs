@@ -33,7 +33,7 @@ const MAX_ATTEMPTS: u32 = 10;
 
 /// The point that a repair must reach: everything that was committed when it started.
 pub(super) enum RepairTarget {
-    /// For a relay that polls.
+    /// A PostgreSQL snapshot as text, for a relay that polls.
     Snapshot(String),
     /// For a relay that reads the WAL.
     Position(Lsn),
@@ -69,7 +69,7 @@ impl RepairTarget {
         position.map(Self::Position).map_err(|error| halt(NOT_DRAINED, format!("could not {CONTEXT}")).cause(error))
     }
 
-    /// Waits until a relay has compared both servers with its checkpoint, and has stored all events up to here.
+    /// Waits until the relay has opened its source and its sink, and has stored all events up to this target.
     pub(super) async fn reached(&self, config: &RelayOptions, views: &StatusViews) {
         loop {
             sleep(PROGRESS_POLL_INTERVAL).await;
@@ -77,7 +77,7 @@ impl RepairTarget {
             let is_reached = match self {
                 _ if [status.source.state, status.sink.state] != [ConnectionState::Open; 2] => false,
                 Self::Position(position) => status.source.confirmed_lsn >= Some(*position),
-                // The relay reports an unresponsive database.
+                // A failed query counts as "not yet". The relay itself reports an unresponsive database.
                 Self::Snapshot(snapshot) => has_polled(config, snapshot).await.unwrap_or(false),
             };
             if is_reached {
@@ -101,17 +101,18 @@ impl RelayService<'_> {
 
     /// Waits until a fault has kept the pipeline from storing anything for too long.
     async fn until_stuck(&self) -> Fault {
-        let (mut settled, mut since) = (0, Instant::now());
+        let (mut settled, mut progress_at) = (0, Instant::now());
         loop {
             sleep(PROGRESS_POLL_INTERVAL).await;
             let status = self.handle.views().snapshot().pipeline;
             let has_moved = std::mem::replace(&mut settled, status.events.settled()) != settled;
-            // A refill, the preparation of a catch-up and the opening of a large stream take long without any fault.
+            // A refill, the preparation of a catch-up and the opening of a large stream store nothing for a long time
+            // although all is well. So the relay is stuck only if it has a fault, or has both ends open already.
             let has_fault = status.source.fault.is_some() || status.sink.fault.is_some();
             let is_open = [status.source.state, status.sink.state] == [ConnectionState::Open; 2];
             match status.reason.filter(|_| (has_fault || is_open) && !has_moved) {
-                None => since = Instant::now(),
-                Some(reason) if since.elapsed() >= STUCK_TIMEOUT => {
+                None => progress_at = Instant::now(),
+                Some(reason) if progress_at.elapsed() >= STUCK_TIMEOUT => {
                     let fault = halt(NOT_DRAINED, format!("the repair cannot continue: {reason}"));
                     return fault.hint(status.hint.unwrap_or_else(|| command("check")));
                 }
@@ -120,8 +121,9 @@ impl RelayService<'_> {
         }
     }
 
-    /// Returns why this relay has to stand by, if another process repairs the installation.
-    pub(super) async fn other_repair(&self, control: &SharedControlConnection) -> Option<Fault> {
+    /// Returns the fault with which this relay stands by while another process holds the repair lock. `None` if
+    /// nobody holds it, if the query fails, or if this relay is itself the repair.
+    pub(super) async fn running_repair_fault(&self, control: &SharedControlConnection) -> Option<Fault> {
         if self.repair_target.is_some() {
             return None;
         }
@@ -133,14 +135,19 @@ impl RelayService<'_> {
         Some(fault.hint("no action is needed: this relay stands by, and starts when the repair has ended"))
     }
 
-    /// Stands by while a repair runs, which may remove the cause of a failure. Returns whether to start again.
-    pub(super) async fn waits_for_repair(&self, failure: &Failure, shutdown: &mut Shutdown) -> Result<bool, Fault> {
+    /// If a repair is running, which may remove the cause of `failure`, waits until it ends or a shutdown begins.
+    /// Returns whether it has waited. In that case the caller ignores the failure.
+    pub(super) async fn wait_for_other_repair(
+        &self,
+        failure: &Failure,
+        shutdown: &mut Shutdown,
+    ) -> Result<bool, Fault> {
         let control = SharedControlConnection::default();
-        let found = if failure.exit == Exit::Gap { self.other_repair(&control).await } else { None };
+        let repair_after_gap = if failure.exit == Exit::Gap { self.running_repair_fault(&control).await } else { None };
         // `publish` returns this fault if it finds a repair running before it starts.
-        let at_start =
+        let repair_at_start =
             failure.faults.first().filter(|fault| (fault.code, fault.action) == (SLOT_ACTIVE, Action::Retry));
-        let Some(fault) = found.as_ref().or(at_start) else { return Ok(false) };
+        let Some(fault) = repair_after_gap.as_ref().or(repair_at_start) else { return Ok(false) };
         info!(code = %fault.code, reason = fault.message, "standing by");
         let views = assemble(self.config, Gap::Refuse, &self.process)?.views;
         views.set_start_fault(fault);

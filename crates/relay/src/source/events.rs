@@ -14,10 +14,10 @@ use waljet_postgres::error::REPLAY_TABLE;
 use crate::Call;
 
 /// The limits of one batch, in messages and in bytes.
-const BATCH: usize = 256;
-const BATCH_BYTES: usize = 256 * 1024;
+const MAX_BATCH_MESSAGES: usize = 256;
+const MAX_BATCH_BYTES: usize = 256 * 1024;
 /// How many batches can be queued. They bridge the time between two queries.
-const BATCHES: usize = 16;
+const MAX_QUEUED_BATCHES: usize = 16;
 /// The only position that this source reports. The messages' own positions may come from several timelines.
 const END: Lsn = Lsn(u64::MAX >> 1);
 
@@ -40,7 +40,7 @@ pub(crate) struct Feed {
 impl EventSource {
     /// Starts the task. It ends with the source.
     pub(crate) fn start(read: impl FnOnce(Feed) -> Call<'static, Result<(), Fault>>) -> Self {
-        let ((sender, batches), mut task) = (mpsc::channel(BATCHES), JoinSet::new());
+        let ((sender, batches), mut task) = (mpsc::channel(MAX_QUEUED_BATCHES), JoinSet::new());
         task.spawn(read(Feed { batches: sender, batch: Vec::new(), bytes: 0 }));
         Self { task, batches, batch: vec::IntoIter::default(), done: watch::Sender::new(false) }
     }
@@ -95,7 +95,7 @@ impl Feed {
     pub(crate) async fn push(&mut self, message: Arc<OutboundMessage>) {
         self.bytes += message.size();
         self.batch.push(message);
-        if self.batch.len() >= BATCH || self.bytes >= BATCH_BYTES {
+        if self.batch.len() >= MAX_BATCH_MESSAGES || self.bytes >= MAX_BATCH_BYTES {
             self.flush().await;
         }
     }
@@ -104,7 +104,7 @@ impl Feed {
     pub(crate) async fn flush(&mut self) {
         self.bytes = 0;
         // If the source is gone, this task is being aborted.
-        let _ = self.batches.send(std::mem::replace(&mut self.batch, Vec::with_capacity(BATCH))).await;
+        let _ = self.batches.send(std::mem::replace(&mut self.batch, Vec::with_capacity(MAX_BATCH_MESSAGES))).await;
         // The pipeline runs on this thread. Yield, or NATS would sit idle while its acknowledgement waits to be read.
         tokio::task::yield_now().await;
     }

@@ -7,8 +7,8 @@
 //!
 //! (W3C Trace Context, "traceparent header". Later versions may append fields after another dash.)
 
-/// The length of what all versions have in common.
-const LEN: usize = 55;
+/// The length in bytes of the four fields that all versions have.
+const COMMON_LENGTH: usize = 55;
 
 /// The flag of a span that is recorded.
 const SAMPLED: u8 = 1;
@@ -27,15 +27,15 @@ pub(super) struct TraceContext {
 impl TraceContext {
     /// Parses the value of the header. An invalid value counts as missing.
     pub(super) fn parse(text: &str) -> Option<Self> {
-        let (common, rest) = text.trim().as_bytes().split_at_checked(LEN)?;
+        let (common, rest) = text.trim().as_bytes().split_at_checked(COMMON_LENGTH)?;
         let mut fields = common.split(|byte| *byte == b'-');
         let [version] = hex(fields.next()?)?;
         let (trace_id, span_id) = (hex(fields.next()?)?, hex(fields.next()?)?);
         let [flags] = hex(fields.next()?)?;
         // Version 0 ends after the flags. Later versions may continue after a dash.
-        let ends = rest.is_empty() || version > 0 && rest.starts_with(b"-");
+        let has_valid_end = rest.is_empty() || version > 0 && rest.starts_with(b"-");
         let context = Self { trace_id, span_id, flags };
-        (ends && version != 0xff && trace_id != [0; 16] && span_id != [0; 8]).then_some(context)
+        (has_valid_end && version != 0xff && trace_id != [0; 16] && span_id != [0; 8]).then_some(context)
     }
 
     /// Returns whether the trace is recorded.
@@ -44,7 +44,7 @@ impl TraceContext {
     }
 }
 
-/// Reads lower-case digits.
+/// Decodes exactly `N` bytes from lower-case hexadecimal digits.
 fn hex<const N: usize>(digits: &[u8]) -> Option<[u8; N]> {
     let mut bytes = [0; N];
     let digit = |byte: u8| match byte {

@@ -17,7 +17,7 @@ use super::record::{Queued, Requests};
 use crate::error::TRACE_EXPORT;
 
 /// Spans in one request.
-const BATCH: usize = 512;
+const MAX_BATCH_SPANS: usize = 512;
 
 /// How long the first span of a batch waits for others.
 const LINGER_DELAY: Duration = Duration::from_secs(1);
@@ -37,7 +37,7 @@ pub(super) struct Exporter {
     requests: Requests,
     exported: IntCounter,
     dropped: IntCounter,
-    /// How many were dropped by the time of the last batch.
+    /// The value of `dropped` after the last batch. If it has grown since, the queue has overflowed.
     dropped_before: u64,
     backoff: Backoff,
     /// When spans were last lost; `None` after the recovery was logged.
@@ -73,10 +73,10 @@ impl Exporter {
     /// Waits for spans. The batch is empty if the queue is closed.
     async fn next_batch(&mut self) -> Vec<Queued> {
         let mut batch = Vec::new();
-        self.records.recv_many(&mut batch, BATCH).await;
+        self.records.recv_many(&mut batch, MAX_BATCH_SPANS).await;
         let until = Instant::now() + LINGER_DELAY;
-        while !batch.is_empty() && batch.len() < BATCH {
-            let remaining = BATCH - batch.len();
+        while !batch.is_empty() && batch.len() < MAX_BATCH_SPANS {
+            let remaining = MAX_BATCH_SPANS - batch.len();
             match timeout_at(until, self.records.recv_many(&mut batch, remaining)).await {
                 Ok(0) | Err(_) => break,
                 Ok(_) => {}
@@ -91,8 +91,9 @@ impl Exporter {
         let body = Bytes::from(self.requests.make(batch).encode_to_vec());
         while let Err(export_error) = self.collector.send(body.clone()).await {
             let ExportError { fault, retry_after, rejected } = export_error;
-            self.log_change(Some(*fault));
-            // The end of the process does not wait for a collector that is gone.
+            self.log_loss_or_recovery(Some(*fault));
+            // Give up the batch if a retry cannot help, or if the process is ending (`has_changed` fails once the
+            // sender is dropped). The exit must not wait for a collector that is gone.
             let Some(min_delay) = retry_after.filter(|_| self.open.has_changed().is_ok()) else {
                 let rejected = rejected.unwrap_or(count).min(count);
                 self.dropped.inc_by(rejected);
@@ -113,11 +114,11 @@ impl Exporter {
             let what = "spans were created faster than the collector accepted them, and some were dropped";
             Fault::new(TRACE_EXPORT, what).hint("let the producers sample fewer traces")
         });
-        self.log_change(overrun);
+        self.log_loss_or_recovery(overrun);
     }
 
     /// Logs once when spans begin to get lost, and once when that is over.
-    fn log_change(&mut self, fault: Option<Fault>) {
+    fn log_loss_or_recovery(&mut self, fault: Option<Fault>) {
         let now = Instant::now();
         match (fault, self.last_loss_at) {
             (Some(fault), before) => {

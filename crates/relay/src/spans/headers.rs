@@ -11,7 +11,7 @@ pub fn parse_headers(text: &str) -> Option<HeaderMap> {
         let (name, value) = item.split_once('=')?;
         let value = percent_decode_str(value.trim()).decode_utf8().ok()?;
         let mut value = HeaderValue::from_str(&value).ok()?;
-        // So that no form of printing shows it.
+        // The value may be a secret. This keeps it out of `Debug` output.
         value.set_sensitive(true);
         Some((HeaderName::from_bytes(name.trim().as_bytes()).ok()?, value))
     };

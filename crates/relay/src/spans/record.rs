@@ -136,9 +136,9 @@ impl Requests {
         let attributes = own.chain(given).map(|(name, value)| text(name, value)).collect();
         Self {
             resource: Resource { attributes, ..Resource::default() },
-            // Subjects may hold ids, and a span's name may not. The stream is a destination, too.
+            // A span's name must have few distinct values, and subjects may contain ids. So name it after the stream.
             name: format!("publish {}", options.stream),
-            // The seed is the system's, so that no two relays make the same ids.
+            // Seed from the system's randomness, so that no two relays make the same ids.
             ids: fastrand::Rng::with_seed(RandomState::new().hash_one(0)),
         }
     }

@@ -26,7 +26,8 @@ struct State {
     is_stopping: bool,
     /// Whether a statement that moves timers is running.
     is_moving: bool,
-    /// When timers were last moved, and the count of settled events that includes theirs if nobody else writes.
+    /// When timers were last moved, and the count of settled (stored) events at which theirs will be stored too,
+    /// provided that nobody else writes events.
     expected: Option<(Instant, u64)>,
 }
 
@@ -35,8 +36,9 @@ impl LastEvents {
         self.state().is_stopping
     }
 
-    /// Runs a statement that moves timers. `moved` extracts the number of moved timers from its result.
-    pub(super) async fn note<T>(
+    /// Runs a statement that moves timers, and remembers how many events a shutdown has to wait for. `moved` extracts
+    /// the number of moved timers from the statement's result.
+    pub(super) async fn track_move<T>(
         &self,
         views: &StatusViews,
         statement: impl Future<Output = T>,
@@ -48,7 +50,7 @@ impl LastEvents {
         let mut state = self.state();
         state.is_moving = false;
         if let moved @ 1.. = moved(&result) {
-            state.expected = Some((Instant::now(), state.awaited().max(settled) + moved));
+            state.expected = Some((Instant::now(), state.awaited_count().max(settled) + moved));
         }
         result
     }
@@ -59,7 +61,7 @@ impl LastEvents {
         let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
         loop {
             let state = *self.state();
-            if !state.is_moving && views.settled() >= state.awaited() {
+            if !state.is_moving && views.settled() >= state.awaited_count() {
                 return;
             }
             if Instant::now() >= deadline {
@@ -77,7 +79,7 @@ impl LastEvents {
 
 impl State {
     /// Returns the count of settled (stored) events to wait for, or 0 if no timers were moved recently.
-    fn awaited(&self) -> u64 {
+    fn awaited_count(&self) -> u64 {
         self.expected.filter(|(at, _)| at.elapsed() < BACKLOG_AGE).map_or(0, |(_, count)| count)
     }
 }
