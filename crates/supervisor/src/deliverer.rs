@@ -75,10 +75,10 @@ impl DelivererService {
     /// a relay runs in the same process.
     pub(crate) fn run(self, company: ColocatedComponents, mut shutdown: Shutdown) -> Job<'static, ()> {
         Box::pin(async move {
-            let Self { config, inputs, on_gap, settings: changes, observer } = self;
-            let settings = changes.subscribe();
+            let Self { config, inputs, on_gap, settings: settings_sender, observer } = self;
+            let settings = settings_sender.subscribe();
             let mut tasks = JoinSet::new();
-            tasks.spawn(reload::follow(inputs, config.deliver.clone(), changes));
+            tasks.spawn(reload::follow(inputs, config.deliver.clone(), settings_sender));
             tasks.spawn(Arc::clone(&observer).record_heartbeats());
             let source = tokio::select! {
                 source = wait_for_servers(&config, company, &observer) => source?,
@@ -104,8 +104,8 @@ impl DelivererService {
                 halt(ABORTED, "a second signal ended the deliverer of webhooks before it had shut down cleanly")
                     .hint("nothing is lost: the last events are sent again")
             };
-            // Spawn a task, because the future passed to `block_on` is polled only between groups of tasks, and each
-            // time after a system call.
+            // Spawn the deliverer instead of awaiting it here. Tokio polls the future passed to `block_on` only between
+            // groups of tasks, and each time after a system call, which would slow every delivery down.
             tokio::select! {
                 ended = tokio::spawn(deliverer.run()) => {
                     Ok(ended.map_err(|error| halt(START, "could not run the deliverer").cause(error))??)
@@ -149,7 +149,8 @@ async fn connect(config: &Config, targets: &TargetStore) -> Result<EventSource, 
     }
     match targets.register(&config.deliver.options).await {
         Err(fault) if fault.code != SETTINGS => Err(fault),
-        // A name conflict with a target in the table must not stop all other targets. The lease holder logs it.
+        // A `SETTINGS` fault means that a configured target has the name of one in the table. That must not stop all
+        // other targets, so go on. The deliverer that holds the lease logs it.
         _ => source(config).await,
     }
 }

@@ -115,7 +115,7 @@ impl Dev {
 
     /// Runs until shutdown, until a fault needs the user, or until the command exits. Returns the command's exit code.
     ///
-    /// The parts keep running as long as the command does, so that interrupted tests can still clean up.
+    /// After a signal, the parts keep running until the command has ended, so that interrupted tests can clean up.
     pub fn run<'a>(&'a self, line: &'a [OsString], signals: Shutdown, host: &'a dyn Host) -> Job<'a, u8> {
         Box::pin(async move {
             self.remarks.iter().for_each(|remark| host.remark(remark));

@@ -14,65 +14,70 @@ use waljet_ops::metrics::{Families, Histogram, Metric};
 
 use crate::health::{Health, with_hint};
 
-const OF_PROCESS: [Metric<DispatcherStatus>; 1] =
-    [("waljet_dispatch_ready", "1 if all servers are reachable and no consumer has stopped.", |of| {
-        Some(of.ready.into())
+const PROCESS_METRICS: [Metric<DispatcherStatus>; 1] =
+    [("waljet_dispatch_ready", "1 if all servers are reachable and no consumer has stopped.", |sample| {
+        Some(sample.ready.into())
     })];
 
-const OF_DATABASE: [Metric<bool>; 1] =
+const DATABASE_METRICS: [Metric<bool>; 1] =
     [("waljet_dispatch_database_readable", "1 if the consumers of a database can be read.", |is| Some((*is).into()))];
 
-const OF_CONSUMER: [Metric<ConsumerStatus>; 10] = [
-    ("waljet_dispatch_active", "1 if this process gives the consumer's events to workers.", |of| {
-        Some((of.state == ConsumerState::Owner).into())
+const CONSUMER_METRICS: [Metric<ConsumerStatus>; 10] = [
+    ("waljet_dispatch_active", "1 if this process gives the consumer's events to workers.", |sample| {
+        Some((sample.state == ConsumerState::Owner).into())
     }),
-    ("waljet_dispatch_workers", "Workers that ask for events.", |of| of_owner(of, of.workers as f64)),
-    ("waljet_dispatch_idle_workers", "Workers without a task.", |of| of_owner(of, of.idle_workers as f64)),
-    ("waljet_dispatch_tasks", "Tasks for which workers have not replied yet.", |of| of_owner(of, of.tasks as f64)),
-    ("waljet_dispatch_events_total", "Events that were processed successfully.", |of| {
-        of_owner(of, of.succeeded as f64)
+    ("waljet_dispatch_workers", "Workers that ask for events.", |sample| if_owner(sample, sample.workers as f64)),
+    ("waljet_dispatch_idle_workers", "Workers without a task.", |sample| if_owner(sample, sample.idle_workers as f64)),
+    ("waljet_dispatch_tasks", "Tasks for which workers have not replied yet.", |sample| {
+        if_owner(sample, sample.tasks as f64)
     }),
-    ("waljet_dispatch_failed_tasks_total", "Tasks that have failed.", |of| of_owner(of, of.failed as f64)),
-    // A per-type counter first appears with the value 1, which `increase` misses. These two totals start at 0.
-    ("waljet_dispatch_failures_total", "Attempts in which a handler has failed.", |of| {
-        of_owner(of, of.failures.values().map(|of_type| of_type.failed).sum::<u64>() as f64)
+    ("waljet_dispatch_events_total", "Events that were processed successfully.", |sample| {
+        if_owner(sample, sample.succeeded as f64)
     }),
-    ("waljet_dispatch_dead_letters_total", "Events that have become dead letters.", |of| {
-        of_owner(of, of.failures.values().map(|of_type| of_type.dead_letters).sum::<u64>() as f64)
+    ("waljet_dispatch_failed_tasks_total", "Tasks that have failed.", |sample| if_owner(sample, sample.failed as f64)),
+    // A per-type counter first appears with the value 1, and PromQL's `increase` misses that first failure. So there
+    // are also these two totals, which start at 0.
+    ("waljet_dispatch_failures_total", "Attempts in which a handler has failed.", |sample| {
+        if_owner(sample, sample.failures.values().map(|counts| counts.failed).sum::<u64>() as f64)
     }),
-    ("waljet_dispatch_tasks_returned", "1 while the workers return their tasks instead of running them.", |of| {
-        of_owner(of, of.report.returning.is_some().into())
+    ("waljet_dispatch_dead_letters_total", "Events that have become dead letters.", |sample| {
+        if_owner(sample, sample.failures.values().map(|counts| counts.dead_letters).sum::<u64>() as f64)
     }),
-    ("waljet_dispatch_move_limit_reached", "1 if the database holds dispatch.max_moved_events.", |of| {
-        of_owner(of, of.report.is_move_limit_reached.into())
+    ("waljet_dispatch_tasks_returned", "1 while the workers return their tasks instead of running them.", |sample| {
+        if_owner(sample, sample.report.returning.is_some().into())
+    }),
+    ("waljet_dispatch_move_limit_reached", "1 if the database holds dispatch.max_moved_events.", |sample| {
+        if_owner(sample, sample.report.is_move_limit_reached.into())
     }),
 ];
 
-const OF_FAILING_TYPE: [Metric<Failures>; 2] = [
-    ("waljet_dispatch_type_failures_total", "Failed attempts, by event type.", |of| Some(of.failed as f64)),
-    ("waljet_dispatch_type_dead_letters_total", "New dead letters, by their type.", |of| Some(of.dead_letters as f64)),
+const FAILING_TYPE_METRICS: [Metric<Failures>; 2] = [
+    ("waljet_dispatch_type_failures_total", "Failed attempts, by event type.", |sample| Some(sample.failed as f64)),
+    ("waljet_dispatch_type_dead_letters_total", "New dead letters, by their type.", |sample| {
+        Some(sample.dead_letters as f64)
+    }),
 ];
 
-const OF_UNSERVED_TYPE: [Metric<()>; 1] =
+const UNSERVED_TYPE_METRICS: [Metric<()>; 1] =
     [("waljet_dispatch_unserved_type", "1 if no worker has a handler for this declared type.", |()| Some(1.0))];
 
-const OF_PAUSED_TYPE: [Metric<()>; 1] =
+const PAUSED_TYPE_METRICS: [Metric<()>; 1] =
     [("waljet_dispatch_paused_type", "1 if an operator or waljet copy has paused the type or pattern.", |()| {
         Some(1.0)
     })];
 
-const OF_HANDLER: [Metric<()>; 1] =
+const HANDLER_METRICS: [Metric<()>; 1] =
     [("waljet_dispatch_handler_state", "1 for the state that a handler is in.", |()| Some(1.0))];
 
 /// Returns `value` only in the process that holds the consumer's lease, since only that one knows the workers.
-fn of_owner(consumer: &ConsumerStatus, value: f64) -> Option<f64> {
+fn if_owner(consumer: &ConsumerStatus, value: f64) -> Option<f64> {
     (consumer.state == ConsumerState::Owner).then_some(value)
 }
 
 pub(crate) fn health(tracker: &DispatchStatusTracker) -> Health {
     let status = tracker.status();
-    let of_consumers = status.consumers.iter().filter_map(|consumer| consumer.problem.as_ref());
-    let problem = status.problems.iter().chain(of_consumers).next();
+    let consumer_problems = status.consumers.iter().filter_map(|consumer| consumer.problem.as_ref());
+    let problem = status.problems.iter().chain(consumer_problems).next();
     let reason = problem.map_or("starting".into(), |problem| with_hint(&problem.message, problem.hint.as_ref()));
     Health {
         dead: (!tracker.is_alive()).then_some("the dispatcher does not respond"),
@@ -99,10 +104,10 @@ pub(crate) fn may_have_workers(tracker: &DispatchStatusTracker) -> bool {
 /// Appends all metrics of the dispatcher to `text`, in Prometheus' format.
 pub(crate) fn write_metrics(tracker: &DispatchStatusTracker, text: &mut String) {
     let status = tracker.status();
-    let (mut process, mut consumers) = (Families::new(&OF_PROCESS), Families::new(&OF_CONSUMER));
-    let (mut failing, mut handlers) = (Families::new(&OF_FAILING_TYPE), Families::new(&OF_HANDLER));
-    let (mut unserved, mut paused) = (Families::new(&OF_UNSERVED_TYPE), Families::new(&OF_PAUSED_TYPE));
-    let mut databases = Families::new(&OF_DATABASE);
+    let (mut process, mut consumers) = (Families::new(&PROCESS_METRICS), Families::new(&CONSUMER_METRICS));
+    let (mut failing, mut handlers) = (Families::new(&FAILING_TYPE_METRICS), Families::new(&HANDLER_METRICS));
+    let (mut unserved, mut paused) = (Families::new(&UNSERVED_TYPE_METRICS), Families::new(&PAUSED_TYPE_METRICS));
+    let mut databases = Families::new(&DATABASE_METRICS);
     let mut attempts =
         Histogram::new("waljet_dispatch_event_attempts", "The number of attempts that events needed to succeed.");
     process.add(&[], &status);

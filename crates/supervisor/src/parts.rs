@@ -65,7 +65,9 @@ impl<'a> CycleParts<'a> {
     pub(crate) fn new(plan: &'a SupervisorPlan<'a>, prepared: &'a CycleConfig, at_gap: AtGap) -> Result<Self, Fault> {
         let gaps = at_gap.for_parts(prepared);
         let main = match plan.role {
-            Role::Relay(with) => Main::Relay(RelayService::new(&prepared.config.relay, gaps.relay)?, with),
+            Role::Relay(companion_parts) => {
+                Main::Relay(RelayService::new(&prepared.config.relay, gaps.relay)?, companion_parts)
+            }
             Role::Dispatcher => Main::Dispatcher,
             Role::Deliverer => Main::Deliverer,
         };
@@ -108,8 +110,8 @@ impl<'a> CycleParts<'a> {
 
     /// Waits until the parts have stopped, and until the dispatcher has only long jobs left.
     pub(crate) async fn hand_over(&self) {
-        tokio::join!(self.drained(), self.unless_aborted(self.tracker.hand_over()));
-        // The next process may need the address.
+        tokio::join!(self.drained(), self.wait_unless_aborted(self.tracker.hand_over()));
+        // Stop the admin endpoint: the next process may need its address.
         self.admin.set(None);
     }
 
@@ -117,7 +119,7 @@ impl<'a> CycleParts<'a> {
     pub(crate) async fn stop(&self) {
         self.dispatcher.drain();
         self.drained().await;
-        self.unless_aborted(self.dispatcher.ended()).await;
+        self.wait_unless_aborted(self.dispatcher.ended()).await;
         self.admin.set(None);
     }
 
@@ -130,8 +132,8 @@ impl<'a> CycleParts<'a> {
 
     async fn run_main(&self, shutdown: Shutdown) -> Result<(), Failure> {
         match &self.main {
-            Main::Relay(relay, with) => {
-                self.start_admin_endpoint(MainPart::Relay(relay.handle()), self.start_beside_relay(*with)?)?;
+            Main::Relay(relay, companion_parts) => {
+                self.start_admin_endpoint(MainPart::Relay(relay.handle()), self.start_beside_relay(*companion_parts)?)?;
                 if self.plan.at_failure == AtFailure::Wait {
                     Ok(self.keep_relay_running(relay, shutdown).await?)
                 } else {
@@ -154,15 +156,15 @@ impl<'a> CycleParts<'a> {
     }
 
     /// Starts the threads of the parts that run alongside the relay, and returns their handles.
-    fn start_beside_relay(&self, with: Parts) -> Result<CompanionHandles, Failure> {
+    fn start_beside_relay(&self, companion_parts: Parts) -> Result<CompanionHandles, Failure> {
         let (CycleConfig { config, without_workers, .. }, gaps) = (self.prepared, self.gaps);
         let mut handles = CompanionHandles { without_workers: without_workers.clone(), ..CompanionHandles::default() };
-        if with.deliver {
+        if companion_parts.deliver {
             let deliverer = self.deliverer()?;
             handles.deliverer = Some(deliverer.handle());
             self.others.spawn("deliverer", async move |shutdown| deliverer.run(gaps.company, shutdown).await)?;
         }
-        if with.dispatch {
+        if companion_parts.dispatch {
             let (config, tracker) = (Arc::clone(config), self.tracker.clone());
             handles.dispatcher = Some(tracker.clone());
             self.dispatcher.spawn("dispatcher", async move |shutdown| {
@@ -197,18 +199,19 @@ impl<'a> CycleParts<'a> {
     /// Runs the relay, and restarts it after a failure. Meanwhile the probes report why, and the user's command
     /// continues.
     async fn keep_relay_running(&self, relay: &RelayService<'_>, mut shutdown: Shutdown) -> Result<(), Fault> {
-        let (SupervisorPlan { traces, probes, .. }, mut logged) = (self.plan, Vec::new());
+        let (SupervisorPlan { traces, probes, .. }, mut logged_codes) = (self.plan, Vec::new());
         while let Err(Failure { mut faults, .. }) = relay.run(shutdown.clone(), *traces, probes.host).await {
             // The next process continues at the relay's saved position, so unconfirmed events are no error.
             faults.retain(|fault| fault.code != NOT_DRAINED);
-            for fault in faults.iter().filter(|fault| !logged.contains(&fault.code)) {
+            for fault in faults.iter().filter(|fault| !logged_codes.contains(&fault.code)) {
                 log_fault!(error, fault, "the relay has stopped");
             }
-            logged = faults.iter().map(|fault| fault.code).collect();
+            logged_codes = faults.iter().map(|fault| fault.code).collect();
             let wait = relay.idle(async |views| {
                 faults.first().into_iter().for_each(|fault| views.set_idle(fault.into()));
                 timeout(RESTART_DELAY, shutdown.draining()).await
             });
+            // `Ok` means that a shutdown has begun before the delay was over.
             if wait.await?.is_ok() {
                 break;
             }
@@ -219,10 +222,11 @@ impl<'a> CycleParts<'a> {
     /// Waits until the main part and the `others` have ended.
     async fn drained(&self) {
         self.main_ended.1.clone().draining().await;
-        self.unless_aborted(self.others.ended()).await;
+        self.wait_unless_aborted(self.others.ended()).await;
     }
 
-    async fn unless_aborted(&self, wait: impl Future<Output = ()>) {
+    /// Waits for `wait`, but gives up if the shutdown is aborted.
+    async fn wait_unless_aborted(&self, wait: impl Future<Output = ()>) {
         let mut shutdown = self.stop_main.1.clone();
         tokio::select! {
             () = wait => {}

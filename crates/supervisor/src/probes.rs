@@ -37,7 +37,7 @@ pub(crate) struct Probes<'a> {
     /// Reserves the port against another process that starts at the same moment.
     reserved: Cell<Option<TcpListener>>,
     /// The relay that the endpoint shows.
-    shown: RefCell<Option<RelayHandle>>,
+    shown_relay: RefCell<Option<RelayHandle>>,
     /// The endpoint that is waiting for its address, if any.
     deferred: RefCell<Weak<DeferredEndpoint>>,
     /// Wakes `keep_trying`.
@@ -57,7 +57,7 @@ impl<'a> Probes<'a> {
         Self {
             host,
             reserved: Cell::new(reserved),
-            shown: RefCell::default(),
+            shown_relay: RefCell::default(),
             deferred: RefCell::default(),
             retry_deferred: Notify::new(),
         }
@@ -68,7 +68,7 @@ impl<'a> Probes<'a> {
         self.reserved.set(None);
         self.deferred.take();
         if let MainPart::Relay(relay) = &main {
-            self.shown.replace(Some(relay.clone()));
+            self.shown_relay.replace(Some(relay.clone()));
         }
         self.host.start_admin(config, main, companions)
     }
@@ -122,18 +122,18 @@ impl<'a> Probes<'a> {
 
     /// Returns what the endpoint says about the relay, or would say if it were on.
     pub(crate) fn relay_status(&self) -> Option<RelayStatus> {
-        self.shown.borrow().as_ref().map(|relay| relay.views().snapshot())
+        self.shown_relay.borrow().as_ref().map(|relay| relay.views().snapshot())
     }
 
-    /// Retries a step while it fails with a fault that `waits_for` accepts, and reports that fault as the relay's. Also
-    /// reports what a running step is blocked on.
+    /// Retries a step while it fails with a fault that `should_retry` accepts, and reports that fault as the relay's.
+    /// Also reports what a running step is blocked on.
     pub(crate) async fn repeat_as_relay<T>(
         &self,
         planned @ (config, _): (&Arc<Config>, AtFailure),
         step: impl AsyncFnMut() -> Result<T, Failure>,
-        waits_for: impl Fn(&Fault) -> bool,
+        should_retry: impl Fn(&Fault) -> bool,
     ) -> Result<T, Failure> {
-        self.shown.replace(None);
+        self.shown_relay.replace(None);
         let (relay, admin) = (RelayService::new(&config.relay, OnGap::AsConfigured)?, RefCell::new(None));
         let start = || -> Result<(), Fault> {
             if admin.borrow().is_none() {
@@ -149,10 +149,10 @@ impl<'a> Probes<'a> {
             };
             let show_wait = |cause: Option<&Fault>| {
                 views.set_idle(cause.unwrap_or(&Fault::new(CONNECTING, "setting up the database")).into());
-                // The start of the parts reports an address that is taken.
+                // Ignore a taken address here: it is reported when the parts start.
                 start().ok();
             };
-            waits::observe(Box::pin(repeat(step, waits_for, show)), show_wait).await
+            waits::observe(Box::pin(repeat(step, should_retry, show)), show_wait).await
         });
         repeated.await?
     }
@@ -164,18 +164,18 @@ impl<'a> Probes<'a> {
         role: Role,
         mut step: impl AsyncFnMut() -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let may_heal = |fault: &Fault| fault.action == Action::Retry;
-        let mut first = match step().await {
-            Err(failure) if failure.faults.iter().all(may_heal) => Some(failure),
+        let is_temporary = |fault: &Fault| fault.action == Action::Retry;
+        let mut first_failure = match step().await {
+            Err(failure) if failure.faults.iter().all(is_temporary) => Some(failure),
             ended => return ended,
         };
         // The failure that has just occurred counts as the first attempt of the loop.
-        let step = async || if let Some(failure) = first.take() { Err(failure) } else { step().await };
+        let step = async || if let Some(failure) = first_failure.take() { Err(failure) } else { step().await };
         let main = match role {
-            Role::Relay(_) => return self.repeat_as_relay(planned, step, may_heal).await,
+            Role::Relay(_) => return self.repeat_as_relay(planned, step, is_temporary).await,
             Role::Dispatcher => MainPart::Dispatcher(DispatchStatusTracker::default()),
             Role::Deliverer => {
-                // It never runs, so it does not read its configuration again.
+                // This deliverer only stands in for the probes. It never runs, so it needs no real inputs to reload.
                 let idle = deliverer::DelivererService::new(
                     Arc::clone(config),
                     Inputs::default(),
@@ -192,26 +192,27 @@ impl<'a> Probes<'a> {
             start_failure.send_replace(Some(fault.into()));
             Ok(())
         };
-        repeat(step, may_heal, show).await
+        repeat(step, is_temporary, show).await
     }
 }
 
-/// Runs `step` until it succeeds, or until `waits_for` rejects its worst fault. Reports each such fault to `show`.
+/// Runs `step` until it succeeds, or until `should_retry` rejects its worst fault. Reports each such fault to `show`.
 async fn repeat<T>(
     mut step: impl AsyncFnMut() -> Result<T, Failure>,
-    waits_for: impl Fn(&Fault) -> bool,
+    should_retry: impl Fn(&Fault) -> bool,
     mut show: impl FnMut(&Fault) -> Result<(), Fault>,
 ) -> Result<T, Failure> {
-    let mut logged = None;
+    let mut last_logged_code = None;
     loop {
         let failure = match step().await {
             Ok(done) => return Ok(done),
             Err(failure) => failure,
         };
+        // Prefer a fault that a retry cannot fix.
         let worst = failure.faults.iter().max_by_key(|fault| fault.action != Action::Retry);
-        let Some(fault) = worst.filter(|fault| waits_for(fault)) else { return Err(failure) };
+        let Some(fault) = worst.filter(|fault| should_retry(fault)) else { return Err(failure) };
         show(fault)?;
-        if logged.replace(fault.code) != Some(fault.code) {
+        if last_logged_code.replace(fault.code) != Some(fault.code) {
             let (code, hint) = (fault.code, fault.printed_hint().map(display));
             if fault.action == Action::Retry {
                 warn!(%code, error = fault.summary(), hint, "waiting until this is fixed");

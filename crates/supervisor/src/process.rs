@@ -84,7 +84,8 @@ pub struct ProcessStatus {
     companions: CompanionsStatus,
     #[serde(flatten)]
     consumers: Option<ConsumersStatus>,
-    /// `waljet dev` and `waljet serve` take any free port, so a command has to check that it has reached its own.
+    /// The database of `waljet dev` or `waljet serve`. These take any free admin port, so a command checks by this that
+    /// it has reached the right process.
     #[serde(skip_serializing_if = "Option::is_none")]
     database: Option<Address>,
 }
@@ -266,7 +267,7 @@ impl RunningProcess {
             }
             if let Some(deliverer) = self.deliverer() {
                 let mut own = deliverer.metrics(&mut text).await;
-                // Both count the spans of traces, with one counter.
+                // The relay and the deliverer both register the counter of trace spans. Export it only once.
                 own.retain(|family| families.iter().all(|known| known.name() != family.name()));
                 families.extend(own);
             }

@@ -100,7 +100,8 @@ impl RepairCommand<'_> {
                     Box::pin(self.serve().await?.with_own_store(relay, self.reporter, catch_up)).await?;
                 }
                 StepKind::CatchUp => self.catch_up(relay, lock, losses).await?,
-                // The setup of the built-in store creates the publication, and the readers come later.
+                // Nothing to do here. With the built-in store, its setup creates the publication. Consumers and
+                // webhooks are continued afterwards, by `repair_readers`.
                 StepKind::CreatePublication | StepKind::ContinueConsumer | StepKind::ContinueWebhooks => {}
             }
             step.done = true;
@@ -137,7 +138,7 @@ impl RepairCommand<'_> {
         lock.check().await?;
         losses.push_certain(hint!("all events of the gap, since no catch-up is possible: {}", refusal.summary()));
         repair::replace_lost_slot(relay).await?;
-        // The new slot may have waited for an hour.
+        // Creating the slot may have waited very long for open transactions, so check that the lock is still held.
         lock.check().await?;
         service::repair(relay, OnGap::Accept, self.reporter).await
     }

@@ -47,7 +47,12 @@ impl RunCommand {
     /// Runs until shutdown, or until a fault needs an operator.
     pub fn run<'a>(&'a self, signals: Shutdown, traces: Option<&'a Traces>, host: &'a dyn Host) -> Job<'a, ()> {
         Box::pin(async move {
-            let set_up = SetUp { run: self, host, limit: Cell::new(FIRST_RESPONSE_TIMEOUT), admitted: OnceCell::new() };
+            let set_up = SetUp {
+                run: self,
+                host,
+                attempt_timeout: Cell::new(FIRST_RESPONSE_TIMEOUT),
+                admitted: OnceCell::new(),
+            };
             let plan = SupervisorPlan {
                 config: &self.config,
                 role: self.role,
@@ -75,8 +80,8 @@ struct SetUp<'a> {
     run: &'a RunCommand,
     host: &'a dyn Host,
     /// The timeout for the next attempt. Only the first attempt has one.
-    limit: Cell<Duration>,
-    /// The flags of the installation, once the process is admitted.
+    attempt_timeout: Cell<Duration>,
+    /// How this installation's commands are written in hints, with its slot. Set once the process is admitted.
     admitted: OnceCell<Invocation>,
 }
 
@@ -96,7 +101,8 @@ impl Installation for SetUp<'_> {
 }
 
 impl SetUp<'_> {
-    /// Lets the hints name a slot that the relay has found by itself, since `waljet repair` does not look for it.
+    /// Adds `--slot` to the hints if the relay has found its slot by itself. The commands in them, such as
+    /// `waljet repair`, would not find it.
     fn with_slot(&self, mut failure: Failure) -> Failure {
         if let Some(Invocation { slot: Some(slot), publication, .. }) = self.admitted.get() {
             for fault in &mut failure.faults {
@@ -118,13 +124,13 @@ impl SetUp<'_> {
                 Role::Dispatcher | Role::Deliverer => admission::admit(config, Applicant::Other).await,
             }
         };
-        match timeout(self.limit.replace(Duration::MAX), Box::pin(admitted)).await {
+        match timeout(self.attempt_timeout.replace(Duration::MAX), Box::pin(admitted)).await {
             Err(_) => {
                 Err(Fault::new(UNREACHABLE, format!("{} has not responded yet", config.relay.source.connect)).into())
             }
             Ok(Err(fault)) if fault.code == MAY_BE_COPY => Err(Failure { exit: Exit::CheckFault, faults: vec![fault] }),
             Ok(Err(fault)) if fault.action == Action::Retry => Err(fault.into()),
-            // The checks of the parts report any other fault, together with those of NATS.
+            // Go on after any other fault: the parts' own checks report it, together with the faults of NATS.
             Ok(Err(_)) => Ok(()),
             Ok(Ok(status)) => {
                 if let Some((what, hint)) = admission::warning(&status) {

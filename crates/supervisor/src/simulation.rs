@@ -13,9 +13,13 @@ use waljet_postgres::installation::served::STORE_LEASE;
 use crate::standby::{Standby, StandbyAction};
 use crate::state::{Lifecycle, LifecycleEvent, LifecycleState};
 
+/// The simulated time between two steps.
 const TICK_INTERVAL: Duration = Duration::from_millis(200);
+/// How long faults are injected. Afterwards the processes must come to rest.
 const FAULT_PERIOD: Duration = Duration::from_secs(600);
+/// The longest time that the work of one state takes.
 const MAX_WORK_PERIOD: Duration = Duration::from_secs(6);
+/// The longest time that a worker's job takes.
 const MAX_JOB_PERIOD: Duration = Duration::from_secs(120);
 
 #[derive(Default)]
@@ -24,12 +28,14 @@ struct SimulatedProcess {
     name: u64,
     life: Lifecycle,
     standby: Standby,
+    /// When the work of the current state is done.
     work_ends: Duration,
     /// Whether its parts take events from its store.
     leads: bool,
     has_dispatcher: bool,
     /// Whether its store may have events that the journal lacks.
     has_used_store: bool,
+    /// When the worker's running job ends.
     job_ends: Duration,
     is_asked_to_stop: bool,
     frozen_until: Duration,
@@ -46,11 +52,14 @@ struct SimulatedCluster {
     now: Duration,
     /// The holder, and its last renewal.
     lease: Option<(u64, Duration)>,
+    /// How many processes finished their jobs while another one held the lease. With `expired_leases`, it shows that
+    /// the runs have reached the interesting cases.
     jobs_beside_new_leader: u32,
     expired_leases: u32,
 }
 
 impl SimulatedCluster {
+    /// Returns a random time between now and `max` from now.
     fn within(&mut self, max: Duration) -> Duration {
         self.now + max.mul_f64(self.random.f64())
     }
@@ -63,6 +72,8 @@ impl SimulatedCluster {
         }
     }
 
+    /// Injects at most one random event. Out of 1500 ticks: 1 crash, 1 freeze, 2 broken stores, 6 requests to stop, 30
+    /// new jobs (only for the leader) and 1 failed poll.
     fn disturb(&mut self, process: &mut SimulatedProcess) {
         match self.random.u32(..1500) {
             0 => *process = self.start_process(),

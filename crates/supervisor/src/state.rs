@@ -69,7 +69,7 @@ impl LifecycleState {
             (Self::SettingUp, Done) => Self::StandingBy,
             (Self::SettingUp, Failed | StoreBroke) => Self::Recovering,
             (Self::StandingBy, Done) => Self::Leading,
-            // It may have taken the lease a moment ago.
+            // Go through `Releasing`, because the process may have taken the lease a moment ago.
             (Self::StandingBy, Stop | Failed | Outdated | StoreBroke) => Self::Releasing,
             (Self::Leading, Stop) => Self::Draining,
             (Self::Leading, Outdated | StoreBroke | PartEnded) => Self::Stopping,

@@ -56,7 +56,7 @@ struct Supervisor<'a> {
 
 impl<'a> Supervisor<'a> {
     fn new(plan: &'a SupervisorPlan<'a>, mut phases: Phases, signals: &'a Shutdown) -> Self {
-        // Tests that are interrupted need all parts for their cleanup.
+        // Under `waljet dev`, the parts stop only when the command has ended: interrupted tests need them to clean up.
         if plan.command.as_ref().is_some_and(|command| command.beside == ProcessCommand::Dev) {
             phases.stop = phases.command_ended.clone();
         }
@@ -72,22 +72,22 @@ impl<'a> Supervisor<'a> {
             self.send_event(LifecycleEvent::CommandEnded);
         };
         let ended = beside(beside(Box::pin(self.run_cycles(server)), requests), self.plan.probes.keep_trying()).await;
-        // The next start continues at the saved position, so only an operator of `waljet run` has to know of
-        // unconfirmed events.
+        // The next start continues at the saved position, so unconfirmed events are not lost. Only `waljet run` reports
+        // them in its exit code.
         let is_harmless = |fault: &Fault| fault.code == NOT_DRAINED && self.plan.at_failure != AtFailure::Exit;
         ended.or_else(|failure| if failure.faults.iter().all(is_harmless) { Ok(()) } else { Err(failure) })
     }
 
     async fn run_cycles(&self, server: &mut ManagedNats<'_>) -> Result<(), Failure> {
         while self.during(LifecycleState::Starting, self.attempt(async || Ok(server.start().await?))).await?.is_some() {
-            let store = async {
+            let store_monitor = async {
                 server.until_broken(&self.plan.probes).await?;
                 self.send_event(LifecycleEvent::StoreBroke);
                 pending::<Result<Infallible, Fault>>().await
             };
             let ended = tokio::select! {
                 ended = Box::pin(self.run_cycle()) => ended,
-                Err(fault) = store => return Err(fault.into()),
+                Err(fault) = store_monitor => return Err(fault.into()),
             };
             if self.state() == LifecycleState::Ended || self.plan.at_failure == AtFailure::Exit {
                 return ended;
@@ -150,14 +150,16 @@ impl<'a> Supervisor<'a> {
     /// Shuts the parts down in order. Each step is skipped unless the process passes through its state.
     async fn stop_in_order(&self, cycle: &dyn Cycle, parts: &CycleParts<'_>) {
         self.until(|state| state != LifecycleState::Leading).await;
-        // Under `waljet dev`, the command is mostly a run of tests, which may end at any time.
+        // If the command of `waljet serve` has ended without a signal, the worker may have crashed on an event, so tell
+        // the dispatcher. Under `waljet dev`, the command is mostly a run of tests, whose end means nothing.
         let is_service = self.plan.command.as_ref().is_some_and(|command| command.beside == ProcessCommand::Serve);
         if is_service && self.phases.command_ended.has_begun() && !self.signals.has_begun() {
             parts.note_worker_exit();
         }
         parts.drain();
         let drain = async {
-            // With a shared server, the other processes work already.
+            // Only the built-in store needs a handover. With a shared server, the other processes work already, so stay
+            // in `Draining` until the command has ended.
             if matches!(self.plan.nats, NatsMode::Temporary(_)) { parts.hand_over().await } else { pending().await }
         };
         self.complete(LifecycleState::Draining, drain).await;
@@ -171,8 +173,9 @@ impl<'a> Supervisor<'a> {
     async fn attempt<T>(&self, mut step: impl AsyncFnMut() -> Result<T, Failure>) -> Result<T, Failure> {
         let (probes, planned) = (&self.plan.probes, (self.plan.config, self.plan.at_failure));
         // Once the user's command runs, no fault ends the process.
-        let waits_for = |fault: &Fault| {
-            // The operator's decision can take days, and the command may have work other than events.
+        let should_retry = |fault: &Fault| {
+            // If the database may be a copy, start the command anyway. The operator's decision can take days, and the
+            // command may have work other than events.
             if fault.code == MAY_BE_COPY {
                 self.start_command();
             }
@@ -181,7 +184,7 @@ impl<'a> Supervisor<'a> {
         match self.plan.at_failure {
             AtFailure::Exit => Box::pin(probes.wait_for(planned, self.plan.role, step)).await,
             AtFailure::Recover => step().await,
-            AtFailure::Wait => Box::pin(probes.repeat_as_relay(planned, step, waits_for)).await,
+            AtFailure::Wait => Box::pin(probes.repeat_as_relay(planned, step, should_retry)).await,
         }
     }
 

@@ -78,12 +78,13 @@ impl DelivererHandle {
 
     /// Appends the per-target metrics to `text`, and returns the process's own metrics.
     pub(crate) async fn metrics(&self, text: &mut String) -> Vec<MetricFamily> {
-        // A standby omits them, or every series would be exported once per process.
+        // The per-target metrics come from the database, so they are the same in every process. A standby omits them,
+        // or each series would be exported several times.
         if self.observer.current() != Some(DelivererState::Standby) {
             // How long the stream keeps a message, if that is limited and can be read in time.
             let max_age = async { self.source.get_or_try_init(|| source(&self.config)).await?.keeps_for().await };
             let max_age = timeout(SERVER_TIMEOUT / 4, max_age).await.ok().and_then(Result::ok).flatten();
-            // Without the database, `waljet_deliver_active` is 0.
+            // Ignore a failure: an unreachable database already shows as `waljet_deliver_active` 0.
             let _ = timeout(SERVER_TIMEOUT, metrics::write(&self.targets, max_age, text)).await;
         }
         self.observer.registry.gather()

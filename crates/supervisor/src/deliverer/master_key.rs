@@ -22,9 +22,10 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 pub(super) async fn watch(database: ConnectOptions, mut settings: watch::Receiver<Arc<PreparedSettings>>) {
     loop {
         let prepared = settings.borrow_and_update().clone();
-        let compared = Box::pin(compare(&TargetStore::new(&database), &prepared)).await;
-        // Tables of an older version cannot store the key's fingerprint. The deliverer reports any other fault.
-        if let Some(fault) = compared.err().filter(|fault| fault.code != TABLES) {
+        let check_result = Box::pin(check_master_key(&TargetStore::new(&database), &prepared)).await;
+        // Tables of an older version cannot store the key's fingerprint, so a retry is useless after `TABLES`. Any
+        // other fault is retried, and logged only at debug level, because the deliverer reports it too.
+        if let Some(fault) = check_result.err().filter(|fault| fault.code != TABLES) {
             debug!(error = fault.summary(), "the master key could not be compared; retrying");
             tokio::time::sleep(RETRY_DELAY).await;
         } else if settings.changed().await.is_err() {
@@ -34,7 +35,7 @@ pub(super) async fn watch(database: ConnectOptions, mut settings: watch::Receive
 }
 
 /// Logs an error if the database knows another key. Otherwise records this key's fingerprint.
-async fn compare(targets: &TargetStore, prepared: &PreparedSettings) -> Result<(), Fault> {
+async fn check_master_key(targets: &TargetStore, prepared: &PreparedSettings) -> Result<(), Fault> {
     let Some(fault) = targets.other_key(prepared).await? else { return targets.record_key(prepared).await };
     log_fault!(error, fault, "the master key has changed");
     Ok(())

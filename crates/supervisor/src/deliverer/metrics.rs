@@ -14,39 +14,47 @@ const METRICS: [Metric<TargetSample>; 9] = [
     (
         "waljet_target_healthy",
         "0 if the target is unhealthy, is blocked, or was paused by the deliverer.",
-        |(of, _)| Some((!matches!(&*of.state, "unhealthy" | "blocked") && of.pause_cause.is_none()).into()),
+        |(target, _)| Some((!matches!(&*target.state, "unhealthy" | "blocked") && target.pause_cause.is_none()).into()),
     ),
-    ("waljet_target_paused", "1 if the target is paused.", |(of, _)| Some((of.state == "paused").into())),
-    ("waljet_target_delivered_total", "Events that the target has accepted.", |(of, _)| Some(of.delivered as f64)),
-    ("waljet_target_failed_attempts_total", "Requests to the target that have failed.", |(of, _)| {
-        Some(of.failed_attempts as f64)
+    ("waljet_target_paused", "1 if the target is paused.", |(target, _)| Some((target.state == "paused").into())),
+    ("waljet_target_delivered_total", "Events that the target has accepted.", |(target, _)| {
+        Some(target.delivered as f64)
     }),
-    ("waljet_target_waiting_events", "Events that the target has not accepted yet.", |(of, _)| Some(of.waiting as f64)),
-    ("waljet_target_dead_letters", "Events that are no longer retried.", |(of, _)| Some(of.dead_letters as f64)),
+    ("waljet_target_failed_attempts_total", "Requests to the target that have failed.", |(target, _)| {
+        Some(target.failed_attempts as f64)
+    }),
+    ("waljet_target_waiting_events", "Events that the target has not accepted yet.", |(target, _)| {
+        Some(target.waiting as f64)
+    }),
+    ("waljet_target_dead_letters", "Events that are no longer retried.", |(target, _)| {
+        Some(target.dead_letters as f64)
+    }),
     (
         "waljet_target_expired_total",
         "Events that expired from the stream before the target received them.",
-        |(of, _)| Some(of.expired as f64),
+        |(target, _)| Some(target.expired as f64),
     ),
-    ("waljet_target_lag_seconds", "The age of the oldest waiting event.", |(of, _)| lag(of)),
-    ("waljet_target_expiry_seconds", "The time until the oldest waiting event leaves the stream.", |(of, kept)| {
-        Some((*kept)?.as_secs_f64() - lag(of)?)
-    }),
+    ("waljet_target_lag_seconds", "The age of the oldest waiting event.", |(target, _)| lag_seconds(target)),
+    (
+        "waljet_target_expiry_seconds",
+        "The time until the oldest waiting event leaves the stream.",
+        |(target, stream_max_age)| Some((*stream_max_age)?.as_secs_f64() - lag_seconds(target)?),
+    ),
 ];
 
 /// Returns the age of the target's oldest waiting event, in seconds.
-fn lag(of: &TargetStatus) -> Option<f64> {
-    Some(Time::from(SystemTime::now()).since(of.waiting_since?).as_secs_f64())
+fn lag_seconds(target: &TargetStatus) -> Option<f64> {
+    Some(Time::from(SystemTime::now()).since(target.waiting_since?).as_secs_f64())
 }
 
-/// Appends the metrics of all targets to `text`. `stream_keeps` is how long the stream keeps a message.
+/// Appends the metrics of all targets to `text`. `stream_max_age` is how long the stream keeps a message.
 pub(super) async fn write(
     targets: &TargetStore,
-    stream_keeps: Option<Duration>,
+    stream_max_age: Option<Duration>,
     text: &mut String,
 ) -> Result<(), Fault> {
     let mut families = Families::new(&METRICS);
-    targets.each(|row, status| families.add(&[("target", &row.name)], &(status, stream_keeps))).await?;
+    targets.each(|row, status| families.add(&[("target", &row.name)], &(status, stream_max_age))).await?;
     families.write(text);
     Ok(())
 }

@@ -66,7 +66,7 @@ impl ProcessObserver {
             delivered: requests.with_label_values(&["delivered"]),
             requests,
             attempts: ATTEMPT_LABELS
-                .map(|label| ["delivered", "failed"].map(|end| attempts.with_label_values(&[label, end]))),
+                .map(|label| ["delivered", "failed"].map(|outcome| attempts.with_label_values(&[label, outcome]))),
             dead_letters,
             seconds,
             traces,
@@ -106,7 +106,7 @@ impl Observer for ProcessObserver {
     }
 
     fn ended(&self, request: &EndedRequest<'_>) {
-        tracing::debug!(target: waljet_ops::RESULTS, "{}", line(request));
+        tracing::debug!(target: waljet_ops::RESULTS, "{}", describe_request(request));
         self.seconds.observe(request.attempt.latency_ms / 1000.0);
         match request.attempt.reason {
             None => self.delivered.inc(),
@@ -114,6 +114,7 @@ impl Observer for ProcessObserver {
         }
         // Attempts count from 1, and the last label collects all later ones.
         let counters = &self.attempts[(request.attempt.attempt as usize).clamp(1, ATTEMPT_LABELS.len()) - 1];
+        // Index 0 counts delivered requests, and index 1 failed ones (those with a `reason`).
         counters[usize::from(request.attempt.reason.is_some())].inc();
         if let Some((traces, (parent, traceparent))) = self.traces.as_ref().zip(request.trace) {
             let EndedRequest { target, attempt, .. } = request;
@@ -135,7 +136,7 @@ impl Observer for ProcessObserver {
 }
 
 /// Describes a request for `waljet dev`.
-fn line(EndedRequest { target, attempt, .. }: &EndedRequest<'_>) -> String {
+fn describe_request(EndedRequest { target, attempt, .. }: &EndedRequest<'_>) -> String {
     let result = match attempt.reason {
         None => "delivered".to_owned(),
         Some(reason) => format!("attempt {} failed: {}", attempt.attempt, reason.explain(attempt.status)),

@@ -18,17 +18,16 @@ const FILE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Runs until the future is dropped. An invalid configuration is logged, and the previous one stays in effect.
 pub(crate) async fn follow(inputs: Inputs, mut current: Deliver, settings: watch::Sender<Arc<PreparedSettings>>) {
-    // `read` has the fingerprints of the last reload, and `seen` those of the last poll.
-    let mut read = file_fingerprints(&inputs, &current);
-    let mut seen = read.clone();
+    let mut loaded = file_fingerprints(&inputs, &current);
+    let mut latest = loaded.clone();
     loop {
         tokio::time::sleep(FILE_POLL_INTERVAL).await;
-        let before = std::mem::replace(&mut seen, file_fingerprints(&inputs, &current));
+        let previous = std::mem::replace(&mut latest, file_fingerprints(&inputs, &current));
         // Reload only if the files have stopped changing, and differ from those that were loaded.
-        if seen != before || seen == read {
+        if latest != previous || latest == loaded {
             continue;
         }
-        read = before;
+        loaded = previous;
         match prepare(&inputs, &mut current) {
             Ok(prepared) => {
                 info!(targets = prepared.options.targets.len(), "the configuration was read again");

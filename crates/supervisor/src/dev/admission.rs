@@ -23,17 +23,18 @@ const ADMISSION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) async fn admit(config: &Config, reporter: &dyn Reporter) -> Result<DatabaseStatus, Fault> {
     let (source, name) = (&config.relay.source, database_name(&config.relay.source.connect));
     let (installation, status) = wait_for_restore(config, reporter).await?;
-    // Another `waljet dev` leaves the same traces as this one.
+    // The tables of another `waljet dev` look like our own, so also look for a running process. That is reported first.
     match (installation.running_process(Counted::Program).await, refusal(&status, config)) {
-        (Ok(Some(process)), _) => return Err(in_use(&name, &process).hint(hint_for_dev())),
+        (Ok(Some(process)), _) => return Err(in_use_fault(&name, &process).hint(hint_for_dev())),
         (_, Some(fault)) | (Err(fault), None) => return Err(fault),
         (Ok(None), None) => {}
     }
-    // These databases have no checkpoint to identify their owner. But their consumers stop if the stream is different.
+    // The consumers' other databases have no checkpoint that identifies their owner, so only a running process shows
+    // that one is in use. Its consumers would stop if they were given this process's stream.
     for database in config.dispatch.options.databases.iter().filter(|database| database_name(database) != name) {
         let other = Installation::open(&database.named(APPLICATION_NAME), source).await?;
         if let Some(process) = other.running_process(Counted::Program).await? {
-            return Err(in_use(&database_name(database), &process).hint("remove it from dispatch.databases"));
+            return Err(in_use_fault(&database_name(database), &process).hint("remove it from dispatch.databases"));
         }
     }
     Ok(status)
@@ -49,7 +50,7 @@ pub(super) async fn until_used_by_another(config: &Config) {
         }
         Ok::<_, Fault>(())
     };
-    // The parts report an unresponsive database.
+    // Retry silently after a fault: the parts report an unresponsive database.
     while watch().await.is_err() {
         sleep(ADMISSION_POLL_INTERVAL).await;
     }
@@ -57,20 +58,20 @@ pub(super) async fn until_used_by_another(config: &Config) {
 
 /// Waits for the end of a restore. Until then, the database of another installation may look unused.
 async fn wait_for_restore(config: &Config, reporter: &dyn Reporter) -> Result<(Installation, DatabaseStatus), Fault> {
-    let (source, mut has_said) = (&config.relay.source, false);
+    let (source, mut has_reported_wait) = (&config.relay.source, false);
     loop {
         let installation = Installation::open(&source.connect, source).await?;
         let status = database_status(&installation, config, Applicant::Dev).await?;
         if status != DatabaseStatus::BeingRestored {
             return Ok((installation, status));
         }
-        if !std::mem::replace(&mut has_said, true) {
+        if !std::mem::replace(&mut has_reported_wait, true) {
             reporter.remark("waiting: a restore is not finished; primary keys are missing in schema waljet");
         }
         sleep(ADMISSION_POLL_INTERVAL).await;
     }
 }
 
-fn in_use(database: &str, process: &str) -> Fault {
+fn in_use_fault(database: &str, process: &str) -> Fault {
     halt(DATABASE_IN_USE, format!("another installation uses {database}: {process} works with it"))
 }

@@ -37,9 +37,9 @@ pub(super) struct DevCycles<'a> {
     host: &'a dyn Host,
     database: DevDatabase<'a>,
     /// The object ids of the database and its tables as last seen. They show whether it was recreated.
-    known: RefCell<Identity>,
+    known_identity: RefCell<Identity>,
     /// Whether the project's migrations create the outbox.
-    is_migrated: bool,
+    migrations_create_outbox: bool,
     /// Why the current or the next cycle starts.
     cause: Cell<CycleCause>,
 }
@@ -73,9 +73,10 @@ impl Installation for DevCycles<'_> {
             }
             let (database::PreparedDatabase { identity, status, is_stream_new, .. }, locks) =
                 Box::pin(self.prepare()).await?;
-            self.known.replace(identity);
+            self.known_identity.replace(identity);
             if status.is_declared_copy() {
-                // In a table without times, a catch-up cannot tell the original's rows from new ones.
+                // In a table without a time column, a catch-up cannot tell the original database's rows from new ones.
+                // So accept the gap instead of catching up.
                 self.cause.set(CycleCause::Gap);
             }
             if !follows_reset {
@@ -95,9 +96,11 @@ impl Installation for DevCycles<'_> {
             if self.cause.get() == CycleCause::Reset {
                 return Ok(());
             }
-            let is_same = self.database.identity().await.is_ok_and(|now| now.continues(&self.known.borrow()));
+            let is_same_database =
+                self.database.identity().await.is_ok_and(|now| now.continues(&self.known_identity.borrow()));
             // A failure counts only if the database is still the same. Otherwise wait until it is back.
-            match ended.err().filter(|_| is_same) {
+            match ended.err().filter(|_| is_same_database) {
+                // The first gap is accepted by the next cycle. Any other failure, or a second gap, ends the process.
                 Some(failure) if failure.exit != Exit::Gap || self.cause.get() == CycleCause::Gap => {
                     return Err(failure);
                 }
@@ -107,7 +110,7 @@ impl Installation for DevCycles<'_> {
                     self.cause.set(CycleCause::Gap);
                 }
                 None => {
-                    self.known.replace(self.database.wait(self.is_migrated, self.host).await);
+                    self.known_identity.replace(self.database.wait(self.migrations_create_outbox, self.host).await);
                     self.cause.set(CycleCause::NewDatabase);
                 }
             }
@@ -119,9 +122,9 @@ impl Installation for DevCycles<'_> {
 impl<'a> DevCycles<'a> {
     pub(super) async fn connect(dev: &'a Dev, host: &'a dyn Host) -> Result<Self, Fault> {
         let database = DevDatabase::connect(&dev.config).await?;
-        let known = database.identity().await?;
-        let (is_migrated, cause) = (known.has_outbox(), Cell::new(CycleCause::NewDatabase));
-        Ok(Self { dev, host, database, known: RefCell::new(known), is_migrated, cause })
+        let known_identity = database.identity().await?;
+        let (migrations_create_outbox, cause) = (known_identity.has_outbox(), Cell::new(CycleCause::NewDatabase));
+        Ok(Self { dev, host, database, known_identity: RefCell::new(known_identity), migrations_create_outbox, cause })
     }
 
     /// Takes the advisory locks, and sets up the database. Changes nothing until it is known that no other installation
@@ -133,7 +136,8 @@ impl<'a> DevCycles<'a> {
             while database.is_reset_wanted().await? {
                 sleep(LOCK_POLL_INTERVAL).await;
             }
-            // If a `waljet dev` in another directory holds the lock, admission rejects the database.
+            // Check admission even without the lock. If a `waljet dev` in another directory holds it, admission then
+            // rejects the database, instead of this loop waiting forever.
             let has_lock = locks.try_take(Lock::Work).await?;
             let status = Box::pin(admit(&dev.config, host)).await?;
             if has_lock {
@@ -157,11 +161,11 @@ impl<'a> DevCycles<'a> {
                 command("status")
             ));
         }
-        self.tell_of_leftovers().await;
+        self.report_leftovers().await;
         self.host.ready(&self.dev.config);
     }
 
-    async fn tell_of_leftovers(&self) {
+    async fn report_leftovers(&self) {
         Box::pin(leftovers(&self.dev.config)).await.iter().for_each(|text| self.host.advise(text));
     }
 }
@@ -173,11 +177,11 @@ impl Cycle for DevCycle<'_> {
 
     fn watch<'a>(&'a self, _: &'a RelayService<'a>, _: &'a OnceCell<CompanionHandles>) -> LocalBoxFuture<'a, ()> {
         Box::pin(async move {
-            let (DevCycles { dev, host, database, cause, .. }, known) =
-                (self.cycles, self.cycles.known.borrow().clone());
+            let (DevCycles { dev, host, database, cause, .. }, known_identity) =
+                (self.cycles, self.cycles.known_identity.borrow().clone());
             let reason = tokio::select! {
                 () = database.reset_wanted() => return cause.set(CycleCause::Reset),
-                () = database.changed(&known) => "the database is unreachable, or its tables were dropped",
+                () = database.changed(&known_identity) => "the database is unreachable, or its tables were dropped",
                 () = Box::pin(until_used_by_another(&dev.config)) => "another installation has begun to use the database",
                 never = Box::pin(self.show_events()), if !host.is_quiet() => match never {},
             };
@@ -187,7 +191,8 @@ impl Cycle for DevCycle<'_> {
 }
 
 impl DevCycle<'_> {
-    /// Shows each event, why it has had no effect, and what is left when the outbox was truncated.
+    /// Shows each event, the reason if it has had no effect, and what remains in waljet's tables after the outbox was
+    /// truncated.
     async fn show_events(&self) -> Infallible {
         let (DevCycles { host, database, .. }, config, watch) = (self.cycles, &self.prepared.config, Watch::default());
         let (begin, redaction) = (self.begin, Some(Redaction::of(config)));
@@ -205,7 +210,7 @@ impl DevCycle<'_> {
         let truncations = async {
             loop {
                 database.truncated().await;
-                self.cycles.tell_of_leftovers().await;
+                self.cycles.report_leftovers().await;
             }
         };
         let notice = |notice: &Notice<'_>| host.notice(notice);

@@ -32,6 +32,7 @@ pub(super) struct DevDatabase<'a> {
 /// The object ids of the database, of our own tables, and of the outbox tables. A missing table has an empty string.
 #[derive(Clone)]
 pub(super) struct Identity {
+    /// The database itself, followed by waljet's tables.
     own: Vec<String>,
     outbox: Vec<String>,
 }
@@ -51,7 +52,7 @@ impl Identity {
     /// Returns whether nothing that existed earlier was dropped since.
     pub(super) fn continues(&self, earlier: &Self) -> bool {
         let pairs = self.own.iter().zip(&earlier.own).chain(self.outbox.iter().zip(&earlier.outbox));
-        pairs.filter(|(_, then)| !then.is_empty()).all(|(now, then)| now == then)
+        pairs.filter(|(_, earlier_oid)| !earlier_oid.is_empty()).all(|(now, earlier_oid)| now == earlier_oid)
     }
 
     pub(super) fn has_outbox(&self) -> bool {
@@ -65,16 +66,17 @@ impl<'a> DevDatabase<'a> {
     }
 
     pub(super) async fn identity(&self) -> Result<Identity, Fault> {
-        const OWN: [&str; 3] = ["waljet.checkpoint", "waljet.consumer_declaration", "waljet.target"];
+        const WALJET_TABLES: [&str; 3] = ["waljet.checkpoint", "waljet.consumer_declaration", "waljet.target"];
         let outbox = self.config.relay.tables().map(|(_, name)| name.quoted());
-        let names: Vec<_> = OWN.map(str::to_owned).into_iter().chain(outbox).map(|name| quote_literal(&name)).collect();
+        let names: Vec<_> =
+            WALJET_TABLES.map(str::to_owned).into_iter().chain(outbox).map(|name| quote_literal(&name)).collect();
         let query = format!(
             "SELECT oid::text FROM pg_database WHERE datname = current_database()
              UNION ALL SELECT coalesce(to_regclass(name)::oid::text, '') FROM unnest(ARRAY[{}]) name",
             names.join(", ")
         );
         let mut own = self.session.first_column("look for the tables", &query).await?;
-        let outbox = own.split_off(own.len().min(1 + OWN.len()));
+        let outbox = own.split_off(own.len().min(1 + WALJET_TABLES.len()));
         Ok(Identity { own, outbox })
     }
 
@@ -93,7 +95,8 @@ impl<'a> DevDatabase<'a> {
         let installation = Installation::open(&source.connect, source).await?;
         let is_reset = installation.is_reset().await?;
         let is_new = is_reset || status.is_new();
-        // `init` reports an unresponsive server.
+        // Find out who owns the stream. Except after a reset, a failure is ignored: `init` reports an unresponsive
+        // server.
         let owner = async { DevStream::connect(config).await?.owner().await };
         let owner = if owns_server { Ok(StreamOwner::Dev) } else { owner.await };
         let owner = if is_reset { owner? } else { owner.unwrap_or(StreamOwner::Other) };
@@ -113,7 +116,7 @@ impl<'a> DevDatabase<'a> {
         let host: &dyn StepReporter = if is_reset { &Silent } else { reporter };
         let warnings = Warnings(host);
         let reporter = &ChangesOnlyReporter(if is_new { &warnings } else { host });
-        // A table whose columns differ from those of our own outbox had another reader, which may have sent its rows.
+        // A table with other columns than our own outbox has belonged to another relay, which may have sent its rows.
         let mut has_sent_rows = false;
         for (_, table) in config.relay.tables().filter(|_| !is_reset) {
             has_sent_rows |= installation.has_other_columns(table).await?;
@@ -126,7 +129,8 @@ impl<'a> DevDatabase<'a> {
         }
         let mut is_stream_own = owner != StreamOwner::Other;
         if !owns_server && (is_reset || owner == StreamOwner::Nobody) {
-            // A NATS user that may not update streams can do everything except a reset, as with `nats.notes = false`.
+            // Mark the stream as ours, so that a reset may delete it. If the NATS user may not update streams, or with
+            // `nats.notes = false`, it stays unmarked, and everything except a reset still works.
             is_stream_own = config.relay.stream.notes && DevStream::connect(config).await?.mark_as_own().await.is_ok();
         }
         let identity = self.identity().await?;
@@ -162,7 +166,7 @@ impl<'a> DevDatabase<'a> {
         let mut known = None;
         loop {
             if let Ok(files) = self.session.first_column("look for the files of the outbox", &query).await
-                // A table that was dropped stops the parts.
+                // Ignore a dropped table here: `changed` notices that, and stops the parts.
                 && files.len() == names.len()
                 && *known.get_or_insert_with(|| files.clone()) != files
             {
@@ -179,31 +183,31 @@ impl<'a> DevDatabase<'a> {
         }
     }
 
-    /// Waits until the database is back. If migrations create its outbox, it also waits for them: they would fail if
-    /// we created the table first.
-    pub(super) async fn wait(&self, is_migrated: bool, reporter: &dyn Reporter) -> Identity {
-        let (mut said, mut relations) = (None, None);
+    /// Waits until the database is back and its migrations seem to be finished. If they create the outbox, it also
+    /// waits for that table: they would fail if we created it first.
+    pub(super) async fn wait(&self, migrations_create_outbox: bool, reporter: &dyn Reporter) -> Identity {
+        let (mut reported_reason, mut previous_count) = (None, None);
         loop {
             let reason = match self.identity().await {
                 Err(fault) => fault.summary(),
-                Ok(now) if is_migrated && !now.has_outbox() => {
+                Ok(now) if migrations_create_outbox && !now.has_outbox() => {
                     "the outbox table is missing: run your migrations, or restart waljet dev to create it".to_owned()
                 }
                 Ok(now) => {
                     let count =
                         self.session.first_column("count the tables", "SELECT count(*) FROM pg_class").await.ok();
-                    if count.is_some() && count == relations {
+                    if count.is_some() && count == previous_count {
                         return now;
                     }
-                    relations = count;
+                    previous_count = count;
                     sleep(MIGRATION_QUIET_PERIOD).await;
                     continue;
                 }
             };
-            if said.as_ref() != Some(&reason) {
+            if reported_reason.as_ref() != Some(&reason) {
                 reporter.remark(&format!("waiting: {reason}"));
             }
-            (said, relations) = (Some(reason), None);
+            (reported_reason, previous_count) = (Some(reason), None);
             sleep(DATABASE_POLL_INTERVAL).await;
         }
     }

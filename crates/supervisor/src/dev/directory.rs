@@ -58,7 +58,8 @@ impl Directory {
             let hint = "start waljet dev in your project's directory, where you have write permission";
             halt(DEV, format!("directory {:?} cannot be written", Settings::FOLDER)).cause(error).hint(hint)
         };
-        // The test helpers would run the older binary, which resets its own database no matter which one they name.
+        // Only an older `waljet dev` has no database in its settings. It cannot run beside this one: the test helpers
+        // would call the older binary, which resets its own database no matter which one they name.
         if others.iter().any(|other| other.database.is_none()) {
             return Err(halt(DEV, "an older waljet dev is already running in this directory")
                 .hint("stop it with Ctrl-C, and start it again"));
@@ -75,11 +76,14 @@ impl Directory {
             ));
         };
         create_master_key().map_err(failed)?;
-        // A store is named after its database, so that it survives a change of port. But two servers cannot share one.
-        let has_namesake = others.iter().flat_map(|other| &other.database).any(|other| other.name == database.name);
-        let by_name =
+        // A store is normally named after its database only, so that it survives a change of PostgreSQL's port. But two
+        // NATS servers cannot share one, so if another instance has a database of the same name, the store goes into
+        // this database's own directory, and stays there from then on.
+        let is_name_shared = others.iter().flat_map(|other| &other.database).any(|other| other.name == database.name);
+        let store_by_name =
             || Path::new(Settings::FOLDER).join("nats").join(file_name(database.name.as_deref().unwrap_or_default()));
-        let store = Some(path.join("nats")).filter(|store| has_namesake || store.exists()).unwrap_or_else(by_name);
+        let store =
+            Some(path.join("nats")).filter(|store| is_name_shared || store.exists()).unwrap_or_else(store_by_name);
         let first = lock_directory(Path::new(Settings::FOLDER), &settings)
             .map_err(failed)?
             .map(OnceCell::from)

@@ -16,8 +16,8 @@ use waljet_job::halt;
 /// A later file has priority, as in Next.js and Vite.
 pub(super) const ENV_FILES: [&str; 2] = [".env", ".env.local"];
 
-/// The limits for one value, in bytes and in references to other variables. References can double a text with each
-/// line.
+/// The limits for one value, in bytes and in references to other variables. Without them, lines such as `B=$A$A` could
+/// make a value grow exponentially.
 const MAX_BYTES: usize = 16 << 10;
 const MAX_REFERENCES: usize = 100;
 
@@ -85,11 +85,11 @@ impl EnvFile {
                 let start = end - value.len();
                 let (text, length) = unquote(&rest[start..]);
                 let text = text.ok_or("has no closing quote at the end of its value");
-                let is_ambiguous = text.is_ok_and(|text| other_meaning(value, text).is_some());
+                let is_ambiguous = text.is_ok_and(|text| ambiguous_syntax(value, text).is_some());
                 // Ambiguous syntax is an error only outside the password of a URL.
                 let text = text.and_then(|text| {
                     let Range { start, end } = password(text).unwrap_or_default();
-                    other_meaning(value, &[&text[..start], &text[end..]].concat()).map_or(Ok(text.to_owned()), Err)
+                    ambiguous_syntax(value, &[&text[..start], &text[end..]].concat()).map_or(Ok(text.to_owned()), Err)
                 });
                 let is_literal = value.starts_with(['\'', '‘']);
                 assignments.push(Assignment { file, line, name: name.to_owned(), text, is_literal, is_ambiguous });
@@ -130,7 +130,7 @@ fn line_end(text: &str) -> usize {
 fn name_and_value(line: &str) -> Option<(&str, &str)> {
     let (left, value) = line.split_once(['=', ':'])?;
     match left.split_whitespace().collect::<Vec<_>>()[..] {
-        [name] | ["export", name] if name.chars().all(is_in_name) => Some((name, value.trim_start())),
+        [name] | ["export", name] if name.chars().all(is_name_char) => Some((name, value.trim_start())),
         _ => None,
     }
 }
@@ -145,12 +145,13 @@ fn name_in_other_form(line: &str) -> Option<&str> {
     } else if let Some(name) = first.strip_prefix("$env:") {
         name
     } else {
-        // `NAME: a://b?c=d` is a form that we read, so the operator has to be all that follows the name.
+        // Look for `+=`, `?=` or `:=`. The operator must be all that lies between the name and the `=`, or the
+        // supported form `NAME: a://b?c=d` would be mistaken for one.
         let operator = [&first[first.trim_end_matches(['+', '?', ':']).len()..], &words.collect::<String>()].concat();
         let is_operator = line.contains('=') && ["+", "?", ":"].contains(&&*operator);
         is_operator.then(|| first.trim_end_matches(['+', '?', ':']))?
     };
-    (!name.is_empty() && name.chars().all(is_in_name)).then_some(name)
+    (!name.is_empty() && name.chars().all(is_name_char)).then_some(name)
 }
 
 /// Returns where the password of a URL is.
@@ -161,10 +162,10 @@ fn password(url: &str) -> Option<Range<usize>> {
 
 /// Describes syntax that other parsers would interpret differently. `written` is the raw value with its opening quote,
 /// and `text` is the value without quotes.
-fn other_meaning(written: &str, text: &str) -> Option<&'static str> {
+fn ambiguous_syntax(written: &str, text: &str) -> Option<&'static str> {
     let has_command = text.match_indices("$(").any(|(at, _)| !text[..at].ends_with('\\') && text[at..].contains(')'));
     let is_next_statement = |word: &str| {
-        matches!(word, "export" | "&&") || word.split_once('=').is_some_and(|(name, _)| is_usual_name(name))
+        matches!(word, "export" | "&&") || word.split_once('=').is_some_and(|(name, _)| is_upper_case_name(name))
     };
     match written.chars().next()? {
         '\'' | '‘' => None,
@@ -183,15 +184,17 @@ fn other_meaning(written: &str, text: &str) -> Option<&'static str> {
 }
 
 /// Returns whether a word is written as the names of variables usually are.
-fn is_usual_name(word: &str) -> bool {
-    word.starts_with(|c: char| c.is_ascii_uppercase()) && word.chars().all(|c| is_in_name(c) && !c.is_ascii_lowercase())
+fn is_upper_case_name(word: &str) -> bool {
+    word.starts_with(|c: char| c.is_ascii_uppercase())
+        && word.chars().all(|c| is_name_char(c) && !c.is_ascii_lowercase())
 }
 
-fn is_in_name(c: char) -> bool {
+fn is_name_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '_'
 }
 
-/// Returns the value at the start of `text`, and where its last line ends. A value in quotes can have several lines.
+/// Returns the value at the start of `text` without its quotes, and the offset at which its last line ends. A value in
+/// quotes can have several lines. It is `None` if the closing quote is missing.
 fn unquote(text: &str) -> (Option<&str>, usize) {
     let line = &text[..line_end(text)];
     let (opening, closing, scope) = match text.chars().next() {
@@ -206,7 +209,7 @@ fn unquote(text: &str) -> (Option<&str>, usize) {
     let closed = inner.match_indices(closing).map(|(at, _)| at).find(|at| !is_escaped(*at)).and_then(|at| {
         let after = opening.len_utf8() + at + closing.len_utf8();
         let end = after + line_end(&text[after..]);
-        // With more text after it, the quote is the opening one of a later variable.
+        // If more text follows the quote, it does not close this value, but opens that of a later variable.
         without_comment(&text[after..end]).is_empty().then_some((Some(&inner[..at]), end))
     });
     closed.unwrap_or((None, line.len()))
@@ -238,31 +241,33 @@ impl Expansion<'_> {
     fn value(&mut self, assignment: &Assignment, earlier: &[Assignment]) -> Result<String, Fault> {
         // Messages never include the value, which may be a password.
         let Assignment { file, line, name, text, is_literal, is_ambiguous } = assignment;
-        let wrong = |what: &str| halt(CONFIG_VALUE, format!("{name} ({file}:{line}) {what}"));
-        let mut rest = text.as_deref().map_err(|why| wrong(why).hint(WRITE_PLAINLY))?;
+        let value_fault = |what: &str| halt(CONFIG_VALUE, format!("{name} ({file}:{line}) {what}"));
+        let mut rest = text.as_deref().map_err(|why| value_fault(why).hint(WRITE_PLAINLY))?;
         let (length, password) = (rest.len(), password(rest).unwrap_or_default());
         let (mut value, mut is_ambiguous) = (String::new(), *is_ambiguous);
         while let Some((before, after)) = rest.split_once('$').filter(|_| !is_literal) {
             self.references += 1;
             if self.references > MAX_REFERENCES {
-                return Err(wrong(&format!("has more than {MAX_REFERENCES} references to variables")));
+                return Err(value_fault(&format!("has more than {MAX_REFERENCES} references to variables")));
             }
             let (is_escaped, reference) = (before.ends_with('\\'), Reference::at(after));
             value.push_str(before.strip_suffix('\\').unwrap_or(before));
             if reference.operator == Operator::Unknown && !is_escaped {
-                return Err(wrong("has a form of ${…} that waljet does not read").hint(WRITE_PLAINLY));
+                return Err(value_fault("has a form of ${…} that waljet does not read").hint(WRITE_PLAINLY));
             }
             let found = if is_escaped { None } else { self.resolve(&reference, earlier)? };
+            // The variable is not set. That is an error for `${NAME}`, and for a `$NAME` that looks like a real
+            // reference. Inside a URL's password, the latter only causes a warning.
             if found.is_none() && !is_escaped {
                 let hint = "set that variable in an earlier line, or export it";
                 if reference.has_braces {
-                    return Err(wrong(&format!("refers to ${{{}}}, which is not set", reference.name)).hint(hint));
+                    return Err(value_fault(&format!("refers to ${{{}}}, which is not set", reference.name)).hint(hint));
                 } else if reference.is_part_of_url(before) || self.file.names().any(|name| name == reference.name) {
                     // `length - after.len() - 1` is the offset of this `$` in the whole text.
                     if !password.contains(&(length - after.len() - 1)) {
-                        // The name is not repeated, since it may be a password after all.
+                        // The message omits the name, since it may be a part of a password after all.
                         let hint = format!("{hint}; if the $ is a part of the value, write \\$");
-                        return Err(wrong("refers with $ to a variable that is not set").hint(hint));
+                        return Err(value_fault("refers with $ to a variable that is not set").hint(hint));
                     }
                     is_ambiguous = true;
                 }
@@ -279,7 +284,7 @@ impl Expansion<'_> {
             ));
         }
         if value.len() > MAX_BYTES {
-            return Err(wrong(&format!("has more than {MAX_BYTES} bytes")));
+            return Err(value_fault(&format!("has more than {MAX_BYTES} bytes")));
         }
         Ok(value)
     }
@@ -325,12 +330,12 @@ impl<'a> Reference<'a> {
     /// password.
     fn is_part_of_url(&self, before: &str) -> bool {
         let is_border = |c: Option<char>| c.is_none_or(|c| "/:@?=&,".contains(c));
-        is_usual_name(self.name) && is_border(before.chars().next_back()) && is_border(self.rest.chars().next())
+        is_upper_case_name(self.name) && is_border(before.chars().next_back()) && is_border(self.rest.chars().next())
     }
 
     /// Parses the reference at the start of `text`, which follows a `$`.
     fn at(text: &'a str) -> Self {
-        let split = |text: &'a str| text.split_at(text.find(|c| !is_in_name(c)).unwrap_or(text.len()));
+        let split = |text: &'a str| text.split_at(text.find(|c| !is_name_char(c)).unwrap_or(text.len()));
         if let Some((inner, rest)) = text.strip_prefix('{').and_then(|text| text.split_once('}')) {
             let (name, tail) = split(inner);
             let operator = match tail.strip_prefix(':').unwrap_or(tail).split_at_checked(1) {

@@ -16,7 +16,7 @@ use waljet_postgres::installation::{Installation, Pending};
 
 /// An event is first checked at this age. By then, the dispatcher has recorded why the event is waiting.
 const FIRST_CHECK_DELAY: Duration = Duration::from_secs(2);
-/// An event that nothing is known to block is merely slow, and is reported after this long.
+/// An event that waits for no known reason may only be slow, so it is reported only after this long.
 const SLOW_THRESHOLD: Duration = Duration::from_secs(10);
 /// How often the watched events are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -58,7 +58,8 @@ impl Watch {
             let count = self.0.borrow().iter().take_while(|event| event.since.elapsed() >= FIRST_CHECK_DELAY).count();
             let due: Vec<Watched> = self.0.borrow_mut().drain(..count).collect();
             let sequences: Vec<u64> = due.iter().map(|event| event.sequence).collect();
-            // Other tasks report an unresponsive server. The events are then kept for the next poll.
+            // If the lookup fails, its empty result is not complete, so the events are kept for the next check. Other
+            // tasks report an unresponsive server.
             let found = trace::stored(config, &sequences).await.unwrap_or_default();
             let mut unexplained = Vec::new();
             for mut event in due {
@@ -74,7 +75,8 @@ impl Watch {
 }
 
 impl Watched {
-    /// Shows the notices for an event, and returns whether none is outstanding. Failed attempts are logged elsewhere.
+    /// Shows the notices that are due for an event. Returns `false` if it has to be checked again, because it waits
+    /// somewhere for no known reason yet. Failed attempts are logged elsewhere.
     fn explain(&mut self, event: &EventNames, effects: &Effects, show: &dyn Fn(&Notice<'_>)) -> bool {
         if effects.unwanted.is_some() {
             show(&Notice { event, waits_at: None });

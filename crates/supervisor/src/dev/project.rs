@@ -52,7 +52,8 @@ impl Project {
             _ if has_host || exported("WALJET_POSTGRES__URL_FILE").is_some() => None,
             (Some(own), _) => Some(own),
             (None, Some(url)) => {
-                // The file may have been written for a server, and tests name their own database in this variable.
+                // The exported variable wins over `postgres.url`: the configuration file may have been written for
+                // production, and tests name their own database in this variable.
                 let origin = std::mem::replace(&mut project.database_origin, format!("environment {DATABASE_URL}"));
                 project.remarks.extend(has_database.then(|| {
                     format!(

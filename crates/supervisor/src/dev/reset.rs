@@ -72,7 +72,8 @@ pub fn reset<'a>(config: &'a Config, effect: Effect, reporter: &'a dyn Reporter)
         let source = &config.relay.source;
         let installation = Installation::open(&source.connect, source).await?;
         let locks = Locks::connect(&source.connect).await?;
-        // Between the end of another reset and the new checkpoint, the database does not look like that of dev.
+        // Wait for another reset, and then for the setup that follows it. In between, the database has no checkpoint
+        // of `waljet dev`, and `admit` would reject it.
         wait_for(reporter, "the end of another reset", locks.take(Lock::Reset)).await?;
         let is_set_up = async {
             while locks.held().await?.shows_set_up() {
@@ -83,15 +84,15 @@ pub fn reset<'a>(config: &'a Config, effect: Effect, reporter: &'a dyn Reporter)
         wait_for(reporter, "the start of waljet dev", is_set_up).await?;
         admit(config, &installation).await?;
         refuse_other_databases(config).await?;
-        let held = locks.held().await?;
-        if held.has(Lock::ForeignStream) {
+        let locks_before = locks.held().await?;
+        if locks_before.has(Lock::ForeignStream) {
             return Err(stream::not_own(config).into());
         }
 
         let outbox: Vec<TableName> = config.relay.tables().map(|(_, name)| name.clone()).collect();
         let (database, events) = (database_name(&source.connect), installation.outbox_rows(&outbox).await?);
         let Pending { dead_letters, waiting, timers } = installation.pending().await?;
-        let would = format!("{database} would lose all events, timers and dead letters");
+        let dry_run_message = format!("{database} would lose all events, timers and dead letters");
         let outcome = OperationOutcome::of(Reset {
             database,
             events,
@@ -101,7 +102,7 @@ pub fn reset<'a>(config: &'a Config, effect: Effect, reporter: &'a dyn Reporter)
             done: effect.is_confirmed(),
         });
         if !effect.is_confirmed() {
-            return Ok(outcome.and(effect.confirm(&would)));
+            return Ok(outcome.and(effect.confirm(&dry_run_message)));
         }
 
         // `Stop` asks a running `waljet dev` to stop its parts, and it releases `Work` when they have stopped.
@@ -110,14 +111,14 @@ pub fn reset<'a>(config: &'a Config, effect: Effect, reporter: &'a dyn Reporter)
         remove(config, &installation, &outbox).await?;
         locks.release(Lock::Stop).await?;
         locks.release(Lock::Work).await?;
-        let is_back = async {
+        let dev_is_ready = async {
             // If a `waljet dev` was running before, wait until it is ready again.
-            while held.has(Lock::Work) && !locks.held().await?.has(Lock::Ready) {
+            while locks_before.has(Lock::Work) && !locks.held().await?.has(Lock::Ready) {
                 sleep(LOCK_POLL_INTERVAL).await;
             }
             Ok(())
         };
-        Ok(outcome.and(wait_for(reporter, "waljet dev to start its parts again", is_back).await))
+        Ok(outcome.and(wait_for(reporter, "waljet dev to start its parts again", dev_is_ready).await))
     })
 }
 
@@ -156,7 +157,7 @@ async fn refuse_other_databases(config: &Config) -> Result<(), Fault> {
 }
 
 async fn remove(config: &Config, installation: &Installation, outbox: &[TableName]) -> Result<(), Fault> {
-    // An older `waljet dev` does not know the locks.
+    // An older `waljet dev` does not know the locks and has not stopped, so look for a running process.
     if let Some(process) = installation.running_process(Counted::Program).await? {
         let name = database_name(&config.relay.source.connect);
         return Err(halt(DATABASE_IN_USE, format!("nothing was changed: {process} works with {name}"))

@@ -65,10 +65,12 @@ pub(super) fn complete(inputs: &Inputs, given: &Effective, project: &Project) ->
     set("admin.listen", &listen.unwrap_or_else(|| format!("127.0.0.1:{}", free_port(ADMIN_PORT))));
     let (mut port, mut nats_url) = (None, given.urls("nats.url").join(","));
     if !given.is_given("nats.url") {
-        let named = project.nats_url.as_deref();
-        // The variable stays set in a terminal after the server that an earlier run has printed is gone.
-        port = project.nats_port.or_else(|| named.map_or_else(|| Some(free_port(NATS_PORT)), unused_local_port));
-        nats_url = port.map_or_else(|| named.unwrap_or_default().to_owned(), |port| format!("nats://127.0.0.1:{port}"));
+        let project_url = project.nats_url.as_deref();
+        // If `NATS_URL` names a local port on which nothing listens, start the server there. The variable often stays
+        // set in a terminal after the server of an earlier run is gone.
+        port = project.nats_port.or_else(|| project_url.map_or_else(|| Some(free_port(NATS_PORT)), unused_local_port));
+        nats_url =
+            port.map_or_else(|| project_url.unwrap_or_default().to_owned(), |port| format!("nats://127.0.0.1:{port}"));
         set("nats.url", &nats_url);
     }
     let program = std::env::current_exe().ok().filter(|path| path.to_str().is_some());
@@ -92,17 +94,18 @@ pub(super) fn avoid_other_instances(settings: &mut Settings, others: &[Settings]
     let admin_addresses: Vec<String> =
         others.iter().filter_map(|other| other.values.get("admin.listen").cloned()).collect();
     let brokers: Vec<String> = others.iter().flat_map(|other| other.nats_url.split(',')).map(nats_server).collect();
-    // A process does not listen while it starts or resets.
-    let unused = |first: u16, taken: &[String]| {
+    // A port that can be bound may still belong to another instance, which does not listen while it starts or resets.
+    // So the ports in their settings are skipped too.
+    let first_unused_port = |first: u16, taken: &[String]| {
         let is_unused = |port: &u16| !taken.contains(&format!("127.0.0.1:{port}")) && reserve(*port).is_some();
         candidates(first).find(is_unused).unwrap_or(first)
     };
     if settings.values.get("admin.listen").is_some_and(|listen| listen != "off" && admin_addresses.contains(listen)) {
-        settings.set("admin.listen", &format!("127.0.0.1:{}", unused(ADMIN_PORT + 1, &admin_addresses)));
+        settings.set("admin.listen", &format!("127.0.0.1:{}", first_unused_port(ADMIN_PORT + 1, &admin_addresses)));
         settings.fixed.push("admin.listen".to_owned());
     }
     let is_shared = settings.nats_url.split(',').any(|url| brokers.contains(&nats_server(url)));
-    let port = is_shared.then(|| unused(NATS_PORT + 1, &brokers))?;
+    let port = is_shared.then(|| first_unused_port(NATS_PORT + 1, &brokers))?;
     let url = format!("nats://127.0.0.1:{port}");
     settings.set("nats.url", &url);
     settings.fixed.push("nats.url".to_owned());

@@ -50,10 +50,11 @@ pub(crate) struct Child {
 impl Child {
     /// Starts a program. `prepare` adds its arguments, variables and outputs.
     pub(crate) fn start(program: &OsStr, ending: Ending, prepare: impl FnOnce(&mut Command)) -> io::Result<Self> {
-        // No shell comes in between: it would drop the variables whose names it cannot use, such as `app.mode`.
+        // Run the program directly. A shell in between would drop variables whose names it cannot use, such as
+        // `app.mode`.
         let mut command = Command::new(program);
         prepare(&mut command);
-        // `process_table::Input` explains why stdin is also opened for writing.
+        // Open stdin for writing too. A shell gives background jobs a read-only one, so this tells them apart later.
         let input = File::options().read(true).write(true).open("/dev/null")?;
         let process = command.process_group(0).stdin(input).spawn()?;
         let id = process.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)).ok_or(io::ErrorKind::NotFound)?;
@@ -101,7 +102,7 @@ impl Child {
     /// Sends it a signal, unless it has ended.
     pub(crate) fn signal(&self, signal: Signal) {
         if self.process.id().is_some() {
-            // It may be ending at this moment.
+            // Ignore a failure: the process may be ending at this moment.
             let _ = kill_process(self.id, signal);
         }
     }

@@ -63,7 +63,7 @@ impl UserCommand<'_> {
             ending.drain();
             code
         };
-        let pass_signals_on = async {
+        let forward_signals = async {
             let mut signals = signals.clone();
             signals.draining().await;
             stopping.drain();
@@ -76,7 +76,7 @@ impl UserCommand<'_> {
         };
         let (parts, code) = tokio::select! {
             ended = async { tokio::join!(parts, command) } => ended,
-            never = pass_signals_on => match never {},
+            never = forward_signals => match never {},
             never = reap_orphans() => match never {},
         };
         parts.and(code.map_err(Failure::from))
@@ -104,14 +104,15 @@ impl UserCommand<'_> {
 
     fn start(&self, program: &OsStr, arguments: &[OsString]) -> io::Result<Child> {
         let prepare = |command: &mut tokio::process::Command| {
-            // systemd expects its reports from waljet.
+            // Hide systemd's socket, so that only waljet reports to it.
             command.args(arguments).env(NATS_URL, self.nats_url).env_remove("NOTIFY_SOCKET");
             if self.beside == ProcessCommand::Serve {
                 command.env(SUPERVISED, "1");
             }
         };
         Child::start(program, Ending::Killed, prepare).or_else(|error| {
-            // A shell also runs a script without `#!`. Otherwise it says what is wrong, and ends with 126 or 127.
+            // If the program cannot be started directly, try a shell. It can run a script without `#!`, and otherwise
+            // prints what is wrong and exits with 126 or 127.
             let through_shell = Child::start(SHELL.as_ref(), Ending::Killed, |shell| {
                 prepare(shell.args(["-c", r#"exec "$@""#, "waljet"]).arg(program));
             });

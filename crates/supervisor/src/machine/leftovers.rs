@@ -33,7 +33,7 @@ impl Leftovers {
         now: Instant,
     ) -> bool {
         self.workers.extend(awaited.iter().filter(|id| has_socket(**id)));
-        // If no worker was recognized, each process may be one.
+        // Keep waiting for the command and for workers. If no worker was recognized, any process may be one.
         let is_needed = |id: &RawPid| *id == self.command || self.workers.is_empty() || self.workers.contains(id);
         self.alone_since = if awaited.iter().any(is_needed) { None } else { self.alone_since.or(Some(now)) };
         self.alone_since.is_some_and(|since| now >= since + GRACE_PERIOD)
@@ -47,6 +47,7 @@ mod tests {
     #[test]
     fn their_time_begins_when_the_command_and_a_recognized_worker_have_ended() {
         let [command, worker, other] = [10, 11, 12];
+        // Each case: the process that has a socket at first, those that keep running, and whether they become overdue.
         for (with_socket, rest, expected) in [
             (Some(worker), vec![other], true),
             (Some(worker), vec![worker, other], false),

@@ -14,15 +14,19 @@ const PACKAGED: [&str; 2] = ["../libexec/waljet", "."];
 /// Returns the binary to start. The bundled one comes first, since the system's can be years older.
 pub(super) fn find() -> Option<PathBuf> {
     // npm and pipx start waljet through a symlink.
-    let own = env::current_exe().and_then(fs::canonicalize).ok();
-    let packaged = own.iter().flat_map(|program| PACKAGED.map(|directory| program.with_file_name(directory)));
+    let own_binary = env::current_exe().and_then(fs::canonicalize).ok();
+    let packaged = own_binary.iter().flat_map(|program| PACKAGED.map(|directory| program.with_file_name(directory)));
     let path: Vec<PathBuf> = env::var_os("PATH").iter().flat_map(env::split_paths).collect();
     // Debian installs it in /usr/sbin, which only root has on PATH.
-    let of_root =
+    let sbin_directories =
         path.iter().filter(|directory| directory.ends_with("bin")).map(|directory| directory.with_file_name("sbin"));
     let is_program =
         |file: &PathBuf| file.metadata().is_ok_and(|it| it.is_file() && it.permissions().mode() & 0o111 != 0);
-    packaged.chain(path.iter().cloned()).chain(of_root).map(|directory| directory.join(PROGRAM)).find(is_program)
+    packaged
+        .chain(path.iter().cloned())
+        .chain(sbin_directories)
+        .map(|directory| directory.join(PROGRAM))
+        .find(is_program)
 }
 
 /// Returns the shell command after which [`find`] succeeds.

@@ -63,16 +63,16 @@ impl NatsServer {
             }
             Ok(server)
         });
-        let late =
-            || halt(*code, format!("{PROGRAM} was not ready after {START_STOP_TIMEOUT:?}")).hint(read_the_log(log));
-        started.await.map_err(|_| late())?
+        let timeout_fault =
+            || halt(*code, format!("{PROGRAM} was not ready after {START_STOP_TIMEOUT:?}")).hint(log_hint(log));
+        started.await.map_err(|_| timeout_fault())?
     }
 
     /// Waits until the server exits unexpectedly. Cancel safe.
     pub(crate) async fn ended(&mut self) -> Fault {
         let status = self.child.ended().await.map_or_else(|error| error.to_string(), |status| status.to_string());
         let log = fs::read_to_string(&self.log).unwrap_or_default();
-        let fault = halt(self.code, format!("{PROGRAM} has ended ({status})")).hint(read_the_log(&self.log));
+        let fault = halt(self.code, format!("{PROGRAM} has ended ({status})")).hint(log_hint(&self.log));
         fault.cause(log.lines().next_back().unwrap_or("it has logged nothing").to_owned())
     }
 
@@ -85,7 +85,7 @@ impl NatsServer {
     }
 }
 
-fn read_the_log(log: &Path) -> String {
+fn log_hint(log: &Path) -> String {
     format!("see its log: {}", log.display())
 }
 

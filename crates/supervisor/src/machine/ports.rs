@@ -10,7 +10,7 @@ use tokio::net::TcpSocket;
 pub(crate) const ADMIN_PORT: u16 = 9464;
 /// The defaults of `deliver.listen` and `dispatch.listen`. They are skipped, since those processes exit if their port
 /// is taken.
-const OF_OTHER_PARTS: [u16; 2] = [9465, 9466];
+const OTHER_PARTS_PORTS: [u16; 2] = [9465, 9466];
 
 /// Returns the first free port from `first` on, so that it is the same after a restart. The port stays taken until the
 /// listener is dropped.
@@ -20,7 +20,7 @@ pub(crate) fn reserve_from(first: u16) -> (u16, Option<TcpListener>) {
 
 /// Returns the ports that a process may choose by itself.
 pub(crate) fn candidates(first: u16) -> impl Iterator<Item = u16> {
-    (first..first.saturating_add(100)).filter(|port| !OF_OTHER_PARTS.contains(port))
+    (first..first.saturating_add(100)).filter(|port| !OTHER_PARTS_PORTS.contains(port))
 }
 
 /// Takes a port, unless a server has it.
@@ -48,10 +48,11 @@ impl HeldPort {
     fn take(number: u16) -> io::Result<Self> {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, number));
         let socket = TcpSocket::new_v4()?;
-        // With `SO_REUSEADDR` set only after the bind, a second holder fails, but a server can still listen.
+        // The order matters. Binding without `SO_REUSEADDR` fails if another process holds the port. Setting the option
+        // afterwards lets our own server listen on it.
         socket.bind(address)?;
         socket.set_reuseaddr(true)?;
-        // Linux behaves that way. On systems where the socket would block our own server, the port is not held.
+        // Only Linux is known to behave that way, so test it. If the socket would block our own server, release it.
         Ok(Self { number, _socket: TcpListener::bind(address).is_ok().then_some(socket) })
     }
 }

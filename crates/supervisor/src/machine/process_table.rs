@@ -52,7 +52,8 @@ pub(super) fn read() -> Vec<ProcessInfo> {
     String::from_utf8_lossy(&output.unwrap_or_default()).lines().filter_map(from_ps).collect()
 }
 
-/// Returns whether a process has a socket, or is another user's. Its standard streams, as under systemd, do not count.
+/// Returns whether a process has a socket, or may have one because its files cannot be inspected. Its standard streams
+/// do not count, since they are sockets under systemd.
 pub(super) fn may_have_socket(id: RawPid) -> bool {
     let is_hidden = |error: io::Error| error.kind() != io::ErrorKind::NotFound;
     let is_socket = |link: &Path| {
@@ -66,7 +67,7 @@ pub(super) fn may_have_socket(id: RawPid) -> bool {
 fn from_proc(directory: &Path) -> Option<ProcessInfo> {
     let id = directory.file_name()?.to_str()?.parse().ok()?;
     let process = from_stat(id, &String::from_utf8_lossy(&fs::read(directory.join("stat")).ok()?))?;
-    // The name of a script's process is that of the script.
+    // Look at the executable, not the name: a shell that runs a script has the name of that script.
     let is_shell =
         fs::read_link(directory.join("exe")).is_ok_and(|path| SHELLS.iter().any(|name| path.ends_with(name)));
     Some(ProcessInfo { is_shell, input: input(&directory.join("fd/0")), ..process })

@@ -50,7 +50,8 @@ impl ProcessTree {
         self.members.retain(|id, member| {
             let Some(index) = table.iter().position(|process| process.id == *id) else { return false };
             member.process = table.swap_remove(index);
-            // An older library removes its handler at the first signal.
+            // Older client libraries remove their handler at the first signal. So a process that no longer catches
+            // SIGTERM has already got one from somebody else.
             if member.first_disposition == Disposition::Catches && member.process.sigterm != Disposition::Catches {
                 member.note_signal(now);
             }
@@ -79,12 +80,13 @@ impl ProcessTree {
 
     /// Returns the processes that are to get SIGTERM now.
     pub(super) fn take_due(&mut self, now: Instant) -> Vec<RawPid> {
-        // The worker may still need a stray, or the `tee` to which it writes its log.
-        let (last, first): (Vec<_>, Vec<_>) = (self.members.values())
+        // Strays and processes that read a pipe (such as `tee` for the worker's log) may still be needed by the worker.
+        // So they are signalled only when no other process is left to signal.
+        let (deferred, immediate): (Vec<_>, Vec<_>) = (self.members.values())
             .filter(|member| self.is_awaited(member) && self.needs_direct_signal(member))
             .partition(|member| member.is_stray || member.process.input == Input::Pipe);
         let chosen: Vec<_> =
-            if first.is_empty() { last } else { first }.iter().map(|member| member.process.id).collect();
+            if immediate.is_empty() { deferred } else { immediate }.iter().map(|member| member.process.id).collect();
         let mut due = Vec::new();
         for (id, member) in self.members.iter_mut().filter(|(id, _)| chosen.contains(id)) {
             match member.signal_state {
@@ -104,8 +106,9 @@ impl ProcessTree {
         self.members.values().filter(|member| self.is_awaited(member)).map(|member| &member.process)
     }
 
-    /// Returns whether a process belongs to the tree. A wrapper such as `setsid` starts a new process group, which
-    /// still counts. If a worker does the same, the new process is meant to outlive it.
+    /// Returns whether a process belongs to the tree: it is in the command's group, or is the child of a member. A
+    /// child in a new group counts if a wrapper such as `setsid` has started it. If a worker has, it is meant to
+    /// outlive it.
     fn admits(&self, process: &ProcessInfo) -> bool {
         let is_inherited = |parent: &Member| {
             process.group == parent.process.group
@@ -127,7 +130,8 @@ impl ProcessTree {
         if !self.is_awaited(parent) {
             return self.needs_direct_signal(parent);
         }
-        // A shell runs its trap only after the command in its foreground. Commands that start later belong to the trap.
+        // A signalled shell runs its trap only after its foreground command has ended, so that command needs a signal
+        // of its own. Commands that started after the signal belong to the trap, and are left alone.
         parent.process.is_shell
             && member.process.input == Input::Inherited
             && matches!(parent.signal_state, SignalState::SignalledAt(at) if member.first_seen <= at)
@@ -148,10 +152,12 @@ mod tests {
 
     const COMMAND: RawPid = 10;
 
+    /// A process in the command's group that dies at SIGTERM.
     fn plain(id: RawPid, parent: RawPid) -> ProcessInfo {
         ProcessInfo { id, parent, group: COMMAND, input: Input::Inherited, ..ProcessInfo::default() }
     }
 
+    /// Like `plain`, but with a handler for SIGTERM.
     fn catching(id: RawPid, parent: RawPid) -> ProcessInfo {
         ProcessInfo { sigterm: Disposition::Catches, ..plain(id, parent) }
     }
@@ -169,6 +175,8 @@ mod tests {
 
     #[test]
     fn the_worker_is_signalled_when_its_wrappers_have_ended_and_what_it_may_need_comes_after_it() {
+        // The worker 12 runs behind the wrappers 10 and 11, and has a subprocess 13. 14 is its `tee`, and 15 a stray.
+        // In the second table, the wrappers have ended. In the third, the worker and its subprocess have too.
         let tee = ProcessInfo { input: Input::Pipe, ..plain(14, 11) };
         let stranger = ProcessInfo { group: 2, ..plain(2, 1) };
         let all = [catching(10, 9), plain(11, 10), catching(12, 11), plain(13, 12), tee, plain(15, 1), stranger];
@@ -178,9 +186,11 @@ mod tests {
 
     #[test]
     fn a_worker_that_has_the_signal_from_somebody_else_gets_no_second_one() {
+        // The wrapper 10 forwards the signal, which shows in that the worker 11 no longer catches SIGTERM.
         let all = [catching(10, 9), catching(11, 10)];
         assert_eq!(signals(&mut ProcessTree::new(COMMAND), &[&all, &[plain(11, 1)]]), [vec![10], vec![]]);
 
+        // The platform has signalled all processes.
         let mut process_tree = ProcessTree::new(COMMAND);
         process_tree.update(all.to_vec(), Instant::now());
         process_tree.note_signal_to_all(Instant::now());
@@ -190,6 +200,7 @@ mod tests {
 
     #[test]
     fn a_shell_with_a_trap_is_passed_only_for_the_command_that_delays_the_trap() {
+        // 11 is the shell's foreground command, 12 a background job, and 13 a command of the trap.
         let shell = ProcessInfo { is_shell: true, ..catching(10, 9) };
         let before = [shell.clone(), catching(11, 10), ProcessInfo { input: Input::Other, ..catching(12, 10) }];
         assert_eq!(
@@ -200,6 +211,7 @@ mod tests {
 
     #[test]
     fn nobody_waits_for_a_leftover_that_is_detached_or_ignores_the_signal() {
+        // 11 ignores SIGTERM, and the worker has started 12 in a group of its own.
         let deaf = ProcessInfo { sigterm: Disposition::Ignores, ..plain(11, 10) };
         let all = [catching(10, 9), deaf, ProcessInfo { group: 12, ..plain(12, 10) }];
         let mut process_tree = ProcessTree::new(COMMAND);

@@ -19,7 +19,8 @@ impl SettingsFile {
     pub(crate) fn write(directory: &Path, settings: &Settings) -> io::Result<Self> {
         create_private(directory)?;
         fs::write(directory.join(".gitignore"), "*\n")?;
-        // A process that has handed over may still have the lock of the old file.
+        // Write a new file and rename it, because a previous process that is finishing its jobs may still have the lock
+        // of the old one.
         let (new, path) = (directory.join(format!("{}.new", std::process::id())), directory.join(Settings::FILE));
         let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
         file.write_all(&serde_json::to_vec_pretty(settings)?)?;

@@ -2,7 +2,7 @@
 
 use std::env::temp_dir;
 
-/// gVisor keeps its files in memory, and reports 8 EiB. No disk has an eighth of that.
+/// gVisor keeps its files in memory, and reports 8 EiB of free space. So 1 EiB or more is taken for such a file system.
 const MORE_THAN_ANY_DISK: u64 = 1 << 60;
 
 /// Returns the free bytes, if they are known.

@@ -28,7 +28,8 @@ pub(super) async fn wait_or_terminate(child: &mut Child, stop: &mut Shutdown) ->
         tokio::select! {
             () = stop.draining() => break,
             change = child.changed() => if change == ChildEvent::Ended {
-                // A wrapper can end at a signal that has yet to reach us. After a crash, nothing may delay the restart.
+                // A wrapper may have died from a signal that has yet to reach us, so wait briefly for that. If none
+                // comes, the command has ended by itself: return at once, so that nothing delays a restart.
                 let status = child.ended().await?;
                 let is_stopping = timeout(SIGNAL_DELAY, stop.draining()).await.is_ok();
                 if !is_stopping && status.signal() != Some(Signal::TERM.as_raw()) {
@@ -50,7 +51,8 @@ pub(super) async fn wait_or_terminate(child: &mut Child, stop: &mut Shutdown) ->
 
 /// Sends SIGTERM to the processes as they become due, until all have ended or only overdue leftovers remain.
 async fn terminate(child: &mut Child, process_tree: &mut ProcessTree) {
-    let (mut reported, mut pause, mut leftovers) = (Instant::now(), PROCESS_POLL_INTERVAL, Leftovers::new(child.id()));
+    let (mut reported_at, mut poll_interval, mut leftovers) =
+        (Instant::now(), PROCESS_POLL_INTERVAL, Leftovers::new(child.id()));
     loop {
         let now = Instant::now();
         process_tree.update(child.process_table(), now);
@@ -62,8 +64,8 @@ async fn terminate(child: &mut Child, process_tree: &mut ProcessTree) {
             return warn!(processes = names(process_tree), "killing the processes that the worker has left behind");
         }
         process_tree.take_due(now).into_iter().for_each(|id| send(id, Signal::TERM));
-        if now >= reported + REPORT_INTERVAL {
-            (reported, pause) = (now, SLOW_POLL_INTERVAL);
+        if now >= reported_at + REPORT_INTERVAL {
+            (reported_at, poll_interval) = (now, SLOW_POLL_INTERVAL);
             info!(processes = names(process_tree), "waiting for the command to end");
         }
         tokio::select! {
@@ -71,7 +73,7 @@ async fn terminate(child: &mut Child, process_tree: &mut ProcessTree) {
             change = child.changed() => if change == ChildEvent::AllSignalled {
                 note_signal_to_all(child, process_tree);
             },
-            () = sleep(pause) => {}
+            () = sleep(poll_interval) => {}
         }
     }
 }
@@ -88,7 +90,7 @@ fn note_signal_to_all(child: &Child, process_tree: &mut ProcessTree) {
 
 fn send(id: RawPid, signal: Signal) {
     if let Some(id) = Pid::from_raw(id) {
-        // It may be ending at this moment.
+        // Ignore a failure: the process may be ending at this moment.
         let _ = kill_process(id, signal);
     }
 }

@@ -10,7 +10,7 @@ use waljet_jetstream::error::{
 };
 
 /// Faults that a healthy local server never causes for long. Faults from a stream's limits are not included.
-const OF_BROKEN_SERVER: [Code; 11] = [
+const BROKEN_SERVER_CODES: [Code; 11] = [
     UNREACHABLE,
     DISCONNECTED,
     TIMEOUT,
@@ -58,13 +58,14 @@ impl FailureDetector {
             }
             return false;
         };
-        // nats-server limits itself to three quarters of the space that is free at its start. Unless more is free now,
-        // a new server could not even hold the current events, which workers can still process.
+        // The server is out of space. A new one limits itself to three quarters of the space that is free at its start.
+        // So replace it only if enough is free now. Otherwise the new server could not even hold the current events,
+        // which workers can still process.
         let could_grow = code == RESOURCES.name() && free_space.now > free_space.at_start / 2;
-        self.faulty_polls += u32::from(could_grow || OF_BROKEN_SERVER.iter().any(|known| known.name() == code));
-        // Someone has freed up space, and is waiting for the result.
-        let is_relieved = could_grow && free_space.now / 2 > free_space.at_start;
-        let is_broken = is_relieved || self.faulty_polls >= FAILURE_THRESHOLD << self.doublings;
+        self.faulty_polls += u32::from(could_grow || BROKEN_SERVER_CODES.iter().any(|known| known.name() == code));
+        // The free space has more than doubled, so somebody has made room. Replace the server without waiting.
+        let has_gained_space = could_grow && free_space.now / 2 > free_space.at_start;
+        let is_broken = has_gained_space || self.faulty_polls >= FAILURE_THRESHOLD << self.doublings;
         if is_broken {
             *self = Self { doublings: MAX_DOUBLINGS.min(self.doublings + 1), ..Self::default() };
         }
@@ -79,6 +80,7 @@ mod tests {
 
     use super::*;
 
+    /// The server has filled its three quarters of the disk.
     const USED_UP: FreeSpace = FreeSpace { at_start: 100, now: 25 };
 
     fn polls_until_replaced(failure_detector: &mut FailureDetector, code: Code, free_space: FreeSpace) -> Option<u32> {
@@ -89,6 +91,7 @@ mod tests {
     fn a_server_is_replaced_only_if_a_new_one_could_help() {
         let polls = |code, free_space| polls_until_replaced(&mut FailureDetector::default(), code, free_space);
         assert_eq!([STREAM_FULL, UNAVAILABLE, RESOURCES].map(|code| polls(code, USED_UP)), [None; 3]);
+        // With 80 free, a new server could grow, and replaces this one at the threshold. With 500, it does so at once.
         assert_eq!(
             [80, 500].map(|now| polls(RESOURCES, FreeSpace { now, ..USED_UP })),
             [Some(FAILURE_THRESHOLD), Some(1)]

@@ -31,11 +31,11 @@ use crate::probes::Probes;
 /// How often the server's health is checked.
 const HEALTH_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The `GOMEMLIMIT`. Without it, Go lets the heap grow to twice its live size. It is a soft limit.
-const MEMORY: &str = "128MiB";
+const MEMORY_LIMIT: &str = "128MiB";
 /// The `GOMEMLIMIT` if the server's files are also in memory.
-const MEMORY_BESIDE_FILES: &str = "64MiB";
-const CONFIGURATION: &str = "nats-server.conf";
-const STORE: &str = "store";
+const MEMORY_LIMIT_WITH_TMPFS: &str = "64MiB";
+const CONFIGURATION_FILE: &str = "nats-server.conf";
+const STORE_DIRECTORY: &str = "store";
 const USER: &str = "waljet";
 
 /// The server's address and password. They stay the same for the lifetime of the process, because the user's command
@@ -74,9 +74,9 @@ impl<'a> TemporaryServer<'a> {
         let reason = loop {
             let Some(server) = &mut self.server else { return };
             let ended = timeout(HEALTH_POLL_INTERVAL, server.ended()).await;
-            // The server notices a deleted file only when it needs it. An age-based cleanup removes the oldest file
-            // first.
-            if ![CONFIGURATION, STORE].iter().all(|name| self.directory.path.join(name).exists()) {
+            // The server notices a deleted file only when it needs it, so look for deletions here. A cleanup of old
+            // temporary files would remove the configuration first, since it is the oldest.
+            if ![CONFIGURATION_FILE, STORE_DIRECTORY].iter().all(|name| self.directory.path.join(name).exists()) {
                 break format!("files were removed from directory {:?}", self.directory.path);
             }
             if let Ok(fault) = ended {
@@ -115,7 +115,8 @@ impl<'a> TemporaryServer<'a> {
         Some((code, relay.pipeline.reason.as_deref().unwrap_or_default()))
     }
 
-    /// Tries twice: a platform that signals all processes may do so again while the server starts.
+    /// Starts the server again with the same store. It tries twice, because a platform that signals all processes may
+    /// do so again while the server starts.
     async fn restart(&mut self) -> Result<(), Fault> {
         self.server = None;
         if self.start_server().await.is_ok() {
@@ -129,12 +130,12 @@ impl<'a> TemporaryServer<'a> {
         self.free_space = self.directory.free_space();
         let (Login { port, password }, directory) = (self.login, &self.directory.path);
         // The password goes into a file, because every user of the machine can read a process's arguments.
-        let file = directory.join(CONFIGURATION);
+        let file = directory.join(CONFIGURATION_FILE);
         let login = format!("authorization {{ user: {USER}, password: \"{password}\" }}\n");
         fs::write(&file, login).map_err(unwritable)?;
-        let (store, log) = (directory.join(STORE), directory.join("nats-server.log"));
+        let (store, log) = (directory.join(STORE_DIRECTORY), directory.join("nats-server.log"));
         let options = NatsServerOptions { port: port.number, store, log, ending: Ending::Killed, code: SERVE };
-        let memory = if temporary_directory::is_in_memory() { MEMORY_BESIDE_FILES } else { MEMORY };
+        let memory = if temporary_directory::is_in_memory() { MEMORY_LIMIT_WITH_TMPFS } else { MEMORY_LIMIT };
         let server = NatsServer::start(&options, |command| {
             command.arg("--config").arg(file).env("GOMEMLIMIT", exported("GOMEMLIMIT").as_deref().unwrap_or(memory));
         });
@@ -160,9 +161,9 @@ impl Directory {
         let parent_lock = File::open(&parent)?;
         parent_lock.lock()?;
         for entry in fs::read_dir(&parent)?.flatten() {
-            let is_left = || File::open(entry.path()).is_ok_and(|directory| directory.try_lock().is_ok());
-            if entry.file_name().to_string_lossy().starts_with(Self::PREFIX) && is_left() {
-                // The next process tries again.
+            let is_abandoned = || File::open(entry.path()).is_ok_and(|directory| directory.try_lock().is_ok());
+            if entry.file_name().to_string_lossy().starts_with(Self::PREFIX) && is_abandoned() {
+                // If this fails, the next process tries again.
                 let _ = fs::remove_dir_all(entry.path());
             }
         }
@@ -181,7 +182,7 @@ impl Directory {
 
 impl Drop for Directory {
     fn drop(&mut self) {
-        // The next process tries again.
+        // If this fails, the next process removes it.
         let _ = fs::remove_dir_all(&self.path);
     }
 }

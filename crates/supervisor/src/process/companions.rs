@@ -60,7 +60,7 @@ impl CompanionHandles {
 
     fn health_of_dispatcher(&self, tracker: &DispatchStatusTracker) -> Health {
         let health = dispatcher::health(tracker);
-        // Without any consumer, the installation may only send webhooks.
+        // A missing worker is no problem if there is a deliverer and no consumer: the installation only sends webhooks.
         let needs_workers = || self.deliverer.is_none() || !tracker.status().consumers.is_empty();
         match &self.without_workers {
             Some(reason) if health.not_ready.is_none() && needs_workers() && !dispatcher::may_have_workers(tracker) => {

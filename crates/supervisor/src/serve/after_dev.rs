@@ -19,15 +19,16 @@ use crate::dev::CHECKPOINT;
 /// Adopts the checkpoint (the relay's saved position) of `waljet dev` for this process. Does nothing in any other
 /// database, or if the stream could not be rebuilt from the journal (PostgreSQL's index of published events).
 pub(super) async fn take_over(base: &BaseSettings, database: &Served) -> Result<(), Failure> {
-    let mut of_dev = base.config.relay.clone();
-    CHECKPOINT.clone_into(&mut of_dev.source.slot);
-    if of_dev.why_no_refill().is_some()
+    let mut dev_options = base.config.relay.clone();
+    CHECKPOINT.clone_into(&mut dev_options.source.slot);
+    if dev_options.why_no_refill().is_some()
         || !database.has_only_checkpoint(CHECKPOINT).await?
-        || !journal::covers_stream(&of_dev).await?
+        || !journal::covers_stream(&dev_options).await?
     {
         return Ok(());
     }
-    let (locks, name) = (Locks::connect(&of_dev.source.connect).await?, database_name(&of_dev.source.connect));
+    let (locks, name) =
+        (Locks::connect(&dev_options.source.connect).await?, database_name(&dev_options.source.connect));
     if !locks.try_take(Lock::Work).await? {
         let fault = Fault::acting(
             DATABASE_IN_USE,
@@ -36,7 +37,8 @@ pub(super) async fn take_over(base: &BaseSettings, database: &Served) -> Result<
         );
         return Err(fault.hint("stop it with Ctrl-C, or give this process another DATABASE_URL").into());
     }
-    // This comes first, so that the installation gets its cleanup even if the process is killed in between.
+    // Record the installation as created by `waljet serve` first, since only such a one gets a cleanup by default. In
+    // the other order, a crash in between would leave it without one.
     database.store_location(&base.location(), true).await?;
     database.continue_checkpoint(CHECKPOINT).await?;
     info!(database = name, "continuing where waljet dev has stopped; from now on, waljet dev rejects this database");

@@ -50,24 +50,24 @@ pub(super) struct ServeCycle<'a> {
     /// The name or address under which the installation is recorded. A copy of the database has another one.
     location: String,
     has_lease: Cell<bool>,
-    /// Whether commands take the state of this process from the database.
-    shows_state: Cell<bool>,
+    /// Whether this process writes its status to the database, for `waljet status` on other machines.
+    publishes_status: Cell<bool>,
 }
 
 /// The state of a process while it stands by.
 struct StandbyState<'a> {
     views: &'a StatusViews,
     /// Fills the built-in store. `None` with an external NATS server.
-    spare: Option<StandbyStream<'a>>,
+    standby_stream: Option<StandbyStream<'a>>,
     /// When the process began to stand by.
     since: Instant,
     rules: Standby,
     checks: StandbyChecks,
-    /// The leader's progress from before the last poll, if that poll found a leader and filled this process's store. It
-    /// is an empty string if the progress was not read then. While it stays the same, there is nothing new to fill in.
+    /// The leader's progress as read before the last fill. While it stays the same, there is nothing new to fill in.
+    /// `None` if the last poll found no leader or filled no store, and an empty string if the progress was not read.
     last_progress: Option<String>,
-    /// The result of the last standby checks.
-    checked: Option<Result<(), Fault>>,
+    /// The result of the last standby checks. `None` before the first.
+    last_check: Option<Result<(), Fault>>,
 }
 
 impl Cycle for ServeCycle<'_> {
@@ -81,7 +81,7 @@ impl Cycle for ServeCycle<'_> {
             let _admin = probes.start_if_possible(&self.prepared.config, main, CompanionHandles::default());
             let outdated = async {
                 self.database_changed().await;
-                // The process that leads needs its lease to complete the journal.
+                // Start over only after one lease period: the leader needs that time to complete the journal.
                 sleep(STORE_LEASE).await;
             };
             tokio::select! {
@@ -98,10 +98,10 @@ impl Cycle for ServeCycle<'_> {
         companions: &'a OnceCell<CompanionHandles>,
     ) -> LocalBoxFuture<'a, ()> {
         Box::pin(async move {
-            let _settings = self.prepared.inputs.settings.as_ref().and_then(publish);
+            let _settings = self.prepared.inputs.settings.as_ref().and_then(write_settings_file);
             tokio::select! {
                 () = self.keep_lease(StatusPublisher::new(relay, companions)) => {}
-                // This cannot wait until the parts have stopped: the lease may have ended by then.
+                // Complete the journal at once. If that waited until the parts have stopped, the lease might be over.
                 () = self.database_changed() => self.complete_journal().await,
                 () = self.keep_stream(relay) => {}
             }
@@ -130,52 +130,52 @@ impl<'a> ServeCycle<'a> {
             prepared,
             location: context.base.location(),
             has_lease: Cell::new(false),
-            shows_state: Cell::new(false),
+            publishes_status: Cell::new(false),
         }
     }
 
     /// Keeps the store filled until the process acquires the lease, or has to start over.
     async fn wait_for_lease(&self, views: &StatusViews) -> Waited {
         let (Context { base, database, .. }, relay) = (self.context, &self.prepared.config.relay);
-        // Avoid the connection that the tasks of this process share, where the admin endpoint's first queries would
-        // slow the filling down. This bypasses the fence, but an outdated store is still never used: no part could log
-        // in.
+        // Fill the store over a connection of its own if possible. On the one that the process's tasks share, the admin
+        // endpoint's first queries would slow it down. This connection has no fence, so it could fill the store from a
+        // changed database. That is harmless: the parts' connections are fenced, so they could not use such a store.
         let common = &relay.source.connect;
-        let of_journal = if database.has_settings_of(common) { database.options(None) } else { common.clone() };
-        let spare = base.own_nats.is_some().then(|| StandbyStream::new(relay, of_journal));
+        let journal_options = if database.has_settings_of(common) { database.options(None) } else { common.clone() };
+        let standby_stream = base.own_nats.is_some().then(|| StandbyStream::new(relay, journal_options));
         let max_store = relay.max_store;
-        if spare.is_some() && max_store.is_some_and(|bytes| bytes < SMALL_STORE) {
+        if standby_stream.is_some() && max_store.is_some_and(|bytes| bytes < SMALL_STORE) {
             let hint = "give serve.max_store 32MiB or more, and the temporary directory twice as much free space";
             warn!(code = %SERVE, max_store, hint, "the built-in store is so small that events are published slowly");
         }
-        let mut waiting = StandbyState {
+        let mut standby_state = StandbyState {
             views,
-            spare,
+            standby_stream,
             since: Instant::now(),
             rules: Standby::default(),
             checks: StandbyChecks::default(),
             last_progress: None,
-            checked: None,
+            last_check: None,
         };
-        let mut logged = None;
+        let mut last_logged_code = None;
         views.set_idle(Idle::Filling(RefillProgress::default()));
         loop {
-            match Box::pin(self.poll_lease(&mut waiting)).await {
+            match Box::pin(self.poll_lease(&mut standby_state)).await {
                 Ok(Some(waited)) => return waited,
                 Ok(None) => {
-                    logged = None;
-                    if let Some(checked) = &waiting.checked {
+                    last_logged_code = None;
+                    if let Some(checked) = &standby_state.last_check {
                         views.set_idle(checked.as_ref().map_or_else(Idle::from, |()| Idle::StandingBy));
                     }
                     sleep(LEASE_POLL_INTERVAL).await;
                 }
                 Err(fault) => {
-                    if logged.replace(fault.code) != Some(fault.code) {
+                    if last_logged_code.replace(fault.code) != Some(fault.code) {
                         log_fault!(warn, fault, "waiting until this is fixed");
                     }
-                    waiting.rules.record_failed_poll();
+                    standby_state.rules.record_failed_poll();
                     // An outage affects the leader too, so it is no reason to replace a standby that passed its checks.
-                    let stays_ready = matches!(waiting.checked, Some(Ok(()))) && is_outage(fault.code.name());
+                    let stays_ready = matches!(standby_state.last_check, Some(Ok(()))) && is_outage(fault.code.name());
                     views.set_idle(if stays_ready { Idle::StandingBy } else { Idle::from(&fault) });
                     sleep(RENEW_INTERVAL).await;
                     self.create_missing_stream().await;
@@ -185,9 +185,9 @@ impl<'a> ServeCycle<'a> {
     }
 
     /// Polls the lease once, and fills the store. Returns `None` if the process remains a standby.
-    async fn poll_lease(&self, waiting: &mut StandbyState<'_>) -> Result<Option<Waited>, Fault> {
+    async fn poll_lease(&self, standby_state: &mut StandbyState<'_>) -> Result<Option<Waited>, Fault> {
         let Context { base, database, .. } = self.context;
-        let (relay, last_progress) = (&self.prepared.config.relay, waiting.last_progress.take());
+        let (relay, last_progress) = (&self.prepared.config.relay, standby_state.last_progress.take());
         let database = database.sharing(&relay.source.connect);
         let progress = match last_progress {
             Some(_) => database.leader_progress(base.store(), &self.location).await?,
@@ -202,65 +202,70 @@ impl<'a> ServeCycle<'a> {
                 let is_installed = database.is_installed_at(&self.location).await?;
                 if is_installed { database.is_used_by_another(base.store()).await.map(Some) } else { Ok(None) }
             };
-            let (leader, filled) = tokio::join!(leader, self.fill(waiting));
+            let (leader, filled) = tokio::join!(leader, self.fill(standby_state));
             let Some(is_used) = leader? else { return Ok(Some(Waited::Outdated)) };
             if filled? == Filled::Outdated {
                 return Ok(Some(Waited::Outdated));
             }
             has_leader = is_used;
         }
-        waiting.last_progress = (has_leader && waiting.spare.is_some()).then(|| progress.unwrap_or_default());
-        // `waljet run` takes no such lease, and its NATS server is another one.
+        standby_state.last_progress =
+            (has_leader && standby_state.standby_stream.is_some()).then(|| progress.unwrap_or_default());
+        // A `waljet run` takes no store lease, but publishes to another NATS server, so it also counts as a leader.
         let is_taken = has_leader || base.own_nats.is_some() && RepairLock::reader(&relay.source).await?.is_some();
-        let now = waiting.since.elapsed();
-        match if is_taken { waiting.rules.lease_is_taken(now) } else { waiting.rules.lease_is_free(now) } {
+        let now = standby_state.since.elapsed();
+        match if is_taken { standby_state.rules.lease_is_taken(now) } else { standby_state.rules.lease_is_free(now) } {
             StandbyAction::Wait => {}
-            StandbyAction::Check => self.check(waiting).await,
+            StandbyAction::Check => self.check(standby_state).await,
             StandbyAction::WarnOfLongWait => {
                 let hint = "to let workers on several machines share the work, set NATS_URL to the same server for all \
                             processes; if this process is only meant as a standby, no change is needed";
                 warn!(code = %SERVE, hint, "still standing by: the workers of this process get no events");
             }
-            StandbyAction::TakeLease => return self.take_lease(waiting).await,
+            StandbyAction::TakeLease => return self.take_lease(standby_state).await,
         }
         Ok(None)
     }
 
     /// Adds the newest events to the store. Only the first time takes long, and keeps the process from being ready.
-    async fn fill(&self, StandbyState { views, spare, checked, .. }: &mut StandbyState<'_>) -> Result<Filled, Fault> {
-        let Some(spare) = spare else { return Ok(Filled::UpToDate) };
-        let (host, is_first, mut shown) = (self.context.host, checked.is_none(), None);
+    async fn fill(
+        &self,
+        StandbyState { views, standby_stream, last_check, .. }: &mut StandbyState<'_>,
+    ) -> Result<Filled, Fault> {
+        let Some(standby_stream) = standby_stream else { return Ok(Filled::UpToDate) };
+        let (host, is_first, mut progress_bar) = (self.context.host, last_check.is_none(), None);
         let mut show = |progress: RefillProgress| {
             if is_first {
                 views.set_idle(Idle::Filling(progress));
-                shown
+                progress_bar
                     .get_or_insert_with(|| host.begin("filling the store of NATS"))
                     .show(progress.done, progress.total);
             }
         };
-        spare.fill(&mut show).await
+        standby_stream.fill(&mut show).await
     }
 
     /// Checks whether this process could lead, and logs the result if it has changed.
-    async fn check(&self, waiting: &mut StandbyState<'_>) {
-        let result = waiting.checks.could_lead(&self.prepared.config).await;
+    async fn check(&self, standby_state: &mut StandbyState<'_>) {
+        let result = standby_state.checks.could_lead(&self.prepared.config).await;
         let code = |result: &Result<(), Fault>| result.as_ref().err().map(|fault| fault.code);
         match &result {
-            _ if waiting.checked.as_ref().map(code) == Some(code(&result)) => {}
+            _ if standby_state.last_check.as_ref().map(code) == Some(code(&result)) => {}
             Ok(()) => info!("standing by: another process works with this database"),
             Err(fault) => {
                 log_fault!(error, fault, "this process could not take over");
             }
         }
-        waiting.rules.checked(waiting.since.elapsed(), &result);
-        waiting.checked = Some(result);
+        standby_state.rules.checked(standby_state.since.elapsed(), &result);
+        standby_state.last_check = Some(result);
     }
 
     /// Tries to take the lease, and then fills the store a last time. Returns `None` if another process was faster.
-    async fn take_lease(&self, waiting: &mut StandbyState<'_>) -> Result<Option<Waited>, Fault> {
-        // A repair needs the lease for a store of its own. With a shared server, only the relay stands by for it.
+    async fn take_lease(&self, standby_state: &mut StandbyState<'_>) -> Result<Option<Waited>, Fault> {
+        // With the built-in server, a running repair needs the lease for a store of its own, so leave it free. With a
+        // shared server, take it: only the relay has to wait for the repair, which it does by itself.
         let source = &self.prepared.config.relay.source;
-        if waiting.spare.is_some()
+        if standby_state.standby_stream.is_some()
             && let Some(holder) = RepairLock::holder(source, &SharedControlConnection::default()).await?
         {
             let fault = Fault::new(SLOT_ACTIVE, format!("a repair is running: {holder}"));
@@ -272,17 +277,18 @@ impl<'a> ServeCycle<'a> {
         self.has_lease.set(true);
         // The previous leader has written the end of its journal since the last poll. The lease is not being renewed
         // yet, so the fill has a timeout, and the relay does the rest.
-        let (stored, filled) = tokio::join!(self.store_settings(), timeout(STORE_LEASE / 2, self.fill(waiting)));
+        let (stored, filled) = tokio::join!(self.store_settings(), timeout(STORE_LEASE / 2, self.fill(standby_state)));
         stored?;
         Ok(Some(if matches!(filled, Ok(Ok(Filled::Outdated))) { Waited::Outdated } else { Waited::MayLead }))
     }
 
-    /// Lets commands on other machines find the events, if they cannot reach the NATS server.
+    /// Stores the settings in the database, so that commands on other machines, which cannot reach the built-in NATS
+    /// server, can find the events there.
     async fn store_settings(&self) -> Result<(), Fault> {
         let Context { base, database, .. } = self.context;
         let settings = base.own_nats.is_some().then(|| serde_json::json!(self.prepared.config.stored_settings));
         let database = database.sharing(&self.prepared.config.relay.source.connect);
-        self.shows_state.set(database.store_settings(settings.as_ref()).await? && settings.is_some());
+        self.publishes_status.set(database.store_settings(settings.as_ref()).await? && settings.is_some());
         Ok(())
     }
 
@@ -294,7 +300,8 @@ impl<'a> ServeCycle<'a> {
         warn!("the database was restarted, restored or has failed over: the store of NATS is filled from it again");
     }
 
-    /// Saves the order of the last events, which only the built-in store knows if the relay has lost its database.
+    /// Adds the store's last events to the journal. If the relay has lost its connection to the database, only the
+    /// built-in store knows their order.
     async fn complete_journal(&self) {
         let mut relay = self.prepared.config.relay.clone();
         let (database, connect) = (&self.context.database, &mut relay.source.connect);
@@ -307,7 +314,7 @@ impl<'a> ServeCycle<'a> {
         let complete = async {
             if database.renew_lease(&self.location, None).await? { journal::complete(&relay).await } else { Ok(()) }
         };
-        // After that time, another process may lead.
+        // After one lease period, another process may lead, and this one must no longer write the journal.
         let error = match timeout(STORE_LEASE, complete).await {
             Ok(Ok(())) => return,
             Ok(Err(fault)) => fault.summary(),
@@ -320,20 +327,21 @@ impl<'a> ServeCycle<'a> {
     /// anything during that time anyway.
     async fn keep_lease(&self, mut state: StatusPublisher<'_>) {
         let database = self.context.database.beside_parts(&self.prepared.config.relay.source.connect).await;
-        let mut next = Instant::now() + RENEW_INTERVAL;
+        let mut next_renewal = Instant::now() + RENEW_INTERVAL;
         loop {
             tokio::select! {
-                () = sleep_until(next) => {}
-                () = state.has_become_ready(), if self.shows_state.get() => {}
+                () = sleep_until(next_renewal) => {}
+                () = state.has_become_ready(), if self.publishes_status.get() => {}
             }
-            let changed = if self.shows_state.get() {
+            let changed = if self.publishes_status.get() {
                 self.prepared.config.relay.invocation.printing(|| state.if_changed())
             } else {
                 None
             };
             let renewed = database.renew_lease(&self.location, changed.as_ref()).await;
-            // The pause includes the next request, which may have to wait for the connection.
-            next = Instant::now() + RENEW_INTERVAL;
+            // Count the pause from now, so that it includes the timeline query below, which may wait for the
+            // connection.
+            next_renewal = Instant::now() + RENEW_INTERVAL;
             match renewed {
                 Ok(true) => changed.into_iter().for_each(|changed| state.note_stored(changed)),
                 Ok(false) => break,
@@ -360,7 +368,8 @@ impl<'a> ServeCycle<'a> {
     async fn keep_stream(&self, relay: &RelayService<'_>) {
         loop {
             sleep(2 * RENEW_INTERVAL).await;
-            // If a new store lacks the same events, another one would, too.
+            // Replace the store only once for the same shortfall. If the new store lacks the same events, so would
+            // every further one.
             if let Some(shortfall) = relay.handle().views().shortfall()
                 && self.context.base.last_shortfall.replace(Some(shortfall.clone())).as_ref() != Some(&shortfall)
             {
@@ -378,7 +387,8 @@ impl<'a> ServeCycle<'a> {
     }
 
     async fn create_missing_stream(&self) {
-        // A relay that is starting needs the connection to the database, so NATS is asked first.
+        // Ask NATS first whether the stream exists. Creating it needs the database connection, which a starting relay
+        // needs too.
         if gap::last_stored(&self.prepared.config.relay).await.is_ok() {
             return;
         }
@@ -390,10 +400,10 @@ impl<'a> ServeCycle<'a> {
 }
 
 /// Lets other commands on this machine find the process.
-fn publish(settings: &Settings) -> Option<SettingsFile> {
-    let spare = Settings::spare_folder();
+fn write_settings_file(settings: &Settings) -> Option<SettingsFile> {
+    let fallback_folder = Settings::spare_folder();
     let written = SettingsFile::write(Path::new(Settings::FOLDER), settings)
-        .or_else(|_| create_own(&spare).and_then(|()| SettingsFile::write(&spare, settings)));
+        .or_else(|_| create_own(&fallback_folder).and_then(|()| SettingsFile::write(&fallback_folder, settings)));
     let hint = "start waljet serve in a writable directory, or set TMPDIR to one";
     written.inspect_err(|error| warn!(code = %SERVE, %error, hint, "other commands will not find this process")).ok()
 }

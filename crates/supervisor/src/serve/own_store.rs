@@ -15,18 +15,19 @@ use super::{Context, Serve, ServeRequest};
 use crate::nats::{ManagedNats, NatsMode};
 
 impl Serve {
-    /// Runs the normal startup setup, then runs `work` while holding the store's lease. `stored` has the service's
-    /// settings.
+    /// Runs the normal startup setup, then runs `work` while holding the store's lease. `service_options` are those
+    /// that the service has stored. This fails if the command's own outbox or stream settings differ from them.
     pub(crate) async fn with_own_store(
         &self,
-        stored: &RelayOptions,
+        service_options: &RelayOptions,
         host: &dyn StepReporter,
         work: impl AsyncFnOnce(&RelayOptions) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         let Self { base, database } = self;
-        let own = &base.config.relay;
-        let is_same = own.outbox == stored.outbox && own.stream.stream == stored.stream.stream;
-        let Some(login) = base.own_nats.as_ref().filter(|_| is_same) else {
+        let command_options = &base.config.relay;
+        let has_same_settings = command_options.outbox == service_options.outbox
+            && command_options.stream.stream == service_options.stream.stream;
+        let Some(login) = base.own_nats.as_ref().filter(|_| has_same_settings) else {
             let fault = halt(
                 SERVE,
                 "cannot start the built-in NATS server for this command: waljet serve has other settings for the \
@@ -41,7 +42,7 @@ impl Serve {
         server.start().await?;
         let context = &Context { base, database, request: &ServeRequest::default(), host };
         let prepared = Box::pin(SetUp { context }.attempt()).await?;
-        let taken = || {
+        let lease_taken_fault = || {
             halt(
                 SERVE,
                 "a process of waljet serve has taken over this database's built-in NATS server, which this \
@@ -50,13 +51,13 @@ impl Serve {
             .hint("stop that process, and repeat this command")
         };
         if !database.take_lease(base.store(), &location).await? {
-            return Err(taken().into());
+            return Err(lease_taken_fault().into());
         }
         let keep_lease = async {
             while database.renew_lease(&location, None).await? {
                 sleep(STORE_LEASE / 4).await;
             }
-            Err::<(), Fault>(taken())
+            Err::<(), Fault>(lease_taken_fault())
         };
         let ended = tokio::select! {
             ended = work(&prepared.config.relay) => ended,

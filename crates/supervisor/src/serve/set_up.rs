@@ -54,8 +54,9 @@ impl SetUp<'_> {
     /// The fast path for a restart, when the relay's objects already exist. Events wait during startup and the database
     /// may be far away, so this uses only the two connections that the process needs anyway, concurrently.
     ///
-    /// It does not take the setup lock, which guards the choice of the source and the installation record. A missing
-    /// part is created under the lock of `waljet init`, in a transaction that reads its version again.
+    /// It does not take the setup lock, which guards only the choice of the source and the installation record. Missing
+    /// tables of a part are safe to create without it: that takes the lock of `waljet init`, and checks their version
+    /// again in the same transaction. Returns `None` if the full setup is needed.
     async fn resume(&self) -> Result<Option<CycleConfig>, Failure> {
         let Context { base, database, host, .. } = self.context;
         let last = database.last_start(&base.location()).await?.filter(|_| !base.is_creating.get());
@@ -103,18 +104,21 @@ impl SetUp<'_> {
             return Err(refusal.into());
         }
         Box::pin(after_dev::take_over(base, database)).await?;
-        let with_slot = base.complete(Installed::default())?.config;
-        Box::pin(first_start::clear_after_reset(&with_slot.relay, &ChangesOnlyReporter(*host))).await?;
-        let source = database.source(&with_slot.relay.source).await?;
-        // Only the built-in store guarantees that each event has a row, which polling needs.
-        let gives_up_slot = matches!(source, SourceChoice::NoSlotHere(_)) && base.own_nats.is_some();
-        let polls = gives_up_slot || matches!(source, SourceChoice::Kept { polls: true } | SourceChoice::Polling(_));
+        let slot_config = base.complete(Installed::default())?.config;
+        Box::pin(first_start::clear_after_reset(&slot_config.relay, &ChangesOnlyReporter(*host))).await?;
+        let source = database.source(&slot_config.relay.source).await?;
+        // If the slot cannot be used here, switch to polling, but only with the built-in store. Polling needs a row for
+        // each event, and only that store's configuration rules out logical messages.
+        let switches_to_polling = matches!(source, SourceChoice::NoSlotHere(_)) && base.own_nats.is_some();
+        let polls =
+            switches_to_polling || matches!(source, SourceChoice::Kept { polls: true } | SourceChoice::Polling(_));
         let is_new = matches!(source, SourceChoice::Slot | SourceChoice::Polling(_));
         // Remember the creation across attempts: after a lost connection, the next one no longer sees a new database.
         // Without a record of the creation, the outbox would never be cleaned up.
         base.is_creating.set(is_new || base.is_creating.get());
-        // A configuration that is read again needs a new login.
-        let config = if polls { base.complete(Installed { polls, ..Installed::default() })?.config } else { with_slot };
+        // Reuse the configuration unless the source has changed, since a newly loaded one has to log in again.
+        let config =
+            if polls { base.complete(Installed { polls, ..Installed::default() })?.config } else { slot_config };
         if base.own_nats.is_some() && !is_new {
             Box::pin(check_journal(&config.relay)).await?;
         }
@@ -124,7 +128,7 @@ impl SetUp<'_> {
         let backfill = is_new && Box::pin(first_start::is_due(&config.relay)).await?;
         let request = InitRequest {
             backfill,
-            // No other process can publish them to the built-in store.
+            // Suppress the hint to backfill the existing rows: no other process can publish to the built-in store.
             has_sent_rows: base.own_nats.is_some(),
             keeps_position: !is_new && polls == config.relay.polls(),
             with,
@@ -132,7 +136,7 @@ impl SetUp<'_> {
         };
         init::init(&config, &request, &ChangesOnlyReporter(*host)).await?;
         if base.is_creating.get() && base.own_nats.is_some() && !config.relay.polls() {
-            // A role that may not do this leaves it to the relay.
+            // If the role may not store the first checkpoint, go on: the relay stores one later.
             let stored = database.store_first_checkpoint(&config.relay.source).await;
             stored.or_else(|fault| if fault.action == Action::Retry { Err(fault) } else { Ok(()) })?;
         }
@@ -148,7 +152,7 @@ impl SetUp<'_> {
         if backfill {
             Installation::inspect(&config.relay.source).await?.note_unsent_rows().await?;
         }
-        if (is_new || gives_up_slot) && !base.is_given("postgres.source") {
+        if (is_new || switches_to_polling) && !base.is_given("postgres.source") {
             log_source_choice(&source);
         }
         let created_at = database.record().await?.and_then(|record| record.created_at);
@@ -177,7 +181,8 @@ impl SetUp<'_> {
     async fn prepare(&self, config: &Config, installed: Installed) -> Result<CycleConfig, Failure> {
         let Context { base, database, .. } = self.context;
         let has_own_outbox = first_start::has_own_outbox(&config.relay.with_existing_columns().await?);
-        // The relay can rely on a direct connection if the dispatcher needs one at the same address.
+        // The dispatcher needs a direct connection (without a pooler). If it uses the same address as the relay, and
+        // the address is direct, a polling relay may rely on that too.
         let is_direct =
             config.relay.polls() && !config.dispatch.names_databases && Box::pin(database.is_direct()).await;
         base.complete(Installed { is_direct, has_own_outbox, ..installed })

@@ -35,9 +35,9 @@ const NATS_PORTS: std::ops::Range<u16> = 20_000..30_000;
 /// The minimum value of `serve.max_store`.
 const SMALLEST_STORE: u64 = 5 << 20;
 /// The default of `serve.max_store` if temporary files are in memory. A smaller store would slow down a backlog.
-const STORE_IN_MEMORY: u64 = 32 << 20;
+const STORE_BYTES_WITH_TMPFS: u64 = 32 << 20;
 /// How many bytes of events each consumer keeps in memory if the store is in memory too.
-const QUEUE_BESIDE_STORE: usize = 16 << 20;
+const QUEUE_BYTES_WITH_TMPFS: usize = 16 << 20;
 /// How long PostgreSQL keeps the slot for a leader that is cut off. The lease of a polling relay lasts as long.
 const SLOT_LEASE: Duration = waljet_pipeline::poll::LEASE;
 
@@ -52,7 +52,8 @@ pub(super) struct BaseSettings {
     pub(super) admin_port: Cell<Option<TcpListener>>,
     /// Whether this process has begun to create the installation, and has not recorded that yet.
     pub(super) is_creating: Cell<bool>,
-    /// The events that were missing from the last store that was replaced for a consumer.
+    /// The events that a consumer needed when the store was last replaced for that reason. It prevents a second
+    /// replacement for the same events.
     pub(super) last_shortfall: Cell<Option<Shortfall>>,
     /// What the user has set.
     given: Effective,
@@ -109,18 +110,18 @@ impl BaseSettings {
         add_defaults(&mut settings, &given, defaults);
 
         inputs.settings = Some(settings.clone());
-        let name_variable = |fault: Fault| match fault.code {
+        let hint_at_database_url = |fault: Fault| match fault.code {
             CONFIG_MISSING if !given.is_set("postgres.url") => {
                 fault.hint("export DATABASE_URL; only waljet dev reads it from .env")
             }
             _ => fault,
         };
         let config = waljet_config::load(&inputs)
-            .map_err(|faults| Failure::usage(faults.into_iter().map(name_variable).collect::<Vec<_>>()));
+            .map_err(|faults| Failure::usage(faults.into_iter().map(hint_at_database_url).collect::<Vec<_>>()));
         let config = Arc::new(config?);
         settings.database = Some(config.servers.database.clone());
         if own_nats.is_some() {
-            refuse_what_a_refill_lacks(&config.relay)?;
+            require_refillable(&config.relay)?;
         }
         let process = format!("{} {}", waljet_fault::process_name(), hex(&random[18..]));
         Ok(Self {
@@ -184,13 +185,16 @@ impl BaseSettings {
                 rows_since = installed.created_at;
             }
         }
-        // The next start needs the rows of all events that a reader has not passed.
+        // The next start refills the built-in store from the rows. So if rows are cleaned up, keep those of all events
+        // that a reader has not passed yet.
         defaults.extend(
             (self.own_nats.is_some() && relay.retention.mode.is_some()).then_some(("retention.stream", "true")),
         );
-        // A replay alongside this process has to know the lower limit, too.
-        let is_small = !self.is_given("serve.max_store") && temporary_directory::is_in_memory();
-        let max_store_bytes = if is_small { space_for_store().min(STORE_IN_MEMORY) } else { space_for_store() };
+        // Limit the store to the available space. The lowered limit also goes into the settings, because a replay that
+        // runs alongside this process reads it from there.
+        let is_store_in_memory = !self.is_given("serve.max_store") && temporary_directory::is_in_memory();
+        let max_store_bytes =
+            if is_store_in_memory { space_for_store().min(STORE_BYTES_WITH_TMPFS) } else { space_for_store() };
         let (is_lowered, lowered) = (relay.max_store > Some(max_store_bytes), format!("{}MiB", max_store_bytes >> 20));
         defaults.extend((self.own_nats.is_some() && is_lowered).then_some(("serve.max_store", &*lowered)));
         let (mut config, inputs) = self.load_with(defaults)?;
@@ -203,12 +207,13 @@ impl BaseSettings {
         config.relay.source.connect.fence = installed.fence;
         config.relay.source.connect.is_known_direct = installed.is_direct;
         config.relay.source.connect.use_common_connection();
-        config.dispatch.options.queued_bytes = (is_small && self.own_nats.is_some()).then_some(QUEUE_BESIDE_STORE);
+        config.dispatch.options.queued_bytes =
+            (is_store_in_memory && self.own_nats.is_some()).then_some(QUEUE_BYTES_WITH_TMPFS);
         config.dispatch.options.archive = waljet_relay::journal::archive(&config.relay);
         if !config.dispatch.names_databases {
             config.dispatch.options.databases = vec![config.relay.source.connect.direct()];
         }
-        // The setup has made sure that the database is no copy.
+        // Catch-ups may also follow the database to another cluster, since the setup has made sure that it is no copy.
         let on_gap = if config.relay.catches_up { OnGap::CatchUp } else { OnGap::AsConfigured };
         Ok(CycleConfig::new(Arc::new(config), inputs, on_gap))
     }
@@ -240,7 +245,8 @@ fn add_defaults(settings: &mut Settings, given: &Effective, defaults: Vec<(&str,
 fn add_variables(settings: &mut Settings, given: &Effective) -> Result<(), Failure> {
     settings.add_variables();
     settings.database_origin = Some(given.database_origin());
-    // If `PGHOST` is used, the variable names another database, and must not lead a command to this process.
+    // Record `DATABASE_URL` only if this process uses it. With `PGHOST`, it names another database, and a command for
+    // that one must not find this process.
     settings.database_url = exported(DATABASE_URL).filter(|_| given.is_set("postgres.url"));
     if given.is_set("postgres.url") && !given.is_given("postgres.url") {
         let url = DatabaseUrl::of_project(settings.database_url.as_deref().unwrap_or_default(), false);
@@ -250,7 +256,7 @@ fn add_variables(settings: &mut Settings, given: &Effective) -> Result<(), Failu
 }
 
 /// Rejects the settings with which the built-in store could not be refilled from PostgreSQL.
-fn refuse_what_a_refill_lacks(relay: &RelayOptions) -> Result<(), Failure> {
+fn require_refillable(relay: &RelayOptions) -> Result<(), Failure> {
     let reasons = [
         relay.why_no_refill(),
         relay.outbox.message_prefix.as_ref().map(|_| "outbox.message_prefix is set, and logical messages have no rows"),

@@ -10,11 +10,12 @@ use waljet_relay::service::RelayService;
 
 use crate::process::CompanionHandles;
 
-/// After this long, the status is stored even if only its positions and ages have changed, which they always do.
+/// The status is stored at least this often, to refresh its positions and ages. They change all the time, so they alone
+/// cause no earlier write.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// How often to check whether the relay has become ready. A deployment often asks for the status right then.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// A change of one of these members is stored with the next renewal, and so is a member that comes or goes.
+/// The status is stored with the next renewal if one of these members changes, or if any member appears or disappears.
 const SIGNIFICANT_MEMBERS: [&str; 5] = ["ready", "reason", "events", "dead_letter_store", "parts"];
 
 /// Decides which renewals carry the state.
@@ -38,10 +39,10 @@ impl<'a> StatusPublisher<'a> {
         self.was_ready = state["ready"] == true;
         let parts = self.companions.get().map(CompanionHandles::parts).unwrap_or_default();
         state.as_object_mut()?.insert("parts".to_owned(), json!(parts));
-        let is_known = |(stored, at): &(Value, Instant)| {
+        let is_fresh = |(stored, at): &(Value, Instant)| {
             at.elapsed() < REFRESH_INTERVAL && !has_significant_change(stored, &state)
         };
-        (!self.stored.as_ref().is_some_and(is_known)).then_some(state)
+        (!self.stored.as_ref().is_some_and(is_fresh)).then_some(state)
     }
 
     pub(super) fn note_stored(&mut self, state: Value) {
