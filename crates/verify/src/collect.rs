@@ -32,7 +32,7 @@ pub(super) struct Collector {
     pub(super) follows_other_relay: bool,
     /// Whether the subjects and headers of another relay's messages are compared with those that waljet would send.
     pub(super) compares_metadata: bool,
-    /// Whether the messages have the subjects to which they were published.
+    /// Whether the messages still have the subjects to which they were published. A stream can transform them.
     pub(super) has_subjects: bool,
     /// Whether payloads are inside CloudEvents.
     pub(super) structured: bool,
@@ -58,11 +58,11 @@ struct EventHeaders<'a> {
 }
 
 impl Collector {
-    /// Adds a row of the table with this number.
+    /// Adds a row. `table` is the index of its table in the configuration.
     pub(super) fn row(&mut self, table: u32, row: ScannedRow) -> Result<(), Fault> {
         let only_id = |id| SortEntry { id, ..SortEntry::default() };
         let (kind, entry) = match row.step {
-            AssemblerStep::Event(message) if row.selected => (EntryKind::Row, self.expected(&message)),
+            AssemblerStep::Event(message) if row.selected => (EntryKind::Row, self.expected_entry(&message)),
             AssemblerStep::Event(message) => (EntryKind::OtherRow, only_id(message.id.to_string())),
             AssemblerStep::Dropped(id) => (EntryKind::DroppedRow, only_id(id)),
             AssemblerStep::Refused(event) => (
@@ -82,11 +82,12 @@ impl Collector {
     }
 
     /// Returns the entry for the message that a row should have.
-    fn expected(&self, message: &OutboundMessage) -> SortEntry {
+    fn expected_entry(&self, message: &OutboundMessage) -> SortEntry {
         let mut digest = HeaderDigest::default();
         header_lines(message.headers.as_str()).for_each(|(name, value)| digest.add(name, value));
         let data = if self.structured { digest.open_envelope(&message.payload) } else { &message.payload };
-        // Only the row is sure to have the version of the schema.
+        // Validate here too, not only in `message`: the row always has the schema's version, but the header is
+        // optional.
         let violation = self.schemas.as_ref().and_then(|schemas| {
             let row = message.row.columns();
             let text = |bytes| std::str::from_utf8(bytes).ok();
@@ -131,7 +132,8 @@ impl Collector {
             }
         }
         if let (Some(subjects), Some(subject)) = (&mut self.subjects, subject) {
-            // The database's clock may be ahead of the NATS server's.
+            // This time is later compared with rows' times. The database's clock may be ahead of the NATS server's, so
+            // take the later of the two.
             let time = stored_at.max(event.commit_time.and_then(headers::parse_commit_time));
             subjects.message(digest::of(subject), message.sequence, time.map(|at| at.0))?;
         }
@@ -157,7 +159,8 @@ impl Collector {
             from_table: position.is_from_table(),
         });
         let is_foreign = kind != EntryKind::Copy && (self.other_relay || position.is_none());
-        // After a takeover, the stream still has the previous relay's messages, whose JSON is formatted differently.
+        // A message without `Nats-Msg-Id` is from a previous relay, which formats JSON differently. Its content can be
+        // compared only if payloads are compared as JSON documents.
         let is_comparable = event.id.is_some() || self.compares_json();
         self.push(&SortEntry {
             id: id.into_owned(),
@@ -183,7 +186,8 @@ impl Collector {
             headers::MSG_ID => event.id,
             _ => header_lines(block).find(|(found, _)| *found == name).map(|(_, value)| value),
         };
-        // With `--against`, the user has said that the messages are those of the rows.
+        // An ambiguous id may belong to something else. Accept it only with `--against`, by which the user says that
+        // the messages are those of the rows.
         ForeignId::find(header).filter(|found| self.compares_json() || !found.is_ambiguous).map(|found| found.id)
     }
 

@@ -15,18 +15,18 @@ use super::sort::Sorter;
 use super::subjects::Subjects;
 
 /// The maximum number of entries of one kind kept per id. A publisher may give the same id to millions of messages.
-const MAX_OF_KIND: usize = 100;
+const MAX_ENTRIES_PER_KIND: usize = 100;
 
 /// The limits that decide whether something is a difference. Times are those of [`Timestamp`].
 #[derive(Clone, Debug, Default)]
 pub(super) struct ComparisonLimits {
-    /// Messages without a row are ignored unless they were stored in this time.
+    /// Messages without a row are ignored unless they were stored within this time span.
     pub(super) span: Range<i64>,
     /// The stream may have removed the messages of rows that were written up to this time.
     pub(super) expired: Option<i64>,
     /// Events committed before this time are overdue if they are still waiting in the slot.
     pub(super) overdue: i64,
-    /// Messages up to this sequence must have a row.
+    /// Messages up to this sequence must have a row. `None` if no message has to.
     pub(super) rows_up_to: Option<i64>,
     /// Messages from this sequence on were stored during the comparison. Their rows may be too new to have been read.
     pub(super) first_new_sequence: Option<i64>,
@@ -101,34 +101,36 @@ impl GroupComparison<'_> {
                 &mut self.explanations
             }
         };
-        if list.iter().filter(|other| other.kind == entry.kind).count() < MAX_OF_KIND {
+        if list.iter().filter(|other| other.kind == entry.kind).count() < MAX_ENTRIES_PER_KIND {
             list.push(entry);
         }
     }
 
     /// Compares the rows and messages of the current id, and clears them.
     fn finish_id(&mut self) -> Result<(), Fault> {
-        // A row from before the relay is not compared.
-        if !self.report.other_relay && self.other(EntryKind::OtherRow).is_some() {
+        // With the relay's own stream, an `OtherRow` entry marks a row from before the relay, which is not compared.
+        if !self.report.other_relay && self.explanation(EntryKind::OtherRow).is_some() {
             self.rows.clear();
         }
         self.messages.sort_unstable_by_key(|message| message.sequence);
-        let has_row = !self.rows.is_empty() || self.other(EntryKind::OtherRow).is_some();
+        let has_row = !self.rows.is_empty() || self.explanation(EntryKind::OtherRow).is_some();
         self.report.has_ids |= !self.messages.is_empty();
-        self.report.has_common_id |= has_row && (!self.messages.is_empty() || self.other(EntryKind::Copy).is_some());
+        self.report.has_common_id |=
+            has_row && (!self.messages.is_empty() || self.explanation(EntryKind::Copy).is_some());
         if self.rows.is_empty() {
-            self.without_row();
+            self.count_messages_without_row();
         } else if self.messages.len() > self.rows.len() {
-            self.duplicated();
+            self.report_duplicate();
         }
-        // Two rows may have the same id. Match the rows whose payload is in the stream first.
+        // Two rows may have the same id. Sort those whose payload is in the stream to the end, so that they are popped
+        // and matched first. Any other row is paired with the oldest remaining message.
         let payload = |entry: &SortEntry| entry.content.map(|content| content.payload);
         self.rows.sort_by_key(|row| self.messages.iter().any(|message| payload(message) == payload(row)));
         while let Some(row) = self.rows.pop() {
             self.report.count_row(row.time.map(Timestamp));
             let index = self.messages.iter().position(|message| payload(message) == payload(&row)).unwrap_or(0);
             if self.messages.is_empty() {
-                self.without_message(&row)?;
+                self.count_row_without_message(&row)?;
             } else {
                 let message = self.messages.remove(index);
                 self.report.rows.stored += 1;
@@ -143,14 +145,15 @@ impl GroupComparison<'_> {
         Ok(())
     }
 
-    fn other(&self, kind: EntryKind) -> Option<&SortEntry> {
+    /// Returns the current id's explanation of this kind, if there is one.
+    fn explanation(&self, kind: EntryKind) -> Option<&SortEntry> {
         self.explanations.iter().find(|other| other.kind() == kind)
     }
 
     /// Compares a message with its row, unless an operator has edited the event, and checks its schema.
     fn check_content(&mut self, row: &SortEntry, message: &SortEntry) {
         let difference = row.content.zip(message.content).and_then(|(row, message)| row.difference(&message));
-        if self.other(EntryKind::Edited).is_none() {
+        if self.explanation(EntryKind::Edited).is_none() {
             let metadata = row.metadata.as_ref().zip(message.metadata.as_ref());
             let change = metadata.and_then(|(expected, found)| self.report.metadata.compare(expected, found));
             let change = change.filter(|_| self.limits.requires_same_metadata);
@@ -176,26 +179,26 @@ impl GroupComparison<'_> {
         }
     }
 
-    fn duplicated(&mut self) {
+    fn report_duplicate(&mut self) {
         let [first, second, ..] = self.messages.as_slice() else { return };
         let detail = || format!("was stored before, at {}", first.sequence.unwrap_or_default());
         self.report.add(Difference::Duplicated, &first.id, second.sequence, detail);
     }
 
     /// Counts a row without a message under the first reason that explains it, or else as missing.
-    fn without_message(&mut self, row: &SortEntry) -> Result<(), Fault> {
-        if let Some(copy) = self.other(EntryKind::Copy).cloned() {
+    fn count_row_without_message(&mut self, row: &SortEntry) -> Result<(), Fault> {
+        if let Some(copy) = self.explanation(EntryKind::Copy).cloned() {
             self.report.rows.replayed += 1;
             self.check_content(row, &copy);
         } else if row.kind() == EntryKind::DroppedRow {
             self.report.rows.dropped += 1;
         } else if row.kind() == EntryKind::RefusedRow && !self.report.other_relay
-            || self.other(EntryKind::DeadLetter).is_some()
+            || self.explanation(EntryKind::DeadLetter).is_some()
         {
             self.report.rows.dead_letters += 1;
         } else if row.kind() == EntryKind::RefusedRow && self.limits.omits_subjects {
             self.report.rows.unknown += 1;
-        } else if let Some(committed) = self.other(EntryKind::InSlot).and_then(|waiting| waiting.time) {
+        } else if let Some(committed) = self.explanation(EntryKind::InSlot).and_then(|waiting| waiting.time) {
             if committed >= self.limits.overdue {
                 self.report.rows.in_flight += 1;
             } else {
@@ -214,10 +217,10 @@ impl GroupComparison<'_> {
     }
 
     /// Handles messages without a row. That is normal after a cleanup, and a difference only where a row is required.
-    fn without_row(&mut self) {
+    fn count_messages_without_row(&mut self) {
         let in_span = |message: &&SortEntry| message.time.is_none_or(|stored| self.limits.span.contains(&stored));
         let Some(message) = self.messages.iter().find(in_span).cloned() else { return };
-        if self.other(EntryKind::OtherRow).is_some() {
+        if self.explanation(EntryKind::OtherRow).is_some() {
             return;
         }
         let is_cleaned = self.limits.cleaned.is_some_and(|limit| message.time.is_none_or(|stored| stored < limit));
@@ -236,9 +239,10 @@ impl GroupComparison<'_> {
             let detail = || "has no row: a failover or a restore has lost its commit".to_owned();
             self.report.add(Difference::LostCommit, &message.id, message.sequence, detail);
         }
-        // Other publishers have their own rules for ids and payloads.
+        // Check duplicates and schemas only for waljet's messages, which have a position. Other publishers have their
+        // own rules for ids and payloads.
         if self.messages.iter().any(|message| message.position.is_some()) {
-            self.duplicated();
+            self.report_duplicate();
             self.check_schema(message.violation.as_deref(), &message);
         }
     }
@@ -277,7 +281,9 @@ mod tests {
 
     #[test]
     fn rows_with_the_same_id_are_one_event_only_if_they_are_equal() {
+        // Two equal entries are one row that was read twice.
         assert_eq!(found(&LIMITS, &[(EntryKind::Row, 1), (EntryKind::Row, 1), (EntryKind::Message, 1)]), []);
+        // Two rows with different payloads need two outcomes: here a message and a dead letter.
         for stored in [1, 2] {
             let entries =
                 [(EntryKind::Row, 1), (EntryKind::Row, 2), (EntryKind::Message, stored), (EntryKind::DeadLetter, 0)];
@@ -289,6 +295,7 @@ mod tests {
     #[test]
     fn a_message_needs_a_row_only_if_the_row_must_have_been_read() {
         let (limits, message) = (ComparisonLimits { rows_up_to: Some(7), ..LIMITS }, [(EntryKind::Message, 1)]);
+        // The message has sequence 7 and time 50. It needs a row, unless one of the limits below exempts it.
         assert_eq!(found(&limits, &message), [Difference::Unexpected]);
         assert_eq!(found(&limits, &[message[0], (EntryKind::OtherRow, 0)]), []);
         assert_eq!(found(&ComparisonLimits { rows_up_to: Some(6), ..LIMITS }, &message), []);

@@ -29,13 +29,14 @@ pub(super) fn header_lines(block: &str) -> impl Iterator<Item = (&str, &str)> {
 pub(super) struct HeaderDigest {
     /// The sum of the digests of all headers that are not optional.
     pub(super) required: u64,
-    /// 16 bits for each of [`OPTIONAL`].
+    /// The digests of the `OPTIONAL` headers, packed as 16 bits for each. 0 means that the header is absent.
     pub(super) optional: u64,
 }
 
 impl HeaderDigest {
     /// Adds a header, with its value as it is sent.
     pub(super) fn add(&mut self, name: &str, value: &str) {
+        // Skip the headers that a row cannot predict, such as the position and the commit time.
         if name.starts_with("Nats-") || name == "ce-time" || (name.starts_with("Waljet-") && name != headers::PAYLOAD) {
             return;
         }
@@ -105,6 +106,7 @@ fn of_number(text: &str) -> Option<u64> {
     let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
     let digits = [whole, fraction].concat();
     let digits = digits.trim_start_matches(['-', '0']);
+    // The position of the decimal point relative to the first significant digit.
     let magnitude = i64::from(exponent.parse::<i32>().ok()?) + digits.len() as i64 - fraction.len() as i64;
     // Sign, significant digits and order of magnitude identify a number: `1.50`, `15e-1` and `1.5` are equal.
     Some(if digits.is_empty() { 0 } else { of((text.starts_with('-'), digits.trim_end_matches('0'), magnitude)) })

@@ -55,20 +55,20 @@ impl Dump {
         take: &mut dyn FnMut(&StreamMessage<'_>) -> Result<(), Fault>,
     ) -> Result<(), Failure> {
         let size = self.reader.get_ref().metadata().map_or(0, |metadata| metadata.len());
-        let (mut progress, mut done, mut line) = (reporter.begin("reading the file (bytes)"), 0, Vec::new());
+        let (mut progress, mut bytes_read, mut line) = (reporter.begin("reading the file (bytes)"), 0, Vec::new());
         for sequence in 1.. {
             line.clear();
             let read = (&mut self.reader).take(MAX_DUMP_LINE_BYTES as u64 + 1).read_until(b'\n', &mut line);
             if read.map_err(|error| unreadable(&self.path, error))? == 0 {
                 break;
             }
-            let wrong = |what| {
+            let line_failure = |what| {
                 let fault = halt(VERIFY, format!("line {sequence} of {:?} {what}", self.path));
                 Failure::usage([
                     fault.hint(r#"write one message on each line, such as {"id": "17", "payload": {"total": 99.5}}"#)
                 ])
             };
-            if let Some((headers, payload)) = parse(&line).map_err(wrong)? {
+            if let Some((headers, payload)) = parse(&line).map_err(line_failure)? {
                 take(&StreamMessage {
                     sequence,
                     stored_at: None,
@@ -77,8 +77,8 @@ impl Dump {
                     payload: &payload,
                 })?;
             }
-            done += line.len() as u64;
-            progress.show(done, size);
+            bytes_read += line.len() as u64;
+            progress.show(bytes_read, size);
         }
         Ok(())
     }

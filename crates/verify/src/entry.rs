@@ -18,10 +18,10 @@ pub(super) struct SortEntry {
     pub(super) time: Option<i64>,
     #[prost(message, optional)]
     pub(super) content: Option<Content>,
-    /// The digest of a row's ordering key.
+    /// The digest of a row's ordering key, which identifies its aggregate.
     #[prost(fixed64)]
     pub(super) key: u64,
-    /// The number of a row's table.
+    /// The index of a row's table in the configuration.
     #[prost(uint32)]
     pub(super) table: u32,
     /// The position in a message that waljet published.
@@ -100,20 +100,20 @@ pub(super) struct Content {
 }
 
 impl Content {
-    /// Returns the first part that differs.
+    /// Returns the first part that differs. A subject or a header that only one side has is not compared.
     pub(super) fn difference(&self, other: &Self) -> Option<&'static str> {
         let differ = |one: Option<u32>, other| one.zip(other).is_some_and(|(one, other)| one != other);
         let optional = |content: &Self, shift: u32| {
             Some((content.optional_headers >> shift) as u32 & 0xffff).filter(|bits| *bits != 0)
         };
-        let in_optional =
+        let optional_headers_differ =
             [0, 16, 32, 48].into_iter().any(|shift| differ(optional(self, shift), optional(other, shift)));
         if self.payload != other.payload {
             Some("another payload")
         } else if differ(self.subject, other.subject) {
             Some("another subject")
         } else {
-            (differ(self.headers, other.headers) || in_optional).then_some("other headers")
+            (differ(self.headers, other.headers) || optional_headers_differ).then_some("other headers")
         }
     }
 }

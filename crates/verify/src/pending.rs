@@ -35,12 +35,12 @@ pub(super) async fn in_slot(
     collector: &mut Collector,
     reporter: &dyn Reporter,
 ) -> Result<(), Fault> {
-    let Some(from) = behind_at(config, end, wait).await? else { return Ok(()) };
+    let Some(from) = position_if_behind(config, end, wait).await? else { return Ok(()) };
     let mut source = ReplaySource::new(config.source.clone(), None, end);
-    let mut added = Ok(());
+    let mut add_result = Ok(());
     let each = |found: SurveyedEvent<'_>| {
-        if let (SurveyedEvent::Event(event), Ok(())) = (found, &added) {
-            added = collector.reason(EntryKind::InSlot, &event.id, event.commit_time);
+        if let (SurveyedEvent::Event(event), Ok(())) = (found, &add_result) {
+            add_result = collector.reason(EntryKind::InSlot, &event.id, event.commit_time);
         }
     };
     let mut progress = reporter.begin("reading the WAL that the relay has not published (bytes)");
@@ -48,29 +48,29 @@ pub(super) async fn in_slot(
     let selection = ReplaySelection { from, to: end, ..ReplaySelection::default() };
     let refusal = match Box::pin(survey(&mut source, config.message_options(), &selection, each, show)).await {
         Err(fault) if fault.code == PRIVILEGE => fault,
-        surveyed => return surveyed.and(added),
+        surveyed => return surveyed.and(add_result),
     };
     // A read-only role may not read the WAL. Fall back to the checkpoint's snapshot, which is slightly older than the
     // relay's position.
     let has_xids = config.with_existing_columns().await?.tables().all(|(table, _)| table.columns.xid.is_some());
     match checkpoint::load(config).await?.filter(|stored| has_xids && stored.visible.is_some()) {
-        Some(stored) => Box::pin(after_snapshot(config, &stored, collector)).await,
+        Some(stored) => Box::pin(add_rows_after_snapshot(config, &stored, collector)).await,
         None => Err(refusal.hint(
             "only the WAL shows which events are pending: use a longer --wait, or connect with the relay's role",
         )),
     }
 }
 
-/// Returns the relay's position if it is still before `end` after the wait; `None` if no event before `end` will be
-/// published any more.
-async fn behind_at(config: &RelayOptions, end: Lsn, wait: Duration) -> Result<Option<Lsn>, Fault> {
+/// Waits up to `wait` for the relay to reach `end`. Returns its position if it is still behind. `None` if it has got
+/// there, or will never publish the events before `end` because its slot is lost or it has recorded a gap.
+async fn position_if_behind(config: &RelayOptions, end: Lsn, wait: Duration) -> Result<Option<Lsn>, Fault> {
     let (connect, began) = (&config.source.connect, Instant::now());
     let (store, history) =
         (RelayCheckpointStore::new(config, SharedControlConnection::default()), Box::pin(identify(connect)).await?);
     loop {
         let slot = slot::show(connect, &config.source.slot).await?;
         let Some(slot) = slot.filter(|slot| slot.invalidated().is_none()) else { return Ok(None) };
-        // With `replay.window`, the slot is far behind the checkpoint.
+        // With `replay.window`, the slot stays far behind on purpose, so the checkpoint may be the later position.
         let checkpoint = store.load().await?.filter(|checkpoint| checkpoint.confirmed.history == history);
         // A relay that has recorded a gap (a possible loss of events) does not continue from this position.
         if checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.gap.is_some()) {
@@ -104,11 +104,11 @@ pub(super) async fn in_tables(config: &RelayOptions, wait: Duration, collector: 
         }
         sleep(POSITION_POLL_INTERVAL).await;
     };
-    after_snapshot(config, &checkpoint, collector).await
+    add_rows_after_snapshot(config, &checkpoint, collector).await
 }
 
 /// Adds the rows that the snapshot of a checkpoint does not include.
-async fn after_snapshot(
+async fn add_rows_after_snapshot(
     config: &RelayOptions,
     checkpoint: &Checkpoint,
     collector: &mut Collector,
@@ -121,16 +121,17 @@ async fn after_snapshot(
             created_at: table.columns.created_at.clone(),
             stored: table.columns.xid.clone().zip(checkpoint.visible.clone()),
         };
-        let (ids, mut added) = (config.outbox.event_ids(table), Ok(()));
+        let (ids, mut add_result) = (config.outbox.event_ids(table), Ok(()));
         rows_not_stored(&rows, |id, created_at| {
-            if added.is_ok() {
-                // The commit time is not known, and the insert time can be much earlier.
+            if add_result.is_ok() {
+                // The commit time is not known. The row was committed after both its insert and the checkpoint, so the
+                // later of the two is the best estimate of when it began to wait.
                 let since = created_at.map_or(checkpoint.at, |created_at| created_at.max(checkpoint.at));
-                added = collector.reason(EntryKind::InSlot, &ids.event_id(id), since);
+                add_result = collector.reason(EntryKind::InSlot, &ids.event_id(id), since);
             }
         })
         .await?;
-        added?;
+        add_result?;
     }
     Ok(())
 }
@@ -148,15 +149,15 @@ pub(super) async fn earlier_rows(config: &RelayOptions, collector: &mut Collecto
         let Some(condition) = condition else { continue };
         let (connect, id) = (config.source.connect.clone(), table.columns.id.clone());
         let rows = RowOptions { connect, table: name.clone(), id, created_at: None, stored: None };
-        let (ids, mut added) = (config.outbox.event_ids(table), Ok(()));
+        let (ids, mut add_result) = (config.outbox.event_ids(table), Ok(()));
         rows.ids(&condition, |id| {
             count += 1;
-            if added.is_ok() {
-                added = collector.reason(EntryKind::OtherRow, &ids.event_id(id), Timestamp(0));
+            if add_result.is_ok() {
+                add_result = collector.reason(EntryKind::OtherRow, &ids.event_id(id), Timestamp(0));
             }
         })
         .await?;
-        added?;
+        add_result?;
     }
     Ok((count > 0)
         .then(|| format!("{count} rows are not compared: they are from before waljet init, and were left out")))
@@ -164,20 +165,20 @@ pub(super) async fn earlier_rows(config: &RelayOptions, collector: &mut Collecto
 
 /// Adds the dead letters.
 pub(super) async fn dead_letters(config: &RelayOptions, collector: &mut Collector) -> Result<(), Fault> {
-    let mut added = Ok(());
+    let mut add_result = Ok(());
     let each = |record| {
-        if added.is_ok() {
-            added = dead_letter(&record, collector);
+        if add_result.is_ok() {
+            add_result = add_dead_letter_reasons(&record, collector);
         }
     };
     match RelayDeadLetters::new(config).list(&Scope::All, each).await {
         Err(fault) if fault.code != DEAD_LETTERS_MISSING => Err(fault),
-        _ => added,
+        _ => add_result,
     }
 }
 
 /// Adds what a dead letter explains: that its event is not in the stream, or differs from its row.
-fn dead_letter(record: &DeadLetterRecord, collector: &mut Collector) -> Result<(), Fault> {
+fn add_dead_letter_reasons(record: &DeadLetterRecord, collector: &mut Collector) -> Result<(), Fault> {
     let (id, at) = (String::from_utf8_lossy(record.letter.event.id.as_deref().unwrap_or_default()), record.letter.at);
     if record.letter.state != DeadLetterState::Stored {
         collector.reason(EntryKind::DeadLetter, &id, at)?;
@@ -185,7 +186,7 @@ fn dead_letter(record: &DeadLetterRecord, collector: &mut Collector) -> Result<(
     if record.history.iter().any(|entry| entry.did == "edit") {
         collector.reason(EntryKind::Edited, &id, at)?;
     }
-    // The row still has the id from before the first edit.
+    // If an operator has edited the id, the row still has the one from before the first edit, and no message has that.
     let renamed = record.history.iter().flat_map(|entry| &entry.changes).find(|change| change.field == "id");
     renamed
         .and_then(|change| change.before.as_ref())

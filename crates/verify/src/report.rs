@@ -79,7 +79,8 @@ pub struct VerifyReport {
     pub(super) notes: Vec<String>,
     /// Reasons why the comparison is inconclusive, even if it found no difference.
     pub(super) doubts: Vec<Hint>,
-    /// The number of differences of each kind, and some of them.
+    /// For each kind of difference, in the order of `Difference::ALL`: how many there are, and the first `limit` of
+    /// them.
     #[serde(skip)]
     found: [(u64, Vec<EventDifference>); Difference::ALL.len()],
     /// How the subjects and headers of another relay differ from those of waljet.
@@ -197,7 +198,8 @@ impl VerifyReport {
         });
     }
 
-    /// Records what cannot be concluded from another relay's messages, given that only an id ties a message to its row.
+    /// Adds doubts if the result for another relay is unreliable. Only the id ties such a message to its row, so little
+    /// can be concluded if ids are absent or never match.
     pub(super) fn doubt_other_relay(&mut self) {
         if let count @ 1.. = self.rows.unknown {
             self.doubts.push(hint!(
@@ -207,11 +209,11 @@ impl VerifyReport {
         }
         let (missing, unexpected) = (self.count(Difference::Missing), self.count(Difference::Unexpected));
         let without_id = self.messages_without_id;
-        // With waljet's own cleanup, it is normal that all rows are gone.
-        let is_cleaned = missing + unexpected == 0 && self.messages_without_row + self.new_messages > 0;
+        // No id matches either if waljet's own cleanup has removed all rows. That is normal, and no reason for doubt.
+        let are_rows_cleaned_up = missing + unexpected == 0 && self.messages_without_row + self.new_messages > 0;
         // Without a single matching id, "missing" and "unexpected" mean nothing, so they are counted as unknown
         // instead.
-        if !self.has_common_id && (self.has_ids && !is_cleaned || without_id > 0) {
+        if !self.has_common_id && (self.has_ids && !are_rows_cleaned_up || without_id > 0) {
             let why = if self.has_ids {
                 "no message has the id of a row. Either that relay sends other ids than outbox.columns.id, or it \
                  deletes its rows"
@@ -274,12 +276,16 @@ impl VerifyReport {
         });
         let is_expected =
             self.count(Difference::Unexpected) + self.count(Difference::LostCommit) + self.rows.unknown == 0;
-        let rowless = if is_expected { "without a row (expected, as after a cleanup)" } else { "without a row" };
+        let without_row_label =
+            if is_expected { "without a row (expected, as after a cleanup)" } else { "without a row" };
         let mut lines = vec![
             ("compared", format!("{tables} with {}", self.against)),
             ("time span", span),
             ("rows", if rows.is_empty() { "0".to_owned() } else { format!("{}: {rows}", self.rows.total) }),
-            ("messages", counts([(self.messages_without_row, rowless), (self.messages_without_id, "without an id")])),
+            (
+                "messages",
+                counts([(self.messages_without_row, without_row_label), (self.messages_without_id, "without an id")]),
+            ),
             ("payloads", counts(schemas)),
         ];
         lines.extend(self.notes.iter().map(|note| ("note", note.clone())));
@@ -308,7 +314,7 @@ impl VerifyReport {
 
     /// Returns what to do about the differences.
     pub fn hints(&self) -> impl Iterator<Item = Hint> {
-        let (lost, own) = (self.count(Difference::Missing) > self.overdue, !self.other_relay);
+        let (has_lost_events, is_own_stream) = (self.count(Difference::Missing) > self.overdue, !self.other_relay);
         let hints = [
             (self.overdue > 0, hint!("the relay is stopped or far behind; to see why: {}", command("status"))),
             (
@@ -316,28 +322,28 @@ impl VerifyReport {
                 hint!("if events stay in flight, the relay is stopped, paused or behind: {}", command("status")),
             ),
             (
-                self.rows.dead_letters > 0 && own,
+                self.rows.dead_letters > 0 && is_own_stream,
                 hint!("to see the open dead letters: {}", command("dead-letters list")),
             ),
             (
-                lost && own,
+                has_lost_events && is_own_stream,
                 hint!(
                     "to publish a missing event: {}; --since omits rows from before the relay's first start",
                     command("replay --id ID")
                 ),
             ),
             (
-                lost && !own,
+                has_lost_events && !is_own_stream,
                 "if the other output begins later or ends earlier than the table, set --since and --until".into(),
             ),
             (
-                self.count(Difference::Changed) > 0 && own,
+                self.count(Difference::Changed) > 0 && is_own_stream,
                 "if you changed subjects, headers or templates in the configuration, or replaced another relay, set \
                  --since to the time of that change"
                     .into(),
             ),
             (
-                self.count(Difference::Changed) > 0 && !own,
+                self.count(Difference::Changed) > 0 && !is_own_stream,
                 "to send what the other relay sends, adjust route.subject, outbox.body, headers.text or headers.json"
                     .into(),
             ),

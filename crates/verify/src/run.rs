@@ -110,8 +110,8 @@ async fn read_and_compare(
     };
     let mut run = VerifyRun { config, reporter, options, collector, limits, report };
     match against {
-        Against::Own => Box::pin(run.own_stream()).await?,
-        Against::Stream(name) => Box::pin(run.other_stream(&name)).await?,
+        Against::Own => Box::pin(run.read_own_stream()).await?,
+        Against::Stream(name) => Box::pin(run.read_other_stream(&name)).await?,
         Against::File(dump) => Box::pin(run.file(dump)).await?,
     }
     let VerifyRun { collector, limits, mut report, .. } = run;
@@ -150,7 +150,8 @@ async fn read_and_compare(
 /// relay that waljet will replace.
 async fn is_set_up(config: &RelayOptions) -> Result<bool, Fault> {
     let found = presence::read(&config.source.connect, &config.source.slot).await?;
-    // With another store, the database cannot tell: the relay may have lost its slot.
+    // With another checkpoint store, assume that it is set up. The database would show only the slot, and the relay may
+    // have lost that.
     Ok(config.checkpoint.store != CheckpointStore::Postgres || found.has_relay && found.has_tables)
 }
 
@@ -168,7 +169,8 @@ struct VerifyRun<'a> {
 struct StreamCursor {
     client: Client,
     stream: Stream,
-    /// The filter for its stored subjects, if one is enough.
+    /// One subject filter that matches the wanted messages, as the bulk reader needs. `None` if there is no such
+    /// filter.
     filter: Option<String>,
     /// All messages before this sequence were read, or are not needed.
     next: u64,
@@ -176,10 +178,12 @@ struct StreamCursor {
 
 impl VerifyRun<'_> {
     /// Reads everything for a comparison with the relay's own stream.
-    async fn own_stream(&mut self) -> Result<(), Fault> {
+    async fn read_own_stream(&mut self) -> Result<(), Fault> {
         let config = self.config;
         let mut reader = self.open(&config.stream.stream, &config.stream.subject_space).await?;
-        // The rows are read first, and parsing all their payloads is only worth it after a takeover.
+        // If the oldest message has no position, it is from a previous relay, and payloads must be compared as JSON.
+        // Find that out now, because the rows are read first, and parsing all their payloads is too slow to do
+        // needlessly.
         let oldest = reader.stream.next_id(reader.next.max(1)).await.ok().flatten();
         self.collector.follows_other_relay =
             oldest.is_some_and(|message| message.headers.get(headers::POSITION).is_none());
@@ -193,8 +197,8 @@ impl VerifyRun<'_> {
                 "{empty} of the stream's sequences are empty: events whose rows were deleted cannot be compared"
             ));
         }
-        // All rows that were read were committed before this position. The relay can reach it while most of the stream
-        // is read.
+        // All rows that were read were committed before this position. Note it before reading the stream, so that the
+        // relay has that time to reach it.
         let end = if config.polls() { None } else { Some(end_of_wal(&config.source.connect).await?) };
         self.read_stream(&mut reader).await?;
         match end {
@@ -204,7 +208,8 @@ impl VerifyRun<'_> {
             None => Box::pin(pending::in_tables(config, self.options.wait, &mut self.collector)).await?,
         }
         if config.polls() {
-            // The relay and this comparison take the order from the same column.
+            // The relay and this comparison take the order from the same column. If that column is unreliable, a wrong
+            // order would go unnoticed, so add a doubt.
             let faults = Box::pin(polling_faults(&config.source, None)).await?;
             let doubt = |fault: &Fault| hint!("the order is not known: {}; see {}", fault.message, command("check"));
             self.report.doubts.extend(faults.iter().filter(|fault| fault.code == POLL_SEQUENCE).map(doubt));
@@ -227,28 +232,28 @@ impl VerifyRun<'_> {
         earlier.retain(|history| history.system_id == now.system_id && history.timeline < now.timeline);
         let ancestors = if earlier.is_empty() { Vec::new() } else { switch_points(connect, now.timeline).await? };
         for history in earlier {
-            // A restore can also abandon a whole timeline.
-            let left = ancestors.iter().find(|(timeline, _)| *timeline == history.timeline);
-            self.limits.lost_from.push((digest::of(*history) as u32, left.map_or(Lsn::ZERO, |(_, at)| *at)));
+            // A timeline that is no ancestor was abandoned by a restore, so all its commits may be lost (`Lsn::ZERO`).
+            let switch_point = ancestors.iter().find(|(timeline, _)| *timeline == history.timeline);
+            self.limits.lost_from.push((digest::of(*history) as u32, switch_point.map_or(Lsn::ZERO, |(_, at)| *at)));
         }
         Ok(())
     }
 
     /// Compares with another relay's stream. That relay's position is unknown, so only waiting can tell a missing event
     /// from one in flight.
-    async fn other_stream(&mut self, name: &str) -> Result<(), Fault> {
+    async fn read_other_stream(&mut self, name: &str) -> Result<(), Fault> {
         let mut reader = self.open(name, &">".into()).await?;
         let last = reader.stream.bounds.last;
         let (own, stored) = (&self.config.stream, &reader.stream.bounds.subjects);
-        // The other subjects of a shared stream have the events of other services, whose ids may equal those of the
-        // rows.
+        // If the stream also has subjects beyond ours, read only ours. The others carry the events of other services,
+        // whose ids may equal those of the rows.
         self.limits.omits_subjects = name == own.stream
             && own.subject_space.is_within(stored)
             && !stored.iter().all(|filter| own.subject_space.covers(filter));
         if self.limits.omits_subjects {
             reader = self.open(name, &own.subject_space).await?;
         }
-        // A service that publishes to NATS directly may do so before it commits.
+        // A service that publishes to NATS directly may do so before it commits, so give its rows time to appear.
         sleep(self.options.wait).await;
         if let Some(start) = self.read_tables().await? {
             reader.next = reader.stream.last_before(start).await? + 1;
@@ -288,14 +293,15 @@ impl VerifyRun<'_> {
         self.limits.first_new_sequence = i64::try_from(found.bounds.last + 1).ok();
         self.collector.has_subjects = !changes_subjects;
         self.collector.subjects = per_subject.filter(|_| !self.collector.other_relay).map(Subjects::new);
-        // The server is faster without a filter.
-        let is_all = found.bounds.subjects.iter().all(|stored| subjects.covers(stored));
-        let filter = if is_all { Some(">") } else { subjects.single_filter().filter(|_| !changes_subjects) };
+        // If all of the stream's subjects are wanted, use `>`: the server is faster without a real filter.
+        let wants_all_subjects = found.bounds.subjects.iter().all(|stored| subjects.covers(stored));
+        let filter =
+            if wants_all_subjects { Some(">") } else { subjects.single_filter().filter(|_| !changes_subjects) };
         Ok(StreamCursor {
             client,
             filter: filter.map(str::to_owned),
             next: found.bounds.first,
-            stream: if is_all { found.with_subjects(">") } else { found },
+            stream: if wants_all_subjects { found.with_subjects(">") } else { found },
         })
     }
 
@@ -360,7 +366,8 @@ impl VerifyRun<'_> {
         }
         let mut progress = self.reporter.begin("reading the stream");
         let mut take = |message: &StreamMessage<'_>| {
-            // The built-in store may have evicted the messages in between.
+            // A jump in the sequence may mean that the built-in store has evicted messages meanwhile. Stop, so that the
+            // normal reader fetches them from PostgreSQL.
             if config.has_own_broker && message.sequence != *next {
                 return false;
             }
@@ -371,7 +378,7 @@ impl VerifyRun<'_> {
             result = self.collector.message(message);
             result.is_ok()
         };
-        // The shared reader continues after a fault, and reports one that lasts.
+        // Ignore a fault: the normal reader continues from `next`, and reports one that lasts.
         let _ = read_in_bulk(client, &config.nats, (stream.name(), filter.as_str()), first..=last, &mut take).await;
         result
     }
@@ -421,7 +428,7 @@ impl VerifyRun<'_> {
         // Logical messages have no rows.
         self.limits.rows_up_to = outbox.message_prefix.is_none().then_some(up_to);
         if retention.mode.is_some() {
-            // A message is younger than its row, by the lag of its relay.
+            // The cleanup removes rows by their age, but a message is stored up to `max_lag` after its row was written.
             let removed = before(server_time(&source.connect).await?, retention.keep);
             self.limits.cleaned = Some(removed.0.saturating_add(micros(self.options.max_lag)));
         }
@@ -432,17 +439,18 @@ impl VerifyRun<'_> {
     /// while the stream is being read.
     async fn find_expired(&mut self, reader: &StreamCursor) -> Result<(), Fault> {
         let expiry = expiry(&reader.client, &self.config.nats, reader.stream.name()).await?;
-        // A row is at least as old as its message, so the database's clock is sufficient.
+        // The limit is compared with the times of rows, and a row is at least as old as its message. So the database's
+        // clock can be used, although NATS expires messages by its own.
         let now = server_time(&self.config.source.connect).await?;
         if let Some(max_per_subject) = expiry.per_subject {
-            let then = if self.collector.subjects.is_some() && self.collector.has_subjects {
+            let consequence = if self.collector.subjects.is_some() && self.collector.has_subjects {
                 "older events of a subject that has so many count as expired"
             } else {
                 "the subjects of the rows in it are not known, so events that this limit removed count as missing"
             };
-            self.report
-                .notes
-                .push(format!("the stream keeps only the last {max_per_subject} messages of each subject: {then}"));
+            self.report.notes.push(format!(
+                "the stream keeps only the last {max_per_subject} messages of each subject: {consequence}"
+            ));
         }
         if let Some(limit) = expiry.max_age.map(|age| before(now, age)).max(expiry.up_to) {
             let limit = Timestamp(limit.0.saturating_add(self.limits.zone_margin));

@@ -44,7 +44,7 @@ impl Schemas {
         let directory = std::path::absolute(directory).map_err(|error| unreadable(directory, error))?;
         let mut files = Vec::new();
         find_files(&directory, 3, &mut files)?;
-        // A file that is not JSON is reported when a schema needs it.
+        // Index the files by their `$id`. One that is not JSON is skipped here, and reported when a schema needs it.
         let with_id = |schema: Value| {
             let id = jsonschema::uri::from_str(schema["$id"].as_str()?.trim_end_matches('#')).ok()?;
             Some((id.as_str().to_owned(), schema))
@@ -82,7 +82,7 @@ impl Schemas {
         payload: &[u8],
     ) -> Option<String> {
         if self.undecided.get().is_some() {
-            // The run will fail, and each further payload could take as long.
+            // A schema has already hit its step limit, so the run will fail. Skip the rest, which could be as slow.
             return None;
         }
         // Without an aggregate type, the first segment of the event type names the directory.
@@ -90,7 +90,7 @@ impl Schemas {
             if aggregate_type.is_empty() { event_type.split_once('.')? } else { (aggregate_type, event_type) };
         let versions = self.index.get(aggregate_type)?.get(event_type)?;
         let value = if payload.is_empty() { Ok(Value::Null) } else { serde_json::from_slice(payload) };
-        let mut last = None;
+        let mut last_violation = None;
         for (name, schema) in versions.iter().filter(|(name, _)| version.is_none_or(|version| version == *name)) {
             let file = || format!("{aggregate_type}/{event_type}/{name}.json");
             let what = match value.as_ref().map(|value| schema.validate_payload(value, payload.len())) {
@@ -103,9 +103,9 @@ impl Schemas {
                 Err(_) if is_json(payload) => return Some(BEYOND_LIMITS.to_owned()),
                 Err(error) => format!("the payload cannot be read as JSON: {error}"),
             };
-            last = Some(format!("violates schema {}: {what}", file()));
+            last_violation = Some(format!("violates schema {}: {what}", file()));
         }
-        last.map(|text| text.chars().take(MAX_DESCRIPTION).collect())
+        last_violation.map(|text| text.chars().take(MAX_DESCRIPTION).collect())
     }
 
     /// Fails if a schema could not decide about a payload. That is not the fault of the event.

@@ -19,28 +19,30 @@ use super::pace;
 use crate::error::VERIFY;
 
 /// The memory for one run, and for the read buffers of all runs together.
-const MEMORY: usize = 8 * 1024 * 1024;
+const MEMORY_BYTES: usize = 8 * 1024 * 1024;
 /// The largest buffer for the file.
-const BUFFER: usize = 64 * 1024;
+const MAX_BUFFER_BYTES: usize = 64 * 1024;
 
 /// Takes records in any order, and returns them in the order of their keys.
 #[derive(Debug)]
 pub(super) struct Sorter {
     /// The size in bytes at which the current run is written to the file.
     memory: usize,
-    /// The encoded records of the current run, and their keys.
+    /// The encoded records of the current run, back to back.
     records: Vec<u8>,
+    /// The key of each of these records, and its byte range in `records`.
     index: Vec<(u128, Range<usize>)>,
     /// Created with the first full run, so that a small comparison needs no disk.
     file: Option<File>,
     /// The byte range of each run in the file.
     runs: Vec<Range<u64>>,
+    /// The number of records in all runs together.
     count: u64,
 }
 
 impl Default for Sorter {
     fn default() -> Self {
-        Self { memory: MEMORY, records: Vec::new(), index: Vec::new(), file: None, runs: Vec::new(), count: 0 }
+        Self { memory: MEMORY_BYTES, records: Vec::new(), index: Vec::new(), file: None, runs: Vec::new(), count: 0 }
     }
 }
 
@@ -64,26 +66,31 @@ impl Sorter {
         progress: &mut dyn Progress,
         mut take: impl FnMut(u128, SortEntry) -> Result<(), Fault>,
     ) -> Result<(), Fault> {
-        let (mut done, all) = (0_u64, self.count);
+        let (mut done, total) = (0_u64, self.count);
         let mut take = |key, record: &[u8]| {
             pace::step();
             done += 1;
             if done.is_multiple_of(4096) {
-                progress.show(done, all);
+                progress.show(done, total);
             }
             take(key, SortEntry::decode(record).map_err(failed)?)
         };
         if self.file.is_some() {
             self.write_run().map_err(failed)?;
         }
+        // Without a file, everything fits in memory, and no merge is needed.
         let Some(file) = &self.file else {
             self.index.sort_unstable_by_key(|(key, _)| *key);
             return self.index.into_iter().try_for_each(|(key, range)| take(key, &self.records[range]));
         };
         drop((self.records, self.index));
-        let buffer = (self.memory / self.runs.len()).clamp(512, BUFFER);
-        let mut runs: Vec<_> =
-            self.runs.into_iter().map(|left| BufReader::with_capacity(buffer, RunReader { file, left })).collect();
+        let buffer = (self.memory / self.runs.len()).clamp(512, MAX_BUFFER_BYTES);
+        let mut runs: Vec<_> = self
+            .runs
+            .into_iter()
+            .map(|remaining| BufReader::with_capacity(buffer, RunReader { file, remaining }))
+            .collect();
+        // A min-heap with the next key of each run, and that run's index.
         let mut heads = BinaryHeap::new();
         for (number, run) in runs.iter_mut().enumerate() {
             heads.extend(read_key(run).map_err(failed)?.map(|key| Reverse((key, number))));
@@ -109,7 +116,7 @@ impl Sorter {
         };
         self.index.sort_unstable_by_key(|(key, _)| *key);
         let start = file.stream_position()?;
-        let mut writer = BufWriter::with_capacity(BUFFER, file);
+        let mut writer = BufWriter::with_capacity(MAX_BUFFER_BYTES, file);
         for (key, range) in self.index.drain(..) {
             pace::step();
             writer.write_all(&key.to_le_bytes())?;
@@ -126,14 +133,14 @@ impl Sorter {
 /// The part of a run that was not read yet.
 struct RunReader<'a> {
     file: &'a File,
-    left: Range<u64>,
+    remaining: Range<u64>,
 }
 
 impl Read for RunReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let length = (self.left.end - self.left.start).min(buffer.len() as u64) as usize;
-        let read = self.file.read_at(&mut buffer[..length], self.left.start)?;
-        self.left.start += read as u64;
+        let length = (self.remaining.end - self.remaining.start).min(buffer.len() as u64) as usize;
+        let read = self.file.read_at(&mut buffer[..length], self.remaining.start)?;
+        self.remaining.start += read as u64;
         Ok(read)
     }
 }
@@ -177,6 +184,7 @@ fn temporary_file(directories: &[PathBuf]) -> io::Result<(File, &Path)> {
     Err(last_error)
 }
 
+/// Describes a failure of the temporary file. It creates another one, only to find out which directory is in use.
 fn failed(error: impl Into<io::Error>) -> Fault {
     let directories = directories();
     let what = match temporary_file(&directories) {
@@ -203,7 +211,7 @@ mod tests {
 
     #[test]
     fn all_records_come_back_in_order_with_and_without_a_file() {
-        for (memory, count) in [(MEMORY, 0), (MEMORY, 3000), (2000, 3000), (1, 50)] {
+        for (memory, count) in [(MEMORY_BYTES, 0), (MEMORY_BYTES, 3000), (2000, 3000), (1, 50)] {
             let mut random = fastrand::Rng::with_seed(count);
             let keys = (0..count).map(|_| random.u128(..700));
             let mut all: Vec<(u128, String)> = keys.map(|key| (key, "x".repeat(key as usize))).collect();
@@ -212,7 +220,7 @@ mod tests {
                 sorter.push(*key, &SortEntry { id: record.clone(), ..SortEntry::default() }).unwrap();
                 assert!(sorter.records.len() < memory);
             }
-            assert_eq!(sorter.file.is_some(), memory < MEMORY);
+            assert_eq!(sorter.file.is_some(), memory < MEMORY_BYTES);
             let mut sorted = Vec::new();
             let take = |key, record: SortEntry| {
                 sorted.push((key, record.id));

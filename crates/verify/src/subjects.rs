@@ -36,18 +36,19 @@ impl Subjects {
         self.entries.push(u128::from(row.subject) << 64 | u128::from(AFTER_MESSAGES), row)
     }
 
-    /// Reports each row as expired or missing. Its time may be ahead by `margin`.
+    /// Reports each row as expired or missing. A row's time may be up to `margin` ahead of UTC, if it has no time zone.
     pub(super) fn check(self, margin: i64, report: &mut VerifyReport) -> Result<(), Fault> {
         let Self { max_per_subject, entries } = self;
-        let (mut subject, mut count, mut oldest) = (None, 0_u64, None);
+        let (mut current_subject, mut count, mut oldest) = (None, 0_u64, None);
         entries.drain(&mut Silent, |key, entry| {
             // A new subject begins. Its first entry is its oldest message, if it has any.
-            if subject.replace(key >> 64) != Some(key >> 64) {
+            if current_subject.replace(key >> 64) != Some(key >> 64) {
                 (count, oldest) = (0, entry.time);
             }
             if key as u64 != AFTER_MESSAGES {
                 count += 1;
             } else if count >= max_per_subject && entry.time <= oldest.map(|time: i64| time.saturating_add(margin)) {
+                // The subject is full, and even its oldest message is newer than this row.
                 report.rows.expired += 1;
             } else {
                 report.add_missing(&entry);

@@ -34,28 +34,31 @@ pub(super) fn parse(line: &[u8]) -> Result<Option<(String, Vec<u8>)>, String> {
     };
 
     // `nats sub --dump` writes Header and Data, `nats stream get --json` writes hdrs and data.
-    let given = member("headers").or_else(|| member("Header"));
-    let given = given.and_then(|json| serde_json::from_str(json).ok()).unwrap_or(Value::Null);
-    let stored = decoded("hdrs")?.unwrap_or_default();
-    let stored = String::from_utf8_lossy(&stored);
-    let mut given = header_pairs(&given);
-    given.extend(
-        stored.lines().skip(1).filter_map(|line| line.split_once(':')).map(|(name, value)| (name, value.trim())),
+    let header_list = member("headers").or_else(|| member("Header"));
+    let header_list = header_list.and_then(|json| serde_json::from_str(json).ok()).unwrap_or(Value::Null);
+    let raw_block = decoded("hdrs")?.unwrap_or_default();
+    let raw_block = String::from_utf8_lossy(&raw_block);
+    let mut header_list = header_pairs(&header_list);
+    header_list.extend(
+        // The first line of a stored header block is `NATS/1.0`.
+        raw_block.lines().skip(1).filter_map(|line| line.split_once(':')).map(|(name, value)| (name, value.trim())),
     );
-    let header = |name: &str| given.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| *value);
+    let header =
+        |name: &str| header_list.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| *value);
     let id = member("id").map(text).or_else(|| ID_HEADERS.into_iter().find_map(header).map(str::to_owned));
     let id = id
         .filter(|id| !id.is_empty())
         .ok_or("has no event id: expected a member \"id\", or a header Nats-Msg-Id or id")?;
     // The id is appended as `Nats-Msg-Id`, wherever it was found.
-    let lines = given.iter().copied().chain([(headers::MSG_ID, id.as_str())]);
+    let lines = header_list.iter().copied().chain([(headers::MSG_ID, id.as_str())]);
     let block = lines.map(|(name, value)| format!("{name}: {value}").replace('\n', "\\n") + "\r\n").collect();
 
     let payload = match decoded("payload_base64")? {
         Some(payload) => payload,
         None if members.contains_key("payload") => member("payload").map(text).unwrap_or_default().into_bytes(),
         None if members.contains_key("Data") => decoded("Data")?.unwrap_or_default(),
-        // The server leaves out empty data. In other forms, such as a CloudEvent, "data" is not Base64.
+        // `nats stream get --json` omits "data" if it is empty, so recognize that form by "hdrs". "data" alone is
+        // not enough: in other forms, such as a CloudEvent, it is not Base64.
         None if members.contains_key("hdrs") => decoded("data")?.unwrap_or_default(),
         None => return Err("has no member \"payload\"".to_owned()),
     };

@@ -16,7 +16,7 @@ pub(super) fn escape_in(schema: &mut Value) {
                         named.values_mut().for_each(escape_in);
                         *named = std::mem::take(named).into_iter().map(|(name, one)| (escaped(&name), one)).collect();
                     }
-                    // These names are not keywords.
+                    // The keys of these objects are the user's names, so a key "pattern" or "enum" is not a keyword.
                     ("properties" | "definitions" | "$defs", Value::Object(named)) => {
                         named.values_mut().for_each(escape_in);
                     }

@@ -36,7 +36,8 @@ enum ValuePart {
 /// A schema with all that it refers to.
 pub(super) struct Schema {
     validator: Validator,
-    /// For each subschema, the numbers of the subschemas that it applies. The first is the schema itself.
+    /// For each subschema, the subschemas that it applies: to which part of the value, and their index in this list.
+    /// Index 0 is the schema itself.
     applies: Vec<Vec<(ValuePart, usize)>>,
 }
 
@@ -53,9 +54,11 @@ impl Schema {
             options = options.without_content_encoding_support(encoding);
         }
         let options = options.with_base_uri(url).with_retriever(files.clone());
-        // Any stated limit turns off the fast ways to match simple patterns. The default for steps is the same as ours.
-        let large = PatternOptions::fancy_regex().size_limit(MAX_PATTERN_BYTES).backtrack_limit(MAX_PATTERN_STEPS);
-        let validator = options.build(schema).or_else(|_| options.with_pattern_options(large).build(schema));
+        // Try the default pattern options first, because any explicit limit turns off the fast paths for simple
+        // patterns. Use the larger size limit only if that fails. The default backtracking limit equals ours.
+        let large_patterns =
+            PatternOptions::fancy_regex().size_limit(MAX_PATTERN_BYTES).backtrack_limit(MAX_PATTERN_STEPS);
+        let validator = options.build(schema).or_else(|_| options.with_pattern_options(large_patterns).build(schema));
         let validator = validator.map_err(|error| match error.instance_path().as_str() {
             "" => error.to_string(),
             location => format!("at {location}: {error}"),
@@ -86,7 +89,7 @@ impl Schema {
         if self.validator.is_valid(payload) {
             return ValidationResult::Valid;
         }
-        if !self.is_searched_within(payload, MAX_SEARCH_STEPS + size) {
+        if !self.can_locate_within(payload, MAX_SEARCH_STEPS + size) {
             return ValidationResult::Invalid(
                 "payload: is not allowed; too many alternatives apply to say where".to_owned(),
             );
@@ -100,28 +103,28 @@ impl Schema {
         }
     }
 
-    /// Returns whether all subschemas can be applied in this many steps, by a depth-first walk over pairs of a
-    /// subschema and a value. The validator memoizes results when it only decides validity. To explain a violation, it
+    /// Returns whether locating a violation would take at most `steps`, by a depth-first walk over pairs of a subschema
+    /// and a value. Deciding validity is fast, because the validator memoizes results. But to explain a violation, it
     /// follows every alternative: with a recursive `oneOf`, each level of the payload multiplies its time and memory.
-    fn is_searched_within(&self, payload: &Value, steps: usize) -> bool {
-        let (mut open, mut taken) = (vec![(0, payload)], 0);
-        while let Some((node, value)) = open.pop() {
+    fn can_locate_within(&self, payload: &Value, steps: usize) -> bool {
+        let (mut stack, mut steps_taken) = (vec![(0, payload)], 0);
+        while let Some((node, value)) = stack.pop() {
             for (part, next) in &self.applies[node] {
                 let with = |value| (*next, value);
                 match part {
-                    ValuePart::Whole => open.push(with(value)),
-                    ValuePart::Member(name) => open.extend(value.get(name).map(with)),
+                    ValuePart::Whole => stack.push(with(value)),
+                    ValuePart::Member(name) => stack.extend(value.get(name).map(with)),
                     ValuePart::Members => {
-                        open.extend(value.as_object().into_iter().flat_map(|all| all.values()).map(with));
+                        stack.extend(value.as_object().into_iter().flat_map(|all| all.values()).map(with));
                     }
-                    ValuePart::Item(index) => open.extend(value.get(index).map(with)),
-                    ValuePart::Items => open.extend(value.as_array().into_iter().flatten().map(with)),
+                    ValuePart::Item(index) => stack.extend(value.get(index).map(with)),
+                    ValuePart::Items => stack.extend(value.as_array().into_iter().flatten().map(with)),
                 }
-                if taken + open.len() > steps {
+                if steps_taken + stack.len() > steps {
                     return false;
                 }
             }
-            taken += 1;
+            steps_taken += 1;
         }
         true
     }
