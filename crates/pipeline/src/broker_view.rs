@@ -37,7 +37,7 @@ pub(crate) struct BrokerComparison {
 }
 
 impl BrokerComparison {
-    /// Compares NATS with the stream as it was `seen`.
+    /// Compares NATS with `seen`, the last known state of the stream.
     pub(crate) async fn of(broker: &impl BrokerView, seen: Option<&StreamMark>) -> Result<Self, Fault> {
         let (now, mut loss) = compare_stream(broker, seen).await?;
         let letters_lost = broker.dead_letters().went_back().await?;
@@ -48,7 +48,8 @@ impl BrokerComparison {
     }
 }
 
-/// Returns the stream as it is, and what it has lost since it was `seen`.
+/// Returns the current state of the stream, and the fault that describes what it has lost since its last known state
+/// (`seen`), if anything.
 ///
 /// # Errors
 ///

@@ -68,12 +68,14 @@ impl StatusHistory {
     pub fn note(&self, part: RelayComponent, code: Option<&str>, what: impl Into<String>) -> bool {
         let (at, what) = (self.now(), what.into());
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
-        // Two messages with different numbers can report the same fault.
-        let same = |change: &StatusChange| {
-            let alike = change.part == part && change.code.as_deref() == code;
-            alike && (code.is_some() || change.what == what) && at.0.saturating_sub(change.at.0) < REPEAT_WINDOW_MICROS
+        // Faults are compared by code alone, because their texts may differ in details such as numbers.
+        let is_repetition = |change: &StatusChange| {
+            let has_same_part_and_code = change.part == part && change.code.as_deref() == code;
+            has_same_part_and_code
+                && (code.is_some() || change.what == what)
+                && at.0.saturating_sub(change.at.0) < REPEAT_WINDOW_MICROS
         };
-        let before = last.iter().rposition(same).and_then(|index| last.remove(index));
+        let before = last.iter().rposition(is_repetition).and_then(|index| last.remove(index));
         let (first_at, times) = before.map_or((at, 0), |before| (before.first_at, before.times));
         if last.len() == MAX_CHANGES {
             last.pop_front();

@@ -25,8 +25,8 @@ pub struct Checkpoint {
     pub last_commit: Option<LastCommit>,
     /// The last known state of the stream; `None` if the relay has not read it yet.
     pub stream: Option<StreamMark>,
-    /// All rows that are visible in this snapshot are stored; `None` if no snapshot was taken yet. After a slot is
-    /// lost, it separates the rows that the slot would have sent from those that are stored.
+    /// All rows that are visible in this snapshot are stored; `None` if no snapshot was taken yet. If the slot is lost,
+    /// a recovery has to check only the other rows.
     pub visible: Option<Visible>,
     /// The settings of the publication up to the position; `None` if they are not known yet.
     pub publication: Option<String>,

@@ -19,15 +19,16 @@ use crate::error::RETENTION;
 use crate::poll::POLLED;
 use crate::{BrokerView, Checkpoint, DeadLetters, StreamMark, Visible};
 
-/// The maximum number of snapshots that are kept, for tables without the time of the insert.
+/// The maximum number of snapshots to keep. Old ones are needed to tell the age of rows that have no timestamp.
 const MAX_SNAPSHOTS: usize = 1000;
 
 /// The snapshots of the checkpoints so far, all of one history.
 #[derive(Debug, Default)]
 pub struct Snapshots {
     history: Option<History>,
-    /// The first snapshot that was seen after a failover. It is not used: it may belong to the old timeline.
-    doubtful: Option<String>,
+    /// The first snapshot that was seen on a timeline after the first. It is not used, because the checkpoint may have
+    /// carried it over from the old timeline.
+    suspect_snapshot: Option<String>,
     /// The snapshots with the time at which each was added, oldest first.
     usable: VecDeque<(Instant, Visible)>,
 }
@@ -45,12 +46,14 @@ impl Snapshots {
         let Some(visible) = checkpoint.visible.as_ref().filter(|_| checkpoint.gap.is_none()) else { return false };
         let (history, snapshot) = (checkpoint.confirmed.history, &visible.snapshot);
         if self.history != Some(history) {
-            // A polling relay always stores timeline and snapshot together.
-            let may_be_older = history.timeline > 1 && checkpoint.publication.as_deref() != Some(POLLED);
-            *self = Self { doubtful: may_be_older.then(|| snapshot.clone()), ..Self::of(history) };
+            // The snapshot may be from before a failover, except for a polling relay, which saves both together.
+            let may_predate_failover = history.timeline > 1 && checkpoint.publication.as_deref() != Some(POLLED);
+            *self = Self { suspect_snapshot: may_predate_failover.then(|| snapshot.clone()), ..Self::of(history) };
         }
-        if self.doubtful.as_ref() != Some(snapshot) && self.latest().is_none_or(|last| last.snapshot != *snapshot) {
-            self.doubtful = None;
+        if self.suspect_snapshot.as_ref() != Some(snapshot)
+            && self.latest().is_none_or(|last| last.snapshot != *snapshot)
+        {
+            self.suspect_snapshot = None;
             self.usable.push_back((now, visible.clone()));
             if self.usable.len() > MAX_SNAPSHOTS {
                 // Keep every second snapshot, so that the list still reaches as far back.
@@ -73,7 +76,7 @@ impl Snapshots {
     }
 }
 
-/// What a server shows about its history, to a cleanup that is not part of the relay.
+/// What a cleanup that runs outside the relay has read from the server, to rule out a restore or a failover.
 #[derive(Clone, Copy, Debug)]
 pub struct ServerHistory {
     /// Whether a relay reads the slot. It would have noticed a restore.
@@ -91,10 +94,10 @@ pub struct ServerHistory {
 ///
 /// [`RETENTION`]: the database may have been restored or promoted since.
 pub fn check_history(checkpoint: &Checkpoint, server: ServerHistory) -> Result<(), Fault> {
-    let is_unmoved = |slot: Lsn| {
+    let matches_checkpoint = |slot: Lsn| {
         slot <= checkpoint.confirmed.lsn && checkpoint.last_commit.is_none_or(|last| last.is_verified_by(slot))
     };
-    if !server.is_read && !server.slot.is_some_and(is_unmoved) {
+    if !server.is_read && !server.slot.is_some_and(matches_checkpoint) {
         let what = "cannot clean up the outbox, because the slot is not at the stored checkpoint: the database may \
                     have been restored, or replay.window holds it back";
         return Err(Fault::new(RETENTION, what).hint("start the relay, and repeat this while the relay runs"));

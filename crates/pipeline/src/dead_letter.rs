@@ -148,7 +148,7 @@ pub struct DeadLetter {
     pub sent_after: Option<u64>,
 }
 
-/// What identifies the event of a dead letter, whatever was edited: commit LSN, ordinal and commit time.
+/// What identifies the event of a dead letter, even after an edit: its commit LSN, ordinal and commit time.
 pub type EventIdentity = (Lsn, u64, Timestamp);
 
 impl DeadLetter {
@@ -201,7 +201,7 @@ pub struct KnownDeadLetters {
     pub ids: HashSet<IdDigest>,
     /// The dead letters that are not settled, ordered by number.
     pub open: Vec<OpenDeadLetter>,
-    /// The events of these dead letters, in the same order.
+    /// The identity and the id of the event of each `open` dead letter, in the same order.
     pub events: Vec<(EventIdentity, Option<IdDigest>)>,
 }
 
@@ -258,8 +258,8 @@ pub trait DeadLetters: Send + Sync + 'static {
     /// they were read. If this relay carried out a later decision, the other relay would never learn of it.
     fn decisions(&self) -> impl Future<Output = Result<Vec<OpenDeadLetter>, Fault>> + Send;
 
-    /// Reads complete dead letters, to send them. Stores the stream's last `sequence` with those that have none. Dead
-    /// letters that no longer exist are omitted.
+    /// Reads the dead letters with these numbers in full, to send them. `sequence` is the stream's last sequence: it is
+    /// saved as `sent_after` of those that were never sent. Dead letters that no longer exist are omitted.
     ///
     /// # Errors
     ///
@@ -273,8 +273,8 @@ pub trait DeadLetters: Send + Sync + 'static {
     /// Stores the results of dead letters.
     fn settle(&self, outcomes: &[(u64, DeadLetterOutcome)]) -> impl Future<Output = Result<(), Fault>> + Send;
 
-    /// Reads the state of the stream after the last dead letter was published. No position moves for a dead letter, and
-    /// the checkpoint may go back with NATS. So only this mark shows that the stream has lost one.
+    /// Reads the state of the stream after the last dead letter was published. Only this mark shows that the stream has
+    /// lost a retried dead letter: a retry moves no WAL position, and a checkpoint in NATS may be lost with the stream.
     ///
     /// # Errors
     ///
@@ -290,7 +290,7 @@ pub trait DeadLetters: Send + Sync + 'static {
         ready(Ok(false))
     }
 
-    /// Continues with what the store has now: an operator has decided about its loss.
+    /// Accepts that the store has lost dead letters, so that its requests no longer fail with a gap.
     fn accept_loss(&self) -> impl Future<Output = Result<(), Fault>> + Send {
         ready(Ok(()))
     }

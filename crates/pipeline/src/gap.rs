@@ -24,12 +24,13 @@ pub struct SlotView<'a> {
 /// Looks for a gap without streaming from the slot. `own_wal` is the WAL of [one save](crate::Checkpoints::own_wal).
 #[must_use]
 pub fn at_slot(stored: &Checkpoint, own_wal: u64, slot: SlotView<'_>) -> Option<Fault> {
-    let (before, confirmed) = (stored.confirmed.history, stored.confirmed.lsn);
-    if slot.history.system_id != before.system_id {
-        return Some(other_cluster(before.system_id, slot.history.system_id));
+    let (saved_history, confirmed) = (stored.confirmed.history, stored.confirmed.lsn);
+    if slot.history.system_id != saved_history.system_id {
+        return Some(other_cluster(saved_history.system_id, slot.history.system_id));
     }
-    // After a promotion the timeline's history decides, which a relay reads when it starts.
-    let moved = slot.confirmed.filter(|lsn| slot.history == before && lsn.bytes_since(confirmed) > own_wal);
+    // Compare positions only on the same timeline. After a promotion that takes the timeline's history file, which
+    // only a starting relay reads.
+    let moved = slot.confirmed.filter(|lsn| slot.history == saved_history && lsn.bytes_since(confirmed) > own_wal);
     let Some(moved) = moved else { return in_checkpoint(stored, slot.publication) };
     let mut fault = slot_moved(slot.name, moved, confirmed);
     add_time(&mut fault, stored);
@@ -44,7 +45,7 @@ pub(crate) fn in_checkpoint(stored: &Checkpoint, publication: Option<&str>) -> O
 
 /// Appends the time of the last checkpoint to a gap's message, since events may be missing from then on.
 pub fn add_time(fault: &mut Fault, stored: &Checkpoint) {
-    // The text of a stored gap must end with its code.
+    // Append nothing to a stored gap: its code is parsed from the end of the message.
     if let Some(at) = headers::commit_time(stored.at).filter(|_| fault.code != GAP_PENDING) {
         fault.message.push_str(&format!("; the last checkpoint is from {at}"));
     }

@@ -26,8 +26,8 @@ impl Confirmed {
 
 /// The last known transaction with events.
 ///
-/// A database that went back to an earlier time may have written as much WAL again, so that its positions prove
-/// nothing. But it has another transaction, or none, at this position.
+/// It reveals a restore. A restored database may have written as much WAL again, so comparing positions proves nothing.
+/// But it has another transaction, or none, at this position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LastCommit {
     /// Where its commit record starts.
@@ -41,7 +41,8 @@ impl LastCommit {
     /// slot.
     pub const NONE: Self = Self { lsn: Lsn::ZERO, at: Timestamp(0) };
 
-    /// No transaction, but a position: all events before it are stored, and there were none after it.
+    /// Returns a placeholder for a position instead of a transaction: all events before `end` are stored, and there
+    /// were none after it.
     #[must_use]
     pub const fn before(end: Lsn) -> Self {
         Self { lsn: Lsn(end.0.saturating_sub(1)), at: Timestamp(i64::MIN) }
@@ -94,8 +95,8 @@ pub struct Resume {
 }
 
 impl Resume {
-    /// Returns the position to start at. If the slot is before the last known transaction, that is this transaction: it
-    /// proves that the server has the same history. Zero means the position of the slot.
+    /// Returns the position to start reading at; zero means the position of the slot. Reading starts no later than the
+    /// last known transaction, because receiving it again proves that the server still has the same history.
     #[must_use]
     pub fn start(&self) -> Lsn {
         if self.from_slot {
@@ -146,10 +147,10 @@ impl Identity {
     pub fn includes(&self, confirmed: Confirmed) -> bool {
         let Confirmed { history: History { system_id, timeline }, lsn } = confirmed;
         // The position is on an earlier timeline, and not after that timeline's end.
-        let left = |(left, end): &(u32, Lsn)| *left == timeline && lsn <= *end;
+        let is_before_switch = |(ancestor, end): &(u32, Lsn)| *ancestor == timeline && lsn <= *end;
         system_id == self.history.system_id
             && lsn <= self.wal_end
-            && (timeline == self.history.timeline || self.switch_points.iter().any(left))
+            && (timeline == self.history.timeline || self.switch_points.iter().any(is_before_switch))
     }
 
     /// Returns whether `position` is part of this server's history: it has the same cluster, the server's timeline or

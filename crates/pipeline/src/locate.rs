@@ -52,7 +52,7 @@ impl Bound {
         }
     }
 
-    /// Returns whether an event of its history comes before it.
+    /// Returns whether this bound comes after an event of the same history.
     #[must_use]
     pub fn is_after(self, event: &Position) -> bool {
         (event.commit_lsn, event.ordinal) < self.lsn_and_ordinal()
@@ -107,7 +107,7 @@ pub struct Located {
     pub rank: Rank,
     /// The sequence of the first event after it, if there is one.
     pub next: Option<u64>,
-    /// The sequence of the event before that one, or 0. Dead letters may have returned between the two.
+    /// The sequence of the event before that one, or 0. Retried dead letters may lie between the two.
     pub previous: u64,
 }
 
@@ -125,7 +125,7 @@ struct HistoryRange {
     /// The first event of the range, and the sequence of the preceding event.
     first: (EventSample, u64),
     /// The first event of the range that is not before the bound, and the sequence of the preceding event.
-    hit: Option<(EventSample, u64)>,
+    first_at_bound: Option<(EventSample, u64)>,
     last: EventSample,
     /// Whether one of its events has the bound's commit LSN.
     has_commit: bool,
@@ -136,8 +136,8 @@ impl HistoryRange {
         self.first.0.position.commit_lsn..=self.last.position.commit_lsn
     }
 
-    /// Returns whether an event shows that the database was restored from a snapshot of its disk, which keeps the
-    /// timeline.
+    /// Returns whether an event reveals a restore from a disk snapshot, which keeps the timeline: it has an earlier
+    /// position than the last event, but a later commit time.
     fn went_back(&self, event: &EventSample) -> bool {
         event.position.at_or_before(&self.last.position)
             && event.commit_time.0 > self.last.commit_time.0.saturating_add(COMMIT_SKEW)
@@ -151,10 +151,10 @@ impl HistoryRange {
     }
 
     /// Describes where the bound would be in this history, starting with the position that selects it.
-    fn meaning(&self) -> String {
+    fn describe_bound(&self) -> String {
         let time = |event: EventSample| headers::commit_time(event.commit_time).unwrap_or_default();
-        match self.hit {
-            Some((hit, _)) => format!("{} (committed {})", hit.position, time(hit)),
+        match self.first_at_bound {
+            Some((event, _)) => format!("{} (committed {})", event.position, time(event)),
             None => {
                 let after = Position { ordinal: self.last.position.ordinal.saturating_add(1), ..self.last.position };
                 format!("{after} (after the last event, of {})", time(self.last))
@@ -176,19 +176,24 @@ impl Locator {
         if event.sequence <= self.last_sequence {
             return;
         }
-        let seen = (event, std::mem::replace(&mut self.last_sequence, event.sequence));
-        let hit = (!self.bound.is_after(&event.position)).then_some(seen);
+        let with_previous_sequence = (event, std::mem::replace(&mut self.last_sequence, event.sequence));
+        let first_at_bound = (!self.bound.is_after(&event.position)).then_some(with_previous_sequence);
         let has_commit = event.position.commit_lsn == self.bound.lsn();
         let own = self.ranges.iter_mut().rfind(|range| range.last.position.history == event.position.history);
         match own.filter(|range| !range.went_back(&event)) {
             Some(range) => {
-                range.hit = range.hit.or(hit);
+                range.first_at_bound = range.first_at_bound.or(first_at_bound);
                 range.has_commit |= has_commit;
                 if range.last.position.at_or_before(&event.position) {
                     range.last = event;
                 }
             }
-            None => self.ranges.push(HistoryRange { first: seen, hit, last: event, has_commit }),
+            None => self.ranges.push(HistoryRange {
+                first: with_previous_sequence,
+                first_at_bound,
+                last: event,
+                has_commit,
+            }),
         }
     }
 
@@ -201,8 +206,9 @@ impl Locator {
     /// Returns the rank of any event relative to the events that were added.
     #[must_use]
     pub fn rank(&self, sequence: u64, position: &Position) -> Rank {
-        let has = |range: &HistoryRange| range.last.position.history == position.history && range.first.1 < sequence;
-        let range = self.ranges.iter().rposition(has).unwrap_or(0);
+        let contains_event =
+            |range: &HistoryRange| range.last.position.history == position.history && range.first.1 < sequence;
+        let range = self.ranges.iter().rposition(contains_event).unwrap_or(0);
         Rank { range, lsn_and_ordinal: (position.commit_lsn, position.ordinal) }
     }
 
@@ -219,10 +225,9 @@ impl Locator {
         };
         // The next event is in the bound's own range, or else it is the first one of the following range.
         let own = self.ranges.get(rank.range);
-        let own =
-            own.and_then(
-                |own| if rank.lsn_and_ordinal == self.bound.lsn_and_ordinal() { own.hit } else { Some(own.first) },
-            );
+        let own = own.and_then(|own| {
+            if rank.lsn_and_ordinal == self.bound.lsn_and_ordinal() { own.first_at_bound } else { Some(own.first) }
+        });
         let next = own.or_else(|| self.ranges.get(rank.range + 1).map(|later| later.first));
         let previous = next.map_or(self.last_sequence, |(_, previous)| previous);
         Ok(Located { rank, next: next.map(|(event, _)| event.sequence), previous })
@@ -233,14 +238,15 @@ impl Locator {
         let all = || self.ranges.iter().enumerate();
         let mut fitting: Vec<_> = all().filter(|(_, range)| range.lsns().contains(&lsn)).collect();
         if fitting.is_empty() {
-            // It is before the events of a history, or after those of the current one.
-            fitting.extend(all().filter(|(_, range)| range.hit.is_some()));
-            let begins = |index: usize| match index.checked_sub(1).map(|before| &self.ranges[before]) {
-                Some(before) => before.hit.is_none() || !self.ranges[index].descends_from(before),
+            // The LSN is within no range. Then it fits each history whose events all come after it, unless that history
+            // only continues one that fits, too. It also fits the current history if it is past that one's last event.
+            fitting.extend(all().filter(|(_, range)| range.first_at_bound.is_some()));
+            let is_first_after_lsn = |index: usize| match index.checked_sub(1).map(|before| &self.ranges[before]) {
+                Some(before) => before.first_at_bound.is_none() || !self.ranges[index].descends_from(before),
                 None => true,
             };
-            fitting.retain(|(index, _)| begins(*index));
-            fitting.extend(all().next_back().filter(|(_, last)| last.hit.is_none()));
+            fitting.retain(|(index, _)| is_first_after_lsn(*index));
+            fitting.extend(all().next_back().filter(|(_, last)| last.first_at_bound.is_none()));
         }
         match fitting[..] {
             _ if lsn == Lsn::ZERO => Ok(0),
@@ -251,8 +257,8 @@ impl Locator {
                      failover",
                     fitting.len()
                 );
-                let meanings: Vec<String> = fitting.iter().map(|(_, range)| range.meaning()).collect();
-                let hint = format!("specify a full Waljet-Position instead of the LSN: {}", meanings.join(" or "));
+                let descriptions: Vec<String> = fitting.iter().map(|(_, range)| range.describe_bound()).collect();
+                let hint = format!("specify a full Waljet-Position instead of the LSN: {}", descriptions.join(" or "));
                 Err(Fault::new(POSITION_UNCLEAR, what).hint(hint))
             }
         }
@@ -264,7 +270,8 @@ impl Locator {
         let all = || self.ranges.iter().enumerate();
         let own = || all().filter(|(_, range)| range.last.position.history == history);
         let found = own().find(|(_, range)| range.has_commit);
-        let found = found.or_else(|| own().find(|(_, range)| range.hit.is_some())).or_else(|| own().next_back());
+        let found =
+            found.or_else(|| own().find(|(_, range)| range.first_at_bound.is_some())).or_else(|| own().next_back());
         if let Some((range, _)) = found {
             return Ok(Rank { range, lsn_and_ordinal: (commit_lsn, ordinal) });
         }

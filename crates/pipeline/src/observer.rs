@@ -40,19 +40,19 @@ pub struct DeliveryReport<'a> {
 /// Reports an event whose delivery has ended. `at` and `ended` are the current time on the monotonic and the wall
 /// clock.
 pub(crate) fn report(observer: &dyn Observer, entry: &WindowEntry, (at, ended): (Instant, Timestamp)) {
-    // An earlier process has stored it, and may have reported it.
+    // This process has neither sent nor rejected the event. An earlier one stored it, and may have reported it.
     if entry.attempts == 0 && entry.refusal.is_none() {
         return;
     }
     let Some(message) = &entry.message else { return };
-    let time = |then: Instant| {
+    let wall_clock_time = |then: Instant| {
         let micros = i64::try_from(at.duration_since(then).as_micros()).unwrap_or(i64::MAX);
         Timestamp(ended.0.saturating_sub(micros))
     };
     observer.ended(&DeliveryReport {
         message,
-        received: time(entry.received_at),
-        published: entry.sent_at.map(time),
+        received: wall_clock_time(entry.received_at),
+        published: entry.sent_at.map(wall_clock_time),
         ended,
         attempts: entry.attempts,
         refused: entry.refusal.as_ref().map(|refusal| &refusal.fault),

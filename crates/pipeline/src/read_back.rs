@@ -39,14 +39,14 @@ pub struct ReadBack {
     pub removes_at_once: bool,
 }
 
-/// Why a stream does not show for every event past a position whether it was stored.
+/// Why a read-back is incomplete: the stream no longer shows for each event whether it was stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Missing {
     /// The stream had messages, and none of those that are left is from a relay.
     Everything,
     /// The earliest event that is left is at this position, and earlier messages were removed.
     Before(Position),
-    /// Messages past the position were removed.
+    /// Messages after the position where publishing resumes were removed.
     Between,
     /// Too many messages have no readable position: more than the number of ids that are kept in memory.
     Unplaced,

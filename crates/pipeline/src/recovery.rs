@@ -76,7 +76,7 @@ pub struct TableSnapshot {
     pub rows: u64,
 }
 
-/// The existing slot, if the relay continues with it: it holds everything that the server did not skip.
+/// The existing slot, if the relay continues with it. It has all events except those that the publication has omitted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeptSlot {
     /// The position to read from.
@@ -144,8 +144,8 @@ pub trait RecoveryBackend: Rows {
     /// Drops the relay's slot, if it exists.
     fn drop_slot(&mut self) -> impl Future<Output = Result<(), Fault>>;
 
-    /// Takes a snapshot of the rows that are not visible in `stored`. It begins at the position of a new slot. With
-    /// `kept`, that is a temporary slot; otherwise it is the relay's own.
+    /// Takes a snapshot of the rows that are not visible in `stored`, by creating a slot. If the existing slot is
+    /// `kept`, the new one is temporary; otherwise it becomes the relay's own.
     fn snapshot(&mut self, kept: bool, stored: Option<&Visible>) -> impl Future<Output = Result<TableSnapshot, Fault>>;
 }
 
@@ -203,8 +203,8 @@ impl Recovery {
         (self.pending.confirmed.lsn, self.pending.at)
     }
 
-    /// Returns the store for the passes. Its checkpoint says that no event is stored because of its position: events in
-    /// the stream are identified by their ids alone.
+    /// Returns the checkpoint store for the passes. Its position is zero, so that no event is skipped by its position:
+    /// events in the stream are identified by their ids alone.
     #[must_use]
     pub fn pass_store(&self) -> PassStore {
         self.pass_store.clone()
@@ -219,8 +219,8 @@ impl Recovery {
         let Self { snapshot, kept, pending, pass_store, publication, .. } = self;
         let end = snapshot.at.lsn;
         let next = if publication.as_deref() == Some(POLLED) { "polling" } else { "the slot" };
-        let former = kept.filter(|kept| kept.other_tables).map(|kept| Pass::FormerTables(kept, end));
-        let order = [former, Some(Pass::Tables), kept.map(|kept| Pass::Slot(kept, end))];
+        let former_tables_pass = kept.filter(|kept| kept.other_tables).map(|kept| Pass::FormerTables(kept, end));
+        let order = [former_tables_pass, Some(Pass::Tables), kept.map(|kept| Pass::Slot(kept, end))];
         let mut blocked = false;
         for pass in order.into_iter().flatten() {
             match passes.publish(pass).await? {
@@ -243,25 +243,30 @@ impl Recovery {
         if let Some(recorder) = backend.recorder().await? {
             Box::pin(recorder.finish_catch_up(pass_store.stream().as_ref(), &stream)).await?;
         }
-        // Dead letters that the stream had lost are at its end now. Until here, their old mark has shown the loss to
-        // each new start, even if the checkpoint went back once more.
+        // Update the stream state that is kept with the dead letters only now, after the lost ones were published
+        // again. Until here, the old state revealed the loss to each new start, even if the checkpoint was lost again.
         let dead_letters = broker.dead_letters();
         if dead_letters.published().await?.is_some() {
             dead_letters.set_published(&stream).await?;
         }
         let (confirmed, visible, stream) = (snapshot.at, Some(snapshot.visible), Some(stream));
-        // A slot that was created for the recovery never goes back before its beginning. An existing one may, and would
-        // send events again that were published from the tables under other positions. After that position, no event
-        // counts as stored until one was received: the database may go back.
+        // A new slot never goes back before its beginning, so it needs no last commit. A kept slot may go back, and
+        // would then resend events that were just published from the tables under other positions. So mark everything
+        // before `end` as stored, but nothing after it, since the database may be restored to that point.
         let last_commit = Some(if kept.is_none() { LastCommit::NONE } else { LastCommit::before(end) });
-        let reached = Checkpoint { confirmed, last_commit, visible, publication, stream, at: backend.now(), ..pending };
+        let final_checkpoint =
+            Checkpoint { confirmed, last_commit, visible, publication, stream, at: backend.now(), ..pending };
         if kept.is_some() {
-            // This WAL lacks the events that the server skipped. If it is read again, that must not count as complete.
-            // The slot is not there yet, which must not look like a database that went back.
-            backend.store().save(&Checkpoint { last_commit: None, ..reached.clone() }, Replace::Anything).await?;
+            // Move the slot past the WAL that lacks the omitted events. First save the new position with the gap still
+            // set, so that a crash in between repeats the recovery. Leave out the last commit: with it, a slot that is
+            // not yet at `end` would look like a restored database.
+            backend
+                .store()
+                .save(&Checkpoint { last_commit: None, ..final_checkpoint.clone() }, Replace::Anything)
+                .await?;
             passes.advance(end).await?;
         }
-        backend.store().save(&Checkpoint { gap: None, ..reached }, Replace::Anything).await?;
+        backend.store().save(&Checkpoint { gap: None, ..final_checkpoint }, Replace::Anything).await?;
         info!(up_to = %end, "caught up; continuing with {next}");
         Ok(Recovered::Done)
     }

@@ -10,7 +10,8 @@ use tokio::time::Instant;
 #[doc(hidden)]
 pub use crate::compat::retry::*;
 
-/// The first pause after a failure. A leader election takes longer, a conflict with another publisher less.
+/// The limit of the first pause after a failure. It is between the duration of a conflict with another publisher and
+/// that of a leader election.
 pub const DEFAULT_MIN_BACKOFF: Duration = Duration::from_millis(50);
 
 /// The longest pause between two attempts: how long an operator is ready to wait after fixing the cause.

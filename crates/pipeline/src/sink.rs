@@ -94,8 +94,8 @@ pub trait Sink: Send {
         sequence: u64,
     ) -> impl Future<Output = Result<HashMap<IdDigest, u64>, Fault>> + Send;
 
-    /// Returns the position of the newest event with each of these ids. It searches only the end of the stream, where
-    /// the events are whose ids NATS still knows.
+    /// Returns the position of the newest event with each of these ids. It searches only the end of the stream, as far
+    /// back as the duplicate window reaches.
     ///
     /// # Errors
     ///
@@ -111,7 +111,7 @@ pub trait Sink: Send {
         ready(Ok(HashMap::new()))
     }
 
-    /// Returns which of these dead letters the stream has, by their numbers, each with its sequence.
+    /// Returns the dead letters of `search` that the stream has, as pairs of dead-letter number and stream sequence.
     ///
     /// # Errors
     ///

@@ -71,8 +71,9 @@ pub trait ChangeSource: Send {
         None
     }
 
-    /// Returns whether [`connect`](Self::connect) compares the stream's last event with the history of its cluster. The
-    /// sink task then does not: when it opens the stream, that event may already be from a relay that has taken over.
+    /// Returns whether [`connect`](Self::connect) checks that the stream's last event belongs to the database's
+    /// history. The sink task then skips that check: by the time it opens the stream, another relay may have taken over
+    /// and published a newer event, which would look like a gap.
     fn checks_stream(&self) -> bool {
         false
     }
@@ -82,8 +83,8 @@ pub trait ChangeSource: Send {
         "replication"
     }
 
-    /// Returns whether rows are being skipped that no later connection will send, in a way that the next process could
-    /// not detect.
+    /// Returns whether the server is currently omitting outbox rows, for example because the publication was changed.
+    /// No later connection sends these rows, and the next process could not detect that, so the checkpoint must say so.
     fn skips(&self) -> bool {
         false
     }
@@ -256,7 +257,8 @@ impl Visible {
         self.snapshot.split([':', ',']).skip(2).any(|open| open.parse() == Ok(transaction))
     }
 
-    /// Combines it with an earlier snapshot of the same history: rows that were visible then are visible now.
+    /// Takes over the `after` position of an earlier snapshot of the same history, if that is higher. This is valid
+    /// because rows that were visible then are still visible.
     #[must_use]
     pub fn with(self, before: Option<&Self>) -> Self {
         let after = before.map_or(self.after, |before| before.after.max(self.after));

@@ -395,7 +395,7 @@ impl StatusTracker {
         self.lock().checkpoint.store = store;
     }
 
-    /// Notes the stored checkpoint, and whether it was saved just now.
+    /// Notes the stored checkpoint. `written` is `true` if it was saved just now, and `false` if it was loaded.
     pub(crate) fn checkpoint_saved(&self, saved: &Checkpoint, written: bool) {
         let mut state = self.lock();
         let checkpoint = &mut state.checkpoint;
@@ -445,7 +445,7 @@ impl StatusTracker {
         state.dead_letters.blocks_events = blocks_events;
     }
 
-    /// Notes that another relay has the dead letters, and reports them from now on.
+    /// Notes that another relay has taken over the dead letters. That relay reports them now, so the counts are reset.
     pub(crate) fn dead_letters_taken(&self) {
         let mut state = self.lock();
         let letters = &mut state.dead_letters;
@@ -515,13 +515,15 @@ impl StatusTracker {
     /// Notes an event that cannot be published. Has no effect if it is repeated for the same event.
     pub(crate) fn sink_blocked(&self, fault: &Fault) {
         let mut state = self.lock();
-        let known = state.sink.fault.as_ref().is_some_and(|known| known.code == fault.code.name());
-        if std::mem::replace(&mut state.sink.state, ConnectionState::Blocked) != ConnectionState::Blocked || !known {
+        let is_same_code = state.sink.fault.as_ref().is_some_and(|known| known.code == fault.code.name());
+        if std::mem::replace(&mut state.sink.state, ConnectionState::Blocked) != ConnectionState::Blocked
+            || !is_same_code
+        {
             self.report(RelayComponent::Sink, &mut state.sink.fault, fault);
         }
     }
 
-    /// Notes that a waiting event was found in the stream.
+    /// Notes progress other than an acknowledgement, such as a waiting event that was found in the stream.
     pub(crate) fn progress(&self) {
         let mut state = self.lock();
         self.sink_healed(&mut state);
@@ -546,9 +548,9 @@ impl StatusTracker {
 
     /// Replaces the last fault, and adds a change to the list if the code is a different one.
     fn report(&self, part: RelayComponent, current: &mut Option<FaultReport>, fault: &Fault) {
-        let known = current.as_ref().is_some_and(|known| known.code == fault.code.name());
+        let is_same_code = current.as_ref().is_some_and(|known| known.code == fault.code.name());
         report(current, fault);
-        if !known {
+        if !is_same_code {
             self.changes.note(part, Some(fault.code.name()), fault.summary());
         }
     }
@@ -587,16 +589,16 @@ fn not_ready(state: &State, [source, sink]: &[String; 2], now: Instant) -> Optio
     {
         return Some(NotReady::of(end, fault, address));
     }
-    let missing = || ends.iter().filter(|(_, _, at, _)| *at != ConnectionState::Open);
-    if let Some((end, ..)) = missing().next() {
-        let addresses: Vec<&str> = missing().map(|(_, address, ..)| address.as_str()).collect();
+    let unconnected = || ends.iter().filter(|(_, _, at, _)| *at != ConnectionState::Open);
+    if let Some((end, ..)) = unconnected().next() {
+        let addresses: Vec<&str> = unconnected().map(|(_, address, ..)| address.as_str()).collect();
         let reason = format!("{end}: connecting to {} [{CONNECTING}]", addresses.join(" and "));
         return Some(NotReady { code: CONNECTING.name(), reason, hint: None });
     }
     if let Some(fault) = state.dead_letters.fault.as_ref().filter(|_| state.dead_letters.blocks_events) {
         return Some(NotReady::of("dead letters", fault, ""));
     }
-    // If there never was a checkpoint, its fault is only a warning, and nothing waits for it.
+    // A checkpoint fault blocks confirmations, and so counts, only if a checkpoint was ever stored.
     if let Some(fault) = &state.checkpoint.fault
         && state.checkpoint.confirmed_lsn.is_some()
         && fault.since.is_some_and(|since| now.duration_since(since) >= STALL_TIMEOUT)

@@ -40,8 +40,9 @@ pub struct StoredEvent {
 pub struct StreamSample {
     /// The state of the stream now.
     pub now: StreamMark,
-    /// The position of the message that the earlier mark [names](StreamMark::event_to_verify). `None` if there is no
-    /// such message. That proves nothing, because age, limits and consumers remove messages.
+    /// The message at the sequence that the earlier mark [names](StreamMark::event_to_verify): `Some` of its event
+    /// position, or `Some(None)` if it has none. `None` if there is no such message. That proves no loss, because age,
+    /// limits and consumers remove messages.
     pub found: Option<Option<Position>>,
     /// Whether the stream is known to have removed messages.
     pub has_removed: bool,
@@ -56,12 +57,12 @@ impl StreamMark {
     #[must_use]
     pub fn latest(checkpoint: Option<&Self>, published: Option<&Self>) -> Option<Self> {
         let Some(mut latest) = checkpoint.cloned() else { return published.cloned() };
-        // A mark with another creation time that the checkpoint has passed says nothing about today's stream.
-        let counts = |mark: &&Self| {
+        // Ignore a mark with another creation time that is not ahead of the checkpoint: it is from a replaced stream.
+        let is_relevant = |mark: &&Self| {
             mark.stream == latest.stream
                 && (mark.created == latest.created || mark.last_sequence > latest.last_sequence)
         };
-        if let Some(published) = published.filter(counts) {
+        if let Some(published) = published.filter(is_relevant) {
             latest.learn(published);
         }
         Some(latest)
@@ -80,20 +81,21 @@ impl StreamMark {
         }
     }
 
-    /// Returns whether the same stream has an earlier last sequence now. That proves no loss yet: a new leader has
-    /// perhaps not applied its whole log.
+    /// Returns whether this mark is ahead of a stream with this creation time and last sequence. That proves no loss
+    /// yet: a newly elected leader may not have applied its whole log.
     #[must_use]
     pub fn is_ahead_of(&self, created: &str, last_sequence: u64) -> bool {
         self.created == created && last_sequence < self.last_sequence
     }
 
-    /// Returns whether an event of a stream with this creation time was stored already in the known state.
+    /// Returns whether this mark already covers `event`, which is in a stream with this creation time.
     #[must_use]
     pub fn includes(&self, created: &str, event: StoredEvent) -> bool {
         self.event == Some(event) || (self.created == created && event.sequence <= self.last_sequence)
     }
 
-    /// Returns the event that must be read from the stream as it is `now`, if its last event does not show enough.
+    /// Returns the event that must be looked up in the stream: this mark's last one, unless the stream still ends with
+    /// it.
     #[must_use]
     pub fn event_to_verify(&self, now: &Self) -> Option<StoredEvent> {
         self.event.filter(|event| now.event != Some(*event))
@@ -110,7 +112,8 @@ impl StreamMark {
     pub fn check(&self, sample: &StreamSample) -> Result<(), Fault> {
         let Self { stream, created, last_sequence, event } = self;
         let StreamSample { now, found, has_removed } = sample;
-        // A new stream that was told to continue the sequences looks the same, but has removed nothing.
+        // All messages have expired. A new stream that was created to continue the sequences is also empty at the same
+        // sequence, but has removed nothing.
         let has_expired = *has_removed && now.last_sequence == *last_sequence && now.event.is_none() && found.is_none();
         if *last_sequence == 0 || has_expired {
             return Ok(());

@@ -14,8 +14,8 @@ thread_local! {
 #[must_use]
 pub fn next_aligned_tick(period: Duration) -> Instant {
     let (began, now) = (BEGAN.with(|began| *began), Instant::now());
-    let past = now.saturating_duration_since(began).as_nanos() % period.as_nanos().max(1);
-    now + period.saturating_sub(Duration::from_nanos(u64::try_from(past).unwrap_or_default()))
+    let since_last_tick = now.saturating_duration_since(began).as_nanos() % period.as_nanos().max(1);
+    now + period.saturating_sub(Duration::from_nanos(u64::try_from(since_last_tick).unwrap_or_default()))
 }
 
 /// Returns an interval that ticks at once, and then at each aligned multiple of `period`. Missed ticks are skipped.

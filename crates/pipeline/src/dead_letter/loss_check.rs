@@ -34,7 +34,7 @@ pub struct LossChecked<D, C> {
     store: D,
     /// Keeps the copy of the count, in the form of a checkpoint.
     count_copy: C,
-    /// The stream that the dead letters are for. Those of another stream have another count.
+    /// The name of the stream that the dead letters are for. A count that was copied for another stream is ignored.
     stream: String,
     clock: fn() -> Timestamp,
     /// The highest count that the store is known to have had.
@@ -55,7 +55,7 @@ impl<D: Counted, C: Checkpoints> LossChecked<D, C> {
 
     /// Reads the copy of the count; 0 if there is none for this stream.
     async fn copied_count(&self) -> Result<u64, Fault> {
-        let mark = unless_unusable(self.count_copy.load().await)?.and_then(|copy| copy.stream);
+        let mark = ignore_missing_store(self.count_copy.load().await)?.and_then(|copy| copy.stream);
         Ok(mark.filter(|mark| mark.created == self.stream).map_or(0, |mark| mark.last_sequence))
     }
 
@@ -64,13 +64,13 @@ impl<D: Counted, C: Checkpoints> LossChecked<D, C> {
     async fn copy_count(&self, count: u64) -> Result<(), Fault> {
         let (stream, created) = (NO_STREAM.to_owned(), self.stream.clone());
         let stream = Some(StreamMark { stream, created, last_sequence: count, event: None });
-        let nowhere = Confirmed { history: History { system_id: 0, timeline: 0 }, lsn: Lsn::ZERO };
-        let copy = Checkpoint { stream, ..Checkpoint::new(nowhere, (self.clock)()) };
-        unless_unusable(self.count_copy.save(&copy, Replace::Anything).await)
+        let dummy_position = Confirmed { history: History { system_id: 0, timeline: 0 }, lsn: Lsn::ZERO };
+        let copy = Checkpoint { stream, ..Checkpoint::new(dummy_position, (self.clock)()) };
+        ignore_missing_store(self.count_copy.save(&copy, Replace::Anything).await)
     }
 
     /// Returns the store's count. Fails with a gap if it is below the highest known count.
-    async fn compare(&self) -> Result<u64, Fault> {
+    async fn checked_count(&self) -> Result<u64, Fault> {
         let count = self.store.count().await?;
         let known = self.highest_count.fetch_max(count, Ordering::Relaxed);
         if count >= known {
@@ -85,7 +85,7 @@ impl<D: Counted, C: Checkpoints> LossChecked<D, C> {
 }
 
 /// Ignores a missing store for the counter's copy: the relay can run without a checkpoint store, and has warned of it.
-fn unless_unusable<T: Default>(result: Result<T, Fault>) -> Result<T, Fault> {
+fn ignore_missing_store<T: Default>(result: Result<T, Fault>) -> Result<T, Fault> {
     result.or_else(|fault| if fault.action == Action::Halt { Ok(T::default()) } else { Err(fault) })
 }
 
@@ -95,14 +95,14 @@ impl<D: Counted, C: Checkpoints + 'static> DeadLetters for LossChecked<D, C> {
     }
 
     async fn load(&self, since: &Position, ids: bool) -> Result<KnownDeadLetters, Fault> {
-        // Another relay may have accepted a loss since the last time.
+        // Reload the copy instead of trusting the count in memory: another relay may have accepted a loss meanwhile.
         self.highest_count.store(self.copied_count().await?, Ordering::Relaxed);
-        self.compare().await?;
+        self.checked_count().await?;
         self.store.load(since, ids).await
     }
 
     async fn put(&self, dead_letters: &[DeadLetter]) -> Result<Vec<OpenDeadLetter>, Fault> {
-        let count = self.compare().await? + 1;
+        let count = self.checked_count().await? + 1;
         let open = self.store.put(dead_letters).await?;
         self.store.set_count(count).await?;
         self.highest_count.fetch_max(count, Ordering::Relaxed);
@@ -111,13 +111,13 @@ impl<D: Counted, C: Checkpoints + 'static> DeadLetters for LossChecked<D, C> {
     }
 
     async fn decisions(&self) -> Result<Vec<OpenDeadLetter>, Fault> {
-        self.compare().await?;
+        self.checked_count().await?;
         self.store.decisions().await
     }
 
     async fn take(&self, numbers: &[u64], sequence: u64) -> Result<Vec<(u64, DeadLetter)>, Fault> {
-        // A lost dead letter would look as if an operator had removed it.
-        self.compare().await?;
+        // Check for a loss first. Otherwise a lost dead letter would look as if an operator had removed it.
+        self.checked_count().await?;
         self.store.take(numbers, sequence).await
     }
 

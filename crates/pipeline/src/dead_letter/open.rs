@@ -23,7 +23,7 @@ pub(crate) struct OpenLetters {
     dead_letters: BTreeMap<u64, Open>,
     queues: HashMap<OrderingKey, KeyQueue>,
     /// Keys whose first dead letters may be ready for the window.
-    to_check: BTreeSet<OrderingKey>,
+    keys_to_check: BTreeSet<OrderingKey>,
     /// Dead letters without a key that are ready for the window.
     without_key: BTreeSet<u64>,
     /// In a catch-up (which republishes lost events from the table): keys whose dead letters have rows that are yet to
@@ -81,7 +81,7 @@ enum Stage {
 }
 
 impl Stage {
-    /// Returns whether later events of its key would overtake it.
+    /// Returns whether the dead letter is not yet in the window, so that later events of its key would overtake it.
     fn is_outside(self) -> bool {
         matches!(self, Self::Waiting | Self::Loading)
     }
@@ -91,13 +91,14 @@ impl Stage {
 #[derive(Debug, Default)]
 struct KeyQueue {
     numbers: BTreeSet<u64>,
-    /// How many are not in the window.
+    /// How many are neither in the window nor in the stream.
     outside: usize,
     /// How many are being stored.
     being_stored: usize,
-    /// The window entry at which the key's last dead letter was admitted. Events of the key before it must be parked.
+    /// The number of the window entry of the key's last admitted dead letter. Events of the key that are queued before
+    /// that entry are newer than the dead letter, and must be parked.
     last_entry: u64,
-    /// The code of the last dead letter among them.
+    /// The fault code of the key's latest dead letter, which is reported as the reason for its parked events.
     reason: String,
 }
 
@@ -122,7 +123,7 @@ impl OpenLetters {
         &self.reasons
     }
 
-    /// Returns why an event with this key, at this entry of the sink task, must be parked; `None` if it need not be.
+    /// Returns why the event with this key and window entry number must be parked; `None` if it need not be.
     pub(crate) fn park_reason(&self, key: OrderingKey, entry: u64) -> Option<&str> {
         let queue =
             self.queues.get(&key).filter(|_| self.order != DeadLetterOrder::Pass && !self.ahead.contains(&key))?;
@@ -135,10 +136,11 @@ impl OpenLetters {
         self.ahead.insert(key);
     }
 
-    /// Notes that all further events of a key come after its dead letters.
+    /// Notes that a catch-up has reached the rows of a key's dead letters, so that further events of the key are
+    /// parked.
     pub(crate) fn reached(&mut self, key: OrderingKey) {
         if self.ahead.remove(&key) {
-            self.to_check.insert(key);
+            self.keys_to_check.insert(key);
         }
     }
 
@@ -150,7 +152,7 @@ impl OpenLetters {
         self.queues.get(&key).is_none_or(|queue| !queue.numbers.iter().any(dead))
     }
 
-    /// Notes that a dead letter is being stored.
+    /// Notes that a dead letter is being written to the store. From now on, it blocks its key.
     pub(crate) fn being_stored(&mut self, key: Option<OrderingKey>, reason: &str) {
         self.being_stored += 1;
         if let Some(key) = key {
@@ -189,14 +191,14 @@ impl OpenLetters {
         }
         self.count(&reason, state, 1);
         self.dead_letters.insert(number, Open { key, state, reason, size, stage: Stage::Waiting });
-        self.check_later(number);
+        self.schedule_readiness_check(number);
     }
 
     /// Notes that a dead letter, or those behind it, may be ready for the window.
-    fn check_later(&mut self, number: u64) {
+    fn schedule_readiness_check(&mut self, number: u64) {
         match self.dead_letters.get(&number) {
             Some(Open { key: Some(key), .. }) => {
-                self.to_check.insert(*key);
+                self.keys_to_check.insert(*key);
             }
             Some(Open { state: DeadLetterState::Retry | DeadLetterState::Parked, .. }) => {
                 self.without_key.insert(number);
@@ -212,22 +214,23 @@ impl OpenLetters {
         self.dead_letters.iter().filter(move |(_, open)| is_discarded(open)).map(|(number, _)| *number)
     }
 
-    /// Applies the decision of an operator. Returns whether it discards the dead letter.
+    /// Applies an operator's decision, unless the dead letter is already being sent. Returns `true` if it is discarded;
+    /// the caller must then settle it.
     pub(crate) fn decide(&mut self, dead_letter: OpenDeadLetter) -> bool {
         let (number, wanted, key) = (dead_letter.number, dead_letter.state, dead_letter.key);
         if !self.dead_letters.contains_key(&number) {
             // The previous owner of the slot stored this dead letter while it was stopping.
             self.insert(dead_letter.clone());
         }
-        let Some(held) = self.dead_letters.get_mut(&number).filter(|held| held.stage == Stage::Waiting) else {
+        let Some(indexed) = self.dead_letters.get_mut(&number).filter(|indexed| indexed.stage == Stage::Waiting) else {
             return false;
         };
         if wanted == DeadLetterState::Discarded {
             return true;
         }
-        if held.key == key {
-            held.state = wanted;
-            self.check_later(number);
+        if indexed.key == key {
+            indexed.state = wanted;
+            self.schedule_readiness_check(number);
         } else {
             // An edit has changed its ordering key.
             let Some(old) = self.dead_letters.remove(&number) else { return false };
@@ -250,22 +253,23 @@ impl OpenLetters {
             }
             self.without_key.remove(&number);
         }
-        let keys: Vec<OrderingKey> = self.to_check.iter().filter(|key| !self.ahead.contains(key)).copied().collect();
+        let keys: Vec<OrderingKey> =
+            self.keys_to_check.iter().filter(|key| !self.ahead.contains(key)).copied().collect();
         for key in keys {
-            let numbers: Vec<u64> = self.queues.get(&key).map_or_else(Vec::new, |queue| self.free(queue));
+            let numbers: Vec<u64> = self.queues.get(&key).map_or_else(Vec::new, |queue| self.ready_numbers(queue));
             for number in numbers {
                 if !self.try_release(number, &mut released, max_count, &mut bytes_left) {
                     return released;
                 }
             }
-            self.to_check.remove(&key);
+            self.keys_to_check.remove(&key);
         }
         released
     }
 
     /// Returns the dead letters of a key that are ready: first the retried one alone, because the retry may fail; after
     /// that, the events parked behind it.
-    fn free(&self, queue: &KeyQueue) -> Vec<u64> {
+    fn ready_numbers(&self, queue: &KeyQueue) -> Vec<u64> {
         let dead_letter = |number: &u64| self.dead_letters.get(number).map(|dead_letter| (*number, dead_letter));
         let mut all =
             queue.numbers.iter().filter_map(dead_letter).filter(|(_, dead_letter)| dead_letter.stage != Stage::Stored);
@@ -289,11 +293,12 @@ impl OpenLetters {
         }
     }
 
-    /// Returns whether dead letters would be ready if nothing else had to happen first.
+    /// Returns whether `release` would select any dead letter.
     pub(crate) fn has_ready(&self) -> bool {
-        let free =
-            |key| !self.ahead.contains(key) && self.queues.get(key).is_some_and(|queue| !self.free(queue).is_empty());
-        !self.without_key.is_empty() || self.to_check.iter().any(free)
+        let is_ready = |key| {
+            !self.ahead.contains(key) && self.queues.get(key).is_some_and(|queue| !self.ready_numbers(queue).is_empty())
+        };
+        !self.without_key.is_empty() || self.keys_to_check.iter().any(is_ready)
     }
 
     /// Adds a dead letter to `released`, and marks it as being read. Returns `false` if that would exceed a limit.
@@ -308,7 +313,8 @@ impl OpenLetters {
         true
     }
 
-    /// Notes that a dead letter enters the window as entry number `entry`. `None` if it must not enter.
+    /// Notes that a dead letter enters the window as entry number `entry`. Returns `None` if it must not enter, because
+    /// it was settled or sent back to waiting while it was read.
     pub(crate) fn enter(&mut self, number: u64, entry: u64) -> Option<Admission> {
         let dead_letter = self.dead_letters.get(&number).filter(|dead_letter| dead_letter.stage == Stage::Loading)?;
         if let Some(queue) = dead_letter.key.and_then(|key| self.queues.get_mut(&key)) {
@@ -330,14 +336,14 @@ impl OpenLetters {
         self.set_stage(number, Stage::Stored);
     }
 
-    /// Removes all dead letters from the window. Before one is sent again, the relay checks whether it is already in
-    /// the stream.
+    /// Makes all dead letters in the window wait again, which invalidates their entries. Before one is sent again, the
+    /// relay checks whether it is already in the stream.
     pub(crate) fn recall(&mut self) {
         let in_window =
             |(number, dead_letter): (&u64, &Open)| matches!(dead_letter.stage, Stage::InWindow(_)).then_some(*number);
         for number in self.dead_letters.iter().filter_map(in_window).collect::<Vec<_>>() {
             self.set_stage(number, Stage::Waiting);
-            self.check_later(number);
+            self.schedule_readiness_check(number);
         }
     }
 
@@ -365,11 +371,11 @@ impl OpenLetters {
         let state = std::mem::replace(&mut dead_letter.state, DeadLetterState::Dead);
         self.count(&old, state, -1);
         self.count(reason, DeadLetterState::Dead, 1);
-        let passes = self.order == DeadLetterOrder::Pass;
+        let lets_later_events_pass = self.order == DeadLetterOrder::Pass;
         let mut waiting_again = vec![number];
         if let Some(queue) = key.and_then(|key| self.queues.get_mut(&key)) {
             reason.clone_into(&mut queue.reason);
-            waiting_again.extend(queue.numbers.range(number + 1..).filter(|_| !passes));
+            waiting_again.extend(queue.numbers.range(number + 1..).filter(|_| !lets_later_events_pass));
         }
         for number in waiting_again {
             if self.dead_letters.get(&number).is_some_and(|dead_letter| dead_letter.stage != Stage::Stored) {
@@ -387,7 +393,7 @@ impl OpenLetters {
         if let Some(queue) = dead_letter.key.and_then(|key| self.queues.get_mut(&key)) {
             queue.numbers.remove(&number);
         }
-        self.to_check.extend(dead_letter.key);
+        self.keys_to_check.extend(dead_letter.key);
         self.remove_if_empty(dead_letter.key);
     }
 
@@ -397,7 +403,7 @@ impl OpenLetters {
             queue.numbers.remove(&number);
             queue.outside -= 1;
         }
-        self.to_check.extend(key);
+        self.keys_to_check.extend(key);
         self.remove_if_empty(key);
     }
 
@@ -405,7 +411,7 @@ impl OpenLetters {
         let Some(key) = key else { return };
         if self.queues.get(&key).is_some_and(|queue| queue.numbers.is_empty() && queue.being_stored == 0) {
             self.queues.remove(&key);
-            self.to_check.remove(&key);
+            self.keys_to_check.remove(&key);
         }
     }
 

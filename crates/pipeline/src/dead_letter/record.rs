@@ -109,23 +109,23 @@ impl Edit {
     /// Changes a dead letter, and returns the changed values. Ignores unknown fields.
     pub fn apply(&self, letter: &mut DeadLetter) -> Vec<FieldChange> {
         let mut changes = Vec::new();
-        let mut note = |field: &str, before: Option<String>, after: &Option<String>| {
+        let mut add_if_changed = |field: &str, before: Option<String>, after: &Option<String>| {
             if before != *after {
                 changes.push(FieldChange { field: field.to_owned(), before, after: after.clone() });
             }
         };
         for (name, value) in &self.fields {
             if let Some(column) = name.strip_prefix(COLUMN_FIELD) {
-                note(name, letter.event.set_column(column, value.as_deref()), value);
+                add_if_changed(name, letter.event.set_column(column, value.as_deref()), value);
             }
             let Some(field) = letter.event.text_field(name) else { continue };
             let before = field.as_ref().map(|value| String::from_utf8_lossy(value).into_owned());
             *field = value.clone().map(Bytes::from);
-            note(name, before, value);
+            add_if_changed(name, before, value);
         }
         if let Some(subject) = &self.subject {
             let after = (!subject.is_empty()).then(|| subject.clone());
-            note("subject", std::mem::replace(&mut letter.subject, after.clone()), &after);
+            add_if_changed("subject", std::mem::replace(&mut letter.subject, after.clone()), &after);
         }
         if let Some(payload) = &self.payload {
             letter.event.payload.clone_from(payload);

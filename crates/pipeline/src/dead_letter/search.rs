@@ -13,7 +13,7 @@ use crate::IdDigest;
 pub struct LetterSearch {
     /// The numbers of the dead letters, by commit LSN, ordinal and commit time.
     by_identity: HashMap<EventIdentity, u64>,
-    /// The numbers, with the commit times of their events.
+    /// The number and the commit time of each dead letter, by the id of its event.
     by_id: HashMap<IdDigest, (u64, Timestamp)>,
 }
 
@@ -28,25 +28,28 @@ impl LetterSearch {
         self.by_identity.is_empty()
     }
 
-    /// Returns the earliest commit among the dead letters. None of them was published before the events committed
-    /// earlier.
+    /// Returns the earliest commit LSN among the dead letters. The search can begin there, because none of them was
+    /// published before the events with earlier commits.
     #[must_use]
     pub fn oldest(&self) -> Option<Lsn> {
         self.by_identity.keys().map(|(lsn, ..)| *lsn).min()
     }
 
-    /// Returns the number of the dead letter whose event a message has.
+    /// Returns the number of the dead letter that matches a message with this id, position and commit time.
     ///
     /// The event's position takes priority, because an id may have been edited, or may also belong to another event.
     /// But a catch-up, which republishes a lost event from the table, gives it a new position, so ids are compared,
     /// too. A message with that id and an earlier commit time is from a timeline that the database has lost.
     #[must_use]
     pub fn number_of(&self, id: Option<IdDigest>, position: Position, commit_time: Timestamp) -> Option<u64> {
-        let restored = || {
+        let republished_from_table = || {
             let (number, committed) = self.by_id.get(&id?)?;
             (position.is_from_table() && *committed < commit_time).then_some(*number)
         };
-        self.by_identity.get(&(position.commit_lsn, position.ordinal, commit_time)).copied().or_else(restored)
+        self.by_identity
+            .get(&(position.commit_lsn, position.ordinal, commit_time))
+            .copied()
+            .or_else(republished_from_table)
     }
 }
 

@@ -120,7 +120,7 @@ impl<D: DeadLetters> DeadLetterWorker<D> {
         self.running = None;
         match done {
             Ok(done) => done,
-            // Nothing else can end the task early, so the panic must end this process, too.
+            // The task was not aborted, so it has panicked. Pass the panic on.
             Err(panic) => std::panic::resume_unwind(panic.into_panic()),
         }
     }

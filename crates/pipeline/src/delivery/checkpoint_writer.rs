@@ -238,7 +238,8 @@ impl<C: Checkpoints> CheckpointWriter<C> {
         self.released.send_if_modified(|released| released.is_some() && released.replace(from) != Some(from));
     }
 
-    /// Returns whether only another relay of this slot can have stored a position.
+    /// Returns whether a stored position is past all that this process tried to save, so another relay must have saved
+    /// it.
     pub(crate) fn is_from_another_relay(&self, stored: Confirmed) -> bool {
         self.lock().tried.is_none_or(|tried| tried.history != stored.history || tried.lsn < stored.lsn)
     }
@@ -250,7 +251,8 @@ impl<C: Checkpoints> CheckpointWriter<C> {
         }
     }
 
-    /// Stores that rows may have been skipped. At the next start, the publication may look as it did before.
+    /// Records in the checkpoint that the publication may have skipped rows. Otherwise the next start could not tell,
+    /// because the publication may have been changed back by then.
     pub(crate) async fn mark_skipped(&self) {
         let Some(checkpoint) = self.lock().mark_skipped() else { return };
         // If it fails, the next check of the publication tries it again.
@@ -273,7 +275,8 @@ impl<C: Checkpoints> CheckpointWriter<C> {
         // A checkpoint that is restored together with the database needs no last commit to detect a restore.
         next.last_commit.take_if(|_| self.store.in_database());
         let (lsn, is_first) = (next.confirmed.lsn, self.lock().saved().is_none());
-        // After the checkpoint, the source does not send these events again. Only the journal has their order then.
+        // Flush the journal first. Once the checkpoint is saved, the source does not resend these events, and only the
+        // journal could restore their order.
         if let (Some(recorder), Some(stream)) = (self.recorder.get(), &progress.stream) {
             recorder.write_up_to(stream.last_sequence).await?;
         }

@@ -85,8 +85,9 @@ impl Grouping {
         }
         let last = window.end().checked_sub(1)?;
         let commit_lsn = window.get(last)?.position.commit_lsn;
-        let same = |number: &u64| window.get(*number).is_some_and(|entry| entry.position.commit_lsn == commit_lsn);
-        let first = (window.front()..=last).rev().take_while(same).last()?;
+        let is_same_transaction =
+            |number: &u64| window.get(*number).is_some_and(|entry| entry.position.commit_lsn == commit_lsn);
+        let first = (window.front()..=last).rev().take_while(is_same_transaction).last()?;
         let begun =
             window.continues_transaction(first, commit_lsn) || self.group.is_some_and(|group| group.end > first);
         (!begun).then_some(first)
@@ -110,22 +111,23 @@ impl Grouping {
                 if window.is_between_transactions() {
                     break GroupEnd::Complete;
                 }
-                // Only this transaction itself could free space for more.
+                // Send what is there if the rest cannot come: the source has ended, or this transaction fills the
+                // window.
                 if ends || (full && window.front() == first) {
                     break GroupEnd::Cut;
                 }
                 return Err(Readiness::Later);
             };
-            // A dead letter can only be between transactions.
+            // A retried dead letter is queued only between transactions, so it also marks the end of this one.
             if entry.position.commit_lsn != commit_lsn || entry.dead_letter.is_some() {
                 break GroupEnd::Complete;
             }
             // The stream was not read back far enough to show whether it has this entry.
-            let unknown = stored.through.is_some_and(|through| !entry.position.at_or_before(&through));
+            let is_past_read_back = stored.through.is_some_and(|through| !entry.position.at_or_before(&through));
             let handling = dead_letters.handling(end, entry, now);
             if end - first >= self.max_entries
                 || handling == Handling::Done
-                || unknown
+                || is_past_read_back
                 || stored.contains(entry)
                 || dead_letters.contains(entry)
             {

@@ -59,7 +59,8 @@ impl ReplaySelection {
         (self.from..self.to).contains(&message.position.commit_lsn)
             && self.places.contains(&(message.position.commit_lsn, message.position.ordinal))
             && self.may_include(&message.id, message.commit_time)
-            && (self.aggregates.is_empty() || self.aggregates.iter().any(|aggregate| is_of(message, aggregate)))
+            && (self.aggregates.is_empty()
+                || self.aggregates.iter().any(|aggregate| belongs_to_aggregate(message, aggregate)))
     }
 
     /// Returns whether the id and the time of an event are selected, which are known before its row is read.
@@ -71,9 +72,11 @@ impl ReplaySelection {
     }
 }
 
-/// Follows the rule of [`pasted::is_aggregate`], for a message whose headers need not have the aggregate type.
-fn is_of(message: &OutboundMessage, aggregate: &str) -> bool {
-    // The key is a digest of type and id. The id, which is always sent, rules out a collision.
+/// Returns whether a message belongs to an aggregate. It follows the rule of [`pasted::is_aggregate`], but also works
+/// if the headers lack the aggregate type.
+fn belongs_to_aggregate(message: &OutboundMessage, aggregate: &str) -> bool {
+    // Test the type through the ordering key, a digest of type and id. The id is compared directly, since it is always
+    // sent.
     let Some(own_id) = message.headers.get(headers::AGGREGATE_ID) else { return false };
     let whole_type = message.headers.get(headers::WHOLE_TYPE);
     let has_type = |kind: &str| {
@@ -171,8 +174,8 @@ impl Republisher {
         }
         if let Some(rate) = self.republish.rate {
             tokio::time::sleep_until(self.next).await;
-            // A timer is late by about a millisecond, and the replay catches up with that; after a longer pause it does
-            // not.
+            // Timers fire about a millisecond late, so count from the planned time, not from now. But make up for at
+            // most `BURST_WINDOW`, or a long pause would be followed by a burst.
             let earliest = Instant::now().checked_sub(BURST_WINDOW).unwrap_or_else(Instant::now);
             self.next = self.next.max(earliest) + Duration::from_secs(1) / rate.get();
         }

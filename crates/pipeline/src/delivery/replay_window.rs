@@ -45,12 +45,12 @@ pub(crate) struct ReplayWindowTracker {
     marks: VecDeque<(Instant, Lsn)>,
     confirmed: Lsn,
     /// The latest position that was confirmed longer ago than the window's age.
-    aged: Lsn,
+    last_expired: Lsn,
 }
 
 impl ReplayWindowTracker {
     pub(crate) fn new(window: ReplayWindow) -> Self {
-        Self { window, marks: VecDeque::new(), confirmed: Lsn::ZERO, aged: Lsn::ZERO }
+        Self { window, marks: VecDeque::new(), confirmed: Lsn::ZERO, last_expired: Lsn::ZERO }
     }
 
     pub(crate) fn is_on(&self) -> bool {
@@ -58,17 +58,18 @@ impl ReplayWindowTracker {
     }
 
     /// Starts a connection at a position that is already confirmed. If an earlier process confirmed the position, its
-    /// age is measured from that process's checkpoint.
+    /// age is measured from that process's checkpoint. `clock` is the wall-clock time that corresponds to `now`.
     pub(crate) fn begin(&mut self, start: Confirmed, stored: Option<&Checkpoint>, clock: Timestamp, now: Instant) {
-        // Positions of another timeline must not be reported to the slot of this one.
+        // Forget positions past the start. They may be from an abandoned timeline, and must not be reported to this
+        // slot.
         self.marks.retain(|(_, lsn)| *lsn <= start.lsn);
-        self.aged = self.aged.min(start.lsn);
+        self.last_expired = self.last_expired.min(start.lsn);
         self.confirmed = start.lsn;
         let at = stored.filter(|stored| self.marks.is_empty() && stored.confirmed == start).map(|stored| stored.at);
         let age = at.map_or(0, |at| clock.0.saturating_sub(at.0).max(0).unsigned_abs());
-        let since = now.checked_sub(Duration::from_micros(age).min(self.window.age)).unwrap_or(now);
+        let confirmed_at = now.checked_sub(Duration::from_micros(age).min(self.window.age)).unwrap_or(now);
         if self.marks.back().is_none_or(|(_, lsn)| *lsn < start.lsn) {
-            self.marks.push_back((since, start.lsn));
+            self.marks.push_back((confirmed_at, start.lsn));
         }
     }
 
@@ -89,12 +90,12 @@ impl ReplayWindowTracker {
         while let Some((_, lsn)) =
             self.marks.front().filter(|(at, _)| now.saturating_duration_since(*at) >= self.window.age)
         {
-            self.aged = *lsn;
+            self.last_expired = *lsn;
             self.marks.pop_front();
         }
         // Advance further if the retained WAL would otherwise exceed `max_bytes`.
         let limit = self.window.max_bytes.map_or(Lsn::ZERO, |limit| Lsn(self.confirmed.0.saturating_sub(limit)));
-        self.aged.max(limit)
+        self.last_expired.max(limit)
     }
 
     /// How often to check whether a later position can be reported.

@@ -183,9 +183,10 @@ impl<S: ChangeSource, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C,
         };
         // The source task ends without an error at a gap, so that the sink task drains first. Report the gap now.
         let result = match (result, source_task.gap.take()) {
-            // A finite run must be repeated for the remaining events.
+            // A finite run has not stored all that it received. Report that first, since the run must be repeated.
             (Ok(((), false)), Some(gap)) if !source_task.waits_for_fix => Err(not_drained().cause(gap)),
             (Ok(_), Some(gap)) => {
+                // The events before a change of the publication are stored, so their position is still valid.
                 if gap.code == error::PUBLICATION_CHANGED {
                     Box::pin(checkpoint_writer.save_final()).await;
                 }
@@ -202,7 +203,7 @@ impl<S: ChangeSource, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C,
             Err(_) => {}
         }
         let lsn = *checkpoint_writer.released.borrow();
-        // After a fault, it is unknown what a position would mean to the server, so nothing more is reported.
+        // After a fault, the server may have another history, in which the position could skip events. Report nothing.
         let last = if result.is_ok() { source_task.final_position(lsn) } else { None };
         if let Err(fault) = source_task.source.close(last).await {
             warn!(code = %fault.code, error = fault.summary(), "PostgreSQL may not have received the last confirmed \

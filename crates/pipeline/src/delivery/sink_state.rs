@@ -103,7 +103,8 @@ pub(crate) struct SinkState {
     /// The state of the current generation.
     pub(crate) generation: Generation,
     slow_start: SlowStart,
-    /// Where the next generation starts to read the stream, if that is known before the first event.
+    /// Where the next generation starts to read the stream back. It is fixed when the dead letters are loaded, so that
+    /// both cover the same events. `None` means at the first unconfirmed event.
     begin_from: Option<Position>,
     /// The state of the dead letters.
     pub(crate) dead_letters: DeadLetterTracker,
@@ -112,7 +113,7 @@ pub(crate) struct SinkState {
     /// Rate-limits the logging of repeated failures.
     logged: FailureLog,
     /// Latency samples for the metrics.
-    times: LatencyBuffer,
+    latencies: LatencyBuffer,
     /// Rate-limits the warnings about events that share an id.
     same_id_logged: FailureLog,
     /// Receives each event after its delivery has ended.
@@ -143,7 +144,7 @@ impl SinkState {
         let SharedHandles { items, budget, status_tracker, progress } = handles;
         Self {
             window: Window::default(),
-            times: LatencyBuffer::new(&status_tracker),
+            latencies: LatencyBuffer::new(&status_tracker),
             items,
             wal_ends: source.wal_ends(),
             source_checks_stream: source.checks_stream(),
@@ -221,7 +222,8 @@ impl SinkState {
         }
     }
 
-    /// Opens a generation, and receives items meanwhile.
+    /// Opens the stream for a new generation, and receives items meanwhile. The outer error ends the task; the inner
+    /// one is the sink's, and may be retried. Returns `None` if the task is finished first.
     pub(crate) async fn open_sink<K: Sink>(
         &mut self,
         sink: &mut K,
@@ -237,7 +239,7 @@ impl SinkState {
         self.deadline.is_some_and(|deadline| self.window.is_empty() || Instant::now() >= deadline)
     }
 
-    /// Returns whether all events are stored that this run has to store.
+    /// Returns whether the run can end cleanly: the window is empty, and no takeover has dropped events from it.
     pub(crate) fn is_drained(&self) -> bool {
         self.window.is_empty() && !self.dead_letters.in_transit.left_events
     }
@@ -309,7 +311,8 @@ impl SinkState {
         self.generation.readiness(number, &view)
     }
 
-    /// Removes a transaction whose end was not received. The next start publishes it as a whole.
+    /// In `atomic` mode, removes a transaction whose commit was not received before the source ended. The next start
+    /// publishes it as a whole.
     fn withdraw_unfinished(&mut self) {
         let Some(number) = self.generation.unfinished_transaction(&self.window) else { return };
         let (events, bytes) = self.window.withdraw_from(number);

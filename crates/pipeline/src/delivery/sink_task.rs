@@ -179,7 +179,7 @@ impl<K: Sink, D: DeadLetters> SinkTask<K, D> {
             {
                 return Ok(GenerationEnd::Failed(fault));
             }
-            // Both steps receive items, and one of them may say that another relay had the slot.
+            // The two steps above receive items, which may report that another relay had the slot meanwhile.
             if self.state.generation.is_invalidated {
                 return Ok(GenerationEnd::Invalidated);
             }
@@ -263,7 +263,8 @@ impl<K: Sink, D: DeadLetters> SinkTask<K, D> {
     }
 
     /// Puts retried dead letters back into the window, unless an earlier attempt stored them in the stream. The check
-    /// runs as late as possible, because a message that is stored after it would become a duplicate.
+    /// runs as late as possible, because a message that is stored after it would become a duplicate. The outer error
+    /// ends the task; the inner one is retried.
     async fn return_dead_letters(&mut self) -> Result<Result<(), Fault>, Fault> {
         if let Some((ids, sequence)) = self.state.possibly_stored_dead_letters() {
             let (sink, recorder) = (&mut self.sink, self.state.recorder.clone());
@@ -287,7 +288,7 @@ impl<K: Sink, D: DeadLetters> SinkTask<K, D> {
     /// Sends the entries that are ready, as many as may be in flight.
     async fn send_ready_entries(&mut self) -> Result<SendOutcome, Fault> {
         let state = &mut self.state;
-        let (mut any, now) = (false, Instant::now());
+        let (mut has_sent, now) = (false, Instant::now());
         while let Some(number) = state.next_to_send() {
             let Some(entry) = state.window.get(number) else { continue };
             if state.generation.stored.contains(entry) {
@@ -296,7 +297,8 @@ impl<K: Sink, D: DeadLetters> SinkTask<K, D> {
             }
             // The read-back ended before this entry.
             if state.generation.stored.through.is_some_and(|through| !entry.position.at_or_before(&through)) {
-                // An entry that is being stored as a dead letter changes the position to read back from.
+                // Read further only when nothing is in flight and the oldest entry is not on its way to the dead-letter
+                // store. Until then, the position to read back from would still change.
                 if state.is_idle() && !state.window.oldest().is_some_and(|oldest| oldest.to_dead_letters) {
                     return Ok(SendOutcome::UpToUnread);
                 }
@@ -307,7 +309,8 @@ impl<K: Sink, D: DeadLetters> SinkTask<K, D> {
                 state.skip_dead_lettered_entry(number);
                 continue;
             }
-            // NATS reported the entry as a duplicate, but the stream does not have this event.
+            // NATS reported the entry as a duplicate, but the stream does not have this event. `handle_shared_id`
+            // either finishes the entry and returns `false`, or marks it as refused for the step below.
             if entry.known_id.is_some() && !state.handle_shared_id(number) {
                 continue;
             }
@@ -362,15 +365,15 @@ impl<K: Sink, D: DeadLetters> SinkTask<K, D> {
             match self.sink.send(state.next_token(), message, placement).await {
                 Ok(()) => {
                     state.record_sent(number, placement, now);
-                    any = true;
+                    has_sent = true;
                 }
                 Err(fault) if fault.action == Action::DeadLetter => {
                     let (code, what) = (fault.code, fault.message.clone());
                     if state.reject_entry(number, fault) {
                         continue;
                     }
-                    // The part of its transaction that was already sent to the sink waits for the rest, which will not
-                    // come.
+                    // The sink may already hold the first part of this atomic batch, which can no longer be completed.
+                    // End the generation to abandon it.
                     if !(placement.first && placement.last) && state.becomes_dead_letter(number) {
                         return Err(Fault::acting(code, Action::Retry, what));
                     }
@@ -379,7 +382,7 @@ impl<K: Sink, D: DeadLetters> SinkTask<K, D> {
                 Err(fault) => return Err(fault),
             }
         }
-        if any {
+        if has_sent {
             self.sink.flush().await?;
         }
         Ok(SendOutcome::All)

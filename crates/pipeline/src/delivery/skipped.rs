@@ -17,8 +17,8 @@ pub(crate) struct SkippedEvents {
     read_back: ReadBack,
     /// How many were skipped since the count was last logged.
     skipped: u64,
-    /// How many were skipped at the last tick.
-    before: u64,
+    /// The value of `skipped` at the last tick.
+    skipped_at_last_tick: u64,
     /// Whether the warning about the incomplete read-back was logged.
     warned: bool,
 }
@@ -48,16 +48,16 @@ impl SkippedEvents {
 
     /// Logs how many events were skipped, once the count has stopped growing.
     pub(crate) fn tick(&mut self) {
-        if self.skipped == self.before {
+        if self.skipped == self.skipped_at_last_tick {
             self.log_skipped();
         }
-        self.before = self.skipped;
+        self.skipped_at_last_tick = self.skipped;
     }
 
     /// Logs how many events were skipped since the last time.
     pub(crate) fn log_skipped(&mut self) {
         let skipped = std::mem::take(&mut self.skipped);
-        self.before = 0;
+        self.skipped_at_last_tick = 0;
         if skipped > 0 {
             info!(skipped, "events that the stream held were skipped");
         }
@@ -73,12 +73,12 @@ impl SkippedEvents {
         status_tracker: &StatusTracker,
     ) {
         let (Some(missing), Some(message)) = (&self.read_back.missing, &entry.message) else { return };
-        // Nobody has sent the event before, or the read-back is complete for its commit time.
-        let known = entry.attempts == 0 && entry.position.commit_lsn >= others_end
+        // There is no risk if nobody has sent the event before, or if the read-back is complete for its commit time.
+        let is_safe = entry.attempts == 0 && entry.position.commit_lsn >= others_end
             || self.read_back.complete_since.is_some_and(|since| message.commit_time.0 > since.0);
         let age = Duration::from_micros(now().0.saturating_sub(message.commit_time.0).max(0).unsigned_abs());
-        // If it was stored since its commit, that was within the duplicate window, and NATS still knows its id.
-        if known || !missing.concerns(&entry.position) || age < self.read_back.duplicate_window {
+        // Nor if the event is younger than the duplicate window: NATS would still know the id of an earlier copy.
+        if is_safe || !missing.concerns(&entry.position) || age < self.read_back.duplicate_window {
             return;
         }
         status_tracker.metrics.read_back_unsure.inc();
@@ -105,7 +105,8 @@ mod tests {
         Position { history: History { system_id: 1, timeline: 1 }, commit_lsn: Lsn(commit_lsn), ordinal: 0 }
     }
 
-    /// Sends one event, and returns whether it counted as possibly duplicated.
+    /// Sends one event of this age, and returns whether it counted as possibly duplicated. Other relays may have sent
+    /// the events before LSN 100.
     fn unsure(missing: Option<Missing>, commit_lsn: u64, attempts: u32, age_seconds: i64) -> bool {
         let status_tracker = status_tracker(WindowOptions::default());
         let mut skipped = SkippedEvents::default();

@@ -144,14 +144,14 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
     /// Runs one connection, until it is lost or the sink task has ended. A stop can cancel it at any point: events that
     /// were read but not passed to the sink task were not confirmed either.
     async fn run_connection(&mut self, items: &mpsc::Sender<Vec<SourceItem>>) -> Result<(), Fault> {
-        // A new process rereads everything that the slot retains, and reports no position until that has been checked.
+        // On its first connection, a process rereads what the slot retains, so it has no position to report yet.
         let knows_position = self.resume.is_some();
         let connected = self.open_connection().await?;
         if items.send(vec![connected]).await.is_err() {
             return Ok(());
         }
-        let mut releases = tokio::time::interval(self.replay_window.poll_interval());
-        releases.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut replay_window_ticks = tokio::time::interval(self.replay_window.poll_interval());
+        replay_window_ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // No position is reported until the database is verified to still have what was read before.
         let (mut verified, mut paused) = (self.checkpoint_writer.is_history_verified(), false);
         loop {
@@ -176,7 +176,7 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
                     paused = requests.paused.is_some();
                 }
                 // 3. With a replay window, the position to report also moves with time.
-                _ = releases.tick(), if self.replay_window.is_on() && verified => self.report_position(),
+                _ = replay_window_ticks.tick(), if self.replay_window.is_on() && verified => self.report_position(),
                 // 4. The stream itself; during a pause, only to the end of the transaction.
                 frame = self.source.next(), if !paused || self.assembler.in_transaction() => {
                     self.handle_frames(frame?, items).await?;
@@ -202,7 +202,7 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
         let (mut next, mut received) = (Some(Ok(first)), Lsn::ZERO);
         let mut batch = ItemBatch { items: Vec::new(), sink_task: items };
         while let Some(frame) = next {
-            // This comes before any wait: values that are kept across an await are copied once more.
+            // Convert the frame before any await. Otherwise it would be copied into the state of the future.
             let step = match frame {
                 Ok(Frame::Change { wal_end, size, change }) => {
                     received = received.max(wal_end);
@@ -211,9 +211,9 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
                 Ok(Frame::Keepalive { wal_end }) => {
                     received = received.max(wal_end);
                     self.assembler.known.check_keepalive(wal_end).map(|()| {
-                        // Inside a transaction, the position says nothing about its events.
-                        let counts = !self.assembler.in_transaction() && self.assembler.known.is_verified();
-                        if counts { AssemblerStep::Commit(wal_end) } else { AssemblerStep::Nothing }
+                        // A keepalive counts as a commit only between transactions, and once the history is verified.
+                        let is_confirmable = !self.assembler.in_transaction() && self.assembler.known.is_verified();
+                        if is_confirmable { AssemblerStep::Commit(wal_end) } else { AssemblerStep::Nothing }
                     })
                 }
                 Ok(Frame::Horizon(snapshot)) => {
@@ -227,7 +227,7 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
                 Ok(AssemblerStep::Nothing) => {}
                 Ok(step) => self.handle_step(step, &mut batch).await,
                 Err(fault) => {
-                    // The assembler does not return these items again.
+                    // Send what was assembled so far: after the reconnect, the assembler skips these events as seen.
                     batch.flush().await;
                     return Err(fault);
                 }
@@ -296,7 +296,7 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
     }
 
     /// Returns the last position to report to the server, in the form of [`with_history`](Self::with_history). There is
-    /// none after a lost connection: the database may have gone back since.
+    /// none after a lost connection, because the database may have been restored to an earlier state since.
     pub(crate) fn final_position(&mut self, lsn: Option<Lsn>) -> Option<Confirmed> {
         let last = self.with_history(lsn).filter(|_| self.checkpoint_writer.is_history_verified())?;
         let now = Instant::now();

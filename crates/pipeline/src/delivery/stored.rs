@@ -19,7 +19,7 @@ impl WindowEntry {
 impl StoredIds {
     /// Returns whether the stream contains an event.
     pub(crate) fn contains(&self, entry: &WindowEntry) -> bool {
-        // For a dead letter, this was checked when it returned to the window.
+        // A retried dead letter was already looked up in the stream before it was queued.
         if entry.dead_letter.is_some() {
             return false;
         }
@@ -33,14 +33,16 @@ impl StoredIds {
         let Some(message) = &entry.message else { return entry.id_digest().is_some_and(|id| self.ids.contains(&id)) };
         let id = IdDigest::of(&message.id);
         let commit_lsn = message.position.commit_lsn;
-        // The read-back qualifies an id by its transaction, by nothing, or by its subject.
+        // Depending on what a message revealed, the read-back stored its id with the commit LSN, alone, or with the
+        // subject.
         self.ids.contains(&id.at(commit_lsn))
             || self.ids.contains(&id)
             || self.ids.contains(&id.under(message.subject.as_str()))
             || trimmed(&message.id, commit_lsn).is_some_and(|id| self.ids.contains(&id))
     }
 
-    /// Removes an event from the set. Another event with the same id in the same transaction is not stored.
+    /// Removes an event from the set, so that a second event with the same id in the same transaction does not count as
+    /// stored, too.
     pub(crate) fn remove(&mut self, entry: &WindowEntry) {
         let Some(message) = entry.message.as_ref().filter(|_| !self.ids.is_empty()) else { return };
         let commit_lsn = message.position.commit_lsn;

@@ -95,7 +95,8 @@ pub struct Assembler {
     /// Whether a warning was logged that an inserted row may only have moved between partitions.
     warned_of_moves: bool,
     open: Option<OpenTransaction>,
-    /// The last change that was returned, over all connections. Changes up to it are skipped when they come again.
+    /// The commit LSN and ordinal of the last event that was returned, over all connections. Events up to it are
+    /// skipped when the server resends them.
     last_returned: Option<(Lsn, u64)>,
     /// Verifies that the server still has the history that was read before.
     pub(crate) known: KnownHistory,
@@ -245,7 +246,8 @@ impl Assembler {
             return Err(protocol_violation(&format!("a Commit of commit LSN {commit_lsn} for a Begin of {begin}")));
         }
         self.last_commit_lsn = open.commit_lsn;
-        // A transaction without events does not prove that the publication contained the table. A keepalive will.
+        // Do not confirm a transaction without events: it may be empty only because the table was removed from the
+        // publication. A later keepalive advances the position instead.
         if !open.events {
             return Ok(AssemblerStep::Nothing);
         }
@@ -272,7 +274,7 @@ impl Assembler {
                 return Ok(AssemblerStep::Ignored(Operation::Update));
             }
         }
-        if !is_new(&mut self.last_returned, position) {
+        if !record_if_new(&mut self.last_returned, position) {
             return Ok(AssemblerStep::Seen);
         }
         self.known.record_commit(position.commit_lsn, commit_time);
@@ -296,7 +298,7 @@ impl Assembler {
         prefix: &Bytes,
         content: &Bytes,
     ) -> Result<AssemblerStep, Fault> {
-        let is_event = self.prefix.as_ref().is_some_and(|of_events| of_events == prefix);
+        let is_event = self.prefix.as_ref().is_some_and(|event_prefix| event_prefix == prefix);
         if !transactional {
             return Ok(if is_event { AssemblerStep::Ignored(Operation::Message) } else { AssemblerStep::Nothing });
         }
@@ -306,10 +308,10 @@ impl Assembler {
         }
         let index = self.composer.origins.len() - 1;
         if let Some(open) = &mut self.open {
-            // The server sends messages whatever the publication contains.
+            // The server sends messages whatever the publication contains, so they count only if there are no tables.
             open.events |= index == 0;
         }
-        if !is_new(&mut self.last_returned, position) {
+        if !record_if_new(&mut self.last_returned, position) {
             return Ok(AssemblerStep::Seen);
         }
         self.known.record_commit(position.commit_lsn, commit_time);
@@ -317,7 +319,7 @@ impl Assembler {
         Ok(self.compose_event(index, row, (position, commit_time)))
     }
 
-    /// Creates the message of an event, according to the configuration.
+    /// Creates the message of an event from its row. If the row comes with an error, the event is refused.
     fn compose_event(
         &mut self,
         origin: usize,
@@ -341,6 +343,8 @@ impl Assembler {
         }
     }
 
+    /// Counts one change of the open transaction, and returns its position and commit time. `what` names the change in
+    /// the error.
     fn next_ordinal(&mut self, what: &str) -> Result<(Position, Timestamp), Fault> {
         let Some(open) = &mut self.open else {
             return Err(protocol_violation(&format!("{what} outside a transaction")));
@@ -362,6 +366,8 @@ impl OutboxRelation {
     fn was_moved(&self, row: &Tuple, open: &mut OpenTransaction, origin: &EventOrigin, warned: &mut bool) -> bool {
         let Ok(mapping) = &self.mapping else { return false };
         let key = open.removed.take().filter(|(origin, _)| *origin == self.origin).map(|(_, key)| key);
+        // `None`: no row was just deleted. `Some(None)`: the deleted key does not show the id. Otherwise, whether the
+        // deleted row had the same id.
         let removed = key.as_ref().map(|key| mapping.has_id_of(row, key));
         if let (Some(key), Some(Some(true))) = (&key, removed) {
             // A DELETE and an INSERT with the same id arrive in the same form. But a moved row still names the
@@ -384,9 +390,9 @@ impl OutboxRelation {
             }
             return changed;
         }
-        // An UPDATE would have deleted the row just before, and the deleted row contains its id.
-        let certain = self.moves == Moves::Whole && removed != Some(None);
-        if *warned || certain {
+        // No deleted row with this id came first. That rules out a move if all deletes are sent and show the id.
+        let is_certainly_new = self.moves == Moves::Whole && removed != Some(None);
+        if *warned || is_certainly_new {
             return false;
         }
         let what = match mapping.writer(row, open.xid) {
@@ -407,8 +413,8 @@ impl OutboxRelation {
     }
 }
 
-/// Notes that an event is returned. `false` if it was already returned over an earlier connection.
-fn is_new(last_returned: &mut Option<(Lsn, u64)>, position: Position) -> bool {
+/// Advances `last_returned` to an event. Returns `false` if the event was already returned over an earlier connection.
+fn record_if_new(last_returned: &mut Option<(Lsn, u64)>, position: Position) -> bool {
     let key = (position.commit_lsn, position.ordinal);
     let new = last_returned.is_none_or(|last| key > last);
     if new {

@@ -66,8 +66,8 @@ pub(crate) struct WindowEntry {
     pub(crate) attempts: u32,
     /// Whether it is stored. It stays in the window while an earlier entry is not.
     pub(crate) done: bool,
-    /// Set if NATS reported a duplicate at the last attempt. Then either this event is stored, or another one with the
-    /// same id.
+    /// Set if NATS reported a duplicate at the last attempt: it already knew the id. The stream then has either this
+    /// event, or another one with the same id.
     pub(crate) known_id: Option<KnownId>,
     /// The bytes that the entry has reserved in the budget.
     size: usize,
@@ -124,8 +124,8 @@ pub(crate) struct Window {
     marks: VecDeque<CommitMark>,
     /// The commit LSN of the last added event, until its transaction has ended.
     unfinished: Option<Lsn>,
-    /// The transaction of the last entry that left the front: its events up to that one are stored.
-    left: Option<LastCommit>,
+    /// The transaction of the last event that left the window, not counting retried dead letters.
+    last_departed: Option<LastCommit>,
     confirmed: Option<Lsn>,
     bytes: usize,
 }
@@ -183,7 +183,7 @@ impl Window {
         self.unfinished = self.unfinished.filter(|last| *last >= lsn);
         let before = self.end();
         match self.marks.back_mut() {
-            // After a reconnect, the server starts at an earlier position. That does not change later marks.
+            // After a reconnect, the server resends earlier positions. Ignore them, since a later mark exists.
             Some(last) if last.lsn >= lsn => {}
             Some(last) if last.before == before => last.lsn = lsn,
             _ => self.marks.push_back(CommitMark { before, lsn }),
@@ -202,7 +202,7 @@ impl Window {
             if let Some(entry) = self.entries.pop_front() {
                 bytes += entry.size;
                 let commit = LastCommit { lsn: entry.position.commit_lsn, at: entry.commit_time };
-                self.left = if entry.dead_letter.is_some() { self.left } else { Some(commit) };
+                self.last_departed = if entry.dead_letter.is_some() { self.last_departed } else { Some(commit) };
             }
         }
         self.front += entries as u64;
@@ -213,16 +213,16 @@ impl Window {
 
     /// Returns the last transaction with stored events.
     pub(crate) fn last_commit(&self) -> Option<LastCommit> {
-        self.left
+        self.last_departed
     }
 
-    /// Caps the marks when a connection starts at `from`, so that none is past both `from` and the last event. The
-    /// server resends later positions if it still has them. If it does not, it may have been restored to an earlier
-    /// state.
+    /// Lowers the marks and the confirmed position when a connection starts at `from`, to at most `from` or just past
+    /// the last event, whichever is later. Higher positions came from keepalives or commits of the old connection, and
+    /// a restored database may have new events there. An intact server simply sends those positions again.
     pub(crate) fn forget_marks(&mut self, from: Lsn) {
         let newest =
             self.entries.iter().rev().find(|entry| entry.dead_letter.is_none()).map(|entry| entry.position.commit_lsn);
-        let last = newest.max(self.left.map(|left| left.lsn));
+        let last = newest.max(self.last_departed.map(|commit| commit.lsn));
         let known = last.map_or(Lsn::ZERO, |last| Lsn(last.0 + 1)).max(from);
         for mark in &mut self.marks {
             mark.lsn = mark.lsn.min(known);
@@ -237,7 +237,7 @@ impl Window {
         self.entries.clear();
         self.marks.clear();
         self.unfinished = None;
-        self.left = None;
+        self.last_departed = None;
         // The next events may be before the confirmed position.
         self.confirmed = None;
         self.bytes = 0;
@@ -261,7 +261,7 @@ impl Window {
     /// Returns whether earlier events of this transaction are, or were, in the window.
     pub(crate) fn continues_transaction(&self, number: u64, commit_lsn: Lsn) -> bool {
         if number <= self.front {
-            return self.left.is_some_and(|left| left.lsn == commit_lsn);
+            return self.last_departed.is_some_and(|commit| commit.lsn == commit_lsn);
         }
         self.get(number - 1).is_some_and(|entry| entry.position.commit_lsn == commit_lsn)
     }
@@ -276,7 +276,7 @@ impl Window {
         self.confirmed
     }
 
-    /// Returns up to where everything was received.
+    /// Returns the highest position that was received, whether or not it is confirmed yet.
     pub(crate) fn last_mark(&self) -> Lsn {
         self.marks.back().map(|mark| mark.lsn).max(self.confirmed).unwrap_or(Lsn::ZERO)
     }
@@ -348,7 +348,7 @@ impl Window {
 #[derive(Debug)]
 pub(crate) struct WindowBudget {
     options: WindowOptions,
-    used: Mutex<Usage>,
+    usage: Mutex<Usage>,
     released: Notify,
     became_full: Notify,
 }
@@ -363,7 +363,7 @@ struct Usage {
 
 impl WindowBudget {
     pub(crate) fn new(options: WindowOptions) -> Self {
-        Self { options, used: Mutex::default(), released: Notify::new(), became_full: Notify::new() }
+        Self { options, usage: Mutex::default(), released: Notify::new(), became_full: Notify::new() }
     }
 
     /// Waits until there is space for an event of this size, and reserves it. The caller must first have sent all
@@ -390,33 +390,33 @@ impl WindowBudget {
     /// Frees the space of entries that have left the window, and wakes the source task.
     pub(crate) fn release(&self, events: usize, bytes: usize) {
         {
-            let mut used = self.lock();
-            used.events = used.events.saturating_sub(events);
-            used.bytes = used.bytes.saturating_sub(bytes);
+            let mut usage = self.lock();
+            usage.events = usage.events.saturating_sub(events);
+            usage.bytes = usage.bytes.saturating_sub(bytes);
         }
         self.released.notify_waiters();
     }
 
     /// Reserves space for an event of this size, if there is enough.
     pub(crate) fn try_reserve(&self, size: usize) -> bool {
-        let mut used = self.lock();
-        let fits = self.has_capacity(&used, size);
+        let mut usage = self.lock();
+        let fits = self.has_capacity(&usage, size);
         if fits {
-            (used.events, used.bytes, used.waiting) = (used.events + 1, used.bytes + size, None);
+            (usage.events, usage.bytes, usage.waiting) = (usage.events + 1, usage.bytes + size, None);
         }
         fits
     }
 
     /// Returns whether an event waits for space that only the current entries can free.
     pub(crate) fn is_full(&self) -> bool {
-        let used = self.lock();
-        used.waiting.is_some_and(|size| !self.has_capacity(&used, size))
+        let usage = self.lock();
+        usage.waiting.is_some_and(|size| !self.has_capacity(&usage, size))
     }
 
     /// Reserves space for an event that cannot wait, even if there is not enough.
     pub(crate) fn force_reserve(&self, size: usize) {
-        let mut used = self.lock();
-        (used.events, used.bytes) = (used.events + 1, used.bytes + size);
+        let mut usage = self.lock();
+        (usage.events, usage.bytes) = (usage.events + 1, usage.bytes + size);
     }
 
     /// Waits until an event has to wait for space.
@@ -428,13 +428,13 @@ impl WindowBudget {
         self.became_full.notified().await;
     }
 
-    fn has_capacity(&self, used: &Usage, size: usize) -> bool {
+    fn has_capacity(&self, usage: &Usage, size: usize) -> bool {
         let WindowOptions { max_events, max_bytes } = self.options;
-        used.events == 0 || (used.events < max_events && used.bytes + size <= max_bytes)
+        usage.events == 0 || (usage.events < max_events && usage.bytes + size <= max_bytes)
     }
 
     fn lock(&self) -> MutexGuard<'_, Usage> {
-        self.used.lock().unwrap_or_else(PoisonError::into_inner)
+        self.usage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -27,7 +27,8 @@ const READ_AT_START: u64 = 16 * PAGE;
 const MAX_LEAD: u64 = 16 * PAGE;
 
 impl Recorder {
-    /// Notes the publisher mode, and returns whether the journal is attached and of the right kind for it.
+    /// Remembers whether the relay publishes in `lanes` mode. Returns whether the journal can continue without being
+    /// attached again: it is of the right kind for that mode, or it is unavailable anyway.
     pub(crate) fn suits(&self, has_lanes: bool) -> bool {
         let mut notes = self.notes();
         notes.has_lanes = has_lanes;
@@ -77,7 +78,8 @@ impl Recorder {
     ///
     /// # Errors
     ///
-    /// A gap, or a transient fault of a server. An active journal then stays active, or a checkpoint could overtake it.
+    /// A gap, or a transient fault of a server. An active journal then stays active: if it were switched off,
+    /// checkpoints would advance past events that it lacks.
     pub(crate) async fn attach_to(&self, opening: Opening<'_>, mismatch: Mismatch) -> Result<(), Fault> {
         let mut written = self.written.lock().await;
         let attach = async {
@@ -88,23 +90,24 @@ impl Recorder {
             {
                 return Err(unfinished_repair(head));
             }
-            let was_record = stored.as_ref().is_some_and(|head| head.is_record_only);
-            let has_lanes = opening.has_lanes.unwrap_or(was_record);
+            let was_record_only = stored.as_ref().is_some_and(|head| head.is_record_only);
+            let has_lanes = opening.has_lanes.unwrap_or(was_record_only);
             let mut notes = Notes { has_lanes, is_stream_unsuitable: state.unsuitable.is_some(), ..Notes::default() };
             let (head, up_to) = if has_lanes || notes.is_stream_unsuitable {
                 notes.status = JournalStatus::RecordOnly;
                 let had_journal = stored.is_some();
-                // A record-only journal that outlived its stream is numbered far ahead of the new one, and would never
-                // expire.
+                // Discard a record-only journal that has outlived its stream, if it can be rebuilt. Its entry numbers
+                // are far ahead of the new stream's sequences, so they would never expire.
                 let can_rebuild = mismatch == Mismatch::IsGap && !notes.is_stream_unsuitable;
                 let stored = stored.filter(|head| !can_rebuild || head.end <= state.last + MAX_LEAD);
                 self.attach_record((stored, had_journal), &state, opening, &mut notes.record).await?
             } else {
                 let head = self.continue_or_begin(stored, &state, opening, mismatch).await?;
                 (notes.status, notes.planned_to) = (JournalStatus::On, head.reach());
-                // Leave the stream's messages to the background upkeep if they are many, or if this journal replaces a
-                // record-only one: no checkpoint may be due for a long time.
-                let is_left_to_upkeep = was_record || state.last > head.end + READ_AT_START;
+                // The messages after the journal's end are normally read back before the next checkpoint. Leave them to
+                // the background upkeep if they are so many that the checkpoint would be delayed, or if this journal
+                // replaces a record-only one, since no checkpoint may be due for a long time.
+                let is_left_to_upkeep = was_record_only || state.last > head.end + READ_AT_START;
                 let up_to = if is_left_to_upkeep { state.last } else { head.end };
                 (head, up_to)
             };
@@ -114,15 +117,19 @@ impl Recorder {
                 self.journal.change(JournalChange::IdRules(rules)).await?;
             }
             *written = Written { created: state.created, up_to };
-            let before = std::mem::replace(&mut *self.notes(), notes).status;
+            let previous_status = std::mem::replace(&mut *self.notes(), notes).status;
             self.is_attached.notify_one();
-            Ok(before)
+            Ok(previous_status)
         };
         let attached = attach.await;
         drop(written);
         match attached {
-            // Each kind of journal compares the stream in its own way.
-            Ok(before) if before != self.status() && [before, self.status()].contains(&JournalStatus::RecordOnly) => {
+            // The kind of journal has changed. Each kind compares the stream in its own way, so discard the last
+            // result.
+            Ok(previous_status)
+                if previous_status != self.status()
+                    && [previous_status, self.status()].contains(&JournalStatus::RecordOnly) =>
+            {
                 *self.compared.lock().await = None;
                 self.holes.send_replace(None);
                 Ok(())
@@ -132,7 +139,8 @@ impl Recorder {
         }
     }
 
-    /// Attaches a record-only journal. Returns its head, and the number after which new pages begin.
+    /// Attaches a record-only journal: continues the `stored` one if possible, or else begins a new one. Returns its
+    /// head, and the number after which new pages begin.
     async fn attach_record(
         &self,
         (stored, had_journal): (Option<Head>, bool),
@@ -140,7 +148,7 @@ impl Recorder {
         opening: Opening<'_>,
         pending: &mut PendingRecord,
     ) -> Result<(Head, u64), Fault> {
-        // Events were published while the journal was unavailable.
+        // Do not continue a journal that was unavailable: it lacks the events that were published meanwhile.
         if let Some(head) = stored.filter(|_| self.status() != JournalStatus::Unavailable)
             && let Some((head, last)) = self.continue_record(head, state, opening).await?
         {
@@ -178,7 +186,8 @@ impl Recorder {
                      {reach}"
                 )));
             }
-            // A new stream needs no refill if the journal has no event yet.
+            // A recreated stream can continue the journal without a refill if it is marked as the successor of the old
+            // one, and lacks none of the journal's sequences.
             let continues = relation == Relation::Same || relation == Relation::New && state.history == head.history;
             if continues && head.end <= state.last {
                 if head.created != state.created {
@@ -199,7 +208,8 @@ impl Recorder {
         (had_journal, is_takeover): (bool, bool),
     ) -> Result<Head, Fault> {
         let mut history = state.history.clone();
-        // The stream was created for a refill that will not happen, so its sequences will go to other events.
+        // The stream is marked as the successor of a lost one, in preparation for a refill. Remove that mark: a new
+        // journal means that the old sequences will go to other events.
         if had_journal && history != state.created {
             match self.stream.announce(None).await {
                 Ok(()) => history.clone_from(&state.created),

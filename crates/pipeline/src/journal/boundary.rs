@@ -39,7 +39,8 @@ pub struct Boundary {
     pub inherited: Option<InheritedSnapshot>,
 }
 
-/// The limit of each table that allows one. A key names the table and the columns, so it fits no other settings.
+/// The limit of each table that allows one. The key names the table and its columns, so a limit is not applied after
+/// those settings have changed.
 pub type TableLimits = BTreeMap<String, Limit>;
 
 /// The highest values in a table. Times are in microseconds since 1970.
@@ -76,7 +77,8 @@ pub struct InheritedSnapshot {
 pub struct Survey {
     /// The limits.
     pub limits: TableLimits,
-    /// A transaction that began when all writers of rows within the limits had ended. `None` if there are no rows.
+    /// The id of a transaction that began after all writers of rows within the limits had ended. A snapshot that shows
+    /// it also shows all those rows. `None` if there are no rows.
     pub witness: Option<u64>,
 }
 
@@ -108,7 +110,8 @@ impl Boundary {
         serde_json::json!(self).to_string()
     }
 
-    /// Returns whether a journal has no boundary yet, or keeps pages only for lack of a newer one.
+    /// Returns whether the boundary should be updated: there is none yet, or the floor has passed it, so that pages are
+    /// kept only because the boundary does not cover them.
     ///
     /// # Errors
     ///

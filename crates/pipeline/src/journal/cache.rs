@@ -56,14 +56,14 @@ pub struct Cache {
     shortfall: watch::Sender<Option<Shortfall>>,
     /// The last reader that began after older events were evicted.
     late_reader: watch::Sender<Option<LateReader>>,
-    /// NATS consumers created up to this time have found all events, or were already reported.
+    /// NATS consumers created up to this time need no warning: nothing was evicted yet, or they were already reported.
     clients_known_until: AtomicI64,
-    /// Whether a lasting fault was logged since the last eviction.
+    /// Whether a non-transient fault was logged since the last eviction.
     has_warned: AtomicBool,
     /// The embedded consumers that existed before the first eviction, or were reported since then.
     known_embedded: OnceLock<Mutex<BTreeSet<String>>>,
     /// The position from which the sink task first read the stream back.
-    first_from: OnceLock<Position>,
+    first_read_back_from: OnceLock<Position>,
 }
 
 /// The database behind a cache.
@@ -196,7 +196,7 @@ impl Cache {
             clients_known_until: AtomicI64::new(0),
             has_warned: AtomicBool::new(false),
             known_embedded: OnceLock::new(),
-            first_from: OnceLock::new(),
+            first_read_back_from: OnceLock::new(),
         }
     }
 
@@ -206,13 +206,13 @@ impl Cache {
         self.holder.subscribe()
     }
 
-    /// Returns a view of the evicted events that a reader cannot get.
+    /// Watches which evicted events an embedded consumer needs.
     #[must_use]
     pub fn shortfall(&self) -> watch::Receiver<Option<Shortfall>> {
         self.shortfall.subscribe()
     }
 
-    /// Returns a view of the last reader that has begun too late.
+    /// Watches which reader last started after older events had been evicted.
     #[must_use]
     pub fn late_reader(&self) -> watch::Receiver<Option<LateReader>> {
         self.late_reader.subscribe()
@@ -261,7 +261,7 @@ impl Cache {
     }
 
     /// Turns a non-transient fault into `None`, because letting the store grow is better than blocking events.
-    fn unless_lasting<T>(&self, result: Result<T, Fault>) -> Result<Option<T>, Fault> {
+    fn tolerate_permanent_fault<T>(&self, result: Result<T, Fault>) -> Result<Option<T>, Fault> {
         match result {
             Err(fault) if fault.action != Action::Retry => {
                 if !self.has_warned.swap(true, Ordering::Relaxed) {

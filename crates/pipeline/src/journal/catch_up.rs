@@ -13,8 +13,9 @@ use super::{Head, Journal, JournalChange, Mismatch, Opening, Recorder};
 use crate::StreamMark;
 
 impl Recorder {
-    /// Returns the journal and its head, if the stream has received all journaled events and all messages up to its
-    /// last `seen` state. The journal is then extended to the end of the stream.
+    /// Returns the journal and its head if a catch-up can rely on it, and extends it to the end of the stream. That
+    /// requires that the stream has received all journaled events, and all messages up to its last `seen` state.
+    /// `confirmed` is the position of the checkpoint.
     ///
     /// # Errors
     ///
@@ -27,20 +28,23 @@ impl Recorder {
         let Some(head) = unless_unavailable(self.journal.head().await)? else { return Ok(None) };
         let state = self.stream.state().await?;
         if head.is_record_only {
-            let is_of_stream = head.stream == state.name
+            let is_same_stream = head.stream == state.name
                 && (head.created == state.created || seen.is_some_and(|seen| seen.created == head.created));
             let last = last_row_entry(&*self.journal, &head).await?;
-            if !is_of_stream || head.lost_from.is_some() || !covers(&head, last.as_ref(), seen, confirmed) {
+            if !is_same_stream || head.lost_from.is_some() || !covers(&head, last.as_ref(), seen, confirmed) {
                 return Ok(None);
             }
             self.attach_to(Opening { known: seen, confirmed, ..Opening::default() }, Mismatch::IsAccepted).await?;
             return self.write_and_read_head(state.last).await;
         }
         let seen_last = seen.map_or(0, |seen| seen.last_sequence);
-        // Between the journal's end and the stream's beginning, neither would know the events.
-        let knows_all = head.end >= seen_last || state.first <= head.end + 1;
-        let has_all = state.unsuitable.is_none() && state.last >= head.end.max(seen_last);
-        if !knows_all || !has_all || compare(&*self.journal, &head, &*self.stream, &state).await? != Relation::Same {
+        // If the stream begins after the journal's end, the events in between are known to neither.
+        let are_all_events_known = head.end >= seen_last || state.first <= head.end + 1;
+        let has_stream_reached_end = state.unsuitable.is_none() && state.last >= head.end.max(seen_last);
+        if !are_all_events_known
+            || !has_stream_reached_end
+            || compare(&*self.journal, &head, &*self.stream, &state).await? != Relation::Same
+        {
             return Ok(None);
         }
         self.attach(Mismatch::IsAccepted).await?;
@@ -59,8 +63,8 @@ impl Recorder {
         Ok(self.journal.head().await?.map(|head| (&*self.journal, head)))
     }
 
-    /// Removes the boundary (the high watermark of published rows) for a catch-up that cannot use the journal.
-    /// Otherwise it would hide rows if the catch-up had to be repeated.
+    /// Removes the boundary (the high watermark of published rows) for a catch-up that cannot use the journal. If the
+    /// catch-up had to be repeated, the boundary would make it skip rows that are still missing.
     pub(crate) async fn remove_boundary(&self) -> Result<(), Fault> {
         match unless_unavailable(self.journal.boundary().await)? {
             Some(_) => self.journal.change(JournalChange::Boundary(None)).await,
@@ -72,10 +76,10 @@ impl Recorder {
     /// journal.
     ///
     /// The last plan (entries written ahead of sending) is kept. If a pass could not save its end, only that plan would
-    /// reveal a loss of its events.
+    /// reveal a loss of its events. `before` and `now` are the stream's states before and after the catch-up.
     pub(crate) async fn finish_catch_up(&self, before: Option<&StreamMark>, now: &StreamMark) -> Result<(), Fault> {
         let is_takeover = now.event.is_none() && before.is_none_or(|before| before.event.is_none());
-        // No event of the passes is sent again.
+        // The source never resends the events of a catch-up, so all positions count as confirmed.
         let opening = Opening { has_lanes: None, known: before, confirmed: Lsn(u64::MAX), is_takeover };
         self.attach_to(opening, Mismatch::IsAccepted).await?;
         self.write_up_to(now.last_sequence).await

@@ -8,7 +8,7 @@ use super::{Head, Journal, JournalEntry, JournalPage, JournaledStream, StreamSta
 use crate::error::JOURNAL;
 
 /// How many sequences before the stream's end are searched for an event of the journal.
-const SEARCHED: u64 = 100_000;
+const MAX_SEARCHED_SEQUENCES: u64 = 100_000;
 
 /// How a stream relates to a journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,7 +21,8 @@ pub(super) enum Relation {
     Other,
 }
 
-/// Compares the last event that both should have. Events are stored in order, so that one decides.
+/// Determines how a stream relates to the journal, by comparing the last event that both should have. Events are stored
+/// in order, so if that one matches, the earlier ones do, too.
 pub(super) async fn compare(
     journal: &dyn Journal,
     head: &Head,
@@ -42,17 +43,18 @@ pub(super) async fn compare(
     Ok(match state.created == head.created {
         true => Relation::Same,
         false if state.is_empty() && state.last < head.floor => Relation::New,
-        // The stream was created to restore a lost one. That left the last sequence empty, or its messages expired.
+        // The stream was recreated by a refill of this journal. No event could be compared because the refill left the
+        // last sequence empty, or its messages have expired.
         false if state.history == head.history => Relation::Same,
         false => Relation::Other,
     })
 }
 
-/// Reads a message of the stream whose state was read before.
+/// Reads the message at a sequence: `None` if there is none, and `Some(None)` if it is no event of a relay.
 ///
 /// # Errors
 ///
-/// The stream has lost the message since then. That must not count as a message that somebody has deleted.
+/// The stream has lost the message since `state` was read. That must not be mistaken for a deliberate deletion.
 async fn entry_at(
     stream: &dyn JournaledStream,
     state: &StreamState,
@@ -69,7 +71,7 @@ async fn entry_at(
 /// Finds the last entry at or before a sequence.
 async fn last_entry(journal: &dyn Journal, head: &Head, up_to: u64) -> Result<Option<JournalEntry>, Fault> {
     let mut before = up_to;
-    while before >= head.floor.max(up_to.saturating_sub(SEARCHED)) {
+    while before >= head.floor.max(up_to.saturating_sub(MAX_SEARCHED_SEQUENCES)) {
         let Some(page) = journal.pages(before, 0).await?.pop().filter(|page| page.first() <= before) else { break };
         let found = page.entries().unwrap_or_default().into_iter().rfind(|entry| entry.sequence <= before);
         if found.is_some() {

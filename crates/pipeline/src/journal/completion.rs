@@ -11,8 +11,8 @@ use super::comparison::{Relation, compare};
 use super::recorder::PAGE;
 use super::{Journal, JournaledStream, OutboxRows, PageSource, PageWriter};
 
-/// Journals the stream's events after the end of the journal, up to the first one that the database has lost. The
-/// stream is in commit order, so the database has no effect of any later event. No relay may publish meanwhile.
+/// Journals the stream's events after the end of the journal, up to the first one whose row the database has lost. The
+/// stream is in commit order, so the database has lost all later events, too. No relay may publish meanwhile.
 ///
 /// # Errors
 ///
@@ -32,10 +32,10 @@ pub async fn complete(
     for first in (head.end + 1..=state.last).step_by(PAGE as usize) {
         let last = state.last.min(first + PAGE - 1);
         let (entries, row_times): (Vec<_>, Vec<_>) = stream.entries(first..=last).await?.into_iter().unzip();
-        let with_row = rows.exist(&entries).await?.into_iter().take_while(|exists| *exists).count();
+        let count_with_row = rows.exist(&entries).await?.into_iter().take_while(|exists| *exists).count();
         let mut writer = PageWriter::new(first, PageSource::ReadBack);
-        entries.iter().zip(row_times).take(with_row).for_each(|(entry, row_time)| writer.push(entry, row_time));
-        let page = writer.finish(entries.get(with_row).map_or(last, |lost| lost.sequence - 1));
+        entries.iter().zip(row_times).take(count_with_row).for_each(|(entry, row_time)| writer.push(entry, row_time));
+        let page = writer.finish(entries.get(count_with_row).map_or(last, |lost| lost.sequence - 1));
         if page.range.is_empty() || !journal.add(&page, &head.created).await? || page.last() < last {
             break;
         }

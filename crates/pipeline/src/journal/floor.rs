@@ -14,7 +14,8 @@ use super::{Head, Journal, JournalChange};
 /// How many bytes of pages are read at once.
 pub(super) const READ_BYTES: usize = 256 * 1024;
 
-/// Returns how many bytes of pages to read now. Most searches end after a few pages, so the reads grow from 0.
+/// Returns how many bytes of pages to read now, and raises `bytes` for the next call. Most searches end after a few
+/// pages, so a caller starts with 0, which reads one page.
 pub(super) fn next_read_size(bytes: &mut usize) -> usize {
     let next = (*bytes * 4).clamp(2048, READ_BYTES);
     std::mem::replace(bytes, next)
@@ -27,7 +28,8 @@ pub(super) async fn raise_floor(journal: &dyn Journal, floor: u64) -> Result<(),
     journal.change(JournalChange::RaiseFloor(floor, below.map(|entry| entry.stored_at))).await
 }
 
-/// Returns the sequence after the last event that was first stored longer ago than `age`, or the floor.
+/// Returns the first sequence that has not expired: the one after the leading events that were stored longer ago than
+/// `age`. If there are none, that is the floor.
 pub(super) async fn first_younger(
     journal: &dyn Journal,
     head: &Head,

@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{EventIds, OutboxOptions};
 
-/// For each configured table, how its ids were made. `None` if the relay did not read it then.
+/// For each configured table, how its event ids were derived. `None` if the table was not configured at that time.
 pub type TableIds = Vec<Option<EventIds>>;
 
-/// How the ids of rows became the ids of events, up to the next rule. The journal stores the member names.
+/// How row ids were turned into event ids, from one sequence up to the next rule. The field names are a stored format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub struct IdRule {
     /// The first sequence to which it applies.
@@ -34,8 +34,8 @@ impl IdRule {
     pub fn for_tables(&self, outbox: &OutboxOptions) -> TableIds {
         let names: Vec<String> = outbox.tables.iter().map(ToString::to_string).collect();
         // If one table has appeared and another has disappeared, assume a rename.
-        let mut renamed = self.tables.iter().filter(|(name, _)| !names.contains(name)).map(|(_, ids)| ids);
-        names.iter().map(|name| self.tables.get(name).or_else(|| renamed.next()).cloned()).collect()
+        let mut removed_tables = self.tables.iter().filter(|(name, _)| !names.contains(name)).map(|(_, ids)| ids);
+        names.iter().map(|name| self.tables.get(name).or_else(|| removed_tables.next()).cloned()).collect()
     }
 
     /// Returns `rules` with this rule in effect from a sequence on; `None` if it already is.

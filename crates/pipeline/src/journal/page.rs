@@ -23,7 +23,7 @@ use crate::{DeadLetterState, OutboundMessage};
 // The flags of an entry, as in the table above.
 const UUID: u8 = 1;
 const NUMBER: u8 = 2;
-const AFTER_EMPTY: u8 = 1 << 4;
+const AFTER_SKIPPED_SEQUENCES: u8 = 1 << 4;
 const OTHER_TRANSACTION: u8 = 1 << 5;
 const OTHER_HISTORY: u8 = 1 << 6;
 const OTHER_TIME: u8 = 1 << 7;
@@ -90,7 +90,8 @@ impl JournalEntry {
         Self { sequence, id: message.id.clone(), position, commit_time, stored_at, origin, shape: shape(message) }
     }
 
-    /// Returns whether both are about the same event. After a failover, a slot sends an event with another timeline.
+    /// Returns whether both entries describe the same event. The timeline is ignored, because a slot resends an event
+    /// with the new timeline after a failover.
     pub(crate) fn is_same_event(&self, other: &Self) -> bool {
         let identity = |entry: &Self| (entry.position.commit_lsn, entry.position.ordinal);
         self.id == other.id && identity(self) == identity(other)
@@ -219,16 +220,16 @@ impl PageWriter {
     /// Adds an entry after the last one. `row_time` is when its row was written, if it was published from the table.
     pub fn push(&mut self, entry: &JournalEntry, row_time: Option<Timestamp>) {
         let JournalEntry { sequence, position, commit_time, stored_at, .. } = *entry;
-        let empty = sequence - self.page.last() - 1;
+        let skipped_sequences = sequence - self.page.last() - 1;
         let is_next = (position.commit_lsn, position.ordinal, commit_time)
             == (self.position.commit_lsn, self.position.ordinal.wrapping_add(1), self.commit_time);
         let before = self.page.stored_at.unwrap_or_default();
         let bytes = &mut self.page.bytes;
         let (at, mut flags) = (bytes.len(), (entry.origin as u8) << 2);
         bytes.push(0);
-        if empty > 0 {
-            flags |= AFTER_EMPTY;
-            put(bytes, empty);
+        if skipped_sequences > 0 {
+            flags |= AFTER_SKIPPED_SEQUENCES;
+            put(bytes, skipped_sequences);
         }
         if !is_next {
             flags |= OTHER_TRANSACTION;
@@ -278,7 +279,7 @@ fn put_difference(bytes: &mut Vec<u8>, value: i64, before: i64) {
     put(bytes, ((difference << 1) ^ (difference >> 63)).cast_unsigned());
 }
 
-/// Writes an id in the shortest form from which exactly the same text can be made, and returns that form.
+/// Appends an id in the shortest form from which exactly the same text can be rebuilt. Returns the flag of that form.
 fn put_id(bytes: &mut Vec<u8>, id: &str) -> u8 {
     if let Some(uuid) = uuid(id) {
         bytes.extend_from_slice(&uuid.to_be_bytes());
@@ -311,10 +312,11 @@ pub(crate) fn uuid(id: &str) -> Option<u128> {
 struct Input<'a>(&'a [u8]);
 
 impl Input<'_> {
+    /// Decodes the next entry, whose fields are stored as differences from the entry `before` it.
     fn entry(&mut self, before: &JournalEntry) -> Option<JournalEntry> {
         let flags = self.byte()?;
         let has = |flag: u8| flags & flag != 0;
-        let empty = if has(AFTER_EMPTY) { self.number()? } else { 0 };
+        let skipped_sequences = if has(AFTER_SKIPPED_SEQUENCES) { self.number()? } else { 0 };
         let mut position = Position { ordinal: before.position.ordinal.wrapping_add(1), ..before.position };
         let mut commit_time = before.commit_time;
         if has(OTHER_TRANSACTION) {
@@ -327,7 +329,7 @@ impl Input<'_> {
         }
         let stored_at = if has(OTHER_TIME) { Timestamp(self.after(before.stored_at.0)?) } else { before.stored_at };
         let origin = *[EntryOrigin::Row, EntryOrigin::Retried, EntryOrigin::Parked].get(usize::from(flags >> 2 & 3))?;
-        let sequence = before.sequence.checked_add(empty)?.checked_add(1)?;
+        let sequence = before.sequence.checked_add(skipped_sequences)?.checked_add(1)?;
         Some(JournalEntry {
             sequence,
             id: self.id(flags & 3)?,
@@ -342,7 +344,7 @@ impl Input<'_> {
     fn id(&mut self, form: u8) -> Option<ByteString> {
         match form {
             UUID => {
-                // Without `format!`, which would take most of the time of a search in the journal.
+                // Formatted by hand, because `format!` would take most of the time of a search in the journal.
                 let (mut text, digits) = ([b'-'; 36], b"0123456789abcdef");
                 for (byte, at) in
                     self.bytes(16)?.iter().zip([0, 2, 4, 6, 9, 11, 14, 16, 19, 21, 24, 26, 28, 30, 32, 34])
@@ -359,12 +361,13 @@ impl Input<'_> {
         }
     }
 
-    /// Reads a difference, and adds it to the value before.
+    /// Reads a difference in zigzag form, and adds it to the previous value.
     fn after(&mut self, before: i64) -> Option<i64> {
         let number = self.number()?;
         Some(before.wrapping_add((number >> 1).cast_signed() ^ -(number & 1).cast_signed()))
     }
 
+    /// Reads a number in LEB128.
     fn number(&mut self) -> Option<u64> {
         let mut number = 0;
         for shift in (0..64).step_by(7) {

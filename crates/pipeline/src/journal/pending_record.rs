@@ -10,7 +10,7 @@ use super::{EntryOrigin, JournalEntry, JournalPage, PageWriter};
 pub(super) struct PendingRecord {
     /// Pages that are numbered from 1, each with the stream's last sequence at the time of its last entry.
     pub(super) pages: VecDeque<(PageWriter, u64)>,
-    /// How many of the first pages are being written, and must not grow.
+    /// How many of the first pages are full or being written, and take no more entries.
     pub(super) sealed: usize,
     /// The last stored entry when the relay started. The source may resend the events up to this one.
     stored_last: Option<JournalEntry>,
@@ -28,8 +28,8 @@ impl PendingRecord {
         self.pages.iter().map(|(writer, _)| writer.page())
     }
 
-    /// Returns whether the stored record has this event already. The time tells a repeated event from a new one in a
-    /// restored cluster, whose positions are lower again.
+    /// Returns whether the stored journal already has this event, because the source has only resent it. The commit
+    /// time is compared, too: a restored cluster reuses earlier positions for new events.
     pub(super) fn is_stored(&self, entry: &JournalEntry) -> bool {
         self.stored_last.as_ref().is_some_and(|last| {
             entry.origin == EntryOrigin::Row

@@ -28,7 +28,7 @@ pub(super) enum RefillStep {
 /// Why the publisher has ended before the last step.
 #[derive(Debug)]
 pub(super) enum Interruption {
-    /// A message was rejected for good, was a duplicate, or got another sequence.
+    /// A message was permanently rejected, was a duplicate, or got an unexpected sequence.
     NotStored,
     /// The message of this sequence exceeds the stream's limit.
     TooLarge(u64, Box<Fault>),
@@ -42,7 +42,8 @@ impl From<Fault> for Interruption {
     }
 }
 
-/// Opens the stream without reading anything back: the sequences show how far a refill has come.
+/// Opens the stream without reading anything back. A refill needs only the stream's last sequence to know where to
+/// continue.
 pub(super) async fn open(sink: &mut impl Sink) -> Result<Opened, Fault> {
     sink.open(&Position { commit_lsn: Lsn(u64::MAX), ..Position::default() }, None).await
 }
@@ -69,7 +70,7 @@ pub(super) struct RefillPublisher<'a, K> {
 /// The messages in flight since the sink was last opened. Their tokens count from 0.
 struct Generation {
     /// The sequence before that of token 0.
-    base: u64,
+    base_sequence: u64,
     max_in_flight: usize,
     /// The size of each message in flight.
     sizes: VecDeque<usize>,
@@ -97,7 +98,7 @@ impl<'a, K: Sink> RefillPublisher<'a, K> {
                 biased;
                 next = steps.recv() => next,
                 ack = self.sink.ack(), if self.in_flight() > 0 => {
-                    self.acknowledged(ack.map_err(|rejection| rejection.fault)?)?;
+                    self.handle_ack(ack.map_err(|rejection| rejection.fault)?)?;
                     continue;
                 }
             };
@@ -127,14 +128,14 @@ impl<'a, K: Sink> RefillPublisher<'a, K> {
             self.wait_for_ack().await?;
         }
         let Some(generation) = &mut self.generation else { return Ok(()) };
-        let token = self.reached - generation.base + generation.sizes.len() as u64;
+        let token = self.reached - generation.base_sequence + generation.sizes.len() as u64;
         match self.sink.send(token, message, Placement::ALONE).await {
-            // A message that was just within the size limit must not be lost because of one more header.
+            // The refill adds a header, which can push a message over the size limit. Retry without that header.
             Err(fault) if fault.action == Action::DeadLetter => {
                 let headers = message.headers.iter().filter(|(name, _)| *name != headers::FIRST_STORED).collect();
                 let shorter = Arc::new(OutboundMessage { headers, ..OutboundMessage::clone(message) });
                 let sent = self.sink.send(token, &shorter, Placement::ALONE).await;
-                sent.map_err(|fault| refused(generation.base + token + 1, message, fault))?;
+                sent.map_err(|fault| interruption_for_unsent(generation.base_sequence + token + 1, message, fault))?;
             }
             sent => sent?,
         }
@@ -144,17 +145,20 @@ impl<'a, K: Sink> RefillPublisher<'a, K> {
         Ok(())
     }
 
+    /// Opens the sink. Fails if the stream does not end at the expected sequence, or the mode cannot keep the order.
     async fn open(&mut self) -> Result<(), Interruption> {
         let Opened { last_sequence, max_in_flight, mode, .. } = open(self.sink).await?;
         if last_sequence != self.reached || mode == PublisherMode::Lanes {
             return Err(Interruption::NotStored);
         }
         let max_in_flight = max_in_flight.max(1);
-        self.generation = Some(Generation { base: last_sequence, max_in_flight, sizes: VecDeque::new(), bytes: 0 });
+        self.generation =
+            Some(Generation { base_sequence: last_sequence, max_in_flight, sizes: VecDeque::new(), bytes: 0 });
         Ok(())
     }
 
-    /// Skips these sequences, after all earlier messages are acknowledged.
+    /// Leaves these sequences empty, after all earlier messages are acknowledged. `missing` is how many of them had a
+    /// message that was lost, not deleted.
     async fn leave_empty(&mut self, range: RangeInclusive<u64>, missing: u64) -> Result<(), Interruption> {
         self.drain().await?;
         self.generation = None;
@@ -185,17 +189,17 @@ impl<'a, K: Sink> RefillPublisher<'a, K> {
     async fn wait_for_ack(&mut self) -> Result<(), Interruption> {
         self.sink.flush().await?;
         let ack = self.sink.ack().await.map_err(|rejection| rejection.fault)?;
-        self.acknowledged(ack)
+        self.handle_ack(ack)
     }
 
     /// Counts the messages up to this acknowledgement as stored. Fails if it has an unexpected sequence.
-    fn acknowledged(&mut self, ack: Ack) -> Result<(), Interruption> {
+    fn handle_ack(&mut self, ack: Ack) -> Result<(), Interruption> {
         let Some(generation) = &mut self.generation else { return Ok(()) };
-        // A running batch reports its progress with the sequence that the stream had before it.
+        // Ignore the progress report of a batch that is still running: it repeats the sequence from before the batch.
         if !ack.duplicate && ack.sequence <= self.reached {
             return Ok(());
         }
-        if ack.duplicate || ack.sequence != generation.base + ack.token + 1 {
+        if ack.duplicate || ack.sequence != generation.base_sequence + ack.token + 1 {
             return Err(Interruption::NotStored);
         }
         for _ in self.reached..ack.sequence {
@@ -211,8 +215,8 @@ impl<'a, K: Sink> RefillPublisher<'a, K> {
     }
 }
 
-/// Explains why the sink rejected a message without sending it.
-fn refused(sequence: u64, message: &OutboundMessage, cause: Fault) -> Interruption {
+/// Converts the fault of a message that the sink would not send: a permanent rejection means that it is too large.
+fn interruption_for_unsent(sequence: u64, message: &OutboundMessage, cause: Fault) -> Interruption {
     if cause.action != Action::DeadLetter {
         return Interruption::Fault(cause);
     }

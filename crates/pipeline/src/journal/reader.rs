@@ -18,8 +18,8 @@ const STREAM_STEP: u64 = 8192;
 
 /// Reads the events of a range of sequences, in the stream's order and in bounded memory.
 ///
-/// It also returns the events whose messages were [deleted](super::Head::deleted), since a replay repairs that. No call
-/// may be cancelled.
+/// It also returns the events whose messages were [deleted](super::Head::deleted) from the stream, so that a replay can
+/// publish them again. Its methods are not cancel-safe.
 #[derive(Debug)]
 pub struct JournalReader<'a> {
     journal: &'a dyn Journal,
@@ -93,7 +93,7 @@ impl<'a> JournalReader<'a> {
         if range.is_empty() {
             return Ok(None);
         }
-        // A reader of a few sequences needs only a few pages. An entry has fewer bytes than this, unless its id is
+        // Read only as many pages as the range needs, at 64 bytes per sequence. An entry is smaller, unless its id is
         // long.
         let bytes = usize::try_from((self.last - self.next).saturating_mul(64)).unwrap_or(usize::MAX);
         let (mut pages, mut entries) = (self.journal.pages(self.next, bytes.min(PAGE_BYTES)).await?, Vec::new());
@@ -116,7 +116,7 @@ impl<'a> JournalReader<'a> {
             // Read from the stream to the end of the damaged page, or to the beginning of the next page.
             let damaged = pages.first().filter(|page| page.first() <= self.next).map(|page| page.last());
             let end = damaged.or_else(|| pages.first().map(|page| page.first() - 1));
-            entries = self.without_page(stream, end.unwrap_or(u64::MAX).min(self.last)).await?;
+            entries = self.read_from_stream(stream, end.unwrap_or(u64::MAX).min(self.last)).await?;
         }
         // An entry without an id is an event of another relay.
         entries.retain(|entry| !entry.id.is_empty());
@@ -129,7 +129,7 @@ impl<'a> JournalReader<'a> {
         (self.next - 1).min(self.last)
     }
 
-    /// Returns how the entry became known that was returned last.
+    /// Returns whether the entry that was returned last comes from a page of sent messages, or from a read-back.
     pub(super) fn source(&self, entry: &JournalEntry) -> PageSource {
         if sequences::contains(&self.read_back, entry.sequence) { PageSource::ReadBack } else { PageSource::Sent }
     }
@@ -140,8 +140,9 @@ impl<'a> JournalReader<'a> {
         self.unknown
     }
 
-    /// Reads the next sequences from the stream, at most up to `last`.
-    async fn without_page(
+    /// Reads the next sequences from the stream, at most up to `last`, because the journal has no page for them.
+    /// Without a stream, they count as unknown.
+    async fn read_from_stream(
         &mut self,
         stream: Option<&dyn JournaledStream>,
         last: u64,
@@ -153,11 +154,11 @@ impl<'a> JournalReader<'a> {
         };
         let last = last.min(first + STREAM_STEP - 1);
         let entries = stream.entries(first..=last).await?;
-        // Afterwards, so that a message that has expired meanwhile is not overlooked.
+        // Read the state after the messages, so that one that has expired meanwhile counts as unknown.
         let state = stream.state().await?;
-        let begins = entries.first().map_or(state.first, |(entry, _)| entry.sequence.min(state.first));
+        let first_covered = entries.first().map_or(state.first, |(entry, _)| entry.sequence.min(state.first));
         // The stream still covers this many of the sequences. The others count as unknown.
-        let in_stream = (last.min(state.last) + 1).saturating_sub(first.max(begins));
+        let in_stream = (last.min(state.last) + 1).saturating_sub(first.max(first_covered));
         (self.next, self.unknown) = (last + 1, self.unknown + last + 1 - first - in_stream);
         Ok(entries.into_iter().map(|(entry, _)| entry).collect())
     }

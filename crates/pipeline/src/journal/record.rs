@@ -33,7 +33,8 @@ use crate::{StoredEvent, StreamMark};
 const CONSUMED_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 
 impl Recorder {
-    /// Adds stored events to the record, in commit order. `stream` is the last known state of the stream.
+    /// Adds stored events to the record, in commit order. An event of a catch-up comes with the time of its row.
+    /// `stream` is the last known state of the stream.
     pub(crate) fn record(&self, entries: impl Iterator<Item = (JournalEntry, Option<Timestamp>)>, stream: &StreamMark) {
         let pending = &mut self.notes().record;
         pending.last_event = stream.event.map(|event| event.sequence);
@@ -55,8 +56,8 @@ impl Recorder {
         }
     }
 
-    /// Returns whether the relay must wait for the database before it publishes more. Entries cannot be dropped and
-    /// read from the stream later.
+    /// Returns whether the buffer is full, so that the relay must wait for the database before it publishes more.
+    /// Unlike a normal journal, a record cannot drop entries and read them from the stream later.
     pub(crate) fn is_backlogged(&self) -> bool {
         self.notes().record.pages.len() >= NOTED_PAGES
     }
@@ -100,6 +101,7 @@ impl Recorder {
             };
             let found = self.journal.pages(first, 0).await?.pop();
             written.up_to = head.end;
+            // If the stored page is this one, only the response was lost. Otherwise try again after the new end.
             if entries > 0 && found.is_some_and(|found| found.bytes == page.bytes) {
                 break;
             }
@@ -119,7 +121,8 @@ impl Recorder {
         state: &StreamState,
         Opening { known, confirmed, .. }: Opening<'_>,
     ) -> Result<Option<(Head, Option<JournalEntry>)>, Fault> {
-        // Older servers change the creation time of an edited stream, and the caller has ruled out a loss.
+        // Accept both the known creation time and the current one. Older servers change it when a stream is edited, and
+        // the caller has already ruled out that the stream was lost.
         let created = known.map_or(&state.created, |known| &known.created);
         if head.stream != state.name || ![created, &state.created].contains(&&head.created) {
             return Ok(None);
@@ -160,9 +163,9 @@ impl Recorder {
             lost_last_event(&*self.journal, &head, (&*self.stream, &state), last, now).await?.map_or(Ok(()), Err)?;
         }
         let lacks_last_event = self.lacks_last_event(&state).await?;
-        let witness = witness(&state, lacks_last_event);
-        if head.servers.as_ref() != Some(&witness) && self.stream.state().await?.servers == state.servers {
-            self.journal.change(JournalChange::Holes(witness, Vec::new())).await?;
+        let servers = servers_to_store(&state, lacks_last_event);
+        if head.servers.as_ref() != Some(&servers) && self.stream.state().await?.servers == state.servers {
+            self.journal.change(JournalChange::Holes(servers, Vec::new())).await?;
         }
         *compared = Some(Compared { lacks_last_event, ..Compared::new(state) });
         Ok(())
@@ -178,14 +181,16 @@ impl Recorder {
     /// Removes the expired entries, and records whether the last event was deleted on purpose.
     pub(super) async fn maintain_record(&self, state: &StreamState, now: Timestamp) -> Result<(), Fault> {
         let mut compared = self.compared.lock().await;
-        // After a restart of NATS, the sink task checks the stream first.
-        let Some(seen) = compared.as_mut().filter(|seen| seen.state.servers == state.servers) else { return Ok(()) };
+        // If NATS has restarted since the last comparison, wait until the sink task has checked the stream for losses.
+        let Some(previous) = compared.as_mut().filter(|previous| previous.state.servers == state.servers) else {
+            return Ok(());
+        };
         // A work queue changes with each consumed message, but its entries expire by age alone.
         let has_changed = match state.removes_consumed {
-            true => state.last != seen.state.last,
-            false => (state.first, state.deleted) != (seen.state.first, seen.state.deleted),
+            true => state.last != previous.state.last,
+            false => (state.first, state.deleted) != (previous.state.first, previous.state.deleted),
         };
-        let may_have_new_event = seen.lacks_last_event && state.last != seen.state.last;
+        let may_have_new_event = previous.lacks_last_event && state.last != previous.state.last;
         if !has_changed && !may_have_new_event {
             return Ok(());
         }
@@ -195,11 +200,11 @@ impl Recorder {
             raise_floor(&*self.journal, floor).await?;
         }
         let lacks_last_event = self.lacks_last_event(state).await?;
-        if lacks_last_event != seen.lacks_last_event && self.stream.state().await?.servers == state.servers {
-            self.journal.change(JournalChange::Holes(witness(state, lacks_last_event), Vec::new())).await?;
-            seen.lacks_last_event = lacks_last_event;
+        if lacks_last_event != previous.lacks_last_event && self.stream.state().await?.servers == state.servers {
+            self.journal.change(JournalChange::Holes(servers_to_store(state, lacks_last_event), Vec::new())).await?;
+            previous.lacks_last_event = lacks_last_event;
         }
-        seen.state = state.clone();
+        previous.state = state.clone();
         Ok(())
     }
 
@@ -208,15 +213,15 @@ impl Recorder {
         if state.removes_consumed {
             return first_younger(&*self.journal, head, CONSUMED_RETENTION, now).await;
         }
-        // The stream has none of the messages of the earlier pages.
+        // Keep the page that contains the stream's first sequence. All messages of earlier pages have been removed.
         let page = self.journal.pages(state.first, 0).await?.pop();
         Ok(page.map_or(head.end + 1, |page| page.first()).min(state.first))
     }
 }
 
-/// Returns the value for [`Head::servers`]: the current run of NATS if the stream has the last event. An empty text
-/// means that the event was already gone, so that its absence after a restart is no loss.
-fn witness(state: &StreamState, lacks_last_event: bool) -> String {
+/// Returns the value to store in [`Head::servers`]. It identifies the current run of NATS if the stream has the relay's
+/// last event. Otherwise it is empty, so that the event's absence after a restart is not mistaken for a loss.
+fn servers_to_store(state: &StreamState, lacks_last_event: bool) -> String {
     if lacks_last_event { String::new() } else { state.servers.clone() }
 }
 
@@ -230,8 +235,8 @@ pub(super) fn empty_page(first: u64, last: u64) -> JournalPage {
 /// which the source sends events again.
 pub(super) fn covers(head: &Head, last: Option<&JournalEntry>, known: Option<&StreamMark>, confirmed: Lsn) -> bool {
     let Some((known, event)) = known.and_then(|known| Some((known, known.event?))) else { return true };
-    // If the numbers of a record are ahead of the sequences, only the positions can be compared. An event that has
-    // overtaken an earlier one is neither confirmed nor recorded yet.
+    // If the entry numbers of a record are ahead of the sequences, compare positions instead. Only a confirmed event
+    // must be in the record: in `lanes` mode, one that has overtaken an earlier event is not recorded yet.
     let is_missing = |last: &JournalEntry| {
         event.position.commit_lsn < confirmed
             && last.position.history == event.position.history
@@ -257,8 +262,8 @@ pub(super) async fn last_row_entry(journal: &dyn Journal, head: &Head) -> Result
     Ok(None)
 }
 
-/// Returns the gap if a restart of NATS has taken the relay's `last` event from the stream. After a power cut, the
-/// stream can keep its last sequence, so the checkpoint alone does not show that loss.
+/// Returns a gap if the stream has lost the relay's `last` event in a restart of NATS. After a power cut, the stream
+/// can keep its last sequence, so comparing it with the checkpoint does not show that loss.
 pub(super) async fn lost_last_event(
     journal: &dyn Journal,
     head: &Head,

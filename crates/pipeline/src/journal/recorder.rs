@@ -50,6 +50,7 @@ pub struct Recorder {
     pub(super) is_attached: Notify,
     /// The holes: messages that NATS has lost in the middle of the stream.
     pub(super) holes: watch::Sender<Option<Holes>>,
+    /// The result of the last comparison with the stream; `None` before the first.
     pub(super) compared: tokio::sync::Mutex<Option<Compared>>,
     /// The current settings for deriving event ids from row ids.
     pub(super) id_rule: Option<IdRule>,
@@ -59,7 +60,8 @@ pub struct Recorder {
     pub(super) cache: Option<Cache>,
 }
 
-/// The result of the last comparison of stream and journal. While the stream is unchanged, the database is not queried.
+/// The result of the last comparison of stream and journal. It is kept so that the database need not be queried while
+/// the stream is unchanged.
 #[derive(Debug)]
 pub(super) struct Compared {
     pub(super) state: StreamState,
@@ -224,7 +226,8 @@ impl Recorder {
         self.checkpointed.store(sequence, Ordering::Relaxed);
     }
 
-    /// Returns the sequence after which only the source can bring a lost event back.
+    /// Returns the last sequence that the journal or the checkpoint covers. If an event after it is lost, only the
+    /// source can bring it back.
     pub(super) async fn recorded_to(&self) -> u64 {
         self.written_up_to().await.max(self.checkpointed.load(Ordering::Relaxed))
     }
@@ -262,7 +265,7 @@ impl Recorder {
             let full = {
                 let notes = self.notes();
                 let last = notes.pages.iter().map(PageWriter::page).rfind(|page| is_full(page)).map(JournalPage::last);
-                // Each write of a record includes all its pending pages.
+                // A record-only journal needs no sequence, since each write includes all its pending pages.
                 last.or(notes.record.pages().any(is_full).then_some(0))
             };
             match full {
@@ -312,7 +315,7 @@ impl Recorder {
     /// Writes the next page toward the sequence `wanted`: from the notes if they have it, or else from the stream.
     async fn write_page(&self, written: &mut Written, wanted: u64) -> Result<(), Fault> {
         let next = written.up_to + 1;
-        let (is_added, last) = match self.noted_page(next, wanted) {
+        let (is_added, last) = match self.buffered_page(next, wanted) {
             Ok(page) => (self.journal.add(&page, &written.created).await?, page.last()),
             Err(last) => (self.add_from_stream(next..=last, &written.created).await?, last),
         };
@@ -329,20 +332,20 @@ impl Recorder {
         Ok(())
     }
 
-    /// Returns the noted page that begins at a sequence. If there is none, the error is the last sequence to read from
-    /// the stream instead.
-    fn noted_page(&self, first: u64, wanted: u64) -> Result<JournalPage, u64> {
+    /// Returns the buffered page that begins at `first`. If there is none, `Err` holds the last sequence to read from
+    /// the stream instead. `wanted` is the sequence up to which the caller wants to write.
+    fn buffered_page(&self, first: u64, wanted: u64) -> Result<JournalPage, u64> {
         let mut notes = self.notes();
         notes.pages.retain(|writer| writer.page().first() >= first);
         let Some(page) = notes.pages.front().map(PageWriter::page).filter(|page| page.first() == first).cloned() else {
-            // With another publisher, few acknowledgements are consecutive. One long read is better than many short
-            // ones.
+            // Read the stream up to the next long buffered page, and ignore short ones. With another publisher, there
+            // are many short pages, and one long read is faster than a read for each space between them.
             let is_long = |page: &&JournalPage| is_full(page) || page.last() >= wanted;
-            let next_noted =
+            let next_buffered =
                 notes.pages.iter().map(PageWriter::page).find(is_long).map_or(u64::MAX, JournalPage::first);
-            return Err(wanted.min(next_noted - 1).min(first + PAGE - 1));
+            return Err(wanted.min(next_buffered - 1).min(first + PAGE - 1));
         };
-        // The page stays until it is written, but must not grow meanwhile.
+        // The page stays buffered until it is written. Begin a new one, so that it does not grow meanwhile.
         if notes.pages.len() == 1 {
             notes.pages.push_back(PageWriter::new(page.last() + 1, PageSource::Sent));
         }
@@ -367,8 +370,8 @@ impl Recorder {
         let mut writer = PageWriter::new(*range.start(), PageSource::ReadBack);
         events.iter().for_each(|(entry, row_time)| writer.push(entry, *row_time));
         let is_added = self.journal.add(&writer.finish(*range.end()), created).await?;
-        // Write this after the page, which reserves these sequences. Without it, a refill needs the operator's
-        // approval.
+        // Record which sequences held replayed copies, after the page has reserved them. Without this record, a refill
+        // would count them as lost events, and need the operator's approval.
         if is_added && !copies.is_empty() {
             let mut by_replay = Copies::new();
             for (sequence, replay) in copies {
@@ -393,8 +396,8 @@ impl Recorder {
         std::mem::take(&mut self.notes().has_new_copies)
     }
 
-    /// Writes the journal up to the stream's last sequence, and then the entries of the next messages, if there are
-    /// any.
+    /// Writes the journal up to `last`, the stream's last sequence. Then replaces the stored plan: the entries of the
+    /// messages that are about to be sent. `None` removes it.
     pub(crate) async fn plan(&self, last: u64, plan: Option<JournalPage>) -> Result<(), Fault> {
         self.write_up_to(last).await?;
         if self.status() != JournalStatus::On {

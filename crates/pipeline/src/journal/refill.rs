@@ -155,8 +155,8 @@ impl fmt::Display for RefillBlockReason {
 }
 
 impl<K: Sink, O: Originals> Refill<'_, K, O> {
-    /// Refills the stream, and begins again after a rejected message. A [`RefillBlockReason`] may come after some
-    /// messages were stored.
+    /// Refills the stream, and begins again after a rejected message. The inner error says why the refill cannot reach
+    /// the checkpoint; some messages may have been stored by then.
     ///
     /// # Errors
     ///
@@ -170,12 +170,13 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         if mode == PublisherMode::Lanes {
             return Ok(Err(RefillBlockReason::RecordOnly));
         }
-        let (mut refilled, mut refused) = (Refilled::default(), None);
+        // `last_rejection` holds the sequence at which the last attempt failed, and the number of failures there.
+        let (mut refilled, mut last_rejection) = (Refilled::default(), None);
         loop {
             let Some(head) = self.journal.head().await? else { return Ok(Err(RefillBlockReason::NoJournal)) };
             self.stream.remove_fillers().await?;
             let state = self.stream.state().await?;
-            let is_new = match self.examine(&head, &state, options).await? {
+            let is_new = match self.check_refillable(&head, &state, options).await? {
                 Ok(is_new) => is_new,
                 Err(block_reason) => return Ok(Err(block_reason)),
             };
@@ -188,13 +189,14 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
             }
             refilled.has_changed |= head.created != state.created || head.reach() > state.last;
             (refilled.stream, refilled.created) = (state.name.clone(), state.created.clone());
-            // If the first message is rejected twice, the cause is that message, and not a late one from an earlier
-            // attempt.
+            // One rejection may be caused by a late message of an earlier attempt. After two at the same sequence, the
+            // message itself is the cause, so the next attempt treats it as missing.
             let attempts =
-                refused.filter(|(sequence, _)| *sequence == state.last + 1).map_or(0, |(_, attempts)| attempts);
+                last_rejection.filter(|(sequence, _)| *sequence == state.last + 1).map_or(0, |(_, attempts)| attempts);
             let unstorable = (attempts >= 2).then_some(state.last + 1);
-            // The limits of a built-in server never change, so only an edited row can exceed them. An event that was
-            // only planned may never have fitted, and the relay makes it a dead letter.
+            // A message that is too large now needs an operator to raise the limit again, with two exceptions. The
+            // limits of a built-in server never change, so there the row was edited. And an event that was only
+            // planned may never have fitted; the relay will make it a dead letter.
             let needs_former_limit =
                 |sequence| options.policy != RefillPolicy::OwnBroker && sequence <= head.end.max(options.confirmed);
             match self
@@ -210,13 +212,13 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
                         format!("stream {:?} rejects the next message to be restored", state.name),
                     ));
                 }
-                Err(_) => refused = Some((state.last + 1, attempts + 1)),
+                Err(_) => last_rejection = Some((state.last + 1, attempts + 1)),
             }
         }
     }
 
     /// Stores the events of the journal in a spare stream, to which no relay publishes yet. It changes nothing in the
-    /// database. `confirmed` is the last sequence of the checkpoint.
+    /// database. `confirmed` is the last sequence of the checkpoint. The inner error says why no refill is possible.
     ///
     /// # Errors
     ///
@@ -230,8 +232,9 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         Ok(self.run(options, on_progress).await?.map(drop))
     }
 
-    /// Returns whether the stream is a new one, if it can be refilled.
-    async fn examine(
+    /// Checks whether the stream can be refilled. The inner result is `true` for a recreated stream, `false` for the
+    /// journal's own one, or the reason why neither applies.
+    async fn check_refillable(
         &self,
         head: &Head,
         state: &StreamState,
@@ -260,8 +263,8 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         refilled: &mut Refilled,
         on_progress: &mut (dyn FnMut(RefillProgress) + Send),
     ) -> Result<Result<(), RefillBlockReason>, Interruption> {
-        let writes = !attempt.options.stands_by;
-        let plan = if writes { valid_plan(head, self.stream, state).await? } else { None };
+        let writes_journal = !attempt.options.stands_by;
+        let plan = if writes_journal { valid_plan(head, self.stream, state).await? } else { None };
         let end = plan.as_ref().map_or(head.end, |plan| plan.last()).max(attempt.options.confirmed);
         // Do not restore messages that the stream's age limit would have removed by now.
         let floor = match state.max_age {
@@ -269,30 +272,32 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
             None => head.floor,
         };
         if attempt.is_new {
-            // A catch-up needs the stream as it is, if the journal cannot fill it.
+            // If the journal lacks pages, leave the new stream untouched: a catch-up from the tables has to fill it.
             if let Some(missing) = self.journal.last_missing(head.end).await?.filter(|missing| *missing.end() >= floor)
             {
                 return Ok(Err(RefillBlockReason::NotCovered(*missing.end())));
             }
             self.announce(head, state, attempt.options.confirmed).await;
         }
-        if writes && (end > state.last || head.created != state.created) {
+        if writes_journal && (end > state.last || head.created != state.created) {
             self.journal.change(JournalChange::Continue(state.created.clone(), end)).await?;
         }
         self.announce_copies(head, state, attempt.options).await?;
         let state = &Box::pin(self.skip_older(head, (floor, state), attempt.options)).await?;
-        let (steps, taken) = mpsc::channel(BATCHES);
+        let (steps, step_receiver) = mpsc::channel(BATCHES);
         let mut walk = Walk::new(head, (floor, state), attempt, steps);
         let first = if state.is_empty() { state.last.max(floor - 1) } else { state.last };
-        let show = |reached: u64| {
+        let report_progress = |reached: u64| {
             on_progress(RefillProgress { done: reached.saturating_sub(first), total: end.saturating_sub(first) });
         };
         let mut publisher = RefillPublisher::new(&mut self.sink, self.stream, state.last, state.is_empty());
-        publisher.journal = writes.then_some((self.journal, format!("not-refilled-{}", attempt.options.confirmed)));
+        publisher.journal =
+            writes_journal.then_some((self.journal, format!("not-refilled-{}", attempt.options.confirmed)));
         let walked = async { Ok(walk.run(self.journal, &mut self.originals, plan, end).await?) };
-        let ended = tokio::try_join!(walked, publisher.run(taken, show));
+        let ended = tokio::try_join!(walked, publisher.run(step_receiver, report_progress));
         if matches!(ended, Err(Interruption::NotStored | Interruption::TooLarge(..))) {
-            // The walk is ahead of the stream, and the next attempt counts only from the stream's end.
+            // The walk's counts include steps that were never executed, so take the publisher's. The next attempt
+            // counts from the stream's end.
             refilled.events += publisher.stored_up_to(self.stream.state().await?.last);
             refilled.missing += publisher.missing;
         }
@@ -303,12 +308,14 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         if let Some(block_reason) = block_reason {
             return Ok(Err(block_reason));
         }
-        // The source resends the remaining events, and they may get different sequences.
-        if writes && walk.reached() < head.reach() {
+        // Cut the journal where the refill ended. The source resends the later events, which may get other sequences.
+        if writes_journal && walk.reached() < head.reach() {
             let last = walk.reached();
-            // The beginning of the last page, or of the plan, is still true. It stays as the plan.
-            let cut = if last < head.end { self.journal.pages(last, 0).await?.pop() } else { head.plan.clone() };
-            self.journal.change(JournalChange::CutAfter(last, cut.and_then(|page| page.up_to(last)))).await?;
+            // Cutting removes whole pages. The part of the last page (or of the plan) up to `last` is still correct,
+            // so keep it as the plan.
+            let partial_page =
+                if last < head.end { self.journal.pages(last, 0).await?.pop() } else { head.plan.clone() };
+            self.journal.change(JournalChange::CutAfter(last, partial_page.and_then(|page| page.up_to(last)))).await?;
         }
         Ok(Ok(()))
     }
@@ -335,8 +342,8 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
     /// unknown replay.
     async fn announce_copies(&self, head: &Head, state: &StreamState, options: RefillOptions) -> Result<(), Fault> {
         let mut copies = head.copies.clone();
-        // An older journal does not name its copies. In a shared stream, they may have been another publisher's
-        // messages.
+        // An older journal did not record copies, so assume that deleted sequences without an event held some. That
+        // is safe only on the relay's own server: elsewhere they may have held another publisher's messages.
         if options.policy == RefillPolicy::OwnBroker {
             let unnamed = removals::without_entries(self.journal, head).await?;
             if !unnamed.is_empty() && !options.stands_by {

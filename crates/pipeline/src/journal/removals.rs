@@ -76,8 +76,8 @@ impl Holes {
         Fault::new(JOURNAL, self.describe()).hint(self.hint).asking_for(remedy)
     }
 
-    /// Returns the fault for a lost end if the holes include the newest events of a shared stream, whose last event is
-    /// `tail` now. A repair can publish them again in order, as long as the relay has published nothing newer.
+    /// Returns a gap if the holes include the newest events of a shared stream, whose last remaining event is `tail`.
+    /// Stopping there lets a repair publish them again in order, before the relay publishes anything newer.
     pub(super) fn as_lost_end(&self, tail: Option<StoredEvent>) -> Option<Fault> {
         let is_at_end = tail.is_none_or(|tail| tail.sequence < self.last_sequence);
         (self.is_in_shared_stream && is_at_end).then(|| stream_went_back(self.describe()))
@@ -95,7 +95,8 @@ impl Holes {
         if self.is_in_shared_stream { self } else { Self { hint: how_to_replace(), ..self } }.into_fault()
     }
 
-    /// Returns whether a source that resumes at a position sends one of the last missing events again.
+    /// Returns whether a source that resumes at `from` will resend one of the missing events. Only the page of the last
+    /// hole is searched.
     pub(super) async fn are_sent_again(&self, journal: &dyn Journal, from: &Position) -> Result<bool, Fault> {
         let pages = journal.pages(self.last_sequence, 0).await?;
         Ok(pages.iter().filter_map(JournalPage::entries).flatten().any(
@@ -197,7 +198,7 @@ pub(super) fn has_restarted(head: &Head, state: &StreamState) -> bool {
     head.servers.as_ref() != Some(&state.servers)
 }
 
-/// Reads the empty sequences from `floor` on, after the first message of a stream that is still in this state.
+/// Lists the deleted sequences from `floor` on. Fails if NATS has restarted or the stream was recreated since `state`.
 pub(super) async fn list_deleted(
     stream: &dyn JournaledStream,
     state: &StreamState,
@@ -207,16 +208,16 @@ pub(super) async fn list_deleted(
         return Ok(Vec::new());
     }
     let deleted = stream.deleted_from(floor).await?;
-    of_same_run(state, stream.state().await?).map(|_| deleted)
+    ensure_same_run(state, stream.state().await?).map(|_| deleted)
 }
 
 /// Reads the [verified](JournaledStream::verified_state) state of a stream that has not restarted since this one.
 pub(super) async fn verified(stream: &dyn JournaledStream, state: &StreamState) -> Result<StreamState, Fault> {
-    of_same_run(state, stream.verified_state().await?)
+    ensure_same_run(state, stream.verified_state().await?)
 }
 
 /// Returns `later`, or fails if NATS has restarted or the stream was recreated since `state`.
-fn of_same_run(state: &StreamState, later: StreamState) -> Result<StreamState, Fault> {
+fn ensure_same_run(state: &StreamState, later: StreamState) -> Result<StreamState, Fault> {
     let restarted = || {
         Fault::new(
             JOURNAL,
@@ -226,7 +227,8 @@ fn of_same_run(state: &StreamState, later: StreamState) -> Result<StreamState, F
     ((&later.servers, &later.created) == (&state.servers, &state.created)).then_some(later).ok_or_else(restarted)
 }
 
-/// Returns the sequences that the stream lacks, and that the journal still considers present.
+/// Returns the sequences that the stream lacks, and that the journal still considers present. They are before the
+/// stream's first message, or in the `deleted` ranges that NATS reports.
 pub(super) fn unrecorded(
     head: &Head,
     state: &StreamState,
@@ -251,8 +253,8 @@ pub(super) async fn unexplained(
     // Known holes that are still absent remain holes. New absences count only after a restart.
     let mut holes = sequences::without(&absent, &new);
     if has_restarted(head, state) {
-        holes.extend(with_own_entries(journal, &new).await?);
-        // The relay may have lost its power, too, before the journal had its last events.
+        holes.extend(sequences_with_own_events(journal, &new).await?);
+        // Absences after the journal's end count, too: the relay may have lost power before it journaled those events.
         if head.servers.is_some() && !state.is_shared {
             holes.extend(sequences::after(&new, head.end));
         }
@@ -260,7 +262,7 @@ pub(super) async fn unexplained(
     Ok(sequences::union(holes))
 }
 
-/// Returns the first sequence that no limit of the stream can have removed.
+/// Returns the first sequence whose absence the stream's limits of age, size and count do not explain.
 pub(super) async fn first_within_limits(
     journal: &dyn Journal,
     head: &Head,
@@ -283,7 +285,7 @@ pub(super) async fn first_within_limits(
 }
 
 /// Returns those of these sequences at which the journal has an event on the relay's subjects.
-async fn with_own_entries(
+async fn sequences_with_own_events(
     journal: &dyn Journal,
     among: &[RangeInclusive<u64>],
 ) -> Result<Vec<RangeInclusive<u64>>, Fault> {
@@ -298,7 +300,8 @@ async fn with_own_entries(
     Ok(found)
 }
 
-/// Returns the [deleted](Head::deleted) sequences that had no event when they were read back, and no known copy.
+/// Returns the [deleted](Head::deleted) sequences that had no event when they were read back, and are not recorded as
+/// replayed copies either.
 pub(super) async fn without_entries(journal: &dyn Journal, head: &Head) -> Result<Vec<RangeInclusive<u64>>, Fault> {
     let among = sequences::without(&head.deleted, &sequences::union(head.copies.values().flatten().cloned()));
     let (mut found, mut next) = (Vec::new(), head.floor);

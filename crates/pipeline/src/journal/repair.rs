@@ -13,8 +13,9 @@ use crate::error::{REFILL, STREAM_WENT_BACK};
 use crate::{BrokerView, Checkpoint, DeadLetters, Sink, StreamMark};
 
 impl<K: Sink, O: Originals> Refill<'_, K, O> {
-    /// Refills the stream of a checkpoint. Afterwards a relay finds no loss in it. No other relay may publish
-    /// meanwhile. Returns how many lost messages could not be stored again.
+    /// Refills the stream of a checkpoint, so that a relay finds no loss in it afterwards. No other relay may publish
+    /// meanwhile. The inner result is the number of lost messages that could not be restored, or the reason why the
+    /// refill is not possible.
     ///
     /// # Errors
     ///
@@ -29,22 +30,23 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         // If the dead letters are in NATS, they may be lost, too. A catch-up from the tables follows then.
         let lost_dead_letters = dead_letters.went_back().await?;
         let published = if lost_dead_letters { None } else { dead_letters.published().await? };
-        let seen = StreamMark::latest(checkpoint.stream.as_ref(), published.as_ref());
-        let confirmed = seen.as_ref().map_or(0, |seen| seen.last_sequence);
+        let last_known = StreamMark::latest(checkpoint.stream.as_ref(), published.as_ref());
+        let confirmed = last_known.as_ref().map_or(0, |mark| mark.last_sequence);
         let refilled = match self.run(RefillOptions { confirmed, policy, stands_by: false, now }, on_progress).await? {
             Ok(refilled) => refilled,
             Err(block_reason) => return Ok(Err(block_reason)),
         };
         report(&refilled);
         // The stream may have been recreated, so the old marks get its new creation time.
-        let of_this_stream = |mark| StreamMark { created: refilled.created.clone(), ..mark };
+        let with_new_creation_time = |mark| StreamMark { created: refilled.created.clone(), ..mark };
         if lost_dead_letters {
             return Ok(Err(RefillBlockReason::DeadLettersAreLost));
         }
         let BrokerComparison { now: stream, loss, .. } =
-            BrokerComparison::of(broker, seen.map(of_this_stream).as_ref()).await?;
+            BrokerComparison::of(broker, last_known.map(with_new_creation_time).as_ref()).await?;
         if loss.is_some() {
-            // Even a refill that had nothing to do has seen this stream with the confirmed sequence.
+            // The stream still differs from its last known state. If the refill changed it, or it has shrunk or been
+            // recreated since, it has lost messages again. Otherwise other messages occupy the sequences.
             let has_gone_back = stream.created != refilled.created || stream.last_sequence < confirmed;
             if refilled.has_changed || has_gone_back {
                 return Err(Fault::new(
@@ -55,7 +57,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
             return Ok(Err(RefillBlockReason::SequencesAreUsed));
         }
         if let Some(published) = published {
-            dead_letters.set_published(&of_this_stream(published)).await?;
+            dead_letters.set_published(&with_new_creation_time(published)).await?;
         }
         let closed_gap = checkpoint.gap.clone().filter(|_| checkpoint.has_gap(STREAM_WENT_BACK));
         self.journal.change(JournalChange::Refilled { created: refilled.created, closed_gap }).await?;

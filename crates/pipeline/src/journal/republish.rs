@@ -40,7 +40,8 @@ struct RepublishCounts {
 
 impl<K: Sink, O: Originals> Refill<'_, K, O> {
     /// Publishes the events that the stream of a checkpoint has lost, after `block_reason` has prevented a refill. The
-    /// sink must identify events by their ids. No other relay may publish these events meanwhile.
+    /// sink must identify events by their ids. No other relay may publish these events meanwhile. The inner error says
+    /// why the loss remains.
     ///
     /// # Errors
     ///
@@ -55,19 +56,20 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         let dead_letters = broker.dead_letters();
         let lost_dead_letters = dead_letters.went_back().await?;
         let published = if lost_dead_letters { None } else { dead_letters.published().await? };
-        let seen = StreamMark::latest(checkpoint.stream.as_ref(), published.as_ref());
-        let BrokerComparison { now: found, loss, .. } = BrokerComparison::of(broker, seen.as_ref()).await?;
-        let Some(head) = self.journal.head().await?.filter(|head| head.stream == found.stream) else {
+        let last_known = StreamMark::latest(checkpoint.stream.as_ref(), published.as_ref());
+        let BrokerComparison { now: current_mark, loss, .. } =
+            BrokerComparison::of(broker, last_known.as_ref()).await?;
+        let Some(head) = self.journal.head().await?.filter(|head| head.stream == current_mark.stream) else {
             return Ok(Err(RefillBlockReason::NoJournal));
         };
         let has_loss = loss.is_some()
             || checkpoint.has_gap(STREAM_WENT_BACK)
-            || lost_end(self.journal, self.stream, (seen.as_ref(), found.event), now).await?.is_some();
+            || lost_end(self.journal, self.stream, (last_known.as_ref(), current_mark.event), now).await?.is_some();
         if !has_loss {
             return Ok(Ok(()));
         }
         // If NATS has lost dead letters, too, a catch-up from the tables must follow and publish their events again.
-        let remaining = lost_dead_letters.then_some(RefillBlockReason::DeadLettersAreLost);
+        let remaining_block_reason = lost_dead_letters.then_some(RefillBlockReason::DeadLettersAreLost);
         let last = last_row_entry(self.journal, &head).await?;
         if !covers(&head, last.as_ref(), checkpoint.stream.as_ref(), checkpoint.confirmed.lsn) {
             return Ok(Err(RefillBlockReason::NotCovered(head.end + 1)));
@@ -80,11 +82,13 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
             return Ok(Err(block_reason));
         }
 
-        // Without a known event, the sink would look for the relay's last one only among the newest messages.
-        let event = seen.and_then(|seen| seen.event).map(|event| StoredEvent { sequence: state.first, ..event });
-        let beginning = StreamMark { last_sequence: 0, event, ..found };
+        // Make the sink read the whole stream back, by claiming that the last known event is at its first sequence.
+        // Without a known event, it would look for the relay's last one only among the newest messages.
+        let event = last_known.and_then(|mark| mark.event).map(|event| StoredEvent { sequence: state.first, ..event });
+        let beginning = StreamMark { last_sequence: 0, event, ..current_mark };
         let opened = self.sink.open(&Position::default(), Some(&beginning)).await?;
-        // The stream may have lost even older events since an interrupted repair.
+        // An interrupted repair has stored where the loss began. Take the earlier of the two starts, since the stream
+        // may have lost even older events since.
         let first = first_lost(self.journal, &head, (&state, &opened), now).await?;
         let Some(first) = first.into_iter().chain(head.lost_from).min() else { return Ok(Err(block_reason)) };
         if let Some(missing) = self.journal.last_missing(head.end).await?.filter(|missing| *missing.end() >= first) {
@@ -96,7 +100,8 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         }
         let (stream, created) = (state.name.clone(), state.created.clone());
         self.journal.change(JournalChange::RecordOnly { stream, created, lost_from: Some(first) }).await?;
-        // The stream was created for a refill, and readers would wait for that.
+        // If the stream was recreated for a refill, it is marked as the successor of the lost one. Remove that mark,
+        // or readers would wait for the old sequences to be restored.
         if state.history != state.created
             && state.created != head.created
             && let Err(fault) = self.stream.announce(None).await
@@ -116,14 +121,16 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         if published.is_some() {
             dead_letters.set_published(&mark).await?;
         }
-        let closed_gap = checkpoint.gap.clone().filter(|_| checkpoint.has_gap(STREAM_WENT_BACK) && remaining.is_none());
+        let closed_gap =
+            checkpoint.gap.clone().filter(|_| checkpoint.has_gap(STREAM_WENT_BACK) && remaining_block_reason.is_none());
         self.journal.change(JournalChange::Republished { mark, servers: state.servers, closed_gap }).await?;
-        Ok(remaining.map_or(Ok(()), Err))
+        Ok(remaining_block_reason.map_or(Ok(()), Err))
     }
 
     /// Publishes the events from the entry `first` on that the stream lacks.
     ///
-    /// One message is in flight at a time. With other publishers, nothing else keeps the order on every server version.
+    /// Only one message is in flight at a time. On a stream with other publishers, that is the only way to keep the
+    /// order that works on every NATS version.
     async fn publish_missing(
         &mut self,
         head: &Head,
@@ -157,12 +164,12 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
                     token += 1;
                     *(if ack.duplicate { &mut counts.duplicates } else { &mut counts.published }) += 1;
                 }
-                // Another publisher has used the id since the loss.
+                // Another publisher has used the id since the loss. Reopen the sink, whose tokens then restart at 0.
                 Err(fault) if fault.code == SAME_ID => {
                     (token, counts.duplicates) = (0, counts.duplicates + 1);
                     self.sink.open(&Position::default(), None).await?;
                 }
-                Err(fault) => return Err(unless_rejected(&entry, fault)),
+                Err(fault) => return Err(explain_rejection(&entry, fault)),
             }
         }
         if reader.reached() < head.end {
@@ -206,8 +213,8 @@ fn warn_of_older_events(stream: &str, events: u64, before: u64) {
     }
 }
 
-/// Turns a permanent rejection into a fault that makes the repair wait for the operator.
-fn unless_rejected(entry: &JournalEntry, fault: Fault) -> Fault {
+/// Turns a permanent rejection into a fault that makes the repair wait for the operator. Other faults stay unchanged.
+fn explain_rejection(entry: &JournalEntry, fault: Fault) -> Fault {
     if fault.action != Action::DeadLetter {
         return fault;
     }
@@ -226,12 +233,13 @@ async fn first_lost(
     (state, opened): (&StreamState, &Opened),
     now: Timestamp,
 ) -> Result<Option<u64>, Fault> {
-    let unexpired = match state.max_age {
+    let first_unexpired = match state.max_age {
         Some(age) => first_younger(journal, head, age, now).await?,
         None => head.floor,
     };
-    let Some(tail) = opened.tail else { return Ok(Some(unexpired)) };
+    let Some(tail) = opened.tail else { return Ok(Some(first_unexpired)) };
     let identity = |position: &Position| (position.history.system_id, position.commit_lsn, position.ordinal);
+    // Search the pages for the tail's entry. On the way, note the oldest entry whose event is still in the stream.
     let (mut oldest_present, mut first, mut tail_entry) = (None, None, None);
     let mut pages = journal.pages(head.floor, READ_BYTES).await?;
     while let Some(next) = pages.last().map(|page| page.last() + 1).filter(|_| tail_entry.is_none()) {
@@ -241,26 +249,27 @@ async fn first_lost(
             oldest_present = oldest_present.or_else(|| entries.iter().find(is_present).map(|entry| entry.sequence));
             tail_entry = tail_entry
                 .or_else(|| entries.into_iter().find(|entry| identity(&entry.position) == identity(&tail.position)));
-            // The messages of earlier pages were stored before the tail. In this one, `lanes` mode may have reordered
-            // them.
+            // The loss can begin in the tail's page at the earliest. Earlier pages were stored before the tail, but
+            // within this one, `lanes` mode may have reordered the events.
             if tail_entry.is_some() || page.last() >= tail.sequence {
                 first.get_or_insert(page.first());
             }
         }
         pages = journal.pages(next, READ_BYTES).await?;
     }
-    let Some(tail_entry) = tail_entry else { return Ok((tail.sequence < head.floor).then_some(unexpired)) };
-    // What a limit of the stream has removed must not come back.
+    let Some(tail_entry) = tail_entry else { return Ok((tail.sequence < head.floor).then_some(first_unexpired)) };
+    // Skip the events that the stream has removed by its own limits or settings. They must not be published again.
     let after_removals = match () {
         () if state.unsuitable.is_some() => tail_entry.sequence + 1,
         () if state.first > 1 => oldest_present.unwrap_or(tail_entry.sequence),
         () => 1,
     };
-    Ok(first.map(|first| first.max(unexpired).max(after_removals)))
+    Ok(first.map(|first| first.max(first_unexpired).max(after_removals)))
 }
 
 /// Returns the gap of a stream that lacks its newest events although its sequences are those of the checkpoint: after a
-/// power cut, or while a repair is unfinished. `seen` is the stream's last known state, and `tail` its last event now.
+/// power cut, or while a repair is unfinished. `last_known` is the earlier state of the stream, and `tail` its last
+/// event now.
 ///
 /// # Errors
 ///
@@ -268,14 +277,14 @@ async fn first_lost(
 pub async fn lost_end(
     journal: &dyn Journal,
     stream: &dyn JournaledStream,
-    (seen, tail): (Option<&StreamMark>, Option<StoredEvent>),
+    (last_known, tail): (Option<&StreamMark>, Option<StoredEvent>),
     now: Timestamp,
 ) -> Result<Option<Fault>, Fault> {
     let state = stream.state().await?;
     match journal.head().await?.filter(|head| head.stream == state.name) {
         Some(head) if head.lost_from.is_some() => Ok(Some(unfinished_repair(&head))),
         Some(head) if head.is_record_only => {
-            lost_last_event(journal, &head, (stream, &state), seen.and_then(|seen| seen.event), now).await
+            lost_last_event(journal, &head, (stream, &state), last_known.and_then(|mark| mark.event), now).await
         }
         Some(_) if state.is_shared => {
             Ok(find_holes(journal, stream, now).await?.and_then(|holes| holes.as_lost_end(tail)))

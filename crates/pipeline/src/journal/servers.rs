@@ -87,7 +87,8 @@ pub enum JournalChange {
     /// Raises the floor, unless it is higher, and removes the pages below it that the boundary covers.
     /// The time is [`Head::below_floor_at`].
     RaiseFloor(u64, Option<Timestamp>),
-    /// Says that the events of these sequences have no rows. If they follow the boundary, it covers them from now on.
+    /// Says that the rows of these sequences' events were deleted. If the range directly follows the boundary, the
+    /// boundary is extended over it.
     RowsGone(RangeInclusive<u64>),
     /// Replaces or removes the boundary, and removes the pages below the floor that it covers.
     Boundary(Option<Boundary>),
@@ -103,7 +104,7 @@ pub enum JournalChange {
     IdRules(Vec<IdRule>),
     /// Adds to [`Head::deleted`], and notes for `waljet status` that these events are missing.
     GiveUp {
-        /// The name of the gap. If the last note has the same one, the events are added to that.
+        /// The name of the gap. If the last recorded gap has the same name, the events are added to its count.
         gap: String,
         /// How many events are missing.
         events: u64,
@@ -120,7 +121,7 @@ pub enum JournalChange {
     Refilled {
         /// When that stream was created.
         created: String,
-        /// The gap that the checkpoint has no longer, unless it has another one by now.
+        /// The gap to remove from the checkpoint, unless it has another one by now.
         closed_gap: Option<String>,
     },
     /// Makes the journal [record-only](Head::is_record_only). The plan stays only for a repair.
@@ -165,10 +166,10 @@ pub trait Journal: Debug + Send + Sync {
     /// bytes. With 0, it reads one page.
     fn pages(&self, from: u64, bytes: usize) -> Call<'_, Vec<JournalPage>>;
 
-    /// Returns the last sequences between the floor and `up_to` for which there is no page.
+    /// Returns the last range of sequences between the floor and `up_to` for which there is no page.
     fn last_missing(&self, up_to: u64) -> Call<'_, Option<RangeInclusive<u64>>>;
 
-    /// Returns where the last page ends that has an event whose row is older than this, by the database's clock.
+    /// Returns the end of the last page that has a row older than `age`, by the database's clock.
     fn end_of_pages_older_than(&self, age: Duration) -> Call<'_, Option<u64>>;
 }
 
@@ -267,8 +268,8 @@ pub trait JournaledStream: Debug + Send + Sync {
         Box::pin(async { Ok(Vec::new()) })
     }
 
-    /// Removes all messages before a sequence. A stream that is shorter continues there. This is only for a stream that
-    /// is empty, or that belongs to waljet alone.
+    /// Removes all messages before a sequence. If the stream has not reached it, its next message gets that sequence.
+    /// Use this only on a stream that is empty, or that has no other publishers.
     fn begin_at(&self, sequence: u64) -> Call<'_, ()>;
 
     /// Removes the messages on the relay's subjects that are before a sequence and, if a time is given, were stored
@@ -277,17 +278,17 @@ pub trait JournaledStream: Debug + Send + Sync {
         self.begin_at(sequence)
     }
 
-    /// Uses up the next sequences of the stream, which must be these, and leaves no message there.
+    /// Advances the stream past these sequences without leaving a message at them. They must be its next ones.
     fn leave_empty(&self, range: RangeInclusive<u64>) -> Call<'_, ()>;
 
-    /// Deletes what an interrupted call of [`leave_empty`](Self::leave_empty) has left.
+    /// Deletes the placeholder messages that an interrupted call of [`leave_empty`](Self::leave_empty) has left.
     fn remove_fillers(&self) -> Call<'_, ()>;
 
     /// Tells the readers without access to the journal which sequences had only copies.
     fn announce_copies<'a>(&'a self, copies: &'a Copies) -> Call<'a, ()>;
 
-    /// Tells readers that the stream continues a history, and is being refilled up to a sequence. With `None`, it has
-    /// its own history.
+    /// Tells readers that the stream is the successor of a lost one. `continues` has the creation time of the original
+    /// stream, and the sequence up to which this one is being refilled. `None` removes that mark.
     fn announce<'a>(&'a self, continues: Option<(&'a str, u64)>) -> Call<'a, ()>;
 }
 

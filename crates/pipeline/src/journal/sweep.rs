@@ -28,7 +28,7 @@ pub struct Sweep {
     /// The size of the next read, which grows.
     bytes: usize,
     /// The first event whose row the next pass tries again.
-    retried: Option<u64>,
+    first_to_retry: Option<u64>,
     /// How many rows wait for a later snapshot.
     waiting: u64,
 }
@@ -37,10 +37,10 @@ impl Sweep {
     /// Prepares a pass over the events up to the sequence `last` that were committed `before` a time.
     #[must_use]
     pub fn new(last: u64, before: Timestamp) -> Self {
-        Self { next: 1, last, before, bytes: 0, retried: None, waiting: 0 }
+        Self { next: 1, last, before, bytes: 0, first_to_retry: None, waiting: 0 }
     }
 
-    /// Returns the next of these events, if there may be more.
+    /// Returns the next batch of expired events, or `None` when the pass is over.
     ///
     /// # Errors
     ///
@@ -51,11 +51,11 @@ impl Sweep {
         }
         let pages = journal.pages(self.next, next_read_size(&mut self.bytes)).await?;
         let entries = pages.iter().flat_map(|page| page.entries().unwrap_or_default()).collect();
-        Ok(pages.last().map(|page| self.select(entries, page.last())))
+        Ok(pages.last().map(|page| self.keep_expired(entries, page.last())))
     }
 
     /// Keeps the expired ones among the entries of pages that end at `end`. The first younger event ends the pass.
-    fn select(&mut self, mut entries: Vec<JournalEntry>, end: u64) -> Vec<JournalEntry> {
+    fn keep_expired(&mut self, mut entries: Vec<JournalEntry>, end: u64) -> Vec<JournalEntry> {
         if let Some(young) = entries.iter().find(|entry| entry.commit_time >= self.before) {
             self.last = self.last.min(young.sequence - 1);
         }
@@ -64,20 +64,20 @@ impl Sweep {
         entries
     }
 
-    /// Records that the rows of these events still exist, and how many of them are `waiting` for a later snapshot.
-    /// Those are retried without a time limit: if readers held the cleanup back, the first snapshot that they pass is
-    /// that old.
+    /// Records that the cleanup has kept the rows of these events, so that the next pass tries them again. `waiting` is
+    /// how many of them wait for a later snapshot. If there are any, the grace period does not apply: after readers
+    /// have held the cleanup back, its snapshot can be much older than that.
     pub fn note_remaining<'a>(&mut self, entries: impl IntoIterator<Item = &'a JournalEntry>, waiting: u64) {
         let limit = self.before.0.saturating_sub(RETRY_GRACE_MICROS);
         let first = entries.into_iter().find(|entry| waiting > 0 || entry.stored_at.0 >= limit);
-        self.retried = self.retried.or(first.map(|entry| entry.sequence));
+        self.first_to_retry = self.first_to_retry.or(first.map(|entry| entry.sequence));
         self.waiting += waiting;
     }
 
     /// Returns the sequence up to which no later pass needs the pages.
     #[must_use]
     pub fn done_to(&self) -> u64 {
-        self.last.min(self.retried.unwrap_or(self.next) - 1)
+        self.last.min(self.first_to_retry.unwrap_or(self.next) - 1)
     }
 }
 
@@ -97,7 +97,7 @@ mod tests {
     fn a_pass_ends_at_its_last_sequence_at_a_young_event_or_with_the_pages() {
         for (last, before, expected) in [(4, 99, 4), (99, 7, 6), (99, 99, 9)] {
             let mut sweep = Sweep::new(last, minute(before));
-            let selected = sweep.select((1..=9).map(event).collect(), 9);
+            let selected = sweep.keep_expired((1..=9).map(event).collect(), 9);
             assert_eq!((selected.len() as u64, sweep.done_to()), (expected, expected));
         }
     }
@@ -106,7 +106,7 @@ mod tests {
     fn a_remaining_row_keeps_its_page_for_two_minutes() {
         let done_to = [5, 6, 8].map(|before| {
             let mut sweep = Sweep::new(99, minute(before));
-            sweep.select((1..=9).map(event).collect(), 9);
+            sweep.keep_expired((1..=9).map(event).collect(), 9);
             sweep.note_remaining(&[event(3), event(4)], 0);
             sweep.done_to()
         });

@@ -150,6 +150,7 @@ async fn sequences_without_notes_are_read_from_the_stream_in_few_pages() {
 
 #[tokio::test(start_paused = true)]
 async fn the_journal_ends_before_a_lost_message_unless_the_checkpoint_has_passed_it() {
+    // NATS loses sequence 4 in a restart. The journal may pass it only if the checkpoint already has.
     for (checkpointed, is_written) in [(3, false), (4, true)] {
         let servers = TestServers::with(2).await;
         servers.change(JournalChange::Holes("0".into(), Vec::new())).await;
@@ -222,6 +223,7 @@ async fn a_journal_without_events_keeps_its_history_only_in_a_stream_that_contin
 #[tokio::test(start_paused = true)]
 async fn a_start_leaves_a_long_backlog_of_pages_to_the_upkeep() {
     let servers = TestServers::with(2).await;
+    // Other messages are added: first exactly as many as a start reads back itself, and then one more.
     for (more, written) in [(16 * PAGE, 2), (1, 16 * PAGE + 3)] {
         servers.broker.go_back(0, more as usize);
         servers.recorder.attach(Mismatch::IsGap).await.unwrap();
@@ -268,6 +270,7 @@ async fn the_last_common_event_says_more_about_a_stream_than_its_creation_time()
 #[tokio::test(start_paused = true)]
 async fn a_plan_counts_while_the_stream_follows_it_or_has_a_hole_in_its_place() {
     let servers = TestServers::with(1).await;
+    // Checks a plan for these sequences. `restarts` and `holes` are what the last search for holes has stored.
     let is_valid = async |planned, restarts: Option<&str>, holes: &[_]| {
         let head = Head {
             plan: Some(page(planned)),
@@ -314,6 +317,8 @@ async fn a_boundary_waits_for_its_witness_in_the_same_history_and_is_due_when_th
     };
     let (servers, good) = (TestServers::with(0).await, checkpoint(1, "S a 8", "10:10:"));
     let with_gap = Checkpoint { gap: Some("gap".into()), ..good.clone() };
+    // Only the last of these checkpoints continues the first: the others have a gap, another timeline or another
+    // stream.
     for later in [with_gap, checkpoint(2, "S a 8", "10:10:"), checkpoint(1, "S b 8", "10:10:"), good] {
         assert!(Boundary::is_due(&servers.journal).await.unwrap());
         Boundary::draw(&servers.journal, &Checkpoints(vec![checkpoint(1, "S a 5", "9:9:"), later].into()))

@@ -24,18 +24,18 @@ pub async fn trim(journal: &dyn Journal, rows: &mut dyn OutboxRows, keep: Durati
     let Some(last) = journal.end_of_pages_older_than(keep).await?.map(|end| end.min(last)) else { return Ok(()) };
     let Some(head) = journal.head().await? else { return Ok(()) };
     if let Some((boundary, _)) = journal.boundary().await? {
-        // These events have left the stream before their rows were removed.
+        // First extend the boundary over the events below the floor, which left the stream while their rows existed.
         drop_leading_rowless(journal, rows, boundary.settled_to + 1, last.min(head.floor - 1)).await?;
     }
     match drop_leading_rowless(journal, rows, head.floor, last).await? {
-        // The entries of another relay have no rows here, and a refill has to know them.
+        // Do not compact a journal that has another relay's entries: their rows are not here, but a refill needs them.
         Some(first_with_row) if !head.is_shared => compact(journal, rows, first_with_row, last).await,
         _ => Ok(()),
     }
 }
 
-/// Moves floor and boundary past the first events between two sequences whose rows are gone. Returns the first sequence
-/// whose row exists.
+/// Moves floor and boundary past the leading events from `from` to `last` whose rows are gone. Returns the first
+/// sequence whose row exists, if it found one.
 async fn drop_leading_rowless(
     journal: &dyn Journal,
     rows: &mut dyn OutboxRows,
@@ -71,22 +71,22 @@ async fn compact(journal: &dyn Journal, rows: &mut dyn OutboxRows, mut from: u64
         pages.retain(|page| page.last() <= last);
         let Some(first) = pages.first().map(JournalPage::first) else { break };
         let (entries, end) = consecutive_entries(&pages, first);
-        let (mut writer, mut gone) = (PageWriter::new(first, PageSource::Sent), 0);
+        let (mut writer, mut rowless_count) = (PageWriter::new(first, PageSource::Sent), 0);
         for (entry, exists) in entries.iter().zip(rows.exist(&entries).await?) {
             // A dead letter needs no row.
             if exists || entry.origin != EntryOrigin::Row {
                 writer.push(entry, None);
             } else {
-                gone += 1;
+                rowless_count += 1;
             }
         }
-        if gone >= WORTH_COMPACTING {
+        if rowless_count >= WORTH_COMPACTING {
             let oldest_row_at = pages.iter().filter_map(|page| page.oldest_row_at).min();
             let stored_at = entries.last().map(|entry| entry.stored_at);
             journal
                 .change(JournalChange::Compact(JournalPage { oldest_row_at, stored_at, ..writer.finish(end) }))
                 .await?;
-        } else if end < from || gone == 0 && !pages.iter().any(is_compacted) {
+        } else if end < from || rowless_count == 0 && !pages.iter().any(is_compacted) {
             // Nobody has deleted rows of this age, so the younger pages need not be read.
             break;
         }

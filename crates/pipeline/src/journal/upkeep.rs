@@ -38,9 +38,9 @@ const SCAN_PAUSE_FACTOR: u32 = 100;
 struct UpkeepState {
     /// The head at the first poll after the journal was attached, with the current settings.
     head: Option<Head>,
-    /// Up to this sequence, the stream has no replayed copies that the sink task does not know.
-    searched_to: u64,
-    /// The stream's last sequence.
+    /// The stream's last sequence at the last search for replayed copies.
+    copies_searched_to: u64,
+    /// The stream's last sequence at the previous poll.
     end: u64,
     /// How many polls have found that the cache begins after the floor.
     cache_polls: u32,
@@ -83,11 +83,11 @@ impl Recorder {
         let state = self.reconcile_removals(now).await?;
         self.notes().is_stream_unsuitable = state.unsuitable.is_some();
         self.cache.iter().for_each(|cache| cache.observe(&state));
-        // Reading the copies back would slow down a replay that still runs.
-        let stands_still = std::mem::replace(&mut known.end, state.last) == state.last;
-        if stands_still && state.last != known.searched_to && !self.has_notes() {
+        // Look for replayed copies only once the stream has stopped growing, so as not to slow down a running replay.
+        let has_stopped_growing = std::mem::replace(&mut known.end, state.last) == state.last;
+        if has_stopped_growing && state.last != known.copies_searched_to && !self.has_notes() {
             self.detect_copies(state.last).await?;
-            known.searched_to = state.last;
+            known.copies_searched_to = state.last;
         }
         let head = match &mut known.head {
             Some(head) => head,
@@ -134,7 +134,7 @@ impl Recorder {
         self.maintain_record(&state, now).await
     }
 
-    /// Stores the stream's settings, for the stream that would replace it.
+    /// Stores the stream's settings if they have changed, so that a lost stream can be recreated with them.
     async fn store_settings(&self, head: &mut Head, state: &StreamState) -> Result<(), Fault> {
         if let Some(settings) =
             state.settings.as_ref().filter(|now| **now != head.settings && head.created == state.created)
@@ -145,8 +145,8 @@ impl Recorder {
         Ok(())
     }
 
-    /// Checks that a restart of NATS has not taken the newest events from a stream that cannot be replaced and
-    /// refilled. `last` is the last event that the stream has acknowledged, and `tail` the last one that it has now.
+    /// Checks that the stream has not lost its newest events in a restart of NATS, if it is shared or its journal is
+    /// record-only. `last` is the last event that the stream has acknowledged, and `tail` the last one that it has now.
     ///
     /// # Errors
     ///
@@ -174,7 +174,7 @@ impl Recorder {
     ///
     /// A transient fault of a server, or a hole whose events the sink task would publish again: a reader that has seen
     /// them would get them at a second sequence. `resume` has the last sequence that counts as stored, and the position
-    /// where publishing resumes, which can be before that sequence.
+    /// where publishing resumes, which can be before that sequence. With `None`, holes are no error.
     pub(crate) async fn check_holes(
         &self,
         resume: Option<(u64, Position)>,
@@ -184,7 +184,8 @@ impl Recorder {
         if self.status() != JournalStatus::On || !self.has_disk {
             return Ok(());
         }
-        // Leave a full scan of the stream to the next poll, unless a repair must come before any newer event.
+        // Search now if this run of NATS was not checked yet. If that needs a full scan, leave it to the next poll,
+        // unless a shared stream lacks its last event: that must be repaired before anything newer is published.
         let state = self.stream.state().await?;
         if (state.deleted <= LISTED || state.is_shared && lacks_last_event)
             && self.compared.lock().await.as_ref().is_none_or(|last| last.state.servers != state.servers)
@@ -193,7 +194,7 @@ impl Recorder {
         }
         let holes = self.holes.borrow().clone();
         let (Some(holes), Some((stored_to, from))) = (holes, resume) else { return Ok(()) };
-        // No reader of a shared stream can count on a refill, so waiting would not help.
+        // A shared stream cannot be replaced and refilled, so waiting for that would not help.
         if holes.is_in_shared_stream {
             return Ok(());
         }
@@ -223,13 +224,13 @@ impl Recorder {
             return Ok(state);
         }
         if last.is_none() {
-            // Buffered entries after an empty sequence cannot be written until this search is done, so ignore that
-            // fault.
+            // This is the first search in this run of NATS, so write the buffered entries first. That fails with
+            // `JOURNAL` if an unexplained empty sequence precedes them. Ignore that: this search will explain it.
             self.write_notes().await.or_else(|fault| if fault.code == JOURNAL { Ok(()) } else { Err(fault) })?;
         }
         let Some(mut head) = removals::head_of(&*self.journal, &state).await? else { return Ok(state) };
         let stored = (head.servers.clone(), head.holes.clone());
-        // The table of an older release cannot store these.
+        // The table of an older release has no columns for the servers and the holes, so use those in memory.
         if let Some(last) = compared.as_ref().filter(|_| head.servers.is_none()) {
             (head.servers, head.holes) = (Some(last.state.servers.clone()), last.holes.clone());
         }
@@ -237,10 +238,10 @@ impl Recorder {
             state = removals::verified(&*self.stream, &state).await?;
         }
         // The deleted messages need no new listing if nothing has changed, or if a long list has not grown.
-        let is_listed =
+        let is_list_current =
             is_unchanged || last.is_some_and(|last| (LISTED + 1..=last.state.deleted).contains(&state.deleted));
         let (mut deleted, mut next_scan) = (head.holes.clone(), last.map_or_else(Instant::now, |last| last.next_scan));
-        if !is_listed {
+        if !is_list_current {
             let began = Instant::now();
             deleted = removals::list_deleted(&*self.stream, &state, head.floor).await?;
             if state.is_shared && state.deleted > LISTED {
@@ -336,7 +337,8 @@ pub async fn expire(
     if floor > head.floor {
         raise_floor(journal, floor).await?;
     }
-    // The journal of a takeover begins after messages that have not expired.
+    // An advanced floor alone does not prove an expiry: after a takeover, the journal begins past messages that are
+    // still young. Purge only if an event of the journal has expired.
     let has_expired_event = floor > head.floor || head.below_floor_at.is_some();
     if (head.is_record_only || floor > state.first && has_expired_event) && !state.removes_consumed {
         // A record does not know the sequences, so the stream's own timestamps decide.

@@ -26,14 +26,14 @@ const UUID: u32 = 2950;
 const JSONB: u32 = 3802;
 
 /// Types from here on are user-defined. Only enums are supported, whose binary form is their label.
-const FIRST_OWN: u32 = 16_384;
+const FIRST_USER_DEFINED: u32 = 16_384;
 
 /// Returns the text of a value; `None` if the type is not supported, or the bytes are invalid.
 #[must_use]
 pub fn text(type_oid: Oid, value: &[u8]) -> Option<Cow<'_, [u8]>> {
     let integer = |value: i64| Some(value.to_string().into_bytes().into());
     match type_oid.0 {
-        CHAR | NAME | TEXT | JSON | BPCHAR | VARCHAR | FIRST_OWN.. => Some(value.into()),
+        CHAR | NAME | TEXT | JSON | BPCHAR | VARCHAR | FIRST_USER_DEFINED.. => Some(value.into()),
         BOOL => Some(Cow::Borrowed(if value.first()? == &0 { b"f" } else { b"t" })),
         INT2 => integer(i16::from_be_bytes(value.try_into().ok()?).into()),
         INT4 => integer(i32::from_be_bytes(value.try_into().ok()?).into()),

@@ -25,7 +25,7 @@ pub(crate) const STRUCTURED: &str = "application/cloudevents+json";
 const JSON: &str = "application/json";
 
 /// The attributes that the specification defines: none of them can be an extension.
-const CORE: [&str; 11] = [
+const CORE_ATTRIBUTES: [&str; 11] = [
     "specversion",
     "id",
     "source",
@@ -43,7 +43,7 @@ const CORE: [&str; 11] = [
 #[must_use]
 pub fn is_extension(name: &str) -> bool {
     let fits = (1..=20).contains(&name.len()) && name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
-    fits && !CORE.contains(&name) && name != "tracestate"
+    fits && !CORE_ATTRIBUTES.contains(&name) && name != "tracestate"
 }
 
 /// The attributes of one event, in the order in which they are written.
@@ -83,15 +83,16 @@ impl<'a> Attributes<'a> {
 
     /// Returns them as headers (NATS protocol binding, section 3.1.3).
     pub(crate) fn headers(self) -> impl Iterator<Item = (String, String)> {
-        self.all.into_iter().map(|(name, value)| (format!("ce-{name}"), encoded(&value)))
+        self.all.into_iter().map(|(name, value)| (format!("ce-{name}"), percent_encode(&value)))
     }
 
-    /// Returns the event in structured mode (JSON event format, section 3). `column` is the column of the payload.
+    /// Returns the event in structured mode (JSON event format, section 3). `column` names the payload's column in
+    /// errors.
     pub(crate) fn body(&self, payload: Option<&[u8]>, column: &str) -> Result<Bytes, EventError> {
         let mut body = Vec::with_capacity(payload.map_or(0, <[u8]>::len) + 512);
         for (name, value) in &self.all {
             body.extend_from_slice(if body.is_empty() { b"{" } else { b"," });
-            member(&mut body, name, value);
+            append_member(&mut body, name, value);
         }
         if let Some(payload) = payload {
             if is_json(self.content_type) {
@@ -102,10 +103,10 @@ impl<'a> Attributes<'a> {
                 body.extend_from_slice(payload);
             } else if let Ok(text) = std::str::from_utf8(payload) {
                 body.push(b',');
-                member(&mut body, "data", text);
+                append_member(&mut body, "data", text);
             } else {
                 body.push(b',');
-                member(&mut body, "data_base64", &STANDARD.encode(payload));
+                append_member(&mut body, "data_base64", &STANDARD.encode(payload));
             }
         }
         body.push(b'}');
@@ -114,7 +115,7 @@ impl<'a> Attributes<'a> {
 }
 
 /// Appends `"name":"value"` to a JSON object.
-fn member(body: &mut Vec<u8>, name: &str, value: &str) {
+fn append_member(body: &mut Vec<u8>, name: &str, value: &str) {
     body.push(b'"');
     body.extend_from_slice(name.as_bytes());
     body.extend_from_slice(b"\":");
@@ -129,7 +130,7 @@ fn is_json(content_type: &str) -> bool {
 }
 
 /// Encodes characters other than printable ASCII, and blanks, quotes and percent signs, as `%XX` for each byte.
-fn encoded(value: &str) -> String {
+fn percent_encode(value: &str) -> String {
     let mut text = String::with_capacity(value.len());
     for byte in value.bytes() {
         if byte.is_ascii_graphic() && !matches!(byte, b'"' | b'%') {

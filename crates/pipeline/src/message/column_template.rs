@@ -107,6 +107,7 @@ impl ColumnTemplate {
         let not_json = |error: serde_json::Error| ColumnTemplateError::NotJson(error.to_string());
         serde_json::from_str::<serde::de::IgnoredAny>(source).map_err(not_json)?;
         let (mut parts, mut literal, mut depth, mut rest) = (Vec::new(), String::new(), 0, source.trim());
+        // Each iteration copies the JSON syntax up to the next string, and then examines that string.
         loop {
             let (syntax, tail) = rest.split_at(rest.find('"').unwrap_or(rest.len()));
             for byte in syntax.bytes() {
@@ -221,6 +222,7 @@ fn segments(mut rest: &str) -> Result<Vec<Segment>, ColumnTemplateError> {
     Ok(segments)
 }
 
+/// Parses the text between two braces. Returns `None` if it is not a valid placeholder.
 fn placeholder(inner: &str) -> Option<Placeholder> {
     let name = inner.strip_prefix("column.")?;
     let (column, format) = match name.rsplit_once(':') {

@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// The size of an arena buffer. The texts of many messages share one buffer, and each message keeps a slice of it.
-const BUFFER: usize = 32 * 1024;
+const ARENA_BYTES: usize = 32 * 1024;
 
 /// Most body templates add fewer bytes than this to the payload.
 const ENVELOPE_SIZE: usize = 256;
@@ -128,7 +128,7 @@ impl Composer {
         let size = row.columns().size();
         match self.compose(&row, position, time, subject.map_or(SubjectBy::RouteAlways, SubjectBy::Given))? {
             ComposeOutcome::Message(composed) => Ok(composed.into_message(row, position, time, size)),
-            // This cannot happen: the event must not be dropped.
+            // This cannot happen, because neither `RouteAlways` nor `Given` drops an event.
             ComposeOutcome::Dropped(_) => Err(EventError::Context),
         }
     }
@@ -187,37 +187,42 @@ impl Composer {
         let is_claimed = |name: &str| {
             event.header(name).is_some() || derived.iter().any(|(derived, _)| derived.eq_ignore_ascii_case(name))
         };
-        let sends = |name, send| match send {
+        let should_send = |name, send| match send {
             FromColumn::Never => false,
             FromColumn::Unclaimed => !is_claimed(name),
             FromColumn::Always => true,
         };
-        // Without an aggregate type, the event type is sent whole, and stands for both.
+        // If the table has no aggregate type, the event type is the whole type, and is sent in a header of its own.
         let is_whole_type = event.aggregate_type.is_empty();
-        let own = [
+        let standard_headers = [
             (headers::AGGREGATE_ID, Some(event.aggregate_id)),
             if is_whole_type {
                 (headers::WHOLE_TYPE, Some(event.event_type))
             } else {
-                let is_sent = sends(headers::AGGREGATE_TYPE, options.aggregate_type);
+                let is_sent = should_send(headers::AGGREGATE_TYPE, options.aggregate_type);
                 (headers::AGGREGATE_TYPE, is_sent.then_some(event.aggregate_type))
             },
-            (headers::EVENT_TYPE, Some(event.event_type).filter(|_| sends(headers::EVENT_TYPE, options.event_type))),
+            (
+                headers::EVENT_TYPE,
+                Some(event.event_type).filter(|_| should_send(headers::EVENT_TYPE, options.event_type)),
+            ),
             (
                 headers::SCHEMA_VERSION,
-                event.schema_version.filter(|_| sends(headers::SCHEMA_VERSION, options.schema_version)),
+                event.schema_version.filter(|_| should_send(headers::SCHEMA_VERSION, options.schema_version)),
             ),
-            (headers::TENANT_ID, event.tenant_id.filter(|_| sends(headers::TENANT_ID, options.tenant_id))),
+            (headers::TENANT_ID, event.tenant_id.filter(|_| should_send(headers::TENANT_ID, options.tenant_id))),
             (headers::CONTENT_TYPE, content_type),
             (headers::PAYLOAD, event.payload.is_none().then_some("null")),
         ];
-        let own = || own.iter().filter_map(|(name, value)| Some((*name, (*value)?)));
+        let standard_headers = || standard_headers.iter().filter_map(|(name, value)| Some((*name, (*value)?)));
         // A column takes priority over a header of the same name in the row's `headers`.
-        let taken = |name: &str| {
+        let is_overridden = |name: &str| {
             let is = |other: &str| other.eq_ignore_ascii_case(name);
-            // An aggregate type from the row's headers would divide the events of one aggregate among several keys.
-            let divides = is_whole_type && is(headers::AGGREGATE_TYPE);
-            divides || own().any(|(own, _)| is(own)) || derived.iter().any(|(derived, _)| is(derived))
+            // Ignore an aggregate type in the row's headers, or readers would derive several keys for one aggregate.
+            let would_split_aggregate = is_whole_type && is(headers::AGGREGATE_TYPE);
+            would_split_aggregate
+                || standard_headers().any(|(standard, _)| is(standard))
+                || derived.iter().any(|(derived, _)| is(derived))
         };
         let mut values = Values::default();
         let mut write = |text: &mut String, name, value| {
@@ -229,7 +234,7 @@ impl Composer {
         if origin.has_tenant {
             match event.tenant_id {
                 Some(tenant) => write(text, headers::OWN_TENANT_ID, tenant),
-                // Most tables have the column and never fill it. A constant line needs no call.
+                // Most tables have the column and never fill it, so write the empty value directly, without encoding.
                 None => line(text, headers::OWN_TENANT_ID, ""),
             }
             lines += 1;
@@ -242,11 +247,11 @@ impl Composer {
                 lines += 1;
             }
         }
-        for (name, value) in own() {
+        for (name, value) in standard_headers() {
             write(text, name, value);
             lines += 1;
         }
-        for (name, value) in event.row_headers.iter().filter(|(name, _)| !taken(name)).chain(&derived) {
+        for (name, value) in event.row_headers.iter().filter(|(name, _)| !is_overridden(name)).chain(&derived) {
             write(text, name, value);
             lines += 1;
         }
@@ -254,21 +259,22 @@ impl Composer {
         // The id is the value of the first header line.
         let id = headers::MSG_ID.len() + ": ".len();
         let id = id..id + event.id.len();
-        let (subject, lines_of) = append_to_buffer(buffer, text).split_at(subject);
-        // In the headers, the id may be encoded.
-        let id = if simple { lines_of.slice(id) } else { event.id.into() };
+        let (subject, header_text) = append_to_buffer(buffer, text).split_at(subject);
+        // Reuse the id's text in the header line, unless it may be encoded there.
+        let id = if simple { header_text.slice(id) } else { event.id.into() };
         let headers =
-            Headers::written(lines_of, lines, values).ok_or_else(|| EventError::ControlCharacter(column.clone()))?;
+            Headers::written(header_text, lines, values).ok_or_else(|| EventError::ControlCharacter(column.clone()))?;
         Ok(ComposeOutcome::Message(MessageParts { id, key, subject: Subject::from_checked(subject), headers, payload }))
     }
 }
 
-/// Reads an event, finds its origin, and returns whether all of its texts are [simple](is_plain).
+/// Reads an event from a row. Returns its origin, the event, and whether all of its texts are [simple](is_plain).
 fn read_event<'a>(
     origins: &'a [EventOrigin],
     row: &'a PackedRow,
 ) -> Result<(&'a EventOrigin, OutboxEvent<'a>, bool), EventError> {
     let raw = row.columns();
+    // The usual case: the context is exactly that of an origin, so it has no additional columns to parse.
     if let Some(origin) = origins.iter().find(|origin| origin.context.as_deref() == raw.context) {
         let (event, simple) = raw.read_texts(&origin.columns, &origin.ids)?;
         return Ok((origin, event, simple));
@@ -328,7 +334,7 @@ fn render_templates<'a>(
 /// Adds a text to the buffer, and returns it as a slice.
 fn append_to_buffer(buffer: &mut BytesMut, text: &str) -> ByteString {
     if buffer.capacity() < text.len() {
-        buffer.reserve(text.len().max(BUFFER));
+        buffer.reserve(text.len().max(ARENA_BYTES));
     }
     buffer.extend_from_slice(text.as_bytes());
     // The bytes were a text before, so they are valid UTF-8.

@@ -23,7 +23,7 @@ pub enum EventIds {
 }
 
 impl EventIds {
-    /// Makes the numbers of one origin different from those of others.
+    /// Returns the rule for an origin that is not the first: its numeric ids get the origin's name as a prefix.
     pub(crate) fn of_several(origin: &str) -> Self {
         // An id must not contain control characters, and one without blanks is easier to type.
         let name: String = origin.chars().map(|c| if c.is_control() || c.is_whitespace() { '_' } else { c }).collect();

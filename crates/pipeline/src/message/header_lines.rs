@@ -47,8 +47,8 @@ impl Headers {
         Self { lines: [&self.lines, name, ": ", value, "\r\n"].concat().into(), ..self }
     }
 
-    /// Returns the headers `first`, and then the own ones under the names that `rename` returns; `None` leaves one out.
-    /// The lines are copied as they are, which is much faster than writing them anew.
+    /// Returns new headers: those in `first`, and then the existing ones under the names that `rename` returns. `None`
+    /// leaves one out. The lines are copied as they are, which is much faster than writing them anew.
     pub(crate) fn rewritten(&self, first: &[(&str, &str)], rename: impl Fn(&str) -> Option<&str>) -> Self {
         let added: usize = first.iter().map(|(name, value)| name.len() + value.len() + 4).sum();
         let (mut text, mut values) = (String::with_capacity(self.lines.len() + added), Values::default());
@@ -79,7 +79,7 @@ impl<'a> FromIterator<(&'a str, &'a str)> for Headers {
     fn from_iter<T: IntoIterator<Item = (&'a str, &'a str)>>(headers: T) -> Self {
         let (mut text, mut count, mut values) = (String::new(), 0, Values::default());
         for (name, value) in headers {
-            // Encoding would hide the line break.
+            // Check this here, because encoding the value would hide the line break from `written`.
             if value.contains(['\r', '\n']) {
                 return Self::default();
             }
@@ -93,8 +93,9 @@ impl<'a> FromIterator<(&'a str, &'a str)> for Headers {
 /// Counts the characters that end a line. It works in chunks whose count fits into a byte, so that the loop is
 /// vectorized.
 fn count_line_ends(text: &[u8]) -> usize {
-    let of_piece = |piece: &[u8]| piece.iter().fold(0u8, |count, byte| count + u8::from(matches!(byte, b'\r' | b'\n')));
-    text.chunks(224).map(|piece| usize::from(of_piece(piece))).sum()
+    let count_in_piece =
+        |piece: &[u8]| piece.iter().fold(0u8, |count, byte| count + u8::from(matches!(byte, b'\r' | b'\n')));
+    text.chunks(224).map(|piece| usize::from(count_in_piece(piece))).sum()
 }
 
 /// Writes one header without encoding its value.
@@ -107,7 +108,7 @@ pub(crate) fn line(text: &mut String, name: &str, value: &str) {
     }
 }
 
-/// Writes headers with any values, and keeps the values that must be encoded.
+/// Writes headers, and encodes their values if necessary. It keeps the originals of the encoded values.
 #[derive(Debug, Default)]
 pub(crate) struct Values(Vec<String>);
 

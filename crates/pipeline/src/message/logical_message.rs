@@ -33,12 +33,12 @@ use crate::message::row_headers;
 use crate::{EventError, PackedRow, RawEvent};
 
 /// The first line of a block.
-const BLOCK: &[u8] = b"waljet/1\n";
+const BLOCK_FIRST_LINE: &[u8] = b"waljet/1\n";
 
 /// Reads the event, and returns what is wrong with it, if anything. If the content has neither form, it becomes the
 /// payload of a dead letter.
 pub(crate) fn parse(content: &Bytes, origin: &EventOrigin) -> (PackedRow, Option<EventError>) {
-    let event = match content.strip_prefix(BLOCK) {
+    let event = match content.strip_prefix(BLOCK_FIRST_LINE) {
         Some(rest) => block(rest, origin),
         None => object(content, origin),
     };
@@ -59,8 +59,8 @@ fn object<'a>(content: &'a [u8], origin: &EventOrigin) -> Result<RawEvent<Cow<'a
             .map_err(|error| EventError::Headers(name.to_owned(), error))
             .and_then(|text| text.map(|text| storable(bytes(text))).transpose()),
     };
-    // A missing member is SQL NULL; the member `is_null` is the JSON value null.
-    let written = |name: &str| members.get(name).map(|value| value.get().as_bytes());
+    // `payload` and `headers` are taken as raw JSON. So a missing payload is SQL NULL, and `null` is the JSON value.
+    let raw_json = |name: &str| members.get(name).map(|value| value.get().as_bytes());
     let mut further = Vec::new();
     for name in &origin.columns.further {
         let value = text(name)?.and_then(|value| String::from_utf8(value.into_owned()).ok());
@@ -71,8 +71,8 @@ fn object<'a>(content: &'a [u8], origin: &EventOrigin) -> Result<RawEvent<Cow<'a
         aggregate_type: text("aggregate_type")?,
         aggregate_id: text("aggregate_id")?,
         event_type: text("event_type")?,
-        payload: written("payload").map(Cow::Borrowed),
-        headers: written("headers").filter(|headers| *headers != b"null").map(Cow::Borrowed),
+        payload: raw_json("payload").map(Cow::Borrowed),
+        headers: raw_json("headers").filter(|headers| *headers != b"null").map(Cow::Borrowed),
         tenant_id: text("tenant_id")?,
         schema_version: text("schema_version")?,
         context: origin.context_with(further).map(|context| context.to_vec().into()),
@@ -109,7 +109,7 @@ fn block<'a>(mut rest: &'a [u8], origin: &EventOrigin) -> Result<RawEvent<Cow<'a
     Ok(event)
 }
 
-/// Accepts a text that a table can store. With any other text, the dead letter could not be stored either.
+/// Rejects a text that PostgreSQL cannot store, because its event could not even become a dead letter.
 fn storable(text: Cow<'_, [u8]>) -> Result<Cow<'_, [u8]>, EventError> {
     let is_storable = !text.contains(&0) && std::str::from_utf8(&text).is_ok();
     is_storable
@@ -208,7 +208,7 @@ mod tests {
     proptest! {
         #[test]
         fn any_bytes_are_an_event_or_reported_as_invalid(content in any::<Vec<u8>>(), block in any::<bool>()) {
-            let content: Vec<u8> = if block { [BLOCK, &content].concat() } else { content };
+            let content: Vec<u8> = if block { [BLOCK_FIRST_LINE, &content].concat() } else { content };
             let _ = parse(&content.into(), &origin());
         }
     }

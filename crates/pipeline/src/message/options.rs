@@ -54,7 +54,7 @@ pub struct OutboxTable {
     pub columns: Columns,
     /// Whether the payload must be JSON.
     pub json_only: bool,
-    /// The prefix of its event ids. `None` means none, except for numbers of a table that is not the first.
+    /// The prefix of its event ids. With `None`, only numeric ids get a prefix, and only if the table is not the first.
     pub id_prefix: Option<String>,
     /// The template for message bodies. Without one, the body is the payload.
     pub body: Option<ColumnTemplate>,
@@ -75,7 +75,7 @@ pub struct Columns {
     pub aggregate_type: String,
     /// The second half of the ordering key.
     pub aggregate_id: String,
-    /// Whether a row without a value there gets a key of its own, instead of becoming a dead letter.
+    /// Whether a row without an aggregate id gets a key of its own, instead of becoming a dead letter.
     pub allows_null_key: bool,
     /// What happened.
     pub event_type: String,
@@ -104,7 +104,7 @@ pub struct Columns {
     pub earlier: Vec<(String, String)>,
 }
 
-/// Returns the value, if the text is a value and not a column's name.
+/// Returns the constant if a column setting is one (`=VALUE`), and `None` if it names a column.
 #[must_use]
 pub fn constant(column: &str) -> Option<&str> {
     column.strip_prefix('=')
@@ -123,13 +123,13 @@ impl Columns {
         let some = |name: &str| Some(name.to_owned());
         match name {
             "debezium" => Self::debezium(),
-            // Its metadata may contain objects, which cannot be headers.
+            // Its `metadata` column is not mapped, because it may contain objects, which cannot be headers.
             "pg-transactional-outbox" => Self {
                 event_type: "message_type".into(),
                 created_at: some("created_at"),
                 ..Self::bare("id", "aggregate_type", "aggregate_id")
             },
-            // The type of a stream is in another table.
+            // Marten keeps the type of its streams in another table, so the aggregate type is a constant.
             "marten" => Self {
                 event_type: "type".into(),
                 payload: "data".into(),
@@ -138,7 +138,7 @@ impl Columns {
                 created_at: some("timestamp"),
                 ..Self::bare("id", "=stream", "stream_id")
             },
-            // The topic is in the name of the table.
+            // Watermill has the topic only in the table's name, so both types are constants.
             "watermill" => Self {
                 event_type: "=message".into(),
                 headers: some("metadata"),

@@ -34,22 +34,22 @@ impl OutboundMessage {
     /// Returns whether its id is a UUID, perhaps after a prefix. Another publisher does not use such an id by chance.
     #[must_use]
     pub fn has_uuid(&self) -> bool {
-        let fits = |(at, byte): (usize, &u8)| match at {
+        let is_valid_at = |(at, byte): (usize, &u8)| match at {
             8 | 13 | 18 | 23 => *byte == b'-',
             _ => byte.is_ascii_hexdigit(),
         };
-        self.id.as_bytes().last_chunk::<36>().is_some_and(|text| text.iter().enumerate().all(fits))
+        self.id.as_bytes().last_chunk::<36>().is_some_and(|text| text.iter().enumerate().all(is_valid_at))
     }
 
     /// Returns all memory that the message holds, which counts for the limit of unacknowledged bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         // A payload that is a slice of the row is already counted in `received`.
-        let made = if self.row.payload().is_some_and(|row| row.as_ptr() == self.payload.as_ptr()) {
+        let extra_payload_bytes = if self.row.payload().is_some_and(|row| row.as_ptr() == self.payload.as_ptr()) {
             0
         } else {
             self.payload.len()
         };
-        self.subject.as_str().len() + self.headers.as_str().len() + made + self.received
+        self.subject.as_str().len() + self.headers.as_str().len() + extra_payload_bytes + self.received
     }
 }

@@ -55,8 +55,8 @@ impl Restorer {
         }
         // The event was published, so a rule that would drop it today does not count.
         match self.composer.compose(&packed, entry.position, entry.commit_time, SubjectBy::RouteAlways).ok()? {
-            ComposeOutcome::Message(made) => {
-                finish(made.into_message(packed, entry.position, entry.commit_time, row.data().len()), entry)
+            ComposeOutcome::Message(composed) => {
+                finish(composed.into_message(packed, entry.position, entry.commit_time, row.data().len()), entry)
             }
             ComposeOutcome::Dropped(_) => None,
         }
@@ -64,13 +64,13 @@ impl Restorer {
 
     /// Makes the message of a dead letter, with the changes of the operator.
     pub fn of_dead_letter(&mut self, letter: &DeadLetter, entry: &JournalEntry) -> Option<OutboundMessage> {
-        let made = self.composer.compose_dead_letter(
+        let composed = self.composer.compose_dead_letter(
             &letter.event,
             entry.position,
             entry.commit_time,
             letter.subject.as_deref(),
         );
-        finish(made.ok()?, entry)
+        finish(composed.ok()?, entry)
     }
 }
 

@@ -111,14 +111,14 @@ impl Route {
         }
         route.templates().try_for_each(Template::check_prefix)?;
         let space = route.template.subject_space();
-        // Another template is apart if its subjects do not begin with the same token as the main one's.
-        let apart = |other: &&Template| {
+        // All templates must share their first token, so that one stream filter covers them. Find one that does not.
+        let has_other_first_token = |other: &&Template| {
             let (Some((a, _)), other) = (space.split_once('.'), other.subject_space()) else {
                 return space != other.subject_space();
             };
             other != space && other.split_once('.').is_none_or(|(b, _)| a != b)
         };
-        let other = route.templates().find(apart).map(ToString::to_string);
+        let other = route.templates().find(has_other_first_token).map(ToString::to_string);
         match other {
             Some(other) => Err(InvalidTemplate::Apart(route.template.to_string(), other)),
             None => Ok(route),
@@ -181,7 +181,7 @@ impl Route {
         if spaces.iter().all(|space| space == whole) {
             return whole.clone();
         }
-        // The last token is `>`, or the last one of a single subject.
+        // Drop each filter's last token (`>`, or the end of a literal subject), and keep the tokens that all share.
         let prefixes = spaces.iter().map(|space| space.rsplit_once('.').map_or(space.as_str(), |(prefix, _)| prefix));
         let common = prefixes
             .map(|prefix| prefix.split('.').collect::<Vec<_>>())
@@ -199,8 +199,8 @@ impl Route {
         Ok(Subject::from_checked(subject.into()))
     }
 
-    /// Appends the subject of an event of a table to `text`. Returns `false` if a rule drops the event, unless it
-    /// `must` be published.
+    /// Appends the subject of an event of a table to `text`. Returns `false` if a rule drops the event, unless
+    /// `ignores_drop` is set.
     ///
     /// # Errors
     ///
@@ -209,11 +209,11 @@ impl Route {
         &self,
         event: &OutboxEvent<'_>,
         table: &str,
-        must: bool,
+        ignores_drop: bool,
         text: &mut String,
     ) -> Result<bool, RouteError> {
         let rule = self.rules.iter().find(|rule| rule.events.matches(event, table));
-        if !must && rule.is_some_and(|rule| rule.subject.is_none()) {
+        if !ignores_drop && rule.is_some_and(|rule| rule.subject.is_none()) {
             return Ok(false);
         }
         let template = rule.and_then(|rule| rule.subject.as_ref()).unwrap_or_else(|| self.template_of(table));

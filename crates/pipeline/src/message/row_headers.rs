@@ -18,7 +18,7 @@ const RESERVED_PREFIXES: [&str; 2] = ["nats-", "waljet-"];
 const RESERVED_NAMES: [&str; 3] = ["status", "description", "kv-operation"];
 
 /// Up to this many members, comparing each name with all earlier ones is faster than a hash table.
-const FEW: usize = 32;
+const MAX_FOR_LINEAR_SEARCH: usize = 32;
 
 /// Why the headers of a row cannot be sent. Contains no header value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -53,7 +53,8 @@ pub fn parse_row_headers(json: &[u8]) -> Result<Vec<RowHeader<'_>>, HeaderError>
 
 /// Reads them like [`parse_row_headers`], and sets `simple` to false if a value is not [simple](is_plain).
 ///
-/// A `Nats-Msg-Id` whose value `is_id` of the row is left out, because the message gets that header anyway.
+/// A `Nats-Msg-Id` is left out if `is_id` says that its value is the row's own id, because the message gets that header
+/// anyway.
 pub(crate) fn read_row_headers<'a>(
     json: &'a [u8],
     is_id: impl Fn(&str) -> bool,
@@ -66,8 +67,8 @@ pub(crate) fn read_row_headers<'a>(
     members.retain(|(name, value)| {
         !(name.eq_ignore_ascii_case(MSG_ID) && matches!(member_text(name, value.get()), Ok(Some(id)) if is_id(&id)))
     });
-    if members.len() > FEW {
-        return many_headers(members, simple);
+    if members.len() > MAX_FOR_LINEAR_SEARCH {
+        return read_many_headers(members, simple);
     }
     let mut headers: Vec<RowHeader<'_>> = Vec::with_capacity(members.len());
     for (name, value) in members {
@@ -82,7 +83,7 @@ pub(crate) fn read_row_headers<'a>(
 
 /// Parses a large object of headers in linear time, by finding repeated names with a hash table.
 #[cold]
-fn many_headers<'a>(
+fn read_many_headers<'a>(
     members: Vec<(Cow<'a, str>, &'a RawValue)>,
     simple: &mut bool,
 ) -> Result<Vec<RowHeader<'a>>, HeaderError> {
@@ -110,7 +111,7 @@ fn header_value<'a>(name: &str, raw: &'a RawValue, simple: &mut bool) -> Result<
     if !is_plain(&value) {
         *simple = false;
         if !is_value(&value) {
-            return Err(HeaderError::ControlCharacter(shown(name)));
+            return Err(HeaderError::ControlCharacter(shorten_for_error(name)));
         }
     }
     Ok(Some(value))
@@ -171,12 +172,12 @@ pub fn is_value(value: &str) -> bool {
 /// Checks whether a row may set a header with this name.
 pub fn check_name(name: &str) -> Result<(), HeaderError> {
     if name.is_empty() || !name.bytes().all(|b| b.is_ascii_graphic() && b != b':') {
-        return Err(HeaderError::Name(shown(name)));
+        return Err(HeaderError::Name(shorten_for_error(name)));
     }
     let begins = |prefix: &str| name.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix));
     let is = |reserved: &str| name.eq_ignore_ascii_case(reserved);
     let reserved = RESERVED_PREFIXES.iter().any(|prefix| begins(prefix)) || RESERVED_NAMES.iter().any(|name| is(name));
-    if reserved { Err(HeaderError::Reserved(shown(name))) } else { Ok(()) }
+    if reserved { Err(HeaderError::Reserved(shorten_for_error(name))) } else { Ok(()) }
 }
 
 /// Returns the value of a member; `None` for null.
@@ -187,7 +188,7 @@ pub(crate) fn member_text<'a>(name: &str, raw: &'a str) -> Result<Option<Cow<'a,
             Err(_) => Err(HeaderError::NotAnObject),
         },
         Some(b'n') => Ok(None),
-        Some(b'{' | b'[') => Err(HeaderError::Nested(shown(name))),
+        Some(b'{' | b'[') => Err(HeaderError::Nested(shorten_for_error(name))),
         _ => Ok(Some(raw.into())),
     }
 }
@@ -197,7 +198,7 @@ pub(crate) fn member_text<'a>(name: &str, raw: &'a str) -> Result<Option<Cow<'a,
 struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
 
 /// Shortens a name for an error: names come from rows, and errors must not contain much of their data.
-fn shown(name: &str) -> String {
+fn shorten_for_error(name: &str) -> String {
     name.chars().take(40).collect()
 }
 
@@ -262,7 +263,7 @@ mod tests {
 
     #[test]
     fn many_members_follow_the_same_rules_as_few() {
-        let filler: String = (0..FEW).map(|n| format!(r#","null{n}":null"#)).collect();
+        let filler: String = (0..MAX_FOR_LINEAR_SEARCH).map(|n| format!(r#","null{n}":null"#)).collect();
         for members in [r#""a":"1","b":2,"\u0061":"3","b":null"#, r#""a":"\n""#, r#""Nats-A":1"#, r#""a":[]"#] {
             assert_eq!(parse(&format!("{{{members}{filler}}}")), parse(&format!("{{{members}}}")), "{members}");
         }

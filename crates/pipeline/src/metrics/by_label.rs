@@ -40,7 +40,7 @@ impl LabelOptions {
 pub(crate) struct ByLabel {
     options: LabelOptions,
     counters: IntCounterVec,
-    /// The existing counters, by the values of the row with [`SEPARATOR`] between them.
+    /// The existing counters, by event type and tenant, joined with [`SEPARATOR`].
     known: HashMap<Vec<u8>, IntCounter>,
 }
 
@@ -61,11 +61,13 @@ impl ByLabel {
     pub(crate) fn count(&mut self, row: &PackedRow) {
         let LabelOptions { event_type, tenant, max_series } = self.options;
         let RawEvent { event_type: first, tenant_id: second, .. } = row.columns();
+        // A label that is not configured counts as empty, so that it does not multiply the series.
         let values = [first.filter(|_| event_type), second.filter(|_| tenant)].map(Option::unwrap_or_default);
         let key = values.join(&SEPARATOR);
         if let Some(counter) = self.known.get(&key) {
             return counter.inc();
         }
+        // This is a new combination. It counts as `other` if a value is not a short text, or the limit is reached.
         let texts = values.map(|value| std::str::from_utf8(value).ok().filter(|text| text.len() <= MAX_LABEL_BYTES));
         let counter = |texts: [&str; 2]| {
             let on = [event_type, tenant];

@@ -28,7 +28,7 @@ const MIN_EMPTY_ROUND_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_EMPTY_ROUND_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The rows of the first page. Nothing is known about their size yet.
-const FIRST_PAGE: usize = 16;
+const FIRST_PAGE_ROWS: usize = 16;
 
 /// How often and how much is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,7 +61,8 @@ pub(super) struct RoundReader<D> {
     pub(super) options: PollOptions,
     pub(super) history: History,
     pub(super) frames: mpsc::Sender<Vec<Frame>>,
-    /// The end of the last recorded round. It is sent again whenever the tables have nothing newer.
+    /// The end of the last recorded round. It is sent again after each poll without a new round, which tells the lag
+    /// estimate that nothing newer exists.
     pub(super) ends: watch::Sender<Lsn>,
 }
 
@@ -87,18 +88,20 @@ impl ReadState {
 impl<D: LeaseStore + Tables> RoundReader<D> {
     /// Reads the `recorded` rounds after `last`, and then new ones, until something fails.
     pub(super) async fn run(&self, mut last: Round, recorded: Vec<Round>) -> Result<Infallible, Fault> {
-        let mut read_state = ReadState { frames: Vec::new(), received: last.end, layout: None, page_rows: FIRST_PAGE };
+        let mut read_state =
+            ReadState { frames: Vec::new(), received: last.end, layout: None, page_rows: FIRST_PAGE_ROWS };
         for round in recorded {
             self.read(&last, &round, &mut read_state).await?;
             last = round;
         }
-        // The first round shows the pipeline that it has received everything that an earlier relay may have sent.
-        let (mut last_event, mut empty_round_at) = (Instant::now(), Instant::now());
+        // Record the first round at once, even if it is empty. Its end tells the pipeline that it has received
+        // everything that an earlier relay may have sent.
+        let (mut last_event_at, mut next_empty_round_at) = (Instant::now(), Instant::now());
         let mut last_snapshot = String::new();
         loop {
             let began = Instant::now();
-            let when = if began >= empty_round_at { RoundRecording::Always } else { RoundRecording::WithRows };
-            let is_busy = began < last_event + self.options.interval * 2;
+            let when = if began >= next_empty_round_at { RoundRecording::Always } else { RoundRecording::WithRows };
+            let is_busy = began < last_event_at + self.options.interval * 2;
             // While busy, query the tables at once. While idle, first check whether any transaction has ended.
             if (is_busy || when == RoundRecording::Always || self.has_changed(&mut last_snapshot).await?)
                 && let Some(round) = self.database.record(self.history, &last, when).await?
@@ -106,26 +109,29 @@ impl<D: LeaseStore + Tables> RoundReader<D> {
                 self.ends.send_replace(round.end);
                 self.read(&last, &round, &mut read_state).await?;
                 if !round.counts.is_empty() {
-                    last_event = began;
+                    last_event_at = began;
                 }
-                empty_round_at = began + (began - last_event).clamp(MIN_EMPTY_ROUND_INTERVAL, MAX_EMPTY_ROUND_INTERVAL);
+                next_empty_round_at =
+                    began + (began - last_event_at).clamp(MIN_EMPTY_ROUND_INTERVAL, MAX_EMPTY_ROUND_INTERVAL);
                 last = round;
             } else {
                 self.ends.send_replace(last.end);
             }
             let PollOptions { interval, idle_interval, .. } = self.options;
-            let pause = ((began - last_event) / IDLE_BACKOFF_DIVISOR).max(interval);
+            let pause = ((began - last_event_at) / IDLE_BACKOFF_DIVISOR).max(interval);
             sleep_until(if pause < idle_interval { began + pause } else { next_aligned_tick(idle_interval) }).await;
         }
     }
 
-    /// Returns whether any transaction has ended. That check is much cheaper than querying the tables.
+    /// Returns whether any transaction has ended since `last_snapshot`, and updates that. This check is much cheaper
+    /// than querying the tables.
     async fn has_changed(&self, last_snapshot: &mut String) -> Result<bool, Fault> {
         let before = std::mem::replace(last_snapshot, self.database.snapshot().await?);
         Ok(before != *last_snapshot)
     }
 
-    /// Sends a round as one transaction. Its end is only sent if it still has the rows that were counted.
+    /// Sends the rows between the rounds `before` and `round` as one transaction, or a keepalive if there are none. The
+    /// commit is sent only if the tables still have as many rows as were counted.
     async fn read(&self, before: &Round, round: &Round, read_state: &mut ReadState) -> Result<(), Fault> {
         let commit_lsn = round.commit_lsn();
         if round.counts.is_empty() {
@@ -174,7 +180,7 @@ impl<D: LeaseStore + Tables> RoundReader<D> {
     ) -> Result<bool, Fault> {
         let mut offset = 0;
         loop {
-            // The last page of a round is sent together with the round's end.
+            // Send the previous page before reading the next. The last page of a round is sent with its commit.
             if read_state.frames.len() > 1 || offset > 0 {
                 self.send(read_state).await;
             }
@@ -187,8 +193,8 @@ impl<D: LeaseStore + Tables> RoundReader<D> {
                 return Ok(false);
             }
             // Rows beyond the page's byte limit would be transferred for nothing, so request about as many as fit.
-            if let Some(fit) = wanted.bytes.saturating_mul(rows.len()).checked_div(bytes) {
-                read_state.page_rows = fit.min(self.options.section_rows as usize + 1).max(1);
+            if let Some(rows_that_fit) = wanted.bytes.saturating_mul(rows.len()).checked_div(bytes) {
+                read_state.page_rows = rows_that_fit.min(self.options.section_rows as usize + 1).max(1);
             }
             if let Some(layout) = layout.filter(|layout| read_state.layout.as_ref() != Some(layout)) {
                 read_state.push(SourceChange::Layout(Box::new(layout.clone())));
@@ -215,7 +221,7 @@ impl<D: LeaseStore + Tables> RoundReader<D> {
             round.end, range.table
         );
         match self.database.renew().await {
-            // Another relay may have stored the round, and cleaned up.
+            // The lease is lost. The new owner may have stored the round, and its cleanup deleted the rows.
             Err(fault) => fault,
             Ok(confirmed) if confirmed >= round.end => {
                 Fault::acting(POLL_ROWS, Action::Retry, format!("{what}; all of them are stored"))

@@ -135,7 +135,7 @@ pub struct Section {
 /// Which rows of a [`Range`] to read.
 #[derive(Clone, Copy, Debug)]
 pub struct Wanted<'a> {
-    /// Only those of this section.
+    /// If set, only the rows of this section are read.
     pub section: Option<&'a Section>,
     /// How many to skip.
     pub offset: u64,

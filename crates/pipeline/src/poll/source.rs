@@ -93,16 +93,16 @@ impl<D: LeaseStore + Tables, S: StreamStateReader> ChangeSource for PollSource<D
         }
         let mut first = claim.first()?;
         if self.epoch != Some(claim.epoch) {
-            // Only the stream shows what other relays have published. The rounds are read after it, since one of them
-            // may have taken over meanwhile.
+            // This relay has just got the lease, and only the stream shows what others have published. Read the
+            // rounds again after the stream: another relay may have taken over and published a new round in between.
             let stream = self.stream.mark().await?;
             claim = self.database.claim().await?;
             first = claim.first()?;
             claim.check_stream(&stream)?;
         }
         let known = *self.ends.borrow();
-        claim.check_knows(known)?;
-        claim.check_knows(resume.map_or(Lsn::ZERO, |resume| resume.confirmed.lsn))?;
+        claim.check_round_is_recorded(known)?;
+        claim.check_round_is_recorded(resume.map_or(Lsn::ZERO, |resume| resume.confirmed.lsn))?;
         let handed_over = self.epoch.replace(claim.epoch).is_some_and(|epoch| epoch != claim.epoch);
         self.accept_gap = false;
         self.ends.send_replace(claim.rounds.last().unwrap_or(&first).end);
@@ -155,7 +155,7 @@ impl<D: LeaseStore + Tables, S: StreamStateReader> ChangeSource for PollSource<D
         "polling"
     }
 
-    /// The stored checkpoint is the only position.
+    /// Does nothing: there is no slot to report to, and the stored checkpoint is the only position.
     fn report(&mut self, _: Lsn) {}
 
     async fn close(&mut self, _: Option<Confirmed>) -> Result<(), Fault> {
@@ -186,7 +186,7 @@ impl<D: LeaseStore> Checkpoints for PollCheckpoints<D> {
 
     async fn save(&self, checkpoint: &Checkpoint, replace: Replace) -> Result<(), Fault> {
         match (replace, &checkpoint.gap) {
-            // The source has stored where it begins, together with the snapshot.
+            // This is the initial save. `connect` has already stored the start position, with its snapshot.
             (Replace::Anything, _) => Ok(()),
             (Replace::Earlier, Some(gap)) => self.0.note_gap(gap).await,
             (Replace::Earlier, None) => self.0.confirm(checkpoint.confirmed.lsn, checkpoint.stream.as_ref()).await,

@@ -44,7 +44,7 @@ pub fn compare_checkpoint(checkpoint: &Checkpoint, now: History) -> Result<&str,
     if let Some(gap) = &checkpoint.gap {
         return Err(pending_gap(gap));
     }
-    let Some(snapshot) = polled(checkpoint) else {
+    let Some(snapshot) = polling_snapshot(checkpoint) else {
         let what =
             "the checkpoint was not stored by a polling relay, and does not show exactly which rows are published";
         return Err(Fault::new(POLL_START, what).hint(catch_up()).asking_for(CatchUp));
@@ -61,7 +61,7 @@ pub fn compare_checkpoint(checkpoint: &Checkpoint, now: History) -> Result<&str,
 }
 
 /// Returns the snapshot of a checkpoint, if a polling relay has stored it.
-fn polled(checkpoint: &Checkpoint) -> Option<&str> {
+fn polling_snapshot(checkpoint: &Checkpoint) -> Option<&str> {
     let visible = checkpoint.visible.as_ref().filter(|_| checkpoint.publication.as_deref() == Some(POLLED))?;
     Some(&visible.snapshot)
 }
@@ -81,8 +81,8 @@ impl LeaseClaim {
         }
     }
 
-    /// Leaves out the stream's last event if it comes from the cluster that the database was copied from. The
-    /// checkpoint was copied with it, and shows that this is the database's own stream.
+    /// Returns the stream's state `now`, without its last event if that comes from the cluster that this database was
+    /// copied from. The copied checkpoint shows that the stream is the database's own, so that event is no gap.
     #[must_use]
     pub fn own_part(&self, now: StreamMark) -> StreamMark {
         let is_same = |seen: &StreamMark| seen.created == now.created || seen.event == now.event;
@@ -91,14 +91,14 @@ impl LeaseClaim {
         StreamMark { event, ..now }
     }
 
-    /// Represents the checkpoint as a round that precedes all others.
+    /// Represents the checkpoint as a round that precedes all others. Fails if polling cannot continue from it.
     pub(super) fn first(&self) -> Result<Round, Fault> {
         let snapshot = compare_checkpoint(&self.checkpoint, self.history)?.to_owned();
         Ok(Round { end: self.checkpoint.confirmed.lsn, at: self.checkpoint.at, snapshot, counts: Vec::new() })
     }
 
     /// Checks that the database still knows the round that ended here. Otherwise its rows would be published again.
-    pub(super) fn check_knows(&self, end: Lsn) -> Result<(), Fault> {
+    pub(super) fn check_round_is_recorded(&self, end: Lsn) -> Result<(), Fault> {
         if end <= self.checkpoint.confirmed.lsn || self.rounds.iter().any(|round| round.end == end) {
             return Ok(());
         }
@@ -107,31 +107,33 @@ impl LeaseClaim {
         )))
     }
 
-    /// Checks that the database knows the round of the stream's last event. The sink task reports an event of another
-    /// cluster.
+    /// Checks that the database knows the round of the stream's last event. An event of another cluster is not checked
+    /// here, since the sink task reports it.
     pub(super) fn check_stream(&self, now: &StreamMark) -> Result<(), Fault> {
         let Some(tail) = now.event.filter(|tail| tail.position.history.system_id == self.history.system_id) else {
             return Ok(());
         };
         let was_seen = |seen: &StreamMark| seen.includes(&now.created, tail);
-        let may_be_of_another = self.shares_stream && tail.position.commit_lsn <= self.wal_end;
-        if may_be_of_another || self.checkpoint.stream.as_ref().is_some_and(was_seen) {
+        let may_be_from_another_relay = self.shares_stream && tail.position.commit_lsn <= self.wal_end;
+        if may_be_from_another_relay || self.checkpoint.stream.as_ref().is_some_and(was_seen) {
             return Ok(());
         }
         // A round ends one byte after the commit LSN of its events.
-        self.check_knows(Lsn(tail.position.commit_lsn.0.saturating_add(1)))
+        self.check_round_is_recorded(Lsn(tail.position.commit_lsn.0.saturating_add(1)))
     }
 
     /// Changes checkpoint and rounds for an operator who has accepted a gap. As few rows as possible are left out.
     pub(super) async fn accept(&mut self, tables: &impl Tables, stream: StreamMark) -> Result<(), Fault> {
-        // A snapshot from the future would hide new rows. pg_upgrade keeps the transaction ids; a dump does not.
-        let kept = polled(&self.checkpoint).filter(|snapshot| next_xid(snapshot) <= next_xid(&self.snapshot));
+        // Keep the checkpoint's snapshot unless it is ahead of the server's transaction ids, since it would then hide
+        // new rows. That happens after a dump and restore, but not after pg_upgrade, which keeps the ids.
+        let kept_snapshot =
+            polling_snapshot(&self.checkpoint).filter(|snapshot| next_xid(snapshot) <= next_xid(&self.snapshot));
         let Confirmed { history, mut lsn } = self.checkpoint.confirmed;
-        if kept.is_none() || history.system_id != self.history.system_id {
+        if kept_snapshot.is_none() || history.system_id != self.history.system_id {
             lsn = self.wal_end;
             self.rounds.clear();
         }
-        let snapshot = kept.unwrap_or(&self.snapshot).to_owned();
+        let snapshot = kept_snapshot.unwrap_or(&self.snapshot).to_owned();
         let mut after = snapshot.clone();
         for round in &mut self.rounds {
             count_again(tables, &after, round).await?;
@@ -164,8 +166,8 @@ async fn count_again(tables: &impl Tables, after: &str, round: &mut Round) -> Re
     }
     counts.retain(|(_, rows)| *rows > 0);
     if counts != round.counts {
-        // Dead letters are identified by position and time. Another event may now have a dead letter's position, and
-        // must not be mistaken for it.
+        // Change the round's time by a microsecond. Dead letters are identified by position and time, and another event
+        // may now have a dead letter's position. It must not be mistaken for that dead letter.
         round.at = Timestamp(round.at.0 + 1);
         round.counts = counts;
     }

@@ -42,16 +42,18 @@ fn closes(faults: &[Fault], policy: Policy) -> bool {
     let codes = if policy == Policy::Any { &CLOSABLE[..] } else { &[PUBLICATION_CHANGED][..] };
     let closable = |fault: &Fault| {
         // A gap that an earlier run has stored comes as `GAP_PENDING`, with its own code in the message.
-        let noted = |code: &Code| gap_text::has_code(&fault.message, *code);
-        codes.contains(&fault.code) || fault.code == GAP_PENDING && codes.iter().any(noted)
+        let is_stored_gap = |code: &Code| gap_text::has_code(&fault.message, *code);
+        codes.contains(&fault.code) || fault.code == GAP_PENDING && codes.iter().any(is_stored_gap)
     };
     !faults.is_empty() && faults.iter().all(|fault| fault.action == Action::Gap && closable(fault))
 }
 
 /// Returns whether the only gap is that the stream has lost messages.
 fn is_loss_of_stream(faults: &[Fault]) -> bool {
-    let is_noted = |fault: &Fault| fault.code == GAP_PENDING && gap_text::has_code(&fault.message, STREAM_WENT_BACK);
-    let is_loss = |fault: &Fault| fault.action == Action::Gap && (fault.code == STREAM_WENT_BACK || is_noted(fault));
+    let is_stored_loss =
+        |fault: &Fault| fault.code == GAP_PENDING && gap_text::has_code(&fault.message, STREAM_WENT_BACK);
+    let is_loss =
+        |fault: &Fault| fault.action == Action::Gap && (fault.code == STREAM_WENT_BACK || is_stored_loss(fault));
     !faults.is_empty() && faults.iter().all(is_loss)
 }
 
@@ -60,8 +62,8 @@ fn is_loss_of_stream(faults: &[Fault]) -> bool {
 pub struct CatchUps {
     policy: Policy,
     accepts_copy: bool,
-    /// The fault messages of the last catch-up's gap, unless another relay did that one.
-    last: Vec<String>,
+    /// The fault messages of the gap for which the last catch-up began. Empty if another relay ran that catch-up.
+    last_gap: Vec<String>,
 }
 
 /// What follows a catch-up that failed.
@@ -79,7 +81,7 @@ impl CatchUps {
     /// Creates the state of a process that has not run a catch-up yet.
     #[must_use]
     pub fn new(policy: Policy) -> Self {
-        Self { policy, accepts_copy: false, last: Vec::new() }
+        Self { policy, accepts_copy: false, last_gap: Vec::new() }
     }
 
     /// Allows catching up a database that was copied to another cluster. An operator must request this each time,
@@ -89,11 +91,11 @@ impl CatchUps {
         Self { accepts_copy: true, ..self }
     }
 
-    /// Returns whether a catch-up begins after a relay has ended with these faults. If the last one was for the same
-    /// gap, it has not helped, and more would be an endless loop.
+    /// Returns whether to begin a catch-up after the relay has ended with these faults, and remembers them. It does not
+    /// begin if the last one was for the same gap: that one has not helped, and more would be an endless loop.
     pub fn begins(&mut self, faults: &[Fault]) -> bool {
-        let before = std::mem::replace(&mut self.last, faults.iter().map(Fault::summary).collect());
-        self.may_close(faults) && before != self.last
+        let before = std::mem::replace(&mut self.last_gap, faults.iter().map(Fault::summary).collect());
+        self.may_close(faults) && before != self.last_gap
     }
 
     fn may_close(&self, faults: &[Fault]) -> bool {
@@ -116,7 +118,7 @@ impl CatchUps {
     /// Decides about a catch-up that has ended with these faults.
     pub fn failed(&mut self, faults: &[Fault]) -> NextStep {
         if faults.iter().any(|fault| fault.code == SLOT_ACTIVE) {
-            self.last.clear();
+            self.last_gap.clear();
             return NextStep::StandBy;
         }
         let is_transient =

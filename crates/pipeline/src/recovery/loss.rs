@@ -15,10 +15,10 @@ use crate::{StreamMark, Visible};
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StreamLoss<'a> {
     /// The stream according to the checkpoint.
-    pub(super) seen: &'a StreamMark,
+    pub(super) last_known_stream: &'a StreamMark,
     /// The snapshot of the checkpoint.
     pub(super) visible: Option<&'a Visible>,
-    /// The stream as it is.
+    /// The current state of the stream.
     pub(super) now: &'a StreamMark,
 }
 
@@ -28,15 +28,16 @@ impl StreamLoss<'_> {
     pub(super) async fn report(
         self,
         backend: &impl Rows,
-        found: &ServerState,
+        server_state: &ServerState,
         (kept, stored): (Option<&KeptSlot>, Option<&Visible>),
     ) {
-        let (stream, lost) = (backend.stream_name(), self.messages());
+        let (stream, lost) = (backend.stream_name(), self.count_lost_messages());
         if lost == 0 {
             return;
         }
-        // The count is for the operator. The recovery does not depend on it.
-        let rows = if found.rows_have_xid { self.rows(backend, found, (kept, stored)).await.ok() } else { None };
+        // A failure is ignored: the count is only for the operator, and the recovery does not depend on it.
+        let rows =
+            if server_state.rows_have_xid { self.rows(backend, server_state, (kept, stored)).await.ok() } else { None };
         let missing = rows.map(|rows| lost.saturating_sub(rows));
         let code = STREAM_WENT_BACK;
         match missing {
@@ -56,27 +57,28 @@ impl StreamLoss<'_> {
     }
 
     /// Returns how many messages were lost: those after the last one that is known to have survived.
-    fn messages(&self) -> u64 {
-        let Self { seen, now, .. } = self;
-        let survived = match (now.event, seen.event) {
-            _ if seen.is_ahead_of(&now.created, now.last_sequence) => now.last_sequence,
-            // Only the dead letters went back.
-            (Some(last), Some(known)) if last == known => seen.last_sequence,
+    fn count_lost_messages(&self) -> u64 {
+        let Self { last_known_stream, now, .. } = self;
+        let survived = match (now.event, last_known_stream.event) {
+            _ if last_known_stream.is_ahead_of(&now.created, now.last_sequence) => now.last_sequence,
+            // The stream still ends with its last known event, so only dead letters were lost.
+            (Some(last), Some(known)) if last == known => last_known_stream.last_sequence,
             (Some(last), Some(known)) if last.position.at_or_before(&known.position) => last.sequence,
             _ => 0,
         };
-        seen.last_sequence.saturating_sub(survived)
+        last_known_stream.last_sequence.saturating_sub(survived)
     }
 
     /// Counts the rows whose events were stored, and that the recovery will publish again.
     async fn rows(
         &self,
         backend: &impl Rows,
-        found: &ServerState,
+        server_state: &ServerState,
         (kept, stored): (Option<&KeptSlot>, Option<&Visible>),
     ) -> Result<u64, Fault> {
-        let start = Position { history: found.server.history, commit_lsn: Lsn::ZERO, ordinal: 0 };
+        let start = Position { history: server_state.server.history, commit_lsn: Lsn::ZERO, ordinal: 0 };
         let present = backend.ids_stored(&start).await?;
+        // A row counts for certain if the checkpoint's snapshot shows it. A more recent row may never have been stored.
         let (mut certain, mut recent) = (0, HashSet::new());
         backend
             .transactions_of_rows(|id, transaction| {
@@ -91,7 +93,8 @@ impl StreamLoss<'_> {
                 }
             })
             .await?;
-        // The snapshot is a little older than the position. Only a slot can show which later rows were never sent.
+        // The checkpoint's snapshot is a little older than its position, so some recent rows were stored, too: those
+        // that the slot no longer sends. Without a slot, they cannot be told from the others.
         let Some(slot) = kept else { return Ok(certain) };
         backend.ids_in_slot(slot, |id| _ = recent.remove(&id)).await?;
         Ok(certain + recent.len() as u64)

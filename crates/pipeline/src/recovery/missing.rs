@@ -38,7 +38,7 @@ impl Missing {
         })
     }
 
-    /// Fails if the order is uncertain. This applies to a catch-up that no operator has started.
+    /// Fails if the order is uncertain. An automatic catch-up uses this, since no operator is there to accept the risk.
     pub(super) fn require_order(&self) -> Result<(), Fault> {
         let Some(what) = self.uncertainty() else { return Ok(()) };
         Err(Fault::acting(CATCH_UP, Action::Halt, what)
@@ -47,7 +47,7 @@ impl Missing {
     }
 }
 
-/// What the dry run of a repair has found. It has no lock, and the steps before the catch-up have not run.
+/// The inputs of a repair's dry run. A dry run takes no lock, and has not run the steps that precede a real catch-up.
 #[derive(Debug)]
 pub struct Forecast<'a> {
     /// The history of the database.

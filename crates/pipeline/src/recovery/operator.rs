@@ -23,9 +23,9 @@ pub fn after_new_slot(stored: Checkpoint, slot: Confirmed) -> Option<Checkpoint>
     })
 }
 
-/// Returns a substitute for a checkpoint that NATS has lost together with all events. That is the case if NATS has
-/// neither, although a relay has read from the slot. The relay resumes at the slot, and gets earlier events from the
-/// tables.
+/// Returns a substitute for a checkpoint that NATS has lost together with all events. Use it if NATS has neither
+/// although a relay has read from the slot. Its gap makes the relay get earlier events from the tables, and then resume
+/// at the slot.
 #[must_use]
 pub fn after_lost_checkpoint(slot: Confirmed, at: Timestamp) -> Checkpoint {
     let what = "events were read from the slot, but NATS has neither a checkpoint nor one of these events";
@@ -49,7 +49,7 @@ pub fn after_advance(stored: Checkpoint, to: Confirmed) -> Option<Checkpoint> {
     } else {
         Checkpoint { confirmed: Confirmed { lsn: to.lsn.max(stored.confirmed.lsn), history: before }, ..stored }
     };
-    // A later catch-up must not publish the skipped events from the table.
+    // Drop the snapshot. With it, a later catch-up would publish the deliberately skipped events from the table.
     Some(Checkpoint { visible: None, publication: None, gap: None, ..moved })
 }
 

@@ -19,7 +19,8 @@ pub struct RecoveryOptions {
     pub in_doubt: InDoubt,
     /// Whether the database may have moved to another cluster, together with its checkpoint.
     pub accepts_move: bool,
-    /// Whether the stream was filled from this database, and so has no event that the database has lost.
+    /// Whether the stream is the built-in one, which was filled from this database, and so has no event that the
+    /// database has lost.
     pub has_own_broker: bool,
     /// Whether an operator started the recovery, and can be warned if the order of some events is uncertain.
     pub is_attended: bool,
@@ -34,7 +35,8 @@ pub enum Compare {
     Uncovered,
     /// All rows, including those from before the installation, for a backfill.
     All,
-    /// All rows that the condition of a backfill has chosen. The stream has each event that the relay has published.
+    /// All rows that match the condition of a backfill. This applies while the stream has removed no event of the
+    /// relay.
     Chosen,
     /// The chosen rows that are not certainly stored. This applies once the stream has removed events of the relay.
     ChosenAfterExpiry,
@@ -75,7 +77,8 @@ impl RecoveryOptions {
         let keeps_snapshot = match self.compare {
             Compare::Unconfirmed | Compare::ChosenAfterExpiry => true,
             Compare::Chosen => false,
-            // A backfill for a slot continues an interrupted catch-up, with its snapshot.
+            // When polling, all rows are compared. With a slot, the backfill continues an interrupted catch-up, and
+            // keeps that catch-up's snapshot.
             Compare::Uncovered | Compare::All => server.publication.as_deref() != Some(POLLED),
         };
         Checkpoint { visible: stored.visible.filter(|_| keeps_snapshot), ..stored }

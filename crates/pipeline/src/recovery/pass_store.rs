@@ -36,7 +36,7 @@ impl Checkpoints for PassStore {
     }
 
     fn own_wal(&self) -> u64 {
-        // No movement of the position needs a save.
+        // With this tolerance, the checkpoint writer never saves merely because the position has moved.
         u64::MAX
     }
 

@@ -17,7 +17,7 @@ use crate::stream_mark::stream_went_back;
 use crate::{Checkpoint, Confirmed, Identity, LastCommit, StreamMark, gap, gap_text};
 
 /// The gaps after which the relay continues with the existing slot.
-const SLOT_GOES_ON: [Code; 6] =
+const GAPS_THAT_KEEP_THE_SLOT: [Code; 6] =
     [PUBLICATION_CHANGED, PUBLICATION_MISSING, CATCH_UP, STREAM_WENT_BACK, DATABASE_CHANGED, WAL_BEHIND];
 
 /// The state of the relay's slot.
@@ -55,7 +55,7 @@ pub(super) enum RecoveryPlan {
         still_valid: Option<Box<Checkpoint>>,
         /// The existing slot, if the relay continues with it.
         kept: Option<KeptSlot>,
-        /// Whether the check of the rows may show that nothing is missing.
+        /// Whether checking the rows may still show that no event is missing, so that nothing has to be published.
         may_be_nothing: bool,
         /// What is known about the database's history.
         history: DatabaseHistory,
@@ -74,19 +74,20 @@ pub(super) enum DatabaseHistory {
     Unknown,
 }
 
-/// Decides what the recovery must do.
+/// Decides what the recovery must do. `stream` is the stream's current state, or `None` if NATS does not respond.
+/// `stream_lost` says that it has lost messages since the checkpoint.
 ///
 /// # Errors
 ///
 /// The server or the stream belongs to another cluster, so that it is unknown what is missing.
 pub(super) fn plan(
-    found: &ServerState,
+    server_state: &ServerState,
     stream: Option<&StreamMark>,
     stream_lost: bool,
     stored: Option<StoredCheckpoint<'_>>,
     policy: Policy,
 ) -> Result<RecoveryPlan, Fault> {
-    let server = &found.server;
+    let server = &server_state.server;
     let tail = stream.and_then(|stream| stream.event).map(|event| event.position);
     if let Some(tail) = tail.filter(|tail| tail.history.system_id != server.history.system_id) {
         let stream = stream.map_or("", |stream| &stream.stream);
@@ -104,10 +105,10 @@ pub(super) fn plan(
     if before != server.history.system_id {
         return Err(gap::other_cluster(before, server.history.system_id));
     }
-    // If the slot is before the last known transaction, it does not prove that the server still has that one.
-    let unverified =
-        checkpoint.last_commit.zip(found.slot).is_some_and(|(last, slot)| !last.is_verified_by(slot.confirmed));
-    let history_lost = unverified
+    // A slot before the last known transaction suggests a restore: the server may no longer have that transaction.
+    let is_last_commit_unverified =
+        checkpoint.last_commit.zip(server_state.slot).is_some_and(|(last, slot)| !last.is_verified_by(slot.confirmed));
+    let history_lost = is_last_commit_unverified
         || !server.includes(checkpoint.confirmed)
         || tail.is_some_and(|tail| !server.covers(&tail))
         || checkpoint.has_gap(DATABASE_CHANGED)
@@ -117,12 +118,13 @@ pub(super) fn plan(
         let what = "cannot tell which events are missing without reading the stream, and NATS does not respond";
         return Err(Fault::new(CATCH_UP, what));
     }
-    // The tables may not have all lost events any more, so the operator must know.
+    // This policy does not cover a loss in the stream. The rows of some lost events may be deleted, so the operator
+    // must decide.
     if let Some(StreamMark { stream, .. }) = stream.filter(|_| stream_lost && policy == Policy::Publication) {
         return Err(stream_went_back(format!("stream {stream:?} was recreated, or has lost messages")));
     }
     // Reduce the slot and the checkpoint to what is still valid.
-    let mut slot = found.slot.filter(|slot| slot.usable).map(|slot| slot.confirmed);
+    let mut slot = server_state.slot.filter(|slot| slot.usable).map(|slot| slot.confirmed);
     let mut still_valid = checkpoint.clone();
     if history_lost && !(in_database && server.includes(checkpoint.confirmed)) {
         slot = slot.filter(|position| may_have_confirmed(*position, checkpoint, server, own_wal));
@@ -135,10 +137,10 @@ pub(super) fn plan(
         still_valid.visible = None;
     }
     // If slot, publication and stream are intact, the tables are not needed.
-    let unmoved = slot.filter(|position| is_unmoved(*position, &still_valid, server, own_wal));
+    let unmoved_slot = slot.filter(|position| is_unmoved(*position, &still_valid, server, own_wal));
     let same_publication = still_valid.publication.is_none() || still_valid.publication == server.publication;
     let is_unfinished = checkpoint.gap.as_deref().is_some_and(gap_text::is_unfinished_catch_up);
-    if let Some(position) = unmoved.filter(|_| same_publication && !stream_lost && !is_unfinished) {
+    if let Some(position) = unmoved_slot.filter(|_| same_publication && !stream_lost && !is_unfinished) {
         if history_lost && policy == Policy::Any {
             let confirmed = Confirmed { history: server.history, lsn: position };
             let (stream, publication) = (stream.cloned(), server.publication.clone());
@@ -156,8 +158,9 @@ pub(super) fn plan(
         }
     }
     // Otherwise publish from the tables, and keep the slot if its gap allows that.
-    let goes_on = still_valid.gap.is_none() || SLOT_GOES_ON.iter().any(|code| still_valid.has_gap(*code));
-    let kept = unmoved.filter(|_| goes_on).map(|position| KeptSlot {
+    let can_keep_slot =
+        still_valid.gap.is_none() || GAPS_THAT_KEEP_THE_SLOT.iter().any(|code| still_valid.has_gap(*code));
+    let kept = unmoved_slot.filter(|_| can_keep_slot).map(|position| KeptSlot {
         from: position.max(still_valid.confirmed.lsn),
         other_tables: !same_tables,
         goes_past: policy == Policy::Any,
@@ -165,22 +168,23 @@ pub(super) fn plan(
     let may_be_nothing = kept.is_some()
         && !history_lost
         && still_valid.visible.is_some()
-        && found.rows_have_xid
-        && !found.standby
+        && server_state.rows_have_xid
+        && !server_state.standby
         && still_valid.gap.as_deref().is_none_or(may_be_nothing);
-    // A checkpoint in the database goes back with it, so it proves the history up to its own position.
-    let verified =
+    // A checkpoint in the database is restored together with it. So if the stream has no event past that checkpoint,
+    // the database has lost nothing that was published.
+    let is_history_proven =
         in_database && stream.is_some() && tail.is_none_or(|tail| tail.commit_lsn < checkpoint.confirmed.lsn);
     let history = match kept {
         _ if history_lost || still_valid.gap.as_deref().is_some_and(gap_text::follows_loss) => DatabaseHistory::Lost,
-        None if !verified => DatabaseHistory::Unknown,
+        None if !is_history_proven => DatabaseHistory::Unknown,
         _ => DatabaseHistory::Whole,
     };
     Ok(RecoveryPlan::Tables { still_valid: Some(Box::new(still_valid)), kept, may_be_nothing, history })
 }
 
-/// Returns whether the relay can have confirmed a position before the database went back. If not, the slot was created
-/// or moved later.
+/// Returns whether the relay itself can have moved the slot to `position` before the database was restored. If not, the
+/// slot was created or moved by somebody else.
 fn may_have_confirmed(position: Lsn, stored: &Checkpoint, server: &Identity, own_wal: u64) -> bool {
     let Confirmed { history, lsn } = stored.confirmed;
     position.bytes_since(lsn) <= own_wal
@@ -191,8 +195,8 @@ fn may_have_confirmed(position: Lsn, stored: &Checkpoint, server: &Identity, own
 /// Returns whether a slot is still where its relay left it.
 fn is_unmoved(position: Lsn, stored: &Checkpoint, server: &Identity, own_wal: u64) -> bool {
     let Confirmed { history, lsn } = stored.confirmed;
-    // A standby copies the slot and the checkpoint separately. It may have been promoted when it had only the newer
-    // slot.
+    // After a promotion, the slot may be ahead of the checkpoint. A standby copies the two separately, and may have had
+    // only the newer slot at that moment.
     let promoted = history.timeline != server.history.timeline && server.includes(Confirmed { history, lsn: position });
     position.bytes_since(lsn) <= own_wal || promoted
 }
@@ -219,7 +223,7 @@ mod tests {
         StreamMark { stream: "S".into(), created: "then".into(), last_sequence, event: None }
     }
 
-    fn found(timeline: u32, slot: Option<u64>) -> ServerState {
+    fn server_state(timeline: u32, slot: Option<u64>) -> ServerState {
         let server = Identity {
             history: history(timeline),
             wal_end: Lsn(9000),
@@ -250,12 +254,17 @@ mod tests {
     }
 
     /// What is planned, in short.
-    fn planned(found: &ServerState, checkpoint: &Checkpoint, in_database: bool) -> String {
-        planned_with(&mark(7), found, checkpoint, in_database)
+    fn planned(server_state: &ServerState, checkpoint: &Checkpoint, in_database: bool) -> String {
+        planned_with(&mark(7), server_state, checkpoint, in_database)
     }
 
-    fn planned_with(stream: &StreamMark, found: &ServerState, checkpoint: &Checkpoint, in_database: bool) -> String {
-        match plan(found, Some(stream), false, stored(checkpoint, in_database), Policy::Any) {
+    fn planned_with(
+        stream: &StreamMark,
+        server_state: &ServerState,
+        checkpoint: &Checkpoint,
+        in_database: bool,
+    ) -> String {
+        match plan(server_state, Some(stream), false, stored(checkpoint, in_database), Policy::Any) {
             Ok(RecoveryPlan::Nothing) => "nothing".into(),
             Ok(RecoveryPlan::Slot(next)) => {
                 format!("slot from {}, rows known: {}", next.confirmed.lsn, next.visible.is_some())
@@ -273,19 +282,19 @@ mod tests {
 
     #[test]
     fn an_unmoved_slot_needs_no_recovery() {
-        assert_eq!(planned(&found(1, Some(900)), &checkpoint(1000, None), true), "nothing");
-        assert_eq!(planned(&found(1, Some(1300)), &checkpoint(1000, None), true), "nothing");
+        assert_eq!(planned(&server_state(1, Some(900)), &checkpoint(1000, None), true), "nothing");
+        assert_eq!(planned(&server_state(1, Some(1300)), &checkpoint(1000, None), true), "nothing");
         // The standby's copy of the slot may be newer than that of the checkpoint, up to the promotion.
-        assert_eq!(planned(&found(2, Some(2000)), &checkpoint(1000, None), true), "nothing");
+        assert_eq!(planned(&server_state(2, Some(2000)), &checkpoint(1000, None), true), "nothing");
     }
 
     #[test]
     fn a_lost_or_moved_slot_is_created_again_after_the_tables() {
         for (timeline, slot) in [(1, None), (1, Some(2000)), (2, Some(4000))] {
-            let planned = planned(&found(timeline, slot), &checkpoint(1000, None), true);
+            let planned = planned(&server_state(timeline, slot), &checkpoint(1000, None), true);
             assert_eq!(planned, "tables and a new slot, rows known: true", "{timeline} {slot:?}");
         }
-        let mut lost = found(1, Some(1000));
+        let mut lost = server_state(1, Some(1000));
         lost.slot = Some(SlotPosition { confirmed: Lsn(1000), usable: false });
         assert_eq!(planned(&lost, &checkpoint(1000, None), true), "tables and a new slot, rows known: true");
     }
@@ -295,19 +304,19 @@ mod tests {
         let gap = checkpoint(5000, Some(DATABASE_CHANGED));
         // Transactions that were lost have left their numbers to others: a snapshot that is kept elsewhere says
         // nothing.
-        assert_eq!(planned(&found(1, Some(800)), &gap, false), "slot from 0/320, rows known: false");
+        assert_eq!(planned(&server_state(1, Some(800)), &gap, false), "slot from 0/320, rows known: false");
         let gap = checkpoint(1000, Some(DATABASE_CHANGED));
-        assert_eq!(planned(&found(1, Some(1000)), &gap, true), "slot from 0/3E8, rows known: true");
+        assert_eq!(planned(&server_state(1, Some(1000)), &gap, true), "slot from 0/3E8, rows known: true");
         // Without a slot, all rows are compared.
         let gap = checkpoint(5000, Some(DATABASE_CHANGED));
-        assert_eq!(planned(&found(1, None), &gap, false), "tables and a new slot, rows known: false");
+        assert_eq!(planned(&server_state(1, None), &gap, false), "tables and a new slot, rows known: false");
     }
 
     #[test]
     fn a_repeated_recovery_still_knows_that_the_database_went_back() {
         let gap = Some(gap_text::unfinished_catch_up(true, CATCH_UP));
         let unfinished = Checkpoint { gap, ..checkpoint(1000, None) };
-        let plan = plan(&found(1, Some(1000)), Some(&mark(7)), false, stored(&unfinished, true), Policy::Any);
+        let plan = plan(&server_state(1, Some(1000)), Some(&mark(7)), false, stored(&unfinished, true), Policy::Any);
         assert!(matches!(plan, Ok(RecoveryPlan::Tables { history: DatabaseHistory::Lost, .. })));
     }
 
@@ -316,7 +325,7 @@ mod tests {
         let lost = Position { history: history(1), commit_lsn: Lsn(3500), ordinal: 0 };
         let stream = StreamMark { event: Some(StoredEvent { sequence: 7, position: lost }), ..mark(7) };
         let planned = |slot, checkpoint: &Checkpoint, in_database| {
-            planned_with(&stream, &found(2, slot), checkpoint, in_database)
+            planned_with(&stream, &server_state(2, slot), checkpoint, in_database)
         };
         assert_eq!(planned(None, &checkpoint(2900, None), true), "tables and a new slot, rows known: true");
         assert_eq!(planned(Some(2900), &checkpoint(2900, None), true), "slot from 0/B54, rows known: true");
@@ -329,14 +338,17 @@ mod tests {
         let gap = checkpoint(5000, Some(DATABASE_CHANGED));
         // Past the checkpoint; before it, but past the promotion.
         for (timeline, slot) in [(1, 6000), (2, 4000)] {
-            assert_eq!(planned(&found(timeline, Some(slot)), &gap, false), "tables and a new slot, rows known: false");
+            assert_eq!(
+                planned(&server_state(timeline, Some(slot)), &gap, false),
+                "tables and a new slot, rows known: false"
+            );
         }
         // The slot was known to be missing; the checkpoint's timeline is no ancestor of the server's.
         let missing = checkpoint(10_000, Some(SLOT_MISSING));
         let sibling = Checkpoint { confirmed: Confirmed { history: history(2), lsn: Lsn(5000) }, ..gap };
         for (timeline, checkpoint) in [(1, missing), (3, sibling)] {
             assert_eq!(
-                planned(&found(timeline, Some(4000)), &checkpoint, false),
+                planned(&server_state(timeline, Some(4000)), &checkpoint, false),
                 "tables and a new slot, rows known: false"
             );
         }
@@ -345,7 +357,7 @@ mod tests {
     #[test]
     fn known_ids_do_not_show_that_nothing_is_missing_after_the_database_went_back() {
         let changed = Checkpoint { publication: Some("16384:b".into()), ..checkpoint(1000, Some(DATABASE_CHANGED)) };
-        let plan = plan(&found(1, Some(1000)), Some(&mark(7)), false, stored(&changed, true), Policy::Any);
+        let plan = plan(&server_state(1, Some(1000)), Some(&mark(7)), false, stored(&changed, true), Policy::Any);
         assert!(matches!(plan, Ok(RecoveryPlan::Tables { may_be_nothing: false, history: DatabaseHistory::Lost, .. })));
     }
 
@@ -353,10 +365,10 @@ mod tests {
     fn a_stream_that_lost_events_gets_them_from_the_tables() {
         let gap = checkpoint(1000, Some(STREAM_WENT_BACK));
         let expected = "tables and the slot from 0/3E8, rows known: false";
-        assert_eq!(planned(&found(1, Some(1000)), &gap, true), expected);
+        assert_eq!(planned(&server_state(1, Some(1000)), &gap, true), expected);
         // Detected without an earlier run.
-        let (found, unnoted) = (found(1, Some(1000)), checkpoint(1000, None));
-        let plan = plan(&found, Some(&mark(7)), true, stored(&unnoted, true), Policy::Any);
+        let (server_state, unnoted) = (server_state(1, Some(1000)), checkpoint(1000, None));
+        let plan = plan(&server_state, Some(&mark(7)), true, stored(&unnoted, true), Policy::Any);
         assert!(matches!(plan, Ok(RecoveryPlan::Tables { still_valid: Some(valid), .. }) if valid.visible.is_none()));
     }
 
@@ -365,11 +377,11 @@ mod tests {
         let other = History { system_id: 2, timeline: 1 };
         let mut elsewhere = checkpoint(1000, None);
         elsewhere.confirmed.history = other;
-        assert_eq!(planned(&found(1, Some(1000)), &elsewhere, true), "other-cluster");
+        assert_eq!(planned(&server_state(1, Some(1000)), &elsewhere, true), "other-cluster");
         let position = Position { history: other, commit_lsn: Lsn(1), ordinal: 0 };
         let stream = StreamMark { event: Some(StoredEvent { sequence: 7, position }), ..mark(7) };
         assert_eq!(
-            planned_with(&stream, &found(1, Some(1000)), &checkpoint(1000, None), true),
+            planned_with(&stream, &server_state(1, Some(1000)), &checkpoint(1000, None), true),
             "stream-not-of-this-database"
         );
     }

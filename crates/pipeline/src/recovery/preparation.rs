@@ -31,15 +31,16 @@ use crate::{
 struct InitialState {
     options: RecoveryOptions,
     /// The server and its slot.
-    found: ServerState,
+    server_state: ServerState,
     /// The checkpoint as it is in its store.
     stored: Option<Checkpoint>,
     /// The part of the stored checkpoint that is valid on this server.
     start: Option<Checkpoint>,
-    /// What checkpoint and dead letters know about the stream.
-    seen: Option<StreamMark>,
-    /// `None` if NATS does not respond. Without a journal, a lost slot is created again nevertheless.
-    compared: Option<BrokerComparison>,
+    /// The last known state of the stream, according to the checkpoint and the dead-letter store.
+    last_known_stream: Option<StreamMark>,
+    /// How NATS differs from its last known state. `None` if NATS does not respond; without a journal, a lost slot is
+    /// then recreated anyway.
+    comparison: Option<BrokerComparison>,
 }
 
 /// The parameters of a [plan](RecoveryPlan::Tables) that publishes from the tables.
@@ -63,7 +64,7 @@ impl Recovery {
         let (catch_up, may_be_nothing) = match initial.plan(backend)? {
             RecoveryPlan::Nothing => return Ok(None),
             RecoveryPlan::Slot(checkpoint) => {
-                rows::check_ids_in_slot(backend, &initial.found.server, checkpoint.visible.as_ref()).await?;
+                rows::check_ids_in_slot(backend, &initial.server_state.server, checkpoint.visible.as_ref()).await?;
                 let checkpoint = Checkpoint { at: backend.now(), ..*checkpoint };
                 backend.store().save(&checkpoint, Replace::Anything).await?;
                 info!(from = %checkpoint.confirmed.lsn, "the slot contains all missing events: continuing at its position");
@@ -105,31 +106,31 @@ impl Recovery {
 impl InitialState {
     async fn read(backend: &mut impl RecoveryBackend, options: RecoveryOptions) -> Result<Self, Fault> {
         // The slot comes first: a running relay stores a position before it moves the slot.
-        let mut found = backend.read_server().await?;
+        let mut server_state = backend.read_server().await?;
         let stored = backend.store().load().await?;
-        let start = stored.clone().map(|stored| options.start(stored, &found.server));
-        // On a promoted standby, the slot may be ahead of the checkpoint. Only a NATS server that survived the failover
-        // has the events in between.
-        if let (Some(slot), Some(start), true) = (&mut found.slot, &start, options.has_own_broker) {
+        let start = stored.clone().map(|stored| options.start(stored, &server_state.server));
+        // On a promoted standby, the slot may be ahead of the checkpoint. The events in between are only in the old
+        // primary's built-in NATS, which is gone. So such a slot is not usable.
+        if let (Some(slot), Some(start), true) = (&mut server_state.slot, &start, options.has_own_broker) {
             slot.usable &= slot.confirmed.bytes_since(start.confirmed.lsn) <= backend.store().own_wal();
         }
         let broker = backend.broker();
         let published = broker.dead_letters().published().await;
-        let of_checkpoint = stored.as_ref().and_then(|stored| stored.stream.as_ref());
-        let seen = StreamMark::latest(of_checkpoint, published.as_ref().ok().and_then(Option::as_ref));
-        let compared = match BrokerComparison::of(&broker, seen.as_ref()).await {
-            Ok(compared) => published.map(|_| Some(compared))?,
+        let checkpoint_stream = stored.as_ref().and_then(|stored| stored.stream.as_ref());
+        let last_known_stream = StreamMark::latest(checkpoint_stream, published.as_ref().ok().and_then(Option::as_ref));
+        let comparison = match BrokerComparison::of(&broker, last_known_stream.as_ref()).await {
+            Ok(comparison) => published.map(|_| Some(comparison))?,
             Err(fault) => {
                 warn!(code = %fault.code, error = fault.summary(), "the stream could not be read");
                 None
             }
         };
-        Ok(Self { options, found, stored, start, seen, compared })
+        Ok(Self { options, server_state, stored, start, last_known_stream, comparison })
     }
 
     /// Returns the comparison with NATS if it shows a loss. Lost dead letters count like lost messages.
     fn loss(&self) -> Option<&BrokerComparison> {
-        self.compared.as_ref().filter(|compared| compared.loss.is_some())
+        self.comparison.as_ref().filter(|comparison| comparison.loss.is_some())
     }
 
     fn has_lost_letters(&self) -> bool {
@@ -143,32 +144,34 @@ impl InitialState {
 
     /// Returns whether the database was moved to another cluster, together with its checkpoint.
     fn has_moved(&self) -> bool {
-        self.stored.as_ref().is_some_and(|stored| self.options.is_move(stored, self.found.server.history))
+        self.stored.as_ref().is_some_and(|stored| self.options.is_move(stored, self.server_state.server.history))
     }
 
     fn plan(&self, backend: &impl RecoveryBackend) -> Result<RecoveryPlan, Fault> {
-        let server = &self.found.server;
-        let of_store = self.start.as_ref().map(|checkpoint| StoredCheckpoint {
+        let server = &self.server_state.server;
+        let stored_checkpoint = self.start.as_ref().map(|checkpoint| StoredCheckpoint {
             checkpoint,
             own_wal: backend.store().own_wal(),
             in_database: backend.store().in_database(),
             same_tables: backend.same_tables(checkpoint.publication.as_deref(), server.publication.as_deref()),
         });
-        let mut stream = self.compared.as_ref().map(|compared| compared.now.clone());
+        let mut stream = self.comparison.as_ref().map(|comparison| comparison.now.clone());
         // An event from before the database was moved does not mean that the stream belongs to another database.
         if let Some(StreamMark { created, event, .. }) = &mut stream {
             event.take_if(|last| {
                 last.position.history.system_id != server.history.system_id && self.is_own_event(created, *last)
             });
         }
-        plan(&self.found, stream.as_ref(), self.loss().is_some(), of_store, self.options.policy)
+        plan(&self.server_state, stream.as_ref(), self.loss().is_some(), stored_checkpoint, self.options.policy)
     }
 
-    /// Returns whether this installation has stored an event of the stream with this creation time.
+    /// Returns whether this installation has published `event` to the stream that was `created` at this time.
     fn is_own_event(&self, created: &str, event: StoredEvent) -> bool {
-        match (&self.seen, &self.stored) {
+        match (&self.last_known_stream, &self.stored) {
             _ if self.options.has_own_broker => true,
-            (Some(seen), _) => self.has_moved() && seen.created == created || seen.includes(created, event),
+            (Some(last_known_stream), _) => {
+                self.has_moved() && last_known_stream.created == created || last_known_stream.includes(created, event)
+            }
             // The first checkpoint of an installation does not know the stream yet.
             (None, Some(first)) => {
                 self.has_moved() && first.confirmed.history.system_id == event.position.history.system_id
@@ -177,33 +180,33 @@ impl InitialState {
         }
     }
 
-    /// Returns the journal if its events need not be published again: the stream has them, or had them until they were
-    /// removed. A backfill asks only the stream.
+    /// Returns the journal if it can serve as evidence that its events were published: the stream has them, or had them
+    /// until they were removed. A backfill uses only the stream.
     async fn evidence<'a>(
         &self,
         recorder: Option<&'a Recorder>,
         now: Timestamp,
     ) -> Result<Option<JournalEvidence<'a>>, Fault> {
-        // A refill (restoring lost messages from the journal) ran first. The gap is still open only if the refill
-        // failed, or if dead letters were lost, too.
-        let may_ask = !matches!(self.options.compare, Compare::All | Compare::Chosen)
+        // A refill (restoring lost messages from the journal) ran first. If NATS still shows a loss, then either the
+        // refill failed, and the journal lists events that the stream lacks; or only dead letters are still lost.
+        let may_use_journal = !matches!(self.options.compare, Compare::All | Compare::Chosen)
             && (!self.went_back() || self.has_lost_letters());
-        let Some(recorder) = recorder.filter(|_| may_ask) else { return Ok(None) };
+        let Some(recorder) = recorder.filter(|_| may_use_journal) else { return Ok(None) };
         let confirmed = self.stored.as_ref().map_or(Lsn::ZERO, |stored| stored.confirmed.lsn);
-        match recorder.continued((self.seen.as_ref(), confirmed), now).await? {
+        match recorder.continued((self.last_known_stream.as_ref(), confirmed), now).await? {
             Some((journal, head)) => JournalEvidence::read(journal, head).await.map(Some),
             None => Ok(None),
         }
     }
 
-    /// Returns a snapshot whose rows all count as published.
+    /// Returns a snapshot whose rows all count as published, or `None` if no snapshot can be trusted.
     async fn known(
         &self,
         backend: &impl RecoveryBackend,
         catch_up: &TableCatchUp,
         evidence: Option<&JournalEvidence<'_>>,
     ) -> Result<Option<Visible>, Fault> {
-        let Some(still_valid) = catch_up.still_valid.as_deref().filter(|_| self.found.rows_have_xid) else {
+        let Some(still_valid) = catch_up.still_valid.as_deref().filter(|_| self.server_state.rows_have_xid) else {
             return Ok(None);
         };
         if evidence.is_some() {
@@ -234,8 +237,8 @@ impl InitialState {
         let (Some(kept), Some(still_valid), Some(known)) = (&catch_up.kept, &catch_up.still_valid, known) else {
             return Ok(false);
         };
-        let has_all = rows::nothing_is_missing(backend, &self.found.server, kept, known).await?;
-        // The steps before may have taken long.
+        let has_all = rows::nothing_is_missing(backend, &self.server_state.server, kept, known).await?;
+        // Comparing the rows may have taken long, so check that no other recovery has begun meanwhile.
         backend.check_alone().await?;
         if backend.store().load().await? != self.stored {
             let what = "the catch-up did not start: the checkpoint was changed while the relay determined which events \
@@ -243,9 +246,9 @@ impl InitialState {
             return Err(Fault::new(CATCH_UP, what));
         }
         if has_all {
-            let publication = self.found.server.publication.clone();
-            let good = Checkpoint { publication, gap: None, at: backend.now(), ..(**still_valid).clone() };
-            backend.store().save(&good, Replace::Anything).await?;
+            let publication = self.server_state.server.publication.clone();
+            let closed = Checkpoint { publication, gap: None, at: backend.now(), ..(**still_valid).clone() };
+            backend.store().save(&closed, Replace::Anything).await?;
             info!("the publication was changed, and no row is missing");
         }
         Ok(has_all)
@@ -255,7 +258,7 @@ impl InitialState {
     fn reused_ids(&self, catch_up: &TableCatchUp) -> rows::ReusedIds<'_> {
         let verified_to = catch_up.still_valid.as_ref().map_or(Lsn::ZERO, |still_valid| still_valid.confirmed.lsn);
         let history = if self.options.has_own_broker { DatabaseHistory::Whole } else { catch_up.history };
-        rows::ReusedIds { server: &self.found.server, history, verified_to }
+        rows::ReusedIds { server: &self.server_state.server, history, verified_to }
     }
 
     /// Returns the ids of the rows to skip, according to the journal.
@@ -265,16 +268,16 @@ impl InitialState {
         mut evidence: JournalEvidence<'_>,
         known: Option<&Visible>,
     ) -> Result<HashSet<IdDigest>, Fault> {
-        // A dump and restore changes the tables' OIDs, so after a move the snapshot never seems to cover them.
-        let covering = if self.has_moved() { &self.stored } else { &self.start };
+        // After a move, use the checkpoint as it was stored, because `start` has dropped its snapshot.
+        let snapshot_source = if self.has_moved() { &self.stored } else { &self.start };
         if self.has_lost_letters() {
-            // Each snapshot shows the rows of dead letters, too.
+            // The snapshot also shows the rows of the lost dead letters, which must be published again. So drop it.
             evidence.disinherit().await?;
-        } else if let (Some(stored), None) = (covering, known) {
+        } else if let (Some(stored), None) = (snapshot_source, known) {
             evidence.inherit(stored).await?;
         }
         let repeat = if self.has_moved() { Remedy::ConfirmOriginal } else { Remedy::CatchUp };
-        let classified = evidence.classify_rows(backend, known, self.found.server.history).await?;
+        let classified = evidence.classify_rows(backend, known, self.server_state.server.history).await?;
         classified.decide(&backend.table_names(), self.options.in_doubt, repeat)
     }
 
@@ -290,7 +293,8 @@ impl InitialState {
             // Nothing else may run until this backfill has ended, so it needs a way forward.
             Compare::ChosenAfterExpiry if known.is_none() => {
                 let snapshot = catch_up.still_valid.as_ref().and_then(|still_valid| still_valid.visible.as_ref());
-                let classified = ClassifiedRows::by_snapshot(backend, snapshot, self.found.server.history).await?;
+                let classified =
+                    ClassifiedRows::by_snapshot(backend, snapshot, self.server_state.server.history).await?;
                 classified.decide(&backend.table_names(), self.options.in_doubt, Remedy::CatchUp)
             }
             _ => rows::check_comparable(backend, known).await.map(|()| HashSet::new()),
@@ -307,7 +311,7 @@ impl InitialState {
         if backend.has_order() {
             return Ok(None);
         }
-        let missing = Box::pin(Missing::count(backend, self.found.server.history, known, settled)).await?;
+        let missing = Box::pin(Missing::count(backend, self.server_state.server.history, known, settled)).await?;
         if !self.options.is_attended {
             missing.require_order()?;
         }
@@ -316,9 +320,9 @@ impl InitialState {
 
     /// Logs what the stream has lost. Saving the recovery's checkpoint overwrites the evidence, so this comes first.
     async fn report_loss(&self, backend: &impl RecoveryBackend, catch_up: &TableCatchUp, known: Option<&Visible>) {
-        if let (Some(seen), Some(BrokerComparison { now, .. })) = (&self.seen, self.loss()) {
-            StreamLoss { seen, visible: self.visible(), now }
-                .report(backend, &self.found, (catch_up.kept.as_ref(), known))
+        if let (Some(last_known_stream), Some(BrokerComparison { now, .. })) = (&self.last_known_stream, self.loss()) {
+            StreamLoss { last_known_stream, visible: self.visible(), now }
+                .report(backend, &self.server_state, (catch_up.kept.as_ref(), known))
                 .await;
         }
     }
@@ -331,15 +335,17 @@ impl InitialState {
         known: Option<&Visible>,
         settled: HashSet<IdDigest>,
     ) -> Result<Recovery, Fault> {
-        let (server, kept) = (&self.found.server, catch_up.kept);
-        // The next start repeats it for the same reason.
+        let (server, kept) = (&self.server_state.server, catch_up.kept);
+        // After a crash, this code makes the next start repeat the recovery with the same choice about the slot.
         let code = if kept.is_some() { PUBLICATION_CHANGED } else { CATCH_UP };
-        let stream = self.compared.as_ref().map(|compared| &compared.now).or(self.seen.as_ref()).cloned();
-        let unread = || Checkpoint::new(Confirmed { history: server.history, lsn: Lsn::ZERO }, backend.now());
-        // Keep the time: events may be missing since then, however often the recovery is repeated. Events from the
-        // tables have no position in the WAL, so the last known transaction proves nothing about them.
-        let still_valid = catch_up.still_valid.as_deref().map_or_else(unread, Checkpoint::clone);
-        // The operator has decided about this stream. A repeated recovery must be able to tell it from another one.
+        let stream =
+            self.comparison.as_ref().map(|comparison| &comparison.now).or(self.last_known_stream.as_ref()).cloned();
+        let empty_checkpoint = || Checkpoint::new(Confirmed { history: server.history, lsn: Lsn::ZERO }, backend.now());
+        // The pending checkpoint keeps the old time, since events may be missing from then on however often the
+        // recovery is repeated. It drops the last commit, which proves nothing about events from the tables.
+        let still_valid = catch_up.still_valid.as_deref().map_or_else(empty_checkpoint, Checkpoint::clone);
+        // After a loss or a move, the operator has accepted the stream as it is now. Save that state, so that a
+        // repeated recovery can tell this stream from another one.
         let is_accepted = self.loss().is_some() || self.has_moved();
         let pending = Checkpoint {
             last_commit: None,
@@ -356,7 +362,7 @@ impl InitialState {
             backend.drop_slot().await?;
         }
         let snapshot = backend.snapshot(kept.is_some(), known).await?;
-        // Services have written more rows meanwhile.
+        // Repeat the checks, because services may have written more rows before the snapshot was taken.
         rows::check_unique_ids(backend, known).await?;
         self.reused_ids(catch_up).check(backend, known).await?;
         let uncertainty = self.check_order(backend, known, &settled).await?;

@@ -70,8 +70,8 @@ pub struct Missing {
     pub refill: u64,
 }
 
-/// Facts about the rows of the tables and the events of the stream. Rows that are visible in `stored` are always left
-/// out.
+/// Queries about the rows of the tables and the events of the stream. Where a method takes the snapshot `stored`, it
+/// leaves out the rows that are visible in it.
 pub trait Rows {
     /// Returns the name of the stream, for messages.
     fn stream_name(&self) -> &str;
@@ -104,7 +104,7 @@ pub trait Rows {
         limits
     }
 
-    /// Returns NATS.
+    /// Returns a view of the stream and the dead letters.
     fn broker(&self) -> impl BrokerView;
 
     /// Reads what the stream has after the last message that it removed.
@@ -117,7 +117,8 @@ pub trait Rows {
     /// optimization.
     fn leave_out(&mut self, limits: &TableLimits);
 
-    /// Reads id and age of the rows, each with the key of its table in [`TableLimits`].
+    /// Passes each row to `each`: the key of its table in [`TableLimits`], its id and its age. `snapshot` is the one
+    /// that `RowAge::is_before_snapshot` refers to.
     fn ages(
         &self,
         stored: Option<&Visible>,
@@ -128,7 +129,7 @@ pub trait Rows {
     /// Reads the ids of the rows whose events are open dead letters.
     fn open_dead_letters(&self, stored: Option<&Visible>) -> impl Future<Output = Result<HashSet<IdDigest>, Fault>>;
 
-    /// Returns whether a transaction id that a snapshot shows as ended may have been used after the snapshot's time.
+    /// Returns whether the server may have reused transaction ids that `snapshot` shows as ended, after the time `at`.
     fn may_reuse_xids(&self, snapshot: &Visible, at: Timestamp) -> impl Future<Output = Result<bool, Fault>>;
 
     /// Returns whether rows that a snapshot shows were updated after it, or came from another cluster. These two cases
@@ -141,7 +142,8 @@ pub trait Rows {
     /// Reads the ids of the stream's events and of the dead letters that were not published, from a position on.
     fn ids_stored(&self, from: &Position) -> impl Future<Output = Result<HashSet<IdDigest>, Fault>>;
 
-    /// Reads the ids that the rows of edited dead letters have. The journal knows such an event by its new id only.
+    /// Reads the original row ids of dead letters whose ids were edited. The journal has only the new id of such an
+    /// event.
     fn ids_before_edits(&self) -> impl Future<Output = Result<Vec<IdDigest>, Fault>> {
         async { Ok(Vec::new()) }
     }
@@ -160,14 +162,15 @@ pub trait Rows {
     ) -> impl Future<Output = Result<(), Fault>>;
 }
 
-/// Returns the snapshot of a checkpoint, if every row that it shows is stored. Otherwise only the ids in the stream can
-/// show that.
+/// Returns the snapshot of a checkpoint, if every row that it shows is stored. With `None`, the caller must compare all
+/// rows with the ids in the stream.
 pub(super) async fn certainly_stored(
     backend: &impl Rows,
     checkpoint: &Checkpoint,
     may_be_of_another_history: bool,
 ) -> Result<Option<Visible>, Fault> {
     let Some(snapshot) = &checkpoint.visible else { return Ok(None) };
+    // If in doubt, prefer that comparison whenever the stream still has all its messages.
     if may_be_of_another_history
         && (backend.broker().is_whole().await? || backend.may_reuse_xids(snapshot, checkpoint.at).await?)
     {
@@ -186,8 +189,8 @@ pub(super) async fn certainly_stored(
     Ok(Some(snapshot.clone()))
 }
 
-/// Returns the snapshot of a checkpoint, unless rows or transaction ids look like those of another cluster. Clusters
-/// from one disk image have the same system identifier, and only a slot that was kept rules that out.
+/// Returns the snapshot of a checkpoint, unless rows or transaction ids look like those of another cluster. The system
+/// identifier cannot rule that out, since clusters from one disk image share it. A slot that was kept does.
 pub(super) async fn of_this_cluster(
     backend: &impl Rows,
     checkpoint: &Checkpoint,
@@ -259,7 +262,7 @@ pub(super) async fn check_ids_in_slot(
     server: &Identity,
     stored: Option<&Visible>,
 ) -> Result<(), Fault> {
-    // The slot identifies events by position, so nothing is lost if a reuse is possible but not certain.
+    // Report only certain reuse. The slot identifies events by position, so an undetected reuse loses no event.
     let ids = ReusedIds { server, history: DatabaseHistory::Unknown, verified_to: Lsn::ZERO };
     ids.find(backend, stored).await?.map_or(Ok(()), |fault| {
         Err(fault.hint(hint!(
@@ -312,22 +315,23 @@ impl ReusedIds<'_> {
     fn is_reused(&self, known: &KnownId) -> bool {
         let KnownId { created_at, position, committed_at, .. } = known;
         // The row of an event that came from the table may be much older than its position, and may have survived.
-        let of_cluster = position.history.system_id == self.server.history.system_id;
-        let from_wal = of_cluster && !position.is_from_table() && !position.is_polled();
-        if from_wal && !self.server.covers(position) {
+        let is_of_this_cluster = position.history.system_id == self.server.history.system_id;
+        let is_from_wal = is_of_this_cluster && !position.is_from_table() && !position.is_polled();
+        if is_from_wal && !self.server.covers(position) {
             return true;
         }
         match created_at {
             Some(created_at) => created_at.0 > committed_at.0.saturating_add(MAX_CLOCK_SKEW_MICROS),
-            // Its polling round was lost, which says nothing about its row.
+            // The row has no timestamp, and its event was polled. A lost round does not prove that the row was lost, so
+            // assume reuse only if the database is known to have lost transactions.
             None if position.is_polled() => {
-                self.history == DatabaseHistory::Lost && of_cluster && position.commit_lsn >= self.verified_to
+                self.history == DatabaseHistory::Lost && is_of_this_cluster && position.commit_lsn >= self.verified_to
             }
-            // Within one timeline, nothing shows how far the database went back. When unsure, assume reuse rather than
-            // lose an event.
+            // The row has no timestamp. Within one timeline, nothing shows how far the database went back, so assume
+            // reuse for all events past the verified position. That is better than losing an event.
             None => {
                 let unverified = position.history == self.server.history && position.commit_lsn >= self.verified_to;
-                self.history == DatabaseHistory::Lost && from_wal && unverified
+                self.history == DatabaseHistory::Lost && is_from_wal && unverified
             }
         }
     }

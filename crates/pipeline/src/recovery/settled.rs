@@ -29,7 +29,7 @@ pub struct RowAge {
     pub created_at: Option<i64>,
     /// The transaction that inserted it, in whichever cluster.
     pub xid: Option<u64>,
-    /// Whether this cluster wrote it before the snapshot that was asked for.
+    /// Whether this cluster wrote it before the `snapshot` that was passed to `Rows::ages`.
     pub is_before_snapshot: bool,
 }
 
@@ -58,10 +58,11 @@ enum RowClass {
 /// What is known about rows whose ids are in no page.
 #[derive(Clone, Debug, Default)]
 struct Evidence {
-    /// Whether the pages have each event after the boundary.
+    /// Whether the pages have all events after the boundary, so that a row beyond it and in no page was never
+    /// published.
     reaches_boundary: bool,
-    /// Whether the pages have each event whose row exists.
-    has_all: bool,
+    /// Whether the pages have all published events whose rows exist.
+    has_all_pages: bool,
     /// No event below the floor was stored after this time.
     below_floor_at: Option<i64>,
     /// The snapshot that was copied from an earlier checkpoint, with its time.
@@ -93,7 +94,7 @@ impl<'a> JournalEvidence<'a> {
         true
     }
 
-    /// Gives up an inherited snapshot.
+    /// Removes the inherited snapshot from the stored boundary.
     pub(super) async fn disinherit(&mut self) -> Result<(), Fault> {
         match self.boundary.inherited.take() {
             Some(_) => self.journal.change(JournalChange::Boundary(Some(self.boundary.clone()))).await,
@@ -115,27 +116,29 @@ impl<'a> JournalEvidence<'a> {
         }
         let is_of_this_cluster = inherited.as_ref().is_some_and(|old| old.system_id == history.system_id);
         let snapshot = inherited.map(|old| (Visible { snapshot: old.snapshot, after: Lsn::ZERO }, old.at));
-        let local = snapshot.as_ref().map(|(visible, _)| visible).filter(|_| is_of_this_cluster);
+        let local_snapshot = snapshot.as_ref().map(|(visible, _)| visible).filter(|_| is_of_this_cluster);
         let mut rows = HashMap::new();
         let add = |table: &str, id, age| _ = rows.insert(id, (limits.as_ref().and_then(|all| all.get(table)), age));
-        backend.ages(known, local, add).await?;
+        backend.ages(known, local_snapshot, add).await?;
         let mut classified = ClassifiedRows::default();
         if rows.is_empty() {
             return Ok(classified);
         }
-        // A snapshot of the checkpoint is newer than the boundary, and the rows that it does not show are new.
+        // The `known` snapshot is newer than the boundary. The rows that it does not show can only be in later pages.
         let from = if known.is_some() { settled_to + 1 } else { 1 };
-        let forgotten_to = self.read_ids(from, |id| classified.settled.extend(rows.remove(&id).map(|_| id))).await?;
+        let last_without_page =
+            self.read_ids(from, |id| classified.settled.extend(rows.remove(&id).map(|_| id))).await?;
         if known.is_some() {
             return Ok(classified);
         }
         classified.settled.extend(backend.ids_before_edits().await?.into_iter().filter(|id| rows.remove(id).is_some()));
-        // The journal has never had the expired messages of an earlier publisher, and needs none of them.
-        let forgotten_to = if forgotten_to <= backend.sequence_before_relay(&self.head) { 0 } else { forgotten_to };
-        let reaches_boundary = forgotten_to <= settled_to;
-        let has_all = forgotten_to == 0 || reaches_boundary && limits.is_none();
+        // Sequences from before this relay began had another publisher's messages, so their pages are not missing.
+        let last_without_page =
+            if last_without_page <= backend.sequence_before_relay(&self.head) { 0 } else { last_without_page };
+        let reaches_boundary = last_without_page <= settled_to;
+        let has_all_pages = last_without_page == 0 || reaches_boundary && limits.is_none();
         let below_floor_at = self.head.below_floor_at.map(Timestamp::unix_micros);
-        let evidence = Evidence { reaches_boundary, has_all, below_floor_at, snapshot, is_of_this_cluster };
+        let evidence = Evidence { reaches_boundary, has_all_pages, below_floor_at, snapshot, is_of_this_cluster };
         except.iter().for_each(|id| _ = rows.remove(&IdDigest::of(id)));
         for (id, (limit, age)) in rows {
             classified.add(id, &age, evidence.classify(limit, &age));
@@ -143,20 +146,20 @@ impl<'a> JournalEvidence<'a> {
         classified.without_stored(backend, history).await
     }
 
-    /// Reads the ids of the pages from a sequence on. Returns the last sequence below the floor that has no page. Above
-    /// the floor, the stream has the messages of missing pages.
+    /// Passes the ids in the pages from a sequence on to `each`. Returns the last sequence below the floor that has no
+    /// readable page, or 0. Missing pages above the floor do not matter, since the stream still has their messages.
     async fn read_ids(&self, from: u64, mut each: impl FnMut(IdDigest)) -> Result<u64, Fault> {
-        let (mut next, mut forgotten_to, below_floor) = (from, 0, self.head.floor.saturating_sub(1));
+        let (mut next, mut last_without_page, below_floor) = (from, 0, self.head.floor.saturating_sub(1));
         loop {
             let pages = self.journal.pages(next, READ_BYTES).await?;
             if pages.is_empty() {
-                return Ok(if next <= below_floor { below_floor } else { forgotten_to });
+                return Ok(if next <= below_floor { below_floor } else { last_without_page });
             }
             for page in pages {
                 let entries = page.entries();
                 let known_from = if entries.is_some() { page.first() } else { page.last() + 1 };
                 if next < known_from && next <= below_floor {
-                    forgotten_to = below_floor.min(known_from - 1);
+                    last_without_page = below_floor.min(known_from - 1);
                 }
                 entries.iter().flatten().for_each(|entry| each(IdDigest::of(&entry.id)));
                 next = page.last() + 1;
@@ -188,7 +191,9 @@ impl ClassifiedRows {
     pub(super) fn decide(self, tables: &str, setting: InDoubt, repeat: Remedy) -> Result<HashSet<IdDigest>, Fault> {
         let Self { mut settled, in_doubt } = self;
         let newest = in_doubt.values().copied().flatten().max();
-        if !in_doubt.is_empty() && !publishes(setting, doubt(tables, in_doubt.len(), newest, repeat))? {
+        if !in_doubt.is_empty()
+            && !should_publish_rows_in_doubt(setting, doubt(tables, in_doubt.len(), newest, repeat))?
+        {
             settled.extend(in_doubt.into_keys());
         }
         Ok(settled)
@@ -217,6 +222,7 @@ impl Evidence {
     /// row's time.
     fn classify(&self, limit: Option<&Limit>, row: &RowAge) -> RowClass {
         let is_after = |time: Option<i64>| row.created_at.zip(time).map(|(row, time)| row > time);
+        // `is_beyond`: the row is newer than its table's high watermark, so the boundary does not cover it.
         let is_beyond = match limit.copied() {
             Some(Limit::Sequence { last, created_at }) => {
                 let is_old = created_at.is_none() || is_after(created_at) == Some(false);
@@ -234,21 +240,25 @@ impl Evidence {
         }
         let is_above_floor = is_after(self.below_floor_at);
         let is_after_snapshot = is_after(self.snapshot.as_ref().map(|(_, at)| *at)) == Some(true);
+        // With an inherited snapshot and the row's transaction id, those two decide first (`Some`). Without either
+        // (`None`), only the completeness of the pages and the row's time are left.
         match self.snapshot.as_ref().zip(row.xid) {
             Some(((visible, at), xid)) if visible.shows(xid) => match is_after(Some(*at)) {
-                // It may have been copied here with the id of another cluster.
-                Some(false) if self.has_all && self.is_of_this_cluster && !row.is_before_snapshot => RowClass::Missing,
+                // The snapshot shows its transaction id, but the row may have been copied here from another cluster.
+                Some(false) if self.has_all_pages && self.is_of_this_cluster && !row.is_before_snapshot => {
+                    RowClass::Missing
+                }
                 Some(false) => RowClass::Settled,
                 Some(true) => RowClass::Missing,
-                None if self.has_all => RowClass::Missing,
+                None if self.has_all_pages => RowClass::Missing,
                 None if self.is_of_this_cluster => RowClass::Settled,
                 None => RowClass::InDoubt,
             },
-            // Complete pages also lack the rows from before the relay, which release 0.5.0 has not recorded.
-            None if self.has_all && row.is_before_snapshot && !is_after_snapshot => RowClass::Settled,
-            None if self.has_all && limit.is_some() && !is_beyond => RowClass::InDoubt,
-            _ if self.has_all => RowClass::Missing,
-            // An old row with an id that the cluster had not reached may come from a cluster before that one.
+            // Even complete pages lack the rows from before the relay began, because release 0.5.0 did not record them.
+            None if self.has_all_pages && row.is_before_snapshot && !is_after_snapshot => RowClass::Settled,
+            None if self.has_all_pages && limit.is_some() && !is_beyond => RowClass::InDoubt,
+            _ if self.has_all_pages => RowClass::Missing,
+            // An old row whose transaction had not begun at the snapshot may have been copied from an earlier cluster.
             Some(((visible, _), xid)) if is_above_floor == Some(false) && !visible.lists(xid) => RowClass::InDoubt,
             Some(_) => RowClass::Missing,
             None if is_above_floor == Some(true) && limit.is_none_or(|_| is_beyond) => RowClass::Missing,
@@ -274,7 +284,7 @@ fn doubt(tables: &str, rows: usize, newest: Option<i64>, repeat: Remedy) -> Faul
 }
 
 /// Returns whether the operator wants the rows in doubt to be published.
-fn publishes(in_doubt: InDoubt, doubt: Fault) -> Result<bool, Fault> {
+fn should_publish_rows_in_doubt(in_doubt: InDoubt, doubt: Fault) -> Result<bool, Fault> {
     let what = match in_doubt {
         InDoubt::Halt => return Err(doubt),
         InDoubt::Publish => "published",
@@ -302,8 +312,8 @@ mod tests {
 
     #[test]
     fn a_time_alone_leaves_old_rows_in_doubt_unless_this_cluster_wrote_them() {
-        for has_all in [false, true] {
-            let evidence = Evidence { reaches_boundary: true, has_all, ..Evidence::default() };
+        for has_all_pages in [false, true] {
+            let evidence = Evidence { reaches_boundary: true, has_all_pages, ..Evidence::default() };
             let classify = |(time, is_before_snapshot)| {
                 let row = RowAge { created_at: Some(time), is_before_snapshot, ..RowAge::default() };
                 evidence.classify(Some(&Limit::Time(100)), &row)
@@ -322,7 +332,7 @@ mod tests {
         assert_eq!(classify(row(3, 99, 20)), Missing);
         assert_eq!(classify(row(4, 200, 6)), Missing, "the new cluster has used the id again");
         assert_eq!(classify(row(0, 5, 9000)), InDoubt);
-        let whole = Evidence { has_all: true, is_of_this_cluster: true, ..evidence };
+        let whole = Evidence { has_all_pages: true, is_of_this_cluster: true, ..evidence };
         assert_eq!(whole.classify(None, &row(5, 10, 6)), Missing, "it was copied here after the snapshot");
     }
 }

@@ -12,8 +12,8 @@ use std::collections::VecDeque;
 
 use waljet_event::{Lsn, Timestamp};
 
-/// How long, in microseconds, a recent transaction may be in transit without counting as lag. A position counts only
-/// after the source has checked that the server skipped no rows before it.
+/// How long, in microseconds, a recent transaction may be in transit without counting as lag. Some delay is normal,
+/// because the source reports a position only after checking that the server skipped no rows before it.
 const IN_TRANSIT_GRACE_MICROS: i64 = 10_000_000;
 
 /// Two samples are at least 1/64 of the sampled period apart, so that a few hundred samples cover months.
@@ -25,7 +25,7 @@ pub(super) struct Lag {
     connection: CatchUpState,
     /// Everything that was committed before this time was received, or stored by another process.
     complete: Option<Timestamp>,
-    /// Samples of the end of the WAL, with their times. The WAL up to these positions was not received yet.
+    /// Samples of where the WAL ended at which time, oldest first. A sample is dropped once its position is received.
     ends: VecDeque<(Timestamp, Lsn)>,
     received: Lsn,
     /// When the oldest event of the window was committed.
@@ -57,7 +57,7 @@ impl Lag {
         self.connection = CatchUpState::Behind;
         self.ends = VecDeque::from([(now, end)]);
         self.received = start;
-        self.settle();
+        self.drop_received_samples();
     }
 
     /// Notes that the connection was lost.
@@ -74,24 +74,24 @@ impl Lag {
         }
         let end = end.max(self.ends.back().map_or(Lsn::ZERO, |(_, end)| *end));
         let age = |at: &Timestamp| now.0.saturating_sub(at.0);
-        // Replace the newest sample if it is too close to the one before.
+        // Thin out the samples: replace the newest one while the one before it is still too recent.
         if let (Some((first, _)), Some((before, _))) = (self.ends.front(), self.ends.iter().rev().nth(1))
             && age(before) < age(first) / SAMPLE_SPACING_DIVISOR
         {
             self.ends.pop_back();
         }
         self.ends.push_back((now, end));
-        self.settle();
+        self.drop_received_samples();
     }
 
     /// Notes up to where everything was received.
     pub(super) fn received(&mut self, lsn: Lsn) {
         self.received = self.received.max(lsn);
-        self.settle();
+        self.drop_received_samples();
     }
 
     /// Drops the samples that were received, and advances `complete` to their time.
-    fn settle(&mut self) {
+    fn drop_received_samples(&mut self) {
         while let Some((at, _)) = self.ends.front().copied().filter(|(_, end)| *end <= self.received) {
             self.ends.pop_front();
             self.complete = self.complete.max(Some(at));

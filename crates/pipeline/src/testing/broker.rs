@@ -82,13 +82,13 @@ struct State {
     sent: usize,
     /// The events that it acknowledged and lost later.
     lost: HashSet<String>,
-    /// The last generation before the broker was restarted.
+    /// The last generation before the broker was restarted. It and all earlier ones are disconnected.
     ended: u64,
     /// How often it was restarted.
     restarts: u32,
-    /// How often the stream was recreated.
+    /// How many creation times the stream has had. It is the day in the simulated creation time.
     made: u32,
-    /// When the lost stream was created that this one says it continues.
+    /// If the stream is marked as the successor of a lost one: the creation time of that one.
     continues: Option<String>,
     /// The events that are too large for the client to send.
     too_large: HashSet<String>,
@@ -105,7 +105,7 @@ struct StoredMessage {
     batch: u64,
     /// Whether its header says that the transaction was not stored as a whole.
     split: bool,
-    /// Whether it was a dead letter, whose position does not show its place in the stream.
+    /// Whether it is a retried dead letter, whose position is older than those of its neighbours.
     late: bool,
     /// Whether a limit or an operator has removed it. Only the checks of a test still see it.
     removed: bool,
@@ -116,6 +116,7 @@ struct PendingPublish {
     generation: u64,
     /// The token of the last message.
     token: u64,
+    /// The last sequence that the stream must have for the messages to be accepted.
     expected: u64,
     arrives: Instant,
     /// One message, or a batch; `None` for a lost one.
@@ -232,14 +233,14 @@ impl Broker {
         self.lock().full_until = Instant::now() + time;
     }
 
-    /// Simulates a power failure: the latest messages are lost, and another publisher writes at once.
+    /// Simulates a power failure: the last `messages` are lost, and another publisher then stores `others` messages.
     pub fn go_back(&self, messages: usize, others: usize) {
         let mut state = self.lock();
         let kept = state.stream.len().saturating_sub(messages);
         state.restart(kept, others);
     }
 
-    /// Deletes the stream, and creates it again.
+    /// Deletes the stream, and creates it again. Another publisher then stores `others` messages.
     pub fn recreate(&self, others: usize) {
         let mut state = self.lock();
         state.made += 1;
@@ -269,7 +270,8 @@ impl Broker {
         self.lock().mark()
     }
 
-    /// Returns the position of the message at a sequence.
+    /// Returns the position of the message at a sequence: `None` if there is no message, `Some(None)` if it is no
+    /// event.
     #[must_use]
     pub fn event_at(&self, sequence: u64) -> Option<Option<Position>> {
         self.lock().at(sequence)
@@ -293,7 +295,8 @@ impl Broker {
         self.lock().all().ids
     }
 
-    /// Returns what the stream has after the last message that it removed. `published` has the published dead letters.
+    /// Returns what the stream has after the last message that it removed. `published` has the id and the sequence of
+    /// each published dead letter.
     pub(super) fn remains(&self, published: &[(String, u64)]) -> RetainedRange {
         let state = self.lock();
         let removed = state.stream.iter().rposition(|record| record.removed).map_or(0, |last| last + 1);
@@ -408,7 +411,8 @@ impl State {
         let arrived: Vec<_> = self.wire.drain(..due).collect();
         for message in arrived {
             let (generation, token) = (message.generation, message.token);
-            // The arrival may be long ago: this is not called while the relay is stopped or waits.
+            // Use the time of arrival, not the current time. Delivery is lazy, so the message may have arrived long
+            // ago.
             let arrived = message.arrives;
             let response = self.store(message).map_err(|fault| Rejection { token: Some(token), fault });
             let lost = self.faults.ack_lost;
@@ -422,6 +426,7 @@ impl State {
         }
     }
 
+    /// Stores a message or a batch that has arrived, and returns the broker's response.
     fn store(&mut self, message: PendingPublish) -> Result<Ack, Fault> {
         let now = message.arrives;
         if now < self.full_until {
@@ -499,7 +504,7 @@ impl State {
     fn stored(&self, from: &Position) -> StoredIds {
         let placed = |record: &&StoredMessage| record.position.is_some() && !record.late && !record.removed;
         let is_past = |record: &StoredMessage| record.position.is_some_and(|position| from.at_or_before(&position));
-        // The stream is read from the first event after which all events are past the position.
+        // Retried dead letters count from just after the last event before `from`.
         let first = self.stream.iter().position(|record| placed(&record) && is_past(record));
         let before = &self.stream[..first.unwrap_or(self.stream.len())];
         let begin = before.iter().rposition(|record| placed(&record)).map_or(0, |last| last + 1);
@@ -507,7 +512,7 @@ impl State {
             self.stream.iter().enumerate().skip(begin).filter(|(_, record)| record.late && !record.removed).collect();
         let ours = self.stream.iter().filter(placed).filter_map(|record| Some((&record.id, record.position?)));
         let mut past: Vec<_> = ours.filter(|(_, position)| from.at_or_before(position)).collect();
-        // The order holds only for each key. But one read-back must return everything up to some position.
+        // In `lanes` mode, the stream is ordered only per key. Sort, since a read-back returns all up to some position.
         past.sort_by_key(|(_, position)| (position.commit_lsn, position.ordinal));
         let mut past = past.into_iter();
         let mut stored = StoredIds::default();
@@ -520,7 +525,7 @@ impl State {
             last = Some(position);
         }
         stored.through = past.next().and(last);
-        // If only a part of the stream was read, everything before the last event of that part is known.
+        // If the read-back is partial, it includes only the dead letters before its last event.
         let end =
             stored.through.and_then(|through| self.stream.iter().position(|r| !r.late && r.position == Some(through)));
         for (index, record) in late {

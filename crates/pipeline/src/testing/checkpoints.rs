@@ -15,9 +15,9 @@ use crate::database_went_back;
 #[derive(Clone, Debug)]
 pub struct MemoryCheckpoints {
     state: Arc<Mutex<State>>,
-    /// The last version of the row that this process saw.
+    /// The last version of the row that this process saw. An older one reveals that the database was restored.
     known: Arc<AtomicUsize>,
-    /// How often the database had gone back when this process connected.
+    /// How often the database had been restored when this process connected.
     connected: Arc<AtomicUsize>,
 }
 
@@ -63,8 +63,8 @@ impl MemoryCheckpoints {
         self
     }
 
-    /// Makes the store wrong on purpose: it forgets everything that proves a history, so that only numbers are
-    /// compared.
+    /// Injects a bug: the store drops the last commit and the stream's last event, so that the relay can compare only
+    /// LSNs and sequences.
     #[must_use]
     pub fn with_numbers_only(self) -> Self {
         self.lock().numbers_only = true;
@@ -77,7 +77,7 @@ impl MemoryCheckpoints {
         Self { state: Arc::clone(&self.state), known: Arc::default(), connected: Arc::default() }
     }
 
-    /// Takes the database back to a position, and the row with it.
+    /// Restores the database to a position. If the checkpoint is a row in it, that returns to its value at that time.
     pub fn go_back(&self, to: Lsn) {
         let mut state = self.lock();
         state.went_back += 1;
@@ -152,7 +152,7 @@ impl State {
         self.random.f64() < failing
     }
 
-    /// Returns how many rows there were; 0 outside the database.
+    /// Returns the version of the row, which is the number of its writes; 0 if the store is outside the database.
     fn version(&self) -> usize {
         self.rows.as_ref().map_or(0, Vec::len)
     }
@@ -211,7 +211,7 @@ impl Checkpoints for MemoryCheckpoints {
     async fn save(&self, checkpoint: &Checkpoint, replace: Replace) -> Result<(), Fault> {
         tokio::time::sleep(Duration::from_millis(3)).await;
         let mut state = self.lock();
-        // A process cannot write over a connection that was lost with its server.
+        // A restore ends the connections, so a process cannot save until it has connected again.
         let lost = state.rows.is_some() && self.connected.load(Ordering::Relaxed) != state.went_back;
         if state.writes_refused || lost && replace == Replace::Earlier {
             return Err(failed());

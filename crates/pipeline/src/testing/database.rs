@@ -69,7 +69,7 @@ pub(super) struct State {
     malformed: HashSet<String>,
     /// Whether the slot was dropped.
     pub(super) slot_dropped: bool,
-    /// How often the database went back to an earlier time. This number is in the transactions that were written since.
+    /// How often the database was restored to an earlier time. The ids of the events that replace lost ones contain it.
     went_back: i64,
     /// The value of `went_back` for each transaction that replaced a lost one. It serves as the commit time.
     rewritten: HashMap<Lsn, i64>,
@@ -181,8 +181,8 @@ impl SimulatedDatabase {
         state.disconnects += 1;
     }
 
-    /// Takes the database back to its state at about a position, including its slot. Services write again at once: the
-    /// database soon has as much WAL as before, with other transactions. Returns the position.
+    /// Restores the database and its slot to the last commit at or before `about`, and returns that position. The lost
+    /// transactions are replaced by others at once, so that the WAL is as long as before.
     pub fn go_back(&self, about: Lsn) -> Lsn {
         let mut state = self.lock();
         let visible = state.visible();
@@ -193,7 +193,7 @@ impl SimulatedDatabase {
         for index in kept..visible {
             let transaction = &mut state.transactions[index];
             let (old, end) = (transaction.commit_lsn, transaction.end_lsn);
-            // A position within the same range of WAL.
+            // Give the new transaction another commit LSN, within the WAL range of the one that it replaces.
             transaction.commit_lsn = Lsn(before.0 + 1 + (old.0 - before.0 - 1) / 2);
             transaction.changes = vec![Some(format!("written-{age}-{index}"))];
             let commit_lsn = transaction.commit_lsn;
@@ -206,7 +206,8 @@ impl SimulatedDatabase {
         keep
     }
 
-    /// Removes the table from the publication, commits an event, and adds the table again.
+    /// Removes the table from the publication, commits an event, and adds the table again. Does nothing if the WAL has
+    /// no space before the next scheduled transaction.
     pub fn commit_unpublished(&self, id: &str) {
         let mut state = self.lock();
         let (visible, end) = (state.visible(), state.wal_end());
@@ -481,7 +482,8 @@ impl ChangeSource for ScriptedSource {
 
     async fn close(&mut self, flushed: Option<Confirmed>) -> Result<(), Fault> {
         let mut state = self.database.lock();
-        // A source notices a restart during its last report. After a lost connection, it has to rely on the pipeline.
+        // A connected source notices a restart, and reports nothing. A disconnected one reports what it is given, so
+        // the simulation checks that the pipeline passes no unsafe position.
         let restarted = self.connected && state.disconnects != self.disconnects;
         if let Some(Confirmed { lsn, .. }) = flushed.filter(|_| !restarted) {
             state.confirm(lsn);
@@ -531,7 +533,7 @@ pub(super) fn row(id: &str, event_type: &str) -> Tuple {
     Tuple::from_iter([id, "order", &key(id), event_type, "{}"].map(|text| ColumnValue::Text(text.as_bytes())))
 }
 
-/// Returns the key of an event: the remainder of its number.
+/// Returns the ordering key of an event: the number at the end of its id, modulo the number of keys.
 #[must_use]
 pub fn key(id: &str) -> String {
     let number = id.rsplit('-').next().and_then(|number| number.parse().ok()).unwrap_or(0);

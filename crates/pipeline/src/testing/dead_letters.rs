@@ -92,12 +92,12 @@ impl MemoryDeadLetters {
         (state.dead_letters, state.count, state.published) = content;
     }
 
-    /// Makes the store wrong on purpose: a catch-up skips the rows of published dead letters, too.
+    /// Injects a bug: a catch-up skips the rows of published dead letters, too.
     pub fn name_published_ones(&self) {
         self.lock().names_published = true;
     }
 
-    /// Makes the store wrong on purpose: only the checkpoint shows that the stream has lost a dead letter.
+    /// Injects a bug: the store does not keep the stream's state after a published dead letter.
     pub fn forget_published_ones(&self) {
         self.lock().forgets_published = true;
     }
@@ -180,7 +180,7 @@ impl MemoryDeadLetters {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Executes a request, or lets it fail, or both.
+    /// Executes a request after the latency. A request that fails is still executed in half of the cases.
     async fn request<T>(&self, work: impl FnOnce(&mut State) -> T + Send) -> Result<T, Fault> {
         let takes = self.lock().slow;
         tokio::time::sleep(takes).await;

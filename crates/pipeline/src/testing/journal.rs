@@ -34,7 +34,8 @@ struct State {
     boundary: Boundary,
     /// In the order of their sequences.
     pages: Vec<JournalPage>,
-    /// When the page with this last sequence was added. The simulated commit times do not show an age.
+    /// When each page was added, by its last sequence. This stands in for the age of its rows, since the simulated
+    /// commit times are not real times.
     added: HashMap<u64, Instant>,
     failing: f64,
     keeps_plans: bool,
@@ -57,7 +58,7 @@ impl MemoryJournal {
         Self { state: Arc::new(Mutex::new(state)), checkpoints: checkpoints.clone() }
     }
 
-    /// Makes the journal wrong on purpose: it knows nothing of a message before it is stored.
+    /// Injects a bug: the journal drops each plan, the entries that are written before their messages are sent.
     pub fn forget_plans(&self) {
         self.lock().keeps_plans = false;
     }
@@ -225,7 +226,7 @@ impl Journal for MemoryJournal {
     }
 
     fn pages(&self, from: u64, bytes: usize) -> Call<'_, Vec<JournalPage>> {
-        // Few pages, so that a refill has several parts.
+        // Return only a few pages at a time, so that a refill has to read several times.
         let max_pages = if bytes == 0 { 1 } else { 3 };
         self.request(move |state| {
             state.pages.iter().filter(|page| page.last() >= from).take(max_pages).cloned().collect()

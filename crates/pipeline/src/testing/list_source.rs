@@ -34,7 +34,7 @@ impl ListSource {
         Self { identity, frames, to, done: watch::Sender::new(false) }
     }
 
-    /// Publishes those of its events whose ids are not known.
+    /// Runs a pipeline that publishes those of the source's events that neither the stream nor `known` has.
     pub async fn publish(
         self,
         sink: SimulatedSink,

@@ -59,7 +59,7 @@ pub struct Repair {
     /// How many of the next reads of the stream's state come from a new leader that has not applied its last message
     /// yet.
     pub stale_readings: Cell<u32>,
-    /// The rows of the snapshot.
+    /// The event ids of the rows in the snapshot, in the form of `SimulatedTransaction::changes`.
     rows: Vec<Option<String>>,
 }
 
@@ -289,7 +289,7 @@ impl Rows for Repair {
     }
 }
 
-/// The rows have the numbers of their transactions.
+/// In the simulation, a row's sequence value is the id of its transaction.
 impl Surveyor for Repair {
     async fn checkpoint(&self) -> Result<Option<Checkpoint>, Fault> {
         Ok(self.checkpoints.stored())
@@ -332,6 +332,7 @@ impl Passes for PassPublisher {
     type Error = Fault;
 
     async fn publish(&mut self, pass: Pass) -> Result<Passed, Fault> {
+        // Each transaction comes with whether it is sent: the slot omits those that the publication did not cover.
         let (transactions, to) = match pass {
             Pass::Tables => {
                 let changes = std::mem::take(&mut self.rows);

@@ -14,12 +14,12 @@ pub(super) struct SnapshotTracker {
     reached: Option<SnapshotAtLsn>,
     /// The snapshot to reach next. Later ones do not replace it, or a sink task that always lags would never reach any.
     next: Option<SnapshotAtLsn>,
-    /// Events up to this position are stored, but may not be visible in the saved snapshot.
+    /// The position of the last stored events, as long as no saved snapshot shows their rows.
     not_shown: Option<Lsn>,
 }
 
 impl SnapshotTracker {
-    /// Adds a snapshot, unless the sink task has yet to reach an earlier one.
+    /// Adds a snapshot, unless the sink task has yet to reach an earlier one. `confirmed` is the sink task's position.
     pub(super) fn add(&mut self, snapshot: SnapshotAtLsn, confirmed: Option<Lsn>) {
         if let Some(next) = self.next.take_if(|next| Some(next.lsn) <= confirmed) {
             self.reached = Some(next);

@@ -87,8 +87,8 @@ pub(super) struct State {
     /// Whether the database is known to still have what the relay read before. Until then, no position may overwrite
     /// one that is still valid in a restored database.
     pub(super) is_history_verified: bool,
-    /// How many connections were made. Until the sink task has seen the last one, its position may be from a lost
-    /// history.
+    /// How many source connections were made. Until the sink task has seen the latest one, its position may refer to
+    /// WAL that a restored database no longer has.
     pub(super) connections: u64,
     /// Rate-limits the logging of failed saves.
     pub(super) logged: FailureLog,
@@ -179,7 +179,8 @@ impl State {
         if let StoreContent::Saved(saved) = &self.content { Some(saved) } else { None }
     }
 
-    /// Returns the saved checkpoint with the latest position that the store may have. The store ignores earlier ones.
+    /// Returns the saved checkpoint, advanced to the last position that this process tried to save. That save may have
+    /// succeeded unnoticed, and the store would then ignore a checkpoint with an earlier position.
     pub(super) fn latest(&self) -> Option<Checkpoint> {
         Some(Checkpoint { confirmed: resume(self.tried, self.saved())?, ..self.saved()?.clone() })
     }

@@ -36,6 +36,7 @@ async fn begun() -> CheckpointWriter<MemoryCheckpoints> {
 async fn only_the_wal_of_the_save_itself_is_reported_without_a_save() {
     let checkpoint_writer = begun().await;
     let (state, interval) = (checkpoint_writer.lock(), checkpoint_writer.interval);
+    // The checkpoint is at 100, and a save writes 10 bytes of WAL. So 110 needs no save, but 111 does.
     assert_eq!([110, 111].map(|lsn| state.needs_no_save(&reached(lsn), 10)), [Some(Lsn(110)), None]);
     assert!(matches!([110, 111].map(|lsn| state.due(&reached(lsn), 10, interval)), [Due::Never, Due::AfterDelay]));
     let with_events = SinkProgress { stream: "S a 1".parse().ok(), ..reached(101) };
@@ -50,6 +51,7 @@ async fn only_the_wal_of_the_save_itself_is_reported_without_a_save() {
 
 #[tokio::test(start_paused = true)]
 async fn no_position_is_stored_before_the_proof_of_history_or_after_a_gap() {
+    // Returns the stored position and the released one, after a change and the final save.
     let last_after = async |change: fn(&CheckpointWriter<MemoryCheckpoints>)| {
         let checkpoint_writer = begun().await;
         change(&checkpoint_writer);

@@ -38,9 +38,9 @@ impl SinkState {
         let Some(entry) = self.window.get_mut(number) else { return };
         let Some(refusal) = &mut entry.refusal else { return };
         // Hints for invalid rows mention dead-letter commands, so replace them. Hints from NATS name a limit, and stay.
-        let is_of_row = error::CODES.iter().any(|(code, _)| *code == refusal.fault.code);
+        let is_invalid_row = error::CODES.iter().any(|(code, _)| *code == refusal.fault.code);
         let is_refused = refusal.fault.action == Action::DeadLetter && !stores_dead_letters;
-        if is_refused && (is_of_row || refusal.fault.advice.is_none()) {
+        if is_refused && (is_invalid_row || refusal.fault.advice.is_none()) {
             refusal.fault.set_advice(Some(WITHOUT_DEAD_LETTERS.into()));
         }
         let (position, fault) = (entry.position, &refusal.fault);
@@ -61,7 +61,7 @@ impl SinkState {
         } else {
             self.generation.in_flight.first_token()
         };
-        if self.is_only_progress(&ack) {
+        if self.absorb_progress_report(&ack) {
             return;
         }
         if ack.duplicate {
@@ -69,7 +69,10 @@ impl SinkState {
             if !self.generation.has_independent_messages() {
                 self.slow_start = SlowStart::ONE;
             }
-            // The duplicate may be another event with the same id: see `same_id`.
+            // The stored message with this id may be another event, so a duplicate is not yet proof (see `same_id`).
+            // Both calls change the state, and return `true` if they have dealt with the acknowledgement. The first
+            // finishes a single entry whose message the stream has removed. The second ends the generation, so that the
+            // stream is read back.
             if first == ack.token && self.count_as_stored_if_removed(ack)
                 || self.end_generation_to_verify(first..=ack.token)
             {
@@ -77,7 +80,7 @@ impl SinkState {
             }
         }
         self.generation.has_stored |= !ack.duplicate;
-        self.note_in_journal(first..=ack.token, ack, now.1);
+        self.add_acknowledged_to_journal(first..=ack.token, ack, now.1);
         let in_flight = self.generation.in_flight.len();
         let acknowledged = self.generation.in_flight.entry_number(ack.token);
         let last_stored = (first..=ack.token).filter_map(|token| self.mark_stored(token, ack, now)).last();
@@ -87,11 +90,12 @@ impl SinkState {
         if let Some(number) = last_stored {
             if let Some(entry) = self.window.get(number) {
                 let event = StoredEvent { sequence: ack.sequence, position: entry.position };
-                // Remember the stream's last event, if the sequence is this entry's. A retried dead letter does not
-                // count: its position is not its position in the window.
+                // Remember the stream's last event, if the acknowledged sequence belongs to this entry. Skip a retried
+                // dead letter: its entry has the position at which it was queued, but its message has the original one.
                 let is_at_sequence = acknowledged == last_stored && entry.dead_letter.is_none();
-                let is_new = |stream: &&mut StreamMark| is_at_sequence && stream.last_sequence < ack.sequence;
-                if let Some(stream) = self.stream.as_mut().filter(is_new) {
+                let is_new_last_event =
+                    |stream: &&mut StreamMark| is_at_sequence && stream.last_sequence < ack.sequence;
+                if let Some(stream) = self.stream.as_mut().filter(is_new_last_event) {
                     stream.event = Some(event);
                 }
                 self.status_tracker.acknowledged(ack.sequence, entry.position);
@@ -99,7 +103,7 @@ impl SinkState {
             }
             self.remove_from_window(number);
         }
-        self.times.flush(now.0, self.window.is_empty());
+        self.latencies.flush(now.0, self.window.is_empty());
         self.generation.resume_pipelining_if_idle();
         if let Some(stream) = &mut self.stream {
             stream.last_sequence = stream.last_sequence.max(ack.sequence);
@@ -107,19 +111,19 @@ impl SinkState {
         self.publish_progress();
     }
 
-    /// Notes that the message with this token is stored, according to its acknowledgement or a later one. Returns the
-    /// number of its entry, which must leave the window.
+    /// Marks the message with this token as stored. `ack` is its own acknowledgement, or a later one that covers it.
+    /// Returns the number of its entry, which the caller must remove from the window; `None` if it was not in flight.
     fn mark_stored(&mut self, token: u64, ack: Ack, now: (Instant, Timestamp)) -> Option<u64> {
         let number = self.generation.in_flight.mark_stored(token)?;
         let duplicate = ack.duplicate && token == ack.token;
         self.free_key(number);
         if let Some(entry) = self.window.get_mut(number) {
             entry.done = true;
-            self.times.observe(&self.status_tracker, entry, duplicate, now);
+            self.latencies.observe(&self.status_tracker, entry, duplicate, now);
             if let Some(observer) = &self.observer {
                 report(&**observer, entry, now);
             }
-            // The response to a batch does not say which of its events had a known id.
+            // In `fast` mode, NATS responds once per batch, and does not say which of its events was the duplicate.
             let batch = self.generation.mode == PublisherMode::Fast;
             // A duplicate is suspicious only if the event was not sent before.
             let is_first_send = if batch { !self.generation.sent_again } else { entry.attempts == 1 };
@@ -132,7 +136,7 @@ impl SinkState {
             }
         }
         if let Some(WindowEntry { dead_letter: Some(admission), message, .. }) = self.window.get(number) {
-            // The sequence is that of this message only if the acknowledgement is its own, and no duplicate.
+            // `ack.sequence` holds this message only if the acknowledgement is for this token and reports no duplicate.
             let is_own = token == ack.token && !ack.duplicate;
             let position = message.as_ref().map(|message| message.position).filter(|_| is_own);
             self.retry_stored(admission.dead_letter, ack.sequence, position);
@@ -140,7 +144,7 @@ impl SinkState {
         Some(number)
     }
 
-    /// Notes that an entry was already in the stream.
+    /// Finishes an entry without sending it, because the read-back found its event in the stream.
     pub(crate) fn skip_stored_entry(&mut self, number: u64) {
         self.generation.has_skipped = true;
         if let Some(entry) = self.window.get(number) {
@@ -149,7 +153,7 @@ impl SinkState {
         match self.window.get(number).and_then(|entry| Some((entry, entry.known_id?))) {
             Some((entry, known)) => {
                 let now = (Instant::now(), (self.clock)());
-                self.times.observe(&self.status_tracker, entry, known == KnownId::Its, now);
+                self.latencies.observe(&self.status_tracker, entry, known == KnownId::Its, now);
             }
             None => {
                 self.status_tracker.metrics.skipped.inc();
@@ -182,7 +186,7 @@ impl SinkState {
 
     /// Removes an entry from the window, and frees its capacity. Its ordering key must be free already.
     pub(super) fn remove_from_window(&mut self, number: u64) {
-        self.note_in_record(number);
+        self.add_to_record_only_journal(number);
         let (events, bytes) = self.window.mark_done(number);
         self.budget.release(events, bytes);
     }
@@ -194,7 +198,7 @@ impl SinkState {
             self.slow_start = SlowStart::ONE;
         }
         match (fault.action, token.and_then(|token| self.generation.in_flight.entry_number(token))) {
-            // The entry is dealt with here, so the generation only needs a retry.
+            // Only this event is at fault. It is set aside here, and publishing can resume with a new generation.
             (Action::DeadLetter, Some(number)) => {
                 let mut again = Fault::acting(fault.code, Action::Retry, fault.message.clone());
                 again.retry_within = fault.retry_within;
@@ -233,8 +237,8 @@ impl SinkState {
             if raise {
                 progress.confirmed = Some(Confirmed { history, lsn });
                 progress.last_commit = self.window.last_commit().or(progress.last_commit);
-                if let (Some(shown), Some(stream)) = (&mut progress.stream, &self.stream) {
-                    (shown.last_sequence, shown.event) = (stream.last_sequence, stream.event);
+                if let (Some(reported), Some(stream)) = (&mut progress.stream, &self.stream) {
+                    (reported.last_sequence, reported.event) = (stream.last_sequence, stream.event);
                 }
             }
             raise

@@ -28,7 +28,7 @@ impl SinkState {
     }
 
     /// Adds the evicted events after `from` to those that `opened` found in the stream, so that they are not published
-    /// again. Returns `None` if the task is finished first.
+    /// again. The outer error ends the task; the inner one is retried. Returns `None` if the task is finished first.
     pub(crate) async fn add_evicted(
         &mut self,
         mut opened: Opened,

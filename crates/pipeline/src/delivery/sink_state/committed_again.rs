@@ -12,20 +12,21 @@ use crate::journal::page::uuid;
 use crate::{IdDigest, Identity, Sink};
 
 impl SinkState {
-    /// Marks recommitted events as stored. The candidates are the events that NATS reported as duplicates. Returns
-    /// `None` if the task is finished first.
+    /// Looks up the unexplained duplicates among the stream's recent messages. An event that is there at a position
+    /// which the database has lost is marked as stored. The outer error ends the task; the inner one is retried.
+    /// Returns `None` if the task is finished first.
     pub(crate) async fn find_committed_again(
         &mut self,
         sink: &mut impl Sink,
     ) -> Result<Option<Result<(), Fault>>, Fault> {
-        let doubtful = self.unexplained_uuids();
-        if doubtful.is_empty() {
+        let candidates = self.unexplained_uuids();
+        if candidates.is_empty() {
             return Ok(Some(Ok(())));
         }
-        let ids = doubtful.iter().map(|(id, _)| *id).collect();
+        let ids = candidates.iter().map(|(id, _)| *id).collect();
         let Some(found) = self.run_while_receiving(sink.find_recent(&ids)).await? else { return Ok(None) };
         Ok(Some(found.map(|positions| {
-            for (id, commit_lsn) in doubtful {
+            for (id, commit_lsn) in candidates {
                 if let Some((server, stored)) = self.identity.as_ref().zip(positions.get(&id)) && has_lost(server, stored) {
 tracing::info!(%stored, %commit_lsn, "an event that the database had lost was committed again, and is already in the \
     stream");
@@ -36,6 +37,7 @@ tracing::info!(%stored, %commit_lsn, "an event that the database had lost was co
     }
 
     /// Returns the UUIDs that NATS reported as duplicates, although reading the stream back did not find their events.
+    /// Each comes with the commit LSN of its queued event.
     fn unexplained_uuids(&self) -> Vec<(IdDigest, Lsn)> {
         (self.window.front()..self.window.end())
             .filter_map(|number| self.window.get(number))
@@ -47,8 +49,8 @@ tracing::info!(%stored, %commit_lsn, "an event that the database had lost was co
     }
 }
 
-/// Returns whether a position is of a former cluster, or on an abandoned branch of a timeline. A relay that polls
-/// cannot read where a timeline has ended, so for it, any earlier timeline may count.
+/// Returns whether the database has lost the event at a position: it is from a former cluster, or from an abandoned
+/// branch of a timeline. A polling relay cannot read where a timeline ended, so it may regard any earlier one as lost.
 fn has_lost(server: &Identity, position: &Position) -> bool {
     server.history != position.history && !server.covers(position)
 }

@@ -49,7 +49,8 @@ pub(crate) struct DeadLetterTracker {
     pub(super) known: KnownDeadLetters,
     /// In a catch-up, which publishes from the tables: what is known about the rows that it reads.
     pub(crate) rows_to_come: KnownRows,
-    /// The ordering keys of the open dead letters among `rows_to_come`.
+    /// The ordering keys of the open dead letters among `rows_to_come`, by event id, until the catch-up reaches the
+    /// row.
     pub(super) keys_ahead: HashMap<IdDigest, OrderingKey>,
     /// How often another relay had the slot.
     pub(super) handovers: u64,
@@ -61,11 +62,11 @@ pub(crate) struct DeadLetterTracker {
     /// The round-robin position among the kinds of requests: 0 is put, 1 is settle, 2 is take.
     last_kind: u8,
     /// When the last poll for operators' decisions began.
-    read_at: Instant,
+    polled_at: Instant,
     /// When the next poll for decisions is due.
-    read_next_at: Instant,
+    next_poll_at: Instant,
     /// When old dead letters are removed next.
-    forget_at: Instant,
+    next_purge_at: Instant,
     pub(super) logged: FailureLog,
 }
 
@@ -81,19 +82,19 @@ pub(super) struct InTransit {
     pub(super) published: Option<StreamMark>,
     /// A copy of `published` that still has to be written to the store.
     pub(super) mark_to_store: Option<StreamMark>,
-    /// Whether another relay has taken over the dead letters, according to the store.
+    /// Whether the store has rejected a request because another relay has taken over the dead letters.
     pub(super) taken_over: bool,
     /// Whether a takeover dropped events that this run had to store before it ends.
     pub(super) left_events: bool,
-    /// Dead letters that were sent and whose id NATS already had, or the id of another event in the same batch.
+    /// The numbers of retried dead letters for which, or for whose batch, NATS reported a duplicate.
     pub(super) known_ids: HashSet<u64>,
-    /// Dead letters to store, with the numbers of their entries.
+    /// New dead letters to store, as two parallel lists: the numbers of their window entries, and the dead letters.
     pub(super) to_store: (Vec<u64>, Vec<DeadLetter>),
-    /// Results to store.
+    /// The outcomes that still have to be written to the store, each with the number of its dead letter.
     pub(super) settled: Vec<(u64, DeadLetterOutcome)>,
-    /// Read from the store, and not yet in the window.
-    pub(super) returning: Vec<(u64, DeadLetter)>,
-    /// The request to repeat.
+    /// Dead letters to retry, with their numbers. They were read from the store, and are not yet in the window.
+    pub(super) to_retry: Vec<(u64, DeadLetter)>,
+    /// The request that failed, and is repeated after the backoff.
     pub(super) failed: Option<StoreRequest>,
     /// Whether the running request stores dead letters or results.
     pub(super) is_writing: bool,
@@ -136,9 +137,9 @@ impl DeadLetterTracker {
             backoff: Backoff::new(options.retry, seed),
             not_before: now,
             last_kind: 2,
-            read_at: now,
-            read_next_at: now + DECISION_POLL_INTERVAL,
-            forget_at: now + DECISION_POLL_INTERVAL,
+            polled_at: now,
+            next_poll_at: now + DECISION_POLL_INTERVAL,
+            next_purge_at: now + DECISION_POLL_INTERVAL,
             logged: FailureLog::default(),
         }
     }
@@ -153,8 +154,8 @@ impl DeadLetterTracker {
         }
         let Some(refusal) = &entry.refusal else {
             let key = entry.key.filter(|_| entry.dead_letter.is_none());
-            let behind = key.is_some_and(|key| self.open.park_reason(key, number).is_some());
-            return if behind { Handling::DeadLetter } else { Handling::Send };
+            let must_be_parked = key.is_some_and(|key| self.open.park_reason(key, number).is_some());
+            return if must_be_parked { Handling::DeadLetter } else { Handling::Send };
         };
         match refusal.fault.action {
             Action::DeadLetter if self.stores_dead_letters() => Handling::DeadLetter,
@@ -178,25 +179,26 @@ impl DeadLetterTracker {
                 || is_in(&self.rows_to_come.settled))
     }
 
-    /// Returns whether an event waits for the store.
+    /// Returns whether publishing is held up by the store: it is not loaded yet, or has yet to accept a new dead
+    /// letter.
     pub(super) fn blocks_events(&self) -> bool {
         !self.in_transit.to_store.0.is_empty()
             || !self.in_transit.loaded
             || matches!(self.in_transit.failed, Some(StoreRequest::Put(..)))
     }
 
-    /// Returns the next request to the store. `sequence` is the stream's last one if dead letters may return to the
-    /// window.
+    /// Returns the next request to the store, if one is due. `sequence` is the stream's last sequence, or `None` if no
+    /// dead letter may be retried now.
     pub(super) fn next_job(&mut self, now: Instant, sequence: Option<u64>) -> Option<StoreRequest> {
         if self.in_transit.failed.is_some() {
             return if now >= self.not_before { self.in_transit.failed.take() } else { None };
         }
-        if self.open.len() > 0 && now >= self.read_next_at {
-            self.read_at = now;
+        if self.open.len() > 0 && now >= self.next_poll_at {
+            self.polled_at = now;
             return Some(StoreRequest::Decisions);
         }
-        if now >= self.forget_at {
-            self.forget_at = now + PURGE_INTERVAL;
+        if now >= self.next_purge_at {
+            self.next_purge_at = now + PURGE_INTERVAL;
             return Some(StoreRequest::Forget(self.options.keep, self.options.keep_payload));
         }
         // Round-robin over the kinds: under load there are always dead letters to store, which must not starve the
@@ -217,7 +219,7 @@ impl DeadLetterTracker {
 
     /// Schedules the next poll for decisions, after the last one has succeeded or failed.
     pub(super) fn decisions_read(&mut self, now: Instant) {
-        self.read_next_at = now + DECISION_POLL_INTERVAL.max(now.duration_since(self.read_at));
+        self.next_poll_at = now + DECISION_POLL_INTERVAL.max(now.duration_since(self.polled_at));
     }
 
     /// Returns a request that stores the next batch of new dead letters.
@@ -248,7 +250,7 @@ impl DeadLetterTracker {
 
     /// Returns a request that reads the next dead letters to send, once the previous ones have left the window.
     fn next_take(&mut self, sequence: Option<u64>) -> Option<StoreRequest> {
-        let sequence = sequence.filter(|_| self.in_transit.returning.is_empty() && !self.open.in_window())?;
+        let sequence = sequence.filter(|_| self.in_transit.to_retry.is_empty() && !self.open.in_window())?;
         let due = self.open.release(MAX_DEAD_LETTERS, MAX_BYTES);
         (!due.is_empty()).then_some(StoreRequest::Take(due, sequence))
     }
@@ -262,25 +264,29 @@ impl SinkState {
             .is_some_and(|entry| self.dead_letters.handling(number, entry, Instant::now()) == Handling::DeadLetter)
     }
 
-    /// Makes an event a dead letter, or parks it, if that is its [`Handling`]. `false` if it must wait; the status
-    /// shows why.
+    /// Makes an event a dead letter, or parks it, if that is its [`Handling`]. Returns `false` if the entry has to wait
+    /// instead.
     pub(crate) fn make_dead_letter(&mut self, number: u64) -> bool {
         if !self.becomes_dead_letter(number) {
             self.report_blocked(number);
             return false;
         }
         let Some(entry) = self.window.get(number) else { return true };
-        // Wait for earlier events in flight: if they had to be resent, they would be parked as if they were later ones.
+        // Wait until the earlier events in flight are acknowledged. If one of the same key had to be resent, it would
+        // be parked behind this dead letter, although it is older.
         if entry.refusal.is_some() && self.generation.mode != PublisherMode::Lanes && !self.is_idle() {
             return false;
         }
-        // Retried dead letters are behind this entry in the window, so they can free space only after it has left.
-        let coming_back = |dead_letters: &DeadLetterTracker| {
+        // Exceed the limit while dead letters are being retried. They are queued behind this entry, so waiting for them
+        // to free space in the store would be a deadlock.
+        let has_pending_retries = |dead_letters: &DeadLetterTracker| {
             dead_letters.open.in_window()
-                || !dead_letters.in_transit.returning.is_empty()
+                || !dead_letters.in_transit.to_retry.is_empty()
                 || dead_letters.open.has_ready()
         };
-        if self.dead_letters.open.len() >= self.dead_letters.options.max_events && !coming_back(&self.dead_letters) {
+        if self.dead_letters.open.len() >= self.dead_letters.options.max_events
+            && !has_pending_retries(&self.dead_letters)
+        {
             self.report_limit();
             return false;
         }
@@ -315,8 +321,8 @@ impl SinkState {
         entry.to_dead_letters = true;
         let (message, raw, refusal) = (entry.message.take(), entry.raw.take(), entry.refusal.take());
         let park_reason = entry.key.and_then(|key| open.park_reason(key, number));
-        // A parked event that is not dead itself may have been sent, by this process or another, and may still arrive
-        // in the stream.
+        // A parked event may already have been sent, by this process or another, and may still arrive in the stream.
+        // `sent_after` then makes the relay look it up there before it is sent again.
         let other_relay_may_have_sent =
             entry.position.commit_lsn < self.takeover.wal_end && entry.key.is_some_and(|key| open.is_free(key));
         let sent = refusal.is_none() && (entry.attempts > 0 || other_relay_may_have_sent);

@@ -28,9 +28,10 @@ pub(crate) struct Generation {
     pub(super) has_other_publishers: bool,
     /// Whether the stream may remove a message before its acknowledgement is verified.
     pub(super) removes_at_once: bool,
-    /// Whether the remaining acknowledgements must be received before the end, because another publisher used an id.
+    /// Whether the remaining acknowledgements must be received before the generation ends. It is set when NATS reports
+    /// an id that another publisher has used.
     pub(super) is_draining: bool,
-    /// The stream's last sequence at the start: everything that was stored up to there is known.
+    /// The stream's last sequence when it was opened. The read-back covers the messages up to it.
     pub(super) opened_at: u64,
     /// The stream's first sequence at the start.
     first_sequence: u64,
@@ -42,7 +43,7 @@ pub(crate) struct Generation {
     pub(super) has_stored: bool,
     /// The number of the first entry that was not checked yet.
     cursor: u64,
-    /// The next entry to send, if it could not be sent yet.
+    /// The entry that was put back because it could not be sent yet. It is tried before all others.
     held: Option<u64>,
     /// The keys with a message in flight; only used in mode `lanes`.
     keys: KeyQueues,
@@ -50,7 +51,7 @@ pub(crate) struct Generation {
     grouping: Grouping,
     pub(super) in_flight: InFlightMessages,
     /// The token (the number in the order of sending) of the first message of the latest atomic batch.
-    last_group: u64,
+    last_group_token: u64,
     /// Whether the sink is waiting for the rest of an atomic batch.
     pub(super) is_in_group: bool,
     /// The entries whose future sequences were written to the journal in advance (the *plan*), in sending order.
@@ -104,7 +105,7 @@ impl Generation {
             keys: KeyQueues::default(),
             grouping: Grouping::default(),
             in_flight: InFlightMessages::default(),
-            last_group: 0,
+            last_group_token: 0,
             is_in_group: false,
             planned: VecDeque::new(),
             is_past_plan: false,
@@ -145,7 +146,8 @@ impl Generation {
             // Events leave the window only at the end of their batch. Meanwhile, the window needs space for the next
             // one.
             generation.max_in_flight = max_in_flight.div_ceil(2);
-            // In a replicated stream, a batch that contains only known ids is never confirmed.
+            // Resent events may all be duplicates, and a replicated stream never acknowledges a batch that contains
+            // only duplicates. So send the first one alone.
             if window.oldest().is_some_and(|entry| entry.attempts > 0) {
                 generation.pace = Pace::Alone;
             }
@@ -207,20 +209,20 @@ impl Generation {
         self.cursor = self.cursor.min(number);
     }
 
-    /// Sends the next message alone, if a later one could otherwise take its sequence in the stream.
+    /// Sends the next message alone in the modes whose messages name their expected sequence. See `Pace` for why.
     pub(crate) fn send_next_alone(&mut self) {
         if matches!(self.mode, PublisherMode::Chain | PublisherMode::Atomic) {
             self.pace = Pace::Alone;
         }
     }
 
-    /// Notes that an entry was sent.
+    /// Notes that an entry was sent. `again` says that it had been sent before.
     pub(super) fn record_sent(&mut self, number: u64, placement: Placement, again: bool) {
         if self.pace == Pace::Alone && placement.last {
             self.pace = Pace::Waiting;
         }
         if placement.first {
-            self.last_group = self.in_flight.next_token();
+            self.last_group_token = self.in_flight.next_token();
         }
         self.is_in_group = !placement.last;
         self.sent_again |= again;
@@ -236,7 +238,7 @@ impl Generation {
     /// one, so the generation becomes invalid if there are any.
     pub(super) fn handle_duplicate(&mut self, token: u64) {
         self.is_invalidated |=
-            matches!(self.mode, PublisherMode::Chain | PublisherMode::Atomic) && self.last_group > token;
+            matches!(self.mode, PublisherMode::Chain | PublisherMode::Atomic) && self.last_group_token > token;
     }
 
     /// Allows messages to be sent without waiting again, once nothing is in flight.
@@ -256,15 +258,15 @@ impl Generation {
         }
     }
 
-    /// Returns whether a new read-back from this position would again find that the message may have been removed. It
-    /// might not if the stream still has an earlier event.
+    /// Returns whether a new read-back would also conclude that the event at this position may have been removed. It
+    /// might not if the stream now has an earlier event: one that this generation has stored, or has found and skipped.
     pub(super) fn still_may_be_removed(&self, position: &Position) -> bool {
         let is_before_tail = self.tail.is_some_and(|tail| !tail.at_or_before(position));
         self.may_be_removed(position) && !self.has_stored && (!self.has_skipped || is_before_tail)
     }
 
-    /// Returns whether the stream has removed the message with this sequence, and that message may have overtaken
-    /// earlier events. The events that the stream still has then prove nothing about it.
+    /// Returns whether the stream has removed the message with this sequence in `lanes` mode. Messages overtake each
+    /// other in that mode, so the positions of the remaining events do not show which event the removed one was.
     pub(super) fn was_removed_out_of_order(&self, sequence: u64) -> bool {
         self.mode == PublisherMode::Lanes && self.missing.is_some() && sequence < self.first_sequence
     }

@@ -21,40 +21,41 @@ use crate::journal::{self, JournalStatus, Mismatch, Opening, PageSource, PageWri
 use crate::{Ack, DeadLetter, Opened, OutboundMessage, PublisherMode};
 
 impl SinkState {
-    /// Attaches the journal to a newly opened stream, and checks both for lost messages. Returns `None` if the task is
-    /// finished first.
+    /// Attaches the journal to a newly opened stream, and checks both for lost messages. The outer error ends the task;
+    /// the inner one may be retried. Returns `None` if the task is finished first.
     pub(crate) async fn attach_journal(&mut self, opened: &Opened) -> Result<Option<Result<(), Fault>>, Fault> {
         let Some(recorder) = self.recorder.clone() else { return Ok(Some(Ok(()))) };
         let has_lanes = opened.mode == PublisherMode::Lanes;
-        let is_known = self.stream.as_ref().is_some_and(|known| known.created == opened.created);
-        let is_attached = recorder.suits(has_lanes) && is_known && self.takeover.tail_checked;
+        let is_same_stream = self.stream.as_ref().is_some_and(|known| known.created == opened.created);
+        let is_attached = recorder.suits(has_lanes) && is_same_stream && self.takeover.tail_checked;
         // After an accepted gap and in a catch-up, differences between journal and stream are expected.
-        let is_accepted = self.accept_gap || self.dead_letters.options.by_id;
-        let stored_to = self.stream.as_ref().map_or(opened.last_sequence, |known| known.last_sequence);
-        let (resume, now) = ((!is_accepted).then(|| (stored_to, self.publish_from())), (self.clock)());
+        let expects_differences = self.accept_gap || self.dead_letters.options.by_id;
+        let last_stored_sequence = self.stream.as_ref().map_or(opened.last_sequence, |known| known.last_sequence);
+        let (resume, now) =
+            ((!expects_differences).then(|| (last_stored_sequence, self.publish_from())), (self.clock)());
         // This relay has published since it acquired the slot, so it may have buffered entries.
-        let has_own_notes = self.takeover.tail_checked;
+        let may_have_buffered_entries = self.takeover.tail_checked;
         let known = self.stream.clone().filter(|known| known.stream == opened.stream);
         let last_event = known.as_ref().and_then(|known| known.event);
         let is_takeover = last_event.is_none() && opened.tail.is_none();
         let lacks_last_event =
             last_event.is_some_and(|last| opened.tail.is_none_or(|tail| tail.sequence < last.sequence));
         let confirmed = self.publish_from().commit_lsn;
-        let mismatch = if is_accepted { Mismatch::IsAccepted } else { Mismatch::IsGap };
+        let mismatch = if expects_differences { Mismatch::IsAccepted } else { Mismatch::IsGap };
         let attach = async {
             if !is_attached {
-                // A stream that has lost its settings may have lost these events, too. If this fails, they are read
-                // back.
-                if has_own_notes {
+                // Write the buffered entries first: a stream that has lost its settings may have lost their events,
+                // too. A failure is ignored, because missing entries can be read back from the stream.
+                if may_have_buffered_entries {
                     recorder.write_notes().await.ok();
                 }
                 // A record-only journal can continue only from a journal that has all earlier events.
-                if has_own_notes && recorder.status() == JournalStatus::RecordOnly {
-                    recorder.write_up_to(stored_to).await?;
-                } else if has_own_notes && has_lanes {
-                    recorder.write_up_to(stored_to).await.ok();
+                if may_have_buffered_entries && recorder.status() == JournalStatus::RecordOnly {
+                    recorder.write_up_to(last_stored_sequence).await?;
+                } else if may_have_buffered_entries && has_lanes {
+                    recorder.write_up_to(last_stored_sequence).await.ok();
                 }
-                if !is_accepted {
+                if !expects_differences {
                     recorder.check_before_change(has_lanes, (last_event, opened.tail), now).await?;
                 }
                 let opening = Opening { has_lanes: Some(has_lanes), known: known.as_ref(), confirmed, is_takeover };
@@ -66,8 +67,9 @@ impl SinkState {
         self.run_while_receiving(Box::pin(attach)).await
     }
 
-    /// Notes the messages with these tokens, if their acknowledgement shows the sequence of each.
-    pub(super) fn note_in_journal(&self, tokens: RangeInclusive<u64>, ack: Ack, now: Timestamp) {
+    /// Adds the acknowledged messages with these tokens to the journal, each with its stream sequence. Does nothing if
+    /// the sequences cannot be derived from the acknowledgement.
+    pub(super) fn add_acknowledged_to_journal(&self, tokens: RangeInclusive<u64>, ack: Ack, now: Timestamp) {
         let (Some(recorder), Some(stream)) = (&self.recorder, &self.stream) else { return };
         // The sequences are known only if the stream has grown by exactly these messages.
         if ack.duplicate || ack.sequence + tokens.start() != stream.last_sequence + tokens.end() + 1 {
@@ -80,8 +82,8 @@ impl SinkState {
         }));
     }
 
-    /// Records the stored events that leave the window with this entry, if the journal is record-only.
-    pub(super) fn note_in_record(&self, number: u64) {
+    /// If the journal is record-only, adds the stored events that leave the window once entry `number` is done.
+    pub(super) fn add_to_record_only_journal(&self, number: u64) {
         let recorder = self.recorder.as_ref().filter(|recorder| recorder.status() == JournalStatus::RecordOnly);
         let (Some(recorder), Some(stream)) = (recorder, &self.stream) else { return };
         let now = (self.clock)();
@@ -94,7 +96,8 @@ impl SinkState {
         recorder.record(stored, stream);
     }
 
-    /// Records a dead letter that an earlier attempt has stored, and that does not pass through the window again.
+    /// If the journal is record-only, adds a dead letter that was found in the stream. An earlier attempt has stored
+    /// it, so it does not pass through the window, where events are normally recorded.
     pub(super) fn record_dead_letter(&mut self, dead_letter: &DeadLetter) {
         let recorder = self.recorder.clone().filter(|recorder| recorder.status() == JournalStatus::RecordOnly);
         if let Some(recorder) = recorder
@@ -113,7 +116,7 @@ impl SinkState {
         self.finish_entry(number);
     }
 
-    /// Returns the write of the journal that must come before a request to the dead-letter store.
+    /// Returns a future that flushes the journal, if that must happen before this request to the dead-letter store.
     ///
     /// If the stream lost events that came before a new dead letter, and the journal lacked them, the source would send
     /// them again. They would then be parked behind that dead letter, although they are older.
@@ -122,11 +125,11 @@ impl SinkState {
     /// end of the stream, so a published dead letter must be in the journal before it is closed. A record-only journal
     /// needs the same, since the source never resends a dead letter.
     pub(crate) fn write_journal_before(&self, job: &StoreRequest) -> impl Future<Output = Result<(), Fault>> + use<> {
-        let comes_first = |recorder: &Arc<Recorder>| match job {
+        let needs_flush = |recorder: &Arc<Recorder>| match job {
             StoreRequest::Settle(..) => recorder.cache().is_some() || recorder.status() == JournalStatus::RecordOnly,
             job => matches!(job, StoreRequest::Put(..)),
         };
-        let recorder = self.recorder.clone().filter(comes_first);
+        let recorder = self.recorder.clone().filter(needs_flush);
         let last = self.last_sequence();
         async move {
             match recorder {
@@ -154,8 +157,9 @@ impl SinkState {
         recorder.status() == JournalStatus::On && (is_unrepeatable || next <= recorder.planned_to())
     }
 
-    /// Plans the sequences of the entries from this one on, as far as they need a plan and are certain to be sent.
-    /// Nothing may be in flight. Returns `None` if the task is finished first.
+    /// Writes a plan for the entries from `first` on, up to the first one that needs no plan or may not be sent.
+    /// Nothing may be in flight. The outer error ends the task; the inner one is retried. Returns `None` if the task is
+    /// finished first.
     pub(crate) async fn write_plan(&mut self, first: u64) -> Result<Option<Result<(), Fault>>, Fault> {
         let Some(recorder) = self.recorder.as_ref().map(Arc::<Recorder>::clone) else { return Ok(Some(Ok(()))) };
         let (last, now, time) = (self.last_sequence(), Instant::now(), (self.clock)());

@@ -69,7 +69,8 @@ impl SinkState {
         }
         // A checkpoint of a timeline that ended earlier says nothing about this server's events.
         let known = stored.as_ref().filter(|known| identity.includes(known.confirmed)).map(|known| {
-            // After the last known transaction there was nothing to store.
+            // Count the checkpoint only up to its last transaction with events. There was nothing to store after that,
+            // but a restored database may have new transactions there.
             let end = known.last_commit.map_or(Lsn(u64::MAX), |last| Lsn(last.lsn.0 + 1));
             known.confirmed.lsn.min(end)
         });
@@ -136,7 +137,8 @@ impl SinkState {
         Ok(())
     }
 
-    /// Returns whether an event is past the last known end of the server's WAL, so that waiting may resolve it.
+    /// Returns whether the stream's last event is on the server's timeline but past the last known end of its WAL. A
+    /// newer report of the WAL's end may then include the event.
     fn may_soon_cover(&self, tail: Option<StoredEvent>) -> bool {
         let (Some(tail), Some(identity), Some(_)) = (tail, &self.identity, &self.wal_ends) else { return false };
         !self.source_checks_stream && tail.position.history == identity.history && !identity.covers(&tail.position)
@@ -152,7 +154,8 @@ impl SinkState {
         let Opened { stream, mode, last_sequence, .. } = &opened;
         let mut read_back = opened.read_back.clone();
         let expired_tail = self.expired_tail(&opened);
-        // In `lanes` mode, a later event may have overtaken the last one.
+        // If the stream is empty but its last event came before the first one to publish, it has removed only confirmed
+        // events. That does not follow in `lanes` mode, where a later event may have overtaken the last one.
         let lacks_only_confirmed = *mode != PublisherMode::Lanes
             && expired_tail.is_some_and(|last| !self.publish_from().at_or_before(&last.position));
         // Removed messages do not matter if they were all confirmed, or if a catch-up (which publishes from the tables,
@@ -173,7 +176,8 @@ impl SinkState {
             last_sequence: *last_sequence,
             event: opened.tail.or(expired_tail),
         };
-        // The operator accepted only the gaps (possible losses) detected so far.
+        // An accepted gap applies only to this first opening. Replace the stream state that is kept with the dead
+        // letters, or the same gap would be detected again.
         if std::mem::take(&mut self.accept_gap) && self.dead_letters.in_transit.published.is_some() {
             self.dead_letters.in_transit.published = Some(mark.clone());
             self.dead_letters.in_transit.mark_to_store = Some(mark.clone());
@@ -196,8 +200,8 @@ impl SinkState {
         Ok(())
     }
 
-    /// Returns the last event of a stream that has removed all its messages, if it is known. As in
-    /// [`StreamMark::check`], the creation time does not count then: the built-in NATS has a new one at each start.
+    /// Returns the last known event, if the stream has removed all its messages and received none after that event. As
+    /// in [`StreamMark::check`], the creation time is not compared: the built-in NATS has a new one at each start.
     fn expired_tail(&self, opened: &Opened) -> Option<StoredEvent> {
         let last = self.stream.as_ref().filter(|known| known.stream == opened.stream)?.event?;
         (last.sequence == opened.last_sequence && last.sequence < opened.read_back.first_sequence).then_some(last)
@@ -206,10 +210,11 @@ impl SinkState {
     /// Fails if the stream's last event is not part of the database's history, unless the operator has accepted that.
     fn check_tail(&self, opened: &Opened) -> Result<(), Fault> {
         let (Some(tail), Some(identity)) = (&opened.tail, &self.identity) else { return Ok(()) };
-        // The stream's content at the time of the checkpoint was compared then.
+        // An event that the known state of the stream includes was already checked before that state was saved.
         let known = |seen: &StreamMark| seen.includes(&opened.created, *tail);
-        let checked = self.source_checks_stream && tail.position.history.system_id == identity.history.system_id;
-        if checked || identity.covers(&tail.position) || self.stream.as_ref().is_some_and(known) {
+        let is_checked_by_source =
+            self.source_checks_stream && tail.position.history.system_id == identity.history.system_id;
+        if is_checked_by_source || identity.covers(&tail.position) || self.stream.as_ref().is_some_and(known) {
             return Ok(());
         }
         let tail = tail.position;

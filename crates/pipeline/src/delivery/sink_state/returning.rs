@@ -61,7 +61,7 @@ impl SinkState {
         if self.dead_letters.in_transit.loaded {
             return Ok(true);
         }
-        // Events that come meanwhile do not change where to start reading the stream.
+        // Fix the start of the read-back now, so that it covers the same events as the dead letters that are loaded.
         let from = self.resume_from();
         self.begin_from = Some(from);
         while !self.dead_letters.in_transit.loaded {
@@ -71,8 +71,8 @@ impl SinkState {
                 if accepts_gap {
                     store.accept_loss().await?;
                 }
-                // A catch-up (which publishes from the tables, by id) has checked the stream against this state itself,
-                // and replaces it only at its end.
+                // `published` is the stream's state after the last retried dead letter. A catch-up (which publishes
+                // from the tables, by id) does not need it: it has compared the stream with that state itself.
                 let published = if by_id { None } else { store.published().await? };
                 Ok::<_, Fault>((published, store.load(&from, by_id).await?))
             };
@@ -116,7 +116,8 @@ impl SinkState {
         Ok(true)
     }
 
-    /// Adopts the open dead letters that were loaded from the store, with their events.
+    /// Adopts the open dead letters that were loaded from the store. `events` has the identity and the id of each one's
+    /// event, in the same order.
     fn adopt_open_dead_letters(&mut self, letters: Vec<OpenDeadLetter>, events: &[(EventIdentity, Option<IdDigest>)]) {
         let DeadLetterTracker { open, in_transit, rows_to_come, keys_ahead, .. } = &mut self.dead_letters;
         keys_ahead.clear();
@@ -133,7 +134,7 @@ impl SinkState {
 
     /// Closes the open dead letters that are already in the stream: their store may have been restored to a time before
     /// they were published. They would hold back later events, and a retry would store them twice. Also closes those
-    /// that an operator has discarded.
+    /// that an operator has discarded. The outer error ends the task; the inner one is the sink's, and is retried.
     pub(crate) async fn compare_dead_letters<K: Sink>(&mut self, sink: &mut K) -> Result<Result<(), Fault>, Fault> {
         let (wanted, handovers) = (self.dead_letters.in_transit.to_compare.clone(), self.dead_letters.handovers);
         if wanted.is_empty() {
@@ -151,8 +152,8 @@ impl SinkState {
         for (number, sequence) in found {
             self.retry_stored(number, sequence, None);
         }
-        // The relay before this one may still close them in the store. Then they would not be among the decisions, and
-        // the events behind them would stay parked.
+        // Close the discarded ones now instead of waiting for a poll. The previous relay may still close them in the
+        // store; no poll would report them then, and the events behind them would stay parked.
         let DeadLetterTracker { open, in_transit, .. } = &mut self.dead_letters;
         in_transit.settled.extend(open.discarded().map(|number| (number, DeadLetterOutcome::Discarded)));
         Ok(Ok(()))
@@ -184,23 +185,24 @@ impl SinkState {
     /// Returns the next request to the dead-letter store.
     pub(crate) fn next_job(&mut self) -> Option<StoreRequest> {
         let sequence = self.stream.as_ref().map_or(0, |stream| stream.last_sequence);
-        let may_come = self.deadline.is_none() && self.has_caught_up();
-        let job = self.dead_letters.next_job(Instant::now(), may_come.then_some(sequence));
+        let may_retry = self.deadline.is_none() && self.has_caught_up();
+        let job = self.dead_letters.next_job(Instant::now(), may_retry.then_some(sequence));
         self.dead_letters.in_transit.is_writing = matches!(job, Some(StoreRequest::Put(..) | StoreRequest::Settle(..)));
         job
     }
 
-    /// Returns whether everything was received that an earlier process may have sent. Until then, such a message could
-    /// still arrive. In the modes that name the expected sequence, it could take the sequence that a dead letter
-    /// expects. And if the stream has lost that message, a reader may have seen it at that sequence.
+    /// Returns whether the source has resent everything that an earlier process may have sent, so that dead letters may
+    /// be retried. Before that, there are two risks. In `chain` and `atomic` mode, a late message of that process could
+    /// take the sequence that the dead letter expects. And with a journal, the dead letter could take the sequence of a
+    /// lost message, which a consumer may already have seen.
     fn has_caught_up(&self) -> bool {
         let received = self.last_position().commit_lsn.max(self.window.last_mark());
-        // Without a journal, this matters only in those modes.
+        // Outside those modes and without a journal, there is no need to wait.
         !matches!(self.generation.mode, PublisherMode::Chain | PublisherMode::Atomic) && !self.has_journal()
             || received >= self.takeover.wal_end
     }
 
-    /// Returns the position after everything in the window.
+    /// Returns the position of the newest entry, or the resume position if the window is empty.
     fn last_position(&self) -> Position {
         self.window.newest().map_or_else(|| self.resume_from(), |entry| entry.position)
     }
@@ -225,7 +227,7 @@ impl SinkState {
             Err(fault) => {
                 let now = Instant::now();
                 self.dead_letters.not_before = now + self.dead_letters.backoff.next_pause(now, fault.retry_within);
-                // These two are requested again anyway.
+                // Polls and purges are periodic, so only other requests are kept to be repeated.
                 self.dead_letters.in_transit.failed =
                     (!matches!(job, StoreRequest::Decisions | StoreRequest::Forget(..))).then_some(job);
                 self.store_failed(&fault);
@@ -244,7 +246,8 @@ impl SinkState {
                     }
                     self.dead_letters.open.was_stored(dead_letter.event.key(), open);
                     self.remove_from_window(entry);
-                    // NATS has responded, and no later event may come whose acknowledgement would end the fault.
+                    // The duplicate is resolved. Report progress now, because no later event may come whose
+                    // acknowledgement would clear the sink's fault in the status.
                     if dead_letter.reason == SAME_ID.name() {
                         self.status_tracker.progress();
                     }
@@ -266,17 +269,17 @@ impl SinkState {
                         Some(dead_letter) if dead_letter.state == DeadLetterState::Discarded => {
                             self.dead_letters.in_transit.settled.push((number, DeadLetterOutcome::Discarded));
                         }
-                        Some(dead_letter) => self.dead_letters.in_transit.returning.push((number, dead_letter)),
+                        Some(dead_letter) => self.dead_letters.in_transit.to_retry.push((number, dead_letter)),
                         // Somebody has removed it from the store by hand.
                         None => self.dead_letters.open.settled(number),
                     }
                 }
             }
-            (StoreRequest::Decisions, StoreResponse::Open(asked)) => {
-                // If it was found in the stream meanwhile, that result is stored next.
+            (StoreRequest::Decisions, StoreResponse::Open(decided)) => {
+                // Ignore decisions about dead letters that already have an outcome, such as "found in the stream".
                 let known: HashSet<u64> =
                     self.dead_letters.in_transit.settled.iter().map(|(number, _)| *number).collect();
-                for dead_letter in asked {
+                for dead_letter in decided {
                     let number = dead_letter.number;
                     if !known.contains(&number) && self.dead_letters.open.decide(dead_letter) {
                         self.dead_letters.in_transit.settled.push((number, DeadLetterOutcome::Discarded));
@@ -293,30 +296,29 @@ impl SinkState {
     /// Returns whether dead letters can enter the window now. If transactions are stored as a whole, this is possible
     /// only between two of them.
     pub(crate) fn can_return(&self) -> bool {
-        !self.dead_letters.in_transit.returning.is_empty()
+        !self.dead_letters.in_transit.to_retry.is_empty()
             && (!self.generation.is_atomic() || self.window.is_between_transactions())
     }
 
     /// Returns the dead letters that may already be in the stream, and the sequence after which to look for them before
     /// they enter the window.
     pub(crate) fn possibly_stored_dead_letters(&self) -> Option<(HashSet<IdDigest>, u64)> {
-        let sent = || {
-            self.dead_letters.in_transit.returning.iter().filter(|(_, dead_letter)| dead_letter.sent_after.is_some())
-        };
-        let behind = sent().filter_map(|(_, dead_letter)| dead_letter.sent_after).min()?;
-        Some((sent().filter_map(|(_, dead_letter)| dead_letter.event.id_digest()).collect(), behind))
+        let sent =
+            || self.dead_letters.in_transit.to_retry.iter().filter(|(_, dead_letter)| dead_letter.sent_after.is_some());
+        let earliest_sequence = sent().filter_map(|(_, dead_letter)| dead_letter.sent_after).min()?;
+        Some((sent().filter_map(|(_, dead_letter)| dead_letter.event.id_digest()).collect(), earliest_sequence))
     }
 
     /// Closes the retried dead letters that were found in the stream. `sequences` maps their ids to stream sequences.
     pub(crate) fn close_stored_dead_letters(&mut self, sequences: &HashMap<IdDigest, u64>) {
-        for (number, mut dead_letter) in std::mem::take(&mut self.dead_letters.in_transit.returning) {
+        for (number, mut dead_letter) in std::mem::take(&mut self.dead_letters.in_transit.to_retry) {
             let id = dead_letter.sent_after.take().and_then(|_| dead_letter.event.id_digest());
             if let Some(sequence) = id.and_then(|id| sequences.get(&id)) {
                 self.dead_letters.in_transit.known_ids.remove(&number);
                 self.record_dead_letter(&dead_letter);
                 self.retry_stored(number, *sequence, None);
             } else {
-                self.dead_letters.in_transit.returning.push((number, dead_letter));
+                self.dead_letters.in_transit.to_retry.push((number, dead_letter));
             }
         }
     }
@@ -324,16 +326,16 @@ impl SinkState {
     /// Moves dead letters into the window, if that is still possible.
     pub(crate) fn return_dead_letters(&mut self) {
         if self.can_return() {
-            for (number, dead_letter) in std::mem::take(&mut self.dead_letters.in_transit.returning) {
-                self.return_one(number, &dead_letter);
+            for (number, dead_letter) in std::mem::take(&mut self.dead_letters.in_transit.to_retry) {
+                self.requeue_dead_letter(number, &dead_letter);
             }
         }
     }
 
     /// Puts a dead letter into the window, after everything that is there.
-    fn return_one(&mut self, number: u64, dead_letter: &DeadLetter) {
+    fn requeue_dead_letter(&mut self, number: u64, dead_letter: &DeadLetter) {
         if self.dead_letters.in_transit.known_ids.remove(&number) {
-            return self.retry_shares_id(number);
+            return self.handle_duplicate_retry(number);
         }
         let message = match self.message_of(dead_letter) {
             Ok(message) => message,
@@ -354,7 +356,7 @@ impl SinkState {
             let (code, hint) = (error.code(), error.hint());
             Fault::new(code, format!("the event at {position} cannot be published")).hint(hint).cause(error)
         })?;
-        // This header tells a read-back that the message's position does not show its place in the stream.
+        // The message has its original position, so it is out of order. This header tells a read-back to expect that.
         message.headers = message.headers.with(headers::DEAD_LETTER, dead_letter.state.name());
         Ok(message)
     }
@@ -366,12 +368,13 @@ impl SinkState {
         self.publish_progress();
     }
 
-    /// Decides about a dead letter that was sent and is not in the stream, although NATS knows its id.
-    fn retry_shares_id(&mut self, dead_letter: u64) {
+    /// Handles a retried dead letter that NATS reported as a duplicate, but that was not found in the stream. If the
+    /// stream has removed nothing, another event has its id, and the retry fails.
+    fn handle_duplicate_retry(&mut self, dead_letter: u64) {
         if self.generation.missing.is_none() {
             return self.retry_failed(dead_letter, &same_id());
         }
-        // The message may have been removed since then.
+        // The stream may have stored the dead letter and removed it since, so count it as stored.
         self.dead_letters.open.stored(dead_letter);
         self.dead_letters.in_transit.settled.push((dead_letter, DeadLetterOutcome::Stored(None)));
     }
@@ -398,7 +401,8 @@ impl SinkState {
             published.get_or_insert_with(|| mark.clone()).learn(&mark);
             mark_to_store.clone_from(published);
         }
-        // A dead-letter store in NATS loses data together with the stream, so only the checkpoint can reveal the loss.
+        // Record the sequence in the checkpoint, too. A dead-letter store in NATS would lose its data together with
+        // the stream, so only the checkpoint could reveal that this message was lost.
         self.progress.send_if_modified(|progress| {
             let stream = progress.stream.as_mut().filter(|stream| stream.last_sequence < sequence);
             stream.map(|stream| stream.last_sequence = sequence).is_some()

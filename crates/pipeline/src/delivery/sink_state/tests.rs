@@ -86,6 +86,7 @@ impl SinkState {
         .collect()
     }
 
+    /// Begins a new generation, sends what may be sent, and returns the numbers of those entries.
     fn reopen(&mut self, opened: Opened) -> Vec<u64> {
         self.begin_generation(opened).unwrap();
         self.send_all()
@@ -100,6 +101,7 @@ impl SinkState {
         self.window.admit_dead_letter(Arc::new(message(at(5), "5")), position, admission, Instant::now());
     }
 
+    /// Acknowledges the message with this token as stored at this sequence.
     fn store(&mut self, token: u64, sequence: u64) {
         self.handle_ack(Ack { token, sequence, duplicate: false });
     }
@@ -136,6 +138,7 @@ fn a_fast_batch_takes_half_the_window_and_a_repeated_event_goes_alone() {
 async fn only_the_end_of_a_fast_batch_confirms_it_and_silence_causes_a_read_back() {
     let mut state = queue_of(&[10, 20, 30]);
     state.reopen(opened(Fast));
+    // An acknowledgement with the old last sequence only reports progress. One with a new sequence ends the batch.
     state.store(1, LAST);
     assert_eq!((state.confirmed_lsn(), state.window.len()), (None, 3));
     state.store(1, LAST + 2);
@@ -146,6 +149,7 @@ async fn only_the_end_of_a_fast_batch_confirms_it_and_silence_causes_a_read_back
         (LAST + 2, Some(StoredEvent { sequence: LAST + 2, position: at(20) }))
     );
 
+    // The next batch reports progress and then stays silent. After 8 s, the generation is invalidated.
     state.store(2, LAST + 2);
     for (seconds, is_void) in [(7, false), (1, true), (1, true)] {
         advance(Duration::from_secs(seconds)).await;
@@ -187,6 +191,8 @@ fn in_a_replay_or_a_catch_up_a_duplicate_counts_as_stored() {
 
 #[test]
 fn a_duplicate_needs_no_read_back_only_if_the_last_one_has_shown_that_its_message_is_gone() {
+    // Reports a duplicate at `sequence` for an event at `lsn`, in a stream that begins at sequence 40. Returns whether
+    // the event is confirmed without another read-back.
     let is_confirmed = |mode, missing, lsn, sequence| {
         let mut state = queue_of(&[lsn]);
         state.reopen(Opened {
@@ -216,6 +222,7 @@ fn a_stored_event_shows_that_no_later_one_was_removed() {
     let mut state = queue_of(&[10, 20, 30, 40]);
     let read_back = ReadBack { missing: Some(Missing::Between), ..ReadBack::default() };
     state.reopen(Opened { read_back, ..with_tail(at(35)) });
+    // Whether the events before and after the stream's last event (at 35) may have been stored and removed.
     let doubts = |state: &SinkState| [30, 40].map(|lsn| state.generation.still_may_be_removed(&at(lsn)));
     assert_eq!(doubts(&state), [true, true]);
     state.skip_stored_entry(0);
@@ -282,6 +289,7 @@ async fn durations_reach_the_metrics_after_a_second_or_when_the_window_is_empty(
     let mut state = queue_of(&[10, 20, 30]);
     state.clock = || Timestamp(2_000_000);
     state.reopen(opened(Chain));
+    // Each event has a latency of 2 s. `seconds` is the sum that has reached the shared histogram.
     for (token, pause, seconds) in [(0, 0, 0.0), (1, 1, 4.0), (2, 0, 6.0)] {
         advance(Duration::from_secs(pause)).await;
         state.store(token, LAST + 1 + token);
@@ -320,6 +328,7 @@ fn a_stop_finishes_a_transaction_of_which_a_part_was_sent() {
         let mut state = queue_of(&[]);
         state.receive([10; 4].map(event));
         state.begin_generation(opened(Atomic)).unwrap();
+        // A batch holds at most three events, so the fourth waits for the end of its transaction.
         let part = |first, last| Readiness::Now(Placement { first, last, whole: false });
         assert_eq!(
             [0, 1, 2, 3].map(|number| state.readiness(number)),
@@ -335,6 +344,7 @@ fn a_stop_finishes_a_transaction_of_which_a_part_was_sent() {
 
 #[test]
 fn a_batch_ends_before_an_event_that_must_not_be_sent() {
+    // Returns how the first of a transaction's two events is sent, after `change` has affected the second.
     let readiness_after = |change: fn(&mut SinkState)| {
         let mut state = queue_of(&[]);
         let second = message(Position { ordinal: 1, ..at(10) }, "second");

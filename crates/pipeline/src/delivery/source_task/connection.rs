@@ -18,7 +18,7 @@ use crate::{ChangeSource, Checkpoint, Checkpoints, Confirmed, ConnectionState, I
 /// A connection at which no gap was found.
 struct CheckedConnection {
     identity: Identity,
-    /// Up to where this process, or the one before it, has confirmed.
+    /// The position up to which this process, or the one before it, has confirmed.
     reached: Lsn,
     /// The stored checkpoint.
     stored: Option<Checkpoint>,
@@ -67,11 +67,12 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
     /// Connects at the position where this process, or the one before it, stopped.
     async fn connect(&mut self) -> Result<CheckedConnection, Fault> {
         let mut stored = self.load_checkpoint().await?;
-        // With a replay window, the slot is far behind on purpose: the stored position counts even after a gap.
-        let mut trusted = !self.accept_gap || self.replay_window.is_on();
+        // Ignore the stored position if the operator has accepted a gap, except with a replay window: the slot is then
+        // far behind on purpose, and cannot show where to resume.
+        let mut trusts_checkpoint = !self.accept_gap || self.replay_window.is_on();
         loop {
             let lsn = *self.confirmed.borrow_and_update();
-            let (own, known) = (self.with_history(lsn), stored.as_ref().filter(|_| trusted));
+            let (own, known) = (self.with_history(lsn), stored.as_ref().filter(|_| trusts_checkpoint));
             let resume = checkpoint_writer::resume(own, known);
             if !self.accept_gap {
                 self.assembler.known.adopt_stored(known.and_then(|known| known.last_commit));
@@ -98,8 +99,8 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
                 },
                 Err(fault) if fault.action != Action::Gap => return Err(fault),
                 // The operator has accepted the gap: try again without the stored position.
-                Err(_) if self.accept_gap && trusted => {
-                    trusted = false;
+                Err(_) if self.accept_gap && trusts_checkpoint => {
+                    trusts_checkpoint = false;
                     continue;
                 }
                 Err(mut fault) => {
@@ -109,17 +110,17 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
             };
             // The gap may come from a stale checkpoint: the slot's previous owner saves its position and any recovery
             // before it moves the slot. So reload it, and try again if it has changed.
-            let now = self.load_checkpoint().await?;
+            let reloaded = self.load_checkpoint().await?;
             let content = |stored: &Checkpoint| (stored.confirmed, stored.publication.clone(), stored.gap.clone());
-            if now.as_ref().map(content) == stored.as_ref().map(content) {
+            if reloaded.as_ref().map(content) == stored.as_ref().map(content) {
                 return Err(fault);
             }
-            stored = now;
+            stored = reloaded;
         }
     }
 
-    /// Reads the checkpoint. Without its last transaction, a position may not be attributable to a database history. In
-    /// that case, each event that the slot sends is looked up in the stream.
+    /// Reads the checkpoint. If it lacks the last transaction that would reveal a restore, `LastCommit::NONE` is filled
+    /// in. Reading then resumes at the slot, and each event that the slot sends is looked up in the stream.
     async fn load_checkpoint(&mut self) -> Result<Option<Checkpoint>, Fault> {
         let mut stored = self.checkpoint_writer.load().await?;
         if let Some(stored) = stored.as_mut().filter(|_| self.needs_last_commit()) {
@@ -134,8 +135,9 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
         !self.checkpoint_writer.store.in_database() && !self.replay_window.is_on()
     }
 
-    /// Returns the position from which events are not known to be stored. There was nothing to store after the last
-    /// known transaction, but a database that was restored to that point may have new transactions there.
+    /// Returns the position from which events are not known to be stored. It is `reached`, but not before the slot, and
+    /// otherwise at most just past the last known transaction: a database that was restored to that transaction may
+    /// have new ones between it and `reached`.
     fn resume_position(&self, identity: &Identity, reached: Lsn) -> Lsn {
         let last = self.assembler.known.last().filter(|_| self.needs_last_commit());
         identity.slot_confirmed.max(last.map_or(reached, |last| reached.min(Lsn(last.lsn.0 + 1))))
@@ -158,7 +160,7 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
 
     fn log_start(&mut self, identity: &Identity, start: Lsn) {
         let (History { system_id, timeline }, activity) = (identity.history, self.source.activity());
-        // If a connection is lost again and again, log its return only after its loss was logged.
+        // For a connection that keeps failing, log the reconnect at `info` only if the failure was logged, too.
         if self.logged.is_over() || self.resume.is_none() || identity.handed_over {
             info!(system_id, timeline, resume = %start, "{activity} started");
         } else {
@@ -175,6 +177,6 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
 /// Returns a gap that the source itself does not report: one that was detected before, or rows that were skipped.
 fn find_gap(stored: Option<&Checkpoint>, identity: &Identity) -> Option<Fault> {
     let since = stored.map_or(identity.slot_confirmed, |stored| stored.confirmed.lsn);
-    let noted = stored.and_then(|stored| gap::in_checkpoint(stored, identity.publication.as_deref()));
-    noted.or_else(|| identity.skipped.then(|| gap::publication_changed(since)))
+    let recorded_gap = stored.and_then(|stored| gap::in_checkpoint(stored, identity.publication.as_deref()));
+    recorded_gap.or_else(|| identity.skipped.then(|| gap::publication_changed(since)))
 }

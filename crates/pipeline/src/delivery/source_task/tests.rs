@@ -14,7 +14,8 @@ use crate::{Checkpoint, Identity, LastCommit, Replace, ReplayWindow, Resume, Sou
 const HISTORY: History = History { system_id: 7, timeline: 1 };
 const LAST: LastCommit = LastCommit { lsn: Lsn(80), at: Timestamp(1) };
 
-/// A mock source that records the calls that it receives.
+/// A mock source that records the calls that it receives. Each connection attempt fails with the last of `refusals`,
+/// until none is left.
 #[derive(Default)]
 struct MockSource {
     slot: u64,
@@ -125,6 +126,7 @@ async fn a_later_checkpoint_or_a_takeover_of_the_dead_letters_shows_another_rela
     assert!(!connect(&mut source_task).await.handed_over && source_task.source.reports.is_empty());
     assert!(!connect(&mut source_task).await.handed_over && source_task.source.reports == [100]);
     assert_eq!([0, 1].map(|index| source_task.source.resumes[index].unwrap().from_slot), [true, false]);
+    // Each case has the stored position, the number of takeovers so far, and whether another relay is detected.
     for (lsn, takeovers, expected) in [(200, 0, true), (200, 1, true), (300, 2, true), (300, 2, false)] {
         source_task.checkpoint_writer.store.save(&checkpoint(lsn), Replace::Earlier).await.unwrap();
         source_task.source.slot = lsn;
@@ -148,6 +150,8 @@ async fn with_a_replay_window_reading_begins_at_the_checkpoint_and_the_slot_stay
 async fn an_accepted_gap_gives_up_the_checkpoint_unless_a_replay_window_can_use_it() {
     let gap = || database_went_back("a test");
     let away = Fault::new(Code::retry("away"), "away");
+    // The slot is at 50, and the checkpoint at 100. `start` is the position that is stored afterwards, or `None` if
+    // connecting fails.
     for (accept_gap, has_window, refusals, start) in [
         (false, false, vec![gap()], None),
         (true, false, vec![], Some(50)),

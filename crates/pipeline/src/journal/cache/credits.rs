@@ -15,7 +15,8 @@ use crate::OutboundMessage;
 use crate::journal::{Call, JournaledStream, StreamState};
 
 const MIB: u64 = 1 << 20;
-/// The sink task waits while about two credits are evicted, so they must not grow with the cache.
+/// The upper limit of a credit. An eviction removes about two credits while the sink task waits, so a credit must not
+/// grow with the cache.
 const LARGEST_CREDIT: u64 = 8 * MIB;
 /// The relay evicts for a replay only once a second, so a smaller credit would throttle the replay.
 const SMALLEST_REPLAY_CREDIT: u64 = MIB / 4;
@@ -45,7 +46,8 @@ impl Capacity {
         (self.0 / 8).clamp(1, LARGEST_CREDIT)
     }
 
-    /// Returns whether both the relay and a replay can use a credit. The newest message always stays.
+    /// Returns whether there is space for two credits, one for the relay and one for a replay. A stream with a single
+    /// message always has capacity, since the newest message is never evicted.
     pub(super) fn has_capacity(self, state: &StreamState) -> bool {
         state.bytes + 2 * self.credit() <= self.0 || state.first >= state.last
     }

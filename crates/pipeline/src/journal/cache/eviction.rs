@@ -26,8 +26,8 @@ impl CreditSource for Recorder {
     fn credit(&self, now: Timestamp) -> Call<'_, u64> {
         Box::pin(async move {
             let Some(cache) = &self.cache else { return Ok(u64::MAX) };
-            let has_evicted = cache.unless_lasting(self.evict_until_capacity(cache, now).await)?;
-            // A replay may be waiting for more.
+            let has_evicted = cache.tolerate_permanent_fault(self.evict_until_capacity(cache, now).await)?;
+            // After an eviction, check again even if the sink task is idle: a replay may be waiting for more space.
             cache.is_crowded.store(has_evicted == Some(true), Ordering::Relaxed);
             Ok(cache.capacity.credit())
         })
@@ -53,14 +53,14 @@ impl Recorder {
                 break;
             };
             let durable = self.held_by_durable(state.first..wanted).await?;
-            let among = state.first..durable.as_ref().map_or(wanted, |(at, _)| *at);
-            let (held, holder) = cache.first_held(&*self.journal, &head, among).await?.or(durable).unzip();
+            let candidates = state.first..durable.as_ref().map_or(wanted, |(at, _)| *at);
+            let (held, holder) = cache.first_unevictable(&*self.journal, &head, candidates).await?.or(durable).unzip();
             let first = held.unwrap_or(wanted);
             if first == state.first {
                 cache.report(holder.filter(|_| state.bytes > cache.capacity.0));
                 break;
             }
-            // This is the first eviction, so the NATS consumers that exist now have found all events.
+            // This is the first eviction. The NATS consumers that exist now could read all events, and need no warning.
             if state.first <= head.floor {
                 cache.clients_known_until.store(now.0, Ordering::Relaxed);
             }
@@ -73,11 +73,11 @@ impl Recorder {
         Ok(false)
     }
 
-    /// Returns the first of these sequences that a durable consumer of NATS still needs.
-    async fn held_by_durable(&self, among: Range<u64>) -> Result<Option<EvictionLimit>, Fault> {
+    /// Returns the first of these sequences that a durable consumer of NATS still needs, with that consumer.
+    async fn held_by_durable(&self, candidates: Range<u64>) -> Result<Option<EvictionLimit>, Fault> {
         let Some((done_to, name)) = self.stream.slowest_durable().await? else { return Ok(None) };
         let holder = EvictionBlocker { kind: "consumer".to_owned(), name, reason: BlockerReason::Durable };
-        Ok((done_to + 1 < among.end).then_some((among.start.max(done_to + 1), holder)))
+        Ok((done_to + 1 < candidates.end).then_some((candidates.start.max(done_to + 1), holder)))
     }
 
     /// Writes the journal up to a sequence, and returns its head if no page is missing.
@@ -93,14 +93,14 @@ impl Recorder {
 impl Cache {
     /// Returns the first of these sequences that a reader needs and cannot get from the database: it reads only the
     /// stream, or the message is a replayed copy, or it has no row.
-    async fn first_held(
+    async fn first_unevictable(
         &self,
         journal: &dyn Journal,
         head: &Head,
-        among: Range<u64>,
+        candidates: Range<u64>,
     ) -> Result<Option<EvictionLimit>, Fault> {
         let readers = self.readers().await?;
-        let next_of = |reader: &ReaderPosition| among.start.max(reader.done_to.saturating_add(1));
+        let next_of = |reader: &ReaderPosition| candidates.start.max(reader.done_to.saturating_add(1));
         let held_by = |reader: &ReaderPosition| {
             if reader.reads_only_stream {
                 return Some(held(next_of(reader), reader, BlockerReason::NoDispatcher));
@@ -109,29 +109,31 @@ impl Cache {
             let copy = accepted.filter_map(|copies| sequences::next(copies, next_of(reader))).min()?;
             Some(held(copy, reader, BlockerReason::Replay))
         };
-        let first = readers.iter().filter_map(held_by).filter(|(at, _)| *at < among.end).min_by_key(|(at, _)| *at);
+        let first = readers.iter().filter_map(held_by).filter(|(at, _)| *at < candidates.end).min_by_key(|(at, _)| *at);
         let Some(slowest) = readers.iter().min() else { return Ok(None) };
-        let unread = next_of(slowest).max(head.floor)..first.as_ref().map_or(among.end, |(at, _)| *at);
+        let unread = next_of(slowest).max(head.floor)..first.as_ref().map_or(candidates.end, |(at, _)| *at);
         let without_row = self.first_without_row(journal, head, unread).await?;
         Ok(without_row.map(|at| held(at, slowest, BlockerReason::NoRow)).or(first))
     }
 
-    /// Finds the first message that the database cannot give back. That includes those of other publishers.
+    /// Finds the first of these sequences whose message the database cannot rebuild, because it has no row or came from
+    /// another publisher.
     async fn first_without_row(
         &self,
         journal: &dyn Journal,
         head: &Head,
-        among: Range<u64>,
+        candidates: Range<u64>,
     ) -> Result<Option<u64>, Fault> {
-        let (mut reader, mut from) = (JournalReader::new(journal, None, among.start..=among.end - 1), among.start);
+        let (mut reader, mut from) =
+            (JournalReader::new(journal, None, candidates.start..=candidates.end - 1), candidates.start);
         while let Some(entries) = reader.next_entries().await? {
-            let (has_rows, mut backed) = (self.database.has_rows(&entries).await?, Vec::new());
+            let (has_rows, mut rebuildable) = (self.database.has_rows(&entries).await?, Vec::new());
             // A dead letter needs no row: its store keeps it, with any edits, for as long as the journal has it.
             let kept =
                 entries.iter().zip(has_rows).filter(|(entry, has_row)| *has_row || entry.origin != EntryOrigin::Row);
-            sequences::extend(&mut backed, kept.map(|(entry, _)| entry.sequence));
-            let unbacked = sequences::without(&[from..=reader.reached()], &backed);
-            if let Some(first) = sequences::without(&unbacked, &head.deleted).first() {
+            sequences::extend(&mut rebuildable, kept.map(|(entry, _)| entry.sequence));
+            let not_rebuildable = sequences::without(&[from..=reader.reached()], &rebuildable);
+            if let Some(first) = sequences::without(&not_rebuildable, &head.deleted).first() {
                 return Ok(Some(*first.start()));
             }
             from = reader.reached() + 1;

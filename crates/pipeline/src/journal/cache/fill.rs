@@ -25,7 +25,9 @@ impl Cache {
         lost: RangeInclusive<u64>,
         spare: Option<&StreamState>,
     ) -> Result<Option<u64>, Fault> {
-        let newest = self.newest_part(journal, originals, &lost).await?;
+        let newest = self.start_of_newest_part(journal, originals, &lost).await?;
+        // If only the newest part of the lost sequences fits, begin there. Otherwise only a full spare stream is cut,
+        // down to its last message.
         let first = match spare {
             _ if lost.is_empty() || self.capacity == Capacity::ALL => return Ok(None),
             _ if newest > *lost.start() => newest,
@@ -33,14 +35,14 @@ impl Cache {
             _ => return Ok(None),
         };
         // Begin earlier for readers that cannot fall back to the database.
-        let Some(readers) = self.unless_lasting(self.readers().await)? else { return Ok(None) };
+        let Some(readers) = self.tolerate_permanent_fault(self.readers().await)? else { return Ok(None) };
         let first = self.database.lowest_ack_floor().await?.map_or(first, |floor| first.min(floor + 1));
         let embedded = readers.iter().filter(|reader| reader.reads_only_stream);
         Ok(Some(embedded.fold(first, |first, reader| first.min(reader.done_to + 1))))
     }
 
     /// Returns the first sequence of the longest suffix of `range` that is within the limits of a refill.
-    async fn newest_part(
+    async fn start_of_newest_part(
         &self,
         journal: &dyn Journal,
         originals: &mut impl Originals,

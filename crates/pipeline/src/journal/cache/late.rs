@@ -24,12 +24,13 @@ impl Cache {
         journal: &dyn Journal,
         state: &StreamState,
     ) -> Result<(), Fault> {
-        let mut embedded = self.unless_lasting(self.readers().await)?.unwrap_or_default();
+        let mut embedded = self.tolerate_permanent_fault(self.readers().await)?.unwrap_or_default();
         embedded.retain(|reader| reader.reads_only_stream);
-        // An embedded consumer cannot see the journal, so it mistakes the start of the cache for the first event. Its
-        // position does not show whether it asked only for new events, so the operator has to decide.
+        // Warn about a new consumer that has started within the cache. It cannot see the journal, so it may have
+        // mistaken the cache's first message for the first event. Or it asked only for new events; its position does
+        // not show which, so the operator has to decide.
         for ReaderPosition { name, done_to, .. } in &embedded {
-            if self.is_new(name) && done_to + 1 >= state.first && self.has_evicted(journal, state, 0).await? {
+            if self.register_if_new(name) && done_to + 1 >= state.first && self.has_evicted(journal, state, 0).await? {
                 let rewind = command(format!("consumers rewind --since 2020-01-01T00:00:00Z {}", shell_operand(name)));
                 let hint = hint!(
                     "{KEEP_ALL}; to redeliver all retained events to it, which repeats its effects, run: {}",
@@ -63,13 +64,14 @@ impl Cache {
         Ok(())
     }
 
-    /// Returns `true` once for each embedded consumer that appeared after the first eviction.
-    fn is_new(&self, name: &str) -> bool {
+    /// Remembers an embedded consumer. Returns `true` if it is seen for the first time, and did not exist when the
+    /// readers were first read.
+    fn register_if_new(&self, name: &str) -> bool {
         self.known_embedded.get().and_then(|known| known.lock().ok()).is_some_and(|mut known| known.insert(name.into()))
     }
 
-    /// Returns whether a larger cache would have more events after a sequence. It would not if the events just before
-    /// the cache's first message have expired, or their rows are deleted.
+    /// Returns whether events after the sequence `after` were evicted that a larger cache would still have. That is not
+    /// so if the events just before the cache's first message have expired, or their rows are deleted.
     async fn has_evicted(&self, journal: &dyn Journal, state: &StreamState, after: u64) -> Result<bool, Fault> {
         let Some(head) = removals::head_of(journal, state).await? else { return Ok(false) };
         let from = state.first.saturating_sub(MAX_FILL_EVENTS).max(after + 1).max(head.floor);

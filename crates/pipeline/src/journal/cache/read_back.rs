@@ -16,22 +16,22 @@ use crate::{IdDigest, Missing, Opened};
 const MAX_IDS: usize = 1 << 17;
 
 impl Recorder {
-    /// Adds the evicted events at or past `from` to the stored ones. A catch-up, which publishes from the tables, knows
-    /// its events only `by_id`, and needs all of them since its beginning.
+    /// Adds the evicted events at or past `from` to those that `opened` lists as stored. `by_id` is set for a catch-up,
+    /// which publishes from the tables. It knows its events only by id, so it needs all since its first read-back.
     pub(crate) async fn add_evicted(&self, opened: &mut Opened, from: Position, by_id: bool) -> Result<(), Fault> {
         let Some(cache) = self.cache.as_ref().filter(|_| self.status() == JournalStatus::On) else { return Ok(()) };
-        let from = if by_id { *cache.first_from.get_or_init(|| from) } else { from };
+        let from = if by_id { *cache.first_read_back_from.get_or_init(|| from) } else { from };
         if !matches!(opened.read_back.missing, Some(Missing::Everything | Missing::Before(_))) {
             return Ok(());
         }
-        let is_past = |JournalEntry { position, .. }: &JournalEntry| {
+        let is_wanted = |JournalEntry { position, .. }: &JournalEntry| {
             position.history.system_id == from.history.system_id && from.at_or_before(position)
         };
         let last = self.stream.state().await?.first - 1;
-        let first = self.search_backwards(last, &is_past).await?;
+        let first = self.search_backwards(last, &is_wanted).await?;
         let (mut reader, mut count) = (JournalReader::new(&*self.journal, None, first..=last), 0);
         'pages: while let Some(entries) = reader.next_entries().await? {
-            for JournalEntry { id, position, origin, .. } in entries.into_iter().filter(is_past) {
+            for JournalEntry { id, position, origin, .. } in entries.into_iter().filter(is_wanted) {
                 let (id, is_in_commit_order) =
                     (IdDigest::of(&id), origin == EntryOrigin::Row && !position.is_from_table());
                 opened.stored.ids.insert(if is_in_commit_order && !by_id { id.at(position.commit_lsn) } else { id });
@@ -65,16 +65,17 @@ impl Recorder {
         Ok(found)
     }
 
-    /// Searches backwards from `at` in doubling steps, and returns a sequence before which no event `is_past`.
+    /// Searches backwards from `at` in doubling steps, and returns a sequence before which no event satisfies
+    /// `is_wanted`.
     async fn search_backwards(
         &self,
         mut at: u64,
-        is_past: &(dyn Fn(&JournalEntry) -> bool + Sync),
+        is_wanted: &(dyn Fn(&JournalEntry) -> bool + Sync),
     ) -> Result<u64, Fault> {
         let mut step = 1;
         while let Some(page) = self.journal.pages(at, 0).await?.pop().filter(|page| page.first() <= at) {
-            // A dead letter is stored long after the events around it.
-            let is_before = |entry: &JournalEntry| entry.origin == EntryOrigin::Row && !is_past(entry);
+            // Ignore retried dead letters: their positions are much older than those of their neighbours.
+            let is_before = |entry: &JournalEntry| entry.origin == EntryOrigin::Row && !is_wanted(entry);
             if let Some(before) = page.entries().unwrap_or_default().into_iter().rfind(is_before) {
                 return Ok(before.sequence);
             }

@@ -32,7 +32,7 @@ pub(super) struct RefillCounts {
 
 /// Why the walk ends before its last sequence.
 enum Stop {
-    /// After the checkpoint, a sequence cannot be filled.
+    /// A sequence after the checkpoint cannot be filled. That is no failure, since the source resends its event.
     SourceContinues,
     Blocked(RefillBlockReason),
     Fault(Fault),
@@ -53,12 +53,12 @@ pub(super) struct Walk<'a> {
     /// Whether the sequences below the floor are known to be obsolete, so that they do not count as missing.
     begins_at_floor: bool,
     attempt: Attempt,
-    /// The last sequence that is decided.
+    /// The last sequence for which it is decided whether it gets a message or stays empty.
     decided: u64,
-    /// The last sequence that has a step. Those between it and `decided` stay empty.
-    sent: u64,
-    /// How many of the missing events are in those steps.
-    sent_missing: u64,
+    /// The last sequence for which a step was queued. Those after it, up to `decided`, stay empty.
+    queued_to: u64,
+    /// How many of the missing events the queued steps already account for.
+    queued_missing: u64,
     batch: Vec<RefillStep>,
     batch_bytes: usize,
     /// The channel to the publisher; `None` once it is closed.
@@ -81,8 +81,8 @@ impl<'a> Walk<'a> {
             begins_at_floor: state.is_empty() && (attempt.is_new || head.refilled_to >= floor || floor > head.floor),
             attempt,
             decided: state.last,
-            sent: state.last,
-            sent_missing: 0,
+            queued_to: state.last,
+            queued_missing: 0,
             batch: Vec::new(),
             batch_bytes: 0,
             steps: Some(steps),
@@ -93,7 +93,7 @@ impl<'a> Walk<'a> {
 
     /// Returns the last sequence that the stream has when all steps are done.
     pub(super) fn reached(&self) -> u64 {
-        self.sent
+        self.queued_to
     }
 
     /// Sends the steps up to `end`. Returns what keeps them from reaching the checkpoint, if anything does.
@@ -108,7 +108,7 @@ impl<'a> Walk<'a> {
             Err(Stop::Fault(fault)) => return Err(fault),
             Err(Stop::Blocked(block_reason)) => Some(block_reason),
             Ok(()) | Err(Stop::SourceContinues) => {
-                self.only_counts().then_some(RefillBlockReason::MissingRows(self.counts.missing))
+                self.is_only_counting().then_some(RefillBlockReason::MissingRows(self.counts.missing))
             }
         };
         if block_reason.is_none() {
@@ -119,6 +119,7 @@ impl<'a> Walk<'a> {
         Ok(block_reason)
     }
 
+    /// Decides about each sequence up to `end`, and queues the steps.
     async fn walk(
         &mut self,
         journal: &dyn Journal,
@@ -134,28 +135,31 @@ impl<'a> Walk<'a> {
         let is_kept = |entry: &JournalEntry| !head.is_deleted(entry.sequence);
         while let Some((entry, message)) = reader.next_message(originals, &is_kept).await? {
             let sequence = entry.sequence;
-            self.pass_over(sequence - 1)?;
+            self.skip_up_to(sequence - 1)?;
             match message.filter(|_| self.attempt.unstorable != Some(sequence)) {
                 Some(message) => self.store(&entry, message).await,
-                None if self.may_be_of_another_relay(&entry, reader.source(&entry)) && !self.source_has(sequence) => {
+                None if self.may_be_of_another_relay(&entry, reader.source(&entry))
+                    && !self.is_resent_by_source(sequence) =>
+                {
                     return Err(Stop::Blocked(RefillBlockReason::MayBeOfAnotherRelay(sequence)));
                 }
-                None => self.pass_over(sequence)?,
+                None => self.skip_up_to(sequence)?,
             }
         }
-        self.pass_over(reader.reached())?;
+        self.skip_up_to(reader.reached())?;
         match self.decided + 1 {
-            next if next > end || self.source_has(next) => Ok(()),
+            next if next > end || self.is_resent_by_source(next) => Ok(()),
             next => Err(Stop::Blocked(RefillBlockReason::NotCovered(next))),
         }
     }
 
-    /// Decides that the sequences up to this one get no message.
-    fn pass_over(&mut self, last: u64) -> Result<(), Stop> {
+    /// Decides that the undecided sequences up to `last` get no message, and counts those that were not deleted as
+    /// missing. Stops at the first one whose event the source will resend.
+    fn skip_up_to(&mut self, last: u64) -> Result<(), Stop> {
         while self.decided < last {
             let next = self.decided + 1;
             let is_deleted = self.head.is_deleted(next);
-            if self.source_has(next) && !is_deleted {
+            if self.is_resent_by_source(next) && !is_deleted {
                 return Err(Stop::SourceContinues);
             }
             self.counts.missing += u64::from(!is_deleted);
@@ -167,7 +171,7 @@ impl<'a> Walk<'a> {
     /// Queues the message of an entry, after a step for the empty sequences before it.
     async fn store(&mut self, entry: &JournalEntry, mut message: OutboundMessage) {
         self.decided = entry.sequence;
-        if self.only_counts() {
+        if self.is_only_counting() {
             return;
         }
         self.leave_empty_up_to(entry.sequence - 1);
@@ -179,17 +183,18 @@ impl<'a> Walk<'a> {
         message.headers = message.headers.with(headers::FIRST_STORED, &self.time.1);
         self.batch_bytes += message.size();
         self.batch.push(RefillStep::Store(Arc::new(message)));
-        self.sent = entry.sequence;
+        self.queued_to = entry.sequence;
         if self.batch.len() >= BATCH || self.batch_bytes >= BATCH_BYTES {
             self.flush_batch().await;
         }
     }
 
-    /// Queues a step that leaves the sequences after `sent` and up to `last` empty.
+    /// Queues a step that leaves the sequences after `queued_to` and up to `last` empty.
     fn leave_empty_up_to(&mut self, last: u64) {
-        if self.sent < last {
-            self.batch.push(RefillStep::LeaveEmpty(self.sent + 1..=last, self.counts.missing - self.sent_missing));
-            (self.sent, self.sent_missing) = (last, self.counts.missing);
+        if self.queued_to < last {
+            self.batch
+                .push(RefillStep::LeaveEmpty(self.queued_to + 1..=last, self.counts.missing - self.queued_missing));
+            (self.queued_to, self.queued_missing) = (last, self.counts.missing);
         }
     }
 
@@ -201,21 +206,22 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Returns whether there is evidence of another relay: its checkpoint, or an entry without an id, which is on
-    /// another relay's subject. A read-back page alone is no evidence, since every crash and every upgrade leaves such
-    /// pages.
+    /// Returns whether an entry may be another relay's event. That takes a page that was read back from the stream, and
+    /// a sign of another relay: its checkpoint, or an entry without an id. The page alone is no evidence, since every
+    /// crash and every upgrade leaves such pages.
     fn may_be_of_another_relay(&self, entry: &JournalEntry, source: PageSource) -> bool {
         let is_shared = self.head.is_shared || entry.id.is_empty();
         is_shared && source == PageSource::ReadBack && self.attempt.options.policy != RefillPolicy::OwnBroker
     }
 
     /// Returns whether the relay's source sends the event of a sequence again.
-    fn source_has(&self, sequence: u64) -> bool {
+    fn is_resent_by_source(&self, sequence: u64) -> bool {
         sequence > self.attempt.options.confirmed
     }
 
-    /// Returns whether an event is missing, and the operator has to decide. The rest is only read to count such events.
-    fn only_counts(&self) -> bool {
+    /// Returns whether the walk has stopped storing, because an event is missing and the operator has not agreed to
+    /// continue without it. The rest of the journal is then read only to count such events.
+    fn is_only_counting(&self) -> bool {
         self.counts.missing > 0 && self.attempt.options.policy == RefillPolicy::None
     }
 }

@@ -44,6 +44,7 @@ impl TestServers {
         Refill { journal: &self.journal, stream: &self.broker, sink, originals: Without(gone), cache: None }
     }
 
+    /// Refills up to the checkpoint's sequence `confirmed`. The rows of the events in `gone` are deleted.
     async fn refill(
         &self,
         confirmed: u64,
@@ -104,6 +105,8 @@ async fn a_stream_with_another_creation_time_is_recognized_only_if_it_has_its_la
 
 #[tokio::test(start_paused = true)]
 async fn after_the_checkpoint_a_refill_ends_at_a_missing_row_and_keeps_the_rest_as_a_plan() {
+    // The checkpoint is at 4, the pages end at 6, and the plan at 8. Each case has the missing row, and then the
+    // expected stream, end of the pages and plan.
     for (gone, stream, end, plan) in
         [(&[5], "1234", 0, Some(1..=4)), (&[7], "123456", 6, None), (&[8], "1234567", 6, Some(7..=7))]
     {
@@ -126,6 +129,7 @@ async fn a_refill_counts_the_events_whose_subject_has_changed() {
 
 #[tokio::test(start_paused = true)]
 async fn sequences_below_the_floor_are_missing_only_in_the_stream_that_has_lost_them() {
+    // The stream ends at 2, and then loses `lost` more messages. All sequences between it and the floor are missing.
     for (floor, lost, missing) in [(4, 0, 1), (6, 0, 3), (4, 2, 3)] {
         let servers = TestServers::after_loss().await;
         servers.broker.go_back(lost, 0);
@@ -212,6 +216,7 @@ struct Scripted {
 }
 
 impl Scripted {
+    /// Creates a sink that returns these acknowledgements, each given as token, sequence and whether it is a duplicate.
     async fn new(servers: &TestServers, acks: &[(u64, u64, bool)]) -> Self {
         let opened = Opened { max_in_flight: 3, ..publisher::open(&mut servers.broker.sink()).await.unwrap() };
         let acks = acks.iter().map(|&(token, sequence, duplicate)| Ack { token, sequence, duplicate }).collect();
@@ -273,6 +278,7 @@ async fn the_publisher_limits_messages_and_bytes_in_flight_and_ignores_the_progr
 #[tokio::test(start_paused = true)]
 async fn the_publisher_stops_at_a_duplicate_and_at_another_sequence() {
     let servers = TestServers::after_loss().await;
+    // The cases: two duplicates, a message at the wrong sequence, and a stream that ends too early.
     for (last_sequence, ack) in [(2, (0, 2, true)), (2, (0, 3, true)), (2, (0, 4, false)), (1, (0, 2, false))] {
         let mut sink = Scripted::new(&servers, &[ack]).await;
         sink.opened.last_sequence = last_sequence;

@@ -152,6 +152,7 @@ async fn missing_events_are_given_up_before_their_sequences_are_left_empty() {
 async fn lost_sequences_without_events_are_announced_as_copies_only_in_a_built_in_store() {
     let (own, note, announce, leave) =
         (options(4, RefillPolicy::OwnBroker), "note copies [3..=4]", "announce copies [3..=4]", "leave 3..=4 empty");
+    // Sequences 3 and 4 are copies. Each case has the options, how many messages are lost, and the expected requests.
     for (options, lost, expected) in [
         (own, 2, &["continue to 4", note, announce, leave][..]),
         (own, 0, &[note]),

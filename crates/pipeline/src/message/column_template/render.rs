@@ -75,7 +75,7 @@ impl ColumnTemplate {
     pub(crate) fn body(&self, lookup: Lookup<'_, '_>, capacity: usize) -> Result<Bytes, EventError> {
         let mut body = Vec::with_capacity(capacity);
         self.render(lookup, &mut body)?;
-        // The window counts the length of a body, so spare capacity would be memory beyond its limit.
+        // Shrink the buffer: the limit of unacknowledged bytes counts only a body's length, not its capacity.
         Ok(body.into_boxed_slice().into())
     }
 
@@ -103,12 +103,14 @@ impl ColumnTemplate {
 impl HeaderTemplate {
     /// Renders the header's value. Returns `None` if one of its columns is NULL.
     pub(crate) fn render(&self, lookup: Lookup<'_, '_>) -> Result<Option<String>, EventError> {
-        let (is_text, mut unsendable) = (matches!(self.value.parts[..], [TemplatePart::Text(_)]), None);
+        let (is_text, mut column_with_control_character) =
+            (matches!(self.value.parts[..], [TemplatePart::Text(_)]), None);
         for column in self.value.columns() {
             let Some(value) = lookup(column)? else { return Ok(None) };
-            unsendable = unsendable.or((is_text && !row_headers::is_value(&value.text)).then_some(column));
+            column_with_control_character =
+                column_with_control_character.or((is_text && !row_headers::is_value(&value.text)).then_some(column));
         }
-        if let Some(column) = unsendable {
+        if let Some(column) = column_with_control_character {
             return Err(EventError::ControlCharacter(column.to_owned()));
         }
         let mut out = Vec::with_capacity(64);
@@ -120,6 +122,7 @@ impl HeaderTemplate {
 }
 
 impl Placeholder {
+    /// Writes a value as JSON: unquoted if its format or type makes it a JSON value itself, and otherwise as a string.
     fn write_value(&self, value: ColumnValue<'_>, out: &mut Vec<u8>) -> Result<(), EventError> {
         let (column_type, text) = (value.column_type, self.text(value)?);
         let is_json = match (self.format, column_type) {
@@ -196,10 +199,11 @@ fn single_ascii_line(json: String) -> String {
     let mut line = String::with_capacity(json.len());
     for character in json.trim_ascii().chars() {
         match character {
-            // A value that seems to contain an encoded word would be encoded, too.
+            // Escape the `?` of `=?`, which looks like the start of an encoded word and would get the header encoded.
             '?' if line.ends_with('=') => line.push_str("\\u003f"),
             ' '..='~' => line.push(character),
-            // Valid JSON has these only between its tokens, and all others only in its strings.
+            // In valid JSON, these occur only between tokens, so a blank can replace them. All other characters occur
+            // only in strings, where they can be escaped.
             '\n' | '\r' | '\t' => line.push(' '),
             // Writing to a String cannot fail.
             _ => character.encode_utf16(&mut [0; 2]).iter().for_each(|unit| _ = write!(line, "\\u{unit:04x}")),

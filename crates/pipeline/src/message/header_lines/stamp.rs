@@ -10,20 +10,20 @@ use super::line;
 /// Writes the headers of position and commit time. It reuses as much as possible of the last event's headers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Stamp {
-    /// The transaction whose headers are cached.
+    /// The history, commit LSN and commit time of the transaction whose headers are cached.
     of: Option<(History, Lsn, Timestamp)>,
-    /// The header up to the ordinal.
+    /// The line of the position header, up to the ordinal.
     position: String,
     /// The length of the position header up to the LSN.
     history: usize,
-    /// The header; empty if the time cannot be written.
+    /// The line of the commit-time header; empty if the time cannot be formatted.
     time: String,
     /// The second of `time`, and the length of the header up to the fraction of the second.
     second: Option<(i64, usize)>,
 }
 
 /// The length of what follows the second in a commit time: `123456Z` and the end of the line.
-const FRACTION: usize = "123456Z\r\n".len();
+const FRACTION_LEN: usize = "123456Z\r\n".len();
 
 impl Stamp {
     /// Writes both headers, and returns how many there are.
@@ -46,7 +46,7 @@ impl Stamp {
         1 + usize::from(!self.time.is_empty())
     }
 
-    /// Starts another transaction.
+    /// Formats the cached parts for another transaction. Within the same second, only the fraction is rewritten.
     fn begin(&mut self, position: &Position, time: Timestamp) {
         self.position.truncate(self.history);
         let Lsn(lsn) = position.commit_lsn;
@@ -66,7 +66,7 @@ impl Stamp {
         self.time.clear();
         self.second = commit_time(time).map(|time| {
             line(&mut self.time, COMMIT_TIME, &time);
-            (second, self.time.len() - FRACTION)
+            (second, self.time.len() - FRACTION_LEN)
         });
     }
 }

@@ -22,7 +22,7 @@ const BYTEA: Oid = Oid(17);
 const BPCHAR: Oid = Oid(1042);
 
 /// An event without a key gets this prefix and its id as its key.
-const OWN_KEY: &[u8] = b"waljet:event:";
+const GENERATED_KEY_PREFIX: &[u8] = b"waljet:event:";
 
 /// The source of one field of an event.
 #[derive(Clone, Debug)]
@@ -79,10 +79,10 @@ impl Mapping {
         let earlier = |name: &str| -> Vec<&String> {
             names.earlier.iter().filter(|(now, _)| now == name).map(|(_, earlier)| earlier).collect()
         };
-        let written = |name: &str| layout.columns.iter().position(|column| column.name == name);
+        let index_by_written_name = |name: &str| layout.columns.iter().position(|column| column.name == name);
         let find = |name: &str| {
-            let index = written(name)
-                .or_else(|| earlier(name).into_iter().find_map(|earlier| written(earlier)))
+            let index = index_by_written_name(name)
+                .or_else(|| earlier(name).into_iter().find_map(|earlier| index_by_written_name(earlier)))
                 .or_else(|| layout.columns.iter().position(|column| column.now.as_deref() == Some(name)))?;
             Some(FieldSource::Column(index, layout.columns[index].type_oid))
         };
@@ -118,10 +118,10 @@ impl Mapping {
             let (source, is_field) = (find(name), names.is_field(name));
             let is_required = names.in_templates.contains(name) && !earlier(name).iter().any(|name| name.is_empty());
             let column_type = match source {
-                // The payload is already decoded, and the other fields keep their hexadecimal form.
+                // Do not decode a `bytea` field again: the payload is decoded already, and other fields stay in hex.
                 Some(FieldSource::Column(_, BYTEA)) if is_field => ColumnType::Text,
                 Some(FieldSource::Column(_, type_oid)) => ColumnType::of(type_oid),
-                // The error for a missing field names its key.
+                // A missing field is not reported here, but below, where the error can name its configuration key.
                 _ if !is_field && (is_required || unclear(name)) => return Err(missing(None, name)),
                 _ => ColumnType::Text,
             };
@@ -161,7 +161,7 @@ impl Mapping {
         self.tenant_id.is_some()
     }
 
-    /// Returns when a row was written, if it has a time with a zone.
+    /// Returns when and by which transaction a row was written. `None` unless it has a timestamp with a time zone.
     #[cold]
     pub(crate) fn age(&self, row: &Tuple) -> Option<Box<RowAge>> {
         let text = |index: Option<usize>| std::str::from_utf8(row.get(index?)?.as_text()?).ok();
@@ -170,8 +170,8 @@ impl Mapping {
         Some(Box::new(RowAge { time, xid }))
     }
 
-    /// Returns whether a row has the same id as a deleted one, of which only the replica identity is known; `None` if
-    /// that does not contain the id.
+    /// Returns whether a row has the same id as the `removed` one. PostgreSQL sends only the replica identity of a
+    /// deleted row, so the result is `None` if the id is not a part of that.
     pub(crate) fn has_id_of(&self, row: &Tuple, removed: &Tuple) -> Option<bool> {
         let FieldSource::Column(index, _) = self.id else { return None };
         let id = removed.get(index)?.as_bytes()?;
@@ -182,7 +182,7 @@ impl Mapping {
     pub(crate) fn writer(&self, row: &Tuple, xid: Xid) -> Writer {
         let text = self.xid.and_then(|index| row.get(index)?.as_text());
         match text.and_then(|text| std::str::from_utf8(text).ok()?.parse::<u64>().ok()) {
-            // The `xid` in the replication stream lacks the epoch.
+            // Compare only the low 32 bits: the column is an `xid8`, but the replication stream has no epoch.
             Some(own) if own & u64::from(u32::MAX) == u64::from(xid.0) => Writer::Itself,
             Some(_) => Writer::Another,
             None => Writer::Unknown,
@@ -210,7 +210,7 @@ impl Mapping {
             context: None,
         };
         if names.allows_null_key {
-            event.aggregate_id = key_or_own(event.aggregate_id, event.id.as_deref());
+            event.aggregate_id = key_or_generated(event.aggregate_id, event.id.as_deref());
         }
         if let Some(FieldSource::Column(_, BYTEA)) = self.headers {
             event.headers = event.headers.map(text_in_bytea);
@@ -226,8 +226,8 @@ impl Mapping {
         first_error = first_error.or(invalid);
         let context = origin.context_with(further);
         event.context = context.as_deref().map(Cow::Borrowed);
-        let in_text = matches!(self.payload, FieldSource::Column(index, BYTEA) if matches!(row.get(index), Some(ColumnValue::Text(_))));
-        if let Some(text) = event.payload.as_ref().filter(|_| in_text) {
+        let is_hex = matches!(self.payload, FieldSource::Column(index, BYTEA) if matches!(row.get(index), Some(ColumnValue::Text(_))));
+        if let Some(text) = event.payload.as_ref().filter(|_| is_hex) {
             match decode_hex(text) {
                 Some(bytes) => event.payload = Some(bytes.into()),
                 None => drop(first_error.get_or_insert_with(|| EventError::NotHex(names.payload.clone()))),
@@ -284,7 +284,7 @@ impl Mapping {
         }
     }
 
-    /// Returns a value that cannot be used as it was received.
+    /// The slow path of `field`: converts a binary value, trims a `character(n)`, or records why there is no value.
     #[cold]
     fn converted<'a>(
         &self,
@@ -303,17 +303,17 @@ impl Mapping {
 
 /// Returns the row's ordering key, or a unique one if it has none. Some languages store an empty text for a missing
 /// key.
-fn key_or_own<'a>(key: Option<Cow<'a, [u8]>>, id: Option<&[u8]>) -> Option<Cow<'a, [u8]>> {
+fn key_or_generated<'a>(key: Option<Cow<'a, [u8]>>, id: Option<&[u8]>) -> Option<Cow<'a, [u8]>> {
     match key.filter(|key| !key.trim_ascii().is_empty()) {
         // A service may copy a generated key from an event that it received. The new event must not share that key.
         Some(key) if key.starts_with(b"waljet:") => Some([b"waljet:key:", &*key].concat().into()),
         Some(key) => Some(key),
-        None => Some([OWN_KEY, id?].concat().into()),
+        None => Some([GENERATED_KEY_PREFIX, id?].concat().into()),
     }
 }
 
-/// Returns the text that a `bytea` has. Other bytes keep their hexadecimal form, which a dead letter can store and
-/// show.
+/// Decodes a `bytea` value if it contains valid text. Other bytes keep their hexadecimal form, which a dead letter can
+/// store and show.
 fn text_in_bytea(value: Cow<'_, [u8]>) -> Cow<'_, [u8]> {
     let is_text = |bytes: &Vec<u8>| !bytes.contains(&0) && std::str::from_utf8(bytes).is_ok();
     decode_hex(&value).filter(is_text).map_or(value, Cow::Owned)

@@ -16,7 +16,8 @@ pub(crate) struct EventOrigin {
     /// The context of its events if there are several origins: see [`RawEvent::context`].
     pub(crate) context: Option<Bytes>,
     pub(crate) columns: Columns,
-    /// Whether it has a tenant column. A preset names one that the table may lack: its layout shows that.
+    /// Whether it has a tenant column. A preset may name one that the table lacks, so this is corrected once the
+    /// table's layout is known.
     pub(crate) has_tenant: bool,
     pub(crate) json_only: bool,
     pub(crate) body: Option<ColumnTemplate>,

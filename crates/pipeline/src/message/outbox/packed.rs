@@ -18,7 +18,7 @@ pub struct PackedRow {
     /// In the order of [`TEXT_FIELDS`](crate::dead_letter::TEXT_FIELDS).
     texts: [Option<TextRange>; 8],
     payload: Option<Bytes>,
-    /// More headers, for a row that was read from its table. A dead letter does not keep them.
+    /// The row's age, which is sent in headers if the row was read from its table. A dead letter does not keep it.
     pub(crate) age: Option<Box<RowAge>>,
     /// The columns that templates use. A dead letter keeps them in its context.
     pub(crate) template_values: Option<Box<TemplateValues>>,
@@ -36,11 +36,11 @@ pub(crate) struct RowAge {
 struct TextRange {
     at: usize,
     /// The end of the text plus one. This is never 0, so that an `Option` needs no extra memory.
-    behind: NonZeroUsize,
+    end_plus_one: NonZeroUsize,
 }
 
 impl PackedRow {
-    /// Takes columns of a row whose values are slices of `data`. If a text comes from elsewhere, all texts are copied.
+    /// Packs the columns of a row as ranges of `data`. If one text is not a slice of `data`, all texts are copied.
     pub(crate) fn new(data: &Bytes, event: RawEvent<Cow<'_, [u8]>>) -> Self {
         let RawEvent {
             id,
@@ -117,14 +117,14 @@ pub(super) fn shared(data: &Bytes, value: Cow<'_, [u8]>) -> Bytes {
 
 impl TextRange {
     fn new(at: usize, end: usize) -> Self {
-        Self { at, behind: NonZeroUsize::MIN.saturating_add(end) }
+        Self { at, end_plus_one: NonZeroUsize::MIN.saturating_add(end) }
     }
 
     fn end(self) -> usize {
-        self.behind.get() - 1
+        self.end_plus_one.get() - 1
     }
 
-    /// Returns the range of a slice of `data`.
+    /// Returns the range of `slice` in `data`; `None` if it points elsewhere.
     fn within(data: &[u8], slice: &[u8]) -> Option<Self> {
         let at = (slice.as_ptr() as usize).checked_sub(data.as_ptr() as usize)?;
         let end = at.checked_add(slice.len())?;

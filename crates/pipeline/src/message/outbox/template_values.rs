@@ -48,7 +48,7 @@ pub(crate) struct TemplateValues {
 }
 
 impl TemplateValues {
-    /// Stands in for a row that no table has: all columns are text or NULL, except a JSON payload.
+    /// Creates the values for a sample event, which has no table: all columns are text or NULL, except a JSON payload.
     pub(crate) fn of_sample(names: &Columns, event: &RawEvent) -> Self {
         let is_json = |name: &str| name == names.payload && event.payload.as_deref().is_some_and(json::is_valid);
         let column = |name: &String| TemplateColumn {
@@ -84,7 +84,7 @@ impl RawEvent {
             context.columns.into_iter().partition(|(name, _)| name.ends_with(TYPE_SUFFIX));
         let nulls = types.iter().filter(|(_, stored_type)| stored_type == NULL);
         let nulls = nulls.filter_map(|(name, _)| Some((name.strip_suffix(TYPE_SUFFIX)?.to_owned(), None)));
-        // An edit that sets a value leaves the stored type as it is.
+        // Values override the NULLs, because an edit that sets a value leaves the stored type `null` in place.
         let mut columns: BTreeMap<String, Option<String>> = nulls.collect();
         columns.extend(values.into_iter().map(|(name, value)| (name, Some(value))));
         columns
@@ -110,7 +110,8 @@ impl Columns {
     }
 }
 
-/// Returns the field of the event that holds a column's value unchanged, if there is one.
+/// Returns the field of the event that holds a column's value unchanged. The outer `None` means that there is no such
+/// field, and the inner one that the value is NULL.
 fn field<'e, 'a>(names: &Columns, event: &'e RawEvent<&'a [u8]>, column: &str) -> Option<&'e Option<&'a [u8]>> {
     Some(match column {
         _ if column == names.payload => &event.payload,

@@ -162,12 +162,12 @@ impl std::str::FromStr for Template {
 }
 
 impl Template {
-    /// Takes the whole subject from a column, in a table whose type is in the column `event_type`.
+    /// Creates a template that takes the whole subject from `column`. `event_type` is the table's event type column.
     #[must_use]
     pub fn of_column(column: &str, event_type: &str) -> Self {
         let part = match constant(column) {
             Some(subject) => SubjectPart::Literal(subject.to_owned()),
-            // An additional column would cost a copy of the value for each event.
+            // Read it from the event's field: as an additional column, the value would be copied for each event.
             None if column == event_type => SubjectPart::Whole(Field::EventType),
             None => SubjectPart::Whole(Field::Column(column.to_owned())),
         };
@@ -219,17 +219,17 @@ impl Template {
         text.split('.').map(|token| if token.contains('*') { "*" } else { token }).collect::<Vec<_>>().join(".")
     }
 
-    /// Returns whether it cannot make the subjects of a table without an aggregate type.
+    /// Returns whether the template needs an aggregate type, because its placeholder cannot simply be left out.
     #[must_use]
     pub fn needs_aggregate_type(&self) -> bool {
         let is_needed = |(index, part): (usize, &SubjectPart)| {
-            *part == SubjectPart::Field(Field::AggregateType) && !self.is_inner(index)
+            *part == SubjectPart::Field(Field::AggregateType) && !self.is_optional_token(index)
         };
         self.parts.iter().enumerate().any(is_needed)
     }
 
     /// Returns whether a part is a whole token between two others, so that a subject is still valid without it.
-    fn is_inner(&self, index: usize) -> bool {
+    fn is_optional_token(&self, index: usize) -> bool {
         let (before, after) =
             (index.checked_sub(1).and_then(|before| self.parts.get(before)), self.parts.get(index + 1));
         matches!(
@@ -266,14 +266,16 @@ impl Template {
                 SubjectPart::Field(field) => field,
             };
             let Some(value) = field.value(event) else {
-                if *field != Field::AggregateType || !self.is_inner(index) {
+                if *field != Field::AggregateType || !self.is_optional_token(index) {
                     return Err(RouteError::Empty(field.name()));
                 }
-                // The next literal brings its own dot.
+                // Leave out the token of the missing aggregate type: remove the dot before it, and keep the one after
+                // it.
                 text.pop();
                 continue;
             };
-            // Empty tokens are not allowed, so a type such as `a..b` is treated like any other unsafe value.
+            // Without an aggregate type, the dots of the event type stay as token separators. A type such as `a..b`
+            // would give an empty token, so it is treated like any other unsafe value.
             let keeps_dots = || {
                 *field == Field::EventType && event.aggregate_type.is_empty() && !value.split('.').any(str::is_empty)
             };

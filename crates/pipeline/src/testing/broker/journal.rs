@@ -35,7 +35,8 @@ impl Broker {
         self.go_back(0, 0);
     }
 
-    /// Simulates a power cut that takes the stream's settings, after which `waljet init` creates it over its old files.
+    /// Simulates a power cut that destroys the stream's settings. `waljet init` then recreates it over its old files,
+    /// so it keeps its messages but has a new creation time.
     pub fn lose_settings(&self) {
         let created = self.mark().created;
         self.lock().continues.get_or_insert(created);

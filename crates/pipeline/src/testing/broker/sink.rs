@@ -25,9 +25,9 @@ pub struct SimulatedSink {
     generation: Option<u64>,
     /// The stream's last sequence when it was opened.
     last_sequence: u64,
-    /// The number of messages, or batches.
+    /// How many messages, or batches, have no response yet.
     in_flight: usize,
-    /// Since when it has waited for a response.
+    /// When it last received a response, or began to wait for one.
     heard: Instant,
     /// Messages that wait for the last one of their batch; `None` for one that will be lost.
     batch: Vec<Option<SimulatedMessage>>,
@@ -105,7 +105,8 @@ impl SimulatedSink {
         }
     }
 
-    /// Handles a response, and returns it if it concerns the caller.
+    /// Handles a response, and returns it for the caller. Returns `None` if the sink deals with it alone, by resending
+    /// a batch with duplicate ids message by message.
     fn handle_response(
         &mut self,
         state: &mut State,

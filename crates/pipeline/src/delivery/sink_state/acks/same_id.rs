@@ -37,9 +37,10 @@ pub(in crate::delivery::sink_state) fn same_id() -> Fault {
 }
 
 impl SinkState {
-    /// Returns whether an acknowledgement only reports the progress of a batch in `fast` mode: its sequence is not new.
-    /// If so, notes the time. Only the end of the batch shows whether it had duplicates.
-    pub(super) fn is_only_progress(&mut self, ack: &Ack) -> bool {
+    /// Handles an acknowledgement that only reports the progress of a batch in `fast` mode, and returns whether it was
+    /// one. Such a report has no new sequence. It finishes no entry, because only the end of the batch shows whether
+    /// the batch had duplicates.
+    pub(super) fn absorb_progress_report(&mut self, ack: &Ack) -> bool {
         let known = self.stream.as_ref().is_some_and(|stream| ack.sequence <= stream.last_sequence);
         let progress =
             self.generation.mode == PublisherMode::Fast && known && !ack.duplicate && self.identifies_by_position();
@@ -57,14 +58,14 @@ impl SinkState {
             self.generation.batch_at.is_some_and(|at| at.elapsed() >= BATCH_PROGRESS_TIMEOUT);
     }
 
-    /// Returns whether events are identified by more than their ids. This is not so in a replay, nor if they are read
-    /// from the table.
+    /// Returns whether a read-back can tell two events with the same id apart by their positions. It cannot in a
+    /// replay, or if the events are read from the table.
     fn identifies_by_position(&self) -> bool {
         !self.omits_refused && !self.dead_letters.options.by_id
     }
 
-    /// Counts a duplicate as stored if another read-back could only show that its message was removed. Returns whether
-    /// it was counted.
+    /// Finishes an entry that NATS reported as a duplicate, if the stream has already removed the message with its id.
+    /// Reading the stream back again could then show nothing new. Returns whether the entry was finished.
     pub(super) fn count_as_stored_if_removed(&mut self, ack: Ack) -> bool {
         let Some(number) = self.generation.in_flight.entry_number(ack.token) else { return false };
         let Some(entry) = self.window.get(number).filter(|entry| entry.dead_letter.is_none()) else { return false };
@@ -96,11 +97,12 @@ impl SinkState {
         debug!("NATS reported a duplicate: checking whether the stream has the event");
         let known = if tokens.start() == tokens.end() { KnownId::Its } else { KnownId::OneOfBatch };
         let first = self.generation.in_flight.entry_number(*tokens.start()).and_then(|number| self.window.get(number));
-        let is_taken = first.is_some_and(|entry| self.is_id_of_another_publisher(entry));
-        self.generation.is_draining |= is_taken && self.generation.mode == PublisherMode::Lanes;
-        // The next read-back looks only for the message of the last duplicate. An event that may be its own duplicate
-        // is therefore sent again, and gets a read-back of its own.
-        let is_sent_again = self.generation.is_draining && !is_taken;
+        let is_foreign_id = first.is_some_and(|entry| self.is_id_of_another_publisher(entry));
+        self.generation.is_draining |= is_foreign_id && self.generation.mode == PublisherMode::Lanes;
+        // While draining, several duplicates may be reported, but the next read-back looks only for the message of the
+        // last one. So unless another publisher has taken the id, the event is not marked as a duplicate: it is sent
+        // again, and then gets a read-back of its own.
+        let must_be_resent = self.generation.is_draining && !is_foreign_id;
         for token in tokens {
             let Some(entry) =
                 self.generation.in_flight.entry_number(token).and_then(|number| self.window.get_mut(number))
@@ -108,9 +110,9 @@ impl SinkState {
                 continue;
             };
             match entry.dead_letter {
-                // It leaves the window. Before it returns, the relay checks whether it is stored.
+                // A retried dead letter leaves the window. Before it is queued again, it is looked up in the stream.
                 Some(admission) => drop(self.dead_letters.in_transit.known_ids.insert(admission.dead_letter)),
-                None => entry.known_id = Some(known).filter(|_| !is_sent_again),
+                None => entry.known_id = Some(known).filter(|_| !must_be_resent),
             }
             if self.generation.is_draining {
                 self.generation.in_flight.mark_stored(token);
@@ -121,14 +123,16 @@ impl SinkState {
         true
     }
 
-    /// Returns whether a generation must receive more acknowledgements before it ends. A duplicate at a second attempt
-    /// may be the event itself, so only the first response shows that another publisher has taken an id.
+    /// Returns whether a generation must receive its remaining acknowledgements before it ends. Only a duplicate at the
+    /// first attempt proves that another publisher has taken an id: at a second attempt, the stored message may be the
+    /// event itself. So no response to a first attempt may be lost.
     pub(crate) fn awaits_first_responses(&self) -> bool {
         self.generation.is_draining && !self.generation.in_flight.is_empty()
     }
 
-    /// Returns whether an entry has to wait until nothing is in flight. The sink would send it alone anyway, and a
-    /// duplicate before it must not use up its first attempt.
+    /// Returns whether an entry whose id another publisher may use has to wait until nothing is in flight. The sink
+    /// would send it alone anyway. If it were sent now, a duplicate before it could end the generation, and the
+    /// response to its first attempt would be lost.
     pub(crate) fn waits_for_first_attempt(&self, number: u64) -> bool {
         let generation = &self.generation;
         generation.mode == PublisherMode::Fast
@@ -143,8 +147,8 @@ impl SinkState {
         let Some(entry) = self.window.get_mut(number) else { return false };
         entry.known_id = None;
         let position = entry.position;
-        let is_taken = self.window.get(number).is_some_and(|entry| self.is_id_of_another_publisher(entry));
-        if is_taken || !self.generation.may_be_removed(&position) {
+        let is_foreign_id = self.window.get(number).is_some_and(|entry| self.is_id_of_another_publisher(entry));
+        if is_foreign_id || !self.generation.may_be_removed(&position) {
             return !self.reject_entry(number, same_id());
         }
         self.count_as_stored(number, position);

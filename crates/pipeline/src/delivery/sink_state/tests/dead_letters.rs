@@ -46,6 +46,7 @@ fn a_dead_letter_is_published_from_its_place_even_before_the_checkpoint() {
 
 #[test]
 fn only_its_own_acknowledgement_shows_the_sequence_of_a_dead_letter() {
+    // Token 0 is the dead letter, and token 1 the event after it, whose acknowledgement covers both.
     for (token, duplicate, is_shown) in [(0, false, true), (0, true, false), (1, false, false)] {
         let (mut state, sequence) = (queue_of(&[]), LAST + 1 + token);
         state.dead_letters.options.by_id = true;

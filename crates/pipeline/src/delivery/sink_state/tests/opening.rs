@@ -20,6 +20,7 @@ fn a_new_connection_must_have_the_received_events_unless_another_relay_had_the_s
 
 #[test]
 fn a_checkpoint_covers_events_only_up_to_its_last_transaction() {
+    // The checkpoint is at 40, but its last transaction at 20. Only events up to that one count as stored.
     for (first, expected) in
         [(10, at(21)), (21, Position { ordinal: 1, ..at(21) }), (30, Position { ordinal: 1, ..at(30) })]
     {
@@ -43,6 +44,7 @@ fn a_last_event_that_the_database_lacks_is_a_gap_unless_it_is_known_or_accepted(
         state.begin_generation(with_tail(tail))
     };
     let foreign = Position { history: History { system_id: 8, ..HISTORY }, ..at(10) };
+    // The server's WAL ends at 100. A stream mark is written as name, creation time and last sequence.
     assert!(begin(at(100), |_| {}).is_ok());
     assert!(begin(at(101), |state| state.accept_gap = true).is_ok());
     assert!(begin(at(101), |state| state.source_checks_stream = true).is_ok());
@@ -55,6 +57,8 @@ fn a_last_event_that_the_database_lacks_is_a_gap_unless_it_is_known_or_accepted(
 #[tokio::test(start_paused = true)]
 async fn the_lane_waits_a_limited_time_for_a_last_event_that_the_database_may_still_get() {
     let foreign = Position { history: History { timeline: 2, ..HISTORY }, ..at(150) };
+    // The WAL ended at 100 when the source connected, and now ends at 200. Each case has the stream's last event,
+    // whether the source polls, and the expected wait.
     for (tail, polls, millis) in
         [(at(100), false, 0), (at(150), false, 50), (at(250), false, 5000), (at(150), true, 0), (foreign, false, 0)]
     {
@@ -74,6 +78,7 @@ fn a_stream_whose_last_event_has_expired_cannot_have_had_later_ones() {
         state.reopen(Opened { read_back, ..opened(mode) });
         state.status_tracker.metrics.read_back_unsure.get() > 0
     };
+    // The last known event had sequence 50 and LSN 8. The last argument below is the LSN of the event that is sent.
     let known = "S earlier 50 50 7:1:0/8:0";
     assert!(!is_unsure(known, Chain, LAST + 1, 9));
     assert!(is_unsure(known, Chain, LAST + 1, 8) && is_unsure(known, Lanes, LAST + 1, 9));
@@ -237,6 +242,7 @@ async fn a_plan_has_a_dead_letter_and_later_events_only_while_their_store_lacks_
 #[tokio::test(start_paused = true)]
 async fn the_journal_is_written_before_a_new_dead_letter_and_for_a_cache_before_a_closed_one() {
     let (put, settle) = (StoreRequest::Put(Vec::new(), Vec::new()), StoreRequest::Settle(Vec::new(), None));
+    // Each case has the request, whether the stream is a cache, and where the journal ends afterwards.
     for (job, is_cache, end) in
         [(&put, false, 1), (&settle, false, 0), (&settle, true, 1), (&StoreRequest::Decisions, true, 0)]
     {

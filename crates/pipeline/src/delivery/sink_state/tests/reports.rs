@@ -85,7 +85,7 @@ fn an_observer_learns_of_each_sent_event_and_labels_count_only_the_stored_ones()
     let mut labelled = Arc::into_inner(status_tracker(WindowOptions::default())).unwrap();
     let labels = LabelOptions { event_type: true, tenant: false, max_series: 9 };
     labelled.metrics = labelled.metrics.with_labels(&registry, labels).unwrap();
-    (state.times, state.omits_refused) = (LatencyBuffer::new(&labelled), true);
+    (state.latencies, state.omits_refused) = (LatencyBuffer::new(&labelled), true);
     state.observer = Some(Arc::<RecordingObserver>::clone(&ended));
     state.reopen(opened(Chain));
     state.report_duplicate(2, LAST);
