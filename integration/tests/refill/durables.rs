@@ -336,8 +336,14 @@ async fn the_final_line_says_repaired_only_if_nothing_is_left_to_do() -> Result<
         match complication {
             Complication::ResetDenied => rig.nats.reload(&users("publish: \">\"")).await?,
             Complication::DeadLetter => {
+                // Without a relay, the discarded dead letter stays open.
+                stop(&mut rig).await?;
                 let discarded = run_cli(&rig, &["dead-letters", "discard", "1", "--reason", "test", "--yes"]).await?;
                 ensure!(discarded.code == 0, "{}", discarded.err);
+                let report = run_cli(&rig, &["repair"]).await?.out;
+                ensure!(!report.contains("held back"), "{report}");
+                rig.start_relay()?;
+                rig.ready().await?;
             }
             _ => {}
         }

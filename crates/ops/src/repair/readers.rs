@@ -10,7 +10,7 @@ use waljet_fault::Remedy::{AcceptGap, CatchUp};
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Code, Fault, hint, shell_operand};
 use waljet_job::Job;
-use waljet_pipeline::dead_letter::Scope;
+use waljet_pipeline::dead_letter::{DeadLetterRecord, DeadLetterState, Scope};
 use waljet_postgres::ConnectOptions;
 use waljet_relay::dead_letters::RelayDeadLetters;
 
@@ -34,7 +34,11 @@ pub fn repair_readers<'a>(config: &'a Config, request: RepairRequest, repair: &'
         }
         // Ignore a store that cannot be read, because the diagnosis has reported that.
         let dead_letters = RelayDeadLetters::new(&config.relay);
-        Box::pin(dead_letters.list(&Scope::Open, |_| repair.dead_letters += 1)).await.ok();
+        // A discarded dead letter stays open until a relay has seen the decision, but it holds back nothing.
+        let count = |record: DeadLetterRecord| {
+            repair.dead_letters += u64::from(record.letter.state != DeadLetterState::Discarded);
+        };
+        Box::pin(dead_letters.list(&Scope::Open, count)).await.ok();
         repair.unchecked.extend(served::unseen_consumers(config).as_ref().map(explain_read_failure));
         for database in &Consumers::new(config, None).databases {
             Box::pin(repair.continue_consumers(config, database, request)).await?;
