@@ -62,7 +62,7 @@ impl WebhookRepair<'_> {
         let saved = DeliveryLease::read(&database).await?;
         let (start, mut gaps) = (self.start(OnGap::Stop), Vec::new());
         let mut add = |fault: Fault, catch_up_closes_it| {
-            gaps.push(if catch_up_closes_it { fault.asking_for(CatchUp) } else { fault })
+            gaps.push(if catch_up_closes_it { fault.asking_for(CatchUp) } else { fault });
         };
         if let Some(restore) = Restore::find(mark, saved.as_ref().unwrap_or(&lease), &stream, &database).await? {
             add(restore.fault(), start.catch_up_follows(restore));

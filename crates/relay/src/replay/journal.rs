@@ -347,7 +347,7 @@ impl Range {
         let mut dead_letters = 0;
         // An open dead letter has no sequence yet, so it is ranked as if it were stored after all other events.
         let add = |record: DeadLetterRecord| {
-            dead_letters += u64::from(self.is_within_bounds(u64::MAX, &record.letter.position))
+            dead_letters += u64::from(self.is_within_bounds(u64::MAX, &record.letter.position));
         };
         Box::pin(RelayDeadLetters::new(config).list(&Scope::Open, add)).await?;
         Ok(Omitted { unknown: reader.unknown(), dead_letters, ..self.omitted })

@@ -36,8 +36,8 @@ fn message(text: &str, number: usize) -> RecentMessage {
 fn learn(more_columns: &str, text: &str) -> (usize, Vec<super::Setting>) {
     learn_from(3, more_columns, text)
 }
-/// Like `learn`, with messages for only the first `count` rows.
 
+/// Like `learn`, with messages for only the first `count` rows.
 fn learn_from(count: usize, more_columns: &str, text: &str) -> (usize, Vec<super::Setting>) {
     let (tables, streams) = ([table(&format!("{COLUMNS}{more_columns}"))], streams(&["s.> t.*"]));
     let messages = (1..=count).map(|number| message(text, number)).collect();
