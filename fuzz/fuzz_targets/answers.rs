@@ -46,7 +46,8 @@ const SECRET: &str = "/hooks/aBcDeFgH12";
 /// The deliverer refuses a head with more lines, and `httparse` does not.
 const HEAD_LINES: usize = 2000;
 
-static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Builder::new_current_thread().enable_time().build().expect("a runtime"));
+static RUNTIME: LazyLock<Runtime> =
+    LazyLock::new(|| Builder::new_current_thread().enable_time().build().expect("a runtime"));
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let Some((piece, bytes)) = input.split_first() else { return };
@@ -56,7 +57,10 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     if at_once.is_reusable {
         // No shorter answer and no longer one looks complete. Otherwise, a part of one answer could be taken for the next one.
         assert!(!read(&bytes[..bytes.len().saturating_sub(piece)], piece).is_reusable);
-        assert_eq!(read(&[bytes, b"HTTP/1.1 200 OK\r\n\r\n"].concat(), piece), Read { is_reusable: false, ..at_once.clone() });
+        assert_eq!(
+            read(&[bytes, b"HTTP/1.1 200 OK\r\n\r\n"].concat(), piece),
+            Read { is_reusable: false, ..at_once.clone() }
+        );
     }
     if memchr::memchr_iter(b'\n', bytes).count() <= HEAD_LINES {
         compare_with_httparse(bytes, &at_once);

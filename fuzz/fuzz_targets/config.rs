@@ -7,8 +7,8 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
-use waljet_config::{Inputs, load};
 use libfuzzer_sys::fuzz_target;
+use waljet_config::{Inputs, load};
 
 thread_local! {
     /// The file, which is written again for each input.

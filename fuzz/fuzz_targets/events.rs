@@ -7,9 +7,12 @@ use std::iter::repeat;
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use waljet_pgoutput::{Oid, ColumnValue, Xid};
 use waljet_event::{Lsn, Subject, Timestamp, headers};
-use waljet_pipeline::{Assembler, CloudEventMode, CloudEventOptions, ColumnLayout, Columns, FromColumn, HeaderOptions, Moves, OutboundMessage, OutboxOptions, OutboxTable, Route, SourceChange, AssemblerStep, TableLayout, UnsafeToken, row_headers};
+use waljet_pgoutput::{ColumnValue, Oid, Xid};
+use waljet_pipeline::{
+    Assembler, AssemblerStep, CloudEventMode, CloudEventOptions, ColumnLayout, Columns, FromColumn, HeaderOptions,
+    Moves, OutboundMessage, OutboxOptions, OutboxTable, Route, SourceChange, TableLayout, UnsafeToken, row_headers,
+};
 
 /// The columns of a row, in the order in which an input has them.
 const COLUMNS: [&str; 8] =
@@ -21,12 +24,20 @@ const OWN: [&str; 4] = [headers::MSG_ID, headers::POSITION, headers::COMMIT_TIME
 /// Makes an assembler as the first byte of an input says.
 fn assembler(choice: u8) -> Assembler {
     let columns = Columns::waljet();
-    let table = OutboxTable { schema: "public".into(), name: "outbox".into(), columns, json_only: choice & 1 != 0, id_prefix: None, body: None };
+    let table = OutboxTable {
+        schema: "public".into(),
+        name: "outbox".into(),
+        columns,
+        json_only: choice & 1 != 0,
+        id_prefix: None,
+        body: None,
+    };
     let outbox = OutboxOptions { tables: vec![table], message_prefix: Some("m".into()), message_members: Vec::new() };
     let token = if choice & 2 == 0 { UnsafeToken::Escape } else { UnsafeToken::Refuse };
     let route = Route::new("outbox.{aggregate_type}.{event_type}", token).expect("a template");
     let mode = if choice & 4 == 0 { CloudEventMode::Binary } else { CloudEventMode::Structured };
-    let cloud_events = CloudEventOptions { mode, source: "/s".into(), type_prefix: "t.".into(), extensions: Vec::new() };
+    let cloud_events =
+        CloudEventOptions { mode, source: "/s".into(), type_prefix: "t.".into(), extensions: Vec::new() };
     let headers = HeaderOptions {
         aggregate_type: FromColumn::Always,
         event_type: FromColumn::Unclaimed,
@@ -76,9 +87,15 @@ fuzz_target!(|input: &[u8]| {
     let data = Bytes::copy_from_slice(data);
     let mut assembler = assembler(*choice);
     let mut changes = vec![SourceChange::Begin { commit_lsn: Lsn(32), commit_time: Timestamp(0), xid: Xid(1) }];
-    if choice & 16 == 0 { changes.extend(row(&data)) } else { changes.push(logical(&data)) }
+    if choice & 16 == 0 {
+        changes.extend(row(&data))
+    } else {
+        changes.push(logical(&data))
+    }
     for change in changes {
-        if let AssemblerStep::Event(message) = assembler.step(change, data.len()).expect("the stream holds together") {
+        if let AssemblerStep::Event(message) =
+            assembler.handle_change(change, data.len()).expect("the stream holds together")
+        {
             check(&message);
         }
     }
