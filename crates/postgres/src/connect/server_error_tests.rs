@@ -119,8 +119,8 @@ const OTHERS: [&str; 3] = [
     "self.message.contains(\"unsupported startup parameter\")",
     // The name of the relay.
     "fault.message.ends_with(&format!(\"({})\", options.connect.application_name()))",
-    // A position in a message.
-    "fault.message.contains(place)",
+    // A server address in a message.
+    "fault.message.contains(address)",
 ];
 
 /// No decision depends on a text of the server, because its language is that of `lc_messages`.
