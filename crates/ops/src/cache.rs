@@ -51,7 +51,7 @@ pub(crate) enum RefreshSchedule {
 pub(crate) struct CachedSample<T> {
     pub(crate) result: Result<T, Fault>,
     pub(crate) at: Timestamp,
-    /// The same moment as `at`, on the monotonic clock.
+    /// The time of `at`, on the monotonic clock.
     finished_at: Instant,
     /// How long after `finished_at` the sample is served without a new read.
     fresh_for: Duration,

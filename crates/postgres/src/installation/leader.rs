@@ -14,7 +14,7 @@ use crate::error::{PRIVILEGE, hint_own_tables, protocol};
 /// An installation whose present or last leader has a built-in NATS server.
 #[derive(Clone, Debug, Deserialize)]
 pub struct BuiltIn {
-    /// Its `postgres.slot`, which also names its checkpoint (the relay's stored position).
+    /// The leader's `postgres.slot`, which also names its checkpoint (the relay's stored position).
     pub slot: String,
     /// The settings of that process, as JSON. Release 0.4.0 stores none.
     pub settings: Option<String>,

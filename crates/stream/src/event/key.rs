@@ -16,7 +16,7 @@ pub struct EventKey {
     /// Aggregate type and id, such as `order/42`. It is `/42` if the message does not state the type, and the subject
     /// if the message has no aggregate.
     pub full: Arc<str>,
-    /// The same key without the type, such as `/42`; `None` if the message states no type. Earlier events of the same
+    /// The full key without the type, such as `/42`; `None` if the message states no type. Earlier events of the same
     /// aggregate are stored under this key if the relay did not send the type yet.
     pub without_type: Option<Arc<str>>,
 }
