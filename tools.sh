@@ -9,7 +9,7 @@
 #   ./tools.sh --exact    the same, but it accepts no other versions
 #   ./tools.sh --exact 16 the same with PostgreSQL 14 to 16 instead of the oldest, or 17 to 19 instead of the newest
 #   ./tools.sh --matrix   one line with a pair for each supported version of each server
-#   ./tools.sh --nextest | --mutants | --mdbook | --shellcheck | --wrk | --debezium
+#   ./tools.sh --nextest | --mutants | --mdbook | --shellcheck | --wrk
 #                         only that tool, such as WALJET_NEXTEST
 #   ./tools.sh --debezium-server
 #                         WALJET_DEBEZIUM_SERVER (a download of 780 MB), and WALJET_JAVA, which can run it
@@ -112,7 +112,6 @@ case $* in
 --mdbook) required WALJET_MDBOOK get_mdbook ;;
 --shellcheck) required WALJET_SHELLCHECK get_shellcheck ;;
 --wrk) required WALJET_WRK get_wrk ;;
---debezium) required WALJET_DEBEZIUM get_debezium ;;
 --debezium-server)
     required WALJET_JAVA get_java
     required WALJET_DEBEZIUM_SERVER get_debezium_server

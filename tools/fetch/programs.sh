@@ -49,13 +49,6 @@ get_shellcheck() {
 # Each version has other warnings.
 is_pinned_shellcheck() { version "$1" | grep '^0\.11\.'; }
 
-# Prints the folder with the libraries of Debezium's engine.
-get_debezium() {
-    command -v javac >/dev/null || die "Debezium needs a JDK, version 17 or later (Debian: apt-get install default-jdk-headless)"
-    name=debezium-$(cksum <"$here/tools/debezium/pom.xml" | cut -d ' ' -f 1)
-    obtain "find_fetched maven/$name" "maven $name" || die "cannot fetch Debezium, which needs Maven (Debian: apt-get install maven)"
-}
-
 # Prints the directory with Debezium Server's runner and its lib directory.
 get_debezium_server() {
     name=debezium-server-3.6.0

@@ -136,15 +136,6 @@ from_cargo() {
         rm -rf "$folder/target"
 }
 
-# from_maven NAME-CHECKSUM: fetches the libraries of tools/NAME/pom.xml.
-from_maven() {
-    command -v mvn >/dev/null || return 1
-    say "fetching ${1%-*} with Maven into $folder"
-    mkdir "$folder" && cp "$here/tools/${1%-*}/pom.xml" "$folder" &&
-        mvn --batch-mode --quiet --strict-checksums --file "$folder/pom.xml" -DincludeScope=runtime \
-            -DoutputDirectory="$folder" dependency:copy-dependencies
-}
-
 # from_maven_archive NAME ARTIFACT SHA256: unpacks a tar.gz artifact, without its top-level directory.
 from_maven_archive() {
     command -v mvn >/dev/null || return 1

@@ -33,12 +33,12 @@ usage: ./bench --as-run [OPTION]...
                                                                                         0.5 ms to both
                                                                                         three replicas
 
-  --contestant PART  only such contestants: waljet, other build, WAL client, SQL polling, Debezium, PostgreSQL, JetStream
+  --contestant PART  only such contestants: waljet, other build, WAL client, SQL polling, PostgreSQL, JetStream
   --congestion NAME  TCP's congestion control; cubic
   --perf FOLDER      record each run with a backlog there, for `perf report`
 
 --workload, --setting and --contestant may be given several times. The delays are those of a round trip.
-It needs Linux, `unshare`, `ip`, `openssl`, and root or user namespaces. For WALJET_DEBEZIUM and WALJET_OTHER_BUILD, see ./bench --help";
+It needs Linux, `unshare`, `ip`, `openssl`, and root or user namespaces. For WALJET_OTHER_BUILD, see ./bench --help";
 
 /// Each takes a few seconds.
 const BACKLOGS: [Backlog; 4] =

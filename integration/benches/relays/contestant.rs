@@ -12,7 +12,7 @@ use waljet_testbed::{Durability, Pair, Program, ProgramOptions, Rig, RigOptions,
 
 use crate::connect::{AUTHORITY, nats_client, postgres_client, uses_tls};
 use crate::workload::Backlog;
-use crate::{debezium, jetstream, polling, straightforward};
+use crate::{jetstream, polling, straightforward};
 
 /// The publication that `waljet init` makes.
 pub(crate) const PUBLICATION: &str = "waljet";
@@ -93,8 +93,6 @@ pub(crate) enum Contestant {
     PollingWaljet,
     /// A loop over the table.
     Polling,
-    /// Debezium's engine, where its libraries are at hand.
-    Debezium,
     /// PostgreSQL's own client, which throws away what it gets: the database alone.
     Walsender,
     /// The relay's messages from memory: the broker alone, and so the limit of every relay.
@@ -125,7 +123,6 @@ impl Contestant {
                 Self::Straightforward,
                 Self::Polling,
             ])
-            .chain(debezium::libraries().map(|_| Self::Debezium))
     }
 
     /// Those on a shared stream, which take part only with a backlog.
@@ -191,7 +188,6 @@ impl Contestant {
             Self::Straightforward => "WAL client + publish",
             Self::PollingWaljet => "waljet (poll)",
             Self::Polling => "SQL polling",
-            Self::Debezium => "Debezium engine",
             Self::Walsender => "PostgreSQL alone",
             Self::JetStream => "JetStream alone",
         }
@@ -272,9 +268,6 @@ impl Contestant {
             client.batch_execute(&format!("SELECT pg_drop_replication_slot('{SLOT}')")).await?;
             client.batch_execute(polling::SCHEMA).await?;
         }
-        if self == Self::Debezium {
-            debezium::compile(&rig)?;
-        }
         Ok(rig)
     }
 
@@ -301,7 +294,6 @@ impl Contestant {
             | Self::PollingWaljet => rig.program_options(&["run"]),
             Self::Straightforward => own("straightforward", &[postgres, nats])?,
             Self::Polling => own("polling", &[postgres, nats])?,
-            Self::Debezium => debezium::options(rig, access, debezium::GENERAL)?,
             Self::Walsender => drain_walsender(rig, access).await?,
             Self::JetStream => {
                 let Backlog { events, payload, .. } = backlog.context("the broker alone has no steady load")?;

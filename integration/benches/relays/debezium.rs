@@ -1,101 +1,143 @@
-//! Debezium's engine: `Debezium.java`, compiled against the libraries that somebody has put at hand.
+//! Runs Debezium Server as it is shipped, with its outbox event router and its sink for NATS JetStream.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
-use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use waljet_testbed::{ProgramOptions, Rig, SLOT};
 
-use crate::contestant::{Access, PUBLICATION};
+use crate::contestant::PUBLICATION;
 
-/// Settings of the engine, as `KEY=VALUE`.
+/// Each item is either an option of the JVM, which begins with `-`, or a property without its `debezium.` prefix.
 pub(crate) type Settings = &'static [&'static str];
 
-/// For any workload. By default, the engine collects events for half a second. Batch and queue have four times their default sizes, and
-/// the limit in bytes keeps large payloads within the heap.
-pub(crate) const GENERAL: Settings =
-    &["poll.interval.ms=5", "max.batch.size=8192", "max.queue.size=32768", "max.queue.size.in.bytes=134217728"];
+/// The file in the rig's directory in which Debezium stores its offset.
+pub(crate) const OFFSET_FILE: &str = "offsets";
 
-/// Spares the engine the conversion of the columns that its messages do not have.
-const NEEDED_COLUMNS: &str = "column.include.list=public.outbox.(id|aggregate_type|aggregate_id|event_type|payload)";
+/// The server must not listen on a port, or contact anything but PostgreSQL and NATS.
+const QUARKUS: &str = "\
+quarkus.http.host-enabled=false
+quarkus.kubernetes-config.enabled=false
+quarkus.log.console.json=false
+";
 
-/// For a backlog of small events. A limit in bytes makes the engine calculate the size of each event. And it holds the lock of its queue
-/// during the last millisecond of each interval, so a short one slows its reader down.
-pub(crate) const THROUGHPUT: Settings =
-    &["poll.interval.ms=50", "max.batch.size=8192", "max.queue.size=32768", NEEDED_COLUMNS];
-
-/// The ways to a low latency: a batch that is full with its first event, the shortest interval, and the shortest one in which the engine
-/// releases that lock.
-pub(crate) const LATENCY: [Settings; 3] = [
-    &["max.batch.size=1", "poll.interval.ms=5", NEEDED_COLUMNS],
-    &["poll.interval.ms=1", NEEDED_COLUMNS],
-    &["poll.interval.ms=2", NEEDED_COLUMNS],
+/// The settings of every run. They give the smallest message that NATS can deduplicate: the payload as it is, and the id.
+const COMMON: Settings = &[
+    "sink.type=nats-jetstream",
+    "format.key=simplestring",
+    "format.value=simplestring",
+    "format.header.class=org.apache.kafka.connect.storage.SimpleHeaderConverter",
+    "source.connector.class=io.debezium.connector.postgresql.PostgresConnector",
+    "source.topic.prefix=bench",
+    "source.database.hostname=127.0.0.1",
+    "source.database.user=postgres",
+    "source.database.dbname=postgres",
+    "source.database.sslmode=disable",
+    "source.plugin.name=pgoutput",
+    "source.publication.autocreate.mode=disabled",
+    "source.snapshot.mode=no_data",
+    "source.tombstones.on.delete=false",
+    // These would add headers, and compute quantiles that nobody reads.
+    "source.extended.headers.enabled=false",
+    "source.statistics.metrics.enabled=false",
+    "transforms=outbox",
+    "transforms.outbox.type=io.debezium.transforms.outbox.EventRouter",
+    "transforms.outbox.table.field.event.key=aggregate_id",
+    // The router can put only one column into the subject.
+    "transforms.outbox.route.by.field=event_type",
+    "transforms.outbox.route.topic.replacement=outbox.order.$${routedByValue}",
+    "transforms.outbox.table.fields.additional.placement=id:header:Nats-Msg-Id",
 ];
 
-/// The file in the rig's folder in which [`RECOVERY`] stores the offset.
-pub(crate) const OFFSETS: &str = "offsets";
+/// Saves the conversion of the columns that the messages do not contain.
+const NEEDED_COLUMNS: &str = "source.column.include.list=public.outbox.(id|aggregate_id|event_type|payload)";
 
-/// For as few lost and repeated events as possible, without a person.
+/// For a backlog of small events. The batch and the queue have four times their default sizes. A shorter poll interval
+/// is slower, because the engine holds the lock of its queue during the last millisecond of each interval.
+pub(crate) const THROUGHPUT: Settings = &[
+    "-XX:+UseParallelGC",
+    "-Xmx1g",
+    "source.poll.interval.ms=50",
+    "source.max.batch.size=8192",
+    "source.max.queue.size=32768",
+    "sink.nats-jetstream.async.timeout.ms=60000",
+    NEEDED_COLUMNS,
+];
+
+/// Two ways to a low latency: a batch that is full with its first event, or the shortest poll interval.
+pub(crate) const LATENCY: [Settings; 2] = [
+    &["-Xmx1g", "source.max.batch.size=1", "source.poll.interval.ms=1", NEEDED_COLUMNS],
+    &["-Xmx1g", "source.poll.interval.ms=1", NEEDED_COLUMNS],
+];
+
+/// For as few lost and duplicated events as possible, without an operator.
 pub(crate) const RECOVERY: Settings = &[
-    "offset.storage=org.apache.kafka.connect.storage.FileOffsetBackingStore",
-    "offset.storage.file.filename=offsets",
+    // Java starts faster without its optimizing compiler, which this load does not need.
+    "-XX:TieredStopAtLevel=1",
+    "-Xmx512m",
     // Small batches, and an offset after each of them instead of once a minute.
-    "poll.interval.ms=20",
-    "offset.flush.interval.ms=0",
-    // If the slot is gone, it reads the table, in the order of insertion.
-    "snapshot.mode=when_needed",
-    "table.include.list=public.outbox",
-    "snapshot.select.statement.overrides=public.outbox",
-    "snapshot.select.statement.overrides.public.outbox=SELECT * FROM public.outbox ORDER BY seq",
-    "slot.failover=true",
+    "source.poll.interval.ms=20",
+    "source.offset.flush.interval.ms=0",
+    // If the slot is gone, Debezium reads the table in the order of insertion.
+    "source.snapshot.mode=when_needed",
+    "source.table.include.list=public.outbox",
+    "source.snapshot.select.statement.overrides=public.outbox",
+    "source.snapshot.select.statement.overrides.public.outbox=SELECT * FROM public.outbox ORDER BY seq",
+    "source.slot.failover=true",
     // The number of retries has no limit by default.
-    "retriable.restart.connector.wait.ms=1000",
+    "source.retriable.restart.connector.wait.ms=1000",
 ];
 
 /// In addition to [`RECOVERY`], for a fast takeover from a vanished machine. PostgreSQL frees the slot after the same
-/// time as for waljet, instead of a minute. The engine reports often enough for that, and keeps asking for the slot.
+/// time as for waljet, instead of a minute. Debezium reports often enough for that, and keeps asking for the slot.
 pub(crate) const TAKEOVER: Settings = &[
-    "driver.options=-c wal_sender_timeout=10s",
-    "status.update.interval.ms=1000",
-    "slot.retry.delay.ms=250",
-    "slot.max.retries=1000",
+    "source.driver.options=-c wal_sender_timeout=10s",
+    "source.status.update.interval.ms=1000",
+    "source.slot.retry.delay.ms=250",
+    "source.slot.max.retries=1000",
 ];
 
-/// Returns the folder with the libraries, if one is named.
-pub(crate) fn libraries() -> Option<PathBuf> {
-    std::env::var_os("WALJET_DEBEZIUM").map(PathBuf::from)
+/// Returns the directory of the unpacked server, if `./bench` or the user has named one.
+pub(crate) fn installation() -> Option<PathBuf> {
+    std::env::var_os("WALJET_DEBEZIUM_SERVER").map(PathBuf::from)
 }
 
-/// Returns all libraries as Java takes them.
-fn class_path() -> Result<PathBuf> {
-    Ok(libraries().context("WALJET_DEBEZIUM names no folder")?.join("*"))
-}
-
-/// Compiles the program into the rig's folder.
-pub(crate) fn compile(rig: &Rig) -> Result<()> {
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/relays/Debezium.java");
-    let folder = rig.program_options(&[]).dir;
-    let compiled = Command::new("javac")
-        .args(["-Xlint:all", "-Werror", "-cp"])
-        .arg(class_path()?)
-        .arg("-d")
-        .arg(folder)
-        .arg(source)
-        .output();
-    let compiled = compiled.context("run javac")?;
-    ensure!(compiled.status.success(), "javac failed:\n{}", String::from_utf8_lossy(&compiled.stderr));
-    Ok(())
-}
-
-/// Returns what starts it. The settings in `WALJET_DEBEZIUM_SETTINGS` override the given ones.
-pub(crate) fn options(rig: &Rig, access: &Access, settings: &[&str]) -> Result<ProgramOptions> {
+/// Writes the server's configuration into the rig's directory, and returns how to start the server there.
+///
+/// The settings in `WALJET_DEBEZIUM_SETTINGS` override the given ones.
+pub(crate) fn configure(rig: &Rig, postgres_port: u16, nats_url: &str, settings: &[&str]) -> Result<ProgramOptions> {
     let options = rig.program_options(&[]);
-    let path = std::env::join_paths([options.dir.clone(), class_path()?])?;
-    // Without a limit, the heap grows with the machine's memory.
-    let mut args = vec!["-Xmx512m".into(), "-cp".into(), path, "Debezium".into()];
-    args.extend([&access.postgres, &access.nats, SLOT, PUBLICATION].map(OsString::from));
+    let addresses = [
+        format!("sink.nats-jetstream.url={nats_url}"),
+        format!("source.database.port={postgres_port}"),
+        format!("source.slot.name={SLOT}"),
+        format!("source.publication.name={PUBLICATION}"),
+        format!("source.offset.storage.file.filename={OFFSET_FILE}"),
+    ];
     let overrides = std::env::var("WALJET_DEBEZIUM_SETTINGS").unwrap_or_default();
-    args.extend(settings.iter().copied().chain(overrides.split_whitespace()).map(OsString::from));
-    Ok(ProgramOptions { program: "java".into(), args, ..options })
+    // If a property occurs twice, its last value applies.
+    let all_settings = COMMON
+        .iter()
+        .chain(settings)
+        .copied()
+        .chain(addresses.iter().map(String::as_str))
+        .chain(overrides.split_whitespace());
+
+    let mut properties = QUARKUS.to_owned();
+    let mut args: Vec<OsString> = Vec::new();
+    for setting in all_settings {
+        if setting.starts_with('-') {
+            args.push(setting.into());
+        } else {
+            properties.extend(["debezium.", setting, "\n"]);
+        }
+    }
+    std::fs::create_dir_all(options.dir.join("config"))?;
+    std::fs::write(options.dir.join("config/application.properties"), properties)?;
+
+    let server = installation().context("WALJET_DEBEZIUM_SERVER is not set")?;
+    let class_path = std::env::join_paths([server.join("*"), server.join("lib/*")])?;
+    args.extend(["-cp".into(), class_path, "io.debezium.server.Main".into()]);
+    let java = std::env::var_os("WALJET_JAVA").unwrap_or_else(|| "java".into());
+    Ok(ProgramOptions { program: java.into(), args, ..options })
 }

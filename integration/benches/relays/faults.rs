@@ -1,4 +1,4 @@
-//! The same faults for waljet and Debezium's engine, with a count of what each fault does to the events.
+//! The same faults for waljet and Debezium Server, with a count of what each fault does to the events.
 //!
 //! Each trial has its own servers, and a service that commits and rolls back before, during and after the fault. Then the stream is
 //! compared with the outbox table, which keeps all rows.

@@ -50,7 +50,7 @@ use crate::report::Report;
 const USAGE: &str = "\
 usage: ./bench [OPTION]...
        ./bench --as-run [OPTION]...      with TLS, network delay and three replicas, on Linux; see --as-run --help
-       ./bench --debezium [OPTION]...    rate and latency beside Debezium, after a warm-up; see --debezium --help
+       ./bench --debezium [OPTION]...    rate and latency beside Debezium Server, after a warm-up; see --debezium --help
        ./bench --faults [OPTION]...      the same faults for waljet and Debezium; see --faults --help
        ./bench --consumers [OPTION]...   the crate waljet-consumer; see --consumers --help
        ./bench --webhooks [OPTION]...    waljet deliver; see --webhooks --help
@@ -69,8 +69,7 @@ usage: ./bench [OPTION]...
   --json FILE        write each run's figures there
   --plot FILE        write a picture (SVG) there
 
-WALJET_DEBEZIUM=FOLDER, with the libraries of Debezium's engine and Java, lets it take part
-WALJET_DEBEZIUM_SETTINGS='KEY=VALUE ...' overrides settings of that engine
+WALJET_DEBEZIUM_SETTINGS='source.KEY=VALUE -JAVA_OPTION ...' overrides settings of Debezium Server
 WALJET_OTHER_BUILD=PROGRAM, another build of waljet, lets that take part, to compare it with this one";
 
 /// What is to be measured.

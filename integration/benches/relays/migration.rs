@@ -11,7 +11,7 @@ use tokio_postgres::Client;
 use waljet_integration::{jetstream_at, settings};
 use waljet_testbed::{Nats, NatsOptions, Pair, Program, ProgramOptions, Rig, SLOT, STREAM, connect};
 
-use crate::contestant::{Access, Contestant};
+use crate::contestant::Contestant;
 use crate::meter::peak_memory;
 use crate::{debezium, is_asked, shrink};
 
@@ -21,7 +21,7 @@ usage: ./bench --migration [--shrink N] [--only PART]...
   --shrink N   divides the 5 million rows of the UPDATE
   --only PART  only cases with this in their names; may be given several times
 
-WALJET_OTHER_BUILD=PROGRAM lets another build take part, and WALJET_DEBEZIUM=FOLDER Debezium in the first case";
+WALJET_OTHER_BUILD=PROGRAM lets another build take part, and WALJET_DEBEZIUM_SERVER=DIRECTORY Debezium in the first case";
 
 const ROWS: u32 = 5_000_000;
 /// The time between two events of other sessions.
@@ -88,10 +88,12 @@ async fn measure(case: &str, rows: u32, event: Option<&str>) -> Result<f64> {
         let slot = match contestant {
             Contestant::DEFAULT => SLOT_OF_THIS_BUILD,
             Contestant::OtherWaljet("fast") => "other_build",
-            Contestant::Debezium if event.is_none() => SLOT,
             _ => continue,
         };
-        relays.push(Relay::start(contestant, slot, &rig).await?);
+        relays.push(Relay::waljet(contestant, slot, &rig).await?);
+    }
+    if event.is_none() && debezium::installation().is_some() {
+        relays.push(Relay::debezium(&rig).await?);
     }
     client.batch_execute(EVENT).await?;
     for relay in &mut relays {
@@ -149,23 +151,21 @@ struct Relay {
 }
 
 impl Relay {
-    async fn start(contestant: Contestant, slot: &'static str, rig: &Rig) -> Result<Self> {
-        let nats = Nats::start(NatsOptions::new(&Pair::newest()?)).await?;
-        let env = [("WALJET_POSTGRES__SLOT", slot), ("WALJET_NATS__URL", &nats.url()), ("WALJET_ADMIN__LISTEN", "off")];
-        let init = rig.waljet_with(&env, &["init"]).await?;
-        ensure!(init.status.success(), "{}", String::from_utf8_lossy(&init.stderr));
-        let program = if contestant == Contestant::Debezium {
-            debezium::compile(rig)?;
-            contestant.start_with(rig, &Access { nats: nats.url(), ..Access::direct(rig)? }, None).await?
-        } else {
-            Program::start(ProgramOptions {
-                program: contestant.rig_options(&Pair::newest()?)?.program,
-                env: env.map(|(name, value)| (name.into(), value.into())).into(),
-                log: rig.log_path().with_file_name(format!("{slot}.log")),
-                ..rig.program_options(&["run"])
-            })?
-        };
+    async fn waljet(contestant: Contestant, slot: &'static str, rig: &Rig) -> Result<Self> {
+        let nats = create_slot_and_stream(rig, slot).await?;
+        let program = Program::start(ProgramOptions {
+            program: contestant.rig_options(&Pair::newest()?)?.program,
+            env: variables(slot, &nats.url()).map(|(name, value)| (name.into(), value.into())).into(),
+            log: rig.log_path().with_file_name(format!("{slot}.log")),
+            ..rig.program_options(&["run"])
+        })?;
         Ok(Self { name: contestant.name(), slot, program, nats })
+    }
+
+    async fn debezium(rig: &Rig) -> Result<Self> {
+        let nats = create_slot_and_stream(rig, SLOT).await?;
+        let options = debezium::configure(rig, rig.postgres.port(), &nats.url(), debezium::THROUGHPUT)?;
+        Ok(Self { name: "Debezium Server", slot: SLOT, program: Program::start(options)?, nats })
     }
 
     /// Waits for this many events, and returns when the broker has stored each of them.
@@ -182,4 +182,17 @@ impl Relay {
         }
         Ok(times)
     }
+}
+
+/// Returns the variables that give a relay its own slot and NATS server.
+fn variables<'a>(slot: &'a str, nats_url: &'a str) -> [(&'static str, &'a str); 3] {
+    [("WALJET_POSTGRES__SLOT", slot), ("WALJET_NATS__URL", nats_url), ("WALJET_ADMIN__LISTEN", "off")]
+}
+
+/// Starts a NATS server for one relay, and runs `waljet init`.
+async fn create_slot_and_stream(rig: &Rig, slot: &str) -> Result<Nats> {
+    let nats = Nats::start(NatsOptions::new(&Pair::newest()?)).await?;
+    let init = rig.waljet_with(&variables(slot, &nats.url()), &["init"]).await?;
+    ensure!(init.status.success(), "{}", String::from_utf8_lossy(&init.stderr));
+    Ok(nats)
 }

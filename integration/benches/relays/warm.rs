@@ -1,4 +1,4 @@
-//! waljet beside Debezium's engine, both in processes that have run for a while. So no figure includes the start of Java, or the time in
+//! waljet beside Debezium Server, both in processes that have run for a while. So no figure includes the start of Java, or the time in
 //! which it first compiles its code.
 
 use std::time::{Duration, SystemTime};
@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail, ensure};
 use waljet_integration::{broker, until_true, walsender};
 use waljet_testbed::{Program, Rig, STREAM, connect};
 
-use crate::contestant::{Access, Contestant};
+use crate::contestant::Contestant;
 use crate::debezium::{self, Settings};
 use crate::meter::{Cpu, peak_memory};
 use crate::report::Spread;
@@ -23,7 +23,7 @@ usage: ./bench --debezium [OPTION]...
 
 /// Each backlog with its number of warm-up rounds. The same processes get both.
 const BACKLOGS: [(Backlog, usize); 2] =
-    [(Backlog { events: 200_000, ..DRAINS[0] }, 2), (Backlog { events: 80_000, ..DRAINS[1] }, 1)];
+    [(Backlog { events: 200_000, ..DRAINS[0] }, 3), (Backlog { events: 80_000, ..DRAINS[1] }, 1)];
 
 const LOAD: Steady = Steady { seconds: 5, ..STEADY[0] };
 
@@ -53,10 +53,9 @@ pub(crate) async fn run(mut args: impl Iterator<Item = String>) -> Result<()> {
     }
     if is_asked(&only, "latency") {
         println!("\nCommit to consumer: {}", LOAD.name);
-        // One after the other, because an engine with a short interval is busy even without events.
-        latencies(Relay::waljet().await?, rounds, by).await?;
+        // Only one Debezium runs at a time, because a short poll interval keeps it busy even without events.
         for settings in debezium::LATENCY {
-            latencies(Relay::debezium(settings).await?, rounds, by).await?;
+            latencies([Relay::waljet().await?, Relay::debezium(settings).await?], rounds, by).await?;
         }
     }
     Ok(())
@@ -80,9 +79,11 @@ async fn backlogs(rounds: usize, by: u32) -> Result<()> {
         for (relay, runs) in relays.iter().zip(&runs) {
             let Spread { median, least, most } = Spread::of(runs.iter().map(|run| run.rate));
             let cpu = Spread::of(runs.iter().map(|run| run.cpu_micros)).median;
+            let nats_cpu = Spread::of(runs.iter().map(|run| run.nats_cpu_micros)).median;
             let (name, memory) = (&relay.name, peak_memory(relay.program.pid())?);
             println!(
-                "{median:.0} events/s ({least:.0} to {most:.0}), {cpu:.1} µs of CPU each, {memory:.0} MiB: {name}"
+                "{median:.0} events/s ({least:.0} to {most:.0}), {cpu:.1} µs of CPU each and {nats_cpu:.1} µs in NATS, \
+                 {memory:.0} MiB: {name}"
             );
         }
         let ratios = runs[0].iter().zip(&runs[1]).map(|(waljet, debezium)| waljet.rate / debezium.rate);
@@ -91,20 +92,27 @@ async fn backlogs(rounds: usize, by: u32) -> Result<()> {
     Ok(())
 }
 
-async fn latencies(mut relay: Relay, rounds: usize, by: u32) -> Result<()> {
-    relay.drain(WARM_UP.shrunk(by)).await?;
-    let Relay { name, program, rig } = &relay;
-    let load = async || latency::load(rig, &rig.nats.url(), &LOAD, by).await.with_context(|| program.log());
-    load().await?;
-    let mut runs = Vec::new();
-    for _ in 0..rounds {
-        runs.push(load().await?);
+async fn latencies(mut relays: [Relay; 2], rounds: usize, by: u32) -> Result<()> {
+    let load = async |relay: &Relay| {
+        latency::load(&relay.rig, &relay.rig.nats.url(), &LOAD, by).await.with_context(|| relay.program.log())
+    };
+    for relay in &mut relays {
+        relay.drain(WARM_UP.shrunk(by)).await?;
+        load(relay).await?;
     }
-    let [p50, p99] = [0.5, 0.99].map(|share| {
-        let Spread { median, least, most } = Spread::of(runs.iter().map(|waits| waits.at(share)));
-        format!("{median:.2} ms ({least:.2} to {most:.2})")
-    });
-    println!("p50 {p50}, p99 {p99}, {:.0} MiB: {name}", peak_memory(program.pid())?);
+    let mut runs = [Vec::new(), Vec::new()];
+    for _ in 0..rounds {
+        for (relay, runs) in relays.iter().zip(&mut runs) {
+            runs.push(load(relay).await?);
+        }
+    }
+    for (relay, runs) in relays.iter().zip(&runs) {
+        let [p50, p99] = [0.5, 0.99].map(|share| {
+            let Spread { median, least, most } = Spread::of(runs.iter().map(|waits| waits.at(share)));
+            format!("{median:.2} ms ({least:.2} to {most:.2})")
+        });
+        println!("p50 {p50}, p99 {p99}, {:.0} MiB: {}", peak_memory(relay.program.pid())?, relay.name);
+    }
     Ok(())
 }
 
@@ -120,6 +128,8 @@ struct Run {
     rate: f64,
     /// The contestant's CPU time for an event.
     cpu_micros: f64,
+    /// The NATS server's CPU time for an event.
+    nats_cpu_micros: f64,
 }
 
 impl Relay {
@@ -130,9 +140,9 @@ impl Relay {
     }
 
     async fn debezium(settings: Settings) -> Result<Self> {
-        let rig = Contestant::Debezium.rig().await?;
-        let program = Program::start(debezium::options(&rig, &Access::direct(&rig)?, settings)?)?;
-        Ok(Self { name: format!("Debezium with {}", settings.join(" ")), program, rig })
+        let rig = Contestant::DEFAULT.rig().await?;
+        let program = Program::start(debezium::configure(&rig, rig.postgres.port(), &rig.nats.url(), settings)?)?;
+        Ok(Self { name: format!("Debezium Server with {}", settings.join(" ")), program, rig })
     }
 
     /// Writes a backlog while PostgreSQL's walsender is frozen, and measures from its thaw to the last stored event.
@@ -152,7 +162,8 @@ impl Relay {
         backlog.write(&client).await?;
         // The backlog's commits do not wait for the disk. This one flushes all of them.
         client.batch_execute("SET synchronous_commit = on; CREATE TABLE flushed (); DROP TABLE flushed").await?;
-        let (before, began) = (Cpu::of(program.pid())?, SystemTime::now());
+        let nats_pid = rig.nats.pid().context("NATS is not running")?;
+        let (before, nats_before, began) = (Cpu::of(program.pid())?, Cpu::of(nats_pid)?, SystemTime::now());
         rig.postgres.thaw_backend(sender).await?;
 
         while stream.info().await?.state.messages < all {
@@ -164,7 +175,11 @@ impl Relay {
             eprintln!("{name} has reconnected, which is part of this round's time");
         }
         let took = SystemTime::from(stream.cached_info().state.last_timestamp).duration_since(began)?;
-        let (events, cpu) = (f64::from(backlog.events), Cpu::of(program.pid())?.since(before));
-        Ok(Run { rate: events / took.as_secs_f64(), cpu_micros: cpu.total() * 1e6 / events })
+        let events = f64::from(backlog.events);
+        Ok(Run {
+            rate: events / took.as_secs_f64(),
+            cpu_micros: Cpu::of(program.pid())?.since(before).total() * 1e6 / events,
+            nats_cpu_micros: Cpu::of(nats_pid)?.since(nats_before).total() * 1e6 / events,
+        })
     }
 }

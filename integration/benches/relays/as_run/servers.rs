@@ -7,7 +7,6 @@ use waljet_testbed::{Authority, Nats, NatsCluster, NatsOptions, Pair, Rig, SLOT,
 
 use super::setting::{Distance, SUBNET, Setting, Tls};
 use crate::contestant::{Access, Contestant};
-use crate::debezium;
 use crate::workload::Backlog;
 
 /// The slot that stays before the backlog.
@@ -83,9 +82,6 @@ impl<'a> Servers<'a> {
         for contestant in all {
             if Self::of(&started, *contestant).is_err() {
                 started.push(Self::start(site, owner(*contestant), backlog).await?);
-            }
-            if *contestant == Contestant::Debezium {
-                debezium::compile(&Self::of(&started, *contestant)?.rig)?;
             }
         }
         Ok(started)

@@ -7,7 +7,6 @@ use async_nats::jetstream::stream::LastRawMessageErrorKind;
 use waljet_integration::{broker, repair, run_cli, until_true};
 use waljet_testbed::{Comparison, Postgres, Program, Proxy, Rig, STREAM, Workload, WorkloadOptions, connect};
 
-use crate::contestant::Access;
 use crate::debezium;
 
 /// The service's transactions in a second. They have four events on average.
@@ -31,7 +30,7 @@ pub(super) enum Relay {
 pub(super) const RELAYS: [(&str, Relay); 3] = [
     ("waljet with defaults", Relay::Waljet),
     ("waljet with catch-up", Relay::WaljetWithCatchUp),
-    ("Debezium engine", Relay::Debezium),
+    ("Debezium Server", Relay::Debezium),
 ];
 
 pub(super) struct Trial {
@@ -67,12 +66,7 @@ impl Trial {
         ensure!(init.code == 0, "waljet init failed:\n{}", init.err);
 
         let options = if relay == Relay::Debezium {
-            debezium::compile(&rig)?;
-            let access = Access { postgres, nats, ..Access::direct(&rig)? };
-            let mut options = debezium::options(&rig, &access, &[debezium::RECOVERY, tuning].concat())?;
-            // Java starts faster without its optimizing compiler, which this load does not need.
-            options.args.insert(0, "-XX:TieredStopAtLevel=1".into());
-            options
+            debezium::configure(&rig, to_postgres.port(), &nats, &[debezium::RECOVERY, tuning].concat())?
         } else {
             rig.program_options(&["run"])
         };
@@ -119,7 +113,7 @@ impl Trial {
         let (began, exits) = (Instant::now(), self.exits);
         while self.exits - exits < MOST_EXITS && began.elapsed() < RECOVERY_TIMEOUT {
             self.supervise().await?;
-            match stream.get_last_raw_message_by_subject(&format!("outbox.mark.{mark}")).await {
+            match stream.get_last_raw_message_by_subject(&format!("outbox.*.{mark}")).await {
                 Ok(_) => return Ok(true),
                 Err(error) if error.kind() == LastRawMessageErrorKind::NoMessageFound => {}
                 Err(error) => return Err(error.into()),
@@ -136,7 +130,7 @@ impl Trial {
     pub(super) async fn repair(&mut self) -> Result<&'static str> {
         self.program.kill()?;
         let action = if self.relay == Relay::Debezium {
-            std::fs::remove_file(self.rig.program_options(&[]).dir.join(debezium::OFFSETS))?;
+            std::fs::remove_file(self.rig.program_options(&[]).dir.join(debezium::OFFSET_FILE))?;
             "a new snapshot"
         } else {
             repair(&self.rig, &[]).await?;
