@@ -13,7 +13,14 @@ from .process import environment
 from .programs import CLIENTS
 
 # Format 12 is no release, but a state between 0.4.0 and 0.5.0 from which an upgrade has to work, too.
-COMMITS = {"0.2.0": "0e46b62", "0.3.0": "5d47763a", "0.4.0": "0621d164", "format12": "a11812f7", "0.5.0": "a6caf2dd"}
+COMMITS = {
+    "0.2.0": "0e46b62",
+    "0.3.0": "5d47763a",
+    "0.4.0": "0621d164",
+    "format12": "a11812f7",
+    "0.5.0": "a6caf2dd",
+    "0.6.0": "ba6f6ebd",
+}
 
 
 @dataclass(frozen=True)
