@@ -1,14 +1,14 @@
-//! Records what a program offers and stores as `integration/tests/fixtures/format14`. Only release 0.6.0 may be recorded:
+//! Records what a program offers and stores as `integration/tests/fixtures/format15`. Only release 0.7.0 may be recorded:
 //!
 //! ```sh
-//! git worktree add ../format14 v0.6.0
-//! (cd ../format14 && cargo build --package waljet --bin waljet)
+//! git worktree add ../format15 v0.7.0
+//! (cd ../format15 && cargo build --package waljet --bin waljet)
 //! export $(./tools.sh --pairs) RUST_BACKTRACE=0    # or a dead letter has the paths of your machine
-//! WALJET_PROGRAM=$(realpath ../format14/target/debug/waljet) cargo run --package waljet-integration --example record_format words
+//! WALJET_PROGRAM=$(realpath ../format15/target/debug/waljet) cargo run --package waljet-integration --example record_format words
 //! ```
 //!
 //! Arguments choose parts: `words`, `answers`, `relay`, `shop-answers`, `shop`, `built-in`, `new-outbox`, `expired`,
-//! `jobs`, `repaired`, `takeover`. A release gets all of them.
+//! `jobs`, `repaired`, `takeover`, `durable-consumer`, `shared-stream`. A release gets all of them.
 //!
 //! The configurations and the events are not recorded: they are what the program is given. The libraries have
 //! `clients/conformance/public_names.py`.
@@ -36,7 +36,7 @@ use waljet_testbed::{Pair, Rig, SLOT, connect, wait_for};
 const RECORDING: &str = "recording";
 
 /// What is recorded.
-const FORMAT: Format = Format::Fourteen;
+const FORMAT: Format = Format::Fifteen;
 
 #[tokio::main]
 async fn main() -> Result<()> {
@@ -80,6 +80,18 @@ async fn main() -> Result<()> {
         let shop = Shop::new(&mut rig, FORMAT).await?;
         shop.make_history_of_takeover(&rig).await?;
         write_both_servers(&rig, &shop, "takeover").await?;
+    }
+    if wanted("durable-consumer") {
+        let mut rig = oldest().await?;
+        let shop = Shop::new(&mut rig, FORMAT).await?;
+        Box::pin(shop.make_history_of_durable_consumer(&mut rig)).await?;
+        write_both_servers(&rig, &shop, "durable-consumer").await?;
+    }
+    if wanted("shared-stream") {
+        let mut rig = oldest().await?;
+        let shop = Shop::new(&mut rig, FORMAT).await?;
+        Box::pin(shop.make_history_of_shared_stream(&mut rig)).await?;
+        write_both_servers(&rig, &shop, "shared-stream").await?;
     }
     Ok(())
 }

@@ -14,6 +14,7 @@ mod messages;
 mod servers;
 mod shop;
 mod shop_answers;
+mod subscribers;
 
 use std::path::PathBuf;
 
@@ -60,11 +61,14 @@ pub enum Format {
     Thirteen,
     /// Release 0.6.0: also the rows that an earlier relay has sent, and the mark of a new outbox as a row.
     Fourteen,
+    /// Release 0.7.0: also durable consumers, a journal without stream sequences, and the columns of templates.
+    Fifteen,
 }
 
 impl Format {
     /// Those whose commands, configurations and answers are recorded, too.
-    pub const ALL: [Self; 6] = [Self::One, Self::Two, Self::Eight, Self::Twelve, Self::Thirteen, Self::Fourteen];
+    pub const ALL: [Self; 7] =
+        [Self::One, Self::Two, Self::Eight, Self::Twelve, Self::Thirteen, Self::Fourteen, Self::Fifteen];
 
     /// Returns the path of a file of the recording.
     #[must_use]
@@ -81,6 +85,7 @@ impl Format {
             Self::Twelve => "format12",
             Self::Thirteen => "format13",
             Self::Fourteen => "format14",
+            Self::Fifteen => "format15",
         };
         PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(folder).join(name)
     }
@@ -97,7 +102,7 @@ impl Format {
         match self {
             Self::One => &["credentials", "files", "nkey", "nkey-files", "parts", "password-file", "token"],
             Self::Two | Self::Eight => &["files", "parts"],
-            Self::Twelve | Self::Thirteen | Self::Fourteen => &["parts"],
+            Self::Twelve | Self::Thirteen | Self::Fourteen | Self::Fifteen => &["parts"],
             Self::Four | Self::Six | Self::Nine | Self::Ten | Self::Eleven => &[],
         }
     }

@@ -104,6 +104,11 @@ config detect --table public.missing --json
 dead-letters discard --all --only-dead --reason test --consumer billing
 schema --since 0.6.0";
 
+/// The same for the commands that came after format 14.
+const COMMANDS_OF_FORMAT_15: &str = "\
+replay --from-lsn 0/0 --keep-ids --json
+schema --since 0.7.0";
+
 /// The routes of every process.
 const ROUTES: [&str; 6] =
     ["GET /", "GET /livez", "GET /readyz", "GET /readyz?standby=ok", "GET /status", "GET /metrics"];
@@ -172,7 +177,8 @@ pub async fn shop_answers(mut rig: Rig, format: Format) -> Result<Members> {
     routes(&mut found, format, "relay", rig.admin_port(), metric).await?;
     routes(&mut found, format, "deliverer", shop.admin.port(), "target=\"acme\"").await?;
     if has_workers {
-        routes(&mut found, format, "dispatcher", shop.dispatcher_admin.port(), "consumer=\"billing\"").await?;
+        // The dispatcher reports the paused type only after it has noticed the pause.
+        routes(&mut found, format, "dispatcher", shop.dispatcher_admin.port(), "waljet_dispatch_paused_type{").await?;
     }
 
     let request = shop.requests().into_iter().next().context("no request has arrived")?;
@@ -187,6 +193,7 @@ pub async fn shop_answers(mut rig: Rig, format: Format) -> Result<Members> {
     let letter: String = shop.client.query_one(dead, &[]).await?.try_get(0)?;
     let mut script = Script { rig, found };
     let commands = [
+        (Format::Fifteen, COMMANDS_OF_FORMAT_15),
         (Format::Fourteen, COMMANDS_OF_FORMAT_14),
         (Format::Thirteen, COMMANDS_OF_FORMAT_13),
         (Format::Twelve, COMMANDS_OF_FORMAT_12),

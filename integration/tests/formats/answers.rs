@@ -52,9 +52,9 @@ async fn polling_consumers_and_webhooks_keep_their_answers_metrics_tables_and_re
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn workers_timers_and_sql_keep_the_interface_of_formats_8_to_14() -> Result<()> {
-    let found = Box::pin(shop_answers(newest().await?, Format::Fourteen)).await?;
-    for format in [Format::Eight, Format::Twelve, Format::Thirteen, Format::Fourteen] {
+async fn workers_timers_and_sql_keep_the_interface_of_formats_8_to_15() -> Result<()> {
+    let found = Box::pin(shop_answers(newest().await?, Format::Fifteen)).await?;
+    for format in [Format::Eight, Format::Twelve, Format::Thirteen, Format::Fourteen, Format::Fifteen] {
         complete(&lacking(&format.recorded("shop/answers.txt")?, &found))?;
     }
     Ok(())

@@ -1,5 +1,5 @@
-//! What commits 7dbd240 (format 1), 1b60e6f (format 2), 0621d164 (format 8), a11812f7 (format 12), release 0.5.0
-//! (format 13) and release 0.6.0 (format 14) offered and stored works with the program of today.
+//! What commits 7dbd240 (format 1), 1b60e6f (format 2), 0621d164 (format 8), a11812f7 (format 12) and releases 0.5.0
+//! to 0.7.0 (formats 13 to 15) offered and stored works with the program of today.
 //!
 //! The folders in `fixtures` hold it, as the example `record_format` recorded it with programs of those
 //! commits. A line there is never changed to suit a newer program. `fixtures/format4` and `fixtures/format6` have what

@@ -1,4 +1,4 @@
-//! A polling relay, a consumer and a deliverer continue from what those of formats 2, 4, 6 and 8 to 14 left.
+//! A polling relay, a consumer and a deliverer continue from what those of formats 2, 4, 6 and 8 to 15 left.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -156,6 +156,11 @@ async fn serve_refills_a_lost_stream_from_the_journal_of_format_14() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn serve_refills_a_lost_stream_from_the_journal_of_format_15() -> Result<()> {
+    Box::pin(continues(newest().await?, Format::Fifteen, Start::ServeWithoutStream)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn serve_continues_the_backfills_and_the_attempts_of_format_12() -> Result<()> {
     Box::pin(continues_with_built_in_nats(Format::Twelve)).await
 }
@@ -266,5 +271,15 @@ mod long {
     #[tokio::test(flavor = "multi_thread")]
     async fn serve_continues_the_backfills_and_the_attempts_of_format_14() -> Result<()> {
         Box::pin(continues_with_built_in_nats(Format::Fourteen)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn all_parts_continue_from_format_15_without_init() -> Result<()> {
+        Box::pin(continues(oldest().await?, Format::Fifteen, Start::WithoutInit)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn serve_continues_the_backfills_and_the_attempts_of_format_15() -> Result<()> {
+        Box::pin(continues_with_built_in_nats(Format::Fifteen)).await
     }
 }

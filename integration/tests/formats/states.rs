@@ -1,9 +1,9 @@
-//! The states that formats 13 and 14 have added keep their meaning.
+//! The states that formats 13 to 15 have added keep their meaning.
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
+use serde_json::{Value, json};
 use waljet_integration::formats::{Format, Shop, has_all, succeeds};
-use waljet_integration::{LIMIT, newest, stored};
+use waljet_integration::{LIMIT, broker, newest, stored};
 use waljet_testbed::{Program, STREAM, stored_ids};
 
 use super::shop::texts;
@@ -123,10 +123,9 @@ async fn a_worker_gets_the_passed_shelved_and_cancelled_events_of_format_13_once
     Box::pin(finishes_the_jobs(Format::Thirteen)).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_rows_that_format_14_has_left_to_a_poller_are_never_published() -> Result<()> {
+async fn leaves_out_the_rows_of_a_poller(format: Format) -> Result<()> {
     let mut rig = newest().await?;
-    let shop = Shop::new(&mut rig, Format::Fourteen).await?;
+    let shop = Shop::new(&mut rig, format).await?;
     shop.restore_both_servers(&rig, "takeover").await?;
     succeeds(&rig, "verify").await?;
     shop.commit("new").await?;
@@ -136,6 +135,47 @@ async fn the_rows_that_format_14_has_left_to_a_poller_are_never_published() -> R
     succeeds(&rig, "repair --yes").await?;
     let expected = texts(&shop, "SELECT id::text FROM outbox WHERE aggregate_id <> 'sent' ORDER BY seq").await?;
     assert_eq!(stored_ids(&rig.nats.url(), STREAM).await?, expected);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_rows_that_format_14_has_left_to_a_poller_are_never_published() -> Result<()> {
+    Box::pin(leaves_out_the_rows_of_a_poller(Format::Fourteen)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repair_restores_the_durable_consumer_that_format_15_has_recorded() -> Result<()> {
+    let mut rig = newest().await?;
+    let shop = Shop::new(&mut rig, Format::Fifteen).await?;
+    shop.restore_both_servers(&rig, "durable-consumer").await?;
+    let jetstream = broker(&rig).await?;
+    jetstream.delete_stream(STREAM).await?;
+    succeeds(&rig, "repair --yes").await?;
+    let audit = jetstream.get_stream(STREAM).await?.consumer_info("audit").await?;
+    assert_eq!((audit.config.max_waiting, audit.num_pending), (7, 2));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_journal_and_the_dead_letter_of_a_shared_stream_of_format_15_are_published_again() -> Result<()> {
+    let mut rig = newest().await?;
+    let shop = Shop::new(&mut rig, Format::Fifteen).await?;
+    Shop::use_shared_stream(&mut rig)?;
+    shop.restore_both_servers(&rig, "shared-stream").await?;
+    let jetstream = broker(&rig).await?;
+    jetstream.delete_stream(STREAM).await?;
+    succeeds(&rig, "repair --yes").await?;
+    let ids = texts(&shop, "SELECT id::text FROM outbox ORDER BY seq").await?;
+    assert_eq!(stored_ids(&rig.nats.url(), STREAM).await?, ids[..3]);
+
+    // Without its row, the template's columns can only come from the dead letter.
+    shop.client.batch_execute("DELETE FROM outbox WHERE aggregate_id = 'bad'").await?;
+    rig.start_relay()?;
+    rig.ready().await?;
+    succeeds(&rig, "dead-letters edit 1 --set event_type=changed --reason test").await?;
+    succeeds(&rig, "dead-letters retry 1 --wait 60s --reason test").await?;
+    let message = jetstream.get_stream(STREAM).await?.get_raw_message(4).await?;
+    assert_eq!(serde_json::from_slice::<Value>(&message.payload)?, json!({ "order": "bad", "row": 4 }));
     Ok(())
 }
 
@@ -155,5 +195,30 @@ mod long {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_worker_gets_the_passed_shelved_and_cancelled_events_of_format_14_once() -> Result<()> {
         Box::pin(finishes_the_jobs(Format::Fourteen)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_first_start_follows_the_mark_of_format_15() -> Result<()> {
+        Box::pin(starts_with_a_new_outbox(Format::Fifteen)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn serve_keeps_the_copies_and_unsent_rows_and_ends_the_walk_of_format_15() -> Result<()> {
+        Box::pin(continues_after_expiry(Format::Fifteen)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn webhooks_continue_after_a_repair_of_format_15() -> Result<()> {
+        Box::pin(continues_after_a_repair(Format::Fifteen)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_worker_gets_the_passed_shelved_and_cancelled_events_of_format_15_once() -> Result<()> {
+        Box::pin(finishes_the_jobs(Format::Fifteen)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_rows_that_format_15_has_left_to_a_poller_are_never_published() -> Result<()> {
+        Box::pin(leaves_out_the_rows_of_a_poller(Format::Fifteen)).await
     }
 }

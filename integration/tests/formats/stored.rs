@@ -136,4 +136,12 @@ mod long {
         }
         Ok(())
     }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_relay_continues_from_what_format_15_left_in_each_store() -> Result<()> {
+        for store in STORES {
+            continues(newest().await?, Format::Fifteen, store).await?;
+        }
+        Ok(())
+    }
 }
