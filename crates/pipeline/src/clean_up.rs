@@ -98,9 +98,11 @@ pub fn check_history(checkpoint: &Checkpoint, server: ServerHistory) -> Result<(
         slot <= checkpoint.confirmed.lsn && checkpoint.last_commit.is_none_or(|last| last.is_verified_by(slot))
     };
     if !server.is_read && !server.slot.is_some_and(matches_checkpoint) {
-        let what = "cannot clean up the outbox, because the slot is not at the stored checkpoint: the database may \
-                    have been restored, or replay.window holds it back";
-        return Err(Fault::new(RETENTION, what).hint("start the relay, and repeat this while the relay runs"));
+        let what = "cannot clean up the outbox: no relay is reading the slot, and the slot is not at the stored \
+                    checkpoint, so the database may have been restored from a backup";
+        let hint = "start the relay, which checks for a restore, and repeat this command while the relay runs; if \
+                    replay.window is set, this error is expected without a relay, because the slot stays behind";
+        return Err(Fault::new(RETENTION, what).hint(hint));
     }
     if checkpoint.visible.as_ref().is_some_and(|visible| visible.after < server.timeline_start) {
         let what = "cannot clean up the outbox: the snapshot of the stored checkpoint may be from before the last \

@@ -67,9 +67,17 @@ impl<C: Checkpoints> CheckpointWriter<C> {
         progress: watch::Receiver<SinkProgress>,
     ) -> Self {
         status_tracker.checkpoint_store(store.name());
-        let (interval, clock, released) = (options.checkpoint_interval, options.clock, watch::Sender::new(None));
-        let (state, changed) = (Mutex::new(State::new()), Notify::new());
-        Self { store, recorder: OnceLock::new(), interval, clock, status_tracker, progress, released, state, changed }
+        Self {
+            store,
+            recorder: OnceLock::new(),
+            interval: options.checkpoint_interval,
+            clock: options.clock,
+            status_tracker,
+            progress,
+            released: watch::Sender::new(None),
+            state: Mutex::new(State::new()),
+            changed: Notify::new(),
+        }
     }
 
     /// Saves new positions, at most once per interval. Returns only if another relay has recorded a gap in the store.
@@ -168,9 +176,10 @@ impl<C: Checkpoints> CheckpointWriter<C> {
         let went_back = fault.code == DATABASE_CHANGED;
         let present = if went_back { self.store.load().await.ok().flatten() } else { None };
         let known = || if went_back { self.lock().saved().cloned() } else { self.lock().latest() };
-        let Some(checkpoint) = present.or_else(known).filter(|known| !needs_no_record && known.gap.is_none()) else {
+        let Some(checkpoint) = present.or_else(known) else { return };
+        if needs_no_record || checkpoint.gap.is_some() {
             return;
-        };
+        }
         let checkpoint = Checkpoint { gap: Some(gap_text::of(&fault.summary(), fault.code)), ..checkpoint };
         match with_save_timeout(self.store.save(&checkpoint, Replace::Earlier)).await {
             Ok(()) => self.lock().gap = GapState::Stored,
@@ -273,8 +282,11 @@ impl<C: Checkpoints> CheckpointWriter<C> {
     async fn save(&self, progress: &SinkProgress) -> Result<(), Fault> {
         let Some((mut next, replace)) = self.lock().next(progress, (self.clock)()) else { return Ok(()) };
         // A checkpoint that is restored together with the database needs no last commit to detect a restore.
-        next.last_commit.take_if(|_| self.store.in_database());
-        let (lsn, is_first) = (next.confirmed.lsn, self.lock().saved().is_none());
+        if self.store.in_database() {
+            next.last_commit = None;
+        }
+        let lsn = next.confirmed.lsn;
+        let is_first = self.lock().saved().is_none();
         // Flush the journal first. Once the checkpoint is saved, the source does not resend these events, and only the
         // journal could restore their order.
         if let (Some(recorder), Some(stream)) = (self.recorder.get(), &progress.stream) {

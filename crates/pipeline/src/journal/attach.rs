@@ -66,7 +66,11 @@ impl Recorder {
             let holes = find_holes(journal, stream, now).await?;
             Ok(holes.map(|holes| holes.as_lost_end(tail).unwrap_or_else(|| holes.into_fault())))
         };
-        find_loss.await.or_else(|fault| self.continue_without_journal(fault).map(|()| None))?.map_or(Ok(()), Err)
+        match find_loss.await {
+            Ok(None) => Ok(()),
+            Ok(Some(loss)) => Err(loss),
+            Err(fault) => self.continue_without_journal(fault),
+        }
     }
 
     /// Like [`attach_to`](Self::attach_to), for a caller that has not opened the stream.
@@ -93,6 +97,7 @@ impl Recorder {
             let was_record_only = stored.as_ref().is_some_and(|head| head.is_record_only);
             let has_lanes = opening.has_lanes.unwrap_or(was_record_only);
             let mut notes = Notes { has_lanes, is_stream_unsuitable: state.unsuitable.is_some(), ..Notes::default() };
+            // `up_to` is the sequence after which the recorder begins to write new pages.
             let (head, up_to) = if has_lanes || notes.is_stream_unsuitable {
                 notes.status = JournalStatus::RecordOnly;
                 let had_journal = stored.is_some();
@@ -100,10 +105,11 @@ impl Recorder {
                 // are far ahead of the new stream's sequences, so they would never expire.
                 let can_rebuild = mismatch == Mismatch::IsGap && !notes.is_stream_unsuitable;
                 let stored = stored.filter(|head| !can_rebuild || head.end <= state.last + MAX_LEAD);
-                self.attach_record((stored, had_journal), &state, opening, &mut notes.record).await?
+                self.attach_record(stored, had_journal, &state, opening, &mut notes.record).await?
             } else {
                 let head = self.continue_or_begin(stored, &state, opening, mismatch).await?;
-                (notes.status, notes.planned_to) = (JournalStatus::On, head.reach());
+                notes.status = JournalStatus::On;
+                notes.planned_to = head.reach();
                 // The messages after the journal's end are normally read back before the next checkpoint. Leave them to
                 // the background upkeep if they are so many that the checkpoint would be delayed, or if this journal
                 // replaces a record-only one, since no checkpoint may be due for a long time.
@@ -112,7 +118,7 @@ impl Recorder {
                 (head, up_to)
             };
             // The current id settings apply from the next new event on.
-            let next = if notes.status == JournalStatus::On { state.last } else { up_to } + 1;
+            let next = if notes.status == JournalStatus::On { state.last + 1 } else { up_to + 1 };
             if let Some(rules) = self.id_rule.as_ref().and_then(|rule| rule.added_to(&head.id_rules, next)) {
                 self.journal.change(JournalChange::IdRules(rules)).await?;
             }
@@ -123,27 +129,24 @@ impl Recorder {
         };
         let attached = attach.await;
         drop(written);
-        match attached {
-            // The kind of journal has changed. Each kind compares the stream in its own way, so discard the last
-            // result.
-            Ok(previous_status)
-                if previous_status != self.status()
-                    && [previous_status, self.status()].contains(&JournalStatus::RecordOnly) =>
-            {
-                *self.compared.lock().await = None;
-                self.holes.send_replace(None);
-                Ok(())
-            }
-            Ok(_) => Ok(()),
-            Err(fault) => self.continue_without_journal(fault),
+        let previous_status = match attached {
+            Ok(previous_status) => previous_status,
+            Err(fault) => return self.continue_without_journal(fault),
+        };
+        // Each kind of journal compares the stream in its own way, so discard the last result if the kind has changed.
+        if previous_status != self.status() && [previous_status, self.status()].contains(&JournalStatus::RecordOnly) {
+            *self.compared.lock().await = None;
+            self.holes.send_replace(None);
         }
+        Ok(())
     }
 
     /// Attaches a record-only journal: continues the `stored` one if possible, or else begins a new one. Returns its
     /// head, and the number after which new pages begin.
     async fn attach_record(
         &self,
-        (stored, had_journal): (Option<Head>, bool),
+        stored: Option<Head>,
+        had_journal: bool,
         state: &StreamState,
         opening: Opening<'_>,
         pending: &mut PendingRecord,
@@ -162,7 +165,7 @@ impl Recorder {
         let up_to = known.map_or(state.last, |known| known.last_sequence.min(state.last));
         let floor = if state.unsuitable.is_some() { up_to + 1 } else { state.first };
         let head = Head { floor, is_record_only: true, ..Head::default() };
-        let head = self.begin(head, state, (had_journal, opening.is_takeover)).await?;
+        let head = self.begin(head, state, had_journal, opening.is_takeover).await?;
         let up_to = up_to.max(head.end);
         Ok((head, up_to))
     }
@@ -196,7 +199,7 @@ impl Recorder {
                 return Ok(head);
             }
         }
-        self.begin(Head { floor: state.first, ..Head::default() }, state, (had_journal, opening.is_takeover)).await
+        self.begin(Head { floor: state.first, ..Head::default() }, state, had_journal, opening.is_takeover).await
     }
 
     /// Replaces the journal with an empty one of this floor and kind. If the relay takes over another publisher's
@@ -205,7 +208,8 @@ impl Recorder {
         &self,
         head: Head,
         state: &StreamState,
-        (had_journal, is_takeover): (bool, bool),
+        had_journal: bool,
+        is_takeover: bool,
     ) -> Result<Head, Fault> {
         let mut history = state.history.clone();
         // The stream is marked as the successor of a lost one, in preparation for a refill. Remove that mark: a new

@@ -56,14 +56,19 @@ impl Holes {
         let (stream, is_in_shared_stream) = (state.name.clone(), state.is_shared);
         let hint = if is_in_shared_stream {
             hint!(
-                "run {} to see whether it can publish them again; otherwise publish copies with {} if consumers need \
-                 them, and continue with {}",
+                "run {} to see whether waljet can restore the events; if it cannot and consumers need them, publish \
+                 copies with {}; then continue with {}",
                 command("repair"),
                 command("replay --since TIME --yes"),
                 AcceptGap
             )
         } else {
-            hint!("{}; but if the events were removed on purpose, run: {}", how_to_replace(), AcceptGap)
+            hint!(
+                "if NATS has lost the events, {}; to continue without them instead, because nobody needs them or they \
+                 were removed on purpose, run: {}",
+                how_to_replace(),
+                AcceptGap
+            )
         };
         let (events, sequences) = (sequences::count(ranges), ranges.to_vec());
         Some(Self { stream, events, first_sequence, last_sequence, hint, is_in_shared_stream, sequences })
@@ -92,7 +97,8 @@ impl Holes {
     /// give their events second sequences.
     #[must_use]
     pub fn into_fault_of_catch_up(self) -> Fault {
-        if self.is_in_shared_stream { self } else { Self { hint: how_to_replace(), ..self } }.into_fault()
+        let holes = if self.is_in_shared_stream { self } else { Self { hint: how_to_replace(), ..self } };
+        holes.into_fault()
     }
 
     /// Returns whether a source that resumes at `from` will resend one of the missing events. Only the page of the last
@@ -120,8 +126,8 @@ impl Holes {
 
 fn how_to_replace() -> Hint {
     hint!(
-        "replace the stream, which loses its durable consumers and all messages without a row ({} names them): stop \
-         the relay, and run: {}",
+        "restore the events by replacing the stream, which deletes its durable consumers and all messages without an \
+         outbox row ({} lists them): stop the relay, and run: {}",
         command("repair"),
         ReplaceStream
     )
@@ -184,7 +190,10 @@ pub(super) async fn check_explained(
         return Err(Fault::new(JOURNAL, format!("stream {:?} lacks messages since its restart", state.name)));
     }
     let holes = sequences::without(&head.holes, &head.deleted);
-    Holes::of(state, &holes).filter(|_| is_in_range(&holes)).map_or(Ok(()), |holes| Err(holes.into_fault()))
+    match Holes::of(state, &holes) {
+        Some(found) if is_in_range(&holes) => Err(found.into_fault()),
+        _ => Ok(()),
+    }
 }
 
 /// Reads the head, if it describes this stream. Another stream, or one that ends below the floor, needs a refill first.
@@ -218,13 +227,11 @@ pub(super) async fn verified(stream: &dyn JournaledStream, state: &StreamState) 
 
 /// Returns `later`, or fails if NATS has restarted or the stream was recreated since `state`.
 fn ensure_same_run(state: &StreamState, later: StreamState) -> Result<StreamState, Fault> {
-    let restarted = || {
-        Fault::new(
-            JOURNAL,
-            format!("stream {:?} restarted while the relay was checking it for lost messages", state.name),
-        )
-    };
-    ((&later.servers, &later.created) == (&state.servers, &state.created)).then_some(later).ok_or_else(restarted)
+    if later.servers != state.servers || later.created != state.created {
+        let what = format!("stream {:?} restarted while the relay was checking it for lost messages", state.name);
+        return Err(Fault::new(JOURNAL, what));
+    }
+    Ok(later)
 }
 
 /// Returns the sequences that the stream lacks, and that the journal still considers present. They are before the
@@ -269,11 +276,13 @@ pub(super) async fn first_within_limits(
     state: &StreamState,
     now: Timestamp,
 ) -> Result<u64, Fault> {
-    let first = match state.max_age {
-        _ if state.is_full || state.first <= head.floor => return Ok(state.first),
-        Some(age) => first_younger(journal, head, age.saturating_sub(MAX_CLOCK_SKEW), now).await?,
-        None => return Ok(head.floor),
-    };
+    // Either a limit of size or count explains everything before the stream's first message, or nothing is absent
+    // there.
+    if state.is_full || state.first <= head.floor {
+        return Ok(state.first);
+    }
+    let Some(max_age) = state.max_age else { return Ok(head.floor) };
+    let first = first_younger(journal, head, max_age.saturating_sub(MAX_CLOCK_SKEW), now).await?;
     let all_have_expired = journal
         .pages(first, READ_BYTES)
         .await?

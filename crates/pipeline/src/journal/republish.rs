@@ -1,12 +1,18 @@
-//! Publishes lost events again at new sequences, if a *refill* (restoring them at their old ones) is not possible: in
-//! `lanes` mode, or because other publishers have used the lost sequences.
+//! Repairs a stream that has lost messages, by publishing the lost events again at new sequences. This is the fallback
+//! for a *refill*, which restores them at their old sequences. A refill is impossible in the `lanes` publisher mode, or
+//! if other publishers have used the lost sequences since.
 //!
-//! The *journal*, the index of published events, says which events the stream had, and in which order. The repair first
-//! stores where the lost events begin, since its own messages hide that afterwards. Then it publishes each event from
-//! there on whose id the stream lacks. So it can be interrupted at any moment, and continues where it stopped.
+//! The *journal* is a table in PostgreSQL with one *entry* per published event, in stream order and grouped in *pages*.
+//! Its *head* holds the metadata, such as the range of entries, `floor..=end`. The repair has four steps:
 //!
-//! The *head* is the journal's metadata: it covers the entries from `floor` to `end`. The *tail* is the stream's last
-//! event, a *hole* is a message lost in its middle, and a *gap* is the fault for events that may be missing.
+//! 1. Check that events are lost, and that the journal lists all of them.
+//! 2. Read the ids in the stream, and find the first lost entry from the *tail*, the last event that the stream has.
+//! 3. Save that entry's number as `lost_from` in the head. The repair's own messages change the tail, so an interrupted
+//!    repair could not find the entry again.
+//! 4. Publish each event from that entry on whose id the stream lacks, and record that the repair is complete.
+//!
+//! A *hole* is a message lost in the middle of the stream. A *gap* is the fault that stops the relay because events may
+//! be missing.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -33,15 +39,17 @@ use crate::{BrokerView, Checkpoint, DeadLetters, IdDigest, Opened, Placement, Si
 #[derive(Debug, Default)]
 struct RepublishCounts {
     published: u64,
+    /// The events that cannot be rebuilt, because the outbox has no row for them.
     without_row: u64,
     /// The events that NATS rejected because another message has the same id.
     duplicates: u64,
 }
 
 impl<K: Sink, O: Originals> Refill<'_, K, O> {
-    /// Publishes the events that the stream of a checkpoint has lost, after `block_reason` has prevented a refill. The
-    /// sink must identify events by their ids. No other relay may publish these events meanwhile. The inner error says
-    /// why the loss remains.
+    /// Publishes the events that the stream has lost since `checkpoint` was saved. `block_reason` says why a refill was
+    /// not possible. The sink must identify events by their ids, and no other relay may publish meanwhile.
+    ///
+    /// Returns `Ok(Ok(()))` if nothing is missing any more, and `Ok(Err(reason))` if the loss remains.
     ///
     /// # Errors
     ///
@@ -53,10 +61,12 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         (block_reason, policy, now): (RefillBlockReason, RefillPolicy, Timestamp),
         on_progress: &mut (dyn FnMut(RefillProgress) + Send),
     ) -> Result<Result<(), RefillBlockReason>, Fault> {
+        // Step 1. The last known state of the stream is in the checkpoint, or was saved when a dead letter (an event
+        // that was set aside) was published later.
         let dead_letters = broker.dead_letters();
         let lost_dead_letters = dead_letters.went_back().await?;
-        let published = if lost_dead_letters { None } else { dead_letters.published().await? };
-        let last_known = StreamMark::latest(checkpoint.stream.as_ref(), published.as_ref());
+        let dead_letter_mark = if lost_dead_letters { None } else { dead_letters.published().await? };
+        let last_known = StreamMark::latest(checkpoint.stream.as_ref(), dead_letter_mark.as_ref());
         let BrokerComparison { now: current_mark, loss, .. } =
             BrokerComparison::of(broker, last_known.as_ref()).await?;
         let Some(head) = self.journal.head().await?.filter(|head| head.stream == current_mark.stream) else {
@@ -70,8 +80,8 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         }
         // If NATS has lost dead letters, too, a catch-up from the tables must follow and publish their events again.
         let remaining_block_reason = lost_dead_letters.then_some(RefillBlockReason::DeadLettersAreLost);
-        let last = last_row_entry(self.journal, &head).await?;
-        if !covers(&head, last.as_ref(), checkpoint.stream.as_ref(), checkpoint.confirmed.lsn) {
+        let last_entry = last_row_entry(self.journal, &head).await?;
+        if !covers(&head, last_entry.as_ref(), checkpoint.stream.as_ref(), checkpoint.confirmed.lsn) {
             return Ok(Err(RefillBlockReason::NotCovered(head.end + 1)));
         }
         let state = self.stream.state().await?;
@@ -82,19 +92,21 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
             return Ok(Err(block_reason));
         }
 
-        // Make the sink read the whole stream back, by claiming that the last known event is at its first sequence.
-        // Without a known event, it would look for the relay's last one only among the newest messages.
+        // Step 2. When the sink opens, it reads the stream's ids back to the last known event. Claim that this event is
+        // at the first sequence, so that the sink reads the whole stream and not only the newest messages.
         let event = last_known.and_then(|mark| mark.event).map(|event| StoredEvent { sequence: state.first, ..event });
         let beginning = StreamMark { last_sequence: 0, event, ..current_mark };
         let opened = self.sink.open(&Position::default(), Some(&beginning)).await?;
         // An interrupted repair has stored where the loss began. Take the earlier of the two starts, since the stream
         // may have lost even older events since.
-        let first = first_lost(self.journal, &head, (&state, &opened), now).await?;
-        let Some(first) = first.into_iter().chain(head.lost_from).min() else { return Ok(Err(block_reason)) };
+        let found_now = first_lost(self.journal, &head, &state, &opened, now).await?;
+        let Some(first) = found_now.into_iter().chain(head.lost_from).min() else { return Ok(Err(block_reason)) };
         if let Some(missing) = self.journal.last_missing(head.end).await?.filter(|missing| *missing.end() >= first) {
             return Ok(Err(RefillBlockReason::NotCovered(*missing.end())));
         }
-        // A record-only journal does not track holes, so this is the last chance to report the older ones.
+
+        // Step 3. The journal becomes record-only: it still lists the events, but no longer their exact sequences. It
+        // cannot find holes after that, so report the holes before `first` now.
         if let Some(holes) = find_holes(self.journal, self.stream, now).await? {
             warn_of_older_events(&holes.stream, holes.count_before(first), first);
         }
@@ -108,21 +120,23 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         {
             debug!(error = fault.summary(), "the stream is still marked as the successor of a lost one");
         }
-        let counts = self.publish_missing(&head, first, opened, on_progress).await?;
 
+        // Step 4.
+        let counts = self.publish_missing(&head, first, opened, on_progress).await?;
         let mark = broker.stream().await?;
         if mark.created != state.created || self.stream.state().await?.servers != state.servers {
             return Err(Fault::new(REFILL, "NATS restarted during the repair, and may have lost messages again"));
         }
         counts.report(&mark.stream);
+        // Extend the journal to the stream's new end. The page is empty, because these events already have entries.
         if head.end < mark.last_sequence {
             self.journal.add(&empty_page(head.end + 1, mark.last_sequence), &mark.created).await?;
         }
-        if published.is_some() {
+        if dead_letter_mark.is_some() {
             dead_letters.set_published(&mark).await?;
         }
-        let closed_gap =
-            checkpoint.gap.clone().filter(|_| checkpoint.has_gap(STREAM_WENT_BACK) && remaining_block_reason.is_none());
+        let closes_gap = checkpoint.has_gap(STREAM_WENT_BACK) && remaining_block_reason.is_none();
+        let closed_gap = if closes_gap { checkpoint.gap.clone() } else { None };
         self.journal.change(JournalChange::Republished { mark, servers: state.servers, closed_gap }).await?;
         Ok(remaining_block_reason.map_or(Ok(()), Err))
     }
@@ -138,7 +152,10 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         Opened { stored, .. }: Opened,
         on_progress: &mut (dyn FnMut(RefillProgress) + Send),
     ) -> Result<RepublishCounts, Fault> {
-        let (mut counts, mut token, mut sent) = (RepublishCounts::default(), 0, HashSet::new());
+        let mut counts = RepublishCounts::default();
+        let mut seen_ids = HashSet::new();
+        // The sink numbers its messages with tokens, which begin at 0 each time it is opened.
+        let mut token = 0;
         let mut reader = JournalReader::for_refill(self.journal, head.plan.clone(), first..=head.reach());
         // An entry without an id is an event of another relay.
         let is_lost = |entry: &JournalEntry| {
@@ -147,7 +164,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         let total = (head.reach() + 1).saturating_sub(first);
         while let Some((entry, message)) = reader.next_message(&mut self.originals, &is_lost).await? {
             on_progress(RefillProgress { done: entry.sequence - first, total });
-            if !sent.insert(IdDigest::of(&entry.id)) {
+            if !seen_ids.insert(IdDigest::of(&entry.id)) {
                 continue;
             }
             let Some(message) = message.map(Arc::new) else {
@@ -162,11 +179,16 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
             match ack.await {
                 Ok(ack) => {
                     token += 1;
-                    *(if ack.duplicate { &mut counts.duplicates } else { &mut counts.published }) += 1;
+                    if ack.duplicate {
+                        counts.duplicates += 1;
+                    } else {
+                        counts.published += 1;
+                    }
                 }
-                // Another publisher has used the id since the loss. Reopen the sink, whose tokens then restart at 0.
+                // Another publisher has used the id since the loss. A sink must be reopened after a rejection.
                 Err(fault) if fault.code == SAME_ID => {
-                    (token, counts.duplicates) = (0, counts.duplicates + 1);
+                    counts.duplicates += 1;
+                    token = 0;
                     self.sink.open(&Position::default(), None).await?;
                 }
                 Err(fault) => return Err(explain_rejection(&entry, fault)),
@@ -230,7 +252,8 @@ fn explain_rejection(entry: &JournalEntry, fault: Fault) -> Fault {
 async fn first_lost(
     journal: &dyn Journal,
     head: &Head,
-    (state, opened): (&StreamState, &Opened),
+    state: &StreamState,
+    opened: &Opened,
     now: Timestamp,
 ) -> Result<Option<u64>, Fault> {
     let first_unexpired = match state.max_age {
@@ -238,33 +261,66 @@ async fn first_lost(
         None => head.floor,
     };
     let Some(tail) = opened.tail else { return Ok(Some(first_unexpired)) };
+    let search = find_tail_in_journal(journal, head, tail, &opened.stored.ids).await?;
+    let Some(tail_entry) = search.tail_entry else {
+        let predates_journal = tail.sequence < head.floor;
+        return Ok(predates_journal.then_some(first_unexpired));
+    };
+    // Skip the events that the stream has removed by its own limits or settings. They must not be published again.
+    let first_not_removed = if state.unsuitable.is_some() {
+        // The stream removes messages from its middle, so only the events after the tail are known to be lost.
+        tail_entry + 1
+    } else if state.first > 1 {
+        // The stream has removed its oldest messages.
+        search.oldest_present.unwrap_or(tail_entry)
+    } else {
+        1
+    };
+    Ok(search.page_start.map(|start| start.max(first_unexpired).max(first_not_removed)))
+}
+
+/// Where the stream's remaining events are in the journal. All fields are entry numbers.
+#[derive(Default)]
+struct TailInJournal {
+    /// The entry of the stream's last event.
+    tail_entry: Option<u64>,
+    /// The start of the first page that contains the tail's entry or reaches its sequence. The loss cannot begin
+    /// earlier: earlier pages were stored before the tail, but within this page, `lanes` mode may have reordered
+    /// events.
+    page_start: Option<u64>,
+    /// The oldest entry whose event is still in the stream.
+    oldest_present: Option<u64>,
+}
+
+/// Reads the journal from its floor until it finds the entry of `tail`. `stored_ids` are the ids in the stream.
+async fn find_tail_in_journal(
+    journal: &dyn Journal,
+    head: &Head,
+    tail: StoredEvent,
+    stored_ids: &HashSet<IdDigest>,
+) -> Result<TailInJournal, Fault> {
     let identity = |position: &Position| (position.history.system_id, position.commit_lsn, position.ordinal);
-    // Search the pages for the tail's entry. On the way, note the oldest entry whose event is still in the stream.
-    let (mut oldest_present, mut first, mut tail_entry) = (None, None, None);
+    let mut found = TailInJournal::default();
     let mut pages = journal.pages(head.floor, READ_BYTES).await?;
-    while let Some(next) = pages.last().map(|page| page.last() + 1).filter(|_| tail_entry.is_none()) {
+    while found.tail_entry.is_none()
+        && let Some(next) = pages.last().map(|page| page.last() + 1)
+    {
         for page in &pages {
-            let entries = page.entries().unwrap_or_default();
-            let is_present = |entry: &&JournalEntry| opened.stored.ids.contains(&IdDigest::of(&entry.id));
-            oldest_present = oldest_present.or_else(|| entries.iter().find(is_present).map(|entry| entry.sequence));
-            tail_entry = tail_entry
-                .or_else(|| entries.into_iter().find(|entry| identity(&entry.position) == identity(&tail.position)));
-            // The loss can begin in the tail's page at the earliest. Earlier pages were stored before the tail, but
-            // within this one, `lanes` mode may have reordered the events.
-            if tail_entry.is_some() || page.last() >= tail.sequence {
-                first.get_or_insert(page.first());
+            for entry in page.entries().unwrap_or_default() {
+                if found.oldest_present.is_none() && stored_ids.contains(&IdDigest::of(&entry.id)) {
+                    found.oldest_present = Some(entry.sequence);
+                }
+                if found.tail_entry.is_none() && identity(&entry.position) == identity(&tail.position) {
+                    found.tail_entry = Some(entry.sequence);
+                }
+            }
+            if found.tail_entry.is_some() || page.last() >= tail.sequence {
+                found.page_start.get_or_insert(page.first());
             }
         }
         pages = journal.pages(next, READ_BYTES).await?;
     }
-    let Some(tail_entry) = tail_entry else { return Ok((tail.sequence < head.floor).then_some(first_unexpired)) };
-    // Skip the events that the stream has removed by its own limits or settings. They must not be published again.
-    let after_removals = match () {
-        () if state.unsuitable.is_some() => tail_entry.sequence + 1,
-        () if state.first > 1 => oldest_present.unwrap_or(tail_entry.sequence),
-        () => 1,
-    };
-    Ok(first.map(|first| first.max(first_unexpired).max(after_removals)))
+    Ok(found)
 }
 
 /// Returns the gap of a stream that lacks its newest events although its sequences are those of the checkpoint: after a
@@ -326,7 +382,9 @@ pub async fn can_refill(journal: &dyn Journal, head: &Head, stream: &dyn Journal
 ///
 /// Any fault of the database.
 pub async fn consumed_or_lost(journal: &dyn Journal, head: &Head) -> Result<Fault, Fault> {
-    let (mut reader, mut oldest) = (JournalReader::new(journal, None, head.floor..=head.end), None);
+    let mut reader = JournalReader::new(journal, None, head.floor..=head.end);
+    // The hint suggests a replay from the oldest event that has an outbox row.
+    let mut oldest = None;
     while let (None, Some(entries)) = (&oldest, reader.next_entries().await?) {
         oldest = entries.into_iter().find(|entry| entry.origin == EntryOrigin::Row);
     }

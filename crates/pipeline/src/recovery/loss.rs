@@ -31,13 +31,17 @@ impl StreamLoss<'_> {
         server_state: &ServerState,
         (kept, stored): (Option<&KeptSlot>, Option<&Visible>),
     ) {
-        let (stream, lost) = (backend.stream_name(), self.count_lost_messages());
+        let stream = backend.stream_name();
+        let lost = self.count_lost_messages();
         if lost == 0 {
             return;
         }
         // A failure is ignored: the count is only for the operator, and the recovery does not depend on it.
-        let rows =
-            if server_state.rows_have_xid { self.rows(backend, server_state, (kept, stored)).await.ok() } else { None };
+        let rows = if server_state.rows_have_xid {
+            self.count_restorable_rows(backend, server_state, kept, stored).await.ok()
+        } else {
+            None
+        };
         let missing = rows.map(|rows| lost.saturating_sub(rows));
         let code = STREAM_WENT_BACK;
         match missing {
@@ -70,11 +74,12 @@ impl StreamLoss<'_> {
     }
 
     /// Counts the rows whose events were stored, and that the recovery will publish again.
-    async fn rows(
+    async fn count_restorable_rows(
         &self,
         backend: &impl Rows,
         server_state: &ServerState,
-        (kept, stored): (Option<&KeptSlot>, Option<&Visible>),
+        kept: Option<&KeptSlot>,
+        stored: Option<&Visible>,
     ) -> Result<u64, Fault> {
         let start = Position { history: server_state.server.history, commit_lsn: Lsn::ZERO, ordinal: 0 };
         let present = backend.ids_stored(&start).await?;

@@ -1,7 +1,14 @@
-//! The state of the checkpoint writer, without I/O. It decides when a checkpoint (the saved position up to which all
-//! events are in the stream) is due, and what it contains.
+//! Decides when the checkpoint writer saves a checkpoint, and what the checkpoint contains. This module does no I/O.
 //!
-//! `own_wal` is the WAL that a save writes itself. A position that has moved no further than that needs no save.
+//! The *checkpoint* is the saved WAL position up to which all events are in the stream. The *sink task* publishes the
+//! events, and reports how far it has come as a [`SinkProgress`]. The writer saves that position in the checkpoint
+//! store (a PostgreSQL table or a NATS bucket). Only then may the relay confirm the position to the replication slot.
+//!
+//! A save to PostgreSQL writes WAL itself, which advances the position again. To keep an idle relay from saving
+//! forever, a position that is at most `own_wal` bytes (the WAL of one save) past the checkpoint is confirmed without a
+//! save.
+//!
+//! A *history* is a cluster's system identifier together with a timeline. LSNs are comparable only within one history.
 
 use std::time::Duration;
 
@@ -19,14 +26,14 @@ const IMMEDIATE_SAVE_BYTES: u64 = 64 * 1024;
 /// How often the relay checks whether an unusable store has become usable.
 const UNUSABLE_STORE_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A suffix for the saved settings of a publication that may have skipped rows. It makes them differ from any real
-/// ones.
+/// Appended to the publication's settings in a checkpoint if the publication may have skipped rows. The next start
+/// compares the saved settings with the server's, finds that they differ, and so reports that events may be missing.
 const MAY_SKIP: char = '?';
 
 /// How far the sink task has published.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SinkProgress {
-    /// Everything up to here is stored.
+    /// The position up to which all events are stored in the stream.
     pub(crate) confirmed: Option<Confirmed>,
     /// The last transaction with stored events.
     pub(crate) last_commit: Option<LastCommit>,
@@ -47,16 +54,18 @@ impl SinkProgress {
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "there is one value")]
 pub(super) enum StoreContent {
-    /// Nothing yet, or no store is wanted.
+    /// No checkpoint was saved yet, or the relay is configured without a store.
     Empty,
     /// The store does not exist, or the relay lacks permission to use it. A warning was logged.
     Unusable,
+    /// The checkpoint that was last loaded or saved.
     Saved(Checkpoint),
 }
 
 /// What this process knows about a gap (events may be missing from the stream).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum GapState {
+    /// No gap is known.
     None,
     /// The operator has accepted the gap that the store records, so the next save may overwrite it.
     Accepted,
@@ -69,6 +78,7 @@ pub(super) enum GapState {
 /// The publication of the current connection.
 #[derive(Debug)]
 struct Publication {
+    /// The settings that decide which rows PostgreSQL sends, as text.
     settings: String,
     /// Whether the publication may have skipped rows.
     may_skip: bool,
@@ -78,14 +88,17 @@ struct Publication {
 #[derive(Debug)]
 pub(super) struct State {
     pub(super) content: StoreContent,
+    /// When the last save happened. The next one is scheduled from this time.
     pub(super) saved_at: Instant,
     /// The latest position that this process tried to save. The store may have it even if the response was lost.
     pub(super) tried: Option<Confirmed>,
+    /// PostgreSQL snapshots that wait to be saved. A checkpoint includes one once all rows that are visible in it are
+    /// published, so that a recovery from the outbox table can skip those rows.
     pub(super) snapshots: SnapshotTracker,
     publication: Option<Publication>,
     pub(super) gap: GapState,
-    /// Whether the database is known to still have what the relay read before. Until then, no position may overwrite
-    /// one that is still valid in a restored database.
+    /// Whether the current connection has shown that the database was not restored to an earlier state. Until then,
+    /// nothing is saved: a new position would overwrite the checkpoint that reveals the restore.
     pub(super) is_history_verified: bool,
     /// How many source connections were made. Until the sink task has seen the latest one, its position may refer to
     /// WAL that a restored database no longer has.
@@ -109,13 +122,17 @@ impl State {
         }
     }
 
-    /// Returns the position of the sink task if it may be reported without a save.
+    /// Returns the position of the sink task if it may be confirmed to PostgreSQL without a save: there is no
+    /// checkpoint, or the position is at most `own_wal` bytes past it.
     pub(super) fn needs_no_save(&self, progress: &SinkProgress, own_wal: u64) -> Option<Lsn> {
         let confirmed = self.valid_position(progress)?;
-        self.saved().is_none_or(|saved| distance(saved, confirmed) <= own_wal).then_some(confirmed.lsn)
+        match self.saved() {
+            Some(saved) if bytes_past(saved, confirmed) > own_wal => None,
+            _ => Some(confirmed.lsn),
+        }
     }
 
-    /// Returns when the progress of the sink task must be stored.
+    /// Returns when the next checkpoint must be saved. `interval` is the minimum time between two saves.
     pub(super) fn due(&self, progress: &SinkProgress, own_wal: u64, interval: Duration) -> Due {
         let Some(confirmed) = self.valid_position(progress) else { return Due::Never };
         let saved = match &self.content {
@@ -125,51 +142,64 @@ impl State {
             }
             StoreContent::Empty | StoreContent::Unusable => return Due::Never,
         };
-        let moved = distance(saved, confirmed);
+        let moved = bytes_past(saved, confirmed);
         if progress.has_other_stream_than(saved)
             || self.snapshots.is_worth_saving(confirmed.lsn)
             || moved >= IMMEDIATE_SAVE_BYTES
         {
             Due::At(self.saved_at + interval)
         } else if moved > own_wal {
+            // Only a little WAL without events was written, for example for other tables, so the save is not urgent.
             Due::AfterDelay
         } else {
             Due::Never
         }
     }
 
-    /// Returns the next checkpoint, and what it may replace. Fields that the sink task does not know keep their saved
-    /// values: the position of an idle relay advances even if it has never reached NATS.
+    /// Returns the next checkpoint, and which stored checkpoints it may replace. `None` if nothing may be saved now.
+    ///
+    /// Fields that the sink task does not know keep their saved values. For example, an idle relay that has never
+    /// reached NATS advances its position, but knows nothing about the stream.
     pub(super) fn next(&self, progress: &SinkProgress, at: Timestamp) -> Option<(Checkpoint, Replace)> {
-        let (confirmed, saved) = (self.valid_position(progress)?, self.saved());
-        let before = saved.filter(|saved| saved.confirmed.history == confirmed.history);
-        let reached = self.snapshots.reached(confirmed.lsn);
-        let visible =
-            reached.map(|snapshot| snapshot.visible.clone().with(before.and_then(|old| old.visible.as_ref())));
+        let confirmed = self.valid_position(progress)?;
+        let saved = self.saved();
+        let saved_snapshot = saved.and_then(|saved| saved.visible.as_ref());
+        let is_same_history = saved.is_some_and(|saved| saved.confirmed.history == confirmed.history);
+        // Use the newest snapshot whose rows are all published. It can build on the saved one only within one history.
+        let visible = match self.snapshots.reached(confirmed.lsn) {
+            Some(snapshot) if is_same_history => Some(snapshot.visible.clone().with(saved_snapshot)),
+            Some(snapshot) => Some(snapshot.visible.clone()),
+            None => saved_snapshot.cloned(),
+        };
         let next = Checkpoint {
             confirmed: resume(Some(confirmed), saved)?,
             last_commit: progress.last_commit.or_else(|| saved?.last_commit),
             stream: progress.stream.clone().or_else(|| saved?.stream.clone()),
-            visible: visible.or_else(|| saved?.visible.clone()),
+            visible,
             publication: self.publication(),
             gap: None,
             at,
         };
-        Some((next, if self.gap == GapState::Accepted { Replace::Anything } else { Replace::Earlier }))
+        let replace = if self.gap == GapState::Accepted { Replace::Anything } else { Replace::Earlier };
+        Some((next, replace))
     }
 
-    /// Notes that a checkpoint is sent to the store.
+    /// Notes that `next` is about to be sent to the store.
     pub(super) fn record_attempt(&mut self, next: &Checkpoint) {
         self.tried = Some(next.confirmed);
-        if next.stream.is_some() && self.saved().is_none_or(|saved| saved.stream != next.stream) {
+        let has_stream_changed = self.saved().is_none_or(|saved| saved.stream != next.stream);
+        if next.stream.is_some() && has_stream_changed {
             self.snapshots.has_events_up_to(next.confirmed.lsn);
         }
     }
 
     /// Adopts the checkpoint that was loaded. Its publication settings apply until the server reports the current ones.
     pub(super) fn loaded(&mut self, stored: Checkpoint) {
-        if let (None, Some(text)) = (&self.publication, &stored.publication) {
-            let (settings, may_skip) = (text.trim_end_matches(MAY_SKIP).to_owned(), text.ends_with(MAY_SKIP));
+        if self.publication.is_none()
+            && let Some(text) = &stored.publication
+        {
+            let settings = text.trim_end_matches(MAY_SKIP).to_owned();
+            let may_skip = text.ends_with(MAY_SKIP);
             self.publication = Some(Publication { settings, may_skip });
         }
         self.content = StoreContent::Saved(stored);
@@ -182,17 +212,19 @@ impl State {
     /// Returns the saved checkpoint, advanced to the last position that this process tried to save. That save may have
     /// succeeded unnoticed, and the store would then ignore a checkpoint with an earlier position.
     pub(super) fn latest(&self) -> Option<Checkpoint> {
-        Some(Checkpoint { confirmed: resume(self.tried, self.saved())?, ..self.saved()?.clone() })
+        let saved = self.saved()?;
+        let confirmed = resume(self.tried, Some(saved))?;
+        Some(Checkpoint { confirmed, ..saved.clone() })
     }
 
     pub(super) fn set_publication(&mut self, settings: String) {
         self.publication = Some(Publication { settings, may_skip: false });
     }
 
-    /// Returns the publication in its stored form.
+    /// Returns the publication's settings as a checkpoint stores them.
     pub(super) fn publication(&self) -> Option<String> {
         let Publication { settings, may_skip } = self.publication.as_ref()?;
-        Some(settings.chars().chain(may_skip.then_some(MAY_SKIP)).collect())
+        Some(if *may_skip { format!("{settings}{MAY_SKIP}") } else { settings.clone() })
     }
 
     /// Records that rows may have been skipped. Returns a checkpoint that says so, or `None` if none needs to be saved.
@@ -205,20 +237,23 @@ impl State {
 
     /// Returns the position of the sink task, if it may be stored and reported to the server.
     fn valid_position(&self, progress: &SinkProgress) -> Option<Confirmed> {
-        let has_ended = matches!(self.gap, GapState::Detected | GapState::Stored);
-        progress
-            .confirmed
-            .filter(|_| !has_ended && self.is_history_verified && progress.connections >= self.connections)
+        let has_gap = matches!(self.gap, GapState::Detected | GapState::Stored);
+        let is_from_old_connection = progress.connections < self.connections;
+        if has_gap || is_from_old_connection || !self.is_history_verified {
+            return None;
+        }
+        progress.confirmed
     }
 }
 
-/// Returns how many bytes a position is past the saved one. Positions on different timelines are infinitely far apart.
-fn distance(saved: &Checkpoint, now: Confirmed) -> u64 {
+/// Returns how many bytes a position is past the saved one. Positions in different histories are infinitely far apart.
+fn bytes_past(saved: &Checkpoint, now: Confirmed) -> u64 {
     if now.history == saved.confirmed.history { now.lsn.bytes_since(saved.confirmed.lsn) } else { u64::MAX }
 }
 
-/// Returns where to resume: at the position that this process knows, unless the store has a later one. Then another
-/// relay had this slot, and may have followed the database to a later timeline.
+/// Returns where to resume: at the position that this process knows (`own`), unless the stored checkpoint is later. A
+/// later checkpoint means that another relay had this slot meanwhile, and may have followed a failover to a new
+/// timeline.
 pub(crate) fn resume(own: Option<Confirmed>, stored: Option<&Checkpoint>) -> Option<Confirmed> {
     match (own, stored.map(|stored| stored.confirmed)) {
         (Some(own), Some(stored)) if own.follows(stored) => Some(own),

@@ -1,7 +1,13 @@
-//! Handles the result of each message: acknowledged, already in the stream, or rejected. Finished entries leave the
-//! window (the queue of unacknowledged events), which advances the confirmed position (the low watermark).
+//! Handles the outcome of each event that the sink task publishes: NATS has acknowledged it, already has it, or has
+//! rejected it.
 //!
-//! A *token* numbers a message within its *generation*, which lasts from opening the stream until the first failure.
+//! Each event waits as a numbered *entry* in the *window*, the queue of unacknowledged events. When the oldest entries
+//! leave the window, the confirmed position (the low watermark) advances, and is passed to the checkpoint writer.
+//!
+//! An acknowledgement refers to its message by a *token*, which counts the messages of one *generation*. A generation
+//! lasts from opening the stream until the first failure. Each one begins with a *read-back*, which reads the stream to
+//! learn which events are already stored. A *dead letter* is an event that was set aside because it cannot be
+//! published.
 
 mod same_id;
 
@@ -21,7 +27,7 @@ use crate::delivery::window::{KnownId, WindowEntry};
 use crate::metrics::ByLabel;
 use crate::observer::report;
 use crate::status::StatusTracker;
-use crate::{Ack, Confirmed, PublisherMode, Rejection, StoredEvent, StreamMark, error};
+use crate::{Ack, Confirmed, PublisherMode, Rejection, StoredEvent, error};
 
 /// How often the metrics of durations are updated.
 const METRICS_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
@@ -31,16 +37,17 @@ const WITHOUT_DEAD_LETTERS: &str = "fix the service that writes the row; to cont
     dead_letter.order = \"park\" and restart the relay, which then keeps the event as a dead letter";
 
 impl SinkState {
-    /// Keeps an event that cannot be published at the front, and reports that it blocks publishing.
+    /// Reports that an event cannot be published and blocks later events. Its entry remains the next one to send.
     pub(crate) fn report_blocked(&mut self, number: u64) {
         self.put_back(number);
         let stores_dead_letters = self.dead_letters.stores_dead_letters();
         let Some(entry) = self.window.get_mut(number) else { return };
         let Some(refusal) = &mut entry.refusal else { return };
-        // Hints for invalid rows mention dead-letter commands, so replace them. Hints from NATS name a limit, and stay.
+        // The hint for an invalid row names dead-letter commands, which are useless if no dead letters are kept, so
+        // replace it. The hint for a rejection by NATS names the limit to raise, and stays.
         let is_invalid_row = error::CODES.iter().any(|(code, _)| *code == refusal.fault.code);
-        let is_refused = refusal.fault.action == Action::DeadLetter && !stores_dead_letters;
-        if is_refused && (is_invalid_row || refusal.fault.advice.is_none()) {
+        let lacks_dead_letter_store = refusal.fault.action == Action::DeadLetter && !stores_dead_letters;
+        if lacks_dead_letter_store && (is_invalid_row || refusal.fault.advice.is_none()) {
             refusal.fault.set_advice(Some(WITHOUT_DEAD_LETTERS.into()));
         }
         let (position, fault) = (entry.position, &refusal.fault);
@@ -54,9 +61,11 @@ impl SinkState {
     /// Marks the acknowledged messages as stored, removes them from the window, and advances the confirmed position.
     pub(crate) fn handle_ack(&mut self, ack: Ack) {
         self.status_tracker.mark_alive();
-        let now = (Instant::now(), (self.clock)());
-        // An acknowledgement also covers all earlier messages in flight, except in `lanes` mode.
-        let first = if self.generation.mode == PublisherMode::Lanes {
+        let instant = Instant::now();
+        let timestamp = (self.clock)();
+        // An acknowledgement also covers all earlier messages in flight, except in `lanes` mode, where messages with
+        // different ordering keys are acknowledged independently.
+        let first_token = if self.generation.mode == PublisherMode::Lanes {
             ack.token
         } else {
             self.generation.in_flight.first_token()
@@ -69,46 +78,57 @@ impl SinkState {
             if !self.generation.has_independent_messages() {
                 self.slow_start = SlowStart::ONE;
             }
-            // The stored message with this id may be another event, so a duplicate is not yet proof (see `same_id`).
-            // Both calls change the state, and return `true` if they have dealt with the acknowledgement. The first
-            // finishes a single entry whose message the stream has removed. The second ends the generation, so that the
-            // stream is read back.
-            if first == ack.token && self.count_as_stored_if_removed(ack)
-                || self.end_generation_to_verify(first..=ack.token)
-            {
+            // A duplicate does not prove that this event is stored: the message with its id may be another event (see
+            // `same_id`). If the stream has already removed that message, there is nothing left to check.
+            let covers_one_message = first_token == ack.token;
+            if covers_one_message && self.count_as_stored_if_removed(ack) {
+                return;
+            }
+            // Otherwise end the generation, so that the next read-back shows which event the stream has.
+            if self.end_generation_to_verify(first_token..=ack.token) {
                 return;
             }
         }
         self.generation.has_stored |= !ack.duplicate;
-        self.add_acknowledged_to_journal(first..=ack.token, ack, now.1);
-        let in_flight = self.generation.in_flight.len();
-        let acknowledged = self.generation.in_flight.entry_number(ack.token);
-        let last_stored = (first..=ack.token).filter_map(|token| self.mark_stored(token, ack, now)).last();
+        self.add_acknowledged_to_journal(first_token..=ack.token, ack, timestamp);
+
+        let in_flight_before = self.generation.in_flight.len();
+        let acknowledged_entry = self.generation.in_flight.entry_number(ack.token);
+        let mut last_stored = None;
+        for token in first_token..=ack.token {
+            last_stored = self.mark_stored(token, ack, (instant, timestamp)).or(last_stored);
+        }
+        // Slow start: each stored message raises the limit on the messages in flight.
         if !ack.duplicate || self.generation.has_independent_messages() {
-            self.slow_start.raise(in_flight - self.generation.in_flight.len());
+            self.slow_start.raise(in_flight_before - self.generation.in_flight.len());
         }
         if let Some(number) = last_stored {
-            if let Some(entry) = self.window.get(number) {
-                let event = StoredEvent { sequence: ack.sequence, position: entry.position };
-                // Remember the stream's last event, if the acknowledged sequence belongs to this entry. Skip a retried
-                // dead letter: its entry has the position at which it was queued, but its message has the original one.
-                let is_at_sequence = acknowledged == last_stored && entry.dead_letter.is_none();
-                let is_new_last_event =
-                    |stream: &&mut StreamMark| is_at_sequence && stream.last_sequence < ack.sequence;
-                if let Some(stream) = self.stream.as_mut().filter(is_new_last_event) {
-                    stream.event = Some(event);
-                }
-                self.status_tracker.acknowledged(ack.sequence, entry.position);
-                trace!(position = %entry.position, sequence = ack.sequence, "acknowledged");
-            }
+            self.record_last_stored(number, ack.sequence, acknowledged_entry == last_stored);
             self.remove_from_window(number);
         }
-        self.latencies.flush(now.0, self.window.is_empty());
+        self.latencies.flush(instant, self.window.is_empty());
         self.generation.resume_pipelining_if_idle();
         if let Some(stream) = &mut self.stream {
             stream.last_sequence = stream.last_sequence.max(ack.sequence);
         }
         self.publish_progress();
+    }
+
+    /// Reports the last entry that an acknowledgement covers, and remembers it as the stream's last event if it is.
+    /// `is_at_sequence` says whether `sequence` is that of this entry's message, and not of a later one.
+    fn record_last_stored(&mut self, number: u64, sequence: u64, is_at_sequence: bool) {
+        let Some(entry) = self.window.get(number) else { return };
+        // Skip a retried dead letter: its entry has the position at which it was queued, but its message has the
+        // original position.
+        if is_at_sequence
+            && entry.dead_letter.is_none()
+            && let Some(stream) = &mut self.stream
+            && stream.last_sequence < sequence
+        {
+            stream.event = Some(StoredEvent { sequence, position: entry.position });
+        }
+        self.status_tracker.acknowledged(sequence, entry.position);
+        trace!(position = %entry.position, sequence, "acknowledged");
     }
 
     /// Marks the message with this token as stored. `ack` is its own acknowledgement, or a later one that covers it.
@@ -124,13 +144,13 @@ impl SinkState {
                 report(&**observer, entry, now);
             }
             // In `fast` mode, NATS responds once per batch, and does not say which of its events was the duplicate.
-            let batch = self.generation.mode == PublisherMode::Fast;
+            let is_batch = self.generation.mode == PublisherMode::Fast;
             // A duplicate is suspicious only if the event was not sent before.
-            let is_first_send = if batch { !self.generation.sent_again } else { entry.attempts == 1 };
+            let is_first_send = if is_batch { !self.generation.sent_again } else { entry.attempts == 1 };
             if duplicate && is_first_send && self.same_id_logged.should_log(error::SAME_ID) {
                 let Position { commit_lsn, ordinal, .. } = entry.position;
                 let sequence = ack.sequence;
-                let at_or_before = if batch { " at or shortly before this position" } else { "" };
+                let at_or_before = if is_batch { " at or shortly before this position" } else { "" };
                 warn!(%commit_lsn, ordinal, sequence, code = %error::SAME_ID, "NATS reported an event{at_or_before} as \
                     a duplicate; the ids of two events may be the same");
             }
@@ -151,10 +171,12 @@ impl SinkState {
             self.generation.stored.remove(entry);
         }
         match self.window.get(number).and_then(|entry| Some((entry, entry.known_id?))) {
+            // The event was sent, and NATS reported a duplicate for it (`KnownId::Its`) or for its batch.
             Some((entry, known)) => {
                 let now = (Instant::now(), (self.clock)());
                 self.latencies.observe(&self.status_tracker, entry, known == KnownId::Its, now);
             }
+            // NATS has reported no duplicate for the event, so it counts as skipped.
             None => {
                 self.status_tracker.metrics.skipped.inc();
                 self.skipped.skipped();
@@ -197,13 +219,14 @@ impl SinkState {
         if token.is_some() {
             self.slow_start = SlowStart::ONE;
         }
-        match (fault.action, token.and_then(|token| self.generation.in_flight.entry_number(token))) {
+        let rejected_entry = token.and_then(|token| self.generation.in_flight.entry_number(token));
+        match (fault.action, rejected_entry) {
             // Only this event is at fault. It is set aside here, and publishing can resume with a new generation.
             (Action::DeadLetter, Some(number)) => {
-                let mut again = Fault::acting(fault.code, Action::Retry, fault.message.clone());
-                again.retry_within = fault.retry_within;
+                let mut retryable = Fault::acting(fault.code, Action::Retry, fault.message.clone());
+                retryable.retry_within = fault.retry_within;
                 self.reject_entry(number, fault);
-                again
+                retryable
             }
             _ => fault,
         }
@@ -238,7 +261,8 @@ impl SinkState {
                 progress.confirmed = Some(Confirmed { history, lsn });
                 progress.last_commit = self.window.last_commit().or(progress.last_commit);
                 if let (Some(reported), Some(stream)) = (&mut progress.stream, &self.stream) {
-                    (reported.last_sequence, reported.event) = (stream.last_sequence, stream.event);
+                    reported.last_sequence = stream.last_sequence;
+                    reported.event = stream.event;
                 }
             }
             raise
@@ -263,8 +287,12 @@ pub(super) struct LatencyBuffer {
 impl LatencyBuffer {
     pub(super) fn new(status_tracker: &StatusTracker) -> Self {
         let metrics = &status_tracker.metrics;
-        let (publish_to_ack, commit_to_ack) = (metrics.publish_to_ack.local(), metrics.commit_to_ack.local());
-        Self { publish_to_ack, commit_to_ack, by_label: metrics.by_label.clone(), flushed_at: Instant::now() }
+        Self {
+            publish_to_ack: metrics.publish_to_ack.local(),
+            commit_to_ack: metrics.commit_to_ack.local(),
+            by_label: metrics.by_label.clone(),
+            flushed_at: Instant::now(),
+        }
     }
 
     /// Counts an event as stored or as a duplicate, and samples its latencies.
@@ -281,7 +309,7 @@ impl LatencyBuffer {
             self.publish_to_ack.observe(at.duration_since(sent_at).as_secs_f64());
         }
         if let Some(message) = &entry.message {
-            if let Some(by_label) = self.by_label.as_mut().filter(|_| !duplicate) {
+            if !duplicate && let Some(by_label) = &mut self.by_label {
                 by_label.count(&message.row);
             }
             let micros = time.0.saturating_sub(entry.commit_time.0);

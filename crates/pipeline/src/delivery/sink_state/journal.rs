@@ -31,8 +31,8 @@ impl SinkState {
         // After an accepted gap and in a catch-up, differences between journal and stream are expected.
         let expects_differences = self.accept_gap || self.dead_letters.options.by_id;
         let last_stored_sequence = self.stream.as_ref().map_or(opened.last_sequence, |known| known.last_sequence);
-        let (resume, now) =
-            ((!expects_differences).then(|| (last_stored_sequence, self.publish_from())), (self.clock)());
+        let resume = if expects_differences { None } else { Some((last_stored_sequence, self.publish_from())) };
+        let now = (self.clock)();
         // This relay has published since it acquired the slot, so it may have buffered entries.
         let may_have_buffered_entries = self.takeover.tail_checked;
         let known = self.stream.clone().filter(|known| known.stream == opened.stream);
@@ -71,7 +71,8 @@ impl SinkState {
     /// the sequences cannot be derived from the acknowledgement.
     pub(super) fn add_acknowledged_to_journal(&self, tokens: RangeInclusive<u64>, ack: Ack, now: Timestamp) {
         let (Some(recorder), Some(stream)) = (&self.recorder, &self.stream) else { return };
-        // The sequences are known only if the stream has grown by exactly these messages.
+        // The sequences are known only if the stream has grown by exactly the number of tokens. The comparison is
+        // `ack.sequence - last_sequence == end - start + 1`, rearranged so that it cannot underflow.
         if ack.duplicate || ack.sequence + tokens.start() != stream.last_sequence + tokens.end() + 1 {
             return;
         }
@@ -141,7 +142,10 @@ impl SinkState {
 
     /// Returns whether an entry must wait until a new plan, or the backlog of a record-only journal, has been written.
     pub(crate) fn needs_plan(&self, number: u64) -> bool {
-        let Some(recorder) = self.recorder.as_ref().filter(|_| !self.generation.is_in_group) else { return false };
+        let Some(recorder) = &self.recorder else { return false };
+        if self.generation.is_in_group {
+            return false;
+        }
         if recorder.status() == JournalStatus::RecordOnly {
             return recorder.is_backlogged();
         }
@@ -162,13 +166,16 @@ impl SinkState {
     /// finished first.
     pub(crate) async fn write_plan(&mut self, first: u64) -> Result<Option<Result<(), Fault>>, Fault> {
         let Some(recorder) = self.recorder.as_ref().map(Arc::<Recorder>::clone) else { return Ok(Some(Ok(()))) };
-        let (last, now, time) = (self.last_sequence(), Instant::now(), (self.clock)());
+        let last = self.last_sequence();
+        let now = Instant::now();
+        let time = (self.clock)();
         if recorder.status() == JournalStatus::RecordOnly {
             return self.run_while_receiving(recorder.write_up_to(last)).await;
         }
-        let (mut plan, mut numbers) = (PageWriter::new(last + 1, PageSource::Sent), Vec::new());
-        for (number, entry) in (first..self.window.end()).filter_map(|number| Some((number, self.window.get(number)?)))
-        {
+        let mut plan = PageWriter::new(last + 1, PageSource::Sent);
+        let mut numbers = Vec::new();
+        for number in first..self.window.end() {
+            let Some(entry) = self.window.get(number) else { continue };
             let handling = self.dead_letters.handling(number, entry, now);
             if handling == Handling::Done || self.generation.stored.contains(entry) || self.dead_letters.contains(entry)
             {

@@ -1,8 +1,12 @@
-//! Opens a connection to the source: checks the slot against the checkpoint (the relay's saved position), and decides
-//! where reading resumes. A mismatch is a *gap*: events may be missing from the stream.
+//! Opens a connection to the source (usually the replication slot), and decides where reading resumes.
 //!
-//! `handed_over` tells the sink task to drop what it has queued, usually because another relay had the slot. With a
-//! *replay window*, the slot stays behind the checkpoint on purpose, to retain WAL.
+//! Three positions are compared: the slot's, the one that this process has confirmed, and the *checkpoint*, which this
+//! or another relay has saved. If they do not fit together, the connection fails with a *gap*: events may be missing
+//! from the stream. An operator can override that once, with `accept_gap`.
+//!
+//! `Identity::handed_over` tells the sink task (the publisher) to drop the events that it has queued, usually because
+//! another relay had the slot meanwhile. With a *replay window*, the slot stays behind the checkpoint on purpose, to
+//! retain WAL for replays.
 
 use tokio::time::Instant;
 use tracing::{debug, info};
@@ -29,7 +33,8 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
     pub(super) async fn open_connection(&mut self) -> Result<SourceItem, Fault> {
         self.status_tracker.source_state(ConnectionState::Connecting);
         let CheckedConnection { mut identity, reached, stored } = self.connect().await?;
-        let (slot, start) = (identity.slot_confirmed, self.resume_position(&identity, reached));
+        let slot = identity.slot_confirmed;
+        let start = self.resume_position(&identity, reached);
         self.log_start(&identity, start);
         self.backoff.succeeded(Instant::now());
         if self.replay_window.is_on() {
@@ -54,7 +59,8 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
         self.begin_at(begun, slot, stored.as_ref())?;
         self.status_tracker.source_connected(identity.history, start, identity.wal_end);
         self.status_tracker.source_state(ConnectionState::Open);
-        let stored = stored.filter(|_| !self.accept_gap).map(Box::new);
+        // Accepting a gap discards the stored checkpoint, and replaces it with the position at which reading begins.
+        let stored = if self.accept_gap { None } else { stored.map(Box::new) };
         if stored.is_none() {
             self.checkpoint_writer.save_initial(begun, self.accept_gap).await?;
         }
@@ -72,27 +78,31 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
         let mut trusts_checkpoint = !self.accept_gap || self.replay_window.is_on();
         loop {
             let lsn = *self.confirmed.borrow_and_update();
-            let (own, known) = (self.with_history(lsn), stored.as_ref().filter(|_| trusts_checkpoint));
-            let resume = checkpoint_writer::resume(own, known);
+            // The position that this process has confirmed; `None` at its first connection.
+            let own = self.with_history(lsn);
+            let trusted = if trusts_checkpoint { stored.as_ref() } else { None };
+            let resume = checkpoint_writer::resume(own, trusted);
             if !self.accept_gap {
-                self.assembler.known.adopt_stored(known.and_then(|known| known.last_commit));
+                self.assembler.known.adopt_stored(trusted.and_then(|checkpoint| checkpoint.last_commit));
             }
             let from = resume.map(|confirmed| Resume {
                 confirmed,
                 last_commit: self.assembler.known.last(),
                 own_wal: self.checkpoint_writer.store.own_wal(),
                 from_slot: own.is_none() && !self.replay_window.is_on(),
-                stored: known.is_some(),
+                stored: trusted.is_some(),
             });
             let fault = match self.source.connect(from).await {
-                Ok(mut identity) => match find_gap(known, &identity).filter(|_| !self.accept_gap) {
-                    Some(fault) => fault,
-                    None => {
+                Ok(mut identity) => match find_gap(trusted, &identity) {
+                    Some(fault) if !self.accept_gap => fault,
+                    _ => {
                         self.checkpoint_writer.set_publication(identity.publication.take());
                         // A stored position ahead of this process's own means that another relay had the slot.
-                        let ahead = resume.filter(|_| own.is_some() && own != resume);
-                        identity.handed_over |=
-                            ahead.is_some_and(|ahead| self.checkpoint_writer.is_from_another_relay(ahead));
+                        if let (Some(own), Some(resume)) = (own, resume)
+                            && own != resume
+                        {
+                            identity.handed_over |= self.checkpoint_writer.is_from_another_relay(resume);
+                        }
                         let reached = resume.map_or(Lsn::ZERO, |resume| resume.lsn);
                         return Ok(CheckedConnection { identity, reached, stored });
                     }
@@ -104,7 +114,9 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
                     continue;
                 }
                 Err(mut fault) => {
-                    stored.iter().for_each(|stored| gap::add_time(&mut fault, stored));
+                    if let Some(stored) = &stored {
+                        gap::add_time(&mut fault, stored);
+                    }
                     fault
                 }
             };
@@ -123,7 +135,9 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
     /// in. Reading then resumes at the slot, and each event that the slot sends is looked up in the stream.
     async fn load_checkpoint(&mut self) -> Result<Option<Checkpoint>, Fault> {
         let mut stored = self.checkpoint_writer.load().await?;
-        if let Some(stored) = stored.as_mut().filter(|_| self.needs_last_commit()) {
+        if let Some(stored) = &mut stored
+            && self.needs_last_commit()
+        {
             stored.last_commit.get_or_insert(LastCommit::NONE);
         }
         Ok(stored)
@@ -135,12 +149,15 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
         !self.checkpoint_writer.store.in_database() && !self.replay_window.is_on()
     }
 
-    /// Returns the position from which events are not known to be stored. It is `reached`, but not before the slot, and
-    /// otherwise at most just past the last known transaction: a database that was restored to that transaction may
-    /// have new ones between it and `reached`.
+    /// Returns the position from which events are not known to be stored. That is normally `reached`.
     fn resume_position(&self, identity: &Identity, reached: Lsn) -> Lsn {
-        let last = self.assembler.known.last().filter(|_| self.needs_last_commit());
-        identity.slot_confirmed.max(last.map_or(reached, |last| reached.min(Lsn(last.lsn.0 + 1))))
+        let start = match self.assembler.known.last() {
+            // A database that was restored to the last known transaction may have new ones between it and `reached`.
+            Some(last) if self.needs_last_commit() => reached.min(Lsn(last.lsn.0 + 1)),
+            _ => reached,
+        };
+        // The slot cannot send anything before its own position.
+        start.max(identity.slot_confirmed)
     }
 
     /// Initializes the history check and the replay window at the connection's start position. No position is reported
@@ -152,21 +169,24 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
         self.assembler.known.begin_connection(slot)?;
         self.replay_window.begin(begun, stored, (self.clock)(), Instant::now());
         self.checkpoint_writer.set_history_verified(self.assembler.known.is_verified());
-        if self.resume.replace(begun).is_some() && self.checkpoint_writer.is_history_verified() {
+        let is_reconnect = self.resume.replace(begun).is_some();
+        if is_reconnect && self.checkpoint_writer.is_history_verified() {
             self.report_position();
         }
         Ok(())
     }
 
     fn log_start(&mut self, identity: &Identity, start: Lsn) {
-        let (History { system_id, timeline }, activity) = (identity.history, self.source.activity());
+        let History { system_id, timeline } = identity.history;
+        let activity = self.source.activity();
         // For a connection that keeps failing, log the reconnect at `info` only if the failure was logged, too.
         if self.logged.is_over() || self.resume.is_none() || identity.handed_over {
             info!(system_id, timeline, resume = %start, "{activity} started");
         } else {
             debug!(system_id, timeline, resume = %start, "{activity} started again");
         }
-        let (slot, bytes) = (identity.slot_confirmed, start.bytes_since(identity.slot_confirmed));
+        let slot = identity.slot_confirmed;
+        let bytes = start.bytes_since(slot);
         if bytes > self.checkpoint_writer.store.own_wal() && !self.replay_window.is_on() {
             let what = "the slot went back; the events that it sends again are already stored";
             info!(%slot, resume = %start, bytes, "{what}");

@@ -19,8 +19,12 @@ use crate::journal::{
     Call, EntryOrigin, Head, Journal, JournalReader, JournalStatus, Recorder, StreamState, removals, sequences,
 };
 
-/// The sequence of the first message that must not be evicted, and the reader that needs it.
-type EvictionLimit = (u64, EvictionBlocker);
+/// The first message that must not be evicted.
+struct EvictionLimit {
+    sequence: u64,
+    /// The reader that needs the message.
+    holder: EvictionBlocker,
+}
 
 impl CreditSource for Recorder {
     fn credit(&self, now: Timestamp) -> Call<'_, u64> {
@@ -52,12 +56,15 @@ impl Recorder {
                 cache.report((state.bytes > cache.capacity.0).then_some(holder));
                 break;
             };
+            // Evict up to `wanted`, but not past a message that a durable consumer or one of waljet's readers needs.
             let durable = self.held_by_durable(state.first..wanted).await?;
-            let candidates = state.first..durable.as_ref().map_or(wanted, |(at, _)| *at);
-            let (held, holder) = cache.first_unevictable(&*self.journal, &head, candidates).await?.or(durable).unzip();
-            let first = held.unwrap_or(wanted);
+            let candidates = state.first..durable.as_ref().map_or(wanted, |limit| limit.sequence);
+            let limit = cache.first_unevictable(&*self.journal, &head, candidates).await?.or(durable);
+            let first = limit.as_ref().map_or(wanted, |limit| limit.sequence);
             if first == state.first {
-                cache.report(holder.filter(|_| state.bytes > cache.capacity.0));
+                // Nothing can be evicted. Report the reader only if the cache has really exceeded its size.
+                let is_over_capacity = state.bytes > cache.capacity.0;
+                cache.report(limit.filter(|_| is_over_capacity).map(|limit| limit.holder));
                 break;
             }
             // This is the first eviction. The NATS consumers that exist now could read all events, and need no warning.
@@ -77,7 +84,8 @@ impl Recorder {
     async fn held_by_durable(&self, candidates: Range<u64>) -> Result<Option<EvictionLimit>, Fault> {
         let Some((done_to, name)) = self.stream.slowest_durable().await? else { return Ok(None) };
         let holder = EvictionBlocker { kind: "consumer".to_owned(), name, reason: BlockerReason::Durable };
-        Ok((done_to + 1 < candidates.end).then_some((candidates.start.max(done_to + 1), holder)))
+        let next = done_to + 1;
+        Ok((next < candidates.end).then_some(EvictionLimit { sequence: candidates.start.max(next), holder }))
     }
 
     /// Writes the journal up to a sequence, and returns its head if no page is missing.
@@ -105,13 +113,19 @@ impl Cache {
             if reader.reads_only_stream {
                 return Some(held(next_of(reader), reader, BlockerReason::NoDispatcher));
             }
+            // The database cannot rebuild the copies of a replay, so keep the next one that this reader accepts.
             let accepted = reader.replays.iter().filter_map(|replay| head.copies.get(replay));
             let copy = accepted.filter_map(|copies| sequences::next(copies, next_of(reader))).min()?;
             Some(held(copy, reader, BlockerReason::Replay))
         };
-        let first = readers.iter().filter_map(held_by).filter(|(at, _)| *at < candidates.end).min_by_key(|(at, _)| *at);
+        let first = readers
+            .iter()
+            .filter_map(held_by)
+            .filter(|limit| limit.sequence < candidates.end)
+            .min_by_key(|limit| limit.sequence);
         let Some(slowest) = readers.iter().min() else { return Ok(None) };
-        let unread = next_of(slowest).max(head.floor)..first.as_ref().map_or(candidates.end, |(at, _)| *at);
+        // Before that limit, each message that the slowest reader has yet to read must have a row.
+        let unread = next_of(slowest).max(head.floor)..first.as_ref().map_or(candidates.end, |limit| limit.sequence);
         let without_row = self.first_without_row(journal, head, unread).await?;
         Ok(without_row.map(|at| held(at, slowest, BlockerReason::NoRow)).or(first))
     }
@@ -124,10 +138,11 @@ impl Cache {
         head: &Head,
         candidates: Range<u64>,
     ) -> Result<Option<u64>, Fault> {
-        let (mut reader, mut from) =
-            (JournalReader::new(journal, None, candidates.start..=candidates.end - 1), candidates.start);
+        let mut reader = JournalReader::new(journal, None, candidates.start..=candidates.end - 1);
+        let mut from = candidates.start;
         while let Some(entries) = reader.next_entries().await? {
-            let (has_rows, mut rebuildable) = (self.database.has_rows(&entries).await?, Vec::new());
+            let has_rows = self.database.has_rows(&entries).await?;
+            let mut rebuildable = Vec::new();
             // A dead letter needs no row: its store keeps it, with any edits, for as long as the journal has it.
             let kept =
                 entries.iter().zip(has_rows).filter(|(entry, has_row)| *has_row || entry.origin != EntryOrigin::Row);
@@ -143,5 +158,6 @@ impl Cache {
 }
 
 fn held(sequence: u64, reader: &ReaderPosition, reason: BlockerReason) -> EvictionLimit {
-    (sequence, EvictionBlocker { kind: reader.kind.clone(), name: reader.name.clone(), reason })
+    let holder = EvictionBlocker { kind: reader.kind.clone(), name: reader.name.clone(), reason };
+    EvictionLimit { sequence, holder }
 }

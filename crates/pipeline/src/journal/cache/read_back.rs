@@ -29,14 +29,18 @@ impl Recorder {
         };
         let last = self.stream.state().await?.first - 1;
         let first = self.search_backwards(last, &is_wanted).await?;
-        let (mut reader, mut count) = (JournalReader::new(&*self.journal, None, first..=last), 0);
+        let mut reader = JournalReader::new(&*self.journal, None, first..=last);
+        let mut count = 0;
         'pages: while let Some(entries) = reader.next_entries().await? {
             for JournalEntry { id, position, origin, .. } in entries.into_iter().filter(is_wanted) {
-                let (id, is_in_commit_order) =
-                    (IdDigest::of(&id), origin == EntryOrigin::Row && !position.is_from_table());
-                opened.stored.ids.insert(if is_in_commit_order && !by_id { id.at(position.commit_lsn) } else { id });
+                // An event from the WAL is identified by its id and its transaction. A retried dead letter, or an event
+                // that a catch-up has published, is not in commit order, and is identified by its id alone.
+                let is_in_commit_order = origin == EntryOrigin::Row && !position.is_from_table();
+                let by_position = is_in_commit_order && !by_id;
+                let id = IdDigest::of(&id);
+                opened.stored.ids.insert(if by_position { id.at(position.commit_lsn) } else { id });
                 count += 1;
-                if count >= MAX_IDS && is_in_commit_order && !by_id {
+                if count >= MAX_IDS && by_position {
                     opened.stored.through = Some(position);
                     break 'pages;
                 }
@@ -44,7 +48,9 @@ impl Recorder {
         }
         opened.read_back.found += count as u64;
         // The read-back is complete if the journal knew every evicted sequence.
-        opened.read_back.missing.take_if(|_| reader.unknown() == 0);
+        if reader.unknown() == 0 {
+            opened.read_back.missing = None;
+        }
         Ok(())
     }
 
@@ -79,7 +85,8 @@ impl Recorder {
             if let Some(before) = page.entries().unwrap_or_default().into_iter().rfind(is_before) {
                 return Ok(before.sequence);
             }
-            (at, step) = (page.first().saturating_sub(step), step * 2);
+            at = page.first().saturating_sub(step);
+            step *= 2;
         }
         Ok(1)
     }

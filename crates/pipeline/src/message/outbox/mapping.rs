@@ -67,6 +67,78 @@ pub(crate) enum Writer {
     Unknown,
 }
 
+/// Looks up configured column names in the layout that a table had when its rows were written. A column may have been
+/// renamed since.
+struct ColumnFinder<'a> {
+    origin: &'a EventOrigin,
+    layout: &'a TableLayout,
+}
+
+impl ColumnFinder<'_> {
+    /// Returns the configured earlier names of a column. An empty name means that older rows lack the column.
+    fn earlier_names(&self, name: &str) -> Vec<&String> {
+        self.origin.columns.earlier.iter().filter(|(now, _)| now == name).map(|(_, earlier)| earlier).collect()
+    }
+
+    /// Returns the index of a column. Tries the name that the rows have, then the configured earlier names, and then
+    /// the name that the column has now.
+    fn index(&self, name: &str) -> Option<usize> {
+        let columns = &self.layout.columns;
+        let by_written_name = |name: &str| columns.iter().position(|column| column.name == name);
+        by_written_name(name)
+            .or_else(|| self.earlier_names(name).into_iter().find_map(|earlier| by_written_name(earlier)))
+            .or_else(|| columns.iter().position(|column| column.now.as_deref() == Some(name)))
+    }
+
+    fn column(&self, name: &str) -> Option<FieldSource> {
+        self.index(name).map(|index| FieldSource::Column(index, self.layout.columns[index].type_oid))
+    }
+
+    fn constant_or_column(&self, name: &str) -> Option<FieldSource> {
+        match constant(name) {
+            Some(value) => Some(FieldSource::Constant(value.to_owned())),
+            None => self.column(name),
+        }
+    }
+
+    /// Returns whether the rows lack this column of the table, but may have it under a name that is not configured.
+    fn may_be_renamed(&self, name: &str) -> bool {
+        self.layout.unclear.iter().any(|unclear| unclear == name) && self.earlier_names(name).is_empty()
+    }
+
+    /// Finds the source of a field that every event needs. `key` is the field's key in `[outbox.columns]`.
+    fn required(&self, key: &'static str, name: &str) -> Result<FieldSource, EventError> {
+        self.constant_or_column(name).ok_or_else(|| self.missing(Some(key), name))
+    }
+
+    /// Finds the source of a field that the table may lack.
+    fn optional(&self, key: &'static str, name: Option<&str>) -> Result<Option<FieldSource>, EventError> {
+        let Some(name) = name else { return Ok(None) };
+        match self.constant_or_column(name) {
+            None if self.may_be_renamed(name) => Err(self.missing(Some(key), name)),
+            found => Ok(found),
+        }
+    }
+
+    /// Finds the additional columns that subjects and headers use. Those that the table lacks are skipped.
+    fn further(&self) -> Result<Vec<(String, FieldSource)>, EventError> {
+        let mut found = Vec::new();
+        for name in &self.origin.columns.further {
+            match self.column(name) {
+                Some(source) => found.push((name.clone(), source)),
+                None if self.may_be_renamed(name) => return Err(self.missing(None, name)),
+                None => {}
+            }
+        }
+        Ok(found)
+    }
+
+    fn missing(&self, key: Option<&'static str>, name: &str) -> EventError {
+        let table = self.origin.name.clone();
+        EventError::NoColumn { table, column: name.to_owned(), key, found: column_names(self.layout) }
+    }
+}
+
 impl Mapping {
     /// Finds the mapped columns by their names: those at the time when the rows were written, or the current ones.
     /// Optional columns that the table lacks are skipped.
@@ -76,72 +148,43 @@ impl Mapping {
     /// [`EventError::NoColumn`] for the first missing column that is required, or that may exist under an unknown name.
     pub(crate) fn new(origin: &EventOrigin, layout: &TableLayout) -> Result<Self, EventError> {
         let names = &origin.columns;
-        let earlier = |name: &str| -> Vec<&String> {
-            names.earlier.iter().filter(|(now, _)| now == name).map(|(_, earlier)| earlier).collect()
-        };
-        let index_by_written_name = |name: &str| layout.columns.iter().position(|column| column.name == name);
-        let find = |name: &str| {
-            let index = index_by_written_name(name)
-                .or_else(|| earlier(name).into_iter().find_map(|earlier| index_by_written_name(earlier)))
-                .or_else(|| layout.columns.iter().position(|column| column.now.as_deref() == Some(name)))?;
-            Some(FieldSource::Column(index, layout.columns[index].type_oid))
-        };
-        let source = |name: &str| match constant(name) {
-            Some(value) => Some(FieldSource::Constant(value.to_owned())),
-            None => find(name),
-        };
-        let missing = |key, name: &str| EventError::NoColumn {
-            table: origin.name.clone(),
-            column: name.to_owned(),
-            key,
-            found: column_names(layout),
-        };
-        let required = |key, name: &str| source(name).ok_or_else(|| missing(Some(key), name));
-        // The rows lack this column of the table, but may have it under an earlier name that is not configured.
-        let unclear = |name: &String| layout.unclear.contains(name) && earlier(name).is_empty();
-        let optional = |key, name: &Option<String>| {
-            let Some(name) = name else { return Ok(None) };
-            let found = source(name);
-            if found.is_none() && unclear(name) { Err(missing(Some(key), name)) } else { Ok(found) }
-        };
-        let further = |name: &String| match find(name) {
-            Some(found) => Some(Ok((name.clone(), found))),
-            None => unclear(name).then(|| Err(missing(None, name))),
-        };
-        let index = |name: &Option<String>| match name.as_deref().and_then(find) {
-            Some(FieldSource::Column(index, _)) => Some(index),
-            _ => None,
-        };
+        let finder = ColumnFinder { origin, layout };
         let (mut template_columns, mut template_sources) = (Vec::new(), Vec::new());
         let (fields, others): (Vec<_>, Vec<_>) = names.template_columns().partition(|name| names.is_field(name));
         for name in others.into_iter().chain(fields) {
-            let (source, is_field) = (find(name), names.is_field(name));
-            let is_required = names.in_templates.contains(name) && !earlier(name).iter().any(|name| name.is_empty());
+            let source = finder.column(name);
+            let is_field = names.is_field(name);
+            let was_added_later = finder.earlier_names(name).iter().any(|earlier| earlier.is_empty());
+            let is_required = names.in_templates.contains(name) && !was_added_later;
             let column_type = match source {
                 // Do not decode a `bytea` field again: the payload is decoded already, and other fields stay in hex.
                 Some(FieldSource::Column(_, BYTEA)) if is_field => ColumnType::Text,
                 Some(FieldSource::Column(_, type_oid)) => ColumnType::of(type_oid),
                 // A missing field is not reported here, but below, where the error can name its configuration key.
-                _ if !is_field && (is_required || unclear(name)) => return Err(missing(None, name)),
+                _ if !is_field && (is_required || finder.may_be_renamed(name)) => {
+                    return Err(finder.missing(None, name));
+                }
                 _ => ColumnType::Text,
             };
             template_columns.push(TemplateColumn { name: name.clone(), column_type, is_field });
-            template_sources.extend((!is_field).then_some(source));
+            if !is_field {
+                template_sources.push(source);
+            }
         }
         Ok(Self {
             template_columns: template_columns.into(),
             template_sources,
-            id: required("id", &names.id)?,
-            aggregate_type: required("aggregate_type", &names.aggregate_type)?,
-            aggregate_id: required("aggregate_id", &names.aggregate_id)?,
-            event_type: required("event_type", &names.event_type)?,
-            payload: required("payload", &names.payload)?,
-            headers: optional("headers", &names.headers)?,
-            tenant_id: optional("tenant_id", &names.tenant_id)?,
-            schema_version: optional("schema_version", &names.schema_version)?,
-            further: names.further.iter().filter_map(further).collect::<Result<_, _>>()?,
-            xid: index(&names.xid),
-            created_at: index(&names.created_at),
+            id: finder.required("id", &names.id)?,
+            aggregate_type: finder.required("aggregate_type", &names.aggregate_type)?,
+            aggregate_id: finder.required("aggregate_id", &names.aggregate_id)?,
+            event_type: finder.required("event_type", &names.event_type)?,
+            payload: finder.required("payload", &names.payload)?,
+            headers: finder.optional("headers", names.headers.as_deref())?,
+            tenant_id: finder.optional("tenant_id", names.tenant_id.as_deref())?,
+            schema_version: finder.optional("schema_version", names.schema_version.as_deref())?,
+            further: finder.further()?,
+            xid: names.xid.as_deref().and_then(|name| finder.index(name)),
+            created_at: names.created_at.as_deref().and_then(|name| finder.index(name)),
             names: names.clone(),
         })
     }
@@ -226,8 +269,11 @@ impl Mapping {
         first_error = first_error.or(invalid);
         let context = origin.context_with(further);
         event.context = context.as_deref().map(Cow::Borrowed);
-        let is_hex = matches!(self.payload, FieldSource::Column(index, BYTEA) if matches!(row.get(index), Some(ColumnValue::Text(_))));
-        if let Some(text) = event.payload.as_ref().filter(|_| is_hex) {
+        // PostgreSQL sends a `bytea` in text format as hexadecimal digits.
+        if let FieldSource::Column(index, BYTEA) = self.payload
+            && matches!(row.get(index), Some(ColumnValue::Text(_)))
+            && let Some(text) = &event.payload
+        {
             match decode_hex(text) {
                 Some(bytes) => event.payload = Some(bytes.into()),
                 None => drop(first_error.get_or_insert_with(|| EventError::NotHex(names.payload.clone()))),
