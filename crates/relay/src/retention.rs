@@ -54,6 +54,19 @@ struct NextScans {
     full_scan: Instant,
 }
 
+/// What the cleanup keeps from one round to the next.
+struct CleanupState {
+    /// The open connection, if any, with the relay's options reduced to the columns that exist.
+    cleaner: Option<(Cleaner, RelayOptions)>,
+    /// The state of a closed cleaner, which the next one continues with.
+    deletes: Deletes,
+    /// The PostgreSQL snapshots whose visible rows are published, and no longer needed by any reader.
+    stored: Snapshots,
+    /// Which checkpoints all readers have passed.
+    passed: PassedCheckpoints,
+    next_scans: NextScans,
+}
+
 /// Returns how the relay removes stored rows, which decides the privileges that it needs.
 pub fn cleans_up(config: &RelayOptions) -> CleansUp {
     match config.retention.mode {
@@ -73,9 +86,13 @@ pub(crate) async fn run(config: &RelayOptions, views: &StatusViews) -> Infallibl
     if !config.retention.stream && (config.retention.mode.is_none() || config.outbox.tables.is_empty()) {
         return trim_after_external_deletes(config, views).await;
     }
-    let (mut cleaner, mut deletes) = (None, Deletes::default());
-    let (mut stored, mut passed) = (Snapshots::default(), PassedCheckpoints::default());
-    let mut next_scans = NextScans { trim: Instant::now(), full_scan: Instant::now() };
+    let mut state = CleanupState {
+        cleaner: None,
+        deletes: Deletes::default(),
+        stored: Snapshots::default(),
+        passed: PassedCheckpoints::default(),
+        next_scans: NextScans { trim: Instant::now(), full_scan: Instant::now() },
+    };
     let mut schedule = CleanupSchedule::new(config);
     let mut last_logged_code: Option<Code> = None;
     loop {
@@ -84,20 +101,20 @@ pub(crate) async fn run(config: &RelayOptions, views: &StatusViews) -> Infallibl
         // source notices that. So with such a checkpoint, and with polling, a relay that is not reading removes
         // nothing.
         if (config.polls() || config.checkpoint.store == CheckpointStore::Nats) && !views.is_reading() {
-            cleaner = None;
+            state.cleaner = None;
             continue;
         }
         if !Box::pin(schedule.should_run_round()).await {
             continue;
         }
-        match clean(config, (&mut cleaner, &mut deletes), (&mut stored, &mut passed), &mut next_scans, views).await {
+        match clean(config, &mut state, views).await {
             Ok(()) => {
                 last_logged_code = None;
                 views.set_cleanup_fault(None);
-                close(config, (&mut cleaner, &mut deletes));
+                close(config, &mut state.cleaner, &mut state.deletes);
             }
             Err(fault) => {
-                cleaner = None;
+                state.cleaner = None;
                 schedule.repeat();
                 let fault = explain_foreign_key(fault);
                 // The relay's readiness already reports an outage.
@@ -157,19 +174,9 @@ async fn trim_after_external_deletes(config: &RelayOptions, views: &StatusViews)
     }
 }
 
-/// Runs one round of the cleanup. The arguments are the state that is kept between rounds:
-///
-/// - `cleaner` is the open connection, if any, with the options that fit the existing columns.
-/// - `deletes` carries a closed cleaner's state over to the next one.
-/// - `stored` collects the PostgreSQL snapshots whose visible rows are published, and no longer needed by any reader.
-/// - `passed` tracks which checkpoints all readers have passed.
-async fn clean(
-    config: &RelayOptions,
-    (cleaner, deletes): (&mut Option<(Cleaner, RelayOptions)>, &mut Deletes),
-    (stored, passed): (&mut Snapshots, &mut PassedCheckpoints),
-    next_scans: &mut NextScans,
-    views: &StatusViews,
-) -> Result<(), Fault> {
+/// Runs one round of the cleanup.
+async fn clean(config: &RelayOptions, state: &mut CleanupState, views: &StatusViews) -> Result<(), Fault> {
+    let CleanupState { cleaner, deletes, stored, passed, next_scans } = state;
     if cleaner.is_none() {
         // If another relay has the lock, that one cleans up.
         let Some(connected) = Cleaner::connect(&config.source.connect, &config.source.slot).await? else {
@@ -213,7 +220,8 @@ async fn clean(
         if !passed.advance(&checkpoint, &readers).is_some_and(|passed| stored.add(&passed, Instant::now())) {
             return Ok(());
         }
-        let (dead, last) = (dead?, passed.sequence);
+        let dead = dead?;
+        let last = passed.sequence;
         let tables = config.tables().filter_map(|table| clean_up(config, table, stored, &dead)).collect();
         // Expire events before deleting their rows, so that an interrupted round leaves no holes among the retained
         // events. The rows are deleted even if the stream rejects the purge.
@@ -223,9 +231,8 @@ async fn clean(
         };
         let mut outbox = Tables::new(config);
         let swept_to =
-            Box::pin(remove(config, (open_cleaner, &mut outbox), (tables, last), &mut next_scans.full_scan, views))
-                .await?;
-        close(config, (cleaner, deletes));
+            Box::pin(remove(config, open_cleaner, &mut outbox, tables, last, &mut next_scans.full_scan, views)).await?;
+        close(config, cleaner, deletes);
         Box::pin(trim(config, outbox, last, &mut next_scans.trim)).await;
         journal::release_pages(config, swept_to).await.and(expired)
     };
@@ -234,7 +241,7 @@ async fn clean(
 
 /// Closes the cleaner's connection if the process minimizes connections by sharing one among its tasks. The cleaner
 /// cannot use that one, because it holds a lock and changes session settings.
-fn close(config: &RelayOptions, (cleaner, deletes): (&mut Option<(Cleaner, RelayOptions)>, &mut Deletes)) {
+fn close(config: &RelayOptions, cleaner: &mut Option<(Cleaner, RelayOptions)>, deletes: &mut Deletes) {
     if let Some((idle, _)) = cleaner.take_if(|_| config.source.connect.has_common_connection()) {
         *deletes = idle.close();
     }
@@ -258,17 +265,22 @@ async fn trim(config: &RelayOptions, outbox: Tables<'_>, last: u64, next_trim: &
 /// the pages of the journal.
 async fn remove(
     config: &RelayOptions,
-    (cleaner, outbox): (&mut Cleaner, &mut Tables<'_>),
-    (tables, last): (Vec<CleanUp<'_>>, u64),
+    cleaner: &mut Cleaner,
+    outbox: &mut Tables<'_>,
+    tables: Vec<CleanUp<'_>>,
+    last: u64,
     next_scan: &mut Instant,
     views: &StatusViews,
 ) -> Result<u64, Fault> {
-    let (until, mut large) = (journal::before_kept_rows(config, last).await?, Vec::new());
-    let (is_scan_due, mut has_scanned) = (Instant::now() >= *next_scan, false);
+    let until = journal::before_kept_rows(config, last).await?;
+    let is_scan_due = Instant::now() >= *next_scan;
+    let mut has_scanned = false;
+    let mut large = Vec::new();
     // A small table is simply scanned. A large one is cleaned below by the ids in the journal if that is possible, and
     // otherwise by a full scan whenever one is due.
     for table in tables {
-        let (name, clean_up) = (table.table, CleanUp { until, ..table });
+        let name = table.table;
+        let clean_up = CleanUp { until, ..table };
         if config.retention.mode == Some(RetentionMode::Partitions) {
             let PartitionChanges { dropped, detached, deleted } =
                 cleaner.remove_partitions(&clean_up, old_partitions(config)).await?;

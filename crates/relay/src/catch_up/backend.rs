@@ -1,7 +1,11 @@
-//! The real backend of a catch-up, which publishes missing events from the outbox tables: reads the state of PostgreSQL
-//! and NATS, and prepares the slot and the snapshot. The decisions are made in `waljet_pipeline::recovery`.
+//! Gives a *catch-up* its access to PostgreSQL and NATS. A catch-up runs when the replication slot cannot supply all
+//! missing events, for example because the slot was lost. It takes a snapshot of the outbox tables, and publishes the
+//! rows that the stream lacks. `waljet_pipeline::recovery` makes the decisions, and calls [`RecoveryBackend`], which
+//! this module implements, to read the slot's state, drop the slot, and take the snapshot.
 //!
-//! `read` creates a read-only backend, which is enough for a dry run. `owned_by` adds the recovery lock.
+//! The backend is built in two steps. `RecoveryServers::read` creates a read-only one, which is enough for a dry run.
+//! `owned_by` then adds the *recovery lock*, which keeps other relays from catching up at the same time. A relay that
+//! polls the tables has no slot, and uses its lease as that lock.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -47,16 +51,16 @@ impl Default for NewSlot {
 
 /// Access to PostgreSQL and the stream. With a [`RecoveryLock`], this relay is the only one catching up. Without one,
 /// access is read-only.
-pub(super) struct RecoveryServers<O = Arc<RecoveryLock>> {
+pub(super) struct RecoveryServers<Lock = Arc<RecoveryLock>> {
     pub(super) config: RelayOptions,
     new_slot: NewSlot,
     /// The recovery lock, or `()` for read-only access.
-    pub(super) owner: O,
+    pub(super) owner: Lock,
     /// What a polling relay found when it took the lease, which is its recovery lock.
     pub(super) claim: Option<LeaseClaim>,
     /// `false` in the dry run of a repair that will replace the stream.
     pub(super) has_stream: bool,
-    /// Whether the counts are for the dry run of a repair.
+    /// Whether this backend only counts rows, for `waljet repair` without `--yes`.
     pub(super) is_dry_run: bool,
     /// The stream's last sequence before this relay began to publish to it, if that was recorded.
     pub(super) stream_before: Option<StreamBefore>,
@@ -70,9 +74,30 @@ pub(super) struct RecoveryServers<O = Arc<RecoveryLock>> {
     source: Option<TableSource>,
 }
 
+/// Builds the SQL condition for the rows of a table that a catch-up may publish. `None` selects all rows.
+///
+/// - `copied_at` is the time at which this database was copied from another. Older rows belong to the original.
+/// - `unsent` matches the rows that the first start of `waljet serve` left unsent.
+/// - `earlier` matches the rows that existed before the relay was set up.
+fn row_filter(
+    table: &OutboxTable,
+    copied_at: Option<&str>,
+    unsent: Option<&str>,
+    earlier: Option<&str>,
+) -> Option<String> {
+    let mut conditions = Vec::new();
+    if let (Some(column), Some(time)) = (table.columns.created_at.as_deref(), copied_at) {
+        conditions.push(format!("{} >= {time}", quote_ident(column)));
+    }
+    for excluded in [unsent, earlier].into_iter().flatten() {
+        // Unlike NOT, this keeps a row for which the condition is NULL.
+        conditions.push(format!("({excluded}) IS NOT TRUE"));
+    }
+    if conditions.is_empty() { None } else { Some(conditions.join(" AND ")) }
+}
+
 impl RecoveryServers<()> {
-    /// Determines which rows must never be published: rows that predate the relay, rows that the first start of
-    /// `waljet serve` left unsent, and, in a copy of a database, rows written in the original.
+    /// Creates a read-only backend. Reads from the database which rows must never be published (see [`row_filter`]).
     pub(super) async fn read(config: &RelayOptions, compare: Compare) -> Result<Self, Fault> {
         let config = config.with_existing_columns().await?;
         let tables = Vec::from_iter(config.tables());
@@ -82,26 +107,23 @@ impl RecoveryServers<()> {
         let ages = AgeColumns::of(&config.source.connect, &tables).await?;
         let EarlierRows { mut conditions, stream: stream_before, by_condition } =
             Box::pin(EarlierRows::read(&config.source, &tables)).await?;
-        // A comparison of all rows includes the earlier rows, unless a backfill's condition has excluded them.
+        // Earlier rows existed before the relay was set up. `Compare::All` asks to publish them, too, unless the
+        // operator has excluded them with the `--where` condition of a backfill.
         if compare == Compare::All && !by_condition {
             conditions.fill(None);
         }
-        // A row passes if it was written after the database was copied, and is neither unsent nor an earlier row.
-        let filter = |((table, name), earlier): ((&OutboxTable, &TableName), Option<String>)| {
-            let column_and_copy_time = table.columns.created_at.as_deref().zip(copied_at.as_deref());
-            let is_new = column_and_copy_time.map(|(column, time)| format!("{} >= {time}", quote_ident(column)));
-            let unsent = unsent.clone().filter(|_| *name == TimerOptions::default_outbox());
-            let not_excluded = unsent.into_iter().chain(earlier).map(|is| format!("({is}) IS NOT TRUE"));
-            is_new.into_iter().chain(not_excluded).reduce(|one, other| format!("{one} AND {other}"))
-        };
-        let filters = tables.into_iter().zip(conditions).map(filter).collect();
-        let (new_slot, claim, has_stream) = (NewSlot::default(), None, true);
+        let mut filters = Vec::new();
+        for ((table, name), earlier) in tables.into_iter().zip(conditions) {
+            // Only the default outbox table can have unsent rows.
+            let unsent = if *name == TimerOptions::default_outbox() { unsent.as_deref() } else { None };
+            filters.push(row_filter(table, copied_at.as_deref(), unsent, earlier.as_deref()));
+        }
         Ok(Self {
             config,
-            new_slot,
+            new_slot: NewSlot::default(),
             owner: (),
-            claim,
-            has_stream,
+            claim: None,
+            has_stream: true,
             is_dry_run: false,
             stream_before,
             filters,
@@ -132,25 +154,34 @@ impl RecoveryServers<()> {
     }
 }
 
-impl<O> RecoveryServers<O> {
+impl<Lock> RecoveryServers<Lock> {
     /// Adds a further SQL condition to the filter of each table. `None` leaves that table's filter as it is.
     pub(super) fn narrow(&mut self, conditions: impl IntoIterator<Item = Option<String>>) {
         for (filter, condition) in self.filters.iter_mut().zip(conditions) {
-            *filter = condition.into_iter().chain(filter.take()).reduce(|one, other| format!("({one}) AND ({other})"));
+            *filter = match (condition, filter.take()) {
+                (Some(added), Some(existing)) => Some(format!("({added}) AND ({existing})")),
+                (added, existing) => added.or(existing),
+            };
         }
     }
 
-    /// Describes the rows that a catch-up reads: those that are not visible in `stored`.
+    /// Describes, for each table, the rows that a catch-up reads. `stored` is a PostgreSQL snapshot whose visible rows
+    /// are known to be in the stream. They can be skipped only if the table has a column with the transaction id.
     fn table_rows(&self, stored: Option<&Visible>) -> Vec<TableRows> {
-        let rows = |((table, name), filter): ((&OutboxTable, _), &Option<String>)| {
-            let known = table.columns.xid.clone().zip(stored.cloned());
-            let (sequence, created_at) = (table.columns.sequence.clone(), table.columns.created_at.clone());
-            TableRows { table: Clone::clone(name), sequence, created_at, stored: known, filter: filter.clone() }
-        };
-        self.config.tables().zip(&self.filters).map(rows).collect()
+        let tables = self.config.tables().zip(&self.filters);
+        tables
+            .map(|((table, name), filter)| TableRows {
+                table: name.clone(),
+                sequence: table.columns.sequence.clone(),
+                created_at: table.columns.created_at.clone(),
+                stored: table.columns.xid.clone().zip(stored.cloned()),
+                filter: filter.clone(),
+            })
+            .collect()
     }
 
-    /// Returns the events of `table_rows` that a routing rule drops. Only a dry run reads the rows to find them.
+    /// Returns the ids of the events that a routing rule drops, so that a dry run does not count them as missing.
+    /// Outside a dry run, the set is empty.
     pub(super) async fn dropped_events(&self, stored: Option<&Visible>) -> Result<HashSet<IdDigest>, Fault> {
         let mut dropped = HashSet::new();
         if self.is_dry_run && self.config.route.drops_events() {
@@ -233,6 +264,7 @@ impl RecoveryBackend for RecoveryServers {
         if let Some(prefix) = &self.config.outbox.message_prefix {
             warn!(prefix, "logical messages that the lost slot had not sent cannot be recovered: they are in no table");
         }
+        // There is nothing to drop if the slot no longer exists, or if the relay polls.
         let (Some(old), RecoveryLock::Slot(lock, _)) = (&self.slot, &*self.owner) else { return Ok(()) };
         if old.failover == Some(true) {
             self.new_slot.failover = Failover::On;

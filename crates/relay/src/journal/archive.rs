@@ -34,8 +34,13 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an excerpt may take. Without an index on the id, the whole table is read for it.
 const EXCERPT_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The sequences to read, which part of each message is wanted, and where to send the reply.
-type ExcerptRequest = (RangeInclusive<u64>, Part, oneshot::Sender<Result<Excerpt, Fault>>);
+/// A request to the task that owns the connection.
+struct ExcerptRequest {
+    range: RangeInclusive<u64>,
+    /// Which part of each message is wanted.
+    part: Part,
+    reply: oneshot::Sender<Result<Excerpt, Fault>>,
+}
 
 /// Returns the archive, if the stream is in the built-in store of `waljet serve`.
 #[must_use]
@@ -75,7 +80,7 @@ impl OutboxArchive {
     async fn request_excerpt(&self, range: RangeInclusive<u64>, part: Part) -> Result<Excerpt, Fault> {
         let (sender, reply) = oneshot::channel();
         // If the task has ended, receiving the reply fails below.
-        let _ = self.queue().send((range, part, sender)).await;
+        let _ = self.queue().send(ExcerptRequest { range, part, reply: sender }).await;
         reply.await.map_err(|_| Fault::new(JOURNAL, "the task that reads the outbox has ended"))?
     }
 
@@ -117,8 +122,8 @@ impl Archive for OutboxArchive {
     fn ids(&self, range: RangeInclusive<u64>) -> Call<'_, Excerpt> {
         Box::pin(async move {
             let (head, range) = self.database.clamp_to_journal(range, MAX_EXCERPT_IDS).await?;
-            let (mut reader, mut messages) =
-                (JournalReader::new(&self.database.journal, None, range.clone()), Vec::new());
+            let mut reader = JournalReader::new(&self.database.journal, None, range.clone());
+            let mut messages = Vec::new();
             while let Some(entries) = reader.next_entries().await? {
                 messages.extend(entries.iter().filter(|entry| !head.is_deleted(entry.sequence)).map(only_id));
             }
@@ -149,8 +154,9 @@ impl ArchiveReader {
     async fn serve(self: Arc<Self>, mut requests: mpsc::Receiver<ExcerptRequest>) {
         // The outer loop waits with no connection. The inner loop reuses one until no request comes for `IDLE_TIMEOUT`.
         while let Some(first) = requests.recv().await {
-            let (mut outbox, mut next) = (OriginalMessages::new(&self.config), Some(first));
-            while let Some((range, part, reply)) = next {
+            let mut outbox = OriginalMessages::new(&self.config);
+            let mut next = Some(first);
+            while let Some(ExcerptRequest { range, part, reply }) = next {
                 outbox.part = part;
                 let on_timeout =
                     |_| Err(Fault::new(JOURNAL, format!("the outbox was not read within {EXCERPT_TIMEOUT:?}")));
@@ -175,8 +181,9 @@ impl ArchiveReader {
     ) -> Result<Excerpt, Fault> {
         let (head, mut range) = self.clamp_to_journal(range, MAX_EXCERPT_ROWS).await?;
         outbox.id_rules = Some(head.id_rules.clone());
-        let (mut reader, mut messages, mut bytes) =
-            (JournalReader::new(&self.journal, None, range.clone()), Vec::new(), 0);
+        let mut reader = JournalReader::new(&self.journal, None, range.clone());
+        let mut messages = Vec::new();
+        let mut bytes = 0;
         let is_kept = |entry: &JournalEntry| !head.is_deleted(entry.sequence);
         while let Some((entry, original)) = reader.next_message(outbox, &is_kept).await? {
             let Some(original) = original else { continue };
@@ -195,12 +202,14 @@ impl ArchiveReader {
 
 /// Builds an excerpt. Sequences that have no message, and were not deleted on purpose, are merged into `lost` ranges.
 fn excerpt(head: &Head, range: RangeInclusive<u64>, messages: Vec<Message>) -> Excerpt {
-    let (last, mut lost) = (*range.end(), Vec::<(u64, u64)>::new());
+    let last = *range.end();
+    let mut lost: Vec<(u64, u64)> = Vec::new();
     let mut present = messages.iter().map(|message| message.position.sequence).peekable();
     for sequence in range.filter(|at| present.next_if_eq(at).is_none() && !head.is_deleted(*at)) {
-        // Extend the previous range (first and last sequence) if it ends right before this sequence.
-        let first = lost.pop_if(|(_, range_end)| *range_end + 1 == sequence).map_or(sequence, |(first, _)| first);
-        lost.push((first, sequence));
+        match lost.last_mut() {
+            Some((_, range_end)) if *range_end + 1 == sequence => *range_end = sequence,
+            _ => lost.push((sequence, sequence)),
+        }
     }
     Excerpt { messages, lost, last }
 }

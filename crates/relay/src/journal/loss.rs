@@ -51,11 +51,10 @@ pub fn how_to_restore(config: &RelayOptions) -> Call<'_, Result<Restore, Fault>>
             }
             Err(fault) => return Err(fault),
         };
-        Ok(match () {
-            () if removes_consumed => Restore::Undecidable(consumed_or_lost(&journal, &head).await?),
-            () if can_refill => Restore::Refill,
-            () => Restore::Republish { after },
-        })
+        if removes_consumed {
+            return Ok(Restore::Undecidable(consumed_or_lost(&journal, &head).await?));
+        }
+        Ok(if can_refill { Restore::Refill } else { Restore::Republish { after } })
     })
 }
 
@@ -81,8 +80,9 @@ pub(crate) async fn count_lost_events(
         stored =
             waljet_jetstream::ids_since(&client, &config.nats, (&stream.stream, &stream.subject_space), &from).await?;
     }
-    let (mut reader, mut lost, mut has_reached_stream) =
-        (JournalReader::new(journal, None, head.floor..=head.end), 0, false);
+    let mut reader = JournalReader::new(journal, None, head.floor..=head.end);
+    let mut lost = 0;
+    let mut has_reached_stream = false;
     while let Some(entries) = reader.next_entries().await? {
         for entry in entries.iter().filter(|entry| !entry.id.is_empty() && !head.is_deleted(entry.sequence)) {
             if !stored.contains(&IdDigest::of(&entry.id)) {
@@ -90,7 +90,8 @@ pub(crate) async fn count_lost_events(
             } else if !has_reached_stream {
                 // This is the oldest event that the stream still has. The ones before it were removed by the
                 // stream's limits, not lost, so start counting again.
-                (lost, has_reached_stream) = (0, true);
+                lost = 0;
+                has_reached_stream = true;
             }
         }
     }

@@ -38,7 +38,7 @@ pub(super) fn find(search: SourceSearch<'_>) -> Call<'_, Result<Found, Fault>> {
         let SourceSearch { relay, config, request, ids, reporter } = search;
         if relay.polls() {
             let what = "postgres.source is \"poll\", so there is no WAL to replay from";
-            return Err(halt(REPLAY, what).hint("omit --from"));
+            return Err(halt(REPLAY, what).hint("omit --from, so that the replay reads the outbox table"));
         }
         let mut request = request.clone();
         for bound in request.from_lsn.into_iter().chain(request.to_lsn) {
@@ -88,7 +88,9 @@ pub(super) fn find(search: SourceSearch<'_>) -> Call<'_, Result<Found, Fault>> {
             if !unseen_rows.is_empty() {
                 unseen_rows.remove(&IdDigest::of(&message.id));
             }
-            candidates.extend((ids == CopyIds::Original).then(|| CandidateEvent::of(message)));
+            if ids == CopyIds::Original {
+                candidates.push(CandidateEvent::of(message));
+            }
         };
         let survey = survey(&mut *kept, config.message_options(), &selection, each, show).await?;
         if !unseen_rows.is_empty() {
@@ -117,11 +119,13 @@ pub(super) async fn may_have(relay: &RelayOptions, request: &ReplayRequest) -> R
 
 /// Returns what a request selects of the WAL before `end`.
 pub(super) fn selection(request: &ReplayRequest, end: Lsn) -> ReplaySelection {
-    let from = request.from_lsn.unwrap_or(Bound::FIRST).lsn_and_ordinal();
-    let (to, ordinal) = request.to_lsn.map_or((end, 0), |to| to.lsn_and_ordinal().min((end, 0)));
+    // A bound is a commit LSN, and the ordinal of an event within that transaction.
+    let (from_lsn, from_ordinal) = request.from_lsn.unwrap_or(Bound::FIRST).lsn_and_ordinal();
+    let (to_lsn, to_ordinal) = request.to_lsn.map_or((end, 0), |to| to.lsn_and_ordinal().min((end, 0)));
     // A bound inside a transaction needs that transaction, so the exclusive end is one LSN later.
-    let after = Lsn(to.0 + u64::from(ordinal > 0));
-    ReplaySelection { from: from.0, to: after, places: from..(to, ordinal), ..request.filters() }
+    let after = Lsn(to_lsn.0 + u64::from(to_ordinal > 0));
+    let places = (from_lsn, from_ordinal)..(to_lsn, to_ordinal);
+    ReplaySelection { from: from_lsn, to: after, places, ..request.filters() }
 }
 
 /// Checks that a bound belongs to the server's cluster and timeline. In another history, the same LSN means other
@@ -138,7 +142,10 @@ async fn check_history(relay: &RelayOptions, bound: Bound, from: From) -> Result
         },
     };
     let Some(Position { history, commit_lsn, .. }) = bound_position else { return Ok(()) };
-    let (connect, now) = (&relay.source.connect, identify(&relay.source.connect).await?);
+    let connect = &relay.source.connect;
+    let now = identify(connect).await?;
+    // A position on an earlier timeline is still valid if it precedes the point at which the next timeline branched
+    // off.
     let is_ancestor = history.system_id == now.system_id && history.timeline < now.timeline;
     if history == now || is_ancestor && commit_lsn < timeline_start(connect, history.timeline + 1).await? {
         return Ok(());
@@ -181,17 +188,19 @@ async fn ids_in_table(search: SourceSearch<'_>) -> Result<Option<HashSet<IdDiges
 async fn slot_start_if_covering(relay: &RelayOptions, since: Timestamp) -> Result<Option<Lsn>, Fault> {
     let Some(slot_start) = slot_position(relay).await? else { return Ok(None) };
     let found = seek(relay, SeekTarget::Time(since)).await?;
-    // The stream must show the first event since that time. It may not if the event found is the stream's first
-    // message, or if messages were deleted, unless the stream has never removed any. The first case does not apply to
-    // the built-in server of `waljet serve` if the journal in PostgreSQL supplies all earlier events.
+    // `found` is reliable only if the stream has not removed an earlier event since that time. It may have if `found`
+    // is its first message, or if it has deleted messages. The built-in server of `waljet serve` is an exception to the
+    // first case: there, the journal in PostgreSQL can supply all earlier events.
     let journal_has_all = relay.has_own_broker && found.first_sequence <= 1;
-    if found.sequence <= found.first_sequence && !journal_has_all || found.deleted > 0 {
+    let may_lack_earlier = found.sequence <= found.first_sequence && !journal_has_all;
+    if may_lack_earlier || found.deleted > 0 {
         let client = waljet_jetstream::connect(&relay.nats).await?;
         if !waljet_jetstream::has_all_messages(&client, &relay.nats, &relay.stream.stream).await? {
             return Ok(None);
         }
     }
-    Ok(Some(slot_start).filter(|slot_start| found.first_commit.is_none_or(|first| first >= *slot_start)))
+    let slot_has_first_event = found.first_commit.is_none_or(|first| first >= slot_start);
+    Ok(slot_has_first_event.then_some(slot_start))
 }
 
 /// Returns the slot's confirmed position, from which it can still send changes.
@@ -208,7 +217,7 @@ fn too_old_fault(relay: &RelayOptions) -> Fault {
         ),
     )
     .hint(hint!(
-        "replay from the outbox table instead: {}; replay.window keeps WAL for longer",
+        "replay from the outbox table instead: {}; to keep more WAL for future replays, raise replay.window",
         command("replay --since TIME --from table")
     ))
 }

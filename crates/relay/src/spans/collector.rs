@@ -135,7 +135,9 @@ impl Collector {
             matches!(status.as_u16(), 429 | 502 | 503 | 504).then(|| Duration::from_secs(seconds().unwrap_or(0)));
         let fault = self.fault(&format!("responded with status {status}"));
         let fault = match status {
-            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => fault.hint("check tracing.headers"),
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
+                fault.hint("set the credentials that the collector expects in tracing.headers")
+            }
             StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => {
                 fault.hint("check the path of tracing.endpoint: it is usually /v1/traces")
             }
