@@ -124,8 +124,8 @@ impl StreamOfJournal {
     /// Returns a string that changes whenever the stream's leader changes or restarts. Where possible, all connections
     /// get the same string.
     fn servers(&self, api: &JetStreamApi, info: &StreamInfo) -> String {
-        let (server, ClusterInfo { leader, leader_since, .. }) =
-            (api.server(), info.cluster.clone().unwrap_or_default());
+        let server = api.server();
+        let ClusterInfo { leader, leader_since, .. } = info.cluster.clone().unwrap_or_default();
         let is_leader = !api.requests().is_remote() && leader.as_ref().is_none_or(|name| *name == server.server_name);
         let leader = leader.unwrap_or_default();
         match leader_since {
@@ -241,10 +241,11 @@ impl JournaledStream for StreamOfJournal {
             let probes = if config.num_replicas > 1 || state.messages == 0 { 0 } else { MAX_PROBES };
             // One probe per `BYTES_BETWEEN_PROBES`, and at least 8 in a small stream. They go from the newest message
             // backwards, until a message is old enough to have been synced.
-            let step = (state.messages / (state.bytes / BYTES_BETWEEN_PROBES).max(8)).max(1) as usize;
+            let probes_for_whole_stream = (state.bytes / BYTES_BETWEEN_PROBES).max(8);
+            let step = (state.messages / probes_for_whole_stream).max(1) as usize;
+            let newest_first = (state.first_seq..=state.last_seq).rev().step_by(step).chain([state.first_seq]);
             let mut newest = None;
-            for sequence in (state.first_seq..=state.last_seq).rev().step_by(step).chain([state.first_seq]).take(probes)
-            {
+            for sequence in newest_first.take(probes) {
                 let found = match api.head(self.name(), sequence).await {
                     // Even an error response means that the server has opened the file.
                     Err(ApiError::Broker { .. }) => None,
@@ -254,7 +255,8 @@ impl JournaledStream for StreamOfJournal {
                 let written_at = headers::parse_commit_time(&found.time).unwrap_or_default();
                 // Stop at a message that is so much older than the newest one that it must have been synced. For the
                 // newest, use its original storage time: a refill may have stored it long after the power failure.
-                if written_at.0 < *newest.get_or_insert(Message::from(found).position.stored_at) - MAX_UNSYNCED_MICROS {
+                let newest_stored_at = *newest.get_or_insert(Message::from(found).position.stored_at);
+                if written_at.0 < newest_stored_at - MAX_UNSYNCED_MICROS {
                     break;
                 }
             }
@@ -319,17 +321,19 @@ impl JournaledStream for StreamOfJournal {
             let mut next = first;
             let mut take = |head: ScannedMessage| {
                 let sequence = Message::from(head).position.sequence;
-                ranges.push(std::mem::replace(&mut next, sequence + 1)..=sequence - 1);
-                ranges.pop_if(|range| range.is_empty());
+                if next < sequence {
+                    ranges.push(next..=sequence - 1);
+                }
+                next = sequence + 1;
                 ControlFlow::Continue(())
             };
             HeaderScan::of_all_subjects(&api, self.name(), &info).read_heads(first..=last, &mut take).await?;
             // The sequences after the last message read count as deleted only if the stream still reaches that far.
             // Otherwise NATS has lost them during the scan.
             let now = api.state(self.name()).await?;
-            ranges.extend(
-                (next <= last && now.created == info.created && now.state.last_seq >= last).then_some(next..=last),
-            );
+            if next <= last && now.created == info.created && now.state.last_seq >= last {
+                ranges.push(next..=last);
+            }
             Ok(ranges)
         })
     }
@@ -392,14 +396,16 @@ impl JournaledStream for StreamOfJournal {
             if end <= info.state.first_seq.max(1) {
                 return Ok(());
             }
-            let filters = match () {
+            let filters = if self.is_built_in {
                 // The built-in server has only the relay's messages. The empty filter purges all subjects.
-                () if self.is_built_in => vec![String::new()],
+                vec![String::new()]
+            } else if self.is_shared(&info) {
                 // Purge only the configured subjects: a subject transform may store others' messages under the same
                 // subjects as ours.
-                () if self.is_shared(&info) => self.options.subject_space.filters().to_vec(),
+                self.options.subject_space.filters().to_vec()
+            } else {
                 // Filter even on an exclusive stream: it may have messages from a time when it had other subjects.
-                () => self.own_subjects(&info),
+                self.own_subjects(&info)
             };
             for filter in filters {
                 api.purge(self.name(), &filter, Some(end - 1)).await.map_err(self.failed("remove expired events"))?;
@@ -431,7 +437,9 @@ impl JournaledStream for StreamOfJournal {
                 return Ok(());
             }
             for sequence in last.saturating_sub(MAX_FILLERS) + 1..=last {
-                fillers.extend(self.is_filler(&api, sequence).await?.then_some(sequence));
+                if self.is_filler(&api, sequence).await? {
+                    fillers.push(sequence);
+                }
             }
             self.delete_fillers(&api, &fillers).await
         })

@@ -24,7 +24,7 @@ use waljet_stream::response::{self, EncodedMessage, NO_STREAM, parse};
 use waljet_stream::{Part, RefillNote, Requests, Selection};
 
 use crate::connect::api_error::{ApiError, request_fault, timeout_fault};
-use crate::connect::client::{ApiConnection, ConnectionEvents, Reconnect};
+use crate::connect::client::{ApiConnection, ConnectionEvents, ConnectionOrigin, Reconnect};
 use crate::connect::stored::{MessageHead, StoredHeaders, is_marker};
 use crate::connect::version::{METADATA_SINCE, version};
 use crate::options::NatsOptions;
@@ -42,7 +42,7 @@ pub(crate) struct JetStreamApi {
     /// Disconnects and permission violations, which end a request early. `None` on a client that others opened.
     events: Option<watch::Receiver<ConnectionEvents>>,
     /// The options and discovered servers for opening another connection. `None` if this client opens none.
-    origin: Option<Arc<(NatsOptions, Vec<String>)>>,
+    origin: Option<Arc<ConnectionOrigin>>,
     /// The subject prefix of the API, such as `$JS.API`.
     prefix: String,
     timeout: Duration,
@@ -308,8 +308,8 @@ impl JetStreamApi {
     /// Returns a client on a new connection, or on the current one if connecting fails. Use it for requests that may be
     /// denied: the sink treats any permission violation on its own connection as a publishing failure.
     pub(crate) async fn on_new_connection(&self) -> Self {
-        let Some((options, known)) = self.origin.as_deref() else { return self.clone() };
-        let opened = ApiConnection::open(options, known, Reconnect::Once).await;
+        let Some(ConnectionOrigin { options, advertised }) = self.origin.as_deref() else { return self.clone() };
+        let opened = ApiConnection::open(options, advertised, Reconnect::Once).await;
         opened.map_or_else(|_| self.clone(), |connection| Self::new(&connection, options, self.timeout))
     }
 

@@ -1,4 +1,14 @@
-//! Opens an async-nats connection, and tracks its disconnects and permission violations.
+//! Opens the async-nats connection that waljet uses for JetStream API requests, and turns connection errors into
+//! `Fault`s (errors with a code and a hint for the operator).
+//!
+//! The module adds three things to async-nats:
+//!
+//! - It records disconnects and permission violations. NATS reports a violation only as an asynchronous error, so the
+//!   denied request would otherwise just time out.
+//! - It reads the credentials again at each login, so that they can be rotated without a restart.
+//! - It prevents a downgrade to plain text. Besides the *configured* servers, a client may use the *advertised* ones,
+//!   which a cluster lists in its `INFO` message. Their addresses have no scheme, so they do not say that TLS is
+//!   needed.
 
 use std::error::Error;
 use std::future::ready;
@@ -48,8 +58,16 @@ pub(crate) struct ApiConnection {
     pub(crate) client: Client,
     /// Disconnects and permission violations on this connection.
     pub(crate) events: watch::Receiver<ConnectionEvents>,
-    /// The options and the discovered servers that were used to connect, for opening another connection.
-    pub(crate) origin: Arc<(NatsOptions, Vec<String>)>,
+    /// What is needed to open another connection like this one.
+    pub(crate) origin: Arc<ConnectionOrigin>,
+}
+
+/// The arguments with which an [`ApiConnection`] was opened.
+#[derive(Debug)]
+pub(crate) struct ConnectionOrigin {
+    pub(crate) options: NatsOptions,
+    /// The servers that the cluster had advertised on an earlier connection.
+    pub(crate) advertised: Vec<String>,
 }
 
 /// What has happened on a connection since it was opened.
@@ -76,36 +94,35 @@ impl Violation {
     /// Parses the server's message, `Permissions Violation for Publish to "subject"`.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let lower = text.to_ascii_lowercase();
-        let at = lower.find("permissions violation for ")? + "permissions violation for ".len();
-        let permission = if lower[at..].starts_with("publish") { "publish" } else { "subscribe" };
+        let (_, operation) = lower.split_once("permissions violation for ")?;
+        let permission = if operation.starts_with("publish") { "publish" } else { "subscribe" };
         let subject = text.split('"').nth(1)?.to_owned();
         Some(Self { permission, subject })
     }
 
-    /// Creates the fault. It names the missing permission, not the subject, which may contain values of a row.
+    /// Creates the fault. It names `user_needs`, the subject pattern that the user must be allowed, instead of the
+    /// rejected subject, which may contain values of a row.
     pub(crate) fn fault(&self, user_needs: &str) -> Fault {
         let permission = self.permission;
         Fault::new(
             error::PERMISSION,
             format!("this user lacks the permission to {permission} on subject {user_needs:?}"),
         )
-        .hint(format!(
-            "add it to the user's permissions: permissions: {{ {permission}: {{ allow: [{user_needs:?}] }} }}"
-        ))
+        .hint(format!("allow it for this user in NATS: permissions: {{ {permission}: {{ allow: [{user_needs:?}] }} }}"))
     }
 }
 
 impl ApiConnection {
-    /// Connects once, to a configured server or to one that the cluster has announced earlier.
+    /// Connects once, to a configured server or to one that the cluster has `advertised` on an earlier connection.
     pub(crate) fn open<'a>(
         options: &'a NatsOptions,
-        known: &'a [String],
+        advertised: &'a [String],
         reconnect: Reconnect,
     ) -> BoxFuture<'a, Result<Self, Fault>> {
         Box::pin(async move {
-            let servers = addresses(options, known)?;
+            let servers = addresses(options, advertised)?;
             let (sender, events) = watch::channel(ConnectionEvents::default());
-            let (mut connect, explainer) = settings(options, &servers)?;
+            let (mut connect, explainer) = connect_options(options, &servers)?;
             connect = connect.event_callback(move |event| {
                 record_event(&sender, &event);
                 async {}
@@ -113,8 +130,9 @@ impl ApiConnection {
             if reconnect == Reconnect::Once {
                 connect = connect.max_reconnects(servers.len().max(1));
             }
-            // While TLS is optional, async-nats would log in to advertised servers in plain text. The server's `INFO`
-            // can be trusted only if it arrives inside the TLS session.
+            // Unless the TLS handshake comes first, the server sends its `INFO` in plain text, so the servers that it
+            // advertises could be forged, and async-nats would log in to them without TLS. If TLS is expected, keep
+            // async-nats from adding them by itself. They are added below instead.
             let distrusts_advertised_servers = encryption::is_expected(options, &servers) && !options.tls.first;
             if distrusts_advertised_servers {
                 connect = connect.ignore_discovered_servers();
@@ -123,8 +141,9 @@ impl ApiConnection {
             let limit = options.connect_timeout * (servers.len().max(1) as u32) + Duration::from_millis(500);
             let connected =
                 tokio::time::timeout(limit, connect.connect(servers)).await.map_err(|_| timeout_fault(options))?;
-            let client = connected.map_err(|error| fault(options, &explainer, error))?;
-            let connection = Self { client, events, origin: Arc::new((options.clone(), known.to_vec())) };
+            let client = connected.map_err(|error| connect_fault(options, &explainer, error))?;
+            let origin = Arc::new(ConnectionOrigin { options: options.clone(), advertised: advertised.to_vec() });
+            let connection = Self { client, events, origin };
             let announced = connection.announced();
             // Set the servers for reconnects here, so that the advertised ones require TLS if this connection does.
             if !announced.is_empty() && (distrusts_advertised_servers || connection.client.server_info().tls_required) {
@@ -166,25 +185,27 @@ fn record_event(sender: &watch::Sender<ConnectionEvents>, event: &Event) {
     }
 }
 
-/// Returns the servers to try: the configured ones, and those that the cluster has advertised (`known`).
-pub(crate) fn addresses(options: &NatsOptions, known: &[String]) -> Result<Vec<ServerAddr>, Fault> {
-    // A command clears the addresses if `waljet serve` uses its built-in NATS server, but runs somewhere else.
+/// Returns the servers to try: the configured ones, and those that the cluster has advertised.
+pub(crate) fn addresses(options: &NatsOptions, advertised: &[String]) -> Result<Vec<ServerAddr>, Fault> {
+    // The options have no address in one case: `waljet serve` runs its own NATS server, and this command was started
+    // somewhere else, where it cannot find that server.
     if options.servers.is_empty() && options.servers_file.is_none() {
         let what = "the built-in NATS server of waljet serve cannot be reached from here";
         let hint = "run this command in the working directory of that process, or set NATS_URL to use another server";
         return Err(Fault::new(error::UNREACHABLE, what).hint(hint));
     }
-    let read = options.servers_file.clone().map(|path| Secret::in_file(path).read()).transpose()?;
-    let listed: Vec<&str> = match &read {
+    let file_content = options.servers_file.clone().map(|path| Secret::in_file(path).read()).transpose()?;
+    let listed: Vec<&str> = match &file_content {
         Some(text) => text.split([',', ' ', '\n']).map(str::trim).filter(|server| !server.is_empty()).collect(),
         None => options.servers.iter().map(String::as_str).collect(),
     };
     let mut servers: Vec<ServerAddr> = listed.into_iter().map(address).collect::<Result<_, _>>()?;
-    // A cluster announces addresses without a scheme. They must not turn off the encryption that the configured ones
+    // A cluster advertises addresses without a scheme. They must not turn off the encryption that the configured ones
     // ask for.
     let needs_tls = options.tls.required || servers.iter().any(ServerAddr::tls_required);
-    for server in known {
-        servers.push(if needs_tls { address(&with_tls(server)) } else { address(server) }?);
+    for server in advertised {
+        let parsed = if needs_tls { address(&with_tls(server)) } else { address(server) };
+        servers.push(parsed?);
     }
     Ok(servers)
 }
@@ -198,16 +219,18 @@ fn address(server: &str) -> Result<ServerAddr, Fault> {
     })
 }
 
-/// Converts waljet's options into those of async-nats.
-fn settings(options: &NatsOptions, servers: &[ServerAddr]) -> Result<(ConnectOptions, FailureExplainer), Fault> {
+/// Converts waljet's options into those of async-nats. Also returns the object that explains a failed TLS handshake.
+fn connect_options(options: &NatsOptions, servers: &[ServerAddr]) -> Result<(ConnectOptions, FailureExplainer), Fault> {
     // Report unreadable credentials now; they are read again for each connection.
     Credentials::read(options, servers)?.into_auth(b"")?;
-    let verified = Arc::new(AtomicBool::new(false));
-    let PreparedTls { config, explainer } = tls_session(options, Arc::clone(&verified))?;
-    let (login_options, initial_servers) = (options.clone(), servers.to_vec());
+    let is_encrypted = Arc::new(AtomicBool::new(false));
+    let PreparedTls { config, explainer } = tls_session(options, Arc::clone(&is_encrypted))?;
+    let login_options = options.clone();
+    let initial_servers = servers.to_vec();
     let connect = ConnectOptions::with_auth_callback(move |nonce| {
-        // This callback runs at each login. A TLS handshake sets the flag, so without it the login is in plain text.
-        if !verified.swap(false, Ordering::Relaxed) {
+        // This callback runs at each login. Each TLS handshake sets `is_encrypted`, and each login resets it. So if it
+        // is not set, no handshake preceded this login, and the credentials are sent in plain text.
+        if !is_encrypted.swap(false, Ordering::Relaxed) {
             encryption::warn_of_plain_text(&login_options, &initial_servers);
         }
         // The addresses are read again, too: they may be in a file, and contain the login.
@@ -222,7 +245,7 @@ fn settings(options: &NatsOptions, servers: &[ServerAddr]) -> Result<(ConnectOpt
         .request_timeout(Some(options.connect_timeout))
         .ping_interval(options.ping_interval)
         .require_tls(options.tls.required)
-        // Our verifier also accepts the configured names for an announced address; see `tls_session`.
+        // Our verifier also accepts the configured names for an advertised address; see `tls_session`.
         .verify_discovered_servers_by_ip()
         .tls_client_config(config);
     if options.tls.first {
@@ -245,8 +268,8 @@ const NAMES: SettingNames = SettingNames {
     any_name: None,
 };
 
-/// Reads certificates and keys, for the API connection or the raw one. Each TLS handshake sets `verified`, which tells
-/// the caller that the connection is encrypted.
+/// Builds the TLS configuration from the certificate and key files. The connection that publishes (`raw_connection`)
+/// uses it, too. Each TLS handshake sets `verified`, which tells the caller that the connection is encrypted.
 pub(crate) fn tls_session(options: &NatsOptions, verified: Arc<AtomicBool>) -> Result<PreparedTls, Fault> {
     let tls = &options.tls;
     let identity = match (&tls.cert_file, &tls.key_file) {
@@ -258,7 +281,8 @@ pub(crate) fn tls_session(options: &NatsOptions, verified: Arc<AtomicBool>) -> R
         }
     };
     let session = TlsSettings { verify: Verify::Name, authorities: tls.ca_file.as_deref(), identity, names: &NAMES };
-    // A cluster announces the addresses of its servers, but their certificates contain the configured names.
+    // A cluster advertises its servers by IP address, but their certificates contain host names. So a certificate for
+    // one of the configured host names is accepted, too.
     let servers = addresses(options, &[])?;
     let hosts: Vec<&str> =
         servers.iter().map(ServerAddr::host).filter(|host| host.parse::<IpAddr>().is_err()).collect();
@@ -266,9 +290,9 @@ pub(crate) fn tls_session(options: &NatsOptions, verified: Arc<AtomicBool>) -> R
 }
 
 /// Converts an error of a connection attempt.
-fn fault(options: &NatsOptions, explainer: &FailureExplainer, error: ConnectError) -> Fault {
-    // async-nats starts no handshake if the server's `INFO` offers no TLS. Explain that like the error that the raw
-    // connection gets in this case.
+fn connect_fault(options: &NatsOptions, explainer: &FailureExplainer, error: ConnectError) -> Fault {
+    // If the server's `INFO` offers no TLS, async-nats starts no handshake, so there is no rustls error for `explainer`
+    // to recognize. Substitute the error that rustls reports when a server responds in plain text.
     let plain_text = rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType);
     let offers_no_tls = error.kind() == ConnectErrorKind::Tls && source_contains(&error, "does not offer it");
     let reason: &(dyn Error + 'static) = if offers_no_tls { &plain_text } else { &error };

@@ -78,7 +78,8 @@ pub(crate) async fn read_back_within(
     let mut scan = HeaderScan::new(api, stream, space, info);
     let empty = || IdCollector { matching, ..IdCollector::new(*from) };
     let first = info.state.first_seq.max(scope.first).max(1);
-    let (mut collected, mut start) = (empty(), (tail.sequence + 1).max(first));
+    let mut collected = empty();
+    let mut start = (tail.sequence + 1).max(first);
     // Positions from another cluster or timeline are not comparable. In that case, the pipeline checks the tail first.
     if tail.position.is_some_and(|position| from.at_or_before(&position)) {
         // A message from another publisher has no position to guide the search. Normally it counts as before `from`; if
@@ -87,8 +88,8 @@ pub(crate) async fn read_back_within(
         let by_position = matching == Matching::Position;
         let before =
             |message: &stored::StoredHeaders| message.position.map_or(by_position, |found| !from.at_or_before(&found));
-        let (low, mut lookback) =
-            (scan.find_lower_bound(first..=tail.sequence.max(first), before).await?, MAX_REORDERING as u64);
+        let low = scan.find_lower_bound(first..=tail.sequence.max(first), before).await?;
+        let mut lookback = MAX_REORDERING as u64;
         // Widen the range until it includes a full window of earlier events, or no events can precede it.
         loop {
             start = low.saturating_sub(lookback).max(first);
@@ -100,12 +101,15 @@ pub(crate) async fn read_back_within(
             if start == first || collected.earlier >= MAX_REORDERING || predates_relay {
                 break;
             }
-            (collected, lookback) = (empty(), lookback.saturating_mul(4));
+            collected = empty();
+            lookback = lookback.saturating_mul(4);
         }
     } else if let Some(history) = &tail.history {
         // The relay has no event in the stream yet, but a former publisher may have sent the same ids.
-        let digest = |(id, with_subject): &_| (if scope.compares_subjects { *with_subject } else { *id }, false);
-        collected.without_position.extend(history.ids.iter().map(digest));
+        for (id, id_with_subject) in &history.ids {
+            let digest = if scope.compares_subjects { *id_with_subject } else { *id };
+            collected.without_position.push_back((digest, false));
+        }
     } else {
         // The tail is before `from`, so none of the events to publish is stored with a readable position.
         collected.before = tail.position.map(|_| tail.sequence);
@@ -214,7 +218,8 @@ pub(crate) async fn find_dead_letters(
     search: &LetterSearch,
 ) -> Result<Vec<(u64, u64)>, Fault> {
     let info = api.state(stream).await?;
-    let (first, last, mut found) = (info.state.first_seq.max(1), info.state.last_seq, Vec::new());
+    let (first, last) = (info.state.first_seq.max(1), info.state.last_seq);
+    let mut found = Vec::new();
     let Some(oldest) = search.oldest().filter(|_| first <= last) else { return Ok(found) };
     let mut scan = HeaderScan::new(api, stream, space, &info);
     // A dead letter is published after the events that were committed before it.

@@ -96,7 +96,7 @@ impl CheckpointBucket {
         let unreadable = || {
             let what = format!("the value of key {:?} in bucket {CHECKPOINT_BUCKET:?} is not a checkpoint", self.key);
             Fault::new(error::UNEXPECTED_RESPONSE, what)
-                .hint(format!("nats kv del {CHECKPOINT_BUCKET} {} removes it", self.key))
+                .hint(format!("to delete the invalid value, run: nats kv del {CHECKPOINT_BUCKET} {}", self.key))
         };
         Ok((sequence, Some(record.ok_or_else(unreadable)?)))
     }

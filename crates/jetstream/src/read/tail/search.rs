@@ -2,7 +2,10 @@
 //!
 //! A stream that a relay takes over from another publisher has no event from the relay, but may have millions of
 //! messages. So the search stops after [`LIMIT`] messages, unless it is known that the relay has published further
-//! back.
+//! back. The stream is read in *steps*: ranges of sequences, each just before the previous one.
+//!
+//! If no event is found, the search returns the ids of the other publishers' messages, so that the relay does not
+//! publish again what its predecessor has already sent.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -33,11 +36,18 @@ const MAX_STEPS: usize = 32;
 /// connection, and [`LIMIT`] applies to all of them together.
 static LAST_RESULT: Mutex<Option<Arc<ForeignHistory>>> = Mutex::const_new(None);
 
+/// Identifies what a search has read, so that its cached result is not applied to another stream.
+#[derive(Debug, PartialEq, Eq)]
+struct SearchedStream {
+    name: String,
+    created: String,
+    subjects: SubjectSpace,
+}
+
 /// The newest messages on the relay's subjects, if none of them is from a relay.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ForeignHistory {
-    /// The stream's name and creation time, and the relay's subjects.
-    source: (String, String, SubjectSpace),
+    source: SearchedStream,
     /// The first sequence that was searched.
     pub(crate) first: u64,
     /// The newest message, by which a later search recognizes the stream.
@@ -51,7 +61,8 @@ pub(crate) struct ForeignHistory {
 impl ForeignHistory {
     /// Returns whether the cached result still applies: the stream has the same newest message, or has removed it.
     async fn is_valid(&self, api: &JetStreamApi, info: &StreamInfo) -> Result<bool, Fault> {
-        let (stream, sequence) = (&self.source.0, self.newest.sequence);
+        let stream = &self.source.name;
+        let sequence = self.newest.sequence;
         let found =
             api.head(stream, sequence).await.map_err(|e| e.fault("find the last event in the stream", stream))?;
         Ok(sequence <= info.state.last_seq && found.is_none_or(|found| found.stored_headers() == self.newest))
@@ -105,6 +116,45 @@ impl TailSearch {
     }
 }
 
+/// Keeps a search within [`LIMIT`] messages where no event of the relay is known to exist.
+struct ReadBudget {
+    /// How many messages may still be read.
+    remaining: u64,
+    /// How many steps were charged to the budget.
+    steps: usize,
+    /// Whether the server sends only the messages on the relay's subjects.
+    is_filtered_by_server: bool,
+}
+
+impl ReadBudget {
+    /// Returns how many sequences the next step may cover, or `None` if the budget is used up. `messages_read` is the
+    /// number of messages that the search has read so far.
+    fn reserve_step(&mut self, messages_read: u64) -> Option<u64> {
+        // A consumer may deliver this many messages beyond the end of the step, and they count, too.
+        let excess = match self.steps {
+            0 => FIRST_STEP,
+            _ if self.is_filtered_by_server => messages_read.min(PREFETCH),
+            _ => PREFETCH,
+        };
+        let length = if self.steps == 0 { FIRST_STEP } else { self.remaining.saturating_sub(excess) };
+        if length < FIRST_STEP || self.steps == MAX_STEPS {
+            return None;
+        }
+        // Without a server-side filter, every sequence costs a message. With one, `charge_received` counts them later.
+        let cost = if self.is_filtered_by_server { excess } else { excess + length };
+        self.remaining = self.remaining.saturating_sub(cost);
+        self.steps += 1;
+        Some(length)
+    }
+
+    /// Charges the messages that a step has received, unless `reserve_step` has already charged the whole step.
+    fn charge_received(&mut self, messages: u64) {
+        if self.is_filtered_by_server {
+            self.remaining = self.remaining.saturating_sub(messages);
+        }
+    }
+}
+
 /// Finds the last event up to sequence `last`. If the relay is `known` to have stored an event, the search goes back at
 /// least that far, even beyond `LIMIT` messages.
 pub(super) async fn search(
@@ -114,7 +164,7 @@ pub(super) async fn search(
     last: u64,
     known: Option<StoredEvent>,
 ) -> Result<Tail, Fault> {
-    let source = (stream.to_owned(), info.created.clone(), space.clone());
+    let source = SearchedStream { name: stream.to_owned(), created: info.created.clone(), subjects: space.clone() };
     let mut last_result = LAST_RESULT.lock().await;
     let cached = match last_result.clone().filter(|cached| known.is_none() && cached.source == source) {
         Some(cached) => cached.is_valid(api, info).await?.then_some(cached),
@@ -124,41 +174,35 @@ pub(super) async fn search(
     let first = cached.as_ref().map_or(0, |cached| cached.newest.sequence + 1).max(info.state.first_seq).max(1);
     // With several filters, the server also sends the messages on other subjects.
     let is_filtered_by_server = stored_subjects(space, info.config.subject_transform.as_ref()).len() == 1;
-    let (mut scan, mut found) = (HeaderScan::new(api, stream, space, info), TailSearch::default());
-    let (mut end, mut step, mut budget, mut steps) = (last + 1, FIRST_STEP, LIMIT, 0);
-    // Each step reads `low..end`. Down to `floor`, where relay events are known to exist, the steps grow without limit.
-    // Below it, they are charged to `budget`, including the `excess` that a consumer may deliver beyond a step.
+    let mut budget = ReadBudget { remaining: LIMIT, steps: 0, is_filtered_by_server };
+    let mut scan = HeaderScan::new(api, stream, space, info);
+    let mut found = TailSearch::default();
+    let mut end = last + 1;
+    let mut step = FIRST_STEP;
+    // Each step reads `low..end`. Down to `floor`, where events of the relay are known to exist, the steps grow
+    // exponentially and without limit. Below `floor`, they are charged to the budget.
     while end > first && found.tail.position.is_none() {
         let floor = if found.has_relay_message { first } else { known.map_or(end, |known| known.sequence) };
-        let low = if floor < end {
-            end.saturating_sub(step).max(floor)
+        let is_charged = floor >= end;
+        let low = if is_charged {
+            let Some(length) = budget.reserve_step(found.messages) else { break };
+            end.saturating_sub(length).max(first)
         } else {
-            let excess = match steps {
-                0 => FIRST_STEP,
-                _ if is_filtered_by_server => found.messages.min(PREFETCH),
-                _ => PREFETCH,
-            };
-            let length = if steps == 0 { FIRST_STEP } else { budget.saturating_sub(excess) };
-            if length < FIRST_STEP || steps == MAX_STEPS {
-                break;
-            }
-            // Without a server-side filter, the whole step is charged now. With one, only the messages that actually
-            // arrive are charged, after the read.
-            (budget, steps) =
-                (budget.saturating_sub(excess + if is_filtered_by_server { 0 } else { length }), steps + 1);
-            end.saturating_sub(length)
+            end.saturating_sub(step).max(floor).max(first)
         };
-        let (low, before) = (low.max(first), scan.messages());
+        let messages_before = scan.messages();
         found.read(&mut scan, low, end - 1).await?;
-        if is_filtered_by_server && floor >= end {
-            budget = budget.saturating_sub(scan.messages() - before);
+        if is_charged {
+            budget.charge_received(scan.messages() - messages_before);
         }
-        (end, step) = (low, step.saturating_mul(STEP_FACTOR));
+        end = low;
+        step = step.saturating_mul(STEP_FACTOR);
     }
     let TailSearch { mut tail, has_relay_message, newest, oldest_time, mut ids, .. } = found;
     if tail.position.is_none() && !has_relay_message {
         // No relay has published here. Cache the foreign ids, merged with the cached ones if the two ranges adjoin.
-        tail.history = match (cached.filter(|_| end <= first), newest) {
+        let adjoining = if end <= first { cached } else { None };
+        tail.history = match (adjoining, newest) {
             (cached, None) => cached,
             (Some(cached), Some(newest)) => {
                 // A relay that waits for its first event must not collect ids without limit.
