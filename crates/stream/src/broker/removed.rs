@@ -21,7 +21,8 @@ impl Broker {
     /// Describes the sequences below the store for a reader at `after`. Returns the first retained sequence, extended
     /// downwards over any unwanted copies, and the ranges that were deleted before they were evicted.
     pub(super) async fn before_store(&self, info: &Info, after: u64) -> Result<(u64, Vec<(u64, u64)>), Refused> {
-        let (mut first, mut removed) = (info.first(), Vec::new());
+        let mut first = info.first();
+        let mut removed = Vec::new();
         if first <= after + 1 {
             return Ok((first, removed));
         }
@@ -53,7 +54,8 @@ impl Broker {
         }
         if info.state.num_deleted > MAX_LISTED {
             // There are too many deletions to list. If any of them matters, report the whole range.
-            return Ok(Vec::from_iter(self.lacks_any(info, (from, to)).await?.then_some((from, to))));
+            let lacks_any = self.lacks_any(info, (from, to)).await?;
+            return Ok(if lacks_any { vec![(from, to)] } else { Vec::new() });
         }
         let details = self.store.info(&self.stream, json!({ "deleted_details": true })).await?;
         let mut listed = match details.state.complete_list() {
@@ -70,7 +72,8 @@ impl Broker {
 
     /// Reads the headers of a range, and returns the sequences that have no message.
     async fn scan_for_empty_sequences(&self, (mut next, to): (u64, u64)) -> Result<Vec<u64>, Refused> {
-        let (all, mut empty) = ([">".to_owned()], Vec::new());
+        let all = [">".to_owned()];
+        let mut empty = Vec::new();
         let open = |from| self.store.cursor(Selection { filters: &all, ..self.selection(from, Part::Headers) }, BATCH);
         let mut cursor = open(next).await?;
         while next <= to {
@@ -109,13 +112,14 @@ impl Broker {
             Err(Refused::Answered(..)) => 0,
             Err(refused) => return Err(refused),
         };
-        // The range has `to - from + 1` sequences. If the present messages are fewer, lost copies may explain the rest.
-        if accounted_for <= to - from {
+        // If there are fewer messages than sequences, lost copies may explain the rest.
+        let sequences = to - from + 1;
+        if accounted_for < sequences {
             for ranges in self.unwanted_copies(info).await.values() {
                 accounted_for += self.count_lost(ranges, (from, to)).await?;
             }
         }
-        Ok(accounted_for <= to - from)
+        Ok(accounted_for < sequences)
     }
 
     /// Counts the lost copies of one replay, by binary search. A stream loses its newest messages, so the lost copies
@@ -139,7 +143,8 @@ impl Broker {
     async fn unwanted_copies(&self, info: &Info) -> Copies {
         // If the journal cannot be read, go on without it: a database outage must not keep a reader from reporting a
         // gap.
-        self.unwanted(info, self.ask_journal(info).await.ok().flatten().unwrap_or_default().copies)
+        let absences = self.ask_journal(info).await.ok().flatten().unwrap_or_default();
+        self.unwanted(info, absences.copies)
     }
 
     /// Returns the copies in the stream's note and in the journal, without those of the replays that the reader wants.
@@ -176,10 +181,13 @@ impl Broker {
     /// Returns the inclusive ranges after a sequence that have no message now, in descending order.
     pub(crate) async fn empty_after(&self, after: u64) -> Result<Vec<(u64, u64)>, Refused> {
         let info = self.info().await?;
-        let (first, mut empty) = (self.before_store(&info, after).await?.0, self.removed(&info, after).await?);
+        let (first, _) = self.before_store(&info, after).await?;
+        let mut empty = self.removed(&info, after).await?;
         // If messages before the stream's first one were missed, list only the highest of those sequences. It is the
         // last to expire, so it can stand for all of them.
-        empty.extend((first > after + 1).then(|| (first - 1, first - 1)));
+        if first > after + 1 {
+            empty.push((first - 1, first - 1));
+        }
         empty.sort_unstable_by(|one, other| other.cmp(one));
         Ok(empty)
     }
