@@ -70,7 +70,7 @@ async fn tables_of_init_are_good() -> Result<()> {
             let printed = run_cli(&rig, args).await?;
             ensure!(printed.code == 0, "{}{}", printed.out, printed.err);
             let out = good(&rig).await?;
-            ensure!(!out.contains("ids of") && !out.contains("moves a row to another partition"), "{out}");
+            ensure!(!out.contains("ids of") && !out.contains(MOVES), "{out}");
             sql_on(&rig, "DROP TABLE outbox; DROP PUBLICATION waljet").await?;
         }
     }
