@@ -187,7 +187,8 @@ impl ServerError {
             }
             (PRIVILEGE, _) => {
                 return Some(hint!(
-                    "grant the missing privilege to the role that waljet connects as, for example with {}",
+                    "have a superuser run {} for the role that waljet connects as; that command finds and grants the \
+                     privileges that a relay needs",
                     command("init --grant-to ROLE")
                 ));
             }

@@ -253,11 +253,10 @@ async fn copy_slot(wire: &mut Wire<ServerSocket>, slot: &str, copy: &str) -> Res
 }
 
 fn too_early(slot: &str, from: Lsn, start: Lsn) -> Fault {
-    let what =
-        format!("{from} is before {start}, the position of slot {slot:?}: the slot no longer has the earlier WAL");
+    let what = format!("cannot replay from {from}: slot {slot:?} has already advanced to {start}, and cannot go back");
     Fault::new(REPLAY_WINDOW, what).hint(hint!(
-        "replay by time instead, which reads the table: {}; {} shows the time of a position; set replay.window to keep \
-         WAL for longer",
+        "replay by time instead, which reads the outbox table: {}; to find the time of an LSN, run {}; to keep more \
+         WAL for future replays, set replay.window",
         command("replay --since TIME"),
         command("seek --lsn LSN")
     ))
