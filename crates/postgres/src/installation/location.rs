@@ -1,7 +1,16 @@
-//! Reads the location (`serve.name`, or else the database's address) at which `waljet serve` last ran with a database
-//! or with its original. A changed location shows that the database may be a copy.
+//! Reads where `waljet serve` last ran with this database, so that a copy of the database can be recognized. A copy,
+//! such as one for staging, must not send the original's webhooks again.
 //!
-//! `waljet.installation` has a row for each slot, and marker rows whose `slot` begins with one of the prefixes below.
+//! `waljet serve` stores its *location* (`serve.name`, or else the database's address) in `waljet.installation`. A copy
+//! inherits that row, but is reached at another location. The table has three kinds of rows, told apart by their key:
+//!
+//! | `slot` (the key) | the row records | `place` | `object_ids` |
+//! | --- | --- | --- | --- |
+//! | `NAME` | where `waljet serve` ran with slot `NAME` | the location | [`OBJECT_IDS`] |
+//! | `run NAME` | that `waljet run` has taken over the slot since | NULL | empty |
+//! | `confirmed NAME` | that an operator has declared this database the original | NULL | [`SERVER_START`] |
+//!
+//! A slot name cannot contain a space, so the keys never collide. Earlier releases ignore the last two kinds.
 
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Fault;
@@ -15,13 +24,12 @@ use crate::sql::quote_literal;
 pub(super) const OBJECT_IDS: &str = "(SELECT format('%s/%s', oid, 'waljet.installation'::regclass::oid) \
     FROM pg_database WHERE datname = current_database())";
 
-/// A key prefix. A row with this prefix and a slot name records that `waljet run` has taken over the slot since `waljet
-/// serve` last started. No slot has such a name, and the row's `place` is NULL, so release 0.4.0 ignores it.
+/// The key prefix of the row which records that `waljet run` has taken over a slot since `waljet serve` last started.
 pub(super) const RUN: &str = "run ";
 
-/// A key prefix. A row with this prefix and a slot name records that `waljet repair` was told that the database is the
-/// original. The command may use a different address than the service, so the row identifies the running server by
-/// [`SERVER_START`]. The row is removed when `waljet serve` next becomes the leader. Earlier releases ignore it, too.
+/// The key prefix of the row that `waljet repair --is-original` writes. The command may reach the database at another
+/// address than the service does, so the row identifies the server by [`SERVER_START`] and not by a location. The row
+/// is removed when `waljet serve` next becomes the leader.
 pub(super) const CONFIRMED: &str = "confirmed ";
 
 /// The server's start time. A file-level copy keeps the [`OBJECT_IDS`], but its server has a different start time.
@@ -40,9 +48,38 @@ pub struct InstallationLocation {
     pub is_restored: bool,
     /// Whether a repair has confirmed that the original is in this running server, at whatever address.
     pub is_confirmed: bool,
-    /// Whether the server's statistics show that a relay has worked in this very database. They survive a restart, but
-    /// no dump, base backup or standby has them. A crash clears them, too, so their absence proves nothing.
+    /// Whether the server's statistics show that a relay has updated its checkpoint in this very database. Statistics
+    /// survive a restart, but no dump, base backup or standby has them. A crash clears them, so `false` proves nothing.
     pub has_had_relay: bool,
+}
+
+/// A row of `waljet.installation`, with the server's present values to compare it with.
+struct InstallationRow<'a>(&'a SimpleQueryRow);
+
+impl InstallationRow<'_> {
+    fn key(&self) -> &str {
+        text(self.0, "slot")
+    }
+
+    fn location(&self) -> Option<String> {
+        optional(self.0, "place")
+    }
+
+    /// Returns the slot that `waljet run` has taken over, if this is a [`RUN`] row.
+    fn slot_taken_by_run(&self) -> Option<&str> {
+        self.key().strip_prefix(RUN)
+    }
+
+    /// Returns whether this is the [`CONFIRMED`] row of `slot`, and was written since the server started.
+    fn confirms(&self, slot: &str) -> bool {
+        let server_start_at_confirmation = text(self.0, "object_ids");
+        self.key().strip_prefix(CONFIRMED) == Some(slot) && server_start_at_confirmation == text(self.0, "server_start")
+    }
+
+    /// Returns whether the OIDs have changed since the row was written, as they do when a dump is restored.
+    fn is_restored(&self) -> bool {
+        text(self.0, "object_ids") != text(self.0, "present_ids")
+    }
 }
 
 impl Installation {
@@ -60,22 +97,19 @@ impl Installation {
             FROM ONLY waljet.installation"
         );
         let rows = self.control.rows("read where the installation runs", &sql).await?;
-        let slots_of_run: Vec<&str> = rows.iter().filter_map(|row| text(row, "slot").strip_prefix(RUN)).collect();
-        let is_own = |row: &SimpleQueryRow| text(row, "slot") == self.slot;
-        let is_restored = |row: &SimpleQueryRow| text(row, "object_ids") != text(row, "present_ids");
-        let is_confirmed = rows.iter().any(|row| {
-            text(row, "slot").strip_prefix(CONFIRMED) == Some(self.slot.as_str())
-                && text(row, "object_ids") == text(row, "server_start")
-        });
+        let rows: Vec<_> = rows.iter().map(InstallationRow).collect();
+        let slot = self.slot.as_str();
         // Prefer the configured slot's row, then a row with a location, then one that has not come from a dump.
-        let best = rows.iter().max_by_key(|row| (is_own(row), optional(row, "place").is_some(), !is_restored(row)));
-        Ok(best.map(|row| InstallationLocation {
-            name: optional(row, "place"),
-            is_of_slot: is_own(row) && !slots_of_run.contains(&self.slot.as_str()),
-            is_used_by_run: !slots_of_run.is_empty(),
-            is_restored: is_restored(row),
-            is_confirmed,
-            has_had_relay: flag(row, "has_had_relay"),
+        let best = rows.iter().max_by_key(|row| (row.key() == slot, row.location().is_some(), !row.is_restored()));
+        let Some(best) = best else { return Ok(None) };
+        let slots_taken_by_run: Vec<&str> = rows.iter().filter_map(InstallationRow::slot_taken_by_run).collect();
+        Ok(Some(InstallationLocation {
+            name: best.location(),
+            is_of_slot: best.key() == slot && !slots_taken_by_run.contains(&slot),
+            is_used_by_run: !slots_taken_by_run.is_empty(),
+            is_restored: best.is_restored(),
+            is_confirmed: rows.iter().any(|row| row.confirms(slot)),
+            has_had_relay: flag(best.0, "has_had_relay"),
         }))
     }
 
@@ -88,7 +122,8 @@ impl Installation {
         Ok(flag(&self.control.row("read when the server has started", &sql).await?, "is_unused"))
     }
 
-    /// Allows the next `waljet serve` to store its own location, unless the database is restarted or copied first.
+    /// Records that this database is the original, so that the next `waljet serve` may store its own location. The
+    /// confirmation holds only for this run of the server: a restart or a copy has another start time.
     pub async fn note_confirmation(&self) -> Result<(), Fault> {
         let sql = format!(
             "INSERT INTO waljet.installation (slot, object_ids) VALUES ({}, {SERVER_START})

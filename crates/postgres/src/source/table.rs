@@ -308,7 +308,7 @@ impl TableSource {
                 slot::validate_name(name)?;
             }
             let control = ControlConnection::connect(&options.connect).await?;
-            let parts = parts(&control, &options.tables).await?;
+            let parts = pending_tables(&control, &options.tables).await?;
             let mut wire = Wire::connect(&options.connect, &control.endpoint).await?;
             let system = commands::identity(&mut wire).await?;
             lock.check().await?;
@@ -359,7 +359,7 @@ impl TableSource {
             control.set(&[("statement_timeout", "0")]).await?;
             control.begin("start to read", REPEATABLE_READ).await?;
             let role = options.connect.user().to_owned();
-            let rows = count(&control, &parts, &role, REPLAY_TABLE).await.map_err(explain_type_mismatch)?;
+            let rows = count_rows(&control, &parts, &role, REPLAY_TABLE).await.map_err(explain_type_mismatch)?;
             Ok((Self::new(ReadPurpose::Replay, identity, control, role, parts), rows))
         })
     }
@@ -533,7 +533,7 @@ impl PendingTable {
 }
 
 /// Reads the columns of the tables of a catch-up.
-async fn parts(control: &ControlConnection, tables: &[TableRows]) -> Result<VecDeque<PendingTable>, Fault> {
+async fn pending_tables(control: &ControlConnection, tables: &[TableRows]) -> Result<VecDeque<PendingTable>, Fault> {
     let mut parts = VecDeque::new();
     for rows in tables {
         let column = rows.sequence.as_ref().or(rows.created_at.as_ref());
@@ -590,12 +590,12 @@ async fn begin_snapshot_read(
     control.begin_locked("use the slot's snapshot", REPEATABLE_READ, &first).await?;
     let row = control.row("read the snapshot", "SELECT pg_current_snapshot() AS snapshot").await?;
     let visible = optional(&row, "snapshot").unwrap_or_default();
-    Ok((visible, count(control, parts, role, CATCH_UP).await?))
+    Ok((visible, count_rows(control, parts, role, CATCH_UP).await?))
 }
 
 /// Counts the rows in the open transaction, so that progress can be shown. Fails with `code` if its snapshot hides a
 /// table's rows.
-async fn count(
+async fn count_rows(
     control: &ControlConnection,
     parts: &VecDeque<PendingTable>,
     role: &str,

@@ -1,6 +1,7 @@
-//! Chooses and reads the rows of a sample, with a cost that does not depend on the size of the table.
+//! Reads a sample of an outbox table's rows, from which `waljet config detect` guesses what the columns mean.
 //!
-//! It combines rows looked up by key, the newest rows by an index, the last pages, and random pages.
+//! The cost must not depend on the size of the table. So the sample combines four bounded queries: rows looked up by
+//! key, the newest rows by an index, the table's last pages, and random pages.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -42,7 +43,8 @@ pub(super) async fn read(
     value: fn(&SampledColumn) -> String,
     lookups: Vec<String>,
 ) -> Result<(), Fault> {
-    let (context, control) = (format!("read some rows of {}", sample.name), connect.acquire().await?);
+    let context = format!("read some rows of {}", sample.name);
+    let control = connect.acquire().await?;
     let list: Vec<String> = sample.columns.iter().map(value).collect();
     let select = format!("SELECT tableoid, ctid, {} FROM {} AS sampled", list.join(", "), sample.name.quoted());
     // The most useful rows come first, in case the values are large.
@@ -79,6 +81,10 @@ fn growing_column(sample: &TableSample) -> Option<&SampledColumn> {
 }
 
 /// Returns the clauses that select the last pages of the newest partitions, and then random pages.
+///
+/// The query lists the partitions that are not empty, highest OID first, or the table itself if it has no partitions.
+/// `last` is the page at which a partition's [`LAST_PAGES`] begin. `percent` is the share of the whole table that
+/// amounts to [`RANDOM_PAGES`], and is the same in each row.
 async fn page_clauses(control: &ControlConnection, context: &str, sample: &TableSample) -> Result<Vec<String>, Fault> {
     let sql = format!(
         "WITH RECURSIVE tree AS (SELECT {} AS oid UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = oid)
@@ -88,9 +94,11 @@ async fn page_clauses(control: &ControlConnection, context: &str, sample: &Table
         WHERE pages > 0 ORDER BY 1 DESC LIMIT {LAST_PARTITIONS}",
         sample.name.oid()
     );
-    let (partitions, mut clauses) = (control.rows(context, &sql).await?, Vec::new());
+    let partitions = control.rows(context, &sql).await?;
+    let mut clauses = Vec::new();
     for partition in &partitions {
-        let (oid, last): (u32, u64) = (parsed(partition, "oid")?, parsed(partition, "last")?);
+        let oid: u32 = parsed(partition, "oid")?;
+        let last: u64 = parsed(partition, "last")?;
         // Read through the parent, since the role may have no privilege on the partition itself. The partition's bounds
         // let the planner skip the other partitions.
         let bounds = optional(partition, "bounds").unwrap_or_else(|| "true".to_owned());
@@ -111,7 +119,8 @@ async fn fetch(control: &ControlConnection, context: &str, sql: &str) -> Result<
     {
         let SimpleQueryMessage::Row(row) = message.map_err(|error| control.failed(context, error))? else { continue };
         let text = |index: usize| row.try_get(index).ok().flatten();
-        let numbers = [text(0), text(1)].into_iter().flatten().flat_map(|text| text.split(['(', ',', ')']));
+        let (tableoid, ctid) = (text(0), text(1));
+        let numbers = [tableoid, ctid].into_iter().flatten().flat_map(|text| text.split(['(', ',', ')']));
         let location: Vec<u32> = numbers.filter_map(|number| number.parse().ok()).collect();
         // A data row has three numbers: table, page and item. Skip the row of a statement that applies settings.
         if location.len() != 3 {

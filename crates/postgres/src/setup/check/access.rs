@@ -1,4 +1,5 @@
-//! Lists the roles that can read or write events, and warns about tables that are open to everybody.
+//! The part of `waljet check` that lists the roles that can read or write events, and warns about tables that are open
+//! to everybody. Events are in the outbox tables, in some tables of schema `waljet`, and in the WAL.
 
 use std::collections::BTreeSet;
 
@@ -11,8 +12,8 @@ use crate::connect::row::{flag, text};
 use crate::options::{Messages, SourceOptions, TableName};
 use crate::sql::quote_literal;
 
-/// The tables of schema `waljet` that hold events, each with the column that shows them. In a table without such a
-/// column, every column counts.
+/// The tables of schema `waljet` that hold events, each with the column that has their content. If that name is empty,
+/// the privilege to read any column counts.
 const OWN_TABLES: [(&str, &str); 6] = [
     ("timer", "payload"),
     ("dead_letter", ""),
@@ -62,9 +63,16 @@ fn joined<'a>(rows: impl Iterator<Item = &'a SimpleQueryRow>, column: &str) -> S
 
 /// Returns the query. It reads only the catalog, and returns a row for each role and each way of accessing events.
 ///
-/// A partition has privileges of its own. A role with `REPLICATION` reads all events in the WAL. A member that does not
-/// inherit the privileges of a role gets them with `SET ROLE`. A role counts only if it or a member may connect to the
-/// database. Physical replication does not need that privilege.
+/// - `tree` and `tables`: the tables with events, and their partitions, which have privileges of their own. `content`
+///   and `attnum` identify the column with the content of the events.
+/// - `admitted`: the roles that may connect to the database, or have a member that may.
+/// - `roles`: all roles and `PUBLIC`, each with whether it is admitted (`connects`).
+/// - `ways`: how a role gets at events. The first branch is privileges on a table; `is_unguarded` means that the table
+///   has no row-level security. The second is the WAL: a role with `REPLICATION` reads all events, and, if
+///   `has_messages`, a role that may emit logical messages writes events. The third passes each way on to the role's
+///   members, since even a member that does not inherit privileges gets them with `SET ROLE`.
+/// - The result has the ways of the admitted roles. It adds the other roles with `REPLICATION`, because physical
+///   replication does not need the `CONNECT` privilege.
 fn query(outboxes: &[(TableName, String)], has_messages: bool) -> String {
     let own = OWN_TABLES.map(|(name, column)| (TableName::new("waljet", name), column.to_owned()));
     let row = |(table, column): &(TableName, String)| format!("({}, {})", table.oid(), quote_literal(column));

@@ -1,4 +1,8 @@
-//! The queries that read the rows of a polling round: the rows whose transactions ended between two snapshots.
+//! The queries with which a polling relay reads new rows from an outbox table.
+//!
+//! Each row stores the id of its transaction in an `xid8` column. A *round* reads the rows whose transactions ended
+//! between two snapshots: `after`, the snapshot of the previous round, and `up_to`, a new one. A large round is divided
+//! into *sections*, which are ranges of the table's sequence column. Both are read one page of rows at a time.
 
 use futures_util::StreamExt;
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
@@ -29,7 +33,7 @@ fn attributes(table: &PolledTable) -> String {
     format!("FROM pg_attribute WHERE attrelid = to_regclass({name}) AND attnum > 0 AND NOT attisdropped")
 }
 
-/// Returns the query for [`OpenTable::fingerprint`].
+/// Returns the query for [`OpenTable::fingerprint`], a text that changes whenever the table's columns change.
 fn fingerprint(table: &PolledTable) -> String {
     format!(
         "SELECT array_agg((attrelid, attname, atttypid) ORDER BY attnum)::text AS fingerprint {}",
@@ -61,23 +65,18 @@ impl OpenTable {
         };
         let exists = |column: &str| rows.iter().any(|row| text(row, "attname") == column);
         let names = &table.columns;
-        let under_any_name = |column: &str| {
+        // `earlier` has the former names that the configuration allows for a column.
+        let exists_under_any_name = |column: &str| {
             exists(column) || names.earlier.iter().any(|(now, earlier)| now == column && exists(earlier))
         };
         let oid = Oid(parsed(first, "attrelid")?);
-        // A column was renamed if its `attnum` still exists, under a name that the configuration does not know.
-        let has_unmapped_name =
-            |number: &str| rows.iter().any(|row| text(row, "attnum") == number && !table.reads(text(row, "attname")));
-        let previous_columns = before
-            .iter()
-            .filter(|before| before.layout.table == oid)
-            .flat_map(|before| before.layout.columns.iter().zip(&before.attnums));
-        let renamed =
-            previous_columns.filter(|(_, number)| has_unmapped_name(number)).map(|(column, _)| column.name.as_str());
-        let missing = names.required().chain(renamed).find(|column| !under_any_name(column));
-        if let Some(column) =
-            missing.or_else(|| [&*table.xid, &table.sequence].into_iter().find(|column| !exists(column)))
-        {
+        let renamed = match before {
+            Some(before) if before.layout.table == oid => before.renamed_columns(table, &rows),
+            _ => Vec::new(),
+        };
+        let missing_event_column = names.required().chain(renamed).find(|column| !exists_under_any_name(column));
+        let missing_polling_column = [&*table.xid, &table.sequence].into_iter().find(|column| !exists(column));
+        if let Some(column) = missing_event_column.or(missing_polling_column) {
             return Err(Fault::new(COLUMN_MISSING, format!("table {name} has no column {column:?}"))
                 .hint("correct [outbox.columns] and restart the relay, or give the column its old name again"));
         }
@@ -91,12 +90,25 @@ impl OpenTable {
             });
         }
         let layout = layout::table(oid, name, columns);
-        let (fingerprint, tree) = (parsed(first, "fingerprint")?, InheritanceTree::read(control, name, oid).await?);
+        let fingerprint = parsed(first, "fingerprint")?;
+        let tree = InheritanceTree::read(control, name, oid).await?;
         Ok(Self { table: table.clone(), layout, attnums, fingerprint, tree })
     }
 
+    /// Returns the old names of the columns that have been renamed: `catalog`, the present rows of `pg_attribute`,
+    /// still has their `attnum`, but under a name that the configuration does not know.
+    fn renamed_columns(&self, table: &PolledTable, catalog: &[SimpleQueryRow]) -> Vec<&str> {
+        let has_unknown_name = |attnum: &str| {
+            catalog.iter().any(|row| text(row, "attnum") == attnum && !table.reads(text(row, "attname")))
+        };
+        let columns = self.layout.columns.iter().zip(&self.attnums);
+        columns.filter(|(_, attnum)| has_unknown_name(attnum)).map(|(column, _)| column.name.as_str()).collect()
+    }
+
     /// Returns the condition for the rows of transactions that ended between two snapshots, given as SQL expressions.
-    /// It leaves out transactions that are open in both, so that each poll does not scan their index entries again.
+    ///
+    /// Such a transaction either got its id between the snapshots, or was open in `after` and has ended in `up_to`.
+    /// Transactions that are open in both are left out, so that each poll does not scan their index entries again.
     pub(super) fn ended_between(&self, after: &str, up_to: &str) -> String {
         let xid = quote_ident(&self.table.xid);
         format!(

@@ -5,7 +5,8 @@ use waljet_fault::Fault;
 use waljet_pipeline::Identity;
 
 use super::{
-    ConnectOptions, ControlConnection, REPEATABLE_READ, ReadPurpose, TableRows, TableSource, identify_with_end, parts,
+    ConnectOptions, ControlConnection, REPEATABLE_READ, ReadPurpose, TableRows, TableSource, identify_with_end,
+    pending_tables,
 };
 
 impl TableSource {
@@ -16,7 +17,7 @@ impl TableSource {
     /// A column is missing, or the role may not read a table.
     pub async fn preview(connect: &ConnectOptions, tables: &[TableRows]) -> Result<Self, Fault> {
         let control = ControlConnection::connect(connect).await?;
-        let parts = parts(&control, tables).await?;
+        let parts = pending_tables(&control, tables).await?;
         let (history, at) = identify_with_end(connect, &control).await?;
         control.set(&[("statement_timeout", "0")]).await?;
         control.begin("start to read", REPEATABLE_READ).await?;

@@ -1,6 +1,8 @@
-//! Starts the catch-up of a polling relay, which publishes missing events from the outbox tables.
+//! Starts a catch-up for a polling relay, which queries the outbox tables instead of reading a replication slot.
 //!
-//! There is no slot to export a snapshot. So this takes an ordinary one, from which polling later continues.
+//! A *catch-up* reads the tables in one snapshot, and publishes the events that the stream lacks. A relay with a slot
+//! uses the snapshot that the creation of the slot exports. A polling relay has no slot, so it takes the snapshot of an
+//! ordinary `REPEATABLE READ` transaction. Afterwards, it polls for the transactions that this snapshot does not show.
 
 use waljet_event::Lsn;
 use waljet_fault::Fault;
@@ -8,14 +10,17 @@ use waljet_pipeline::poll::LeaseStore;
 use waljet_pipeline::recovery::TableSnapshot;
 use waljet_pipeline::{Confirmed, Identity, Visible};
 
-use super::{ReadPurpose, TableRows, TableSource, count, parts, stored_before};
+use super::{ReadPurpose, TableRows, TableSource, count_rows, pending_tables, stored_before};
 use crate::connect::control_connection::{ControlConnection, REPEATABLE_READ};
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::parsed;
 use crate::error::CATCH_UP;
 
 impl TableSource {
-    /// Starts to read the tables with a snapshot after which polling can continue. It waits for no open transaction.
+    /// Takes a snapshot, without waiting for open transactions. Returns a source that reads the tables in that
+    /// snapshot, and a description of the snapshot, from which polling continues.
+    ///
+    /// `lease` is the record in the database that makes this process the only polling relay.
     ///
     /// # Errors
     ///
@@ -27,26 +32,33 @@ impl TableSource {
         server: &Identity,
     ) -> Result<(Self, TableSnapshot), Fault> {
         let control = ControlConnection::connect(connect).await?;
-        let remaining = parts(&control, tables).await?;
+        let unread_tables = pending_tables(&control, tables).await?;
         control.set(&[("statement_timeout", "0")]).await?;
-        // A table that is rewritten after the snapshot would seem to be empty.
-        let locks: String =
+
+        // Lock the tables before taking the snapshot. Otherwise `TRUNCATE` or `ALTER TABLE` could rewrite a table
+        // afterwards, and a rewritten table looks empty to an older snapshot.
+        let lock_statements: String =
             tables.iter().map(|rows| format!("LOCK {} IN ACCESS SHARE MODE;", rows.table.quoted())).collect();
-        control.begin_locked("lock the tables", REPEATABLE_READ, &locks).await?;
+        control.begin_locked("lock the tables", REPEATABLE_READ, &lock_statements).await?;
         let sql = format!("SELECT pg_current_snapshot() AS snapshot, {} AS at", control.wal.position());
         let row = control.row("read the snapshot", &sql).await?;
-        let at: Lsn = parsed(&row, "at")?;
-        // Renewing the lease commits, which flushes the WAL of all transactions in the snapshot, so a crash cannot undo
-        // them any more. If the server has crashed before that, the next statement on `control` fails.
+        let snapshot_lsn: Lsn = parsed(&row, "at")?;
+
+        // The snapshot may show asynchronous commits that a crash could still undo, and their events must not be
+        // published. Renewing the lease is a commit that flushes all earlier WAL, which makes those commits durable.
+        // If the server crashes before the flush, `control` loses its connection, and its next statement fails.
         lease.renew().await?;
+
         let role = connect.user().to_owned();
-        let about = TableSnapshot {
-            at: Confirmed { history: server.history, lsn: at },
-            visible: Visible { snapshot: parsed(&row, "snapshot")?, after: at },
-            rows: count(&control, &remaining, &role, CATCH_UP).await?,
+        let snapshot = TableSnapshot {
+            at: Confirmed { history: server.history, lsn: snapshot_lsn },
+            visible: Visible { snapshot: parsed(&row, "snapshot")?, after: snapshot_lsn },
+            rows: count_rows(&control, &unread_tables, &role, CATCH_UP).await?,
         };
-        let slot_confirmed = stored_before(tables, at);
-        let identity = Identity { wal_end: at, slot_confirmed, publication: None, ..server.clone() };
-        Ok((Self::new(ReadPurpose::CatchUp, identity, control, role, remaining), about))
+        // The pipeline expects every source to report a slot's position. Without a slot, report a position before
+        // which none of these rows can have been published.
+        let slot_confirmed = stored_before(tables, snapshot_lsn);
+        let identity = Identity { wal_end: snapshot_lsn, slot_confirmed, publication: None, ..server.clone() };
+        Ok((Self::new(ReadPurpose::CatchUp, identity, control, role, unread_tables), snapshot))
     }
 }

@@ -1,5 +1,8 @@
 //! Finds the current names of columns that were renamed after a row was written.
 //!
+//! The replication stream describes a row with the column names of its time, but the configuration may already use the
+//! new names. So the row's columns are aligned with those in the catalog, and `ColumnLayout::now` gets each new name.
+//!
 //! ```text
 //!  columns of the row            id  kind     payload  note
 //!  columns of the table now      id  kind  ×  body     note  region        × was dropped
@@ -23,9 +26,18 @@ pub(crate) struct Attribute {
     pub(crate) generated: bool,
 }
 
-/// Finds the current names of columns of the same table. `is_newer` means that the rows were written after the
+/// What follows a range of columns whose names are not in the catalog.
+#[derive(Clone, Copy)]
+enum RangeEnd {
+    /// A column with an unchanged name. No column can have been added before it.
+    UnchangedName,
+    /// The end of the table, where columns may have been added between the row and the reading of the catalog.
+    EndOfTable { is_row_newer: bool },
+}
+
+/// Finds the current names of columns of the same table. `is_row_newer` means that the row was written after the
 /// catalog was read.
-pub(super) fn resolve_renames(layout: &mut TableLayout, attributes: &[Attribute], is_newer: bool) {
+pub(super) fn resolve_renames(layout: &mut TableLayout, attributes: &[Attribute], is_row_newer: bool) {
     let columns = &mut layout.columns;
     let sent: Vec<&Attribute> = attributes
         .iter()
@@ -39,23 +51,19 @@ pub(super) fn resolve_renames(layout: &mut TableLayout, attributes: &[Attribute]
         return;
     }
     // The unchanged names are anchors. Match the columns between each two of them, and those after the last one.
-    let anchors = longest_increasing(&positions);
-    let ends = anchors.iter().copied().map(Some).chain([None]);
-    let (mut column, mut attribute) = (0, 0);
-    for end in ends {
-        let (to_column, to_attribute) = end.unwrap_or((columns.len(), sent.len()));
-        let last = if end.is_some() { None } else { Some(is_newer) };
-        match_range(columns, column..to_column, &sent[attribute..to_attribute], last);
-        (column, attribute) = (to_column + 1, to_attribute + 1);
+    let (mut next_column, mut next_attribute) = (0, 0);
+    for (column, attribute) in longest_increasing(&positions) {
+        match_range(columns, next_column..column, &sent[next_attribute..attribute], RangeEnd::UnchangedName);
+        next_column = column + 1;
+        next_attribute = attribute + 1;
     }
+    let last_columns = next_column..columns.len();
+    match_range(columns, last_columns, &sent[next_attribute..], RangeEnd::EndOfTable { is_row_newer });
 }
 
 /// Sets the current names of the row's columns in the range `unknown`, if they can be matched with certainty to the
 /// catalog columns `all`, which lie between the same two unchanged names.
-///
-/// `last` is `None` if an unchanged name follows. For the range at the end of the table, where columns may also have
-/// been added, it says whether the rows are newer than the catalog.
-fn match_range(columns: &mut [ColumnLayout], unknown: Range<usize>, all: &[&Attribute], last: Option<bool>) {
+fn match_range(columns: &mut [ColumnLayout], unknown: Range<usize>, all: &[&Attribute], end: RangeEnd) {
     let unknown: Vec<usize> = unknown.collect();
     // A catalog column whose name the row has elsewhere was dropped and added again, so it is not a renamed one.
     let candidates: Vec<&Attribute> =
@@ -65,16 +73,20 @@ fn match_range(columns: &mut [ColumnLayout], unknown: Range<usize>, all: &[&Attr
     let same_type = |found: &[&Attribute]| {
         unknown.iter().zip(found).all(|(at, catalog_column)| columns[*at].type_oid == catalog_column.type_oid)
     };
-    let found = match last {
-        None if unknown.len() == existing.len() => &existing,
-        None if unknown.len() == candidates.len() => &candidates,
-        // The rows are older than the catalog, so any extra catalog columns were added later, at the end.
-        Some(false)
+    let found = match end {
+        // The dropped columns were all dropped before the row was written.
+        RangeEnd::UnchangedName if unknown.len() == existing.len() => &existing,
+        // The dropped columns were all dropped afterwards, so the row still has them.
+        RangeEnd::UnchangedName if unknown.len() == candidates.len() => &candidates,
+        // The row is older than the catalog and nothing was dropped, so any extra catalog columns were added later.
+        RangeEnd::EndOfTable { is_row_newer: false }
             if existing.len() == candidates.len() && unknown.len() <= existing.len() && same_type(&existing) =>
         {
             &existing
         }
-        Some(true) if unknown.len() == existing.len() && same_type(&existing) => &existing,
+        RangeEnd::EndOfTable { is_row_newer: true } if unknown.len() == existing.len() && same_type(&existing) => {
+            &existing
+        }
         _ => return,
     };
     for (at, catalog_column) in unknown.into_iter().zip(found) {
