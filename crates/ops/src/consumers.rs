@@ -211,13 +211,16 @@ impl Consumers {
             let stream = stream_of(&self.streams, &consumer, 0).await?;
             // Refuse to rewind a consumer that is at a gap: with a new position, the gap could no longer be detected.
             if let Some(code) = gap(&consumer, &stream, &self.streams).await? {
-                let stream = &consumer.stream;
                 let what = format!(
-                    "stream {stream:?} does not continue at the position of consumer {name:?}, so events may be \
-                     missing ({code})"
+                    "cannot rewind consumer {name:?}: stream {:?} {}, so events may be missing ({code})",
+                    consumer.stream,
+                    reader::describe_gap(code)
                 );
-                let hint = "check that nats.url points to the consumer's NATS server; if it does, start the \
-                    service, whose error explains how to continue";
+                let hint = hint!(
+                    "check that nats.url points to the consumer's NATS server; if it does, run {} to see how to \
+                     recover the events or continue without them",
+                    command("consumers")
+                );
                 return Err(halt(CONSUMER, what).hint(hint).into());
             }
             // The new position: the last sequence that was stored before `since`.

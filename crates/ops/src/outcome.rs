@@ -35,7 +35,7 @@ impl Effect {
         self == Self::Confirmed
     }
 
-    /// Fails in a dry run. `what` says what would have happened.
+    /// Fails in a dry run. `what` names the operation and its object, and says what would have happened.
     pub fn confirm(self, what: &str) -> Result<(), Failure> {
         self.confirm_with("--yes", what)
     }
@@ -45,9 +45,9 @@ impl Effect {
         if self.is_confirmed() {
             return Ok(());
         }
-        Err(Failure::usage([
-            halt(CONFIRMATION, format!("nothing was done: {what}")).hint(format!("add {flags} to do it"))
-        ]))
+        let message = format!("nothing was changed, because this operation needs confirmation: {what}");
+        let hint = format!("repeat the command, and add {flags} to confirm it");
+        Err(Failure::usage([halt(CONFIRMATION, message).hint(hint)]))
     }
 }
 

@@ -132,9 +132,9 @@ async fn a_slot_is_advanced_or_dropped_only_after_a_confirmation() -> Result<()>
 
     let advance = ["slot", "advance", "--to", end.as_str()];
     let reported = fails(&rig, &advance, 2, "confirmation-missing").await?;
-    reported.says(&["nothing was done", "slot \"waljet\"", &range]).hints(&["--yes"]);
+    reported.says(&["nothing was changed", "slot \"waljet\"", &range]).hints(&["--yes"]);
     let reported = fails(&rig, &["slot", "drop"], 2, "confirmation-missing").await?;
-    reported.says(&["nothing was done", "slot \"waljet\"", &format!("from {before} to ")]).hints(&["--yes"]);
+    reported.says(&["nothing was changed", "slot \"waljet\"", &format!("from {before} to ")]).hints(&["--yes"]);
     ensure!(confirmed_lsn(&rig).await? == before, "the slot was moved");
 
     let done = run_cli(&rig, &["slot", "advance", "--to", &end, "--yes"]).await?;

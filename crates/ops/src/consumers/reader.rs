@@ -388,6 +388,15 @@ pub(crate) async fn gap(row: &ConsumerRow, stream: &Stream, streams: &Streams) -
     }))
 }
 
+/// Says what has happened to the stream, for a code that [`gap`] has returned.
+pub(super) fn describe_gap(code: &str) -> &'static str {
+    match code {
+        causes::WENT_BACK => "has lost its newest messages, including some that the consumer had read",
+        EVENTS_EXPIRED => "has removed messages that the consumer has not read",
+        _ => "has been deleted and created again since the consumer last read it",
+    }
+}
+
 /// Counts the messages after the consumer's position that were deleted from the middle of the stream.
 pub(super) async fn removed_after(streams: &Streams, row: &ConsumerRow) -> Result<u64, Fault> {
     Ok(ahead_of(streams, row).await?.removed.iter().map(|(first, last)| last - first + 1).sum())
