@@ -1,11 +1,14 @@
-//! Mutual exclusion between `waljet dev` and `waljet reset`, using advisory locks that end with their process.
+//! Lets `waljet reset` empty a development database while `waljet dev` is running on it.
 //!
-//! The diagram shows when each process takes which `Lock`. The parts are the relay, dispatcher and deliverer.
+//! `waljet dev` runs the relay, the dispatcher and the deliverer (its *parts*), which must not run during a reset. The
+//! two processes coordinate through session-level advisory locks, which PostgreSQL releases if a process dies. Some of
+//! the locks are mutexes. The others are signals: one process holds the lock, and the other sees it in `pg_locks`.
 //!
-//! ```text
-//!  dev    Work ── prepares ── Ready ── the parts run ── sees Stop ── releases all ········· Work ── prepares ── Ready
-//!  reset                                 Reset, Stop ························· Work ── removes ── releases ····· ends
-//! ```
+//! 1. `waljet dev` takes [`Lock::Work`], sets up the database, takes [`Lock::Ready`], and runs its parts.
+//! 2. `waljet reset` takes [`Lock::Reset`] and [`Lock::Stop`], and waits for `Work`.
+//! 3. `waljet dev` sees `Stop`, stops its parts, and releases all its locks.
+//! 4. `waljet reset` gets `Work`, removes the events, and releases `Stop` and `Work`.
+//! 5. `waljet dev` starts again at step 1. `waljet reset` exits when it sees `Ready`.
 
 use std::time::Duration;
 
@@ -16,28 +19,31 @@ use waljet_postgres::{ConnectOptions, SqlSession};
 #[doc(hidden)]
 pub use crate::compat::dev_locks::*;
 
-/// The first key of the locks: WDEV in ASCII.
+/// The first of the two keys of each advisory lock (`classid` in `pg_locks`): WDEV in ASCII.
 const CLASS: u32 = 0x5744_4556;
 
 /// The polling interval of a process that waits for the other process.
 pub const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The second key of each advisory lock. Other releases use the same numbers.
+/// The second key of each advisory lock (`objid` in `pg_locks`). The numbers are fixed, because the two processes may
+/// be of different releases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lock {
-    /// A reset is running. A second reset waits until it ends.
+    /// A mutex that a reset holds until it ends, so that a second reset waits.
     Reset = 1,
-    /// A reset wants the parts to stop.
+    /// A signal from a reset: `waljet dev` must stop its parts.
     Stop = 2,
-    /// Permits writing to the tables. Held by `waljet dev` from its setup until its parts have stopped, or by a reset.
+    /// A mutex for writing to the tables. `waljet dev` holds it from its setup until its parts have stopped, and a
+    /// reset holds it while it removes the events.
     Work = 3,
-    /// `waljet dev` has finished its setup.
+    /// A signal from `waljet dev`: its setup has finished.
     Ready = 4,
-    /// The stream is not one that `waljet dev` may remove.
+    /// A signal from `waljet dev`: the NATS stream is not its own, so a reset must not remove that stream.
     ForeignStream = 5,
 }
 
-/// The locks of one process. They have a dedicated session, because cancelling a request closes its session.
+/// The session that holds the locks of this process. It is used for nothing else: cancelling a query closes its
+/// session, which would release the locks.
 pub struct Locks(SqlSession);
 
 impl Locks {
@@ -66,17 +72,17 @@ impl Locks {
         self.0.first_column("release a lock of waljet dev", &query).await.map(drop)
     }
 
-    /// Reads the locks of all holders.
+    /// Reads which locks are held, by this process or by any other.
     pub async fn held(&self) -> Result<HeldLocks, Fault> {
         HeldLocks::read(&self.0).await
     }
 }
 
-/// The locks that any session holds.
+/// The locks that were held by any session at one moment: their `objid` values, as text.
 pub struct HeldLocks(Vec<String>);
 
 impl HeldLocks {
-    /// Reads the held locks from `pg_locks`, which every role may do.
+    /// Reads the held locks from `pg_locks`, which every role may do. `objsubid = 2` selects locks with two keys.
     pub async fn read(session: &SqlSession) -> Result<Self, Fault> {
         let query = format!(
             "SELECT objid FROM pg_locks WHERE locktype = 'advisory' AND classid = {CLASS} AND objsubid = 2 AND granted
@@ -93,6 +99,8 @@ impl HeldLocks {
     /// Returns whether a setup or a reset is under way. During that time, the relay's checkpoint does not show which
     /// rows of the outbox are published.
     pub fn shows_set_up(&self) -> bool {
-        self.has(Lock::Stop) || self.has(Lock::Work) && !self.has(Lock::Ready)
+        let is_resetting = self.has(Lock::Stop);
+        let is_preparing = self.has(Lock::Work) && !self.has(Lock::Ready);
+        is_resetting || is_preparing
     }
 }

@@ -23,13 +23,18 @@ const MAX_DELAY_MICROS: i64 = 60_000_000;
 /// Returns the router's messages, each with a row reconstructed from it. Returns `None` unless the first table has the
 /// column `aggregatetype`, by which the router routes by default.
 pub(super) fn recognize<'a>(guess: &ConfigPlan<'_>, samples: &'a [StreamSample<'a>]) -> Option<Pairs<'a>> {
-    let (table, known) = (guess.tables.first()?, guess.stream_of_subject_column());
-    let route = table.sample.columns.iter().find(|column| normalized(&column.name) == "aggregatetype")?;
-    let router_messages = |sample: &'a StreamSample<'a>| {
-        (sample.stream, Vec::from_iter(sample.messages.iter().filter(|message| is_router_message(message))))
-    };
-    let samples = samples.iter().filter(|sample| known.is_none_or(|known| known.name == sample.stream.name));
-    let (stream, messages) = samples.rev().map(router_messages).max_by_key(|(_, messages)| messages.len())?;
+    let table = guess.tables.first()?;
+    let routing_column = table.sample.columns.iter().find(|column| normalized(&column.name) == "aggregatetype")?;
+    // Take the stream that the subject column points to, or else the one with the most messages of the router.
+    let known_stream = guess.stream_of_subject_column();
+    let (stream, messages) = samples
+        .iter()
+        .filter(|sample| known_stream.is_none_or(|known| known.name == sample.stream.name))
+        .map(|sample| {
+            (sample.stream, Vec::from_iter(sample.messages.iter().filter(|message| is_router_message(message))))
+        })
+        .rev()
+        .max_by_key(|(_, messages)| messages.len())?;
     let (first, last) = (messages.first()?, messages.last()?);
     // If the table has rows from the period of these messages, pairing would have matched them. It has not, so the
     // messages belong to another service.
@@ -42,26 +47,30 @@ pub(super) fn recognize<'a>(guess: &ConfigPlan<'_>, samples: &'a [StreamSample<'
         // One subject does not show which of its tokens varies, but the wildcard in the stream's filter does.
         subjects.extend(stream.subjects.iter().map(String::as_str).find(|filter| covers(filter, &first.subject)));
     }
-    // For each message, the value of the routing column, as its subject shows it.
-    let routed: Vec<_> = messages.iter().map(|message| routed_value(&message.subject, &subjects)).collect();
-    let value = |column: &SampledColumn, (message, routed): (&&RecentMessage, &String)| {
-        // Further headers are named after their columns, often with a prefix as in `eventType`.
-        let is_named = |name: &str| {
-            ["", "event"].iter().any(|prefix| normalized(name) == format!("{prefix}{}", normalized(&column.name)))
+    // Reconstruct each column from the bodies, the headers or the subjects. Leave out the columns that no message has.
+    let mut columns = Vec::new();
+    for column in &table.sample.columns {
+        let value_in = |message: &RecentMessage| {
+            if column.name == table.columns.payload.name {
+                return str::from_utf8(&message.body).ok().map(unwrapped);
+            }
+            let header = header_for_column(message, &column.name);
+            header.or_else(|| (column.name == routing_column.name).then(|| routed_value(&message.subject, &subjects)))
         };
-        let header = message.headers.iter().find(|(name, _)| is_named(name)).map(|(_, value)| unwrapped(value));
-        if column.name == table.columns.payload.name {
-            return Some(unwrapped(str::from_utf8(&message.body).ok()?));
+        let values: Vec<_> = messages.iter().copied().map(value_in).collect();
+        if values.iter().any(Option::is_some) {
+            columns.push(SampledColumn { values, ..column.clone() });
         }
-        header.or_else(|| (column.name == route.name).then(|| routed.clone()))
-    };
-    let column = |column: &SampledColumn| SampledColumn {
-        values: messages.iter().zip(&routed).map(|both| value(column, both)).collect(),
-        ..column.clone()
-    };
-    let columns = table.sample.columns.iter().map(column).filter(|column| column.values.iter().any(Option::is_some));
-    let rows = TableSample { name: table.sample.name.clone(), columns: columns.collect() };
+    }
+    let rows = TableSample { name: table.sample.name.clone(), columns };
     Some(Pairs { rows, messages: messages.iter().map(|message| (stream, *message)).collect() })
+}
+
+/// Returns the value of the header that is named after a column, possibly with a prefix as in `eventType`.
+fn header_for_column(message: &RecentMessage, column: &str) -> Option<String> {
+    let names = [normalized(column), format!("event{}", normalized(column))];
+    let (_, value) = message.headers.iter().find(|(name, _)| names.contains(&normalized(name)))?;
+    Some(unwrapped(value))
 }
 
 /// Warns if the router seems to parse and rewrite the payload. It then drops null members, which the comparison cannot
@@ -84,7 +93,8 @@ fn is_router_message(message: &RecentMessage) -> bool {
     })
 }
 
-/// Returns the part of a subject between the tokens with which all `subjects` begin and end.
+/// Returns the value of the routing column that the router has put into a subject: the part between the tokens with
+/// which all `subjects` begin and end.
 fn routed_value(subject: &str, subjects: &BTreeSet<&str>) -> String {
     if subjects.iter().all(|other| other.starts_with(DEFAULT_PREFIX) || other.ends_with('>'))
         && let Some(value) = subject.strip_prefix(DEFAULT_PREFIX)
@@ -92,10 +102,15 @@ fn routed_value(subject: &str, subjects: &BTreeSet<&str>) -> String {
         return value.to_owned();
     }
     let tokens: Vec<_> = subject.split('.').collect();
-    let common = |count: &dyn Fn(&str) -> usize| subjects.iter().map(|other| count(other)).min().unwrap_or(0);
-    let leading = common(&|other| other.split('.').zip(subject.split('.')).take_while(|(a, b)| a == b).count());
-    let trailing = common(&|other| other.rsplit('.').zip(subject.rsplit('.')).take_while(|(a, b)| a == b).count());
+    let leading = subjects.iter().map(|other| common_tokens(other.split('.'), subject.split('.'))).min().unwrap_or(0);
+    let trailing =
+        subjects.iter().map(|other| common_tokens(other.rsplit('.'), subject.rsplit('.'))).min().unwrap_or(0);
     tokens.get(leading..tokens.len() - trailing).unwrap_or_default().join(".")
+}
+
+/// Counts the tokens before the first difference.
+fn common_tokens<'a>(a: impl Iterator<Item = &'a str>, b: impl Iterator<Item = &'a str>) -> usize {
+    a.zip(b).take_while(|(a, b)| a == b).count()
 }
 
 /// Returns the value without Kafka Connect's schema.

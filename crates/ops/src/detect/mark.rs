@@ -33,20 +33,32 @@ pub struct SentMark {
 /// Finds the sent marker. Prefers a timestamp or a flag to a status, which can have values that the sample lacks.
 pub(crate) fn find(columns: &[SampledColumn]) -> Option<SentMark> {
     let status = named(columns, names::STATUS).find(|column| has_type(column, "text int2 int4 int8 bool"));
+    let (column, unsent) = match timestamp_or_flag(columns, status) {
+        Some(column) => (column, unset_condition(column)),
+        None => status.map(|status| (status, waiting_condition(status)))?,
+    };
+    let other_status = status.map(|status| status.name.clone()).filter(|name| *name != column.name);
+    Some(SentMark { column: column.name.clone(), unsent, status: other_status })
+}
+
+/// Finds a column such as `sent_at` or `is_published`, which is unset in a new row, and which the poller sets.
+fn timestamp_or_flag<'a>(columns: &'a [SampledColumn], status: Option<&SampledColumn>) -> Option<&'a SampledColumn> {
     let has_values = |column: &SampledColumn| texts(column).next().is_some();
-    let has_other_mark = status.into_iter().flat_map(texts).any(|value| !is_one_of(value, WAITING))
+    let status_shows_progress = status.is_some_and(|status| texts(status).any(|value| !is_one_of(value, WAITING)));
+    let has_marked_rows = status_shows_progress
         || named(columns, names::SENT).any(|column| has_values(column) && unset_condition(column).is_some());
-    // If the poller evidently marks rows in another column, ignore a column that is empty in all rows.
-    let is_in_use = |column: &&SampledColumn| !has_other_mark || has_values(column);
+
     // `enqueued_at` can be the insert time or the sent mark. It is the mark if some rows lack it, or if another column
     // has the insert time and there is no status column.
     let has_creation_time = named(columns, names::CREATED_AT).any(|column| !is_one_of(&column.name, names::ENQUEUED));
-    let is_mark = |column: &&SampledColumn| !is_filled(column) || has_creation_time && status.is_none();
-    let candidates = named(columns, names::SENT).chain(named(columns, names::ENQUEUED).filter(is_mark));
-    let direct = candidates.filter(is_in_use).find_map(|column| Some((column, Some(unset_condition(column)?))));
-    let (column, unsent) = direct.or_else(|| status.map(|status| (status, waiting_condition(status))))?;
-    let status = status.map(|status| status.name.clone()).filter(|name| *name != column.name);
-    Some(SentMark { column: column.name.clone(), unsent, status })
+    let enqueued =
+        named(columns, names::ENQUEUED).filter(|column| !is_filled(column) || (has_creation_time && status.is_none()));
+
+    named(columns, names::SENT)
+        .chain(enqueued)
+        // If the poller has evidently marked rows, it does not use a column that is empty in all rows.
+        .filter(|column| !has_marked_rows || has_values(column))
+        .find(|column| unset_condition(column).is_some())
 }
 
 /// Returns the column with a time before which a poller would not send a row.
@@ -74,24 +86,29 @@ fn unset_condition(column: &SampledColumn) -> Option<String> {
 
 /// Returns the SQL condition for the status values of unsent rows, if the sample or the default reveals them.
 fn waiting_condition(status: &SampledColumn) -> Option<String> {
-    let (name, values) = (&status.sql_name, texts(status).collect::<BTreeSet<_>>());
+    let name = &status.sql_name;
+    let values: BTreeSet<_> = texts(status).collect();
+    // The sampled values that are among `words`, as SQL literals.
     let literals = |words| values.iter().filter(move |value| is_one_of(value, words)).map(|value| quote_literal(value));
     let condition = if literals(names::SENT).next().is_some() {
         // Select by exclusion, so that rows which the poller has claimed or would retry count as unsent.
         let ended: Vec<_> = literals(names::SENT).chain(literals(GIVEN_UP)).collect();
         format!("{name} NOT IN ({})", ended.join(", "))
     } else {
-        // Take the initial status from the column's default. The user will paste this condition and run it with their
-        // own privileges, so accept only a plain word, never an SQL expression.
-        let first = status.default.as_ref().and_then(|sql| sql.split("::").next()).map(|sql| sql.trim_matches('\''));
-        let first = first.filter(|word| *word != "NULL" && word.chars().all(|c| c.is_alphanumeric() || c == '_'));
-        let first = first.map(quote_literal).or_else(|| literals(WAITING).next())?;
+        let initial = default_word(status).map(quote_literal).or_else(|| literals(WAITING).next())?;
         // If the sample has any other value, it is unknown whether that means "sent" or "waits for a retry".
-        if status.type_name != "bool" && values.iter().any(|value| quote_literal(value) != first) {
+        if status.type_name != "bool" && values.iter().any(|value| quote_literal(value) != initial) {
             return None;
         }
-        format!("{name} = {first}")
+        format!("{name} = {initial}")
     };
     let begins_empty = status.is_nullable && status.default.is_none();
     Some(if begins_empty { format!("{condition} OR {name} IS NULL") } else { condition })
+}
+
+/// Returns a column's default, such as `new` for `'new'::text`. The user will paste it into a condition and run that
+/// with their own privileges, so only a plain word is accepted, never an SQL expression.
+fn default_word(column: &SampledColumn) -> Option<&str> {
+    let word = column.default.as_ref()?.split("::").next()?.trim_matches('\'');
+    (word != "NULL" && word.chars().all(|c| c.is_alphanumeric() || c == '_')).then_some(word)
 }

@@ -60,15 +60,28 @@ impl Pairing<'_> {
 }
 
 /// The sampled messages, ready for pairing.
-pub(super) struct Candidates<'a>(Vec<(&'a ExistingStream, &'a RecentMessage, Contents)>);
+pub(super) struct Candidates<'a>(Vec<Candidate<'a>>);
+
+/// A sampled message, with the digests of its values.
+struct Candidate<'a> {
+    stream: &'a ExistingStream,
+    message: &'a RecentMessage,
+    contents: Contents,
+}
+
+/// Identifies a sampled row by the index of its table, and its index in that table's sample.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+struct RowId {
+    table: usize,
+    index: usize,
+}
 
 /// The evidence that a message belongs to a row.
 #[derive(Clone, Copy, Debug)]
 struct Match {
     /// The index of the message among the candidates.
     message: usize,
-    /// The index of the table, and the index of the row in that table.
-    row: (usize, usize),
+    row: RowId,
     /// The weighted sum of the matching values. It ranks the rows for a message, and the messages for a row.
     score: usize,
     strength: Strength,
@@ -89,6 +102,14 @@ enum Strength {
     Strong,
 }
 
+/// Shows whether a stream has originals or copies.
+#[derive(Default)]
+struct StreamTally {
+    /// The copies that other streams have of this stream's messages, minus the copies that it has of theirs.
+    lead: isize,
+    matches: usize,
+}
+
 /// Returns whether a column can identify a row in a message.
 pub(super) fn is_key(column: &SampledColumn) -> bool {
     has_type(column, KEYS)
@@ -101,7 +122,14 @@ pub(super) fn is_key(column: &SampledColumn) -> bool {
 impl<'a> Candidates<'a> {
     pub(super) fn new(samples: &'a [StreamSample<'a>], redaction: &Redaction) -> Self {
         let all = samples.iter().flat_map(|sample| sample.messages.iter().map(|message| (sample.stream, message)));
-        Self(all.map(|(stream, message)| (stream, message, Contents::of(message, redaction))).collect())
+        Self(
+            all.map(|(stream, message)| Candidate { stream, message, contents: Contents::of(message, redaction) })
+                .collect(),
+        )
+    }
+
+    fn candidate(&self, found: &Match) -> &Candidate<'a> {
+        &self.0[found.message]
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -111,91 +139,104 @@ impl<'a> Candidates<'a> {
     /// Returns the texts that may be the ids of rows.
     pub(super) fn keys(&self) -> Vec<&str> {
         let mut seen = HashSet::new();
-        let keys = self.0.iter().flat_map(|(.., contents)| &contents.keys).map(String::as_str);
+        let keys = self.0.iter().flat_map(|candidate| &candidate.contents.keys).map(String::as_str);
         keys.filter(|key| seen.insert(*key)).take(MAX_KEYS).collect()
     }
 
     /// Pairs the messages with `rows`, which has the complete rows for each table of `guess`.
     pub(super) fn pair(self, guess: &ConfigPlan<'_>, rows: &[TableSample]) -> Pairing<'a> {
         // waljet's own messages may be left from a trial, so they count only if no others pair.
-        let (own, others) = self.0.into_iter().partition(|(_, message, _)| message.header(POSITION).is_some());
+        let (own, others) = self.0.into_iter().partition(|candidate| candidate.message.header(POSITION).is_some());
         let pairing = Self(others).pair_all(guess, rows);
         if pairing.stream.is_some() {
             return pairing;
         }
-        Some(Self(own).pair_all(guess, rows)).filter(|own| own.stream.is_some()).unwrap_or(pairing)
+        let own_pairing = Self(own).pair_all(guess, rows);
+        if own_pairing.stream.is_some() { own_pairing } else { pairing }
     }
 
     /// Chooses the best row for each message, and keeps the matches that are credible and are not copies.
     fn pair_all(&self, guess: &ConfigPlan<'_>, rows: &[TableSample]) -> Pairing<'a> {
         let tables = &guess.tables;
         let indexes: Vec<_> = tables.iter().zip(rows).map(|(table, rows)| RowIndex::new(table, rows)).collect();
-        // `best_scores` has the score so far of each subject and row. Messages are visited newest first.
-        let (mut matches, mut best_scores) = (Vec::new(), HashMap::new());
-        for (message, (_, stored, contents)) in self.0.iter().enumerate().rev() {
-            let found = indexes.iter().enumerate().flat_map(|(table, index)| index.matches(table, message, contents));
-            // On equal scores, prefer a row not yet matched on this subject, then the one closest in time.
-            let best = found.max_by_key(|found| {
-                let created = indexes[found.row.0].rows[found.row.1].created;
-                let delay = created.map(|created| Reverse(stored.time.0.abs_diff(created.0)));
-                (found.score, !best_scores.contains_key(&(&stored.subject, found.row)), delay, found.row)
-            });
-            let Some(best) = best else { continue };
-            // The row may already have a message on this subject. Keep this one too only if it has the row's id (a true
-            // duplicate) or matches better. Otherwise it probably belongs to a similar row that was deleted.
-            let earlier_score = best_scores.entry((&stored.subject, best.row)).or_insert(0);
-            if best.has_id || best.score > *earlier_score {
-                *earlier_score = best.score;
-                matches.push(best);
-            }
-        }
-        matches.reverse();
+        let mut matches = self.best_matches(&indexes);
         // If a table has a subject column, a real message matches that column too, so weak matches are not allowed.
-        self.keep_credible(&mut matches, tables.iter().all(|table| table.columns.subject.is_none()));
+        let allows_weak = tables.iter().all(|table| table.columns.subject.is_none());
+        self.keep_credible(&mut matches, allows_weak);
         let (stream, copies) = self.keep_originals(&mut matches);
         // If the real stream is drained or unreadable, a consumer's copies are all that is left to match.
         if let Some((known, other)) = guess.stream_of_subject_column().zip(stream)
-            && matches.iter().all(|found| self.0[found.message].0.name != known.name)
+            && matches.iter().all(|found| self.candidate(found).stream.name != known.name)
         {
             return Pairing::failed(format!(
                 "the table has the subjects of stream {:?}, but the paired messages are in stream {:?} and may be copies",
                 known.name, other.name
             ));
         }
-        let pairs = |(table, rows): (usize, &TableSample)| {
-            let of_table = || matches.iter().filter(|found| found.row.0 == table);
-            Pairs {
-                rows: rows.select(&of_table().map(|found| found.row.1).collect::<Vec<_>>()),
-                messages: of_table().map(|found| (self.0[found.message].0, self.0[found.message].1)).collect(),
+        let mut pairs = Vec::new();
+        for (table, sample) in rows.iter().enumerate() {
+            let mut row_indexes = Vec::new();
+            let mut messages = Vec::new();
+            for found in matches.iter().filter(|found| found.row.table == table) {
+                let candidate = self.candidate(found);
+                row_indexes.push(found.row.index);
+                messages.push((candidate.stream, candidate.message));
             }
-        };
-        Pairing { stream, tables: rows.iter().enumerate().map(pairs).collect(), copies, failure: None }
+            pairs.push(Pairs { rows: sample.select(&row_indexes), messages });
+        }
+        Pairing { stream, tables: pairs, copies, failure: None }
+    }
+
+    /// Returns the best match of each message that has one, in the order of the messages.
+    fn best_matches(&self, indexes: &[RowIndex]) -> Vec<Match> {
+        let mut matches = Vec::new();
+        // The score so far of each subject and row. Messages are visited newest first.
+        let mut best_scores: HashMap<_, usize> = HashMap::new();
+        for (number, Candidate { message, contents, .. }) in self.0.iter().enumerate().rev() {
+            let found = indexes.iter().enumerate().flat_map(|(table, index)| index.matches(table, number, contents));
+            // On equal scores, prefer a row not yet matched on this subject, then the one closest in time.
+            let best = found.max_by_key(|found| {
+                let is_unmatched = !best_scores.contains_key(&(&message.subject, found.row));
+                let created = indexes[found.row.table].rows[found.row.index].created;
+                let closeness = created.map(|created| Reverse(message.time.0.abs_diff(created.0)));
+                (found.score, is_unmatched, closeness, found.row)
+            });
+            let Some(best) = best else { continue };
+            // The row may already have a message on this subject. Keep this one too only if it has the row's id (a true
+            // duplicate) or matches better. Otherwise it probably belongs to a similar row that was deleted.
+            let earlier_score = best_scores.entry((&message.subject, best.row)).or_insert(0);
+            if best.has_id || best.score > *earlier_score {
+                *earlier_score = best.score;
+                matches.push(best);
+            }
+        }
+        matches.reverse();
+        matches
     }
 
     /// Drops matches with less evidence than this relay's messages usually have.
     fn keep_credible(&self, matches: &mut Vec<Match>, allows_weak: bool) {
         let count = |strength| matches.iter().filter(|found| found.strength == strength).count();
         let (strong, plausible) = (count(Strength::Strong), count(Strength::Plausible));
-        let subject = |found: &Match| &self.0[found.message].1.subject;
+        let subject = |found: &Match| self.candidate(found).message.subject.as_str();
         if strong + plausible == 0 && allows_weak {
             // Without better evidence, a subject counts if nearly all of its messages match rows that were sent.
             matches.retain(|found| found.may_be_sent);
-            // For each subject: the number of its messages, and how many of them have a match.
-            let mut counts: HashMap<_, (usize, usize)> = HashMap::new();
-            self.0.iter().for_each(|(_, message, _)| counts.entry(&message.subject).or_default().0 += 1);
-            matches.iter().for_each(|found| counts.entry(subject(found)).or_default().1 += 1);
-            matches.retain(|found| counts.get(subject(found)).is_some_and(|(all, matched)| matched * 10 >= all * 9));
+            let sampled = count_each(self.0.iter().map(|candidate| candidate.message.subject.as_str()));
+            let matched = count_each(matches.iter().map(subject));
+            matches.retain(|found| matched[subject(found)] * 10 >= sampled[subject(found)] * 9);
             return;
         }
         let needed = if strong >= plausible { Strength::Strong } else { Strength::Plausible };
         let subjects: HashSet<_> = matches.iter().filter(|found| found.strength >= needed).map(subject).collect();
+        // A weaker match stays if it has the row's id in a header, and its subject also has credible matches.
         matches.retain(|found| found.strength >= needed || found.has_id_header && subjects.contains(subject(found)));
     }
 
     /// Drops messages that consumers derived from the relay's. Returns the relay's stream, and where the copies are.
     fn keep_originals(&self, matches: &mut Vec<Match>) -> (Option<&'a ExistingStream>, BTreeSet<String>) {
-        let stream = |found: &Match| self.0[found.message].0.name.as_str();
-        let rank = |found: &Match| (found.score, Reverse(self.0[found.message].1.time));
+        let stream = |found: &Match| self.candidate(found).stream.name.as_str();
+        let rank = |found: &Match| (found.score, Reverse(self.candidate(found).message.time));
         // For each row, its original message: the best match, and of equal ones the earliest.
         let mut originals: HashMap<_, Match> = HashMap::new();
         for found in matches.iter() {
@@ -204,22 +245,24 @@ impl<'a> Candidates<'a> {
                 *original = *found;
             }
         }
-        // For each stream: its lead, and its number of matches. The lead rises for each copy that another stream has of
-        // one of its originals, and falls for each copy that it has itself.
-        let mut tally: BTreeMap<&str, (isize, usize)> = BTreeMap::new();
+        let mut tallies: BTreeMap<&str, StreamTally> = BTreeMap::new();
+        // The names of the streams that have copies.
         let mut copies = BTreeSet::new();
         for found in matches.iter() {
-            let original = stream(&originals[&found.row]);
-            tally.entry(original).or_default().0 += 1;
-            let own = tally.entry(stream(found)).or_default();
-            *own = (own.0 - 1, own.1 + 1);
-            copies.extend((original != stream(found)).then(|| stream(found)));
+            let original_stream = stream(&originals[&found.row]);
+            tallies.entry(stream(found)).or_default().matches += 1;
+            if original_stream != stream(found) {
+                tallies.entry(original_stream).or_default().lead += 1;
+                tallies.entry(stream(found)).or_default().lead -= 1;
+                copies.insert(stream(found));
+            }
         }
-        let main = tally.into_iter().max_by_key(|(_, (lead, count))| (*lead >= 0, *count)).map(|(name, _)| name);
+        // The relay's stream is the one with the most matches, among those that do not mainly have copies.
+        let main = tallies.into_iter().max_by_key(|(_, tally)| (tally.lead >= 0, tally.matches)).map(|(name, _)| name);
         copies.retain(|name| Some(*name) != main);
         matches.retain(|found| !copies.contains(stream(found)));
         // Within the remaining streams, drop weaker matches too, and report the subjects that lose all of theirs.
-        let subject = |found: &Match| self.0[found.message].1.subject.as_str();
+        let subject = |found: &Match| self.candidate(found).message.subject.as_str();
         let mut dropped: HashSet<_> = matches.iter().map(subject).collect();
         matches.retain(|found| found.score == originals[&found.row].score);
         for found in matches.iter() {
@@ -227,23 +270,40 @@ impl<'a> Candidates<'a> {
         }
         let subjects = dropped.into_iter().map(|subject| format!("subject {}", masked(subject)));
         let copies = copies.into_iter().map(|name| format!("stream {name:?}")).chain(subjects);
-        let main = self.0.iter().map(|(stream, ..)| *stream).find(|stream| Some(stream.name.as_str()) == main);
+        let main = self.0.iter().map(|candidate| candidate.stream).find(|stream| Some(stream.name.as_str()) == main);
         (main.filter(|_| !matches.is_empty()), copies.collect())
     }
+}
+
+/// Counts how often each subject occurs.
+fn count_each<'a>(subjects: impl Iterator<Item = &'a str>) -> HashMap<&'a str, usize> {
+    let mut counts: HashMap<&str, usize> = HashMap::new();
+    for subject in subjects {
+        *counts.entry(subject).or_default() += 1;
+    }
+    counts
+}
+
+/// The digest of a row's id or payload.
+struct ValueDigest {
+    digest: u64,
+    /// Whether the value is too long to match by chance.
+    is_long: bool,
 }
 
 /// The digests of one row.
 #[derive(Default)]
 struct RowDigests {
-    /// Each id, and whether it is too long to match by chance.
-    ids: Vec<(u64, bool)>,
-    /// Each column that may be the payload, and whether its value is too long to match by chance.
-    payloads: Vec<(u64, bool)>,
+    /// The columns that may be the id.
+    ids: Vec<ValueDigest>,
+    /// The columns that may be the payload.
+    payloads: Vec<ValueDigest>,
     /// The members of the payload, in case the relay has merged them with its own.
     members: Vec<u64>,
-    /// The other columns, each with its letters and digits.
+    /// The other columns: the digest of each, and its letters and digits, which are looked for in subjects.
     others: Vec<(u64, String)>,
     created: Option<Timestamp>,
+    /// Whether the present relay has yet to mark the row as sent.
     is_unsent: bool,
 }
 
@@ -267,9 +327,9 @@ impl RowIndex {
                 let Some(value) = value else { continue };
                 let (digest, text) = (digest(&value), String::from_utf8_lossy(&value));
                 if is_key {
-                    row.ids.push((digest, value.len() >= 12));
+                    row.ids.push(ValueDigest { digest, is_long: value.len() >= 12 });
                 } else if is_payload || is_document {
-                    row.payloads.push((digest, value.len() > 4));
+                    row.payloads.push(ValueDigest { digest, is_long: value.len() > 4 });
                     row.members.extend(if is_payload { member_digests(&value) } else { Vec::new() });
                 } else if !is_mark && value.len() >= 3 && column.type_name != "bool" {
                     row.others.push((digest, normalized(&text)));
@@ -281,7 +341,7 @@ impl RowIndex {
         }
         let mut by_digest: HashMap<u64, Vec<usize>> = HashMap::new();
         for (index, row) in rows.iter().enumerate() {
-            let digests = row.ids.iter().chain(&row.payloads).map(|(digest, _)| digest).chain(&row.members);
+            let digests = row.ids.iter().chain(&row.payloads).map(|value| &value.digest).chain(&row.members);
             digests.for_each(|digest| by_digest.entry(*digest).or_default().push(index));
         }
         Self { rows, by_digest }
@@ -289,46 +349,59 @@ impl RowIndex {
 
     /// Returns the rows whose id or payload a message contains.
     fn matches(&self, table: usize, message: usize, contents: &Contents) -> impl Iterator<Item = Match> {
-        let has = |digest: &u64| contents.values.contains(digest);
         let lists = contents.values.iter().filter_map(|digest| self.by_digest.get(digest));
         let candidates: BTreeSet<usize> =
             lists.flat_map(|rows| rows.iter().rev().take(MAX_CANDIDATES)).copied().collect();
-        candidates.into_iter().filter_map(move |index| {
-            let row = &self.rows[index];
-            let has_long_id = row.ids.iter().any(|(id, is_long)| *is_long && has(id));
-            let has_id_header = row.ids.iter().any(|(id, _)| contents.header_ids.contains(id));
-            let has_id = has_long_id || has_id_header || row.ids.iter().any(|(id, _)| contents.member_ids.contains(id));
-            // Whether only one row has this digest. Do not test the length of the list: a payload with one member has
-            // the same digest as that member, so its row is listed twice.
-            let is_unique_digest =
-                |digest: &u64| self.by_digest.get(digest).is_some_and(|rows| rows.first() == rows.last());
-            let has_unique_payload =
-                row.payloads.iter().any(|(digest, is_long)| *is_long && has(digest) && is_unique_digest(digest));
-            let has_payload = row.payloads.iter().any(|(digest, _)| has(digest))
-                || !row.members.is_empty() && row.members.iter().all(has);
-            // If the message has an id header that is not this row's id, it more likely belongs to a deleted row with
-            // the same payload.
-            let suggests_other_row = !contents.header_ids.is_empty() && (row.is_unsent || !has_unique_payload);
-            if !has_id && (!has_payload || suggests_other_row) {
-                return None;
-            }
-            let is_in_subject = |text: &String| text.len() >= 3 && contents.subject.contains(text);
-            let others = row.others.iter().filter(|(digest, text)| has(digest) || is_in_subject(text)).count();
-            let is_confirmed = others > 0 || has_id && has_payload;
-            let strength = if has_long_id || !row.is_unsent && (has_unique_payload || has_id_header && is_confirmed) {
-                Strength::Strong
-            } else if is_confirmed || has_unique_payload {
-                Strength::Plausible
-            } else {
-                Strength::Weak
-            };
-            let weights =
-                [(has_long_id, 4), (has_unique_payload, 3), (has_id_header, 2), (has_id, 2), (has_payload, 2)];
-            let score =
-                others + weights.iter().filter(|(applies, _)| *applies).map(|(_, weight)| weight).sum::<usize>();
-            let has_content = has_id || row.payloads.iter().any(|(digest, is_long)| *is_long && has(digest));
-            let may_be_sent = !row.is_unsent && has_content;
-            Some(Match { message, row: (table, index), score, strength, has_id, has_id_header, may_be_sent })
-        })
+        candidates.into_iter().filter_map(move |index| self.weigh(RowId { table, index }, message, contents))
+    }
+
+    /// Weighs the evidence that a message belongs to a row. Returns `None` if there is too little.
+    fn weigh(&self, row_id: RowId, message: usize, contents: &Contents) -> Option<Match> {
+        let row = &self.rows[row_id.index];
+        let has = |digest: &u64| contents.values.contains(digest);
+        let has_long = |value: &ValueDigest| value.is_long && has(&value.digest);
+
+        let has_long_id = row.ids.iter().any(has_long);
+        let has_id_header = row.ids.iter().any(|id| contents.header_ids.contains(&id.digest));
+        let has_id_member = row.ids.iter().any(|id| contents.member_ids.contains(&id.digest));
+        let has_id = has_long_id || has_id_header || has_id_member;
+
+        let has_unique_payload = row.payloads.iter().any(|payload| has_long(payload) && self.is_unique(payload.digest));
+        let has_all_members = !row.members.is_empty() && row.members.iter().all(has);
+        let has_payload = has_all_members || row.payloads.iter().any(|payload| has(&payload.digest));
+
+        // If the message has an id header that is not this row's id, it more likely belongs to a deleted row with the
+        // same payload.
+        let suggests_other_row = !contents.header_ids.is_empty() && (row.is_unsent || !has_unique_payload);
+        if !has_id && (!has_payload || suggests_other_row) {
+            return None;
+        }
+
+        let is_in_subject = |text: &String| text.len() >= 3 && contents.subject.contains(text);
+        let other_columns = row.others.iter().filter(|(digest, text)| has(digest) || is_in_subject(text)).count();
+        let has_second_column = other_columns > 0 || (has_id && has_payload);
+        let is_distinctive = has_unique_payload || (has_id_header && has_second_column);
+        let strength = if has_long_id || (is_distinctive && !row.is_unsent) {
+            Strength::Strong
+        } else if has_second_column || has_unique_payload {
+            Strength::Plausible
+        } else {
+            Strength::Weak
+        };
+        let score = 4 * usize::from(has_long_id)
+            + 3 * usize::from(has_unique_payload)
+            + 2 * usize::from(has_id_header)
+            + 2 * usize::from(has_id)
+            + 2 * usize::from(has_payload)
+            + other_columns;
+        let may_be_sent = !row.is_unsent && (has_id || row.payloads.iter().any(has_long));
+        Some(Match { message, row: row_id, score, strength, has_id, has_id_header, may_be_sent })
+    }
+
+    /// Returns whether only one row has this digest.
+    fn is_unique(&self, digest: u64) -> bool {
+        // Do not test the length of the list: a payload with one member has the same digest as that member, so its row
+        // is listed twice.
+        self.by_digest.get(&digest).is_some_and(|rows| rows.first() == rows.last())
     }
 }

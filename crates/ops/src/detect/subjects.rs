@@ -31,39 +31,46 @@ pub(super) struct Subjects<'a> {
 
 /// Compares the values of the tables with the subjects of the streams.
 pub(super) fn decide<'a>(tables: &'a [TableSample], streams: &'a [ExistingStream]) -> Subjects<'a> {
-    let mut columns: Vec<_> = tables.iter().map(|table| column(table, streams)).collect();
-    let values: Vec<&str> = columns.iter().flatten().flat_map(|column| texts(column)).collect();
-    let stored = |stream: &ExistingStream| values.iter().filter(|value| filter_in(stream, value).is_some()).count();
-    let has_default = |stream: &ExistingStream| stream.subjects.iter().any(|filter| overlap(filter, DEFAULT_SUBJECTS));
-    let has_empty_column = columns.iter().flatten().any(|column| column.values.is_empty());
-    // Choose the stream that stores most of the sampled subjects. Without any, assume the only stream there is.
+    let mut columns: Vec<_> = tables.iter().map(|table| subject_column(table, streams)).collect();
+    let row_subjects: Vec<&str> = columns.iter().flatten().flat_map(|column| texts(column)).collect();
+    let has_empty_table = columns.iter().flatten().any(|column| column.values.is_empty());
     let stream = match streams {
-        [only] if has_empty_column && values.is_empty() && only.subjects != [DEFAULT_SUBJECTS] => Some(only),
-        _ => streams.iter().filter(|stream| stored(stream) > 0).max_by_key(|stream| stored(stream)),
+        // No row shows a subject, so assume the only stream there is.
+        [only] if has_empty_table && row_subjects.is_empty() && only.subjects != [DEFAULT_SUBJECTS] => Some(only),
+        _ => stream_with_most(&row_subjects, streams),
     };
-    let filter = |value: &&str| stream.map_or_else(|| filter_for_new_stream(value), |stream| filter_in(stream, value));
-    let mut filters: BTreeSet<String> = values.iter().filter_map(filter).collect();
-    let stream_filters = || stream.into_iter().flat_map(|stream| &stream.subjects);
-    if has_empty_column {
-        filters.extend(stream_filters().filter(|filter| check_subject_filter(filter).is_ok()).cloned());
+    let stream_filters = stream.map(|stream| stream.subjects.as_slice()).unwrap_or_default();
+
+    // Allow the subjects of the sampled rows. An empty table may use any subject of the stream.
+    let filter_for = |subject: &&str| match stream {
+        Some(stream) => filter_in(stream, subject),
+        None => filter_for_new_stream(subject),
+    };
+    let mut filters: BTreeSet<String> = row_subjects.iter().filter_map(filter_for).collect();
+    if has_empty_table {
+        filters.extend(stream_filters.iter().filter(|filter| check_subject_filter(filter).is_ok()).cloned());
     }
     if filters.is_empty() {
+        // The columns have no usable subjects, so all tables get the default ones.
         columns.fill(None);
-        return Subjects { columns, stream: streams.iter().find(|stream| has_default(stream)), filters: None };
+        let stream =
+            streams.iter().find(|stream| stream.subjects.iter().any(|filter| overlap(filter, DEFAULT_SUBJECTS)));
+        return Subjects { columns, stream, filters: None };
     }
+    // A table without a subject column gets its subjects from the `route.subject` template.
     let has_template = columns.iter().any(Option::is_none);
     if has_template {
         filters.retain(|filter| !covers(DEFAULT_SUBJECTS, filter));
         filters.insert(DEFAULT_SUBJECTS.to_owned());
     }
-    let unused: Vec<_> = stream_filters().filter(|filter| !filters.contains(*filter)).collect();
+    let unused: Vec<_> = stream_filters.iter().filter(|filter| !filters.contains(*filter)).collect();
     let setting = Setting::new("route.subjects", Vec::from_iter(filters))
         .doubt_if(has_template, "One of these has to include route.subject, and the stream has to store all of them.")
-        .doubt_if(has_empty_column, "A table has no row that shows its subjects. Remove those of other publishers.")
+        .doubt_if(has_empty_table, "A table has no row that shows its subjects. Remove those of other publishers.")
         .doubt_if(stream.is_none(), "These are the subjects of the sample. A row with another subject becomes a \
             dead letter.")
         .doubt_if(
-            stream.is_some() && values.iter().any(|value| filter(value).is_none()),
+            stream.is_some() && row_subjects.iter().any(|subject| filter_for(subject).is_none()),
             "The stream does not store the subjects of all rows. Such rows become dead letters: a relay has one stream.",
         )
         .doubt_if(
@@ -73,33 +80,46 @@ pub(super) fn decide<'a>(tables: &'a [TableSample], streams: &'a [ExistingStream
     Subjects { columns, stream, filters: Some(setting) }
 }
 
-/// Returns `route.subjects` for subjects that are known to go to `stream`. `spaces` has a filter for each template that
-/// begins with fixed tokens. `values` lists the subjects of the other tables one by one.
+/// Returns the stream that stores the most of these subjects, or `None` if no stream stores any.
+fn stream_with_most<'a>(subjects: &[&str], streams: &'a [ExistingStream]) -> Option<&'a ExistingStream> {
+    let count_stored =
+        |stream: &ExistingStream| subjects.iter().filter(|subject| filter_in(stream, subject).is_some()).count();
+    streams.iter().filter(|stream| count_stored(stream) > 0).max_by_key(|stream| count_stored(stream))
+}
+
+/// Returns `route.subjects` for events that are known to go to `stream`. `template_filters` has a filter for each
+/// subject template that begins with fixed tokens. `subjects` lists the subjects of the other tables one by one.
 pub(super) fn filters_within(
     stream: &ExistingStream,
-    spaces: &[String],
-    values: &[String],
+    template_filters: &[String],
+    subjects: &[String],
     uses_default: bool,
 ) -> Option<Setting> {
-    let mut all: BTreeSet<String> = values.iter().filter_map(|value| filter_in(stream, value)).collect();
-    for space in spaces {
-        all.extend(stream.subjects.iter().filter_map(|filter| intersection(filter, space)));
+    let mut all: BTreeSet<String> = subjects.iter().filter_map(|subject| filter_in(stream, subject)).collect();
+    for template_filter in template_filters {
+        all.extend(stream.subjects.iter().filter_map(|filter| intersection(filter, template_filter)));
     }
-    all.extend(uses_default.then(|| DEFAULT_SUBJECTS.to_owned()));
+    if uses_default {
+        all.insert(DEFAULT_SUBJECTS.to_owned());
+    }
+    // Drop the filters that a wider one includes.
     let is_covered = |filter: &String| all.iter().any(|other| other != filter && covers(other, filter));
     let filters: Vec<_> = all.iter().filter(|filter| !is_covered(filter)).cloned().collect();
     let unused: Vec<_> = stream.subjects.iter().filter(|of| !filters.iter().any(|used| covers(used, of))).collect();
     (!filters.is_empty()).then(|| {
         Setting::new("route.subjects", filters).doubt_if(
-            !values.is_empty() && !unused.is_empty(),
+            !subjects.is_empty() && !unused.is_empty(),
             format!("The stream also has {unused:?}. Add those that rows can have, or such rows become dead letters."),
         )
     })
 }
 
-/// Returns the filter for the subjects that match both `filter` and `space`, whose first token is fixed.
-fn intersection(filter: &str, space: &str) -> Option<String> {
-    let (mut ours, mut theirs, mut tokens) = (space.split('.'), filter.split('.'), Vec::new());
+/// Returns the filter for the subjects that match both filters. The first token of `template_filter` is fixed.
+fn intersection(stream_filter: &str, template_filter: &str) -> Option<String> {
+    let mut ours = template_filter.split('.');
+    let mut theirs = stream_filter.split('.');
+    let mut tokens = Vec::new();
+    // At each position, take the more specific token. After a `>`, take all the remaining tokens of the other filter.
     while let (Some(our), Some(their)) = (ours.next(), theirs.next()) {
         match (our, their) {
             (">", token) => tokens.extend([token].into_iter().chain(theirs.by_ref())),
@@ -107,23 +127,32 @@ fn intersection(filter: &str, space: &str) -> Option<String> {
             ("*", token) | (token, _) => tokens.push(token),
         }
     }
-    Some(tokens.join(".")).filter(|both| overlap(filter, space) && check_subject_filter(both).is_ok())
+    let both = tokens.join(".");
+    (overlap(stream_filter, template_filter) && check_subject_filter(&both).is_ok()).then_some(both)
 }
 
 /// Chooses the subject column: one whose values a stream stores, or else one whose name and values look like subjects.
-fn column<'a>(table: &'a TableSample, streams: &[ExistingStream]) -> Option<&'a SampledColumn> {
+fn subject_column<'a>(table: &'a TableSample, streams: &[ExistingStream]) -> Option<&'a SampledColumn> {
     let essentials = Essentials::of(table);
-    let fits = |column: &&SampledColumn| column.type_name == "text" && !essentials.has(column);
-    let is_stored = |value: &&str| streams.iter().any(|stream| filter_in(stream, value).is_some());
-    let evidence = |column: &'a SampledColumn| {
-        let (has_name, stored) = (is_one_of(&column.name, names::SUBJECT), texts(column).filter(is_stored).count());
+    // The id and the payload cannot be the subject.
+    let is_eligible = |column: &&SampledColumn| column.type_name == "text" && !essentials.has(column);
+    let mut stored_columns = Vec::new();
+    for column in table.columns.iter().filter(is_eligible) {
+        let has_subject_name = is_one_of(&column.name, names::SUBJECT);
+        let stored_values =
+            texts(column).filter(|value| streams.iter().any(|stream| filter_in(stream, value).is_some())).count();
         // A column named like a subject needs one stored value. Any other needs them in most of its rows.
-        (stored > if has_name { 0 } else { table.rows() / 2 }).then_some((Reverse((stored, has_name)), column))
-    };
-    let best = table.columns.iter().filter(fits).filter_map(evidence).min_by_key(|(rank, _)| *rank);
-    let has_subjects =
-        |column: &&SampledColumn| is_filled(column) && texts(column).all(|text| filter_for_new_stream(text).is_some());
-    best.map(|(_, column)| column).or_else(|| named(&table.columns, names::SUBJECT).filter(fits).find(has_subjects))
+        let needed = if has_subject_name { 1 } else { table.rows() / 2 + 1 };
+        if stored_values >= needed {
+            stored_columns.push((Reverse((stored_values, has_subject_name)), column));
+        }
+    }
+    if let Some((_, best)) = stored_columns.into_iter().min_by_key(|(rank, _)| *rank) {
+        return Some(best);
+    }
+    named(&table.columns, names::SUBJECT)
+        .filter(is_eligible)
+        .find(|column| is_filled(column) && texts(column).all(|text| filter_for_new_stream(text).is_some()))
 }
 
 /// Returns the stream's filter that matches a subject. A leading `*` is replaced with the subject's first token,

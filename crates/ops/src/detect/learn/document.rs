@@ -26,6 +26,22 @@ pub(super) struct JsonField<'a> {
     pub(super) is_secret: bool,
 }
 
+/// A column that has the observed value in some of the pairs.
+struct ColumnFit<'a> {
+    source: &'a SourceColumn<'a>,
+    /// The placeholder that produces the value from the column.
+    template: String,
+    /// The number of pairs in which it does.
+    pairs: usize,
+}
+
+/// A member of the observed objects.
+struct ObjectMember<'a> {
+    name: &'a str,
+    /// Its JSON text in the pairs that have it. Never empty.
+    observed: Vec<(usize, &'a str)>,
+}
+
 /// Infers one JSON template.
 pub(super) struct DocumentLearner<'a> {
     pub(super) sources: &'a SourceColumns<'a>,
@@ -72,13 +88,11 @@ impl<'a> DocumentLearner<'a> {
     pub(super) fn learn(&mut self, location: JsonField<'_>, observed: &Observed<'_>) -> Option<String> {
         let values: Vec<_> = observed.iter().filter_map(|(pair, text)| Some((*pair, json(text)?))).collect();
         let columns = self.fitting_columns(location.name, &values);
-        let mut exact = columns.iter().filter(|(count, ..)| *count == values.len());
-        if let Some((_, source, template)) = exact.next() {
-            self.findings
-                .ambiguous
-                .extend(exact.map(|(_, other, _)| (location.path.to_owned(), other.name().to_owned())));
-            self.findings.add_column(source, (location.name, location.path), observed);
-            return Some(template.clone());
+        let mut exact = columns.iter().filter(|fit| fit.pairs == values.len());
+        if let Some(best) = exact.next() {
+            self.findings.ambiguous.extend(exact.map(|fit| (location.path.to_owned(), fit.source.name().to_owned())));
+            self.findings.add_column(best.source, (location.name, location.path), observed);
+            return Some(best.template.clone());
         }
         let composed = match values.iter().map(|(_, value)| value).find(|value| !value.is_null()) {
             Some(Value::Object(_)) => self.object(location, observed, &values),
@@ -88,16 +102,16 @@ impl<'a> DocumentLearner<'a> {
         };
         // As a last resort, take the column that fits in the most pairs, if those are at least half of them.
         let template = composed.or_else(|| {
-            let (count, source, template) = columns.into_iter().rev().max_by_key(|(count, ..)| *count)?;
-            self.findings.columns.push(source.name().to_owned());
-            (count > 1 && count * 2 >= values.len()).then_some(template)
+            let best = columns.into_iter().rev().max_by_key(|fit| fit.pairs)?;
+            self.findings.columns.push(best.source.name().to_owned());
+            (best.pairs > 1 && best.pairs * 2 >= values.len()).then_some(best.template)
         });
         self.findings.gaps += usize::from(template.is_none());
         template
     }
 
-    /// Returns the columns that have the value in some pairs, each with the number of those pairs and its placeholder.
-    fn fitting_columns(&self, name: &str, values: &[(usize, Value)]) -> Vec<(usize, &'a SourceColumn<'a>, String)> {
+    /// Returns the columns that have the value in some pairs, the most likely source first.
+    fn fitting_columns(&self, name: &str, values: &[(usize, Value)]) -> Vec<ColumnFit<'a>> {
         // A constant null or boolean matches many columns by chance, so it also needs a column with a related name.
         let is_trivial =
             values.iter().all(|(_, value)| (value.is_null() || value.is_boolean()) && *value == values[0].1);
@@ -107,7 +121,8 @@ impl<'a> DocumentLearner<'a> {
             let nulls = values.iter().filter(|(pair, value)| value.is_null() && source.bytes[*pair].is_none()).count();
             let template =
                 found.first().cloned().or_else(|| (nulls == values.len()).then(|| placeholder(source, "")))?;
-            Some((nulls + found.iter().filter(|other| **other == template).count(), source, template))
+            let pairs = nulls + found.iter().filter(|other| **other == template).count();
+            Some(ColumnFit { source, template, pairs })
         };
         let ranked = self.sources.ranked(name).into_iter();
         ranked.filter(|source| !is_trivial || is_related(source.name(), name)).filter_map(fit).collect()
@@ -120,39 +135,38 @@ impl<'a> DocumentLearner<'a> {
         observed: &Observed<'_>,
         values: &[(usize, Value)],
     ) -> Option<String> {
-        // Each member's name, with its JSON text in the pairs that have it.
-        let mut all: Vec<(String, Vec<(usize, &str)>)> = Vec::new();
         let objects: Vec<_> = observed.iter().filter_map(|(pair, text)| Some((*pair, members(text)?))).collect();
-        for (pair, (name, value)) in
-            objects.iter().flat_map(|(pair, members)| members.iter().map(|member| (*pair, member)))
-        {
-            match all.iter().position(|(known, _)| known == name) {
-                Some(index) => all[index].1.push((pair, value)),
-                None if all.len() < MAX_MEMBERS => all.push((name.clone(), vec![(pair, value)])),
-                None => {}
+        let mut all: Vec<ObjectMember<'_>> = Vec::new();
+        for (pair, object) in &objects {
+            for (name, value) in object {
+                match all.iter().position(|known| known.name == name.as_str()) {
+                    Some(index) => all[index].observed.push((*pair, *value)),
+                    None if all.len() < MAX_MEMBERS => all.push(ObjectMember { name, observed: vec![(*pair, *value)] }),
+                    None => {}
+                }
             }
         }
-        let (redaction, before) = (self.sources.redaction, self.findings.clone());
+        let redaction = self.sources.redaction;
+        let before = self.findings.clone();
         // A column whose members the relay seems to have merged into this object.
         let merged = self.sources.all.iter().find(|source| is_merged_into(source, values));
-        // Detect an attribute such as `{"name": "password", "value": "x"}`: the secret's name is itself a value, so all
-        // members of the object count as secret.
-        let has_value_member = all.iter().any(|(name, _)| normalized(name).ends_with("value"));
-        let names_secret = all.iter().any(|(name, values)| {
-            (has_value_member || ["name", "key"].contains(&normalized(name).as_str())) && self.names_secret(values[0].1)
-        });
-        let (mut written, space) = (Vec::new(), spacing(observed, "\":"));
-        for (name, values) in &all {
-            let is_secret = location.is_secret || names_secret || is_secret_name(redaction, name);
-            let (path, mut earlier_findings) = (format!("{}.{name}", location.path), self.findings.clone());
+        let is_secret_attribute = self.is_secret_attribute(&all);
+        let space = spacing(observed, "\":");
+        let mut written = Vec::new();
+        for member in &all {
+            let (name, values) = (member.name, &member.observed);
+            let is_secret = location.is_secret || is_secret_attribute || is_secret_name(redaction, name);
+            let path = format!("{}.{name}", location.path);
+            let mut earlier_findings = self.findings.clone();
             let template = self.learn(JsonField { name, path: &path, is_secret }, values);
             // Distrust an apparent constant if only some messages have the member, or if it comes from the payload.
+            let (first_pair, _) = values[0];
             let is_in_payload = merged
-                .is_some_and(|source| source.json[values[0].0].as_ref().is_some_and(|json| json.get(name).is_some()));
+                .is_some_and(|source| source.json[first_pair].as_ref().is_some_and(|json| json.get(name).is_some()));
             let is_constant = self.findings.columns.len() == earlier_findings.columns.len();
             let is_doubtful = is_constant && (is_in_payload || values.len() < objects.len());
             match template.filter(|_| !is_doubtful && !is_secret_value(redaction, name)) {
-                Some(template) => written.push(format!("{}:{space}{template}", Value::from(name.as_str()))),
+                Some(template) => written.push(format!("{}:{space}{template}", Value::from(name))),
                 // Leave the member out, and undo the findings about it.
                 None => {
                     earlier_findings.gaps += 1;
@@ -170,6 +184,17 @@ impl<'a> DocumentLearner<'a> {
             return Some(embedded(source));
         }
         (!written.is_empty() || all.is_empty()).then(|| format!("{{{}}}", written.join(&format!(",{space}"))))
+    }
+
+    /// Detects an object such as `{"name": "password", "value": "x"}`. The secret's name is itself a value there, so
+    /// all members of the object count as secret.
+    fn is_secret_attribute(&self, object: &[ObjectMember<'_>]) -> bool {
+        let has_value_member = object.iter().any(|member| normalized(member.name).ends_with("value"));
+        object.iter().any(|member| {
+            let may_hold_name = has_value_member || ["name", "key"].contains(&normalized(member.name).as_str());
+            let (_, first_value) = member.observed[0];
+            may_hold_name && self.names_secret(first_value)
+        })
     }
 
     /// Learns each item separately, if the arrays of all pairs have the same length.

@@ -33,36 +33,28 @@ impl<'a> Text<'a> {
         findings: &mut TemplateFindings,
     ) -> Option<Self> {
         let ranked = sources.ranked(name);
-        let count_fitting = |text: &Self| observed.iter().filter(|(pair, value)| text.fits(*pair, value)).count();
-        // Rounded to seconds, the publish time often equals the insert time by chance. So accept such a match only if
-        // the name of the header or member suggests that column.
-        let has_seconds = |source: &&&SourceColumn<'_>| {
-            (is_related(source.name(), name) || is_one_of(name, "created occurred time"))
-                && !observed.is_empty()
-                && observed.iter().all(|(pair, text)| source.has_rounded_time(*pair, text, 1_000_000))
-        };
-        let in_seconds = ranked.iter().find(has_seconds).map(|source| Self(vec![TemplatePart::Column(source)]));
-        // In order of preference: a column that is the whole text, a time in seconds, a template that fits all pairs,
-        // and a template from a small group that fits at least half of them.
-        let text = derive(&ranked, observed).filter(|text| text.whole().is_some() || in_seconds.is_none());
-        let text = text.or(in_seconds).or_else(|| {
-            let guesses = observed.rchunks(GROUP_SIZE).take(MAX_GROUPS).filter_map(|group| derive(&ranked, group));
-            let best = guesses.filter(|text| text.columns().next().is_some()).max_by_key(count_fitting);
-            best.filter(|text| count_fitting(text) > 1 && count_fitting(text) * 2 >= observed.len())
-        })?;
+        let text = best_template(&ranked, name, observed)?;
         if text.literals().any(|literal| is_secret || !sources.may_copy(literal, observed)) {
             return None;
         }
         // Record the uncertainties: fixed text, and unused columns that resemble it or would fit as well.
         let fixed = normalized(&text.literals().collect::<String>());
-        findings.constants.extend((!fixed.is_empty() || text.columns().next().is_none()).then(|| location.to_owned()));
-        text.columns().for_each(|source| findings.add_column(source, (name, location), observed));
-        for other in ranked.iter().filter(|other| text.columns().all(|used| used.name() != other.name())) {
-            let value = normalized(other.text(observed[0].0).unwrap_or_default());
-            let is_word = other.column.type_name == "text" && value.len() >= 3;
-            let entry = || (location.to_owned(), other.name().to_owned());
-            findings.resembling.extend((is_word && !other.varies(observed) && fixed.contains(&value)).then(entry));
-            findings.ambiguous.extend(observed.iter().all(|(pair, value)| other.has_text(*pair, value)).then(entry));
+        if !fixed.is_empty() || text.columns().next().is_none() {
+            findings.constants.push(location.to_owned());
+        }
+        for source in text.columns() {
+            findings.add_column(source, (name, location), observed);
+        }
+        let (first_pair, _) = observed[0];
+        for unused in ranked.iter().filter(|other| text.columns().all(|used| used.name() != other.name())) {
+            let value = normalized(unused.text(first_pair).unwrap_or_default());
+            let is_word = unused.column.type_name == "text" && value.len() >= 3;
+            if is_word && !unused.varies(observed) && fixed.contains(&value) {
+                findings.resembling.push((location.to_owned(), unused.name().to_owned()));
+            }
+            if observed.iter().all(|(pair, value)| unused.has_text(*pair, value)) {
+                findings.ambiguous.push((location.to_owned(), unused.name().to_owned()));
+            }
         }
         Some(text)
     }
@@ -102,6 +94,36 @@ impl<'a> Text<'a> {
     }
 }
 
+/// Chooses the template for the header or member `name`. `ranked` has the columns, the most likely source first.
+///
+/// In order of preference: a column that is the whole text, a time in seconds, a template that fits all pairs, and a
+/// template from a small group of pairs that fits at least half of all pairs.
+fn best_template<'a>(ranked: &[&'a SourceColumn<'a>], name: &str, observed: &Observed<'_>) -> Option<Text<'a>> {
+    let for_all_pairs = derive(ranked, observed);
+    if for_all_pairs.as_ref().is_some_and(|text| text.whole().is_some()) {
+        return for_all_pairs;
+    }
+    if let Some(source) = ranked.iter().copied().find(|source| is_time_in_seconds(source, name, observed)) {
+        return Some(Text(vec![TemplatePart::Column(source)]));
+    }
+    if for_all_pairs.is_some() {
+        return for_all_pairs;
+    }
+    let count_fitting = |text: &Text<'a>| observed.iter().filter(|(pair, value)| text.fits(*pair, value)).count();
+    let guesses = observed.rchunks(GROUP_SIZE).take(MAX_GROUPS).filter_map(|group| derive(ranked, group));
+    let best = guesses.filter(|text| text.columns().next().is_some()).max_by_key(count_fitting)?;
+    let fitting = count_fitting(&best);
+    (fitting > 1 && fitting * 2 >= observed.len()).then_some(best)
+}
+
+/// Returns whether each observed text is the time in `source`, rounded to seconds. At that precision, the publish time
+/// often equals the insert time by chance, so the `name` of the header or member must also suggest the column.
+fn is_time_in_seconds(source: &SourceColumn<'_>, name: &str, observed: &Observed<'_>) -> bool {
+    (is_related(source.name(), name) || is_one_of(name, "created occurred time"))
+        && !observed.is_empty()
+        && observed.iter().all(|(pair, text)| source.has_rounded_time(*pair, text, 1_000_000))
+}
+
 /// Infers a template greedily, scanning all values from left to right in parallel. Each step takes the longest column
 /// that comes next in every value, or else one character that all values share.
 fn derive<'a>(ranked: &[&'a SourceColumn<'a>], observed: &Observed<'_>) -> Option<Text<'a>> {
@@ -110,7 +132,9 @@ fn derive<'a>(ranked: &[&'a SourceColumn<'a>], observed: &Observed<'_>) -> Optio
         return Some(Text(vec![TemplatePart::Column(whole)]));
     }
     let sources: Vec<_> = ranked.iter().map(|source| (*source, source.varies(observed))).collect();
-    let (mut parts, mut offsets) = (Vec::new(), vec![0; observed.len()]);
+    let mut parts = Vec::new();
+    // For each value, the number of its bytes that `parts` accounts for.
+    let mut offsets = vec![0; observed.len()];
     while observed.iter().zip(&offsets).any(|((_, text), offset)| *offset < text.len()) {
         // If this column comes next in every value: its total length, the column, and its length in each value.
         let lengths = |(source, varies): &(&'a SourceColumn<'a>, bool)| {
@@ -124,9 +148,14 @@ fn derive<'a>(ranked: &[&'a SourceColumn<'a>], observed: &Observed<'_>) -> Optio
             parts.push(TemplatePart::Column(source));
             continue;
         }
-        let next = observed[0].1[offsets[0]..].chars().next()?;
+        // No column comes next, so all values must continue with the same character.
+        let (_, first_text) = observed[0];
+        let next = first_text[offsets[0]..].chars().next()?;
         for ((_, text), offset) in observed.iter().zip(&mut offsets) {
-            *offset += text[*offset..].starts_with(next).then(|| next.len_utf8())?;
+            if !text[*offset..].starts_with(next) {
+                return None;
+            }
+            *offset += next.len_utf8();
         }
         match parts.last_mut() {
             Some(TemplatePart::Literal(literal)) => literal.push(next),
@@ -138,11 +167,13 @@ fn derive<'a>(ranked: &[&'a SourceColumn<'a>], observed: &Observed<'_>) -> Optio
 
 /// Returns the length of a column's value, if `text` has it at `offset` and that is unlikely to be a coincidence.
 fn length_at(source: &SourceColumn<'_>, varies: bool, pair: usize, text: &str, offset: usize) -> Option<usize> {
-    let (value, (before, rest)) = (source.text(pair)?, text.split_at(offset));
+    let value = source.text(pair)?;
+    let (before, rest) = text.split_at(offset);
     let after = rest.strip_prefix(value)?;
     let mut neighbours = before.chars().next_back().into_iter().chain(after.chars().next());
     let is_number = has_type(source.column, NUMBERS);
     let is_delimited = match (varies, source.column.is_unique) {
+        // A column whose value varies hardly matches by chance, but a number must not be part of a longer one.
         (true, _) => !is_number || neighbours.all(|c| !c.is_ascii_digit()),
         // The 1 in "1.0" is not a column.
         _ if is_number && !text.contains(char::is_alphabetic) => false,
