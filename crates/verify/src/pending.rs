@@ -37,6 +37,7 @@ pub(super) async fn in_slot(
 ) -> Result<(), Fault> {
     let Some(from) = position_if_behind(config, end, wait).await? else { return Ok(()) };
     let mut source = ReplaySource::new(config.source.clone(), None, end);
+    // The callback cannot fail, so its first error is kept here, and returned at the end.
     let mut add_result = Ok(());
     let each = |found: SurveyedEvent<'_>| {
         if let (SurveyedEvent::Event(event), Ok(())) = (found, &add_result) {
@@ -64,9 +65,10 @@ pub(super) async fn in_slot(
 /// Waits up to `wait` for the relay to reach `end`. Returns its position if it is still behind. `None` if it has got
 /// there, or will never publish the events before `end` because its slot is lost or it has recorded a gap.
 async fn position_if_behind(config: &RelayOptions, end: Lsn, wait: Duration) -> Result<Option<Lsn>, Fault> {
-    let (connect, began) = (&config.source.connect, Instant::now());
-    let (store, history) =
-        (RelayCheckpointStore::new(config, SharedControlConnection::default()), Box::pin(identify(connect)).await?);
+    let connect = &config.source.connect;
+    let began = Instant::now();
+    let store = RelayCheckpointStore::new(config, SharedControlConnection::default());
+    let history = Box::pin(identify(connect)).await?;
     loop {
         let slot = slot::show(connect, &config.source.slot).await?;
         let Some(slot) = slot.filter(|slot| slot.invalidated().is_none()) else { return Ok(None) };
@@ -91,12 +93,14 @@ async fn position_if_behind(config: &RelayOptions, end: Lsn, wait: Duration) -> 
 /// Waits for a polling relay to confirm the rows that are committed now. If it does not, adds those that it has yet to
 /// publish.
 pub(super) async fn in_tables(config: &RelayOptions, wait: Duration, collector: &mut Collector) -> Result<(), Fault> {
-    let (database, began) = (PolledDatabase::new(config.source.clone()), Instant::now());
-    let (history, now) = (Box::pin(identify(&config.source.connect)).await?, database.snapshot().await?);
+    let database = PolledDatabase::new(config.source.clone());
+    let began = Instant::now();
+    let history = Box::pin(identify(&config.source.connect)).await?;
+    let current_snapshot = database.snapshot().await?;
     let checkpoint = loop {
         let Some(checkpoint) = database.load().await? else { return Ok(()) };
         let Ok(stored) = compare_checkpoint(&checkpoint, history) else { return Ok(()) };
-        if !database.has_rows_between(stored, &now).await? {
+        if !database.has_rows_between(stored, &current_snapshot).await? {
             return Ok(());
         }
         if began.elapsed() >= wait || !database.is_owned().await? {
@@ -179,16 +183,18 @@ pub(super) async fn dead_letters(config: &RelayOptions, collector: &mut Collecto
 
 /// Adds what a dead letter explains: that its event is not in the stream, or differs from its row.
 fn add_dead_letter_reasons(record: &DeadLetterRecord, collector: &mut Collector) -> Result<(), Fault> {
-    let (id, at) = (String::from_utf8_lossy(record.letter.event.id.as_deref().unwrap_or_default()), record.letter.at);
+    let id = String::from_utf8_lossy(record.letter.event.id.as_deref().unwrap_or_default());
+    let at = record.letter.at;
     if record.letter.state != DeadLetterState::Stored {
         collector.reason(EntryKind::DeadLetter, &id, at)?;
     }
     if record.history.iter().any(|entry| entry.did == "edit") {
         collector.reason(EntryKind::Edited, &id, at)?;
     }
-    // If an operator has edited the id, the row still has the one from before the first edit, and no message has that.
-    let renamed = record.history.iter().flat_map(|entry| &entry.changes).find(|change| change.field == "id");
-    renamed
-        .and_then(|change| change.before.as_ref())
-        .map_or(Ok(()), |id| collector.reason(EntryKind::DeadLetter, id, at))
+    // If an operator has edited the id, the row still has the original id, and no message has that id.
+    let first_id_edit = record.history.iter().flat_map(|entry| &entry.changes).find(|change| change.field == "id");
+    if let Some(original_id) = first_id_edit.and_then(|change| change.before.as_ref()) {
+        collector.reason(EntryKind::DeadLetter, original_id, at)?;
+    }
+    Ok(())
 }

@@ -1,4 +1,12 @@
-//! Parses one line of a dump file (another relay's messages as JSON Lines), in the formats that common tools write.
+//! Parses one line of a dump file: another relay's messages as JSON Lines, which `waljet verify` compares with rows.
+//!
+//! Tools name the members differently. These forms are accepted:
+//!
+//! | written by | headers | payload |
+//! | --- | --- | --- |
+//! | `nats sub --dump` | `Header` | `Data`, in Base64 |
+//! | `nats stream get --json` | `hdrs`, a header block in Base64 | `data`, in Base64 |
+//! | other tools | `headers` | `payload` or `payload_base64` |
 
 use std::collections::BTreeMap;
 
@@ -23,46 +31,62 @@ pub(super) fn parse(line: &[u8]) -> Result<Option<(String, Vec<u8>)>, String> {
     if line.is_empty() {
         return Ok(None);
     }
-    let members: BTreeMap<String, &RawValue> =
-        serde_json::from_slice(line).map_err(|error| format!("is not a JSON object (column {})", error.column()))?;
-    let member = |name: &str| members.get(name).map(|value| value.get()).filter(|json| *json != "null");
-    let text = |json: &str| serde_json::from_str::<String>(json).unwrap_or_else(|_| json.to_owned());
+    let members = Members(
+        serde_json::from_slice(line).map_err(|error| format!("is not a JSON object (column {})", error.column()))?,
+    );
 
-    let decoded = |name: &str| {
-        let bytes = member(name).map(|json| STANDARD.decode(text(json))).transpose();
-        bytes.map_err(|_| format!("has a {name:?} that is not Base64"))
-    };
-
-    // `nats sub --dump` writes Header and Data, `nats stream get --json` writes hdrs and data.
-    let header_list = member("headers").or_else(|| member("Header"));
-    let header_list = header_list.and_then(|json| serde_json::from_str(json).ok()).unwrap_or(Value::Null);
-    let raw_block = decoded("hdrs")?.unwrap_or_default();
+    let header_json = members.json("headers").or_else(|| members.json("Header"));
+    let header_json = header_json.and_then(|json| serde_json::from_str(json).ok()).unwrap_or(Value::Null);
+    let raw_block = members.base64("hdrs")?.unwrap_or_default();
     let raw_block = String::from_utf8_lossy(&raw_block);
-    let mut header_list = header_pairs(&header_list);
+    let mut header_list = header_pairs(&header_json);
     header_list.extend(
         // The first line of a stored header block is `NATS/1.0`.
         raw_block.lines().skip(1).filter_map(|line| line.split_once(':')).map(|(name, value)| (name, value.trim())),
     );
+
     let header =
         |name: &str| header_list.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| *value);
-    let id = member("id").map(text).or_else(|| ID_HEADERS.into_iter().find_map(header).map(str::to_owned));
+    let id = members.text("id").or_else(|| ID_HEADERS.into_iter().find_map(header).map(str::to_owned));
     let id = id
         .filter(|id| !id.is_empty())
         .ok_or("has no event id: expected a member \"id\", or a header Nats-Msg-Id or id")?;
     // The id is appended as `Nats-Msg-Id`, wherever it was found.
     let lines = header_list.iter().copied().chain([(headers::MSG_ID, id.as_str())]);
     let block = lines.map(|(name, value)| format!("{name}: {value}").replace('\n', "\\n") + "\r\n").collect();
+    Ok(Some((block, members.payload()?)))
+}
 
-    let payload = match decoded("payload_base64")? {
-        Some(payload) => payload,
-        None if members.contains_key("payload") => member("payload").map(text).unwrap_or_default().into_bytes(),
-        None if members.contains_key("Data") => decoded("Data")?.unwrap_or_default(),
-        // `nats stream get --json` omits "data" if it is empty, so recognize that form by "hdrs". "data" alone is
-        // not enough: in other forms, such as a CloudEvent, it is not Base64.
-        None if members.contains_key("hdrs") => decoded("data")?.unwrap_or_default(),
-        None => return Err("has no member \"payload\"".to_owned()),
-    };
-    Ok(Some((block, payload)))
+/// The members of a line's JSON object.
+struct Members<'a>(BTreeMap<String, &'a RawValue>);
+
+impl Members<'_> {
+    /// Returns the JSON of a member, or `None` if the member is absent or null.
+    fn json(&self, name: &str) -> Option<&str> {
+        self.0.get(name).map(|value| value.get()).filter(|json| *json != "null")
+    }
+
+    /// Returns the content of a string, or the JSON of any other value.
+    fn text(&self, name: &str) -> Option<String> {
+        self.json(name).map(|json| serde_json::from_str::<String>(json).unwrap_or_else(|_| json.to_owned()))
+    }
+
+    fn base64(&self, name: &str) -> Result<Option<Vec<u8>>, String> {
+        let bytes = self.text(name).map(|text| STANDARD.decode(text)).transpose();
+        bytes.map_err(|_| format!("has a {name:?} that is not Base64"))
+    }
+
+    fn payload(&self) -> Result<Vec<u8>, String> {
+        Ok(match self.base64("payload_base64")? {
+            Some(payload) => payload,
+            None if self.0.contains_key("payload") => self.text("payload").unwrap_or_default().into_bytes(),
+            None if self.0.contains_key("Data") => self.base64("Data")?.unwrap_or_default(),
+            // `nats stream get --json` omits "data" if it is empty, so recognize that form by "hdrs". "data" alone is
+            // not enough: in other forms, such as a CloudEvent, it is not Base64.
+            None if self.0.contains_key("hdrs") => self.base64("data")?.unwrap_or_default(),
+            None => return Err("has no member \"payload\"".to_owned()),
+        })
+    }
 }
 
 /// Reads headers from an object, or from an array in which names and values alternate.
