@@ -47,25 +47,29 @@ fn is_parent_process(process: &Settings) -> bool {
 
 /// Returns whether the command's settings refer to the database of `process`.
 fn has_database(process: &Settings, given: &[GivenValue], kept: LegacyServerRules) -> bool {
-    let has_key = |keys: &[&str], one: &GivenValue| keys.contains(&one.path.as_str());
-    // Origins above `Dev` are environment variables and flags.
-    let is_database_override =
-        |one: &GivenValue| one.origin > ValueOrigin::Dev && (has_key(&SERVER_KEYS, one) || has_key(&PART_KEYS, one));
-    let (has_database_override, project_url) = (given.iter().any(is_database_override), exported(DATABASE_URL));
-    if !has_database_override && project_url.is_none() && given.iter().any(|one| has_key(&SERVER_KEYS, one)) {
+    let is_server_key = |one: &GivenValue| SERVER_KEYS.contains(&one.path.as_str());
+    let is_database_key = |one: &GivenValue| is_server_key(one) || PART_KEYS.contains(&one.path.as_str());
+    // Origins above `Dev` are waljet's own environment variables and flags.
+    let has_override = given.iter().any(|one| one.origin > ValueOrigin::Dev && is_database_key(one));
+    let exported_url = exported(DATABASE_URL);
+    let has_no_override_or_url = !has_override && exported_url.is_none();
+    if has_no_override_or_url && given.iter().any(is_server_key) {
         // The command's database comes only from the configuration file, and the process has read the same file.
         return true;
     }
-    let (named, from_process) = (named_database(process.command, given, kept), database_of(process, given));
+
+    let command_database = named_database(process.command, given, kept);
+    let process_database = database_of(process, given);
     // If the command and the process have the same `DATABASE_URL`, they match even if the servers differ: the URL may
     // lead through a pooler, or may be for another kind of database.
-    let has_same_url = !has_database_override && project_url.is_some() && project_url == process.database_url;
-    let Some(named) = named else { return has_same_url };
+    let has_same_url = !has_override && exported_url.is_some() && exported_url == process.database_url;
+    let Some(command_database) = command_database else { return has_same_url };
     // `waljet dev` may have ignored the `PG*` variables in favour of its `.env` file. A command whose database comes
     // from the same variables still belongs to that process.
-    let is_passed_over =
-        !has_database_override && project_url.is_none() && process.passed_over.as_ref() == Some(&named);
-    named.fits(&from_process) || has_same_url && named.name == from_process.name || is_passed_over
+    let is_from_ignored_variables = has_no_override_or_url && process.passed_over.as_ref() == Some(&command_database);
+    command_database.fits(&process_database)
+        || (has_same_url && command_database.name == process_database.name)
+        || is_from_ignored_variables
 }
 
 /// Returns the database that `process` would select from the command's settings, or `None` if the settings are invalid.
