@@ -68,6 +68,7 @@ impl OwnerToken {
                 }
             }
             CoverageChange::Checked(found) => {
+                // Each `found` is [pattern, skipped events or null].
                 let statement = format!(
                     "UPDATE waljet.consumer_type SET needs_check = false, skipped = nullif(found -> 1, 'null')
                     FROM jsonb_array_elements($1::jsonb) found WHERE {is_own} AND pattern = found ->> 0 AND needs_check"
@@ -112,20 +113,24 @@ impl OwnerToken {
 
     /// Stamps the dropped types with the current time and the last sequence read, which ends their ranges.
     async fn notice_drops(self, tx: &mut dyn Connection, drops: &[i64], read_to: u64) -> Result<(), SqlError> {
+        // The statement rebuilds the `former_types` array, and sets `noticed` to [time, sequence] in each entry of
+        // `drops` that does not have it yet.
+        //
         // A former owner may have read further than this one, which its rows in `consumer_done` show. If a worker that
         // is declaring its types has locked the declaration, nothing changes, and the drops stay unnoticed for now.
         let statement = format!(
             "UPDATE waljet.consumer_declaration SET former_types = to_jsonb(ARRAY(
-                SELECT CASE WHEN former -> 'noticed' = 'null' AND (former ->> 'dropped_at')::bigint = ANY ('{{{}}}')
+                SELECT CASE WHEN former -> 'noticed' = 'null'
+                        AND (former ->> 'dropped_at')::bigint = ANY ('{{{drops}}}')
                     THEN former || jsonb_build_object('noticed', jsonb_build_array(
                         (extract(epoch FROM clock_timestamp() - '2000-01-01 00:00+00') * 1e6)::bigint,
-                        (SELECT greatest(max(sequence), {read_to}) FROM waljet.consumer_done WHERE consumer = {})))
+                        (SELECT greatest(max(sequence), {read_to}) FROM waljet.consumer_done WHERE consumer = {id})))
                     ELSE former END
                 FROM jsonb_array_elements(former_types) former))
-            WHERE name IN (SELECT name FROM waljet.consumer_declaration WHERE {} FOR NO KEY UPDATE SKIP LOCKED)",
-            list(drops.iter()),
-            self.consumer,
-            self.consumer_name_condition()
+            WHERE name IN (SELECT name FROM waljet.consumer_declaration WHERE {is_own} FOR NO KEY UPDATE SKIP LOCKED)",
+            drops = list(drops.iter()),
+            id = self.consumer,
+            is_own = self.consumer_name_condition()
         );
         tx.rows(&statement, &[]).await.map(drop)
     }
@@ -139,16 +144,17 @@ impl OwnerToken {
         let may_start =
             if count_requests(new) < count_requests(old) { is_between_rounds(&stream) } else { "true".to_owned() };
         let statement = format!(
-            "SELECT backfill::text FROM waljet.consumer_type WHERE {} AND backfill IS NOT NULL AND {may_start}
-                AND (SELECT done_to FROM waljet.consumer_position WHERE consumer = {}) >= {}
+            "SELECT backfill::text FROM waljet.consumer_type WHERE {is_own} AND backfill IS NOT NULL AND {may_start}
+                AND (SELECT done_to FROM waljet.consumer_position WHERE consumer = {consumer}) >= {last_sequence}
             ORDER BY pattern FOR NO KEY UPDATE SKIP LOCKED",
-            self.consumer_name_condition(),
-            self.consumer,
-            new.iter().filter_map(|backfill| backfill.to).max().unwrap_or_default()
+            is_own = self.consumer_name_condition(),
+            consumer = self.consumer,
+            last_sequence = new.iter().filter_map(|backfill| backfill.to).max().unwrap_or_default()
         );
         let rows = tx.rows(&statement, &[]).await?;
         let stored = rows.iter().map(|row| serde_json::from_str(row.text(0).unwrap_or_default()));
-        Ok(stored.collect::<Result<Vec<Backfill>, _>>().map_err(SqlError::of)? == old)
+        let stored = stored.collect::<Result<Vec<Backfill>, _>>().map_err(SqlError::of)?;
+        Ok(stored == old)
     }
 
     /// Stores the new backfills. A backfill that has started moves its type's `since` back, as
@@ -163,6 +169,8 @@ impl OwnerToken {
         let successor = |pattern: &String| new.iter().find(|backfill| backfill.wanted.pattern == *pattern);
         let patterns = old.iter().map(|backfill| &backfill.wanted.pattern);
         let rows: Value = patterns.map(|pattern| json!([pattern, successor(pattern)])).collect();
+        // Each `given` is [pattern, new backfill], with null if the backfill has ended. `wanted` is the time from which
+        // the backfill delivers events. A backfill without `to` has not started, and leaves `since` unchanged.
         let statement = format!(
             "UPDATE waljet.consumer_type SET backfill = nullif(given -> 1, 'null'),
                 original_since = coalesce(original_since, since),

@@ -62,6 +62,7 @@ impl OwnerToken {
             SELECT (extract(epoch FROM now()) * 1e6)::bigint"
         );
         let mut rows = tx.rows(&statements, &[]).await?;
+        // The last row is the result of the second SELECT.
         let now: i64 = rows.pop().ok_or_else(SqlError::unexpected)?.get(0)?;
         // A full page continues after its last row. Otherwise the search is complete, and restarts shortly before now.
         let next = match rows.get(PAGE_SIZE - 1) {
@@ -86,8 +87,10 @@ impl OwnerToken {
         let last = rows.get(PAGE_SIZE - 1).map(|row| row.get(0)).transpose()?;
         let mut page = InventoryPage { last, ..InventoryPage::default() };
         for row in rows {
-            page.rows += row.get::<usize>(1)?;
-            if row.get(2)? {
+            let row_count: usize = row.get(1)?;
+            let can_start: bool = row.get(2)?;
+            page.rows += row_count;
+            if can_start {
                 page.keys.push(row.get::<String>(0)?.into());
             }
         }

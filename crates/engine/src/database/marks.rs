@@ -105,6 +105,9 @@ impl OwnerToken {
             format!("({}, {}, {}, {}, {})", from.sequence, from.stored_at, to.sequence, to.stored_at, to.fingerprint)
         }));
         let time = |column| format!("timestamptz '2000-01-01 00:00+00' + m.{column} * interval '1 us'");
+        // `m` lists the moves, and `marks` applies them to the marks. `waiting` finds the stored events at the old
+        // positions, and the last UPDATE moves those events.
+        //
         // A mark whose event has not been republished yet is set aside: `ASIDE` is added to its sequence. The row of a
         // stored event never gets such a sequence, hence `% ASIDE` and `< ASIDE`.
         //
@@ -118,13 +121,14 @@ impl OwnerToken {
                 SET sequence = m.sequence, stored_at = m.stored_at, fingerprint = m.fingerprint
                 FROM m WHERE (d.consumer, d.sequence, d.stored_at) = ({consumer}, m.old_sequence, m.old_stored_at)),
             waiting AS (
-                SELECT e.number, m.sequence, {} AS published_at
-                FROM waljet.consumer_event e JOIN m ON e.sequence = m.old_sequence % {ASIDE} AND e.published_at = {}
+                SELECT e.number, m.sequence, {new_time} AS published_at
+                FROM waljet.consumer_event e JOIN m
+                    ON e.sequence = m.old_sequence % {ASIDE} AND e.published_at = {old_time}
                 WHERE e.consumer = {consumer} AND m.sequence < {ASIDE} FOR UPDATE OF e SKIP LOCKED)
             UPDATE waljet.consumer_event e SET sequence = w.sequence, published_at = w.published_at
             FROM waiting w WHERE e.number = w.number",
-            time("stored_at"),
-            time("old_stored_at"),
+            new_time = time("stored_at"),
+            old_time = time("old_stored_at"),
         );
         tx.rows(&statements, &[]).await.map(drop)
     }

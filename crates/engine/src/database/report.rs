@@ -1,5 +1,10 @@
-//! The status report in which an owner (the dispatcher that runs a consumer) tells operators about the consumer's
-//! handlers, and why events wait.
+//! The status report that tells operators how a consumer's handlers are doing, and why its events wait.
+//!
+//! One dispatcher at a time, the consumer's *owner*, reads events from the NATS stream and sends them as tasks to
+//! *workers*, the application's processes. A worker has *handlers*, each for some event types. Commands such as
+//! `waljet consumers` cannot see the owner's memory, so the owner stores an [`OwnerReport`] in PostgreSQL as JSON.
+//!
+//! The field names are the keys of that JSON, and cannot change.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,34 +14,38 @@ use crate::rules::Time;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OwnerReport {
-    /// The epoch of the owner that wrote the report. An owner of an older version leaves the last report unchanged.
+    /// The epoch (a number that grows with each takeover) of the owner that wrote the report. Older versions of waljet
+    /// write no report, so a report from an earlier epoch than the consumer's current one is stale.
     pub epoch: i64,
     /// The handlers of the running workers.
     pub handlers: Vec<HandlerReport>,
-    /// Whether the owner has only just started, so that a type without a worker may have one that has not reported yet.
+    /// Whether some event type has no worker, but the owner took over so recently that a running worker may not have
+    /// contacted it yet. The missing worker is then not reported as a problem.
     pub awaits_workers: bool,
-    /// Whether tenants are served round-robin.
+    /// Whether the owner serves tenants round-robin (the `fair` option of the workers).
     pub fair: bool,
-    /// The patterns of the types that an operator has paused, as far as the owner has applied them.
+    /// The type patterns that the owner has stopped delivering because an operator paused them.
     pub paused_types: Vec<String>,
     /// How many runs of `waljet consumers resume` the owner has acted on.
     pub resumes: i32,
-    /// The id of the last `waljet consumers skip` that the owner has applied: it no longer starts or stores the skipped
-    /// events. 0 if there is none. Older owners report `None`.
+    /// The id of the last `waljet consumers skip` that the owner has applied. From then on, the owner neither starts
+    /// nor stores the skipped events. `Some(0)` if nothing was skipped; `None` if the owner's version has no skips.
     pub last_skip: Option<i64>,
-    /// Whether the owner and its tables support backfills.
+    /// Whether the owner and its tables are new enough for *backfills*. A backfill delivers the events of a type that
+    /// were published before the consumer declared that type.
     pub runs_backfills: bool,
-    /// Whether the stream scan for backfills keeps failing, or hangs.
+    /// Whether a backfill's search of the stream keeps failing, or hangs.
     pub is_search_stalled: bool,
-    /// Why no events get from the stream to the workers, although the owner keeps its lease.
+    /// Why the owner is running but cannot deliver events, such as "NATS does not respond".
     pub obstacle: Option<String>,
-    /// Set while the workers give their tasks back instead of running them: the last reason that one of them gave.
+    /// While the workers keep returning their tasks unprocessed, the reason for the last returned task.
     pub returning: Option<String>,
-    /// Whether events that could start stay in the stream, because the limit on stored events is reached.
+    /// Whether `dispatch.max_moved_events` is reached. The owner moves waiting events from the stream to the database
+    /// to get at the events behind them. At the limit, those later events stay in the stream although they could start.
     pub is_move_limit_reached: bool,
 }
 
-/// A handler, with the strictest limits that its workers have.
+/// The limits and state of one handler. If its workers specify different limits, the strictest ones apply.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HandlerReport {
@@ -44,17 +53,18 @@ pub struct HandlerReport {
     pub types: Vec<String>,
     /// The rate limit, such as `10/s`.
     pub rate: Option<String>,
-    /// How many calls may start at once after a quiet time, if that is more than one.
+    /// The burst size of the rate limit: how many calls may start together after an idle period. `None` means one.
     pub burst: Option<u32>,
-    /// The most calls that run at once.
+    /// The maximum number of concurrent calls.
     pub max_running: Option<usize>,
     /// Whether the limits count for each tenant separately.
     pub per_tenant: bool,
-    /// For how many tenants the handler's circuit breaker is open, if there is one for each tenant.
+    /// The number of tenants whose circuit breaker is open, if the handler has a breaker for each tenant.
     pub down_tenants: usize,
     /// Why the handler's events wait, if they do.
     pub hindrance: Option<WaitReason>,
-    /// When the last pause that the handler requested ends, as time since the takeover.
+    /// When the last pause that the handler requested ends, on the owner's clock, which starts at the takeover. Other
+    /// processes do not have that clock, so only `paused_until` is stored.
     #[serde(skip)]
     pub pause_end: Option<Time>,
     /// `pause_end` as a date, in microseconds since 2000.
@@ -66,7 +76,7 @@ pub struct HandlerReport {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WaitReason {
-    /// The handler fails for every aggregate, so its circuit breaker is open.
+    /// The handler fails whatever event it gets, so its circuit breaker is open.
     Down,
     /// The handler has requested a pause with `RetryLater`, for all tenants or for some.
     Paused,

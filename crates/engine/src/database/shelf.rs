@@ -28,12 +28,19 @@ pub struct BackfilledRows {
 impl BackfilledRows {
     /// Selects the backfilled rows of the declared `patterns`.
     pub fn of(subscription: &Subscription, patterns: &[String]) -> Self {
-        let selected = subscription.types.iter().filter(|own| patterns.contains(&own.range.pattern));
-        let types: Vec<_> =
-            selected.filter_map(|own| Some((own.range.pattern.clone(), own.backfilled_until()?))).collect();
-        let overlaps = |other: &&String| types.iter().any(|(own, _)| patterns_overlap(own, other));
-        let except = subscription.patterns().filter(overlaps).filter(|other| !patterns.contains(other));
-        Self { except: except.cloned().collect(), types }
+        let types: Vec<_> = subscription
+            .types
+            .iter()
+            .filter(|declared| patterns.contains(&declared.range.pattern))
+            .filter_map(|declared| Some((declared.range.pattern.clone(), declared.backfilled_until()?)))
+            .collect();
+        let mut except = Vec::new();
+        for other in subscription.patterns().filter(|other| !patterns.contains(other)) {
+            if types.iter().any(|(backfilled, _)| patterns_overlap(backfilled, other)) {
+                except.push(other.clone());
+            }
+        }
+        Self { types, except }
     }
 
     /// Returns the SQL condition that matches the selected rows.
@@ -61,8 +68,10 @@ impl OwnerToken {
         tx: &mut dyn Connection,
         rows: &BackfilledRows,
     ) -> Result<Vec<Arc<str>>, SqlError> {
-        let (consumer, is_selected) = (self.consumer, rows.condition());
-        // Only rows whose suffix disagrees with the selection are changed. `$1` is the suffix.
+        let consumer = self.consumer;
+        let is_selected = rows.condition();
+        // `$1` is the suffix. The subquery locks the selected rows that lack the suffix, and the other rows that have
+        // it. The UPDATE adds or removes the suffix, and the last line returns each key both with and without it.
         let statement = format!(
             "WITH moved AS (
                 UPDATE waljet.consumer_event SET key = CASE WHEN {is_selected} THEN key || $1 ELSE replace(key, $1, '') END

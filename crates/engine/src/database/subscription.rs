@@ -63,6 +63,10 @@ pub struct SkippedEvents {
 impl Subscription {
     /// Returns the expression for the JSON of declaration `d`, whose position is `p`. The former types are included if
     /// the SQL condition `with_former_types` holds.
+    ///
+    /// The JSON is an array. Its first element has one array for each row of `waljet.consumer_type`, and the others
+    /// come from the declaration. [`Subscription::decode`] names all elements, in order. A column that older tables
+    /// lack is replaced by a constant.
     pub fn expression(layout: &Layout, with_former_types: &str) -> String {
         let type_column = |column, otherwise| layout.column_or("consumer_type", column, otherwise);
         let declaration_column = |column, otherwise| layout.column_or("consumer_declaration", column, otherwise);
@@ -133,22 +137,33 @@ impl Subscription {
     pub fn sharer_of_backfill(&self, pattern: &str) -> Option<&String> {
         self.backfills().find(|backfill| backfill.wanted.pattern == pattern)?;
         let first = self.types.iter().map(TypeState::declared_at).min()?;
-        let later = self.types.iter().filter(|other| other.declared_at() > first).map(|other| &other.range.pattern);
-        later.filter(|other| *other != pattern).find(|other| patterns_overlap(other, pattern))
+        let later_types = self.types.iter().filter(|other| other.declared_at() > first);
+        later_types
+            .map(|other| &other.range.pattern)
+            .find(|other| *other != pattern && patterns_overlap(other, pattern))
     }
 
-    /// Returns the events that a skip removes from the unfinished backfills. These events get no rows. Instead, each
-    /// range has the form of a former type that covered them, because a backfill leaves out such events.
+    /// Returns the events that a skip removes from the unfinished backfills.
+    ///
+    /// A backfill leaves out the events that a former type covered, because the consumer has had them. So the skipped
+    /// events need no rows: each range is written as if it were a type that has been dropped.
     pub fn skipped_in_backfills(&self, skip: &Skip) -> Vec<TypeRange> {
         let skipped_range = |declared: &TypeState| {
-            let (backfill, pattern) = (declared.backfill.as_ref()?, &declared.range.pattern);
+            let backfill = declared.backfill.as_ref()?;
+            let pattern = &declared.range.pattern;
             // A skip applies if one pattern includes the other, and then to the narrower one.
-            let mut pairs = [(pattern, &skip.pattern), (&skip.pattern, pattern)].into_iter();
-            let (_, narrower) = pairs.find(|(wider, narrower)| matches_pattern(wider, narrower))?;
+            let narrower = if matches_pattern(pattern, &skip.pattern) {
+                &skip.pattern
+            } else if matches_pattern(&skip.pattern, pattern) {
+                pattern
+            } else {
+                return None;
+            };
             Some(TypeRange {
                 tenant: skip.tenant.clone(),
                 known_after: Some(backfill.after),
                 dropped_at: backfill.counted_since.or(declared.range.since),
+                // As if the drop was noticed before any event was read, so that only `dropped_at` ends the range.
                 noticed: Some((0, 0)),
                 ..TypeRange::new(narrower, self.earliest(backfill.wanted.since))
             })
@@ -172,6 +187,7 @@ impl Subscription {
     pub fn start_backfill(&mut self, request: &Backfill, to: u64) {
         let pattern = &request.wanted.pattern;
         let since = self.earliest(request.wanted.since);
+        // The backfill must leave out the events that the consumer has already had through another range.
         let covered = self.ranges().filter(|range| patterns_overlap(&range.pattern, pattern));
         let except = covered.chain(&request.except).cloned().collect();
         let Some(state) = self.types.iter_mut().find(|state| state.range.pattern == *pattern) else { return };

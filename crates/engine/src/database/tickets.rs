@@ -90,8 +90,13 @@ impl Issuer {
         // the kept row were deleted now, that insert would succeed, and the event would be processed twice. Such a
         // claim already holds the consumer's lock. So look for a holder of that lock without the label (an advisory
         // lock that names its task) of a task that is newer or still open.
-        let (consumer, label_class, last) = (self.owned.consumer, self.token >> 32, former.last_task);
-        let (open, kept) = (list(former.open.iter()), list(former.kept.iter()));
+        //
+        // `pg_locks` shows the two keys of a label as `classid` (the upper half of the token) and `objid` (the task).
+        let consumer = self.owned.consumer;
+        let label_class = self.token >> 32;
+        let last = former.last_task;
+        let open = list(former.open.iter());
+        let kept = list(former.kept.iter());
         let late_claims = format!(
             "SELECT '' FROM pg_locks
             WHERE locktype = 'advisory' AND objsubid = 2 AND pid IS DISTINCT FROM pg_backend_pid()

@@ -103,6 +103,7 @@ impl<'a> EventJson<'a> {
         if let Some(line) = event.skipped.as_deref() {
             retry_state.history = base64(line);
         }
+        let is_first_of_key = event.skipped.is_none() && keys.insert(&event.key);
         Self {
             sequence: event.position.sequence,
             stored_at: event.position.stored_at,
@@ -113,7 +114,7 @@ impl<'a> EventJson<'a> {
             event_type: base64(&*event.message.full_type()),
             head: base64(StoredHead::column_of(&event.message)),
             payload: base64(if event.skipped.is_some() { &[] } else { event.message.payload() }),
-            follows_row: event.skipped.is_none() && keys.insert(&event.key) && event.tried.is_none(),
+            follows_row: is_first_of_key && event.tried.is_none(),
             retry_state,
         }
     }
@@ -128,6 +129,7 @@ impl OwnerToken {
     /// Stores events to be tried later, except those that are finished. Skipped ones are stored as discarded.
     pub(crate) async fn store(self, tx: &mut dyn Connection, events: &[EventToStore<Event>]) -> Result<(), SqlError> {
         let consumer = self.consumer;
+        // Only newer tables have these columns.
         let mut more_columns = String::new();
         let mut more_values = String::new();
         if self.has_limits {
@@ -168,8 +170,10 @@ impl OwnerToken {
             events.iter().filter(|event| event.skipped.is_some()).map(|event| event.position.sequence).collect();
         let mut skipped = Vec::new();
         for row in tx.rows(&statement, &[rows]).await? {
-            if to_discard.contains(&row.get::<u64>(1)?) {
-                skipped.push(row.get::<i64>(0)?.to_string());
+            let sequence: u64 = row.get(1)?;
+            if to_discard.contains(&sequence) {
+                let number: i64 = row.get(0)?;
+                skipped.push(number.to_string());
             }
         }
         if skipped.is_empty() {
@@ -262,7 +266,8 @@ impl OwnerToken {
         let record = if self.has_limits { RECORD_COLUMNS } else { DEFAULT_RECORD_COLUMNS };
         let keys = base64(keys.iter().map(|key| &**key).collect::<Value>().to_string());
         // With "=" instead of BETWEEN, the planner may use the index on `number`, and scan the rows of all keys.
-        // The LEFT JOIN gives each key at least one result row. `before` is the size of all earlier result rows.
+        // `wanted` numbers the keys, and `first` reads the oldest rows of each. The LEFT JOIN gives each key at least
+        // one result row. `before` is the size of all earlier result rows, and cuts the result off at the byte limit.
         let statements = format!(
             "{BY_INDEX};
             SELECT key_index, coalesce(number, 0), is_blocked::text, attempts, retried_for, is_postponed::text,
@@ -280,11 +285,12 @@ impl OwnerToken {
             ) e WHERE coalesce(before, 0) < {LOADED_BYTES} ORDER BY e.key_index, e.number"
         );
         let rows = tx.rows(&statements, &[]).await?;
+        // Group the rows by their first column, `key_index`.
         rows.chunk_by(|one, next| one.text(0) == next.text(0)).map(parse_loaded).collect()
     }
 }
 
-/// Reads the rows of one key.
+/// Reads the rows of one key. The columns are those that [`OwnerToken::load`] selects.
 fn parse_loaded(rows: &[Row]) -> Result<Loaded<Event>, SqlError> {
     let mut events = Vec::new();
     for row in rows {
@@ -292,12 +298,16 @@ fn parse_loaded(rows: &[Row]) -> Result<Loaded<Event>, SqlError> {
         let number: i64 = row.get(1)?;
         if number == 0 {
             return Ok(Loaded::Nothing);
-        } else if row.get(2)? {
+        }
+        let is_blocked: bool = row.get(2)?;
+        if is_blocked {
             // This row is blocked (a dead letter, or not due yet), so the later rows cannot start either.
             break;
         }
         // An unreadable row was edited by hand. It stays in the table, and blocks the later events of its key.
-        let Ok(event) = StoredHead::parse_event(&row.bytes(8)?, row.bytes(9)?) else {
+        let head = row.bytes(8)?;
+        let payload = row.bytes(9)?;
+        let Ok(event) = StoredHead::parse_event(&head, payload) else {
             tracing::error!(
                 target: LOG,
                 code = %crate::error::DATABASE,

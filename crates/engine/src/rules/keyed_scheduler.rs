@@ -33,6 +33,7 @@ use self::backpressure::MemoryUsage;
 use self::loading::Loads;
 use self::passing::passed_aggregate;
 pub use self::schedule::SchedulerView;
+use self::storage::StoringEvent;
 pub use self::storage::{EarlyRetry, StorageCommand};
 use super::lane::{Item, Lane, LaneState, StoredKeyState};
 use super::marks::{IdHash, Marks, MovedMark};
@@ -133,8 +134,8 @@ pub struct KeyedScheduler<M> {
     paused: BTreeSet<(Time, Arc<str>)>,
     /// The events to store, in order. A skipped event does not block its key.
     to_store: VecDeque<EventToStore<M>>,
-    /// The batch in flight: each event's sequence, and its key unless the event was skipped.
-    storing: Vec<(u64, Option<Arc<str>>)>,
+    /// The batch that the database is writing now.
+    storing: Vec<StoringEvent>,
     commands: VecDeque<StorageCommand<M>>,
     /// Whether the last command was a `Store`, so that another kind comes next.
     was_last_command_store: bool,

@@ -67,7 +67,9 @@ impl Marks {
         let marks_at_sequence = self.by_sequence.remove(&message.sequence).unwrap_or_default();
         let matches_position = marks_at_sequence.into_iter().any(|mark| mark.is_same_message(message));
         let mark_with_id = if self.by_id.is_empty() { None } else { self.by_id.remove(&IdHash::of(id)) };
-        self.moved.extend(mark_with_id.filter(|_| !matches_position).map(|from| MovedMark { from, to: message }));
+        if !matches_position && let Some(from) = mark_with_id {
+            self.moved.push(MovedMark { from, to: message });
+        }
         matches_position || mark_with_id.is_some()
     }
 

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::super::EventLocation;
-use super::super::lane::{Lane, LaneState};
+use super::super::lane::LaneState;
 use super::{KeyedScheduler, MemoryUsage};
 
 impl<M> KeyedScheduler<M> {
@@ -36,14 +36,17 @@ impl<M> KeyedScheduler<M> {
     }
 
     fn check_counters(&self) {
-        let running = |lane: &Lane<M>| if let LaneState::Running(events) = lane.state { events } else { 0 };
-        let lanes = || self.lanes.values();
-        let in_lanes = lanes().flat_map(|lane| &lane.events).map(|event| event.size);
-        let sizes = in_lanes.chain(self.to_store.iter().map(|event| event.size));
-        let loaded = MemoryUsage::of_stored(lanes().flat_map(|lane| lane.events.iter().skip(running(lane))));
-        assert_eq!(self.events, sizes.clone().count(), "the events in memory");
-        assert_eq!(self.bytes, sizes.sum::<usize>(), "the bytes in memory");
-        assert_eq!(self.running, lanes().map(running).sum::<usize>(), "the running events");
+        let mut sizes: Vec<_> = self.to_store.iter().map(|event| event.size).collect();
+        let mut running = 0;
+        for lane in self.lanes.values() {
+            sizes.extend(lane.events.iter().map(|event| event.size));
+            running += lane.running();
+        }
+        let not_started = self.lanes.values().flat_map(|lane| lane.events.iter().skip(lane.running()));
+        let loaded = MemoryUsage::of_stored(not_started);
+        assert_eq!(self.events, sizes.len(), "the events in memory");
+        assert_eq!(self.bytes, sizes.iter().sum::<usize>(), "the bytes in memory");
+        assert_eq!(self.running, running, "the running events");
         assert_eq!(self.loaded, loaded, "the loaded events");
     }
 
@@ -70,22 +73,27 @@ impl<M> KeyedScheduler<M> {
         assert_eq!(self.waiting.len(), ready + in_backlog, "the waiting lanes");
     }
 
+    /// The state of each held key must agree with the writes and loads that are pending for that key.
     fn check_held_keys(&self) {
         let to_store = self.to_store.iter().filter(|event| event.skipped.is_none()).map(|event| &event.key);
-        let on_their_way = to_store.chain(self.storing.iter().filter_map(|(_, key)| key.as_ref()));
+        let storing = self.storing.iter().filter_map(|event| event.blocked_key.as_ref());
+        let pending_writes = count(to_store.chain(storing));
         let unstored = self.held.iter().filter(|(_, held)| held.unstored > 0).map(|(key, held)| (key, held.unstored));
-        assert_eq!(unstored.collect::<HashMap<_, _>>(), count(on_their_way), "the events that are not stored yet");
+        assert_eq!(unstored.collect::<HashMap<_, _>>(), pending_writes, "the events that are not stored yet");
         let loading = self.held.iter().filter(|(_, held)| held.loading).map(|(key, _)| key);
         assert_eq!(count(loading), count(self.loads.keys()), "the keys that are being loaded");
     }
 
     /// The position must not pass an event that is neither done nor stored.
     fn check_window(&self) {
-        let sequence =
-            |location| if let EventLocation::Stream(position) = location { Some(position.sequence) } else { None };
-        let in_lanes = self.lanes.values().flat_map(|lane| &lane.events).filter_map(|event| sequence(event.location));
+        let lane_events = self.lanes.values().flat_map(|lane| &lane.events);
+        let in_lanes = lane_events.filter_map(|event| match event.location {
+            EventLocation::Stream(position) => Some(position.sequence),
+            EventLocation::Stored(_) => None,
+        });
         let to_store = self.to_store.iter().map(|event| event.position.sequence);
-        for sequence in in_lanes.chain(to_store).chain(self.storing.iter().map(|(sequence, _)| *sequence)) {
+        let storing = self.storing.iter().map(|event| event.sequence);
+        for sequence in in_lanes.chain(to_store).chain(storing) {
             assert!(self.window.is_unfinished(sequence), "the position can pass message {sequence}");
         }
     }

@@ -43,19 +43,19 @@ impl<M> KeyedScheduler<M> {
                 self.make_idle(&key);
             }
             let Some(lane) = self.lanes.get_mut(&key) else { continue };
+            // Take out the events that are not running, and put back those that are not skipped.
             for item in lane.events.split_off(lane.running()) {
                 let Some(position) = skipped_position(&item) else {
                     lane.events.push_back(item);
                     continue;
                 };
-                let (Item { size, message, .. }, skipped) = (item, Some(history.clone()));
                 self.to_store.push_back(EventToStore {
                     position,
                     key: key.clone(),
-                    size,
-                    message,
+                    size: item.size,
+                    message: item.message,
                     tried: None,
-                    skipped,
+                    skipped: Some(history.clone()),
                 });
             }
             if lane.events.is_empty() {
@@ -68,17 +68,24 @@ impl<M> KeyedScheduler<M> {
 
     /// Returns whether an event that was not skipped is on its way into the database.
     pub fn is_storing(&self) -> bool {
-        self.to_store.iter().any(|event| event.skipped.is_none()) || self.storing.iter().any(|(_, key)| key.is_some())
+        self.to_store.iter().any(|event| event.skipped.is_none())
+            || self.storing.iter().any(|event| event.blocked_key.is_some())
     }
 
-    /// Reloads the keys that had stored events of these types, after the rows were deleted. The keys would otherwise
-    /// keep waiting in the queue of the skipped type, with the later events of their aggregates.
+    /// Reloads the keys that had stored events of the matching types, after the command has deleted those rows. Such a
+    /// key would otherwise keep waiting in the queue of the skipped type, and block the later events of its aggregate.
     pub fn reload(&mut self, has_type: impl Fn(&str) -> bool) {
         // First, the keys in the backlog of these types.
-        for queue in self.waiting.names().filter(|queue| has_type(&queue.kind)).cloned().collect::<Vec<_>>() {
+        let queues: Vec<_> = self.waiting.names().filter(|queue| has_type(&queue.kind)).cloned().collect();
+        for queue in queues {
             let waits = |key: &Arc<str>| self.held.get(key).is_some_and(|held| held.is_in_backlog && !held.loading);
-            let backlog = self.waiting.all(&queue).filter(|(_, key)| waits(key));
-            for (position, key) in backlog.map(|(at, key)| (at.clone(), key.clone())).collect::<Vec<_>>() {
+            let backlog: Vec<_> = self
+                .waiting
+                .all(&queue)
+                .filter(|(_, key)| waits(key))
+                .map(|(position, key)| (position.clone(), key.clone()))
+                .collect();
+            for (position, key) in backlog {
                 self.waiting.remove(&queue, &position);
                 self.held.entry(key.clone()).or_default().is_in_backlog = false;
                 self.mark_due(&key);
@@ -112,7 +119,7 @@ impl<M> KeyedScheduler<M> {
 
 impl<M> Lane<M> {
     /// Returns how many of the lane's events are running.
-    fn running(&self) -> usize {
+    pub(super) fn running(&self) -> usize {
         if let LaneState::Running(events) = self.state { events } else { 0 }
     }
 }
