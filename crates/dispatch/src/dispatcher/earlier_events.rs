@@ -36,7 +36,7 @@ pub(super) struct EarlierEvents {
     /// The running background read. It yields `None` after an error.
     read_task: Option<BoxFuture<'static, Option<ReadResult>>>,
     /// The state of the search between two batches. It continues from here once its last batch is stored.
-    paused_search: Option<Box<(BackfillSearch<Event>, Scan)>>,
+    paused_search: Option<Box<SearchState>>,
     /// The result of the check for skipped events, by pattern, until it is stored.
     check_result: Option<Vec<(String, Option<SkippedEvents>)>>,
     /// The patterns that have to be marked for another such check.
@@ -53,10 +53,16 @@ struct EarlierEventReader {
     stream: Stream,
 }
 
+/// The search of the backfills, and the stream scan that feeds it.
+struct SearchState {
+    search: BackfillSearch<Event>,
+    scan: Scan,
+}
+
 /// The result of a background read.
 enum ReadResult {
     /// The next batch of the backfills, and the search state from which to continue.
-    Batch(BackfillBatch<Event>, Box<(BackfillSearch<Event>, Scan)>),
+    Batch(BackfillBatch<Event>, Box<SearchState>),
     /// The skipped events, if any, of each checked pattern.
     Skipped(Vec<(String, Option<SkippedEvents>)>),
 }
@@ -84,10 +90,13 @@ impl EarlierEvents {
         if self.subscription != *subscription || !late_types.is_empty() {
             self.log_backfills(subscription);
             self.has_work = subscription.types.iter().any(|own| own.backfill.is_some() || own.needs_check);
-            (self.subscription, self.read_task, self.check_result) = (subscription.clone(), None, None);
+            self.subscription = subscription.clone();
+            self.read_task = None;
+            self.check_result = None;
         }
         if !subscription.backfills().any(Backfill::is_searching) {
-            (self.searching_since, self.paused_search) = (None, None);
+            self.searching_since = None;
+            self.paused_search = None;
         }
         for pattern in late_types {
             let consumer = &self.reader.consumer;
@@ -98,7 +107,10 @@ impl EarlierEvents {
                 hint = %hint.printed(),
                 "skipping events that are older than their type's declaration"
             );
-            self.patterns_to_recheck.extend(subscription.has_record.then_some(pattern));
+            // Older tables cannot record that a check is needed.
+            if subscription.has_record {
+                self.patterns_to_recheck.push(pattern);
+            }
         }
     }
 
@@ -106,7 +118,9 @@ impl EarlierEvents {
         let patterns = |subscription: &Subscription| {
             subscription.backfills().map(|one| one.wanted.pattern.clone()).collect::<Vec<_>>()
         };
-        let (before, now, consumer) = (patterns(&self.subscription), patterns(new), &self.reader.consumer);
+        let before = patterns(&self.subscription);
+        let now = patterns(new);
+        let consumer = &self.reader.consumer;
         for pattern in now.iter().filter(|pattern| !before.contains(pattern)) {
             tracing::info!(
                 consumer,
@@ -129,14 +143,16 @@ impl EarlierEvents {
             self.searching_since.get_or_insert_with(Instant::now);
             // Continue the paused search only if the database has exactly the progress that the search has reached.
             let paused_search =
-                self.paused_search.take().filter(|paused| paused.0.backfills().eq(subscription.backfills()));
+                self.paused_search.take().filter(|paused| paused.search.backfills().eq(subscription.backfills()));
             self.read_task = Some(Box::pin(async move {
-                reader.ok_or_back_off(reader.search(&subscription, paused_search).await).await
+                let result = reader.search(&subscription, paused_search).await;
+                reader.ok_or_back_off(result).await
             }));
         } else if backfills.all().next().is_none() && subscription.unnoticed_drops().is_empty() {
             // The check for skipped events waits until no backfill runs, and all dropped types are recorded.
             self.read_task = Some(Box::pin(async move {
-                reader.ok_or_back_off(find_skipped(&reader.stream, &subscription).await.map(ReadResult::Skipped)).await
+                let result = find_skipped(&reader.stream, &subscription).await;
+                reader.ok_or_back_off(result.map(ReadResult::Skipped)).await
             }));
         }
     }
@@ -152,8 +168,10 @@ impl EarlierEvents {
         self.read_task = None;
         match found? {
             ReadResult::Batch(batch, search) => {
-                // The backfills have advanced, so the search is not stalled.
-                self.searching_since.take_if(|_| batch.old != batch.new);
+                if batch.old != batch.new {
+                    // The backfills have advanced, so the search is not stalled.
+                    self.searching_since = None;
+                }
                 self.paused_search = Some(search);
                 Some(batch)
             }
@@ -167,7 +185,9 @@ impl EarlierEvents {
     /// Returns the database change that the rules want, or else one of this reader's. Afterwards, call
     /// [`EarlierEvents::follow`].
     pub(super) fn next_change(&mut self, from_rules: Option<CoverageChange<Event>>) -> Option<CoverageChange<Event>> {
-        from_rules.or_else(|| self.own_change()).inspect(|_| self.is_changing = true)
+        let change = from_rules.or_else(|| self.own_change())?;
+        self.is_changing = true;
+        Some(change)
     }
 
     /// Returns the change that requests another check for skipped events, or else stores and logs the last result.
@@ -175,8 +195,10 @@ impl EarlierEvents {
         if !self.patterns_to_recheck.is_empty() {
             return Some(CoverageChange::CheckAgain(std::mem::take(&mut self.patterns_to_recheck)));
         }
-        let (check_result, consumer) = (self.check_result.take()?, &self.reader.consumer);
-        for (pattern, skipped) in check_result.iter().filter_map(|(pattern, skipped)| Some((pattern, (*skipped)?))) {
+        let check_result = self.check_result.take()?;
+        let consumer = &self.reader.consumer;
+        for (pattern, skipped) in &check_result {
+            let Some(skipped) = *skipped else { continue };
             let hint = repair_command(consumer, pattern, skipped);
             tracing::warn!(
                 consumer,
@@ -194,7 +216,7 @@ impl EarlierEventReader {
     async fn search(
         &self,
         subscription: &Subscription,
-        paused_search: Option<Box<(BackfillSearch<Event>, Scan)>>,
+        paused_search: Option<Box<SearchState>>,
     ) -> Result<ReadResult, Fault> {
         let mut running = match paused_search {
             Some(paused_search) => paused_search,
@@ -203,10 +225,11 @@ impl EarlierEventReader {
                     subscription.backfills().filter(|one| one.is_searching()).map(|one| one.wanted.clone()).collect();
                 let search = BackfillSearch::new(subscription.clone());
                 let scan = Scan::open(&self.stream, subscription, &wanted, search.positions()).await?;
-                Box::new((search, scan))
+                Box::new(SearchState { search, scan })
             }
         };
-        let ((search, scan), began) = (&mut *running, Instant::now());
+        let SearchState { search, scan } = &mut *running;
+        let began = Instant::now();
         while !search.has_full_batch()
             && began.elapsed() < BATCH_INTERVAL
             && let Some(events) = scan.next().await?

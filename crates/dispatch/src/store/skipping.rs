@@ -36,6 +36,7 @@ impl ConsumerTables {
         if !skip.is_finished {
             self.skip_in_backfills(consumer, skip).await?;
         }
+        // Keep all entries except the skips that were passed and an earlier version of this skip, and append this skip.
         let sql = format!(
             "UPDATE waljet.consumer_declaration SET accepted_gaps = ARRAY(SELECT entry FROM unnest({}) entry
                 WHERE {IF_SKIP} (entry::json ->> 'skip_id')::bigint <> $2 ELSE true END) || $3::text
@@ -82,6 +83,8 @@ impl ConsumerTables {
     ///
     /// The next event of each affected aggregate gets a `due` time, because a dispatcher looks only for rows with one.
     pub async fn discard_skipped(&self, consumer: &ConsumerRow, skip: &Skip) -> Result<u64, Fault> {
+        // `$2` has the row numbers of one page. `gone` deletes those rows, `woken` makes the first remaining row of
+        // each key due, and the INSERT records the deleted events as discarded, without their payloads.
         let sql = format!(
             "WITH gone AS (
                 DELETE FROM waljet.consumer_event WHERE number = ANY (ARRAY(SELECT number FROM waljet.consumer_event
@@ -102,7 +105,8 @@ impl ConsumerTables {
                 self.page(consumer, &|sequence, event| skip.includes_event(sequence, event), number).await?;
             let history = skip.history.as_bytes();
             let gone = self.query("skip the events", &sql, &[&consumer.id, &numbers, &history], |_| Ok(())).await?;
-            (count, after) = (count + gone.len() as u64, next);
+            count += gone.len() as u64;
+            after = next;
         }
         Ok(count)
     }
@@ -110,6 +114,8 @@ impl ConsumerTables {
     /// Reads the page of rows that follows the row number `after`. It is filtered here rather than in SQL, because only
     /// the `head` column has a row's tenant, and in rows of older versions also its type.
     async fn page(&self, consumer: &ConsumerRow, matches: EventFilter<'_>, after: i64) -> Result<RowPage, Fault> {
+        // A page has the rows of all consumers. `head` is NULL for other consumers' rows and for dead letters, so that
+        // those never match.
         let sql = format!(
             "SELECT number, coalesce(sequence, 0), CASE WHEN consumer = $1 AND NOT dead THEN head END
             FROM waljet.consumer_event WHERE number > $2 ORDER BY number LIMIT {PAGE}"
@@ -118,11 +124,14 @@ impl ConsumerTables {
             let sequence = row.try_get::<_, i64>(1)?.cast_unsigned();
             let head = row.try_get::<_, Option<&[u8]>>(2)?.and_then(|head| StoredHead::parse(head).ok());
             let event = head.map(|head| head.with_payload(Vec::new()));
-            Ok((row.try_get::<_, i64>(0)?, event.is_some_and(|event| matches(sequence, &event))))
+            let number = row.try_get::<_, i64>(0)?;
+            let is_match = event.is_some_and(|event| matches(sequence, &event));
+            Ok((number, is_match))
         };
         let rows = self.query("read the waiting events", &sql, &[&consumer.id, &after], read).await?;
         let next = rows.get(PAGE - 1).map(|(number, _)| *number);
-        Ok(RowPage { rows: rows.into_iter().filter_map(|(number, matches)| matches.then_some(number)).collect(), next })
+        let rows = rows.into_iter().filter_map(|(number, is_match)| is_match.then_some(number)).collect();
+        Ok(RowPage { rows, next })
     }
 }
 

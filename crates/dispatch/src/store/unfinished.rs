@@ -34,6 +34,8 @@ impl ConsumerTables {
         if ids.is_empty() {
             return Ok(Vec::new());
         }
+        // For each consumer, `waiting` takes at most `MAX_ROWS` events, `counted` groups them by type, and `stored`
+        // turns the groups into two parallel arrays: the types, and the number of events of each.
         let sql = format!(
             "SELECT c.name, p.done_to, coalesce(stored.types, '{{}}') AS types, coalesce(stored.events, '{{}}') AS events,
                 ARRAY(SELECT sequence FROM waljet.consumer_done d

@@ -157,8 +157,10 @@ impl Prefetch {
         if !self.is_review_due(schedule, admissions, now) {
             return false;
         }
-        let (visits, runs_low) = (self.lookahead.work(), schedule.waits_to_load());
+        let visits = self.lookahead.work();
+        let runs_low = schedule.waits_to_load();
         let mut review = Review { admissions, workers, declared, now, visits, runs_low };
+        // `queues` has all queues with waiting events. `served` has those that a worker can take, with their handlers.
         let with_route = |queue: QueueId| (review.route(&queue.kind), queue);
         let queues: Vec<_> = schedule.waiting_queues().into_iter().map(with_route).collect();
         let served: Vec<_> =
@@ -345,11 +347,11 @@ impl<M> Review<'_, M> {
             // others are loaded, because only events in memory can be discarded or set to wait for a handler.
             return if stays_paused { Vec::new() } else { schedule.next_positions(queue, queues, |_| true) };
         };
-        let (id, mut positions) = (admission.id(), admission.probe_lanes(queue).cloned().collect::<Vec<_>>());
+        let id = admission.id();
+        let mut positions: Vec<_> = admission.probe_lanes(queue).cloned().collect();
         let attempt = Attempt::of(queue);
-        if !(admission.is_down() && admission.breaker_applies_to(attempt))
-            && opens_soon(self.admissions, id, attempt, None, self.now)
-        {
+        let is_blocked_by_breaker = admission.is_down() && admission.breaker_applies_to(attempt);
+        if !is_blocked_by_breaker && opens_soon(self.admissions, id, attempt, None, self.now) {
             positions.extend(schedule.next_positions(queue, queues, |tenant| {
                 self.could_start_by(id, queue, tenant, self.now + PREFETCH_WINDOW)
             }));

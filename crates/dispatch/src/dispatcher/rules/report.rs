@@ -22,11 +22,15 @@ impl<M> Dispatch<M> {
         // Just after a takeover, a type may only seem unserved, because its workers have not reported yet.
         let awaits_workers =
             !unserved_types.is_empty() && (*tick < WORKER_DISCOVERY_TICKS || self.roll_call.end(*now).is_some());
-        let results = workers.options().flat_map(|options| options.handlers.iter()).filter_map(|handler| {
-            let microseconds = admissions.get(handler.handler_id)?.time_for_event().map(|time| time.as_micros() as u64);
-            let results = HandlerResults { microseconds, ..*counts.results.get(&handler.handler_id)? };
-            Some(handler.types.iter().map(move |pattern| (pattern.clone(), results)))
-        });
+        // The results are counted per handler, and reported under each of the handler's patterns.
+        let mut results = Vec::new();
+        for handler in workers.options().flat_map(|options| options.handlers.iter()) {
+            let Some(admission) = admissions.get(handler.handler_id) else { continue };
+            let Some(counted) = counts.results.get(&handler.handler_id) else { continue };
+            let microseconds = admission.time_for_event().map(|time| time.as_micros() as u64);
+            let handler_results = HandlerResults { microseconds, ..*counted };
+            results.extend(handler.types.iter().map(|pattern| (pattern.clone(), handler_results)));
+        }
         OwnerStatus {
             workers: workers.running().count(),
             idle_workers: workers.running().filter(|worker| worker.is_idle()).count(),
@@ -35,7 +39,7 @@ impl<M> Dispatch<M> {
             succeeded: counts.succeeded(),
             failed: counts.failed_tasks(),
             failures: counts.failures().clone(),
-            results: results.flatten().collect(),
+            results: results.into_iter().collect(),
             report: OwnerReport {
                 handlers: admissions.report(is_declared, *now),
                 awaits_workers,

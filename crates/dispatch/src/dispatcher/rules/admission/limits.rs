@@ -1,5 +1,8 @@
 //! Maps handlers to their [`Limit`]s, and keeps that mapping stable across deployments and takeovers.
 //!
+//! A *limit* enforces a *quota* (`rate`, `burst` and `max_running`). Its *waits* are the times before which it admits
+//! no call. They must survive a deployment or a takeover by another dispatcher, or the handler would exceed its rate.
+//!
 //! A handler is identified by its *marks*: the hashes of its name, of each of its patterns, and of its `limit` name.
 //! Running handlers with a common mark share one limit. They have either named the same limit, or are the old and new
 //! version of a handler during a deployment. A limit remembers the marks of its last handlers, so a handler finds its
@@ -66,18 +69,19 @@ impl LimitRegistry {
         // limit, so it inherits the waits of the orphans whose types overlap with its own.
         let orphans: Vec<_> = self.0.iter().filter(|(_, entry)| !entry.has_workers).map(|(id, _)| *id).collect();
         self.0.values_mut().for_each(|entry| entry.has_workers = false);
-        // Each group takes over the unassigned related limit with the most running calls, or else gets a new one. It
-        // also inherits the waits of its other related limits.
+        // The related limits lose their marks. Those that a group takes over below get the marks of that group.
         for id in related.iter().flat_map(|(ids, _)| ids) {
             self.0.entry(*id).and_modify(|entry| entry.marks.clear());
         }
         let mut assigned = BTreeMap::new();
         for (mut related_ids, group) in related {
+            // The group takes over the unassigned related limit with the most running calls, or else gets a new one.
             let free = related_ids.iter().copied().filter(|id| !self.0[id].has_workers);
             let id = free.max_by_key(|id| self.0[id].limit.running()).unwrap_or_else(|| self.new_id(&group));
             if related_ids.is_empty() {
                 related_ids.extend(orphans.iter().filter(|id| overlap(&self.0[*id].types, &group.types)));
             }
+            // The group also inherits the waits of its other related limits.
             let others = related_ids.iter().filter(|other| **other != id);
             let waits: Vec<_> = others.flat_map(|other| self.0[other].limit.waits(now)).collect();
             let HandlerGroup { handler_ids, marks, types, mut quotas } = group;

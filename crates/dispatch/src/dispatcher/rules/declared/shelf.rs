@@ -51,13 +51,17 @@ impl Shelf {
         // A type that is already unserved stays so until it has a worker, regardless of the grace period for restarts.
         let is_unserved = |pattern: &String| {
             let kind = Arc::from(pattern.as_str());
-            workers.is_unserved(&kind, lanes, tick) || self.unserved.contains(pattern) && workers.route(&kind).is_none()
+            workers.is_unserved(&kind, lanes, tick)
+                || (self.unserved.contains(pattern) && workers.route(&kind).is_none())
         };
         // Only a type that has had a backfill has `original_since`.
         let has_unserved_backfill =
             subscription.types.iter().any(|own| own.original_since.is_some() && is_unserved(&own.range.pattern));
-        self.unserved =
-            subscription.patterns().filter(|pattern| has_unserved_backfill && is_unserved(pattern)).cloned().collect();
+        self.unserved = if has_unserved_backfill {
+            subscription.patterns().filter(|pattern| is_unserved(pattern)).cloned().collect()
+        } else {
+            Vec::new()
+        };
     }
 
     /// Returns whether rows have to get their own keys back before any event starts.
@@ -73,7 +77,8 @@ impl Shelf {
         }
         // Until the database confirms the change, both the old and the new patterns may have shelved rows.
         self.shelved.retain(|pattern| !self.unserved.contains(pattern));
-        self.shelved.extend_from_slice(self.being_shelved.insert(self.unserved.clone()));
+        self.shelved.extend_from_slice(&self.unserved);
+        self.being_shelved = Some(self.unserved.clone());
         Some(BackfilledRows::of(subscription, &self.unserved))
     }
 
@@ -82,7 +87,8 @@ impl Shelf {
     pub(super) fn finish<M>(&mut self, lanes: &mut KeyedScheduler<M>, moved_keys: &[Arc<str>], tick: Tick) {
         let Some(being_shelved) = self.being_shelved.take() else { return };
         if moved_keys.is_empty() {
-            (self.shelved, self.next_sweep) = (being_shelved, tick + SWEEP_INTERVAL_TICKS);
+            self.shelved = being_shelved;
+            self.next_sweep = tick + SWEEP_INTERVAL_TICKS;
         } else {
             self.next_sweep = tick;
             lanes.reload(|kind| self.shelved.iter().any(|pattern| waljet_event::matches_pattern(pattern, kind)));

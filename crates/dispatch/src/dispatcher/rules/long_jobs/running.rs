@@ -187,7 +187,9 @@ impl RunningJobs {
                 let events = schedule.events_of(key).take_while(is_own).count();
                 if events > 0 {
                     let run: Vec<_> = schedule.start_run(key, events).iter().map(|work| work.location).collect();
-                    reserved_events.extend((!run.is_empty()).then(|| (key.clone(), run)));
+                    if !run.is_empty() {
+                        reserved_events.push((key.clone(), run));
+                    }
                 }
                 // Keep waiting only for a lane whose events exist, but are not loaded yet.
                 schedule.first(key).is_none() && schedule.has_events_of(key)
@@ -200,11 +202,15 @@ impl RunningJobs {
     pub(in super::super) fn take_ended(&mut self) -> Vec<EndedJob> {
         let mut ended = Vec::new();
         self.all.retain(|_, job| {
-            let can_wait = !job.unloaded_events.is_empty() && self.tick - job.last_heartbeat <= MAX_LOAD_TICKS;
-            let is_ready =
-                |outcome: &mut JobOutcome| !(can_wait && matches!(outcome.response, TaskResponse::Failed(..)));
-            let Some(outcome) = job.outcome.take_if(is_ready) else { return true };
-            let (address, runs) = (job.address.take().unwrap_or_default(), take(&mut job.reserved_events));
+            let has_failed =
+                job.outcome.as_ref().is_some_and(|outcome| matches!(outcome.response, TaskResponse::Failed(..)));
+            let awaits_load = !job.unloaded_events.is_empty() && self.tick - job.last_heartbeat <= MAX_LOAD_TICKS;
+            if has_failed && awaits_load {
+                return true;
+            }
+            let Some(outcome) = job.outcome.take() else { return true };
+            let address = job.address.take().unwrap_or_default();
+            let runs = take(&mut job.reserved_events);
             ended.push(EndedJob { ticket: job.ticket, options: job.options, address, runs, outcome });
             false
         });

@@ -56,15 +56,18 @@ impl<'a, M> Candidates<'a, M> {
     /// Chooses the lane for the next probe of the circuit breaker that blocks these tenants, which must be sorted.
     fn choose(&self, admissions: &mut AdmissionController, tenants: &[&Tenant]) {
         // All these tenants share one breaker, so any of them serves to look it up.
-        let Some(any) = tenants.first() else { return };
-        let Some(breaker) = admissions.get(self.handler_id).and_then(|admission| admission.open_breaker_for(any))
+        let Some(any_tenant) = tenants.first() else { return };
+        let Some(breaker) =
+            admissions.get(self.handler_id).and_then(|admission| admission.open_breaker_for(any_tenant))
         else {
             return;
         };
         let Some(probe) = breaker.wanted() else { return };
-        let (earlier_choice, probe_time) = (breaker.candidate.clone(), breaker.next_probe().max(self.now));
+        let earlier_choice = breaker.candidate.clone();
+        let probe_time = breaker.next_probe().max(self.now);
         // The rotation continues after the tenant of the last probe.
-        let (behind, ahead) = tenants.split_at(tenants.partition_point(|tenant| !breaker.is_ahead(tenant)));
+        let next_in_rotation = tenants.partition_point(|tenant| !breaker.is_ahead(tenant));
+        let (behind, ahead) = tenants.split_at(next_in_rotation);
         let mut is_admitted = |tenant: &Tenant| {
             admissions.earliest_start(self.handler_id, Attempt::Retry, Some(tenant), self.now) <= probe_time
         };
@@ -87,12 +90,14 @@ impl<'a, M> Candidates<'a, M> {
                 .first()
                 .and_then(|tenant| self.find(probe, tenant).or_else(|| self.find(HalfOpenProbe::Repeated, tenant)))
         };
-        admissions.set_probe_lane(self.handler_id, any, lane);
+        admissions.set_probe_lane(self.handler_id, any_tenant, lane);
     }
 
     /// Returns the tenant's lane for this kind of probe.
     fn find(&self, probe: HalfOpenProbe, tenant: &Tenant) -> Option<(QueueId, QueuePosition)> {
-        let queues = self.queues.iter().filter(|queue| queue.is_retry == (probe == HalfOpenProbe::Repeated));
+        let wants_retry = probe == HalfOpenProbe::Repeated;
+        let queues = self.queues.iter().filter(|queue| queue.is_retry == wants_retry);
+        // Each queue with the tenant's oldest and newest lane in it. `turn` orders lanes across queues.
         let ends = queues.filter_map(|queue| Some((*queue, self.schedule.ends(queue, tenant)?)));
         let (queue, position) = if probe == HalfOpenProbe::Newest {
             ends.map(|(queue, (_, newest))| (queue, newest)).max_by_key(|(_, position)| position.turn)?

@@ -1,5 +1,9 @@
 //! Load balancing: selects the least loaded worker for an event, and avoids unhealthy workers and workers on which the
 //! event has already failed.
+//!
+//! A *pool* is a set of interchangeable workers, and a *route* lists the pools that have a handler for an event type.
+//! A *suspect* is an event that was running when its worker crashed. Suspects are sent to different workers, because a
+//! crash with only one suspect identifies the poison event.
 
 use super::super::clock::Tick;
 use super::super::failure_history::{CrashCount, FailureHistory};
@@ -38,29 +42,33 @@ impl WorkerSelector<'_> {
         // Unhealthy workers are avoided only if there is a healthy one.
         let is_trusted = |worker: &WorkerState| !has_healthy || !worker.is_unhealthy();
         // An unhealthy worker still gets one event per tick, which shows whether it has recovered.
-        let Some(any) = self.least_busy(|available, worker| is_trusted(worker) || available.last_served != Some(tick))
-        else {
-            return WorkerChoice::AllBusy;
-        };
+        let first_choice =
+            self.least_busy(|available, worker| is_trusted(worker) || available.last_served != Some(tick));
+        let Some(first_choice) = first_choice else { return WorkerChoice::AllBusy };
+
         let crash_count = failure_history.crash_count(key);
         // An event that has never failed can go to any worker.
-        let Some(history) = failure_history.note_offered(key, tick) else { return any };
-        let waits_for_best = history.waited(tick) < BEST_WORKER_WAIT_TICKS;
+        let Some(history) = failure_history.note_offered(key, tick) else { return first_choice };
         let has_untried_worker = pools()
             .flat_map(|pool| pool.members())
             .any(|address| !history.has_failed_at(address) && workers.get(address).is_some_and(is_trusted));
-        // The best worker is one on which the event has not failed. Suspects (events that ran during a worker's crash)
-        // are also kept apart: if a worker crashes with only one suspect, the poison event is identified.
-        let is_best = |address: &WorkerAddress, worker: &WorkerState| {
-            (!has_untried_worker || !history.has_failed_at(address))
-                && (crash_count == CrashCount::None || !worker.has_suspect(CrashCount::Once))
-        };
-        // After the wait, it is enough that no worker gets two repeated suspects.
-        let is_acceptable =
-            |worker: &WorkerState| crash_count < CrashCount::Again || !worker.has_suspect(CrashCount::Again);
-        self.least_busy(|available, worker| is_trusted(worker) && is_best(&available.address, worker))
-            .or_else(|| self.least_busy(|_, worker| is_trusted(worker) && !waits_for_best && is_acceptable(worker)))
-            .unwrap_or(WorkerChoice::Later)
+        // Prefer a worker on which the event has not failed, and which runs no other suspect.
+        let best = self.least_busy(|available, worker| {
+            let avoids_earlier_failure = !has_untried_worker || !history.has_failed_at(&available.address);
+            let keeps_suspects_apart = crash_count == CrashCount::None || !worker.has_suspect(CrashCount::Once);
+            is_trusted(worker) && avoids_earlier_failure && keeps_suspects_apart
+        });
+        if let Some(best) = best {
+            return best;
+        }
+        if history.waited(tick) < BEST_WORKER_WAIT_TICKS {
+            return WorkerChoice::Later;
+        }
+        // After the wait, it is enough that no worker gets two events that were each suspected more than once.
+        let acceptable = self.least_busy(|_, worker| {
+            is_trusted(worker) && (crash_count < CrashCount::Again || !worker.has_suspect(CrashCount::Again))
+        });
+        acceptable.unwrap_or(WorkerChoice::Later)
     }
 
     /// Chooses the least busy worker that can take the task and satisfies `fits`.

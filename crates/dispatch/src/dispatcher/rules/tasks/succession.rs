@@ -27,6 +27,7 @@ impl Tasks {
         let long_running = self.open.values().filter(|task| task.timeout > LONG_JOB_THRESHOLD);
         long_running
             .filter_map(|task| {
+                // Leave out a task if any of its events has no row.
                 let rows: Vec<_> = task.locations().map(row).collect::<Option<_>>()?;
                 let worker = workers.get(&task.address)?;
                 let mut permit = task.permit;
