@@ -120,8 +120,15 @@ fn digest(key: &str) -> u64 {
 
 impl<B> Lanes<B> {
     pub(super) fn new(ordering: Ordering) -> Self {
-        let (entries, by_key, ready, retries, changed) = Default::default();
-        Self { ordering, entries, by_key, ready, retries, changed, parked: 0 }
+        Self {
+            ordering,
+            entries: BTreeMap::new(),
+            by_key: BTreeSet::new(),
+            ready: BTreeSet::new(),
+            retries: BTreeSet::new(),
+            changed: BTreeSet::new(),
+            parked: 0,
+        }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -166,13 +173,24 @@ impl<B> Lanes<B> {
         if self.entries.contains_key(&sequence) {
             return false;
         }
-        let (key, parked) = (self.lane_key(&summary.key), self.is_blocked(&summary.key));
+        let key = self.lane_key(&summary.key);
+        let parked = self.is_blocked(&summary.key);
         // If the sequence is marked as changed already, the row of its first delivery has not been deleted yet. That
         // row is reused, so no summary is needed to write a new one.
         let summary = self.changed.insert(sequence).then_some(summary);
-        let (body, retry_state) = (body.filter(|_| !parked), RetryState::default());
-        let (stage, due, needs_no_row) = (Stage::Waiting, Time::default(), summary.is_some() && !parked);
-        self.insert(sequence, LaneEntry { key, stored_at, stage, due, retry_state, body, bytes, summary, parked });
+        let needs_no_row = summary.is_some() && !parked;
+        let entry = LaneEntry {
+            key,
+            stored_at,
+            stage: Stage::Waiting,
+            due: Time::default(),
+            retry_state: RetryState::default(),
+            body: if parked { None } else { body },
+            bytes,
+            summary,
+            parked,
+        };
+        self.insert(sequence, entry);
         needs_no_row
     }
 
@@ -233,8 +251,12 @@ impl<B> Lanes<B> {
     /// Returns the hash that identifies the lane of a key. An older version truncated long keys. If events still wait
     /// under the truncated key and none under the full one, new events join them, so that their order is kept.
     fn lane_key(&self, key: &str) -> u64 {
-        let (full_hash, has_events) = (digest(key), |key: &u64| self.lane(*key).next().is_some());
-        EventKey::cut_off(key).map(digest).filter(|cut| has_events(cut) && !has_events(&full_hash)).unwrap_or(full_hash)
+        let has_events = |hash: u64| self.lane(hash).next().is_some();
+        let full_hash = digest(key);
+        match EventKey::cut_off(key).map(digest) {
+            Some(truncated_hash) if has_events(truncated_hash) && !has_events(full_hash) => truncated_hash,
+            _ => full_hash,
+        }
     }
 
     fn lane(&self, key: u64) -> impl Iterator<Item = Sequence> {
@@ -251,11 +273,18 @@ impl<B> Lanes<B> {
             self.release(sequence);
         }
         loop {
-            let failed = self.ready.range((true, Sequence::MIN)..).next();
-            let untried = self.ready.first().filter(|(failed, _)| !failed && among != ReadyFilter::Failed);
-            let oldest = untried.into_iter().chain(failed.filter(|_| among != ReadyFilter::Untried));
-            let (failed, sequence) = *oldest.min_by_key(|(_, sequence)| *sequence)?;
-            self.ready.remove(&(failed, sequence));
+            // `ready` sorts the untried events before the failed ones, so each kind has its own oldest event.
+            let oldest_untried = self.ready.first().filter(|(has_failed, _)| !has_failed);
+            let oldest_failed = self.ready.range((true, Sequence::MIN)..).next();
+            let oldest = match among {
+                ReadyFilter::Untried => oldest_untried,
+                ReadyFilter::Failed => oldest_failed,
+                ReadyFilter::All => {
+                    oldest_untried.into_iter().chain(oldest_failed).min_by_key(|(_, sequence)| *sequence)
+                }
+            };
+            let (has_failed, sequence) = *oldest?;
+            self.ready.remove(&(has_failed, sequence));
             if self.can_start(sequence) {
                 return Some(sequence);
             }
@@ -324,7 +353,8 @@ impl<B> Lanes<B> {
         let last = if self.ordering == Ordering::None { sequence } else { Sequence::MAX };
         for (_, waiting) in self.by_key.range((key, sequence)..=(key, last)) {
             if let Some(entry) = self.entries.get_mut(waiting).filter(|entry| !entry.parked) {
-                (entry.parked, entry.body) = (true, None);
+                entry.parked = true;
+                entry.body = None;
                 self.parked += 1;
             }
         }
@@ -378,18 +408,19 @@ impl<B> Lanes<B> {
                 deleted.push((target, sequence));
                 continue;
             };
-            let texts = entry
-                .summary
-                .take()
-                .map(|summary| (summary.key.to_string(), summary.event_id.to_string(), summary.event_type.to_string()));
-            let (key, event_id, event_type) = texts.unwrap_or_default();
-            let (state, due) = (entry.stage, (entry.stage == Stage::Retry).then_some(entry.due));
+            // Only the first save has the summary. Later saves leave these columns as they are.
+            let (key, event_id, event_type) = match entry.summary.take() {
+                Some(summary) => {
+                    (summary.key.to_string(), summary.event_id.to_string(), summary.event_type.to_string())
+                }
+                None => (String::new(), String::new(), String::new()),
+            };
             written.push(EventRecord {
                 target,
                 sequence,
                 stored_at: entry.stored_at,
-                state,
-                due,
+                state: entry.stage,
+                due: (entry.stage == Stage::Retry).then_some(entry.due),
                 bytes: entry.bytes,
                 retry_state: entry.retry_state,
                 is_repeat: false,

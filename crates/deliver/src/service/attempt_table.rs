@@ -68,8 +68,10 @@ impl WriterState {
 
 /// The task: writes one batch per interval, and deletes attempts older than `keep`. On a stop, it writes the rest.
 async fn write(database: WebhookDatabase, shared: Arc<WriterState>, keep: Duration) {
-    let (mut may_have_rows, mut clean_up_at) = (true, Instant::now());
-    let (mut is_stopping, mut has_failed) = (false, false);
+    let mut may_have_rows = true;
+    let mut clean_up_at = Instant::now();
+    let mut is_stopping = false;
+    let mut has_failed = false;
     loop {
         is_stopping = is_stopping || timeout(BATCH_INTERVAL, shared.stop.notified()).await.is_ok();
         let batch = shared.unsaved().take();

@@ -46,11 +46,14 @@ pub(super) struct Maintenance {
 impl Maintenance {
     pub(super) fn start(
         sender: Arc<Sender>,
-        (log, table): (AttemptLog, Option<AttemptTable>),
+        log: AttemptLog,
+        table: Option<AttemptTable>,
         settings: watch::Receiver<Arc<PreparedSettings>>,
     ) -> Self {
-        let ((to_log, attempts), wake, mut tasks) = (mpsc::channel(1), Arc::new(Notify::new()), JoinSet::new());
-        tasks.spawn(write_log(log, attempts));
+        let (to_log, batches) = mpsc::channel(1);
+        let wake = Arc::new(Notify::new());
+        let mut tasks = JoinSet::new();
+        tasks.spawn(write_log(log, batches));
         let copy = Arc::new(Notify::new());
         tasks.spawn(copy_waiting(sender.clone(), CopyCandidates::Failed, MAINTENANCE_INTERVAL, copy.clone()));
         if let Some(after) = settings.borrow().options.copy_after() {
@@ -60,7 +63,8 @@ impl Maintenance {
         }
         tasks.spawn(maintain(sender, settings.clone(), wake.clone()));
         let now = Instant::now();
-        let (attempts, lines) = (Unpublished::default(), AttemptLines::new(now));
+        let attempts = Unpublished::default();
+        let lines = AttemptLines::new(now);
         Self { attempts, table, lines, settings, publish_at: now, to_log, wake, copy, tasks }
     }
 
@@ -118,7 +122,9 @@ impl Maintenance {
 
 /// Publishes batches of attempts, and now and then creates or enlarges their stream.
 async fn write_log(mut log: AttemptLog, mut attempts: mpsc::Receiver<Unpublished>) {
-    let (mut check_at, mut has_failed) = (Instant::now(), false);
+    let mut check_at = Instant::now();
+    let mut has_failed = false;
+    // Begin with an empty batch, so that the stream is created before the first attempt.
     let mut next = Some(Unpublished::default());
     while let Some(batch) = next {
         if Instant::now() >= check_at {
@@ -136,7 +142,8 @@ async fn write_log(mut log: AttemptLog, mut attempts: mpsc::Receiver<Unpublished
 
 /// Periodically adds missing rows for the targets in the configuration, and deletes old discarded events.
 async fn maintain(sender: Arc<Sender>, settings: watch::Receiver<Arc<PreparedSettings>>, wake: Arc<Notify>) {
-    let (database, mut has_failed) = (&sender.database, false);
+    let database = &sender.database;
+    let mut has_failed = false;
     loop {
         let prepared = settings.borrow().clone();
         let done = async {
@@ -150,7 +157,8 @@ async fn maintain(sender: Arc<Sender>, settings: watch::Receiver<Arc<PreparedSet
 
 /// Copies waiting events to the database. They may wait for days, and the stream could remove them first.
 async fn copy_waiting(sender: Arc<Sender>, which: CopyCandidates, every: Duration, wake: Arc<Notify>) {
-    let (Sender { database, stream, .. }, mut has_failed) = (&*sender, false);
+    let Sender { database, stream, .. } = &*sender;
+    let mut has_failed = false;
     loop {
         let copied = async {
             let mut after = 0;
@@ -178,7 +186,8 @@ async fn copy_waiting(sender: Arc<Sender>, which: CopyCandidates, every: Duratio
 
 /// Logs a failure, unless the previous result was one too. `has_failed` remembers that between calls.
 fn log_first_failure(result: Result<(), Fault>, has_failed: &mut bool, consequence: &str) {
-    if let (false, Err(fault)) = (std::mem::replace(has_failed, result.is_err()), result) {
+    let had_failed = std::mem::replace(has_failed, result.is_err());
+    if !had_failed && let Err(fault) = result {
         log_fault!(warn, fault, "{consequence}");
     }
 }

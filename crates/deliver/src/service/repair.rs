@@ -87,7 +87,10 @@ impl WebhookRepair<'_> {
             match DeliveryLease::take(&database, &waljet_fault::process_name()).await? {
                 Some(lease) => break lease,
                 None if Instant::now() < deadline => sleep(LEASE_POLL_INTERVAL).await,
-                None => return Box::pin(self.gaps()).await?.into_iter().next().map_or(Ok(()), Err),
+                None => {
+                    let first_gap = Box::pin(self.gaps()).await?.into_iter().next();
+                    return first_gap.map_or(Ok(()), Err);
+                }
             }
         };
         // The steps of a deliverer's start, followed by a save marker in NATS that records the repair.
@@ -95,7 +98,9 @@ impl WebhookRepair<'_> {
             let mut marks = SaveMarkerStore::new(&self.source, &lease);
             let mark = marks.take_over(lease.progress()).await;
             let restore = Restore::find(mark, &lease, &stream, &database).await?;
-            restore.map_or(Ok(()), |restore| start.pass_restore(restore))?;
+            if let Some(restore) = restore {
+                start.pass_restore(restore)?;
+            }
             start.return_to_journal(&stream, &database, &mut lease, &mut None).await?;
             start.find_position(&stream, &database, &mut lease).await?;
             marks.repaired_to = Some(stream.last().await.map_err(stream_fault)?.sequence);
@@ -103,7 +108,9 @@ impl WebhookRepair<'_> {
             // `write` ignores errors, so read the marker back. Without it, the deliverer would stop at the restore.
             if restore.is_some() && marks.take_over(lease.progress()).await.is_none() {
                 let what = "could not record in NATS that webhooks may continue after the database restore";
-                return Err(Fault::new(GAP, what).hint(hint!("start once: {}", command("deliver --accept-gap"))));
+                let hint =
+                    hint!("to continue anyway, start the deliverer once with: {}", command("deliver --accept-gap"));
+                return Err(Fault::new(GAP, what).hint(hint));
             }
             Ok(())
         };

@@ -93,7 +93,10 @@ impl OwnerSession {
         let table = database.can_keep_attempts().await?.then(|| AttemptTable::start(sender.database.clone(), keep));
         if keep.is_some() && table.is_none() {
             let grant = shell_option("--grant-to", deliverer.database.user());
-            let hint = hint!("as the owner of the tables: {}", command(format!("init --deliver {grant}")));
+            let hint = hint!(
+                "to grant access to that table, run this as the owner of the webhook tables: {}",
+                command(format!("init --deliver {grant}"))
+            );
             tracing::warn!(
                 code = %ATTEMPTS,
                 hint = %hint.printed(),
@@ -117,7 +120,7 @@ impl OwnerSession {
             began_after: lease.began_after,
             pending: PendingPages::default(),
             scanner: Scanner::default(),
-            maintenance: Maintenance::start(sender.clone(), (log, table), deliverer.settings.clone()),
+            maintenance: Maintenance::start(sender.clone(), log, table, deliverer.settings.clone()),
             sender,
             requests: JoinSet::new(),
             saver: Saver::new(database.clone(), lease.clone(), marks),

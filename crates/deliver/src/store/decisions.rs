@@ -40,11 +40,15 @@ impl TargetStore {
         event_id: Option<&str>,
         (decision, entry): (Decision, &HistoryEntry),
     ) -> Result<u64, Fault> {
-        let (verb, which) = (decision.name(), event_id.map_or_else(|| "true".to_owned(), has_id));
-        let (context, lock_wait) = (format!("{verb} the dead letters of target {name:?}"), LockWait::begin());
+        let verb = decision.name();
+        let which = event_id.map_or_else(|| "true".to_owned(), has_id);
+        let context = format!("{verb} the dead letters of target {name:?}");
+        let lock_wait = LockWait::begin();
         let (mut count, mut after) = (0, Sequence::MIN + 1);
         loop {
-            // A page is changed as a whole or not at all, so that its events keep their order.
+            // `page` selects the next dead letters, and `locked` locks those that no other transaction has locked.
+            // `decided` changes them only if the whole page was locked, so that the events keep their order.
+            // `announced` tells the deliverer about each change.
             let sql = format!(
                 "WITH page AS (
                     SELECT number FROM waljet.target_event
@@ -64,7 +68,10 @@ impl TargetStore {
             );
             // The result is the size of the page and its last decided sequence, which is null if a row was locked.
             match self.0.rows::<(u64, Option<Sequence>)>(&context, &sql).await?.pop() {
-                Some((decided, Some(last))) => (count, after) = (count + decided, last),
+                Some((decided, Some(last))) => {
+                    count += decided;
+                    after = last;
+                }
                 Some((1.., None)) => lock_wait.wait(&context).await?,
                 Some((0, None)) | None => return Ok(count),
             }
@@ -94,7 +101,7 @@ const MAX_ENCODED_CHAR_BYTES: usize = 12;
 pub(super) fn has_id(event_id: &str) -> String {
     let stored = short(event_id);
     let is_plain = event_id.bytes().all(|byte| byte.is_ascii_graphic() || byte == b' ');
-    let (whole, as_given) = (quote_literal(&stored), quote_literal(if is_plain { event_id } else { &stored }));
+    let whole = quote_literal(&stored);
     // A long id is stored truncated, perhaps in the middle of an encoded character, and is shown without that partial
     // character. So the shown id may be only a prefix of the stored one.
     if stored.len() + MAX_ENCODED_CHAR_BYTES > MAX_STORED_TEXT_BYTES && !is_plain {
@@ -102,6 +109,8 @@ pub(super) fn has_id(event_id: &str) -> String {
             "(event_id = {whole} OR length(event_id) = {MAX_STORED_TEXT_BYTES} AND starts_with(event_id, {whole}))"
         );
     }
+    let as_given = quote_literal(if is_plain { event_id } else { &stored });
+    // A pasted id may differ from the stored one in case. The first spelling is the id as given.
     let other_cases = pasted::spellings(event_id).into_iter().skip(1).filter(|_| is_plain);
     let others: String = other_cases.map(|spelling| format!(", {}", quote_literal(&spelling))).collect();
     format!("event_id IN ({whole}, {as_given}{others})")

@@ -116,9 +116,15 @@ impl TargetStore {
         let ids: Vec<_> = events.iter().map(|(event, _)| short(event.original_id())).collect();
         let id_list = array_literal(ids.iter().map(|id| Some(&**id)));
         let dead_letters_block = options.limits.after_dead_letter == AfterDeadLetter::Park;
-        // One statement, so that rows and positions come from the same snapshot. `behind` is the event that a row waits
-        // for: repeats (resent events) wait only for repeats, and other events only for other events. The subquery
-        // `older` supplies `is_repeat` as false if the table is too old to have that column.
+        // One statement, so that rows and positions come from the same snapshot. It returns a `Saved` for each target:
+        //
+        // - `position` is how far the deliverer has read the stream (`d.head`), or less if the target is behind. It is
+        //   0 for a target without a saved state.
+        // - `rows` has the target's rows for the given event ids.
+        // - `behind`, in each of these rows, is the earliest event of the same key that the row waits for. Repeats
+        //   (resent events) wait only for repeats, and other events only for other events.
+        //
+        // If the table is too old to have the `is_repeat` column, that name resolves to the subquery `older` instead.
         let query = format!(
             "SELECT t.id AS target, coalesce(found.rows, '[]') AS rows,
                 least(coalesce(d.head, 0), (coalesce(s.behind #> '{{resend,others}}', s.behind) ->> 'after')::bigint,
@@ -142,7 +148,8 @@ impl TargetStore {
         let mut saved: HashMap<i64, Saved> = saved.into_iter().map(|saved| (saved.target, saved)).collect();
         // An event with a row is unfinished. Without one, it is done if the target's position has passed it.
         let report_target = |target: TargetRow, status| {
-            let (saved, target) = (saved.remove(&target.id).unwrap_or_default(), target.with(options));
+            let saved = saved.remove(&target.id).unwrap_or_default();
+            let target = target.with(options);
             let progress = events.iter().zip(&ids).map(|(&(event, position), id)| {
                 if let Some(row) = saved.row(id, position) {
                     return Ok(EventProgress::Open(row.open(target.options.order)));

@@ -26,8 +26,9 @@ struct UpsertTable {
     /// The columns that are set only on insert (`fixed`), and those that are also updated (`changing`).
     fixed: &'static str,
     changing: &'static str,
-    /// Further updated columns, which exist from schema version 3 and from version 5.
-    newer: (&'static str, &'static str),
+    /// Further updated columns, which exist only from schema version 3 and from version 5.
+    since_version_3: &'static str,
+    since_version_5: &'static str,
     /// Further assignments for an update.
     also: &'static str,
 }
@@ -38,7 +39,8 @@ const STATE: UpsertTable = UpsertTable {
     fixed: "target",
     changing: "behind, filter, blocked, expired, delivered, failed, failures_in_a_row, probes, failing_since, \
                not_before, last_success_at, last_failure_at, last_reason, last_status, pause_cause",
-    newer: ("", ""),
+    since_version_3: "",
+    since_version_5: "",
     also: "",
 };
 const EVENT: UpsertTable = UpsertTable {
@@ -46,7 +48,8 @@ const EVENT: UpsertTable = UpsertTable {
     conflict: "(target, sequence) WHERE state <> 'discarded'",
     fixed: "target, sequence, stored_at, key, event_id, event_type",
     changing: "state, due, attempts, counted, delivered_then, crashes, reason, status, was_dead",
-    newer: (", failing_ms, suspect, bytes", ", is_repeat"),
+    since_version_3: ", failing_ms, suspect, bytes",
+    since_version_5: ", is_repeat",
     also: ", changed_at = now()",
 };
 const RECENT: UpsertTable = UpsertTable {
@@ -54,7 +57,8 @@ const RECENT: UpsertTable = UpsertTable {
     conflict: "(target, place)",
     fixed: "target, place",
     changing: "event_id, event_type, at, attempts, status",
-    newer: ("", ""),
+    since_version_3: "",
+    since_version_5: "",
     also: "",
 };
 
@@ -64,9 +68,15 @@ impl UpsertTable {
         if rows.is_empty() {
             return;
         }
-        let Self { name, conflict, fixed, changing, newer, also } = self;
-        let version_3_columns = if lease.has_version_3() { newer.0 } else { "" };
-        let changing = [*changing, version_3_columns, if lease.has_version_5() { newer.1 } else { "" }].concat();
+        let Self { name, conflict, fixed, also, .. } = self;
+        let mut changing = self.changing.to_owned();
+        if lease.has_version_3() {
+            changing.push_str(self.since_version_3);
+        }
+        if lease.has_version_5() {
+            changing.push_str(self.since_version_5);
+        }
+        // The new values for ON CONFLICT: the same columns, each with `excluded.` (the first gets it in `after`).
         let mut excluded = changing.replace(", ", ", excluded.");
         if *name == EVENT.name {
             // A row with a copy must keep at least one attempt; see `store_copy`.
@@ -156,12 +166,13 @@ impl Save {
         let applied = self.applied.iter().max().filter(|_| lease.has_version_3());
         let applied = applied.map(|last| format!("applied = greatest(applied, {last}),")).unwrap_or_default();
         let loss = if self.has_loss && lease.has_version_7() { note_loss(lease) } else { String::new() };
+        // `saves` is the number of the last save. It is already `number` if this save is a repetition.
         let mut sql = format!(
-            "{loss}WITH mine AS (UPDATE waljet.delivery SET saves = {number}, {}, {applied} {}
-                WHERE {} AND saves IN ({before}, {number}) RETURNING 1)",
-            lease.set_head(*head, *journaled),
-            if self.next == Next::Stop { RELEASE.to_owned() } else { renewal() },
-            lease.is_mine(),
+            "{loss}WITH mine AS (UPDATE waljet.delivery SET saves = {number}, {set_head}, {applied} {set_lease}
+                WHERE {is_mine} AND saves IN ({before}, {number}) RETURNING 1)",
+            set_head = lease.set_head(*head, *journaled),
+            set_lease = if self.next == Next::Stop { RELEASE.to_owned() } else { renewal() },
+            is_mine = lease.is_mine(),
         );
         let UnsavedChanges { targets, events, finished, .. } = &self.changes;
         // Reserve once instead of growing by doubling, because the allocator keeps each earlier buffer for a second.
@@ -177,7 +188,8 @@ impl Save {
 
     /// Returns the steps that delete rows and pause targets. Each joins `mine`, which has no row if the lease is lost.
     fn other_steps(&self) -> Vec<String> {
-        let (UnsavedChanges { finished, removed, paused, .. }, mut steps) = (&self.changes, Vec::new());
+        let UnsavedChanges { finished, removed, paused, .. } = &self.changes;
+        let mut steps = Vec::new();
         let applied = numbers(self.applied.iter().copied());
         if !self.applied.is_empty() {
             steps.push(format!("DELETE FROM waljet.target_change USING mine WHERE number = ANY ({applied})"));

@@ -207,7 +207,7 @@ impl TargetStore {
         if self.0.run(context, &format!("{sql} RETURNING 1")).await? {
             return Ok(());
         }
-        let what = format!("could not {context}: it was removed, or only the operator may change it");
-        Err(Fault::new(TARGET, what).hint("for a target of the configuration, connect with the role of the deliverer"))
+        let what = format!("could not {context}: the target was removed, or is defined in the configuration file");
+        Err(Fault::new(TARGET, what).hint("to change a target from [[targets]], connect with the deliverer's role"))
     }
 }

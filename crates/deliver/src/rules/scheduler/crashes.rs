@@ -25,8 +25,10 @@ const MAX_CRASHES: u8 = 3;
 const SAVE_BEFORE_SEND_PERIOD: Duration = Duration::from_secs(1);
 /// The maximum time for which all targets wait for the response to one suspect.
 const ISOLATION_PERIOD: Duration = Duration::from_secs(3);
-/// The average interval between the other suspects, and the maximum time for all of them.
-const SUSPECT_SPREAD: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));
+/// The average interval between the other suspects.
+const SUSPECT_INTERVAL: Duration = Duration::from_millis(100);
+/// The maximum time over which the other suspects are spread.
+const MAX_SUSPECT_SPREAD: Duration = Duration::from_secs(30);
 
 /// How the last owner (the deliverer that held the lease) has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,11 +88,12 @@ impl<B: Clone> Scheduler<B> {
     /// first and alone, is delayed by a random time, or is simply sent again.
     pub(crate) fn restored(&mut self) {
         let mut interruptions = take(&mut self.crashes.interruptions);
-        let (is_crash, was_alone) = (self.crashes.handover == Handover::Crash, interruptions.len() == 1);
+        let is_crash = self.crashes.handover == Handover::Crash;
+        let was_alone = interruptions.len() == 1;
         // Whether the event was also in flight at an earlier crash, with no result since.
         let is_suspect_again = |retry_state: &RetryState| is_crash && (retry_state.suspect || retry_state.crashes > 0);
         let suspects_again = interruptions.iter().filter(|event| is_suspect_again(&event.retry_state)).count();
-        let spread = SUSPECT_SPREAD.0.saturating_mul(suspects_again as u32).min(SUSPECT_SPREAD.1);
+        let spread = SUSPECT_INTERVAL.saturating_mul(suspects_again as u32).min(MAX_SUSPECT_SPREAD);
         // The events with the most crashes come first, and ties are in random order.
         self.shared.random.shuffle(&mut interruptions);
         interruptions.sort_by_key(|event| std::cmp::Reverse(event.retry_state.crashes));
@@ -102,15 +105,16 @@ impl<B: Clone> Scheduler<B> {
             }
             self.update(id, |target, shared| {
                 let Some(entry) = target.lanes_of(sequence).get_mut(sequence) else { return };
-                (entry.retry_state.crashes, entry.retry_state.suspect) = (crashes, is_crash);
+                entry.retry_state.crashes = crashes;
+                entry.retry_state.suspect = is_crash;
                 if crashes >= MAX_CRASHES {
-                    (entry.retry_state.reason, entry.retry_state.status) = (Some(FailureReason::Crashes), None);
+                    entry.retry_state.reason = Some(FailureReason::Crashes);
+                    entry.retry_state.status = None;
                     target.make_dead_letter(sequence, &shared.limits);
                     shared.notices.push((id, Notice::DeadLetter(sequence, FailureReason::Crashes.into())));
                 } else if is_suspect_again(&retry_state) && !is_first {
-                    target
-                        .lanes_of(sequence)
-                        .retry_at(sequence, shared.now + ISOLATION_PERIOD + spread.mul_f64(shared.random.f64()));
+                    let due = shared.now + ISOLATION_PERIOD + spread.mul_f64(shared.random.f64());
+                    target.lanes_of(sequence).retry_at(sequence, due);
                 } else {
                     target.lanes_of(sequence).release(sequence);
                 }

@@ -69,8 +69,10 @@ pub(super) struct ReaderState {
     behind: BTreeSet<TargetId>,
     /// The targets that need a scan, each with the sequence after which it must begin.
     scans: BTreeMap<TargetId, Sequence>,
-    /// The target that is being scanned for, and for how many more pages.
-    current: (TargetId, u32),
+    /// The target whose turn it is to be scanned for.
+    current_target: TargetId,
+    /// How many more pages are read for `current_target` before the next target is served.
+    pages_left: u32,
 }
 
 impl ReaderState {
@@ -138,7 +140,8 @@ impl<B: Clone> Scheduler<B> {
     /// their events would be read twice.
     pub(crate) fn has_read_enough(&self) -> bool {
         let ReaderState { more, enough, from_main, .. } = self.readers;
-        more == 0 && enough > 0 || self.permits.are_all_used() || self.is_plenty(from_main) || self.has_large_save()
+        let targets_have_enough = more == 0 && enough > 0;
+        targets_have_enough || self.permits.are_all_used() || self.is_plenty(from_main) || self.has_large_save()
     }
 
     /// Returns until when the main reader should wait.
@@ -169,7 +172,8 @@ impl<B: Clone> Scheduler<B> {
                 });
             }
         }
-        (self.readers.head, self.readers.read_at) = (to, self.shared.now);
+        self.readers.head = to;
+        self.readers.read_at = self.shared.now;
     }
 
     /// Returns after which sequence the next page of a scan should begin, if a target needs one.
@@ -177,19 +181,22 @@ impl<B: Clone> Scheduler<B> {
         if self.has_large_save() || self.scans_wait_until().is_some() {
             return None;
         }
-        let ReaderState { scans, current, scanned_at, .. } = &mut self.readers;
+        let ReaderState { scans, current_target, pages_left, scanned_at, .. } = &mut self.readers;
         *scanned_at = self.shared.now;
-        if current.1 == 0 || !scans.contains_key(&current.0) {
-            let mut round_robin = scans.range((Bound::Excluded(current.0), Bound::Unbounded)).chain(&*scans);
-            // Skip the targets close to the last one, because they have just shared its scan.
-            let (served, first) = (scans.get(&current.0), round_robin.clone().next());
-            let (next, _) = round_robin
-                .find(|(_, at)| served.is_none_or(|served| (*at - served).abs() > MAX_SHARED_SCAN_DISTANCE))
-                .or(first)?;
-            *current = (*next, PAGES_IN_A_ROW);
+        if *pages_left == 0 || !scans.contains_key(current_target) {
+            // The targets after the current one, and then all targets from the beginning.
+            let mut round_robin = scans.range((Bound::Excluded(*current_target), Bound::Unbounded)).chain(&*scans);
+            let next_in_turn = round_robin.clone().next();
+            // Prefer a target that is far from the current one, because those close to it have just shared its scan.
+            let served = scans.get(current_target);
+            let distant =
+                round_robin.find(|(_, at)| served.is_none_or(|served| (*at - served).abs() > MAX_SHARED_SCAN_DISTANCE));
+            let (next, _) = distant.or(next_in_turn)?;
+            *current_target = *next;
+            *pages_left = PAGES_IN_A_ROW;
         }
-        current.1 -= 1;
-        let after = *scans.get(&current.0)?;
+        *pages_left -= 1;
+        let after = *scans.get(current_target)?;
         // Begin at the earliest nearby position, so that the page serves those targets too.
         scans.values().copied().filter(|other| (after - MAX_SHARED_SCAN_DISTANCE..=after).contains(other)).min()
     }
@@ -242,7 +249,7 @@ impl<B: Clone> Scheduler<B> {
     fn end_visits(&mut self, visits: BTreeMap<TargetId, Visits>, to: Sequence) {
         let head = self.readers.head;
         for (id, visit) in visits {
-            self.update(id, |target, shared| target.end_page(visit, (to, head), shared));
+            self.update(id, |target, shared| target.end_page(visit, to, head, shared));
         }
     }
 }

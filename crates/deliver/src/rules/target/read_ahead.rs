@@ -40,13 +40,14 @@ impl<B: Clone> TargetState<B> {
     /// Returns how many events of one backlog the target may currently have in memory.
     pub(in crate::rules) fn capacity(&self, shared: &SharedState) -> usize {
         if self.is_paused() {
-            // During a long pause, buffer one event, which is then parked immediately.
-            return self.parks_all(shared).into();
+            // During a long pause, events pass through the buffer one by one, to be parked (kept without their bodies
+            // until the pause ends). During a short pause, nothing is buffered.
+            return usize::from(self.parks_all(shared));
         }
         let window = shared.limits.window;
-        let total_limit =
-            window * if self.has_recent_success(shared.now) { SHARED_WINDOWS } else { SHARED_WINDOWS / 2 };
-        if self.health.is_unhealthy() || shared.ahead >= total_limit { MIN_BUFFERED_EVENTS.min(window) } else { window }
+        let usable_windows = if self.has_recent_success(shared.now) { SHARED_WINDOWS } else { SHARED_WINDOWS / 2 };
+        let is_memory_full = shared.ahead >= window * usable_windows;
+        if self.health.is_unhealthy() || is_memory_full { MIN_BUFFERED_EVENTS.min(window) } else { window }
     }
 
     /// Returns whether a backlog's buffer is less than a quarter full.
@@ -72,8 +73,8 @@ impl<B: Clone> TargetState<B> {
         let is_sent_soon = self.has_recent_success(shared.now) || self.backlog.ahead.is_empty();
         let hangs =
             !is_sent_soon && self.in_flight > 0 && shared.now.since(self.rate_limiter.last_start()) >= HANG_THRESHOLD;
-        let keeps_body =
-            !hangs && !self.health.is_unhealthy() && memory < if is_sent_soon { BODY_BYTES } else { BODY_BYTES / 2 };
+        let memory_limit = if is_sent_soon { BODY_BYTES } else { BODY_BYTES / 2 };
+        let keeps_body = !hangs && !self.health.is_unhealthy() && memory < memory_limit;
         self.backlog.ahead.push_back(if keeps_body { arrival.clone() } else { arrival.without_body() });
     }
 
@@ -92,23 +93,28 @@ impl<B: Clone> TargetState<B> {
         shared: &SharedState,
     ) {
         let (position, capacity) = ((message.sequence, message.stored_at), self.capacity(shared));
-        if visits.backlog.as_mut().is_some_and(|visit| self.backlog.offer_event(visit, position, capacity)) {
+        if let Some(visit) = &mut visits.backlog
+            && self.backlog.offer_event(visit, position, capacity)
+        {
             self.push(&message.arrival, message.memory, shared);
         }
-        let repeats_visit = visits.repeats.as_mut().filter(|_| message.sequence <= self.repeats.until);
-        if repeats_visit.is_some_and(|visit| self.repeats.backlog.offer_event(visit, position, capacity)) {
+        if let Some(visit) = &mut visits.repeats
+            && message.sequence <= self.repeats.until
+            && self.repeats.backlog.offer_event(visit, position, capacity)
+        {
             let keeps_body = !self.repeats.is_failing() && message.memory < BODY_BYTES / 2;
             let arrival: &Arrival<B> = &message.arrival;
             self.repeats.backlog.ahead.push_back(if keeps_body { arrival.clone() } else { arrival.without_body() });
         }
     }
 
-    /// Ends a page. A repeat that was removed from the stream does not count as expired, because it was delivered
-    /// before.
+    /// Ends a page that reached sequence `to`, while the main reader is at `head`. A repeat that was removed from the
+    /// stream does not count as expired, because it was delivered before.
     pub(in crate::rules) fn end_page(
         &mut self,
         visits: Visits,
-        (to, head): (Sequence, Sequence),
+        to: Sequence,
+        head: Sequence,
         shared: &mut SharedState,
     ) {
         if let Some(visit) = visits.repeats {
