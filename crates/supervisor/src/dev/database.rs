@@ -103,9 +103,12 @@ impl<'a> DevDatabase<'a> {
         if is_reset && owner == StreamOwner::Other {
             return Err(stream::not_own(config).into());
         }
-        let is_stream_new = is_reset || is_new && owns_server;
-        if is_stream_new && DevStream::connect(config).await?.delete().await? && !is_reset {
-            reporter.remark("the database is new, so the stream was emptied");
+        let is_stream_new = is_reset || (is_new && owns_server);
+        if is_stream_new {
+            let was_deleted = DevStream::connect(config).await?.delete().await?;
+            if was_deleted && !is_reset {
+                reporter.remark("the database is new, so the stream was emptied");
+            }
         }
         if is_reset {
             Box::pin(forget_earlier_copy(&config.relay)).await?;

@@ -71,8 +71,8 @@ impl Directory {
                 format!("waljet dev is already running in this directory, with the database {database}"),
             )
             .hint(
-                "use that one, or stop it with Ctrl-C; tests can run beside it with a database of their own: \
-                 DATABASE_URL=URL waljet dev -- COMMAND",
+                "use the running instance, or stop it with Ctrl-C; tests can run beside it with a database of their \
+                 own: DATABASE_URL=URL waljet dev -- COMMAND",
             ));
         };
         create_master_key().map_err(failed)?;

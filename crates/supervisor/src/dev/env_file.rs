@@ -68,7 +68,9 @@ impl EnvFile {
     /// used.
     fn parse(file: &'static str, text: &str) -> Self {
         let text = text.replace("\r\n", "\n").replace('\r', "\n");
-        let (mut assignments, mut rest, mut line) = (Vec::new(), text.as_str(), 1);
+        let mut assignments = Vec::new();
+        let mut rest = text.as_str();
+        let mut line = 1;
         while !rest.is_empty() {
             let mut end = line_end(rest);
             if let Some(name) = name_in_other_form(&rest[..end]) {
@@ -89,7 +91,8 @@ impl EnvFile {
                 // Ambiguous syntax is an error only outside the password of a URL.
                 let text = text.and_then(|text| {
                     let Range { start, end } = password(text).unwrap_or_default();
-                    ambiguous_syntax(value, &[&text[..start], &text[end..]].concat()).map_or(Ok(text.to_owned()), Err)
+                    let without_password = [&text[..start], &text[end..]].concat();
+                    ambiguous_syntax(value, &without_password).map_or(Ok(text.to_owned()), Err)
                 });
                 let is_literal = value.starts_with(['\'', '‘']);
                 assignments.push(Assignment { file, line, name: name.to_owned(), text, is_literal, is_ambiguous });
@@ -147,17 +150,20 @@ fn name_in_other_form(line: &str) -> Option<&str> {
     } else {
         // Look for `+=`, `?=` or `:=`. The operator must be all that lies between the name and the `=`, or the
         // supported form `NAME: a://b?c=d` would be mistaken for one.
-        let operator = [&first[first.trim_end_matches(['+', '?', ':']).len()..], &words.collect::<String>()].concat();
-        let is_operator = line.contains('=') && ["+", "?", ":"].contains(&&*operator);
-        is_operator.then(|| first.trim_end_matches(['+', '?', ':']))?
+        let name = first.trim_end_matches(['+', '?', ':']);
+        let operator = [&first[name.len()..], &words.collect::<String>()].concat();
+        let is_operator = line.contains('=') && ["+", "?", ":"].contains(&operator.as_str());
+        is_operator.then_some(name)?
     };
     (!name.is_empty() && name.chars().all(is_name_char)).then_some(name)
 }
 
 /// Returns where the password of a URL is.
 fn password(url: &str) -> Option<Range<usize>> {
-    let (user, end) = (url.find("://")? + "://".len(), url.rfind('@')?);
-    Some(user + url.get(user..end)?.find(':')? + 1..end)
+    let user_start = url.find("://")? + "://".len();
+    let end = url.rfind('@')?;
+    let colon = user_start + url.get(user_start..end)?.find(':')?;
+    Some(colon + 1..end)
 }
 
 /// Describes syntax that other parsers would interpret differently. `written` is the raw value with its opening quote,
@@ -206,19 +212,20 @@ fn unquote(text: &str) -> (Option<&str>, usize) {
     };
     let inner = &scope[opening.len_utf8()..];
     let is_escaped = |at: usize| opening == '"' && inner[..at].ends_with('\\');
-    let closed = inner.match_indices(closing).map(|(at, _)| at).find(|at| !is_escaped(*at)).and_then(|at| {
-        let after = opening.len_utf8() + at + closing.len_utf8();
-        let end = after + line_end(&text[after..]);
-        // If more text follows the quote, it does not close this value, but opens that of a later variable.
-        without_comment(&text[after..end]).is_empty().then_some((Some(&inner[..at]), end))
-    });
-    closed.unwrap_or((None, line.len()))
+    let Some(at) = inner.match_indices(closing).map(|(at, _)| at).find(|at| !is_escaped(*at)) else {
+        return (None, line.len());
+    };
+    let after = opening.len_utf8() + at + closing.len_utf8();
+    let end = after + line_end(&text[after..]);
+    // If more text follows the quote, it does not close this value, but opens that of a later variable.
+    if without_comment(&text[after..end]).is_empty() { (Some(&inner[..at]), end) } else { (None, line.len()) }
 }
 
 /// Strips a trailing comment. A `#` inside a word does not start one, since passwords may contain it.
 fn without_comment(text: &str) -> &str {
     let begins_word = |at: &usize| text[..*at].chars().next_back().is_none_or(char::is_whitespace);
-    text[..text.match_indices('#').map(|(at, _)| at).find(begins_word).unwrap_or(text.len())].trim()
+    let comment_start = text.match_indices('#').map(|(at, _)| at).find(begins_word);
+    text[..comment_start.unwrap_or(text.len())].trim()
 }
 
 /// Replaces `${NAME}`, `${NAME:-default}` and `$NAME`, with the process's variable or with an earlier assignment.
@@ -243,14 +250,17 @@ impl Expansion<'_> {
         let Assignment { file, line, name, text, is_literal, is_ambiguous } = assignment;
         let value_fault = |what: &str| halt(CONFIG_VALUE, format!("{name} ({file}:{line}) {what}"));
         let mut rest = text.as_deref().map_err(|why| value_fault(why).hint(WRITE_PLAINLY))?;
-        let (length, password) = (rest.len(), password(rest).unwrap_or_default());
-        let (mut value, mut is_ambiguous) = (String::new(), *is_ambiguous);
-        while let Some((before, after)) = rest.split_once('$').filter(|_| !is_literal) {
+        let length = rest.len();
+        let password = password(rest).unwrap_or_default();
+        let mut value = String::new();
+        let mut is_ambiguous = *is_ambiguous;
+        while !is_literal && let Some((before, after)) = rest.split_once('$') {
             self.references += 1;
             if self.references > MAX_REFERENCES {
                 return Err(value_fault(&format!("has more than {MAX_REFERENCES} references to variables")));
             }
-            let (is_escaped, reference) = (before.ends_with('\\'), Reference::at(after));
+            let is_escaped = before.ends_with('\\');
+            let reference = Reference::at(after);
             value.push_str(before.strip_suffix('\\').unwrap_or(before));
             if reference.operator == Operator::Unknown && !is_escaped {
                 return Err(value_fault("has a form of ${…} that waljet does not read").hint(WRITE_PLAINLY));
@@ -263,8 +273,8 @@ impl Expansion<'_> {
                 if reference.has_braces {
                     return Err(value_fault(&format!("refers to ${{{}}}, which is not set", reference.name)).hint(hint));
                 } else if reference.is_part_of_url(before) || self.file.names().any(|name| name == reference.name) {
-                    // `length - after.len() - 1` is the offset of this `$` in the whole text.
-                    if !password.contains(&(length - after.len() - 1)) {
+                    let dollar_offset = length - after.len() - 1;
+                    if !password.contains(&dollar_offset) {
                         // The message omits the name, since it may be a part of a password after all.
                         let hint = format!("{hint}; if the $ is a part of the value, write \\$");
                         return Err(value_fault("refers with $ to a variable that is not set").hint(hint));

@@ -55,22 +55,26 @@ pub(super) fn complete(inputs: &Inputs, given: &Effective, project: &Project) ->
     let mut values = BTreeMap::new();
     let mut set = |key: &str, value: &str| drop(values.insert(key.to_owned(), value.to_owned()));
     FIXED.into_iter().for_each(|(key, value)| set(key, value));
-    let is_given =
-        |key: &str| given.is_given(key) || key == "deliver.master_key_file" && given.is_given("deliver.master_key");
-    DEFAULTS.into_iter().filter(|(key, _)| !is_given(key)).for_each(|(key, value)| set(key, value));
+    for (key, value) in DEFAULTS {
+        // `deliver.master_key` is the alternative to a key file.
+        let has_alternative = key == "deliver.master_key_file" && given.is_given("deliver.master_key");
+        if !given.is_given(key) && !has_alternative {
+            set(key, value);
+        }
+    }
     if let Some(url) = &project.database_url {
         set("postgres.url", url);
     }
     let listen = given.text_if("admin.listen").filter(|_| given.is_given("admin.listen"));
     set("admin.listen", &listen.unwrap_or_else(|| format!("127.0.0.1:{}", free_port(ADMIN_PORT))));
-    let (mut port, mut nats_url) = (None, given.urls("nats.url").join(","));
+    let mut port = None;
+    let mut nats_url = given.urls("nats.url").join(",");
     if !given.is_given("nats.url") {
-        let project_url = project.nats_url.as_deref();
-        // If `NATS_URL` names a local port on which nothing listens, start the server there. The variable often stays
-        // set in a terminal after the server of an earlier run is gone.
-        port = project.nats_port.or_else(|| project_url.map_or_else(|| Some(free_port(NATS_PORT)), unused_local_port));
-        nats_url =
-            port.map_or_else(|| project_url.unwrap_or_default().to_owned(), |port| format!("nats://127.0.0.1:{port}"));
+        port = own_server_port(project);
+        nats_url = match port {
+            Some(port) => format!("nats://127.0.0.1:{port}"),
+            None => project.nats_url.clone().unwrap_or_default(),
+        };
         set("nats.url", &nats_url);
     }
     let program = std::env::current_exe().ok().filter(|path| path.to_str().is_some());
@@ -85,6 +89,17 @@ pub(super) fn complete(inputs: &Inputs, given: &Effective, project: &Project) ->
         ..Settings::default()
     };
     (settings, port)
+}
+
+/// Returns the port on which `waljet dev` starts its own NATS server, or `None` if it uses the server in `NATS_URL`.
+fn own_server_port(project: &Project) -> Option<u16> {
+    match (project.nats_port, project.nats_url.as_deref()) {
+        (Some(port), _) => Some(port),
+        // If `NATS_URL` names a local port on which nothing listens, start the server there. The variable often stays
+        // set in a terminal after the server of an earlier run is gone.
+        (None, Some(url)) => unused_local_port(url),
+        (None, None) => Some(free_port(NATS_PORT)),
+    }
 }
 
 /// Avoids the admin address and the NATS server of other instances. All instances in a directory read the same
@@ -105,7 +120,10 @@ pub(super) fn avoid_other_instances(settings: &mut Settings, others: &[Settings]
         settings.fixed.push("admin.listen".to_owned());
     }
     let is_shared = settings.nats_url.split(',').any(|url| brokers.contains(&nats_server(url)));
-    let port = is_shared.then(|| first_unused_port(NATS_PORT + 1, &brokers))?;
+    if !is_shared {
+        return None;
+    }
+    let port = first_unused_port(NATS_PORT + 1, &brokers);
     let url = format!("nats://127.0.0.1:{port}");
     settings.set("nats.url", &url);
     settings.fixed.push("nats.url".to_owned());

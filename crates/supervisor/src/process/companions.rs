@@ -51,8 +51,12 @@ impl CompanionHandles {
             let Some(Health { dead, not_ready, code, .. }) = part else { continue };
             relay.dead = relay.dead.or(dead);
             // Only a reason with an error code counts, and the first one wins.
-            if let Some(reason) = not_ready.filter(|_| code.is_some() && relay.not_ready.is_none()) {
-                (relay.not_ready, relay.code) = (Some(hint!("the {name} beside the relay: {}", reason)), code);
+            if let Some(reason) = not_ready
+                && code.is_some()
+                && relay.not_ready.is_none()
+            {
+                relay.not_ready = Some(hint!("the {name} beside the relay: {}", reason));
+                relay.code = code;
             }
         }
         relay

@@ -89,24 +89,25 @@ impl BaseSettings {
         let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
 
         add_variables(&mut settings, &given)?;
-        inputs
-            .flags
-            .iter()
-            .filter(|(key, ..)| key.starts_with("postgres."))
-            .for_each(|(key, _, value)| settings.set(key, value));
-        let named =
+        for (key, _, value) in inputs.flags.iter().filter(|(key, ..)| key.starts_with("postgres.")) {
+            settings.set(key, value);
+        }
+        let external_url =
             if given.is_given("nats.url") { Some(given.urls("nats.url").join(",")) } else { exported(NATS_URL) };
-        let own_nats = named.is_none().then(|| {
+        let own_nats = external_url.is_none().then(|| {
             let offset = u16::from_le_bytes([random[0], random[1]]) % (NATS_PORTS.end - NATS_PORTS.start);
             Login { port: HeldPort::first_from(NATS_PORTS.start + offset), password: hex(&random[2..18]) }
         });
         settings.has_own_nats = own_nats.is_some();
-        settings.nats_url = own_nats.as_ref().map(Login::url).or(named).unwrap_or_default();
+        settings.nats_url = own_nats.as_ref().map(Login::url).or(external_url).unwrap_or_default();
         let (port, admin_port) = if given.is_given("admin.listen") { (0, None) } else { reserve_from(ADMIN_PORT) };
         let (nats_url, listen) = (settings.nats_url.clone(), format!("127.0.0.1:{port}"));
         let mut defaults = vec![("nats.url", &*nats_url), ("admin.listen", &listen), ("postgres.on_gap", "catch-up")];
-        // NATS keeps each id in memory for this window. The relay does not rely on it to avoid duplicates.
-        defaults.extend(own_nats.is_some().then_some(("nats.duplicate_window", "2s")));
+        if own_nats.is_some() {
+            // NATS keeps each message id in memory for this window. It can be short, because the relay does not rely
+            // on it to avoid duplicates.
+            defaults.push(("nats.duplicate_window", "2s"));
+        }
         add_defaults(&mut settings, &given, defaults);
 
         inputs.settings = Some(settings.clone());
@@ -175,7 +176,8 @@ impl BaseSettings {
     /// Returns the final configuration, given the state of the database.
     pub(super) fn complete(&self, installed: Installed) -> Result<CycleConfig, Failure> {
         let mut defaults = vec![("postgres.source", if installed.polls { "poll" } else { "wal" })];
-        let (relay, mut rows_since) = (&self.config.relay, None);
+        let relay = &self.config.relay;
+        let mut rows_since = None;
         // Only an installation that `waljet serve` has created gets a cleanup by default.
         if installed.created_at.is_some() && relay.why_no_refill().is_none() {
             defaults.extend([("retention.stream", "true"), ("retention.keep", "7d")]);
@@ -187,16 +189,18 @@ impl BaseSettings {
         }
         // The next start refills the built-in store from the rows. So if rows are cleaned up, keep those of all events
         // that a reader has not passed yet.
-        defaults.extend(
-            (self.own_nats.is_some() && relay.retention.mode.is_some()).then_some(("retention.stream", "true")),
-        );
+        if self.own_nats.is_some() && relay.retention.mode.is_some() {
+            defaults.push(("retention.stream", "true"));
+        }
         // Limit the store to the available space. The lowered limit also goes into the settings, because a replay that
         // runs alongside this process reads it from there.
         let is_store_in_memory = !self.is_given("serve.max_store") && temporary_directory::is_in_memory();
         let max_store_bytes =
             if is_store_in_memory { space_for_store().min(STORE_BYTES_WITH_TMPFS) } else { space_for_store() };
-        let (is_lowered, lowered) = (relay.max_store > Some(max_store_bytes), format!("{}MiB", max_store_bytes >> 20));
-        defaults.extend((self.own_nats.is_some() && is_lowered).then_some(("serve.max_store", &*lowered)));
+        let lowered_limit = format!("{}MiB", max_store_bytes >> 20);
+        if self.own_nats.is_some() && relay.max_store > Some(max_store_bytes) {
+            defaults.push(("serve.max_store", lowered_limit.as_str()));
+        }
         let (mut config, inputs) = self.load_with(defaults)?;
         config.relay.max_store = config.relay.max_store.map(|bytes| bytes.min(max_store_bytes));
         config.relay.source.longest_sender_timeout = Some(SLOT_LEASE);
