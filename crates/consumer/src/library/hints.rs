@@ -17,8 +17,8 @@ pub(super) fn for_service(_consumer: &str, situation: Situation<'_>) -> Hint {
                 None => "start the consumer again".to_owned(),
             };
             hint!(
-                "publish them again with `waljet replay`, and {then}; an event that a replay or a catch-up publishes \
-                 again has its effect again, after later events"
+                "republish the missing events with `waljet replay`, and {then}; an event that a replay or a catch-up \
+                 republishes is processed again, after later events"
             )
         }
         Situation::StreamIsMissing => {

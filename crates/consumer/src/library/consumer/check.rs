@@ -50,15 +50,17 @@ impl<P> Consumer<P> {
         let names_stream = !self.subjects.is_empty() || self.stream.is_some();
         let reads_stream = !self.subjects.is_empty() || !self.replays.is_empty() || !self.accepted.is_empty();
         let wrong = if !self.team.is_first() && self.has_common_settings() {
-            "a handler from `another_handler` has only its types, `timeout` and limits, expected all other settings \
-             at the first handler"
+            "a handler from `another_handler` may set only its types, `timeout` and limits; move its other settings \
+             to the first handler"
                 .to_owned()
         } else if let Some(wrong) = wrong_name(&self.name).filter(|_| self.team.is_first()) {
             wrong
         } else if let Some(wrong) = self.types.iter().find_map(|pattern| wrong_pattern(pattern)) {
             wrong
         } else if reads_stream && !self.types.is_empty() {
-            "a worker does not read the stream, expected none of `subject`, `replay`, `accept_gap`".to_owned()
+            "a worker does not read the stream itself, so it cannot use `subject`, `replay` or `accept_gap`; remove \
+             them"
+                .to_owned()
         } else if self.types.is_empty() && needs_worker {
             "only a worker has `run_batches`, `inbox`, `max_silence`, `another_handler`, `fair`, `group`, \
              `start_at_first` and limits, expected for example `.worker_for(\"order.*\")`"
@@ -72,7 +74,9 @@ impl<P> Consumer<P> {
         } else if let Some(size) = self.group.filter(|size| !(1..=MAX_COUNT).contains(size)) {
             format!("`group` is {size}, expected 1 to {MAX_COUNT}")
         } else if self.group.is_some() && self.handler_limits.counts_calls() {
-            "a handler with `rate` or `max_running` has `group`, expected one event in each transaction".to_owned()
+            "a handler with `rate` or `max_running` has `group`, but these limits need one transaction for each event; \
+             remove `group`"
+                .to_owned()
         } else if !names_stream && self.types.is_empty() {
             "neither a subject nor a stream is set, expected for example `.subject(\"outbox.order.>\")`".to_owned()
         } else if !(1..=MAX_LANES).contains(&self.limits.lanes) {
