@@ -26,9 +26,11 @@ pub(crate) fn listen(repeated: RepeatedSigterm) -> Result<Shutdown, Fault> {
     let install =
         |kind| signal(kind).map_err(|error| halt(START, "could not install the signal handlers").cause(error));
     let mut terminate = install(SignalKind::terminate())?;
-    let (mut interrupt, mut quit) = (install(SignalKind::interrupt())?, install(SignalKind::quit())?);
+    let mut interrupt = install(SignalKind::interrupt())?;
+    let mut quit = install(SignalKind::quit())?;
     let mut hangup = install(SignalKind::hangup())?;
-    let (mut sigusr1, mut sigusr2) = (install(SignalKind::user_defined1())?, install(SignalKind::user_defined2())?);
+    let mut sigusr1 = install(SignalKind::user_defined1())?;
+    let mut sigusr2 = install(SignalKind::user_defined2())?;
     let had_terminal = has_terminal();
     let (trigger, shutdown) = Trigger::new();
     let shutdown_state = shutdown.clone();

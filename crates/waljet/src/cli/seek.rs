@@ -50,11 +50,20 @@ fn consumer_name(text: &str) -> Result<String, String> {
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Seek) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
-    // clap requires exactly one of `--lsn`, `--time` and `--event`, so `Bound::FIRST` is never really searched for.
-    let commit = args.time.map_or(SeekTarget::Lsn(args.lsn.unwrap_or(Bound::FIRST)), SeekTarget::Time);
-    let target = args.event.clone().map_or(Landmark::Commit(commit), Landmark::Event);
-    let (consumer, subject) = (args.consumer.clone(), args.subject.clone());
-    let request = SeekRequest { target, consumer, subject, effect: effect(args.yes) };
+    let target = if let Some(id) = &args.event {
+        Landmark::Event(id.clone())
+    } else if let Some(time) = args.time {
+        Landmark::Commit(SeekTarget::Time(time))
+    } else {
+        // clap requires one of the three options, so `Bound::FIRST` is never used.
+        Landmark::Commit(SeekTarget::Lsn(args.lsn.unwrap_or(Bound::FIRST)))
+    };
+    let request = SeekRequest {
+        target,
+        consumer: args.consumer.clone(),
+        subject: args.subject.clone(),
+        effect: effect(args.yes),
+    };
     global.print(block_on(seek(&config.relay, request))?, args.json, text)
 }
 

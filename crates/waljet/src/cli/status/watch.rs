@@ -31,6 +31,13 @@ enum Screen {
     Lines,
 }
 
+/// What the last refresh that queried the servers has found, and when.
+struct FullRefresh {
+    at: Instant,
+    problems: Vec<Problem>,
+    given_up: Vec<GivenUp>,
+}
+
 impl Screen {
     fn new(json: bool) -> Self {
         if json {
@@ -52,25 +59,30 @@ pub(super) async fn watch(config: &Config, args: &super::StatusArgs, mut shutdow
     let (screen, interval) = (Screen::new(args.json), args.interval);
     // The relay's count of settled events at the previous refresh, and the time of that refresh, for the rate.
     let mut before = None;
-    // The time of the last full refresh, with what it found.
-    let mut last_full_refresh: Option<(Instant, Vec<Problem>, Vec<GivenUp>)> = None;
+    let mut last_full_refresh: Option<FullRefresh> = None;
     loop {
         let refresh = async {
             // The state of consumers and webhooks needs new server connections, so it is refreshed less often.
             let is_full_refresh =
-                last_full_refresh.as_ref().is_none_or(|(at, ..)| at.elapsed() >= SERVER_POLL_INTERVAL);
+                last_full_refresh.as_ref().is_none_or(|last| last.at.elapsed() >= SERVER_POLL_INTERVAL);
             let read = if is_full_refresh { status(config) } else { relay_status(config) };
             let OperationOutcome { report: mut status, faults, .. } = read.await?;
             match &last_full_refresh {
                 // A quick refresh asks only the relay, so keep the other components' problems from the last full one.
-                Some((_, problems, given_up)) if !is_full_refresh => {
+                Some(FullRefresh { problems, given_up, .. }) if !is_full_refresh => {
                     status.problems.retain(|problem| problem.part == SystemPart::Relay);
                     status
                         .problems
                         .extend(problems.iter().filter(|problem| problem.part != SystemPart::Relay).cloned());
                     status.given_up.clone_from(given_up);
                 }
-                _ => last_full_refresh = Some((Instant::now(), status.problems.clone(), status.given_up.clone())),
+                _ => {
+                    last_full_refresh = Some(FullRefresh {
+                        at: Instant::now(),
+                        problems: status.problems.clone(),
+                        given_up: status.given_up.clone(),
+                    });
+                }
             }
             let settled = settled(&status).map(|settled| (settled, Instant::now()));
             let rate = rate(before, settled);
@@ -133,10 +145,8 @@ fn line(status: &StatusReport, rate: Option<f64>) -> String {
     };
     let RunningRelay { ready, details, .. } = &**relay;
     let ready = if *ready { "ready" } else { "not ready" };
-    let (lag, behind) = (
-        value_text(&details.lag_bytes.map(human_bytes)),
-        value_text(&details.lag_seconds.map(|lag| format!("{lag:.1} s"))),
-    );
+    let lag = value_text(&details.lag_bytes.map(human_bytes));
+    let behind = value_text(&details.lag_seconds.map(|lag| format!("{lag:.1} s")));
     let rate = rate.map(|rate| format!(", {rate:.0} a second")).unwrap_or_default();
     let problems: String = status.problems.iter().map(|problem| format!("; {}", problem.line().printed())).collect();
     let why = details.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
