@@ -67,6 +67,12 @@ impl Part {
     }
 
     /// Returns the query for one text of words: the version, the oldest program, and what is known about the owner.
+    ///
+    /// `mark` has the owner of one of the objects that show that the part is installed. `stated` extracts the version
+    /// and the oldest program from the source of the function `waljet.PART_version`, without calling that function.
+    /// A part without the function has version 1. If the schema exists, four words about the owner follow: whether the
+    /// connected role can act as the owner, whether the owner is a superuser, whether it is the connected role, and
+    /// its name.
     #[must_use]
     pub fn version_query(&self) -> String {
         let Self { name, marks, .. } = self;
@@ -205,8 +211,8 @@ impl State {
 
     /// Like `script`, but only a role that can act as the owner may change an installed part.
     fn migration_script(&self, sql: &str) -> Option<String> {
-        let may = self.version == 0 || self.owner.as_ref().is_some_and(|owner| owner.is_available);
-        self.script(sql).filter(|_| may)
+        let may_change = self.version == 0 || self.owner.as_ref().is_some_and(|owner| owner.is_available);
+        self.script(sql).filter(|_| may_change)
     }
 }
 
