@@ -45,8 +45,10 @@ impl Verifier {
                 let (mut roots, given) = (RootCertStore::empty(), session.certificates(path)?);
                 for certificate in &given {
                     roots.add(certificate.clone()).map_err(|error| {
-                        let what =
-                            format!("{} contains a certificate that cannot belong to an authority", path.display());
+                        let what = format!(
+                            "{} contains a certificate that cannot be used as a CA certificate",
+                            path.display()
+                        );
                         session.fault(what).cause(error)
                     })?;
                 }
