@@ -27,8 +27,7 @@ use waljet_postgres::slot::{self, LONG_CREATE_TIMEOUT};
 use waljet_postgres::sql::quote_ident;
 use waljet_postgres::timers::TimerOptions;
 use waljet_postgres::{
-    AgeColumns, Failover, ReplaySource, SlotLifetime, SlotState, TableName, TableOptions, TableRows, TableSource,
-    are_same_tables,
+    AgeColumns, Failover, ReplaySource, SlotLifetime, SlotState, TableOptions, TableRows, TableSource, are_same_tables,
 };
 
 use super::owner::RecoveryLock;
