@@ -25,7 +25,7 @@ from rig.service import Service
 import waljet
 
 PATTERNS = (CLIENTS.parent / "docs/advanced/patterns.md").read_text()
-PERSONAL_DATA = (CLIENTS.parent / "docs/advanced/personal-data.md").read_text()
+PERSONAL_DATA = (CLIENTS.parent / "docs/reference/personal-data.md").read_text()
 SERVERLESS = (CLIENTS.parent / "docs/build/serverless.md").read_text()
 
 # What a framework and the service add to the page's function. Other tests verify signatures.

@@ -187,7 +187,7 @@ def test_a_paused_target_keeps_only_its_own_events_and_an_erasure_reaches_them(s
         blocker.execute("LOCK waljet.target_event")
         assert "for targets could not be searched in time" in shop.waljet("trace", copied, beside=serve, code=3)
 
-    page = (CLIENTS.parent / "docs/advanced/personal-data.md").read_text()
+    page = (CLIENTS.parent / "docs/reference/personal-data.md").read_text()
     discard = shlex.split(re.findall(r"`waljet (dead-letters discard .*?)`", page)[0])
     shop.waljet("dead-letters", "discard", "--all", "--target", "acme", "--reason", "test", "--yes", beside=serve)
     shop.waljet(*discard, "--target", "acme", beside=serve)

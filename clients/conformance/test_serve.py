@@ -153,7 +153,7 @@ def test_a_clean_up_takes_two_more_connections_and_gives_them_back(either: Insta
 
 @pytest.mark.long
 def test_the_steps_of_the_manual_erase_a_person(either: Installation) -> None:
-    page = (CLIENTS.parent / "docs/advanced/personal-data.md").read_text()
+    page = (CLIENTS.parent / "docs/reference/personal-data.md").read_text()
     [overwrite] = re.findall(r"^UPDATE outbox .*;$", page, re.MULTILINE)
     old = either.lead()
     either.add_target()

@@ -252,7 +252,7 @@ def test_attempts_survive_a_deployment_until_they_are_erased_or_expire(shop: Ins
     successes = [attempt["sequence"] for attempt in attempts if attempt["status"] == 204]
     assert (attempts[0]["status"], len(successes), sorted(successes[-10:])) == (503, 100, list(range(151, 161)))
 
-    page = (CLIENTS.parent / "docs/advanced/personal-data.md").read_text()
+    page = (CLIENTS.parent / "docs/reference/personal-data.md").read_text()
     [erasure] = re.findall(r"`(DELETE FROM waljet.target_attempt .*?)`", page)
     shop.sql(erasure.replace("user/7", "order/0"))
     assert {sequence for (sequence,) in shop.sql("SELECT sequence % 10 FROM waljet.target_attempt")} == {

@@ -185,7 +185,7 @@ fn a_visitor_without_the_token_sees_what_the_manual_says(shop: &Shop) -> Result<
         ("settings", settings),
         ("the last failure", "last_failure_at last_reason last_status"),
     ];
-    let manual = section("docs/advanced/security.md", "The admin endpoint")?;
+    let manual = section("docs/reference/security.md", "The admin endpoint")?;
     let row = manual.lines().find(|line| line.starts_with("| webhook targets")).context("no row about targets")?;
     let overview: Value = serde_json::from_str(&http_get(shop.rig.admin_port(), "/overview")?.body)?;
     for member in overview["webhooks"]["targets"][0].as_object().context("no target")?.keys() {

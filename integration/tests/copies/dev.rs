@@ -36,7 +36,7 @@ async fn dev_refuses_a_server_and_takes_a_dump_only_after_the_command_for_copies
     ensure!(holds(&server, "to_regclass('waljet.round') IS NULL AND to_regproc('waljet.copied_at') IS NULL").await?);
 
     production.dump_into(&laptop).await?;
-    let steps = commands(&example("On a laptop", "sh", &laptop)?);
+    let steps = commands(&example("Local development", "sh", &laptop)?);
     let [declare, start] = steps.as_slice() else { anyhow::bail!("expected two commands, found {steps:?}") };
     refusal(&terminal, "", "other-installation")?.hints(&[declare]);
     terminal.run(declare)?;

@@ -89,7 +89,7 @@ async fn older_tables_are_upgraded_and_a_consumer_of_the_crate_does_not_start() 
     let of_owner = format!("{}/billing", url(&rig, "billing").strip_suffix("/postgres").unwrap());
     let mut terminal = Terminal::open(&rig)?;
     terminal.run(&format!("waljet init --consumer --database {of_owner}"))?;
-    let of_page = commands(&example("A database that has only consumers", "sh", &rig)?).concat();
+    let of_page = commands(&example("Databases without an outbox", "sh", &rig)?).concat();
     for (name, command) in [("mail", of_page.clone()), ("tax", of_page.replace("postgres@", "billing@"))] {
         connect(&of_owner).await?.execute("SELECT waljet.add_consumer($1, '{order.*}')", &[&name]).await?;
         terminal.run(&command)?;

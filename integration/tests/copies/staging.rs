@@ -1,4 +1,4 @@
-//! Follows `docs/advanced/staging.md` with each kind of copy, on the NATS server of production.
+//! Follows `docs/reference/staging.md` with each kind of copy, on the NATS server of production.
 
 use std::sync::Mutex;
 
@@ -11,15 +11,19 @@ use super::production::{Production, with_worker};
 use super::{base_backup, holds, ids_up_to, publish, until};
 use crate::pages::{Terminal, blocks, commands, prints, run_sql, section};
 
+/// The headings of the sections that these tests follow.
+const SETTING_UP: &str = "Staging with `waljet run`";
+const RESUMING: &str = "Resuming consumers, targets and timers";
+
 /// Returns a block of code of a section, with the servers of a test.
 pub(super) fn example(heading: &str, language: &str, staging: &Rig) -> Result<String> {
-    let text = section("docs/advanced/staging.md", heading)?;
+    let text = section("docs/reference/staging.md", heading)?;
     let (_, code) = blocks(&text).into_iter().find(|(found, _)| *found == language).context(heading.to_owned())?;
     let server = format!("127.0.0.1:{}", staging.postgres.port());
     Ok(code.replace("staging-db.example:5432", &server).replace(":PASSWORD", "").replace("/shop", "/postgres"))
 }
 
-/// A copy after the steps of "Set up a copy".
+/// A copy after the steps of "Staging with `waljet run`".
 struct Staging {
     process: Program,
     terminal: Terminal,
@@ -30,8 +34,7 @@ struct Staging {
 
 impl Staging {
     async fn set_up(mut rig: Rig, production: &Production, settings: &[(&str, &str)]) -> Result<Self> {
-        let file =
-            example("Set up a copy", "toml", &rig)?.replace("nats://nats.example:4222", &production.rig.nats.url());
+        let file = example(SETTING_UP, "toml", &rig)?.replace("nats://nats.example:4222", &production.rig.nats.url());
         let mut table = "";
         for line in file.lines().map(str::trim).filter(|line| !line.is_empty()) {
             match line.split_once(" = ") {
@@ -44,7 +47,7 @@ impl Staging {
         // The copy is a day old.
         sql_on(&rig, "UPDATE waljet.timer SET due_at = now()").await?;
 
-        let (mut terminal, steps) = (Terminal::open(&rig)?, commands(&example("Set up a copy", "sh", &rig)?));
+        let (mut terminal, steps) = (Terminal::open(&rig)?, commands(&example(SETTING_UP, "sh", &rig)?));
         let [declare, run] = steps.as_slice() else { anyhow::bail!("expected two commands, found {steps:?}") };
         let (code, preview) = terminal.try_run(&declare.replace(" --yes", ""))?;
         ensure!(code == Some(2) && preview.contains("would be paused"), "{preview}");
@@ -79,13 +82,13 @@ impl Staging {
             );
             ensure!(*calls.lock().unwrap() == [""; 0], "a handler has run during the pause");
 
-            let (own, sql) = ("https://hooks.staging.example/acme", example("Resume", "sql", rig)?);
+            let (own, sql) = ("https://hooks.staging.example/acme", example(RESUMING, "sql", rig)?);
             ensure!(sql.contains(own));
             run_sql(&rig.postgres.url(), &sql.replace(own, &production.endpoint.url("own"))).await?;
             let client = connect(&rig.postgres.url()).await?;
             let report = "SELECT id::text FROM waljet.timer WHERE event_type = 'due'";
             let report: String = client.query_one(report, &[]).await?.try_get(0)?;
-            commands(&example("Resume", "sh", rig)?).iter().try_for_each(|command| terminal.run(command).map(drop))?;
+            commands(&example(RESUMING, "sh", rig)?).iter().try_for_each(|command| terminal.run(command).map(drop))?;
             ids_up_to(&production.rig, "STAGING", &report).await?;
             let set = "SELECT waljet.schedule('order.shipped', '1', now())::text";
             let last: String = client.query_one(set, &[]).await?.try_get(0)?;

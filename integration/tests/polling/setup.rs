@@ -115,7 +115,7 @@ async fn the_commands_of_the_page_need_no_superuser() -> Result<()> {
     let mut rig = polled().await?;
     let roles = "CREATE ROLE admin LOGIN; CREATE ROLE relay LOGIN; CREATE ROLE shop LOGIN; ALTER DATABASE postgres OWNER TO admin";
     sql_on(&rig, roles).await?;
-    let page = include_str!("../../../docs/advanced/polling.md");
+    let page = include_str!("../../../docs/reference/polling.md");
     let commands: Vec<_> = page.lines().filter_map(|line| line.strip_prefix("waljet ")?.split('#').next()).collect();
     assert_eq!(commands.len(), 3);
     for (command, role) in commands.into_iter().zip(["admin", "relay", "relay"]) {

@@ -85,7 +85,7 @@ mod long {
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs pg_upgrade"]
     async fn no_timer_effect_or_webhook_is_lost_in_pg_upgrade_with_polling() -> Result<()> {
-        let steps = section("docs/advanced/polling.md", "After a failover or a restore")?;
+        let steps = section("docs/reference/polling.md", "After a failover or a restore")?;
         around(true, async |rig, new| {
             rig.relay()?.terminate(LIMIT)?;
             ensure!(steps.contains("`outbox.timers = false`"));

@@ -137,7 +137,7 @@ async fn the_steps_of_an_erasure_reach_the_rows_of_a_withdrawn_backfill() -> Res
     old.asking(run(&shop, "dead-letters discard --aggregate order/1 --reason erasure --yes --consumer billing"))
         .await?;
     let (client, page) =
-        (connect(&shop.rig.postgres.url()).await?, include_str!("../../../docs/advanced/personal-data.md"));
+        (connect(&shop.rig.postgres.url()).await?, include_str!("../../../docs/reference/personal-data.md"));
     let mut deleted = Vec::new();
     for statement in page.split('`').filter(|code| code.starts_with("DELETE FROM waljet.consumer_")) {
         deleted.push(client.execute(&statement.replace("user/7", "order/1"), &[]).await?);

@@ -21,7 +21,7 @@ from ..year.shop import HERE as YEAR
 from ..year.writers import ORDERS, PAUSE, Writers
 from . import stream
 
-FAILOVER_PAGE = "../docs/advanced/failover.md"
+FAILOVER_PAGE = "../docs/reference/failover.md"
 CREATE_DATABASE = ("CREATE ROLE shop LOGIN REPLICATION", "CREATE DATABASE shop OWNER shop")
 PARTS = ("--with", "dispatch,deliver")
 SEED = int(os.environ.get("WALJET_SEED", 1))
