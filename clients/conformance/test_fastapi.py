@@ -1,4 +1,4 @@
-"""The project of docs/build/fastapi.md as it is printed there, beside `waljet dev`."""
+"""The project of docs/workers/frameworks/fastapi.md as it is printed there, beside `waljet dev`."""
 
 import contextlib
 import json
@@ -20,7 +20,7 @@ from rig.service import Service
 
 import waljet
 
-PAGE = (CLIENTS.parent / "docs/build/fastapi.md").read_text()
+PAGE = (CLIENTS.parent / "docs/workers/frameworks/fastapi.md").read_text()
 
 
 def commands(name: str) -> list[str]:

@@ -1,4 +1,4 @@
-"""The library for Go: its own tests, which need these servers, and the programs and commands of docs/build/go.md."""
+"""The library for Go: its own tests, which need these servers, and the examples in docs/workers/frameworks/go.md."""
 
 import re
 import shutil
@@ -15,7 +15,7 @@ from rig.service import Service
 
 import waljet
 
-PAGE = (CLIENTS.parent / "docs/build/go.md").read_text()
+PAGE = (CLIENTS.parent / "docs/workers/frameworks/go.md").read_text()
 ORMS = CLIENTS / "go/conformance/orms"
 ROLE = "go_shop"
 TABLES = "CREATE TABLE invoice (order_id text, total integer); CREATE TABLE payment (id text, order_id text);"
@@ -115,7 +115,8 @@ def test_the_module_has_the_programs_schema(service: Service) -> None:
 
 
 def test_the_page_on_orms_shows_the_files_that_are_tested() -> None:
-    shown = re.findall(r"```go\n// (\S+)\n(.*?)```", (CLIENTS.parent / "docs/build/go-orms.md").read_text(), re.DOTALL)
+    page = (CLIENTS.parent / "docs/workers/frameworks/go-orms.md").read_text()
+    shown = re.findall(r"```go\n// (\S+)\n(.*?)```", page, re.DOTALL)
     files = [*ORMS.glob("with*/*.go"), ORMS / "ent/waljet.go"]
     assert dict(shown) == {str(file.relative_to(ORMS)): file.read_text() for file in files}
 

@@ -95,7 +95,7 @@ def test_the_example_for_go_passes_in_a_folder_below_that_of_dev(service: Servic
         pytest.skip(f"go: {obstacle}")
     subprocess.run([CLIENTS.parent / "deploy/libraries", tmp_path, "go"], check=True)
     shop = Module(tmp_path / "shop", variables_for(service, "with_go") | {"LIBRARIES": str(tmp_path)}, programs())
-    of_go = (CLIENTS.parent / "docs/build/go.md").read_text()
+    of_go = (CLIENTS.parent / "docs/workers/frameworks/go.md").read_text()
     for name, code in re.findall(r"```go\n// (\S+)\n(.*?)```", of_go + PAGE, re.DOTALL):
         if name in ("main.go", "orders.go", "billing_test.go"):
             shop.write(f"billing/{name}", code)

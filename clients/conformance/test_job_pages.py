@@ -137,7 +137,8 @@ def test_code_that_commits_takes_effect_once(service: Service) -> None:
         session.commit()
 
     worker = waljet.Worker("importer", Database(service.postgres.url()), start="first")
-    exec(block_of("../docs/build/sqlalchemy.md", "create_savepoint"), {"worker": worker, "import_order": import_order})
+    example = block_of("../docs/workers/frameworks/sqlalchemy.md", "create_savepoint")
+    exec(example, {"worker": worker, "import_order": import_order})
     waljet.publish(service.connection, "order.imported", 1, alone=True)
 
     work_until(service, worker, "bool_or(state = 'finished') FROM export")
@@ -154,7 +155,7 @@ def note(event, tx):
 """
     (tmp_path / "shop.py").write_text(source)
     command = block_of("../docs/build/workers.md", "declare", "sh")
-    assert block_of("../docs/build/sqlalchemy.md", "declare", "sh").endswith(command)
+    assert block_of("../docs/workers/frameworks/sqlalchemy.md", "declare", "sh").endswith(command)
     variables = os.environ | {"PATH": str(Path(sys.executable).parent), "PYTHONPATH": str(CLIENTS / "python/src")}
 
     waljet.publish(service.connection, "user.released", "anna", 1, alone=True)

@@ -93,7 +93,7 @@ def test_a_program_with_glibc_is_not_released(option: str, reason: str, tmp_path
 
 @pytest.mark.usefixtures("node")
 def test_a_lock_file_from_a_mac_works_on_linux(tmp_path: Path) -> None:
-    pages = [ROOT / "README.md", *ROOT.glob("docs/*/*.md")]
+    pages = [ROOT / "README.md", *ROOT.glob("docs/**/*.md")]
     commands = {
         line for page in pages for line in re.findall(r"npm install [^`\n]*waljet-bin[^`\n]*", page.read_text())
     }

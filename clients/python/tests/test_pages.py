@@ -70,7 +70,7 @@ class Project:
         self.variables = os.environ | {"DATABASE_URL": url, "PYTHONPATH": str(CLIENTS / "python/src")}
 
     def write(self, page: str, more: dict[str, str]) -> None:
-        source = (CLIENTS.parent / "docs/build" / page).read_text()
+        source = (CLIENTS.parent / "docs/workers/frameworks" / page).read_text()
         files = re.findall(r"```python\n# (\S+)\n(.*?)```", source, re.DOTALL)
         for name, text in [*files, *more.items()]:
             (self.folder / name).parent.mkdir(parents=True, exist_ok=True)

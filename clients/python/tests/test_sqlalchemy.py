@@ -294,7 +294,7 @@ def test_the_session_of_flask_works_with_the_wrapper_of_the_page(url: str, has_w
     app.config["SQLALCHEMY_DATABASE_URI"] = url.replace("://", "+psycopg://")
     db = SQLAlchemy(app, engine_options={"poolclass": sa.NullPool})
     names = {"app": app, "db": db, "waljet": waljet, "Database": Database}
-    exec(block_of("../docs/build/sqlalchemy.md", "app_context"), names)
+    exec(block_of("../docs/workers/frameworks/sqlalchemy.md", "app_context"), names)
     with app.app_context():
         engine = db.engine
     worker = names["worker"] if has_wrapper else waljet.Worker("billing", Database(engine))

@@ -21,6 +21,6 @@ export function filesOf(page: string): Record<string, string> {
 /** The table in which the shops of the pages keep their orders. */
 export const ORDERS = "CREATE TABLE orders (id serial PRIMARY KEY, total integer NOT NULL)";
 
-export const NEST_PAGE = "../../docs/build/nestjs.md";
-export const NEXT_PAGE = "../../docs/build/nextjs.md";
-export const NODE_PAGE = "../../docs/build/node.md";
+export const NEST_PAGE = "../../docs/workers/frameworks/nestjs.md";
+export const NEXT_PAGE = "../../docs/workers/frameworks/nextjs.md";
+export const NODE_PAGE = "../../docs/workers/frameworks/node.md";

@@ -214,7 +214,7 @@ test("Postgres.js", async (t) => {
   });
 });
 
-test("the programs of docs/build/node.md for these libraries each write an invoice", async () => {
+test("the programs of docs/workers/frameworks/node.md for these libraries each write an invoice", async () => {
   const [folder, url] = [join(PACKAGE, "build/node"), await newDatabase(OUTBOX, INVOICE)];
   const ends = { kysely: "db.destroy()", knex: "db.destroy()", postgres: "sql.end()" };
   mkdirSync(folder, { recursive: true });

@@ -42,9 +42,9 @@ async function compile(folder: string, code: string, options = { skipLibCheck: t
 
 const node = (program: string, url: string) => run(process.execPath, [program], { env: { DATABASE_URL: url } });
 
-test("docs/build/drizzle.md leads from an empty database to an invoice", async () => {
+test("docs/workers/frameworks/drizzle.md leads from an empty database to an invoice", async () => {
   const [folder, url] = [join(PACKAGE, "build/drizzle"), await newDatabase()];
-  const page = blocks("../../docs/build/drizzle.md");
+  const page = blocks("../../docs/workers/frameworks/drizzle.md");
   const program = await compile(folder, page.join(""));
   writeFileSync(join(folder, "schema.ts"), page[0] ?? "");
   await tool("drizzle-kit", ["push", "--dialect=postgresql", `--schema=${folder}/schema.ts`, `--url=${url}`]);
@@ -52,15 +52,15 @@ test("docs/build/drizzle.md leads from an empty database to an invoice", async (
   assert.match(await node(program, url), /pass 1\n/);
 });
 
-test("docs/build/node.md leads to an invoice and a timer with pg", async () => {
+test("docs/workers/frameworks/node.md leads to an invoice and a timer with pg", async () => {
   const withPg = blocks(NODE_PAGE).filter((code) => !/"waljet\/(kysely|knex|postgres)"/.test(code));
   const program = await compile(join(PACKAGE, "build/pg"), withPg.join(""));
   assert.match(await node(program, await newDatabase(OUTBOX, TIMERS, INVOICE, ORDERS)), /pass 2\n/);
 });
 
-const [WITH_PRISMA_8, ...WITH_PRISMA_7] = blocks("../../docs/build/prisma.md");
+const [WITH_PRISMA_8, ...WITH_PRISMA_7] = blocks("../../docs/workers/frameworks/prisma.md");
 
-test("docs/build/prisma.md leads to an invoice with Prisma 8", async () => {
+test("docs/workers/frameworks/prisma.md leads to an invoice with Prisma 8", async () => {
   const code = `
     import postgres from "@prisma/orm-postgres/runtime";
     import { handle, published } from "waljet/testing";
@@ -76,7 +76,7 @@ test("docs/build/prisma.md leads to an invoice with Prisma 8", async () => {
   assert.deepEqual(await sql(url, "SELECT order_id FROM invoice"), [{ order_id: "42" }]);
 });
 
-test("with the external model of docs/build/prisma.md, an update by Prisma 8 leaves the outbox alone", async (t) => {
+test("with the external model of docs/workers/frameworks/prisma.md, Prisma 8 leaves the outbox alone", async (t) => {
   const { createPostgresControlClient } = await import("@prisma/orm-postgres/control");
   const { defineContract, postgres18, postgresDriver } = await import("@prisma/orm-postgres/contract-builder");
   const contract = defineContract(
@@ -99,7 +99,7 @@ test("with the external model of docs/build/prisma.md, an update by Prisma 8 lea
   );
 });
 
-/** Runs blocks of docs/build/prisma.md with the client that the page takes for granted. */
+/** Runs blocks of docs/workers/frameworks/prisma.md with the client that the page takes for granted. */
 async function runWithPrisma(code: string[], url: string): Promise<string> {
   const client = `
     import { PrismaPg } from "@prisma/adapter-pg";
@@ -111,7 +111,7 @@ async function runWithPrisma(code: string[], url: string): Promise<string> {
   return node(join(PACKAGE, "build/prisma/out/build/prisma/program.js"), url);
 }
 
-test("docs/build/prisma.md leads to an invoice", async () => {
+test("docs/workers/frameworks/prisma.md leads to an invoice", async () => {
   const page = WITH_PRISMA_7.filter((code) => !code.includes("worker.around"));
   assert.match(await runWithPrisma(page, await newDatabase(OUTBOX, TIMERS, INVOICE, ORDERS)), /pass 1\n/);
 });
@@ -121,7 +121,7 @@ const ROW_SECURITY = `
   CREATE POLICY own ON invoice USING (tenant = current_setting('app.tenant'));
   CREATE ROLE shop LOGIN IN ROLE pg_read_all_data, pg_write_all_data`;
 
-test("the wrapper of docs/build/prisma.md lets a handler write to a table with row security", async () => {
+test("the wrapper of docs/workers/frameworks/prisma.md lets a handler write to a table with row security", async () => {
   const url = await newDatabase(OUTBOX, INVOICE, ROW_SECURITY);
   const page = WITH_PRISMA_7.filter((code) => !code.includes("node:test"));
   const end = `

@@ -191,7 +191,7 @@ test("esbuild and webpack bundle a worker in a project that has no optional pack
   });
 });
 
-/** Builds the application of docs/build/nestjs.md, and returns the shell of its project. */
+/** Builds the application of docs/workers/frameworks/nestjs.md, and returns the shell of its project. */
 async function buildNest(folder: string, flags = "") {
   const compilerOptions = {
     ...{ module: "commonjs", moduleResolution: "node", target: "es2022", outDir: "dist", types: ["node"] },
@@ -203,7 +203,7 @@ async function buildNest(folder: string, flags = "") {
   return shell;
 }
 
-test("the unit tests of docs/build/nestjs.md pass under Jest", async () => {
+test("the unit tests of docs/workers/frameworks/nestjs.md pass under Jest", async () => {
   const shell = await buildNest(besideTools("nest"));
   const url = await newDatabase(OUTBOX, TIMERS, INVOICE, ORDERS);
   const NODE_OPTIONS = isModule("@nestjs/core") ? "--experimental-vm-modules" : "";
@@ -233,7 +233,7 @@ for (const flags of ["", "--webpack"]) {
   });
 }
 
-test("the tests of docs/build/nextjs.md pass, and its worker bills an order", async () => {
+test("the tests of docs/workers/frameworks/nextjs.md pass, and its worker bills an order", async () => {
   const folder = besideTools("next-page");
   const shell = project(folder, filesOf(NEXT_PAGE));
   await shell("esbuild *.test.ts worker.ts app/orders/route.ts --bundle --platform=node --outdir=out");
