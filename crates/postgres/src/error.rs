@@ -143,9 +143,9 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         POOLER,
-        "The server did not accept a replication connection. The configured address leads to a connection pooler, \
-         such as PgBouncer, and poolers do not support replication. Configure the address of PostgreSQL itself, or \
-         [poll the table](../advanced/polling.md).",
+        "The server did not accept a replication connection. The configured address leads to a connection pooler \
+         that does not pass replication connections through, such as an older PgBouncer. Configure the address of \
+         PostgreSQL itself, or [poll the table](../advanced/polling.md).",
     ),
     (
         TLS,
