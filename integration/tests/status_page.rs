@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use async_nats::jetstream::consumer::pull;
 use base64::prelude::{BASE64_STANDARD, Engine};
+use futures_util::StreamExt;
 use serde_json::{Value, json};
-use waljet_integration::{Browser, LIMIT, commit_singly, newest, not_ready, run_cli, sql_on, status};
-use waljet_testbed::{HttpResponse, Rig, Workload, WorkloadOptions, connect, http_send, wait_for};
+use waljet_integration::{Browser, LIMIT, broker, commit_singly, newest, not_ready, run_cli, sql_on, status};
+use waljet_testbed::{HttpResponse, Rig, STREAM, Workload, WorkloadOptions, connect, http_send, wait_for};
 
 pub(crate) const TOKEN: &str = "a-token-for-tests";
 
@@ -210,6 +212,41 @@ pub(crate) async fn press(browser: &mut Browser, token: Option<&str>) -> Result<
         }})()"
     );
     browser.run(&script).await.map(drop)
+}
+
+/// `.ci/picture` takes the README's screenshot from this test.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a browser"]
+async fn the_page_of_a_healthy_relay_shows_its_subscriber() -> Result<()> {
+    let rig = rig().await?;
+    let billing = pull::Config { durable_name: Some("billing".to_owned()), ..pull::Config::default() };
+    let consumer = broker(&rig).await?.get_stream(STREAM).await?.create_consumer(billing).await?;
+    let subscribe = async {
+        let mut messages = consumer.messages().await?;
+        while let Some(message) = messages.next().await {
+            message?.ack().await.map_err(|error| anyhow::anyhow!(error))?;
+        }
+        anyhow::bail!("the subscription has ended")
+    };
+    let service =
+        Workload::start(WorkloadOptions { rate: Some(50.0), ..WorkloadOptions::new(rig.postgres.url()) }).await?;
+    let read_page = async {
+        let browser = &mut page(&rig).await?;
+        resize(browser, 1100, 800).await?;
+        shows(browser, "durable-table", "billing").await?;
+        shows(browser, "reason-text", "Events flow, and none is stuck.").await?;
+        if std::env::var_os("WALJET_PICTURES").is_some() {
+            // The charts need some samples.
+            tokio::time::sleep(Duration::from_secs(30)).await;
+        }
+        keep_picture(browser, "status-page", "rate").await
+    };
+    tokio::select! {
+        read = Box::pin(read_page) => read?,
+        ended = Box::pin(subscribe) => return ended,
+    }
+    service.stop().await;
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -154,7 +154,6 @@ const HAS_STEADY_RATE: &str = "import('./way.js').then(({ way }) => {
     return document.getElementById('way-ends').textContent.endsWith('steady10/s');
 })";
 
-/// `.ci/picture` takes the picture of the manual from this test.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a browser"]
 async fn the_page_of_a_healthy_shop_is_green() -> Result<()> {
@@ -190,10 +189,7 @@ async fn the_page_of_a_healthy_shop_is_green() -> Result<()> {
         // Only the dispatcher knows what the handlers have done.
         browser.open(&format!("http://127.0.0.1:{}/", shop.port.port())).await?;
         shows(browser, "way-ends", "/s").await?;
-        if std::env::var_os("WALJET_PICTURES").is_some() {
-            tokio::time::sleep(Duration::from_secs(8)).await;
-        }
-        keep_picture(browser, "status-page", "consumers").await
+        keep_picture(browser, "dispatcher", "consumers").await
     };
     tokio::select! {
         looked = Box::pin(look) => looked,
