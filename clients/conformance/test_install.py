@@ -18,7 +18,7 @@ from rig.servers import Postgres, program, temporary_folder
 from rig.terminal import Terminal
 
 ROOT = CLIENTS.parent
-PAGE = (ROOT / "docs/start/install.md").read_text()
+PAGE = (ROOT / "docs/reference/install.md").read_text()
 SOURCES = {"CLONE": str(ROOT), "REPO": f"file://localhost{ROOT}"}
 
 each_source = pytest.mark.parametrize("source", SOURCES)

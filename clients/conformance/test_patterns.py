@@ -24,7 +24,7 @@ from rig.service import Service
 
 import waljet
 
-PATTERNS = (CLIENTS.parent / "docs/advanced/patterns.md").read_text()
+PATTERNS = (CLIENTS.parent / "docs/reference/recipes.md").read_text()
 PERSONAL_DATA = (CLIENTS.parent / "docs/reference/personal-data.md").read_text()
 SERVERLESS = (CLIENTS.parent / "docs/build/serverless.md").read_text()
 

@@ -39,7 +39,7 @@ async fn a_producer_may_use_the_sequences_of_column_defaults() -> Result<()> {
     sql_on(&rig, r#"CREATE ROLE app; CREATE ROLE "it's $$ %s"; CREATE SEQUENCE unrelated"#).await?;
     terminal.run("waljet init --partitioned --producer app")?;
     as_role(&rig, "app", INSERT).await?;
-    for (_, sql) in blocks(&section("docs/reference/privileges.md", "PostgreSQL: a service")?) {
+    for (_, sql) in blocks(&section("docs/reference/privileges.md", "PostgreSQL: your service")?) {
         ensure!(as_role(&rig, "shop_service", INSERT).await.is_err(), "this is not needed: {sql}");
         sql_on(&rig, &sql.replace("DATABASE shop", "DATABASE postgres")).await?;
     }

@@ -93,8 +93,8 @@ async fn smallest_privileges(pair: &Pair, store: &str, place: Place, modes: &[&s
         "authorization {{ users: [ {{ user: admin, password: admin }}\n{}{}{}{} ] }}\nno_auth_user: admin",
         user("init", &["NATS: init"], place.inbox),
         user("relay", relay, place.inbox),
-        user("status", &["NATS: status"], place.inbox),
-        user("seeker", &[relay, &["NATS: a consumer of seek"]].concat(), place.inbox),
+        user("status", &["NATS: status and tail"], place.inbox),
+        user("seeker", &[relay, &["NATS: seek"]].concat(), place.inbox),
     );
     if let Some(domain) = place.domain {
         options.nats.jetstream = Some(JetStream { extra: format!("domain: {domain}"), ..JetStream::default() });
@@ -123,7 +123,7 @@ async fn smallest_privileges(pair: &Pair, store: &str, place: Place, modes: &[&s
     succeeds(&rig, &["slot", "show", "--sample", "0s"]).await?;
     rig.start_relay()?;
     rig.ready().await?;
-    admin.batch_execute(&sql("PostgreSQL: a service", |block| block == 0)).await?;
+    admin.batch_execute(&sql("PostgreSQL: your service", |block| block == 0)).await?;
     let service = connect(&rig.postgres.url().replace("postgres@", "shop_service@")).await?;
     service.query_one(&format!("{INSERT_ONE} RETURNING id"), &[]).await?;
     admin.batch_execute(INSERT).await?;
@@ -150,7 +150,7 @@ async fn smallest_privileges(pair: &Pair, store: &str, place: Place, modes: &[&s
     rig.compare().await?.check()?;
     dead_letter(&rig, &admin).await?;
 
-    admin.batch_execute(&sql("PostgreSQL: the table", |block| block == 0)).await?;
+    admin.batch_execute(&sql("PostgreSQL: the outbox table", |block| block == 0)).await?;
     admin.batch_execute("ALTER PUBLICATION waljet DROP TABLE outbox").await?;
     admin.batch_execute(INSERT).await?;
     rig.not_ready(LIMIT).await?;
@@ -175,15 +175,15 @@ async fn smallest_privileges(pair: &Pair, store: &str, place: Place, modes: &[&s
     for _ in 0..2 {
         succeeds(&rig, &["seek", "--lsn", "0/1", "--consumer", "billing", "--yes"]).await?;
     }
-    all_needed(&["NATS: a consumer of seek"], &heard, in_nats).await?;
+    all_needed(&["NATS: seek"], &heard, in_nats).await?;
     log_in(&mut rig, "waljet_status", "status")?;
     succeeds(&rig, &["status"]).await?;
-    all_needed(&["NATS: status"], &heard, in_nats).await?;
+    all_needed(&["NATS: status and tail"], &heard, in_nats).await?;
     succeeds(&rig, &["tail", "--count", "1"]).await?;
     succeeds(&rig, &["tail", "--since", "1h", "--subject", "outbox.order.*", "--count", "1"]).await?;
 
     log_in(&mut rig, "waljet", "relay")?;
-    admin.batch_execute(&sql("PostgreSQL: the table", |block| block == 1)).await?;
+    admin.batch_execute(&sql("PostgreSQL: the outbox table", |block| block == 1)).await?;
     rig.set("retention.mode", "delete")?;
     rig.set("retention.keep", "0s")?;
     rig.set("retention.interval", "100ms")?;

@@ -91,9 +91,9 @@ def test_a_worker_names_the_stream_without_a_dispatcher_and_outlasts_a_later_ref
 def test_the_unit_test_of_the_page_plays_the_other_service(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DATABASE_URL", url)
     page: dict = {}
-    workers = block_of("../docs/advanced/several-services.md", "waljet.run(")
+    workers = block_of("../docs/reference/recipes.md", "waljet.run(")
     exec(workers.replace("waljet.run(tracking, billing)", ""), page)
-    exec(block_of("../docs/advanced/several-services.md", "Outbox("), page)
+    exec(block_of("../docs/reference/recipes.md", "Outbox("), page)
     with contextlib.closing(psycopg.connect(url)) as tx:
         tx.execute("CREATE TABLE shipped (order_id text)")
         page["test_a_shipment_is_noted"](tx)

@@ -8,7 +8,8 @@ use super::page::Page;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_backfill_writes_only_new_versions_even_after_a_clean_up() -> Result<()> {
-    let (mut rig, mut page) = (oldest().await?, Page::read("docs/advanced/rebuild-events.md")?);
+    let mut page = Page::read_section("docs/reference/recipes.md", "Rebuilding lost events")?;
+    let mut rig = oldest().await?;
     rig.up().await?;
     let (client, service) = (connect(&rig.postgres.url()).await?, connect(&rig.postgres.url()).await?);
     let orders = "CREATE TABLE orders AS SELECT id, 1 AS version, 'new' AS status,
@@ -16,7 +17,7 @@ async fn a_second_backfill_writes_only_new_versions_even_after_a_clean_up() -> R
                   FROM generate_series(1, 150) id";
     client.batch_execute(orders).await?;
     page.perform(&mut rig, &page.blocks("Prepare")?[0]).await?;
-    let backfill = page.blocks("Write the events")?.remove(0).text;
+    let backfill = page.blocks("Write the snapshot events")?.remove(0).text;
     assert_eq!(client.execute(&backfill, &[]).await?, 100);
     assert_eq!(client.execute(&backfill, &[]).await?, 0);
     client.batch_execute("DELETE FROM outbox").await?;
@@ -35,5 +36,5 @@ async fn a_second_backfill_writes_only_new_versions_even_after_a_clean_up() -> R
     let stored = messages(&rig).await?;
     assert_eq!(stored.len(), 101);
     assert_eq!(stored[100].payload, r#"{"status": "paid", "version": 2}"#);
-    page.perform(&mut rig, &page.blocks("Check")?[0]).await
+    page.perform(&mut rig, &page.blocks("Verify the snapshots")?[0]).await
 }

@@ -26,10 +26,11 @@ struct Migration {
 }
 
 impl Migration {
-    async fn begin(rig: Rig, page: &str, producer: Producer) -> Result<Self> {
+    async fn begin(rig: Rig, producer: Producer) -> Result<Self> {
         broker(&rig).await?.create_stream(stream_config("outbox.>")).await?;
         let (service, client) = (Service::start(&rig, producer).await?, connect(&rig.postgres.url()).await?);
-        let mut migration = Self { service, page: Page::read(page)?, client, rig };
+        let page = Page::read_section("docs/reference/recipes.md", "Migrating from dual writes")?;
+        let mut migration = Self { service, page, client, rig };
         migration.follow("1. Prepare the consumers").await?;
         migration.service.consume(&migration.rig, STREAM).await?;
         Ok(migration)
@@ -65,7 +66,7 @@ impl Migration {
 
     async fn there_and_back(mut self) -> Result<()> {
         self.follow("4. Verify").await?;
-        self.follow("5. Overlap").await?;
+        self.follow("5. Run both publishers").await?;
         self.service.consume(&self.rig, "EVENTS").await?;
         self.follow("6. Cut over").await?;
         let both = self.ids("SELECT id::text FROM outbox WHERE published_by = 'both'").await?;
@@ -76,7 +77,7 @@ impl Migration {
         // The way back begins with events that only waljet should publish, and has not.
         self.rig.relay()?.kill()?;
         self.service.more_events().await?;
-        self.follow("The way back").await?;
+        self.follow("Switch back").await?;
         self.service.finish().await
     }
 }
@@ -90,19 +91,18 @@ mod long {
         sql_on(&rig, include_str!("../../../migrations/0001_outbox.up.sql")).await?;
         sql_on(&rig, polling::SCHEMA).await?;
         let (postgres, nats) = (rig.postgres.url(), rig.nats.url());
-        let mut migration = Migration::begin(rig, "docs/advanced/migrate-from-nats.md", Producer::Outbox).await?;
+        let mut migration = Migration::begin(rig, Producer::Outbox).await?;
         migration.service.tasks.spawn(async move { polling::run(&postgres, &nats).await });
-        migration.follow("2. Shadow").await?;
-        migration.follow("3a. From a poller").await?;
+        migration.follow("2. Publish to a shadow stream").await?;
+        migration.follow("3a. Adapt a poller").await?;
         migration.there_and_back().await
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_service_moves_from_inline_calls_and_back_with_one_effect_for_each_event() -> Result<()> {
-        let mut migration =
-            Migration::begin(newest().await?, "docs/advanced/migrate-from-nats.md", Producer::Inline).await?;
-        migration.follow("2. Shadow").await?;
-        let [statement, note_time] = &migration.page.blocks("3b. From inline")?[..] else {
+        let mut migration = Migration::begin(newest().await?, Producer::Inline).await?;
+        migration.follow("2. Publish to a shadow stream").await?;
+        let [statement, note_time] = &migration.page.blocks("3b. Adapt a service")?[..] else {
             panic!("expected two blocks")
         };
         migration.service.deploy(Producer::ByColumn(statement.text.clone())).await?;

@@ -25,6 +25,14 @@ impl Page {
         Ok(Self { text: std::fs::read_to_string(tree(name))?, start: String::new() })
     }
 
+    /// Reads one section of a page as if it were a page of its own, whose sections are the subsections.
+    pub(super) fn read_section(name: &str, heading: &str) -> Result<Self> {
+        let page = Self::read(name)?;
+        let section = page.text.split("\n## ").find(|section| section.starts_with(heading));
+        let section = section.with_context(|| format!("{name} has no section {heading:?}"))?;
+        Ok(Self { text: section.replace("\n### ", "\n## "), start: String::new() })
+    }
+
     /// Returns the blocks of a section.
     pub(super) fn blocks(&self, heading: &str) -> Result<Vec<Block>> {
         let section = self.text.split("\n## ").find(|section| section.starts_with(heading));

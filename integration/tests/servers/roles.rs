@@ -116,7 +116,7 @@ impl Shop {
         until_true(rig, "SELECT max(done_to) > 0 FROM waljet.consumer_position").await?;
         says(&self.beside, "waljet wait", 3, &["1 dead letter"])?;
         let page = include_str!("../../../docs/reference/privileges.md");
-        for heading in ["### PostgreSQL: status", "### PostgreSQL: a reader"] {
+        for heading in ["### PostgreSQL: status", "### PostgreSQL: read-only commands"] {
             let block = page.split_once(heading).and_then(|(_, below)| below.split("```").nth(1)).context(heading)?;
             sql_on(rig, &block.trim_start_matches("sql").replace("DATABASE shop", "DATABASE postgres")).await?;
         }

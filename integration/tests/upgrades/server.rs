@@ -62,7 +62,7 @@ mod long {
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs pg_upgrade"]
     async fn no_timer_effect_or_webhook_is_lost_in_pg_upgrade_with_a_slot() -> Result<()> {
-        let steps = section("docs/advanced/upgrades.md", "Upgrade PostgreSQL")?;
+        let steps = section("docs/reference/upgrades.md", "Upgrade PostgreSQL")?;
         around(false, async |rig, new| {
             loop {
                 rig.relay()?.terminate(LIMIT)?;
