@@ -9,8 +9,8 @@ use waljet_testbed::{Pair, PortLease, Program, ProgramOptions, Reply, Rig, http_
 use super::world::{World, is_signed};
 use crate::pages::{Terminal, blocks, commands, read, run_sql, section};
 
-const DEVELOPER: &str = "docs/build/webhooks.md";
-const OPERATOR: &str = "docs/advanced/webhooks-operation.md";
+const DEVELOPER: &str = "docs/webhooks/guide.md";
+const OPERATOR: &str = "docs/webhooks/operations.md";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_setup_of_the_page_starts_a_deliverer_beside_an_existing_relay() -> Result<()> {
