@@ -108,7 +108,7 @@ def test_a_module_gets_the_library_for_go_from_git_and_runs_the_tutorial() -> No
         }
         programs = [program("WALJET_PROGRAM").parent, program("WALJET_NATS_SERVER").parent]
         shop = Module(folder / "shop", variables, programs)
-        page = (CLIENTS.parent / "docs/start/tutorial.md").read_text().replace("8099", str(free_port()))
+        page = (CLIENTS.parent / "docs/workers/tutorial.md").read_text().replace("8099", str(free_port()))
         shop.write_files_of(page)
         source = f"{repository}/clients/go@{commit}"
         shop.run(f"go mod edit -require example.com/waljet@v0.0.0 -replace example.com/waljet={source}")

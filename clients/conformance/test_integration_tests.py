@@ -1,4 +1,4 @@
-"""The examples of docs/build/testing.md, with a real `waljet dev`. The long tests of TypeScript run that of Vitest."""
+"""The examples of docs/workers/testing.md, with a real `waljet dev`. TypeScript's long tests run the Vitest one."""
 
 import contextlib
 import re
@@ -15,7 +15,7 @@ from rig.programs import CLIENTS, registered, search_path
 from rig.servers import program
 from rig.service import Service
 
-PAGE = (CLIENTS.parent / "docs/build/testing.md").read_text()
+PAGE = (CLIENTS.parent / "docs/workers/testing.md").read_text()
 
 # It comes before the page's test, and leaves a dead letter and a timer for the same order.
 EARLIER_TEST = """

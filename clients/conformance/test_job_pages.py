@@ -154,7 +154,7 @@ def note(event, tx):
     tx.execute("INSERT INTO export (user_id) VALUES (%s)", [event.data])
 """
     (tmp_path / "shop.py").write_text(source)
-    command = block_of("../docs/build/workers.md", "declare", "sh")
+    command = block_of("../docs/workers/handlers.md", "declare", "sh")
     assert block_of("../docs/workers/frameworks/sqlalchemy.md", "declare", "sh").endswith(command)
     variables = os.environ | {"PATH": str(Path(sys.executable).parent), "PYTHONPATH": str(CLIENTS / "python/src")}
 

@@ -1,4 +1,4 @@
-"""The service for Docker Compose of docs/build/dev.md. Its commands run without containers."""
+"""The service for Docker Compose of docs/workers/testing.md. Its commands run without containers."""
 
 import contextlib
 import re
@@ -14,13 +14,13 @@ from rig.programs import CLIENTS
 from rig.servers import program
 from rig.service import Service
 
-PAGE = (CLIENTS.parent / "docs/build/dev.md").read_text()
+SECTION = (CLIENTS.parent / "docs/workers/testing.md").read_text().split("\n### Docker Compose\n")[1]
 ORDER = """INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
     VALUES ('order', %s, 'created', '{"total": 99, "seconds_to_pay": 3600}')"""
 
 
 def printed(pattern: str) -> str:
-    [text] = re.findall(pattern, PAGE)
+    [text] = re.findall(pattern, SECTION)
     return str(text)
 
 

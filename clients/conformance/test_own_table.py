@@ -44,7 +44,7 @@ def test_dev_publishes_only_the_new_rows(service: Service, tmp_path: Path) -> No
 
 
 def test_a_unit_test_is_told_of_the_view_through_which_it_sees_the_rows(service: Service) -> None:
-    [view] = re.findall("CREATE TEMP VIEW .*?;", (CLIENTS.parent / "docs/build/testing.md").read_text(), re.DOTALL)
+    [view] = re.findall("CREATE TEMP VIEW .*?;", (CLIENTS.parent / "docs/workers/testing.md").read_text(), re.DOTALL)
     with service.connection.transaction(force_rollback=True) as tx:
         service.sql(TABLE)
         for table in "order_events", "missing":

@@ -34,7 +34,7 @@ def variables(service: Service) -> Iterator[dict[str, str]]:
     ("page", "marker"),
     [
         ("python/README.md", "worker.run()"),
-        ("../docs/build/workers.md", "worker.run()"),
+        ("../docs/workers/handlers.md", "worker.run()"),
         ("python/README.md", "asyncpg.create_pool"),
     ],
 )

@@ -18,7 +18,8 @@ from rig.terminal import Terminal
 
 ROOT = CLIENTS.parent
 README = (ROOT / "README.md").read_text()
-RELAY, WORKERS = (README.split(f"\n## {title}\n")[1].split("\n## ")[0] for title in ("The relay", "Workers"))
+RELAY = README.split("\n## The relay\n")[1].split("\n## ")[0]
+WORKERS = (ROOT / "docs/workers/tutorial.md").read_text().split("\n## Your first worker\n")[1].split("\n## ")[0]
 
 # Rust, and a C compiler with its binutils. Some settings of cargo fetch with git.
 COMPILERS = ["cargo", "rustc", "cc", "as", "ld", "ar", "git"]

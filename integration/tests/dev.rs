@@ -55,7 +55,7 @@ impl Project {
 
     /// Starts `waljet dev` with the file `.env` of its page, as an editor on Windows saves it, and a server of the rig.
     fn dev_with_env_file(&self) -> Result<Program> {
-        let page = section("docs/build/dev.md", "The database")?;
+        let page = section("docs/workers/testing.md", "The database")?;
         let (_, example) = *blocks(&page).first().context("the page has no example")?;
         let example = example.replace("localhost:5432", &format!("127.0.0.1:{}", self.rig.postgres.port()));
         let text = format!("\u{feff}{example}export NATS_URL={}\nWALJET_LOG__LEVEL=info\n", self.rig.nats.url());

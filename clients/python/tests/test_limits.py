@@ -226,7 +226,7 @@ def test_the_programs_of_the_page_on_calling_services(url: str, monkeypatch: pyt
     page = {"provider": SimpleNamespace(charge=lambda total, idempotency_key: SimpleNamespace(id=f"paid {total}"))}
     workers = []
     for handler in "def welcome", "def charge":
-        exec(block_of("../docs/build/calling-services.md", handler).replace("worker.run()", ""), page)
+        exec(block_of("../docs/workers/rate-limits.md", handler).replace("worker.run()", ""), page)
         workers.append(page["worker"])
     assert [worker._settings.start for worker in workers] == ["new", "new"]
 

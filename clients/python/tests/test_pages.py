@@ -113,7 +113,7 @@ def test_the_page_for_sqlalchemy(empty_url: str, tmp_path: Path) -> None:
 def test_the_page_for_timers(url: str) -> None:
     worker = waljet.Worker("shop", Database())
     page = {"waljet": waljet, "worker": worker}
-    for block in re.findall(r"```python\n(.*?)```", (CLIENTS.parent / "docs/build/timers.md").read_text(), re.DOTALL):
+    for block in re.findall(r"```python\n(.*?)```", (CLIENTS.parent / "docs/workers/timers.md").read_text(), re.DOTALL):
         exec(block, page)
 
     with contextlib.closing(psycopg.connect(url)) as tx:
@@ -143,7 +143,7 @@ def test_the_page_for_timers(url: str) -> None:
 
 def test_a_repeating_job_skips_only_its_stale_runs(url: str) -> None:
     worker = waljet.Worker("shop", Database())
-    exec(block_of("../docs/build/timers.md", "Waljet-Due-Time"), {"worker": worker})
+    exec(block_of("../docs/workers/timers.md", "Waljet-Due-Time"), {"worker": worker})
 
     with contextlib.closing(psycopg.connect(url)) as tx:
         tx.execute("CREATE TEMP TABLE digest (event_id text)")
@@ -160,7 +160,7 @@ def test_a_repeating_job_skips_only_its_stale_runs(url: str) -> None:
 
 def test_a_retried_request_publishes_once(url: str) -> None:
     page = {"waljet": waljet}
-    exec(block_of("../docs/build/workers.md", "request_key"), page)
+    exec(block_of("../docs/workers/handlers.md", "request_key"), page)
 
     with contextlib.closing(psycopg.connect(url)) as tx:
         tx.execute("CREATE TEMP TABLE orders (id serial, request_key text UNIQUE, total integer)")

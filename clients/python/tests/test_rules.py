@@ -221,12 +221,12 @@ def test_the_wrapper_of_the_page_sets_the_tenant_and_sees_the_original_error(tx,
         raise KeyError(tx.execute("SELECT current_setting('app.tenant')").fetchone()[0])
 
     worker = worker_with(handle)
-    exec(block_of("../docs/build/workers.md", "worker.around"), {"worker": worker})
+    exec(block_of("../docs/workers/handlers.md", "worker.around"), {"worker": worker})
     with pytest.raises(KeyError, match="acme"):
         deliver(tx, worker)
     assert "KeyError: 'acme'" in caplog.text
     mailer = worker_with(lambda event: None, transaction=False)
-    exec(block_of("../docs/build/workers.md", "worker.around"), {"worker": mailer})
+    exec(block_of("../docs/workers/handlers.md", "worker.around"), {"worker": mailer})
     deliver(tx, mailer)
 
 

@@ -147,7 +147,7 @@ test("the page's test passes under Jest", async () => {
 });
 
 test("the integration test of the page on testing passes under Vitest, also when it follows itself", async () => {
-  const [page, url] = ["../../docs/build/testing.md", await newDatabase()];
+  const [page, url] = ["../../docs/workers/testing.md", await newDatabase()];
   const files = filesOf(page);
   await sql(url, block(page, "CREATE TABLE invoice"));
   const shell = project(besideTools("vitest"), { ...files, "again.test.ts": files["billing.test.ts"] ?? "" });

@@ -10,7 +10,7 @@ use waljet_testbed::{Auth, Pair, PortLease, Program, connect, wait_for};
 use super::page::{blocks, commands, root, section};
 use super::terminal::{Terminal, interrupt, only_test_servers};
 
-const PAGE: &str = "docs/start/tutorial.md";
+const PAGE: &str = "docs/workers/tutorial.md";
 /// Packages come from a registry.
 const INSTALLATION: Duration = Duration::from_secs(600);
 

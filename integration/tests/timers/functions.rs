@@ -62,7 +62,7 @@ async fn a_service_sets_replaces_and_cancels_timers_in_its_transactions() -> Res
     ensure!(value(&other, fire).await? == "{}");
     shop.batch_execute(&format!("SELECT {CANCEL}; COMMIT")).await?;
 
-    let page = section("docs/reference/timers.md", "SQL")?;
+    let page = section("docs/reference/sql.md", "Setting and cancelling a timer")?;
     let (set, cancel) = blocks(&page).first().and_then(|(_, sql)| sql.split_once("\n\n")).context("no example")?;
     for (sql, waiting) in [(set, "1"), (cancel, "0")] {
         shop.batch_execute(sql).await?;
