@@ -21,7 +21,7 @@ import waljet
 from waljet.sqlalchemy import Database
 from waljet.testing import Outbox
 
-PAGE = "../docs/start/job-queues.md"
+PAGE = "../docs/workers/migrate-from-a-job-queue.md"
 
 Names = dict[str, Any]
 
@@ -47,7 +47,9 @@ def page() -> Names:
         return f"{user_id}.zip"
 
     names: Names = {"build_export": build_export, "calls": calls}
-    for block in re.findall(r"```python\n(.*?)```", (CLIENTS / PAGE).read_text(), re.DOTALL):
+    # test_migration.py runs the rest of the page.
+    first_half, _ = (CLIENTS / PAGE).read_text().split("\n## Move a running service\n")
+    for block in re.findall(r"```python\n(.*?)```", first_half, re.DOTALL):
         exec(block.replace("backoff=60", "backoff=0.05"), names)
     return names
 

@@ -1,4 +1,4 @@
-"""The steps of docs/advanced/migrate.md under load, with its SQL and its programs. The provider notes every call."""
+"""The manual's steps for moving a running service to a worker, under load. The provider notes every call."""
 
 import contextlib
 import re
@@ -15,7 +15,8 @@ from rig.process import Process, wait_for
 from rig.programs import CLIENTS
 from rig.servers import Nats, Postgres, program, temporary_folder
 
-PAGE = (CLIENTS.parent / "docs/advanced/migrate.md").read_text()
+PAGE = (CLIENTS.parent / "docs/workers/migrate-from-a-job-queue.md").read_text()
+_, STEPS = PAGE.split("\n## Move a running service\n")
 WAYS = ["status", "sent_at", "inline"]
 
 TABLES = {
@@ -50,7 +51,7 @@ if "DATABASE_URL" in os.environ:
 
 
 def blocks(heading: str, language: str) -> list[str]:
-    section = next(section for section in PAGE.split("\n## ") if section.startswith(heading))
+    section = next(section for section in STEPS.split("\n### ") if section.startswith(heading))
     return re.findall(rf"```{language}\n(.*?)```", section, re.DOTALL)
 
 
@@ -92,7 +93,7 @@ class Shop:
     def run_adapted(self, statement: str) -> list[tuple[Any, ...]]:
         """Runs SQL of the page, with the replacements that its table names for this way."""
         rows = [
-            [cell.strip(" `") for cell in row.split("|")] for row in re.findall(r"^\| (`.*)\|$", PAGE, re.MULTILINE)
+            [cell.strip(" `") for cell in row.split("|")] for row in re.findall(r"^\| (`.*)\|$", STEPS, re.MULTILINE)
         ]
         for row in sorted(rows, key=lambda row: -len(row[0])):
             statement = statement.replace(row[0], row[WAYS.index(self.way)])
@@ -190,6 +191,6 @@ def test_each_mail_is_sent_once_on_the_way_to_a_worker_and_back(way: str) -> Non
         assert shop.sql("SELECT address FROM sent GROUP BY 1 HAVING count(*) > 1") == []
         print(shop.sql("SELECT sender, count(*) FROM sent GROUP BY 1"))
 
-        [delete] = re.findall(r"`(DELETE FROM outbox .*?)`", PAGE)
+        [delete] = re.findall(r"`(DELETE FROM outbox .*?)`", STEPS)
         shop.run_adapted(delete)
         assert shop.sql("SELECT id FROM outbox WHERE sent_by IN ('old', 'done')") == []

@@ -26,7 +26,7 @@ import waljet
 
 PATTERNS = (CLIENTS.parent / "docs/reference/recipes.md").read_text()
 PERSONAL_DATA = (CLIENTS.parent / "docs/reference/personal-data.md").read_text()
-SERVERLESS = (CLIENTS.parent / "docs/build/serverless.md").read_text()
+_, SERVERLESS = (CLIENTS.parent / "docs/workers/deployment.md").read_text().split("\n## Serverless functions\n")
 
 # What a framework and the service add to the page's function. Other tests verify signatures.
 FUNCTION = """

@@ -63,7 +63,7 @@ def orders(shop: Installation) -> Iterator[None]:
 
 
 def test_the_page_shows_the_files_of_the_example() -> None:
-    page = (CLIENTS.parent / "docs/run/serve.md").read_text()
+    page = (CLIENTS.parent / "docs/workers/deployment.md").read_text()
     assert f"\n{(EXAMPLE / 'Procfile').read_text()}```" in page
     for name in "Dockerfile", "docker-compose.yml", "shop.service":
         assert f"examples/serve/{name})" in page, name

@@ -202,7 +202,7 @@ def test_a_command_that_is_no_program_ends_as_in_a_shell(shop: Installation, tmp
 def test_the_two_workers_of_the_manual_share_events_and_end_together(
     shop: Installation, tmp_path: Path, whom: str
 ) -> None:
-    page = (CLIENTS.parent / "docs/run/serve.md").read_text()
+    page = (CLIENTS.parent / "docs/workers/deployment.md").read_text()
     [line] = re.findall(r"^waljet serve -- (bash .*)$", page, re.MULTILINE)
     script, pids, name = tmp_path / "noted", tmp_path / "pids", f"pair_{whom}"
     script.write_text(f"echo $$ >> {pids}\nexec {shlex.join(command_of('none', 'python', tmp_path))}\n")
