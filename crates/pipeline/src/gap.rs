@@ -1,5 +1,8 @@
-//! Detects *gaps*, situations in which events may have been missed, by comparing the checkpoint (the relay's saved
-//! position) with the slot and the publication.
+//! Detects *gaps*, situations in which events may be missing from the stream, and creates their faults.
+//!
+//! The relay saves its position in a *checkpoint* before it confirms that position to the slot. So a slot that is ahead
+//! of the checkpoint was moved by somebody else. A changed publication or another cluster is a gap, too. The usual
+//! remedy is a *catch-up*, which publishes the missing events from the outbox tables.
 
 use waljet_event::{History, Lsn, headers};
 use waljet_fault::Remedy::{CatchUp, ConfirmOriginal, StartRelay};
@@ -21,15 +24,16 @@ pub struct SlotView<'a> {
     pub publication: Option<&'a str>,
 }
 
-/// Looks for a gap without streaming from the slot. `own_wal` is the WAL of [one save](crate::Checkpoints::own_wal).
+/// Looks for a gap without streaming from the slot. The slot may be ahead of the checkpoint by `own_wal` bytes, the WAL
+/// that [saving the checkpoint](crate::Checkpoints::own_wal) writes itself.
 #[must_use]
 pub fn at_slot(stored: &Checkpoint, own_wal: u64, slot: SlotView<'_>) -> Option<Fault> {
     let (saved_history, confirmed) = (stored.confirmed.history, stored.confirmed.lsn);
     if slot.history.system_id != saved_history.system_id {
         return Some(other_cluster(saved_history.system_id, slot.history.system_id));
     }
-    // Compare positions only on the same timeline. After a promotion that takes the timeline's history file, which
-    // only a starting relay reads.
+    // Compare positions only on the same timeline. After a promotion, a comparison would need the timeline's history
+    // file, which only a starting relay reads.
     let moved = slot.confirmed.filter(|lsn| slot.history == saved_history && lsn.bytes_since(confirmed) > own_wal);
     let Some(moved) = moved else { return in_checkpoint(stored, slot.publication) };
     let mut fault = slot_moved(slot.name, moved, confirmed);

@@ -1,5 +1,9 @@
-//! Matches messages of the stream with open (unresolved) dead letters. A dead-letter store that was restored from a
-//! backup may list dead letters as open although they were published since.
+//! Recognizes the stream's messages that belong to *open* dead letters: events that could not be published, and that
+//! their store still lists as unresolved.
+//!
+//! A dead-letter store that was restored from a backup may list a dead letter as open although it was published since,
+//! and a retry would then store the event twice. So before it publishes, the relay reads the stream and looks each
+//! message up in this index.
 
 use std::collections::HashMap;
 
@@ -18,10 +22,13 @@ pub struct LetterSearch {
 }
 
 impl LetterSearch {
-    /// Adds a dead letter. It has no `id` here if another event is known to have the same one.
+    /// Adds a dead letter. The caller passes no `id` if another event is known to have the same id.
     pub(crate) fn add(&mut self, number: u64, identity: EventIdentity, id: Option<IdDigest>) {
         self.by_identity.insert(identity, number);
-        self.by_id.extend(id.map(|id| (id, (number, identity.2))));
+        if let Some(id) = id {
+            let (_, _, commit_time) = identity;
+            self.by_id.insert(id, (number, commit_time));
+        }
     }
 
     pub(crate) fn is_empty(&self) -> bool {

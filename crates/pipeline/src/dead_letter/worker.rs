@@ -17,13 +17,17 @@ use crate::StreamMark;
 /// A request to the store. After a failure, the same request is repeated.
 #[derive(Debug)]
 pub(crate) enum StoreRequest {
-    /// Store dead letters; the numbers are those of their entries in the window (the sink task's queue).
+    /// Store new dead letters. The two lists are parallel: the number of each event in the sink task's queue, and its
+    /// dead letter.
     Put(Vec<u64>, Vec<DeadLetter>),
-    /// Store the results of dead letters. If given, first store the stream's state after the last published one.
+    /// Store the outcomes of dead letters (published, discarded or rejected again), each with the number of its dead
+    /// letter. The mark, if there is one, is the stream's state after the last published dead letter, and is stored
+    /// first.
     Settle(Vec<(u64, DeadLetterOutcome)>, Option<StreamMark>),
-    /// Read the dead letters that are ready to be sent; the second value is the stream's last sequence.
+    /// Read the dead letters with these numbers in order to publish them. The second value is the stream's last
+    /// sequence. The store saves it, so that a relay knows where to search if an acknowledgement is lost.
     Take(Vec<u64>, u64),
-    /// Read the decisions of operators.
+    /// Read which dead letters an operator wants to retry or discard.
     Decisions,
     /// Remove settled dead letters older than the first duration, and payloads older than the second.
     Forget(Duration, Duration),

@@ -1,5 +1,11 @@
-//! Forms the groups of `atomic` mode, which NATS stores as atomic batches. A group holds all events of a transaction,
-//! unless there are too many. The events are numbered *entries* of the *window*, the sink task's queue.
+//! Divides the queued events into *groups* for the `atomic` publisher mode. NATS stores each group as one atomic batch:
+//! completely or not at all.
+//!
+//! A group is normally one database transaction. The events are numbered *entries* of the *window*, the sink task's
+//! queue. Before the sink task sends an entry, it asks for the entry's [`Readiness`]. That scans ahead to the end of
+//! the transaction, or to the first entry that cannot be in the same batch.
+
+use std::ops::Range;
 
 use tokio::time::Instant;
 
@@ -39,8 +45,8 @@ pub(crate) struct Grouping {
     max_entries: u64,
     /// The current group.
     group: Option<Group>,
-    /// Where an incomplete scan resumes: the group's first entry, and the end of the entries checked so far.
-    scanned: Option<(u64, u64)>,
+    /// The entries that were already checked for a group whose end has not been received. The scan resumes after them.
+    scanned: Option<Range<u64>>,
 }
 
 /// The entries `first..end`.
@@ -104,10 +110,11 @@ impl Grouping {
             self.group = Some(group);
             return Ok(group);
         }
-        let mut end = self.scanned.filter(|(number, _)| *number == first).map_or(first, |(_, end)| end);
-        let why = loop {
+        let mut end =
+            self.scanned.as_ref().filter(|scanned| scanned.start == first).map_or(first, |scanned| scanned.end);
+        let group_end = loop {
             let Some(entry) = window.get(end) else {
-                self.scanned = Some((first, end));
+                self.scanned = Some(first..end);
                 if window.is_between_transactions() {
                     break GroupEnd::Complete;
                 }
@@ -122,15 +129,13 @@ impl Grouping {
             if entry.position.commit_lsn != commit_lsn || entry.dead_letter.is_some() {
                 break GroupEnd::Complete;
             }
-            // The stream was not read back far enough to show whether it has this entry.
-            let is_past_read_back = stored.through.is_some_and(|through| !entry.position.at_or_before(&through));
             let handling = dead_letters.handling(end, entry, now);
-            if end - first >= self.max_entries
-                || handling == Handling::Done
-                || is_past_read_back
-                || stored.contains(entry)
-                || dead_letters.contains(entry)
-            {
+            let is_group_full = end - first >= self.max_entries;
+            // An entry that is already in the stream or in the dead-letter store must not be sent again.
+            let is_handled = handling == Handling::Done || stored.contains(entry) || dead_letters.contains(entry);
+            // The stream was not read far enough to show whether it has this entry.
+            let may_be_stored = stored.through.is_some_and(|through| !entry.position.at_or_before(&through));
+            if is_group_full || is_handled || may_be_stored {
                 break GroupEnd::Cut;
             }
             match handling {
@@ -141,9 +146,10 @@ impl Grouping {
             }
             end += 1;
         };
-        let whole = matches!(why, GroupEnd::Complete) && !window.continues_transaction(first, commit_lsn);
+        let whole = matches!(group_end, GroupEnd::Complete) && !window.continues_transaction(first, commit_lsn);
         let group = Group { first, end: end.max(first + 1), whole };
-        (self.group, self.scanned) = (Some(group), None);
+        self.group = Some(group);
+        self.scanned = None;
         Ok(group)
     }
 }

@@ -1,9 +1,11 @@
 //! Replay: selects old events, turns them into copies, and limits the rate at which the copies are published.
 //!
-//! A copy is a message of its own. Its headers say which event it copies in which run, and so does its id unless the
-//! replay keeps the original ids. It has no [`Position`](waljet_event::Position) in the header where a relay looks for
-//! one, so that a relay that reads the stream back does not regard it as the event itself. See
-//! `docs/contributing/decisions/0008`.
+//! A *copy* is a new message with the content of an old event. Its headers name that event and the *run*, which is one
+//! execution of a replay. Its message id names them too, unless the replay keeps the original ids. The event's
+//! [`Position`](waljet_event::Position) moves to another header, so that a relay that searches the stream for its own
+//! events does not mistake the copy for the original. See `docs/contributing/decisions/0008`.
+//!
+//! The source task passes each event through a `Republisher`. [`survey`] only counts what a replay would publish.
 
 use std::collections::HashSet;
 use std::num::NonZeroU32;
@@ -118,12 +120,14 @@ pub enum PublishedEvents {
 }
 
 impl Republish {
-    /// Changes an event into the copy that this run publishes.
+    /// Changes an event into the copy that this run publishes. With `keeps_id`, the `Nats-Msg-Id` header keeps the
+    /// event's id, but `message.id`, by which the pipeline tracks the copy, still changes.
     fn copy(&self, message: &mut OutboundMessage, keeps_id: bool) {
         let id = if keeps_id { kept_copy_key(&message.id, &self.run) } else { replayed_id(&message.id, &self.run) };
         let sent_id: &str = if keeps_id { &message.id } else { &id };
-        let first = [(headers::MSG_ID, sent_id), (headers::REPLAY, &self.run), (headers::REPLAY_ID, &message.id)];
-        message.headers = message.headers.rewritten(&first, |name| match (name, self.places) {
+        let new_headers = [(headers::MSG_ID, sent_id), (headers::REPLAY, &self.run), (headers::REPLAY_ID, &message.id)];
+        // The closure gives each of the event's own headers its name in the copy, or drops it with `None`.
+        message.headers = message.headers.rewritten(&new_headers, |name| match (name, self.places) {
             (headers::MSG_ID | headers::DEAD_LETTER, _) => None,
             (headers::POSITION | headers::COMMIT_TIME, EventPositions::Unknown) => None,
             (headers::POSITION, EventPositions::Known) => Some(headers::REPLAY_POSITION),

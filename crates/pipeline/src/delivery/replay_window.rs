@@ -41,7 +41,8 @@ impl ReplayWindow {
 #[derive(Debug)]
 pub(crate) struct ReplayWindowTracker {
     window: ReplayWindow,
-    /// Positions with the time of their confirmation, at least one step apart.
+    /// Samples of the confirmed position with the time of their confirmation, oldest first. They are at least
+    /// `window.age / STEPS` apart, which bounds their number.
     marks: VecDeque<(Instant, Lsn)>,
     confirmed: Lsn,
     /// The latest position that was confirmed longer ago than the window's age.
@@ -65,9 +66,10 @@ impl ReplayWindowTracker {
         self.marks.retain(|(_, lsn)| *lsn <= start.lsn);
         self.last_expired = self.last_expired.min(start.lsn);
         self.confirmed = start.lsn;
-        let at = stored.filter(|stored| self.marks.is_empty() && stored.confirmed == start).map(|stored| stored.at);
-        let age = at.map_or(0, |at| clock.0.saturating_sub(at.0).max(0).unsigned_abs());
-        let confirmed_at = now.checked_sub(Duration::from_micros(age).min(self.window.age)).unwrap_or(now);
+        let earlier_checkpoint = stored.filter(|stored| self.marks.is_empty() && stored.confirmed == start);
+        let age_micros =
+            earlier_checkpoint.map_or(0, |stored| clock.0.saturating_sub(stored.at.0).max(0).unsigned_abs());
+        let confirmed_at = now.checked_sub(Duration::from_micros(age_micros).min(self.window.age)).unwrap_or(now);
         if self.marks.back().is_none_or(|(_, lsn)| *lsn < start.lsn) {
             self.marks.push_back((confirmed_at, start.lsn));
         }
@@ -76,8 +78,9 @@ impl ReplayWindowTracker {
     /// Records that a position was confirmed at `now`.
     pub(crate) fn confirm(&mut self, lsn: Lsn, now: Instant) {
         self.confirmed = self.confirmed.max(lsn);
-        let due = |(at, _): &(Instant, Lsn)| now.duration_since(*at) >= self.window.age / STEPS;
-        if self.is_on() && self.marks.back().is_none_or(due) && self.marks.back().is_none_or(|(_, last)| *last < lsn) {
+        let is_next_sample =
+            |(at, last): &(Instant, Lsn)| now.duration_since(*at) >= self.window.age / STEPS && *last < lsn;
+        if self.is_on() && self.marks.back().is_none_or(is_next_sample) {
             self.marks.push_back((now, lsn));
         }
     }

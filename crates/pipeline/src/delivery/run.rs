@@ -172,19 +172,21 @@ impl<S: ChangeSource, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C,
     /// May be dropped at any time: nothing was confirmed that is not stored.
     pub async fn run(self, stop: watch::Receiver<bool>) -> Result<Stopped, Fault> {
         let Self { mut source_task, checkpoint_writer, mut sink_task, items } = self;
+        // The result is `Ok(true)` if the sink task has drained: it has stored every event that was received.
         let result = tokio::select! {
             biased;
             // Poll in the order of the data, so that what the source task sends is published in the same poll.
             result = async {
                 tokio::try_join!(biased; source_task.run(items, stop), Box::pin(sink_task.run()))
-            } => result,
+            } => result.map(|((), drained)| drained),
             gap = checkpoint_writer.run() => Err(gap),
             never = Box::pin(checkpoint_writer.maintain_journal()) => match never {},
         };
         // The source task ends without an error at a gap, so that the sink task drains first. Report the gap now.
         let result = match (result, source_task.gap.take()) {
-            // A finite run has not stored all that it received. Report that first, since the run must be repeated.
-            (Ok(((), false)), Some(gap)) if !source_task.waits_for_fix => Err(not_drained().cause(gap)),
+            // A finite run, such as a replay, has not stored all that it received. Report that before the gap, since
+            // the run must be repeated.
+            (Ok(false), Some(gap)) if !source_task.waits_for_fix => Err(not_drained().cause(gap)),
             (Ok(_), Some(gap)) => {
                 // The events before a change of the publication are stored, so their position is still valid.
                 if gap.code == error::PUBLICATION_CHANGED {
@@ -209,7 +211,7 @@ impl<S: ChangeSource, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C,
             warn!(code = %fault.code, error = fault.summary(), "PostgreSQL may not have received the last confirmed \
                 position");
         }
-        let ((), drained) = result?;
+        let drained = result?;
         if !drained {
             let fault = not_drained();
             warn!(code = %fault.code, "{fault}");
@@ -220,5 +222,5 @@ impl<S: ChangeSource, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C,
 }
 
 fn not_drained() -> Fault {
-    Fault::new(error::NOT_DRAINED, "stopped with events unacknowledged")
+    Fault::new(error::NOT_DRAINED, "stopped before NATS had acknowledged all events")
 }

@@ -2,7 +2,9 @@
 //! source task fills) to the stream, in order.
 //!
 //! Publishing proceeds in *generations* (epochs). A generation lasts from opening the stream until the first failure.
-//! The next one first reads the stream back to learn which events are already stored, and resends only the others.
+//! The next one first reads the stream's end to learn which events are already stored (the *read-back*), and resends
+//! only the others. This file has the control flow, and [`SinkState`] has the state. While a method of the state waits,
+//! it keeps receiving events, and returns `None` or `false` if the task finishes meanwhile.
 //!
 //! ```text
 //!            open                  first failure
@@ -87,9 +89,9 @@ impl<K: Sink, D: DeadLetters> SinkTask<K, D> {
             }
             let from = self.state.read_from();
             self.state.begin_generation(opened)?;
-            let before = self.state.window.front();
+            let front_before = self.state.window.front();
             let end = self.run_generation().await?;
-            if self.state.window.front() > before {
+            if self.state.window.front() > front_before {
                 self.backoff.reset();
             }
             let end = match end {
@@ -123,6 +125,8 @@ impl<K: Sink, D: DeadLetters> SinkTask<K, D> {
             self.state.status_tracker.sink_opening();
             let from = self.state.read_from();
             let Some(opened) = self.state.open_sink(&mut self.sink, &from).await? else { return Ok(None) };
+            // Attach the journal (the index of published events) to the stream. If the stream is a cache, the journal
+            // also knows the events that were stored and then evicted.
             let opened = match opened {
                 Ok(opened) => match self.state.attach_journal(&opened).await? {
                     Some(Ok(())) => self.state.add_evicted(opened, from).await?,
@@ -162,6 +166,7 @@ impl<K: Sink, D: DeadLetters> SinkTask<K, D> {
         if let Err(fault) = self.state.compare_dead_letters(&mut self.sink).await? {
             return Ok(GenerationEnd::Failed(fault));
         }
+        // The comparison is left incomplete if the task has finished meanwhile.
         if !self.state.has_compared_dead_letters() {
             return Ok(GenerationEnd::Finished);
         }
@@ -285,7 +290,8 @@ impl<K: Sink, D: DeadLetters> SinkTask<K, D> {
         Ok(Ok(()))
     }
 
-    /// Sends the entries that are ready, as many as may be in flight.
+    /// Sends the window's entries in order, as many as may be in flight. Each check either finishes the entry without
+    /// sending it (`continue`), or puts it back and stops, because no later entry may overtake it.
     async fn send_ready_entries(&mut self) -> Result<SendOutcome, Fault> {
         let state = &mut self.state;
         let (mut has_sent, now) = (false, Instant::now());

@@ -1,5 +1,8 @@
-//! Counts the resent events that are skipped because the *read-back* (reading the stream's end after opening it) found
-//! them. Warns if the read-back was incomplete, so that an event may be stored twice.
+//! Reports on deduplication after a restart or a reconnect, when the source resends events that may already be stored.
+//!
+//! When the sink opens the stream, it reads the stream's end to find these events (the *read-back*), and the sink task
+//! skips them. This module logs how many were skipped, in one line instead of one for each event. If the stream has
+//! removed messages that the read-back needed, it also warns that an event may be stored twice.
 
 use std::time::Duration;
 
@@ -33,7 +36,7 @@ impl SkippedEvents {
             info!(%stream, messages, found, seconds, "stream read back; the events found are already stored and will \
                 be skipped");
         }
-        // Do not repeat the same warning.
+        // Warn again only if this read-back is incomplete for another reason than the last one.
         self.warned &= self.read_back.missing == read_back.missing;
         self.read_back = read_back.clone();
     }
@@ -73,12 +76,13 @@ impl SkippedEvents {
         status_tracker: &StatusTracker,
     ) {
         let (Some(missing), Some(message)) = (&self.read_back.missing, &entry.message) else { return };
-        // There is no risk if nobody has sent the event before, or if the read-back is complete for its commit time.
-        let is_safe = entry.attempts == 0 && entry.position.commit_lsn >= others_end
-            || self.read_back.complete_since.is_some_and(|since| message.commit_time.0 > since.0);
+        let was_never_sent = entry.attempts == 0 && entry.position.commit_lsn >= others_end;
+        // The read-back would have found the event if the removed messages are all older than it.
+        let would_be_found = self.read_back.complete_since.is_some_and(|since| message.commit_time.0 > since.0)
+            || !missing.concerns(&entry.position);
+        // Within its duplicate window, NATS still knows the id of an earlier message, and drops the second one.
         let age = Duration::from_micros(now().0.saturating_sub(message.commit_time.0).max(0).unsigned_abs());
-        // Nor if the event is younger than the duplicate window: NATS would still know the id of an earlier copy.
-        if is_safe || !missing.concerns(&entry.position) || age < self.read_back.duplicate_window {
+        if was_never_sent || would_be_found || age < self.read_back.duplicate_window {
             return;
         }
         status_tracker.metrics.read_back_unsure.inc();

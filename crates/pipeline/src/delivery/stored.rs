@@ -1,5 +1,9 @@
-//! Deduplication: tests whether a queued event (a `WindowEntry`) is already in the stream, according to the ids that
-//! the sink read back when it opened the stream.
+//! Deduplication: tests whether a queued event (a `WindowEntry`) is already in the stream, so that the sink task can
+//! skip the events that the source resends after a restart.
+//!
+//! When the sink opens the stream, it reads the stream's end (the *read-back*), and keeps a hash (*digest*) of each
+//! message id in [`StoredIds`]. Two events may share an id, so the digest is combined with the event's commit LSN if
+//! the message has one.
 
 use waljet_event::Lsn;
 
@@ -33,8 +37,8 @@ impl StoredIds {
         let Some(message) = &entry.message else { return entry.id_digest().is_some_and(|id| self.ids.contains(&id)) };
         let id = IdDigest::of(&message.id);
         let commit_lsn = message.position.commit_lsn;
-        // Depending on what a message revealed, the read-back stored its id with the commit LSN, alone, or with the
-        // subject.
+        // A message with a position header was recorded with its commit LSN. One without that header was recorded by
+        // its id alone, or together with its subject if the stream has other publishers.
         self.ids.contains(&id.at(commit_lsn))
             || self.ids.contains(&id)
             || self.ids.contains(&id.under(message.subject.as_str()))

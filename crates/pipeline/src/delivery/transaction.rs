@@ -1,5 +1,10 @@
-//! The assembler: turns the changes of a source (begin, row, commit) into steps, which say what to publish and which
-//! position may be confirmed after that. An *origin* is a configured outbox table, or the logical messages.
+//! The assembler: turns the decoded changes of a source (begin, row, commit) into *steps*, which tell the source task
+//! what to publish and which LSN may be confirmed after that.
+//!
+//! Each event gets a position, which consists of its transaction's commit LSN and its *ordinal*, the number of the
+//! change within that transaction. Positions increase, so events that the server resends after a reconnect are
+//! recognized and skipped. An *origin* is where events come from: a configured outbox table, or the logical messages of
+//! `pg_logical_emit_message`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -123,13 +128,14 @@ struct OpenTransaction {
     commit_lsn: Lsn,
     commit_time: Timestamp,
     xid: Xid,
+    /// The ordinal of the next change.
     ordinal: u64,
     /// The last row that was deleted from a partitioned table, with the index of its origin. An UPDATE that moves a row
     /// to another partition deletes it and then inserts it again.
     removed: Option<(usize, Tuple)>,
-    /// Whether the transaction proves that the publication contained the tables: by a row, or by a message if there are
-    /// no tables.
-    events: bool,
+    /// Whether the transaction has an outbox row, which proves that the publication still contained the table. A
+    /// logical message counts only if no tables are configured.
+    has_events: bool,
 }
 
 impl Assembler {
@@ -235,7 +241,8 @@ impl Assembler {
             return Err(protocol_violation(&format!("a transaction of commit LSN {commit_lsn} after one of {last}")));
         }
         self.known.check_begin(commit_lsn, commit_time)?;
-        self.open = Some(OpenTransaction { commit_lsn, commit_time, xid, ordinal: 0, removed: None, events: false });
+        self.open =
+            Some(OpenTransaction { commit_lsn, commit_time, xid, ordinal: 0, removed: None, has_events: false });
         Ok(AssemblerStep::Nothing)
     }
 
@@ -248,7 +255,7 @@ impl Assembler {
         self.last_commit_lsn = open.commit_lsn;
         // Do not confirm a transaction without events: it may be empty only because the table was removed from the
         // publication. A later keepalive advances the position instead.
-        if !open.events {
+        if !open.has_events {
             return Ok(AssemblerStep::Nothing);
         }
         Ok(if self.known.is_verified() { AssemblerStep::Commit(end_lsn) } else { AssemblerStep::Nothing })
@@ -269,7 +276,7 @@ impl Assembler {
         };
         let (index, origin) = (known.origin, &self.composer.origins[known.origin]);
         if let Some(open) = &mut self.open {
-            open.events = true;
+            open.has_events = true;
             if known.has_partitions() && known.was_moved(row, open, origin, &mut self.warned_of_moves) {
                 return Ok(AssemblerStep::Ignored(Operation::Update));
             }
@@ -309,7 +316,7 @@ impl Assembler {
         let index = self.composer.origins.len() - 1;
         if let Some(open) = &mut self.open {
             // The server sends messages whatever the publication contains, so they count only if there are no tables.
-            open.events |= index == 0;
+            open.has_events |= index == 0;
         }
         if !record_if_new(&mut self.last_returned, position) {
             return Ok(AssemblerStep::Seen);
@@ -366,17 +373,18 @@ impl OutboxRelation {
     fn was_moved(&self, row: &Tuple, open: &mut OpenTransaction, origin: &EventOrigin, warned: &mut bool) -> bool {
         let Ok(mapping) = &self.mapping else { return false };
         let key = open.removed.take().filter(|(origin, _)| *origin == self.origin).map(|(_, key)| key);
-        // `None`: no row was just deleted. `Some(None)`: the deleted key does not show the id. Otherwise, whether the
-        // deleted row had the same id.
-        let removed = key.as_ref().map(|key| mapping.has_id_of(row, key));
-        if let (Some(key), Some(Some(true))) = (&key, removed) {
-            // A DELETE and an INSERT with the same id arrive in the same form. But a moved row still names the
-            // transaction that wrote it.
+        // A move arrives as a DELETE, directly followed by an INSERT with the same id. `has_same_id` is `None` if no
+        // row was just deleted, or if the deleted key does not include the id.
+        let has_same_id = key.as_ref().and_then(|key| mapping.has_id_of(row, key));
+        if let (Some(key), Some(true)) = (&key, has_same_id) {
+            // An application may also delete a row and insert a new one with the same id. The `xid` column tells the
+            // two cases apart: a moved row still names the earlier transaction that wrote it.
             let writer = mapping.writer(row, open.xid);
             if writer != Writer::Unknown {
                 return writer == Writer::Another;
             }
-            // A move changes the partition key, which is a part of the primary key.
+            // Without that column, compare the keys: a move changes the partition key, which is part of the primary
+            // key.
             let changed = key.iter().zip(row.iter()).any(|(old, new)| old.as_bytes().is_some() && old != new);
             if changed && !std::mem::replace(warned, true) {
                 let hint = "give each event a new id, or map outbox.columns.xid, so that the relay can tell the two \
@@ -391,10 +399,12 @@ impl OutboxRelation {
             return changed;
         }
         // No deleted row with this id came first. That rules out a move if all deletes are sent and show the id.
-        let is_certainly_new = self.moves == Moves::Whole && removed != Some(None);
+        let is_deleted_id_unknown = key.is_some() && has_same_id.is_none();
+        let is_certainly_new = self.moves == Moves::Whole && !is_deleted_id_unknown;
         if *warned || is_certainly_new {
             return false;
         }
+        // The row is published either way. All that remains is to warn once that it may be a duplicate.
         let what = match mapping.writer(row, open.xid) {
             Writer::Itself => return false,
             Writer::Another => {

@@ -1,7 +1,8 @@
-//! Chooses the PostgreSQL snapshot for the checkpoint: the latest one whose rows are all stored in the stream.
+//! Chooses the MVCC snapshot that is saved with the checkpoint (the relay's saved position). Cleanup and recovery rely
+//! on that snapshot: an outbox row that is visible in it has been published.
 //!
-//! The source takes snapshots, each with a WAL position. Once the sink task has stored everything up to that position,
-//! the snapshot is *reached*, and may be saved. Cleanup and recovery use it to tell published rows from the others.
+//! The source takes snapshots from time to time, each paired with a WAL position. A snapshot is *reached*, and may be
+//! saved, once the sink task has stored all events up to that position in the stream.
 
 use waljet_event::Lsn;
 
@@ -14,8 +15,8 @@ pub(super) struct SnapshotTracker {
     reached: Option<SnapshotAtLsn>,
     /// The snapshot to reach next. Later ones do not replace it, or a sink task that always lags would never reach any.
     next: Option<SnapshotAtLsn>,
-    /// The position of the last stored events, as long as no saved snapshot shows their rows.
-    not_shown: Option<Lsn>,
+    /// The position of the last stored events, until a snapshot in which their rows are visible is saved.
+    uncovered_events: Option<Lsn>,
 }
 
 impl SnapshotTracker {
@@ -27,6 +28,7 @@ impl SnapshotTracker {
         self.next.get_or_insert(snapshot);
     }
 
+    /// Discards both snapshots.
     pub(super) fn forget(&mut self) {
         (self.reached, self.next) = (None, None);
     }
@@ -36,24 +38,25 @@ impl SnapshotTracker {
         [&self.next, &self.reached].into_iter().flatten().find(|snapshot| snapshot.lsn <= confirmed)
     }
 
-    /// Notes that events up to `lsn` are stored, so that a snapshot that shows their rows is worth saving.
+    /// Notes that events up to `lsn` are stored, so that a snapshot in which their rows are visible is worth saving.
     pub(super) fn has_events_up_to(&mut self, lsn: Lsn) {
-        self.not_shown = Some(lsn);
+        self.uncovered_events = Some(lsn);
     }
 
     /// Returns whether a snapshot justifies a save by itself. That is true once after the last events, because recovery
     /// and cleanup must learn that the rows of those events are stored.
     pub(super) fn is_worth_saving(&self, confirmed: Lsn) -> bool {
-        self.reached(confirmed).zip(self.not_shown).is_some_and(|(snapshot, events)| snapshot.lsn >= events)
+        self.reached(confirmed).zip(self.uncovered_events).is_some_and(|(snapshot, events)| snapshot.lsn >= events)
     }
 
-    /// Notes that a checkpoint was saved. If its snapshot shows the last events, no further save is needed for them.
+    /// Notes that a checkpoint was saved. If its snapshot covers the last events, no further save is needed for them.
     pub(super) fn saved(&mut self, saved: &Checkpoint) {
         let is_saved = |snapshot: &&SnapshotAtLsn| {
             saved.visible.as_ref().is_some_and(|visible| visible.snapshot == snapshot.visible.snapshot)
         };
-        let shown = [&self.next, &self.reached].into_iter().flatten().find(is_saved).map(|snapshot| snapshot.lsn);
-        self.not_shown.take_if(|events| shown >= Some(*events));
+        // A checkpoint does not have its snapshot's WAL position, so look that up among the tracked snapshots.
+        let saved_lsn = [&self.next, &self.reached].into_iter().flatten().find(is_saved).map(|snapshot| snapshot.lsn);
+        self.uncovered_events.take_if(|events| saved_lsn >= Some(*events));
     }
 }
 

@@ -1,5 +1,16 @@
-//! Credit-based flow control for a stream that is a bounded [cache](crate::journal::Cache) of the newest events: the
-//! sink task may send only as many bytes as the cache has granted. The cache makes space by evicting old messages.
+//! Credit-based flow control for a stream that is a size-bounded [cache](crate::journal::Cache) of the newest events,
+//! as in the built-in NATS of `waljet serve`.
+//!
+//! A *credit* is a number of bytes that the sink task may publish. When the credit is used up, the sink task waits for
+//! its acknowledgements and asks for the next credit. The cache first evicts old messages if it needs the space.
+//! Evicted events remain in the *journal*, the index of published events in PostgreSQL, which the `recorder` writes.
+//!
+//! The methods that wait keep receiving events from the source meanwhile. They return one of these results:
+//!
+//! - `Ok(Some(Ok(_)))`: success.
+//! - `Ok(Some(Err(_)))`: a fault that the sink task retries.
+//! - `Ok(None)`: the sink task has finished in the meantime.
+//! - `Err(_)`: a fault that ends the sink task.
 
 use waljet_event::Position;
 use waljet_fault::Fault;
@@ -19,16 +30,17 @@ impl SinkState {
         self.is_idle() && self.recorder.as_ref().and_then(|recorder| recorder.cache()).is_some_and(Cache::is_crowded)
     }
 
-    /// Waits for a new credit. Nothing may be in flight. Returns `None` if the sink task is finished first. The outer
-    /// error ends the task; the inner one is retried.
+    /// Waits for a new credit. Nothing may be in flight.
     pub(crate) async fn wait_for_credit(&mut self) -> Result<Option<Result<(), Fault>>, Fault> {
         let Some(credit_source) = self.credit_source.clone() else { return Ok(Some(Ok(()))) };
-        let credit = self.run_while_receiving(credit_source.credit((self.clock)())).await?;
-        Ok(credit.map(|credit| credit.map(|credit| self.credit = credit)))
+        let Some(granted) = self.run_while_receiving(credit_source.credit((self.clock)())).await? else {
+            return Ok(None);
+        };
+        Ok(Some(granted.map(|credit| self.credit = credit)))
     }
 
-    /// Adds the evicted events after `from` to those that `opened` found in the stream, so that they are not published
-    /// again. The outer error ends the task; the inner one is retried. Returns `None` if the task is finished first.
+    /// Adds the evicted events after `from` to those that were found when the stream was `opened`, so that they are not
+    /// published again.
     pub(crate) async fn add_evicted(
         &mut self,
         mut opened: Opened,

@@ -1,8 +1,12 @@
 //! Recognizes an event that was published, lost in a failover or a restore, and committed again.
 //!
-//! This happens with timers: the new primary still has the timer, and fires it again with the same id. The stream
-//! already has the event, but at a position that the database has lost. Only a UUID shows that both are one event. A
-//! numeric id may be reused for a different event after the loss, so such an event becomes a dead letter.
+//! This happens with timers (events that are scheduled for later): the new primary still has the timer, and fires it
+//! again with the same id. NATS reports a duplicate. But when the sink task then reads the stream back, it does not
+//! find the event, because the stored message has a WAL position that the database has lost. That looks like two
+//! different events with one id, which would make the second a dead letter.
+//!
+//! So the sink task also searches the stream by id alone. It does that only for UUIDs, since a numeric id may really be
+//! reused for a different event after the loss.
 
 use waljet_event::{Lsn, Position};
 use waljet_fault::Fault;
@@ -25,15 +29,22 @@ impl SinkState {
         }
         let ids = candidates.iter().map(|(id, _)| *id).collect();
         let Some(found) = self.run_while_receiving(sink.find_recent(&ids)).await? else { return Ok(None) };
-        Ok(Some(found.map(|positions| {
-            for (id, commit_lsn) in candidates {
-                if let Some((server, stored)) = self.identity.as_ref().zip(positions.get(&id)) && has_lost(server, stored) {
-tracing::info!(%stored, %commit_lsn, "an event that the database had lost was committed again, and is already in the \
-    stream");
-                    self.generation.stored.ids.insert(id.at(commit_lsn));
-                }
+        let positions = match found {
+            Ok(positions) => positions,
+            Err(fault) => return Ok(Some(Err(fault))),
+        };
+        for (id, commit_lsn) in candidates {
+            let (Some(server), Some(stored)) = (&self.identity, positions.get(&id)) else { continue };
+            if has_lost(server, stored) {
+                tracing::info!(
+                    %stored,
+                    %commit_lsn,
+                    "an event that the database had lost was committed again, and is already in the stream"
+                );
+                self.generation.stored.ids.insert(id.at(commit_lsn));
             }
-        })))
+        }
+        Ok(Some(Ok(())))
     }
 
     /// Returns the UUIDs that NATS reported as duplicates, although reading the stream back did not find their events.

@@ -1,8 +1,11 @@
 //! Decides which events become dead letters, and schedules the requests to the dead-letter store.
 //!
 //! An event that can never be published becomes a dead letter. Later events with its ordering key are *parked*: they
-//! wait behind it in the store. Both leave the *window* (the sink task's queue of numbered entries) once the store has
-//! them. The way back, after an operator asks for a retry, is in `returning`.
+//! wait behind it in the store, so that the key keeps its order. Both leave the *window* (the sink task's queue of
+//! numbered entries) once the store has them. A dead letter is *open* until it is *settled*: published or discarded.
+//!
+//! The store handles one request at a time: *put* adds dead letters, *take* reads those that are to be retried, and
+//! *settle* writes their outcomes. The `returning` module handles the responses, and queues the retried events.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -59,8 +62,8 @@ pub(crate) struct DeadLetterTracker {
     pub(super) backoff: Backoff,
     /// When a failed request may be repeated.
     pub(super) not_before: Instant,
-    /// The round-robin position among the kinds of requests: 0 is put, 1 is settle, 2 is take.
-    last_kind: u8,
+    /// The round-robin position among the kinds of requests.
+    last_kind: RequestKind,
     /// When the last poll for operators' decisions began.
     polled_at: Instant,
     /// When the next poll for decisions is due.
@@ -68,6 +71,14 @@ pub(crate) struct DeadLetterTracker {
     /// When old dead letters are removed next.
     next_purge_at: Instant,
     pub(super) logged: FailureLog,
+}
+
+/// The kinds of requests to the store that take turns.
+#[derive(Clone, Copy, Debug)]
+enum RequestKind {
+    Put,
+    Settle,
+    Take,
 }
 
 /// Dead letters that are moving between the window and their store. This state is discarded after another relay had the
@@ -88,8 +99,8 @@ pub(super) struct InTransit {
     pub(super) left_events: bool,
     /// The numbers of retried dead letters for which, or for whose batch, NATS reported a duplicate.
     pub(super) known_ids: HashSet<u64>,
-    /// New dead letters to store, as two parallel lists: the numbers of their window entries, and the dead letters.
-    pub(super) to_store: (Vec<u64>, Vec<DeadLetter>),
+    /// New dead letters to store, each with the number of its window entry.
+    pub(super) to_store: Vec<(u64, DeadLetter)>,
     /// The outcomes that still have to be written to the store, each with the number of its dead letter.
     pub(super) settled: Vec<(u64, DeadLetterOutcome)>,
     /// Dead letters to retry, with their numbers. They were read from the store, and are not yet in the window.
@@ -103,7 +114,7 @@ pub(super) struct InTransit {
 impl InTransit {
     /// Returns whether the store lacks some changes. After a crash, the next relay would then park different events.
     pub(super) fn is_ahead_of_store(&self) -> bool {
-        self.is_writing || !self.to_store.0.is_empty() || !self.settled.is_empty() || self.failed.is_some()
+        self.is_writing || !self.to_store.is_empty() || !self.settled.is_empty() || self.failed.is_some()
     }
 }
 
@@ -136,7 +147,7 @@ impl DeadLetterTracker {
             in_transit: InTransit::default(),
             backoff: Backoff::new(options.retry, seed),
             not_before: now,
-            last_kind: 2,
+            last_kind: RequestKind::Take,
             polled_at: now,
             next_poll_at: now + DECISION_POLL_INTERVAL,
             next_purge_at: now + DECISION_POLL_INTERVAL,
@@ -157,6 +168,7 @@ impl DeadLetterTracker {
             let must_be_parked = key.is_some_and(|key| self.open.park_reason(key, number).is_some());
             return if must_be_parked { Handling::DeadLetter } else { Handling::Send };
         };
+        // The event was rejected. If it cannot become a dead letter, it blocks the queue, and is retried after a delay.
         match refusal.fault.action {
             Action::DeadLetter if self.stores_dead_letters() => Handling::DeadLetter,
             _ if entry.message.is_some() && refusal.retry_at <= now => Handling::Send,
@@ -182,7 +194,7 @@ impl DeadLetterTracker {
     /// Returns whether publishing is held up by the store: it is not loaded yet, or has yet to accept a new dead
     /// letter.
     pub(super) fn blocks_events(&self) -> bool {
-        !self.in_transit.to_store.0.is_empty()
+        !self.in_transit.to_store.is_empty()
             || !self.in_transit.loaded
             || matches!(self.in_transit.failed, Some(StoreRequest::Put(..)))
     }
@@ -204,11 +216,15 @@ impl DeadLetterTracker {
         // Round-robin over the kinds: under load there are always dead letters to store, which must not starve the
         // rest.
         for _ in 0..3 {
-            self.last_kind = (self.last_kind + 1) % 3;
+            self.last_kind = match self.last_kind {
+                RequestKind::Put => RequestKind::Settle,
+                RequestKind::Settle => RequestKind::Take,
+                RequestKind::Take => RequestKind::Put,
+            };
             let job = match self.last_kind {
-                0 => self.next_put(),
-                1 => self.next_settle(),
-                _ => self.next_take(sequence),
+                RequestKind::Put => self.next_put(),
+                RequestKind::Settle => self.next_settle(),
+                RequestKind::Take => self.next_take(sequence),
             };
             if job.is_some() {
                 return job;
@@ -225,19 +241,16 @@ impl DeadLetterTracker {
     /// Returns a request that stores the next batch of new dead letters.
     fn next_put(&mut self) -> Option<StoreRequest> {
         let mut bytes_left = MAX_BYTES;
-        let fits = |dead_letter: &&DeadLetter| {
-            let fits = bytes_left > 0;
+        let mut count = 0;
+        for (_, dead_letter) in self.in_transit.to_store.iter().take(MAX_DEAD_LETTERS) {
+            count += 1;
             bytes_left = bytes_left.saturating_sub(dead_letter.event.size());
-            fits
-        };
-        let count = self.in_transit.to_store.1.iter().take(MAX_DEAD_LETTERS).take_while(fits).count();
-        let next = || {
-            StoreRequest::Put(
-                self.in_transit.to_store.0.drain(..count).collect(),
-                self.in_transit.to_store.1.drain(..count).collect(),
-            )
-        };
-        (count > 0).then(next)
+            if bytes_left == 0 {
+                break;
+            }
+        }
+        let (entries, dead_letters): (Vec<_>, Vec<_>) = self.in_transit.to_store.drain(..count).unzip();
+        (count > 0).then_some(StoreRequest::Put(entries, dead_letters))
     }
 
     /// Returns a request that stores the next batch of results.
@@ -279,14 +292,9 @@ impl SinkState {
         }
         // Exceed the limit while dead letters are being retried. They are queued behind this entry, so waiting for them
         // to free space in the store would be a deadlock.
-        let has_pending_retries = |dead_letters: &DeadLetterTracker| {
-            dead_letters.open.in_window()
-                || !dead_letters.in_transit.to_retry.is_empty()
-                || dead_letters.open.has_ready()
-        };
-        if self.dead_letters.open.len() >= self.dead_letters.options.max_events
-            && !has_pending_retries(&self.dead_letters)
-        {
+        let DeadLetterTracker { open, in_transit, options, .. } = &self.dead_letters;
+        let has_pending_retries = || open.in_window() || !in_transit.to_retry.is_empty() || open.has_ready();
+        if open.len() >= options.max_events && !has_pending_retries() {
             self.report_limit();
             return false;
         }
@@ -308,8 +316,7 @@ impl SinkState {
         }
         self.free_key(number);
         self.dead_letters.open.being_stored(dead_letter.event.key(), &dead_letter.reason);
-        self.dead_letters.in_transit.to_store.0.push(number);
-        self.dead_letters.in_transit.to_store.1.push(dead_letter);
+        self.dead_letters.in_transit.to_store.push((number, dead_letter));
         true
     }
 
@@ -325,7 +332,7 @@ impl SinkState {
         // `sent_after` then makes the relay look it up there before it is sent again.
         let other_relay_may_have_sent =
             entry.position.commit_lsn < self.takeover.wal_end && entry.key.is_some_and(|key| open.is_free(key));
-        let sent = refusal.is_none() && (entry.attempts > 0 || other_relay_may_have_sent);
+        let may_be_in_stream = refusal.is_none() && (entry.attempts > 0 || other_relay_may_have_sent);
         let (state, reason, error) = match refusal {
             Some(refusal) => (DeadLetterState::Dead, refusal.fault.code.name(), refusal.fault.summary()),
             None => {
@@ -343,7 +350,7 @@ impl SinkState {
             error,
             attempts: entry.attempts,
             at,
-            sent_after: sent.then_some(self.generation.opened_at),
+            sent_after: may_be_in_stream.then_some(self.generation.opened_at),
         })
     }
 
@@ -412,8 +419,7 @@ mod tests {
         };
         let mut jobs = Vec::new();
         for _ in 0..4 {
-            dead_letters.in_transit.to_store.0.push(9);
-            dead_letters.in_transit.to_store.1.push(event.clone());
+            dead_letters.in_transit.to_store.push((9, event.clone()));
             jobs.push(match dead_letters.next_job(Instant::now(), Some(0)) {
                 Some(StoreRequest::Put(..)) => "put",
                 Some(StoreRequest::Settle(..)) => "settle",

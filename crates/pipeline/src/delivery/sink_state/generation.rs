@@ -1,6 +1,14 @@
-//! The state of one generation (epoch) of publishing: what the stream held when it was opened, what is in flight, and
-//! which entry of the window (the queue of unacknowledged events) is sent next. Each time the sink opens the stream, it
-//! reads the stream's end (the *read-back*), and a new generation replaces the old one.
+//! The state of one *generation* (epoch) of publishing, which lasts from opening the stream until a failure.
+//!
+//! When the sink opens the stream, it reads the stream's end to learn which events are already stored (the
+//! *read-back*). A generation holds that result and the messages in flight, and selects the next *entry* to send from
+//! the *window*, the queue of unacknowledged events. The publisher mode decides how the order is kept:
+//!
+//! - `serial`: one message is in flight at a time.
+//! - `lanes`: one message is in flight for each ordering key.
+//! - `chain`: messages are pipelined, and each one names the last sequence that it expects the stream to have.
+//! - `atomic`: like `chain`, but each transaction is an atomic batch, also called a *group*.
+//! - `fast`: messages are pipelined in JetStream's fast-ingest batches.
 
 use std::collections::VecDeque;
 
@@ -69,11 +77,13 @@ pub(crate) struct Generation {
 
 /// Whether messages are pipelined, or sent one at a time (stop-and-wait).
 ///
-/// A message of an earlier generation or process may arrive late, and take the sequence that another message expects.
-/// That message is rejected. But the one after it is accepted, because it expects exactly the next sequence. As long as
-/// events are always sent in the same order, this does no harm: the late message contains the same event as the
-/// rejected one. But dead letters can return at any time, and then it may contain another event. So a dead letter is
-/// sent alone, and so is the first message after one that may still be on its way.
+/// In `chain` and `atomic` mode, a late message of an earlier generation or process may take the sequence that message
+/// A expects. NATS then rejects A, but accepts the next message B, whose expected sequence is right again. Normally
+/// that does no harm: events are always sent in the same order, so the late message contains the same event as A.
+///
+/// Retried dead letters break that assumption, because they join the queue at any time. The late message may then
+/// contain another event, and B would overtake A. So a dead letter is sent alone, and so is the first message after a
+/// dead letter that may still be on its way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Pace {
     /// The next message, or the messages stored together with it, is sent alone.
@@ -122,6 +132,7 @@ impl Generation {
         let Opened { mode, stored, last_sequence, tail, read_back, max_in_flight, max_batch, .. } = opened;
         let max_in_flight = max_in_flight.max(1);
         let mut stored = StoredIds { before: checkpoint, ..stored };
+        // Forget the ids of entries that are already done, so that a second event with the same id is not skipped.
         for entry in (window.front()..window.end()).filter_map(|number| window.get(number)) {
             if entry.done {
                 stored.remove(entry);
@@ -179,8 +190,9 @@ impl Generation {
             if entry.done || entry.to_dead_letters {
                 continue;
             }
-            let waits = self.mode == PublisherMode::Lanes && entry.key.is_some_and(|key| !self.keys.offer(key, number));
-            if !waits {
+            let waits_for_key =
+                self.mode == PublisherMode::Lanes && entry.key.is_some_and(|key| !self.keys.offer(key, number));
+            if !waits_for_key {
                 return Some(number);
             }
         }
@@ -234,8 +246,8 @@ impl Generation {
         matches!(self.mode, PublisherMode::Lanes | PublisherMode::Serial)
     }
 
-    /// Handles a duplicate, which uses up no sequence. NATS will reject later messages in flight that expect it to have
-    /// one, so the generation becomes invalid if there are any.
+    /// Handles a duplicate, which uses up no sequence. If later messages are in flight, their expected sequences are
+    /// one too high and NATS will reject them, so the generation becomes invalid.
     pub(super) fn handle_duplicate(&mut self, token: u64) {
         self.is_invalidated |=
             matches!(self.mode, PublisherMode::Chain | PublisherMode::Atomic) && self.last_group_token > token;

@@ -1,8 +1,10 @@
 //! Handles a new source connection or a newly opened stream: checks that the stream's events belong to the database's
 //! history (cluster and timeline), and decides where publishing resumes.
 //!
-//! Each opening of the stream begins a *generation* of publishing. The *tail* is the stream's last event, and the
-//! *window* is the sink task's queue of unacknowledged events.
+//! Each opening of the stream begins a *generation* of publishing, and first reads the stream's end to learn which
+//! events are already stored (the *read-back*). The *tail* is the stream's last event, and the *window* is the sink
+//! task's queue of unacknowledged events. The *checkpoint* is the relay's saved position. A *gap* is a fault that says
+//! that events may be missing, and stops the relay until an operator accepts or repairs it.
 
 use std::time::Duration;
 
@@ -45,10 +47,10 @@ impl SinkState {
         identity: Identity,
         stored: Option<Box<Checkpoint>>,
     ) -> Result<(), Fault> {
-        let before = self.identity.as_ref().map(|identity| identity.history.system_id);
-        let now = identity.history.system_id;
-        if let Some(before) = before.filter(|before| *before != now) {
-            return Err(other_cluster(before, now));
+        let previous_cluster = self.identity.as_ref().map(|identity| identity.history.system_id);
+        let cluster = identity.history.system_id;
+        if let Some(previous_cluster) = previous_cluster.filter(|previous| *previous != cluster) {
+            return Err(other_cluster(previous_cluster, cluster));
         }
         let handed_over = identity.handed_over;
         if self.identity.is_none() || handed_over {
@@ -68,13 +70,14 @@ impl SinkState {
             self.generation.is_invalidated = true;
         }
         // A checkpoint of a timeline that ended earlier says nothing about this server's events.
-        let known = stored.as_ref().filter(|known| identity.includes(known.confirmed)).map(|known| {
+        if let Some(checkpoint) = stored.as_ref().filter(|checkpoint| identity.includes(checkpoint.confirmed)) {
             // Count the checkpoint only up to its last transaction with events. There was nothing to store after that,
             // but a restored database may have new transactions there.
-            let end = known.last_commit.map_or(Lsn(u64::MAX), |last| Lsn(last.lsn.0 + 1));
-            known.confirmed.lsn.min(end)
-        });
-        self.checkpoint = self.checkpoint.max(known);
+            let after_last_commit = checkpoint.last_commit.map_or(Lsn(u64::MAX), |last| Lsn(last.lsn.0 + 1));
+            self.checkpoint = self.checkpoint.max(Some(checkpoint.confirmed.lsn.min(after_last_commit)));
+        }
+        // Positions that the old connection reported after the last event may not exist on this server. Lower them in
+        // the window, and then in the progress that the checkpoint writer sees.
         self.window.forget_marks(identity.slot_confirmed);
         self.identity = Some(identity);
         let confirmed = self.window.confirmed();
@@ -146,8 +149,8 @@ impl SinkState {
 
     /// Starts a generation from what the sink found when it opened the stream.
     pub(crate) fn begin_generation(&mut self, opened: Opened) -> Result<(), Fault> {
-        let first = !std::mem::replace(&mut self.takeover.tail_checked, true);
-        if first {
+        let is_first_opening = !std::mem::replace(&mut self.takeover.tail_checked, true);
+        if is_first_opening {
             self.check_tail(&opened)?;
         }
         let stored = opened.stored.ids.len();
@@ -161,10 +164,13 @@ impl SinkState {
         // Removed messages do not matter if they were all confirmed, or if a catch-up (which publishes from the tables,
         // by id) has looked them up in the journal of published events.
         let by_id = self.dead_letters.options.by_id;
-        read_back.missing.take_if(|_| if by_id { self.has_journal() } else { lacks_only_confirmed });
+        let is_removal_harmless = if by_id { self.has_journal() } else { lacks_only_confirmed };
+        if is_removal_harmless {
+            read_back.missing = None;
+        }
         self.skipped.open(stream, &read_back);
         let tail = opened.tail.map(|tail| tail.position.to_string()).unwrap_or_default();
-        if self.logged.is_over() || first {
+        if self.logged.is_over() || is_first_opening {
             info!(%stream, %mode, last_sequence, tail, stored, "stream open");
         } else {
             debug!(%stream, %mode, last_sequence, tail, stored, "stream open");
@@ -210,11 +216,11 @@ impl SinkState {
     /// Fails if the stream's last event is not part of the database's history, unless the operator has accepted that.
     fn check_tail(&self, opened: &Opened) -> Result<(), Fault> {
         let (Some(tail), Some(identity)) = (&opened.tail, &self.identity) else { return Ok(()) };
-        // An event that the known state of the stream includes was already checked before that state was saved.
-        let known = |seen: &StreamMark| seen.includes(&opened.created, *tail);
+        // If the saved state of the stream includes the event, the event was checked before that state was saved.
+        let was_checked = |seen: &StreamMark| seen.includes(&opened.created, *tail);
         let is_checked_by_source =
             self.source_checks_stream && tail.position.history.system_id == identity.history.system_id;
-        if is_checked_by_source || identity.covers(&tail.position) || self.stream.as_ref().is_some_and(known) {
+        if is_checked_by_source || identity.covers(&tail.position) || self.stream.as_ref().is_some_and(was_checked) {
             return Ok(());
         }
         let tail = tail.position;

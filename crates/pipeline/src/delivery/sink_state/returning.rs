@@ -1,9 +1,16 @@
 //! Puts retried dead letters back into the window (the sink task's queue of events to publish), and handles the
 //! responses of the dead-letter store.
 //!
-//! The store is loaded before anything is published, and its open (unresolved) dead letters are looked up in the
-//! stream. One that an operator retries is read from the store, looked up again if it was sent before, and queued. Its
-//! result then goes back to the store, which *settles* (closes) it.
+//! A dead letter is an event that could not be published, and is *open* until it is published or discarded. The sink
+//! task calls the methods of this module in this order:
+//!
+//! - At the start, `load_dead_letters` reads the store, and `compare_dead_letters` closes the open dead letters that
+//!   turn out to be in the stream.
+//! - When an operator asks for a retry, `handle_store_response` receives the dead letter from the store.
+//! - If the dead letter was sent before, the sink task searches the stream for it. Otherwise, or if it is not found,
+//!   `return_dead_letters` queues it.
+//! - `retry_stored` or `retry_failed` queues the outcome for the store, which *settles* (closes) a published dead
+//!   letter.
 //!
 //! The store provides fencing: loading it makes this relay its only writer, and it rejects the previous relay's
 //! requests. A relay that is fenced off drops its window and reconnects.
@@ -126,7 +133,12 @@ impl SinkState {
             // event, so the id cannot locate the dead letter.
             let id = id.filter(|_| letter.state == DeadLetterState::Parked || letter.reason != SAME_ID.name());
             in_transit.to_compare.add(letter.number, *at, id);
-            keys_ahead.extend(id.filter(|id| rows_to_come.dead_letters.contains(id)).zip(letter.key));
+            // A catch-up (which publishes from the tables) must not park the key's events until it reaches this row.
+            if let (Some(id), Some(key)) = (id, letter.key)
+                && rows_to_come.dead_letters.contains(&id)
+            {
+                keys_ahead.insert(id, key);
+            }
         }
         open.load(letters);
         keys_ahead.values().for_each(|key| open.lie_ahead(*key));
@@ -136,13 +148,15 @@ impl SinkState {
     /// they were published. They would hold back later events, and a retry would store them twice. Also closes those
     /// that an operator has discarded. The outer error ends the task; the inner one is the sink's, and is retried.
     pub(crate) async fn compare_dead_letters<K: Sink>(&mut self, sink: &mut K) -> Result<Result<(), Fault>, Fault> {
-        let (wanted, handovers) = (self.dead_letters.in_transit.to_compare.clone(), self.dead_letters.handovers);
+        let wanted = self.dead_letters.in_transit.to_compare.clone();
+        let handovers = self.dead_letters.handovers;
         if wanted.is_empty() {
             return Ok(Ok(()));
         }
         let found = match self.run_while_receiving(sink.find_dead_letters(&wanted)).await? {
             Some(Ok(found)) if handovers == self.dead_letters.handovers => found,
             Some(Err(fault)) => return Ok(Err(fault)),
+            // The task has finished, or another relay had the slot meanwhile, which makes the result stale.
             _ => return Ok(Ok(())),
         };
         if !found.is_empty() {
@@ -197,9 +211,9 @@ impl SinkState {
     /// lost message, which a consumer may already have seen.
     fn has_caught_up(&self) -> bool {
         let received = self.last_position().commit_lsn.max(self.window.last_mark());
-        // Outside those modes and without a journal, there is no need to wait.
-        !matches!(self.generation.mode, PublisherMode::Chain | PublisherMode::Atomic) && !self.has_journal()
-            || received >= self.takeover.wal_end
+        let has_risk =
+            matches!(self.generation.mode, PublisherMode::Chain | PublisherMode::Atomic) || self.has_journal();
+        !has_risk || received >= self.takeover.wal_end
     }
 
     /// Returns the position of the newest entry, or the resume position if the window is empty.
@@ -277,11 +291,11 @@ impl SinkState {
             }
             (StoreRequest::Decisions, StoreResponse::Open(decided)) => {
                 // Ignore decisions about dead letters that already have an outcome, such as "found in the stream".
-                let known: HashSet<u64> =
+                let with_outcome: HashSet<u64> =
                     self.dead_letters.in_transit.settled.iter().map(|(number, _)| *number).collect();
                 for dead_letter in decided {
                     let number = dead_letter.number;
-                    if !known.contains(&number) && self.dead_letters.open.decide(dead_letter) {
+                    if !with_outcome.contains(&number) && self.dead_letters.open.decide(dead_letter) {
                         self.dead_letters.in_transit.settled.push((number, DeadLetterOutcome::Discarded));
                     }
                 }
@@ -403,9 +417,12 @@ impl SinkState {
         }
         // Record the sequence in the checkpoint, too. A dead-letter store in NATS would lose its data together with
         // the stream, so only the checkpoint could reveal that this message was lost.
-        self.progress.send_if_modified(|progress| {
-            let stream = progress.stream.as_mut().filter(|stream| stream.last_sequence < sequence);
-            stream.map(|stream| stream.last_sequence = sequence).is_some()
+        self.progress.send_if_modified(|progress| match &mut progress.stream {
+            Some(stream) if stream.last_sequence < sequence => {
+                stream.last_sequence = sequence;
+                true
+            }
+            _ => false,
         });
     }
 

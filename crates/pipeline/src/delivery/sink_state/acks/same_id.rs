@@ -1,17 +1,21 @@
 //! Handles acknowledgements that report a duplicate: is the event itself in the stream, or another one with the same
 //! id?
 //!
-//! Within its duplicate window, NATS does not store a second message with the same id, and says so in its response.
-//! Usually the first message was the same event, sent by an earlier process or *generation* (the time from opening the
-//! stream until a failure). But if two rows have the same id, only one of the two events is stored. The stream shows
-//! which one: it is read back when a generation begins, and each event is identified there by its id and its
-//! transaction. So a duplicate ends the generation, and an event that is not in the stream then becomes a dead letter.
-//! Without duplicates, this costs nothing.
+//! Within its duplicate window, NATS does not store a second message with the same id, and reports a duplicate. Usually
+//! the first message was the same event, sent before a crash or a retry. But if two rows have the same id, only one of
+//! the two events is stored, and the other must not be lost silently.
 //!
-//! A stream that removes messages, such as a work queue, may have neither of the two events. The event then counts as
-//! stored. After a restart, this can apply to every unconfirmed event, so the generation continues if its own read-back
-//! has already shown the removal. But other publishers may use the same numeric ids. On a stream with other publishers,
-//! a duplicate that no relay can have sent before therefore becomes a dead letter, unless its id is a UUID.
+//! So a duplicate ends the current *generation*, the time from opening the stream until a failure. The next generation
+//! begins with a *read-back*: it reads the end of the stream, and identifies each event there by its id and its
+//! transaction. An event that is not found becomes a dead letter. An *entry* is an event in the sink task's queue, and
+//! a *token* is the number by which an acknowledgement refers to its message.
+//!
+//! A stream that removes messages, such as a work queue, may have neither of the two events. Then:
+//!
+//! - The event normally counts as stored. If the last read-back has already shown the removal, the generation
+//!   continues. Otherwise every event that is resent after a restart would cost a read-back.
+//! - The event becomes a dead letter if the id must belong to another publisher: the stream has other publishers, the
+//!   id is not a UUID, and no relay can have sent the event before.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -41,14 +45,16 @@ impl SinkState {
     /// one. Such a report has no new sequence. It finishes no entry, because only the end of the batch shows whether
     /// the batch had duplicates.
     pub(super) fn absorb_progress_report(&mut self, ack: &Ack) -> bool {
-        let known = self.stream.as_ref().is_some_and(|stream| ack.sequence <= stream.last_sequence);
-        let progress =
-            self.generation.mode == PublisherMode::Fast && known && !ack.duplicate && self.identifies_by_position();
-        self.generation.batch_at = progress.then(Instant::now);
-        if progress {
+        let has_old_sequence = self.stream.as_ref().is_some_and(|stream| ack.sequence <= stream.last_sequence);
+        let is_report = self.generation.mode == PublisherMode::Fast
+            && has_old_sequence
+            && !ack.duplicate
+            && self.identifies_by_position();
+        self.generation.batch_at = is_report.then(Instant::now);
+        if is_report {
             self.status_tracker.progress();
         }
-        progress
+        is_report
     }
 
     /// Forces a new read-back if a batch has ended but its end was never acknowledged. On a stream with other
@@ -72,11 +78,13 @@ impl SinkState {
         // This process, or a relay that had the slot before it, may have sent the event already.
         let may_be_repeated = entry.attempts > 1 || entry.position.commit_lsn < self.takeover.wal_end;
         let position = entry.position;
+        // The acknowledgement of a duplicate has the sequence of the earlier message with that id.
         let was_read_back = ack.sequence <= self.generation.opened_at;
+        let read_back_shows_removal = was_read_back && self.generation.still_may_be_removed(&position);
+        let sequence_shows_removal = may_be_repeated && self.generation.was_removed_out_of_order(ack.sequence);
         let is_removed = self.identifies_by_position()
             && !self.is_id_of_another_publisher(entry)
-            && (was_read_back && self.generation.still_may_be_removed(&position)
-                || may_be_repeated && self.generation.was_removed_out_of_order(ack.sequence));
+            && (read_back_shows_removal || sequence_shows_removal);
         if is_removed {
             self.generation.in_flight.mark_stored(ack.token);
             self.generation.resume_pipelining_if_idle();
@@ -99,9 +107,9 @@ impl SinkState {
         let first = self.generation.in_flight.entry_number(*tokens.start()).and_then(|number| self.window.get(number));
         let is_foreign_id = first.is_some_and(|entry| self.is_id_of_another_publisher(entry));
         self.generation.is_draining |= is_foreign_id && self.generation.mode == PublisherMode::Lanes;
-        // While draining, several duplicates may be reported, but the next read-back looks only for the message of the
-        // last one. So unless another publisher has taken the id, the event is not marked as a duplicate: it is sent
-        // again, and then gets a read-back of its own.
+        // A draining generation still receives the acknowledgements in flight, so several duplicates may be reported.
+        // But the next read-back looks only for the message of the last one. So unless another publisher has taken the
+        // id, the event is not marked as a duplicate: it is sent again, and then gets a read-back of its own.
         let must_be_resent = self.generation.is_draining && !is_foreign_id;
         for token in tokens {
             let Some(entry) =
@@ -112,7 +120,7 @@ impl SinkState {
             match entry.dead_letter {
                 // A retried dead letter leaves the window. Before it is queued again, it is looked up in the stream.
                 Some(admission) => drop(self.dead_letters.in_transit.known_ids.insert(admission.dead_letter)),
-                None => entry.known_id = Some(known).filter(|_| !must_be_resent),
+                None => entry.known_id = (!must_be_resent).then_some(known),
             }
             if self.generation.is_draining {
                 self.generation.in_flight.mark_stored(token);
@@ -156,6 +164,8 @@ impl SinkState {
     }
 
     /// Returns whether a duplicate must be another publisher's message, even if the stream no longer has that message.
+    /// No relay can have sent the event before if this was its first attempt, and it was committed after this relay
+    /// took over the slot.
     fn is_id_of_another_publisher(&self, entry: &WindowEntry) -> bool {
         self.may_collide(entry) && entry.attempts == 1 && entry.position.commit_lsn >= self.takeover.wal_end
     }
