@@ -2,9 +2,13 @@
 //! (the index of published events) has dropped their entries. So a *catch-up*, which publishes missing events from the
 //! tables, can skip them.
 //!
-//! The snapshot in the relay's checkpoint shows the same, but its transaction ids are meaningless after a dump and
-//! restore. The boundary uses only column values of the rows themselves. The journal keeps its entries in *pages*, and
-//! its *floor* is the first sequence that a refill would restore to a stream that has lost messages.
+//! The MVCC snapshot in the relay's checkpoint also shows which rows were published, but its transaction ids are
+//! meaningless after a dump and restore. So the boundary consists of *limits*: the highest value of each table's
+//! sequence or time column. To *draw* the boundary is to read these values, and to store them once all rows up to them
+//! are published.
+//!
+//! The journal keeps its entries in *pages*. Its *floor* is the first sequence that a *refill* would restore to a
+//! stream that has lost messages.
 //!
 //! ```text
 //!  sequences:  1 ············ settled_to ─────────────── floor ─────────────── end
@@ -135,14 +139,18 @@ impl Boundary {
         let record_end = journal.head().await?.filter(|head| head.is_record_only).map(|head| head.end);
         let settled_to = record_end.unwrap_or(before.last_sequence);
         let Survey { limits, witness } = servers.survey().await?;
-        let continues = |later: &Checkpoint| {
+        // The limits stay valid only without a gap, on the same timeline, and for the same stream.
+        let is_still_valid = |later: &Checkpoint| {
             later.gap.is_none()
                 && later.confirmed.history == confirmed.history
                 && later.stream.as_ref().is_some_and(|stream| stream.created == before.created)
         };
         loop {
-            let Some(later) = servers.checkpoint().await?.filter(continues) else { return Ok(()) };
-            if witness.is_none_or(|witness| later.visible.as_ref().is_some_and(|visible| visible.shows(witness))) {
+            let Some(later) = servers.checkpoint().await?.filter(is_still_valid) else { return Ok(()) };
+            // Everything that is visible in the checkpoint's snapshot is published.
+            let are_rows_published =
+                witness.is_none_or(|witness| later.visible.as_ref().is_some_and(|visible| visible.shows(witness)));
+            if are_rows_published {
                 let except = servers.dead_letters_in_broker(&later).await?.into_iter().collect();
                 let drawn = Self { settled_to, limits: Some(limits), except, inherited: None };
                 return journal.change(JournalChange::Boundary(Some(drawn))).await;

@@ -1,8 +1,12 @@
-//! The operations on the *journal* (the index of published events) before and after a *catch-up*, which publishes
-//! missed events from the outbox tables in one or more passes.
+//! Prepares the *journal* (the index of published events in PostgreSQL) for a *catch-up*, and updates it afterwards.
 //!
-//! The *head* is the journal's metadata, and `head.end` its last sequence. A *hole* is a message that NATS has lost in
-//! the middle of the stream.
+//! A catch-up reads the outbox tables, in one or more passes, and publishes the events that the stream lacks. The
+//! journal tells it which events were published even if their messages have expired, but only if the journal still
+//! matches the stream. `continued` checks that.
+//!
+//! The *head* is the journal's metadata, and `head.end` its last sequence. A *record-only* journal lists the events
+//! without their exact sequences. To *attach* the journal is to begin writing it for the current stream. A *hole* is a
+//! message that NATS has lost in the middle of the stream.
 
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::{Action, Fault};
@@ -13,9 +17,10 @@ use super::{Head, Journal, JournalChange, Mismatch, Opening, Recorder};
 use crate::StreamMark;
 
 impl Recorder {
-    /// Returns the journal and its head if a catch-up can rely on it, and extends it to the end of the stream. That
-    /// requires that the stream has received all journaled events, and all messages up to its last `seen` state.
-    /// `confirmed` is the position of the checkpoint.
+    /// Returns the journal and its head if a catch-up can rely on the journal, after extending it to the stream's end.
+    ///
+    /// The stream must have received all journaled events, and must not have fallen behind `seen`, its last known
+    /// state. `confirmed` is the position of the relay's checkpoint.
     ///
     /// # Errors
     ///
@@ -31,7 +36,8 @@ impl Recorder {
             let is_same_stream = head.stream == state.name
                 && (head.created == state.created || seen.is_some_and(|seen| seen.created == head.created));
             let last = last_row_entry(&*self.journal, &head).await?;
-            if !is_same_stream || head.lost_from.is_some() || !covers(&head, last.as_ref(), seen, confirmed) {
+            let has_unfinished_repair = head.lost_from.is_some();
+            if !is_same_stream || has_unfinished_repair || !covers(&head, last.as_ref(), seen, confirmed) {
                 return Ok(None);
             }
             self.attach_to(Opening { known: seen, confirmed, ..Opening::default() }, Mismatch::IsAccepted).await?;
@@ -78,6 +84,7 @@ impl Recorder {
     /// The last plan (entries written ahead of sending) is kept. If a pass could not save its end, only that plan would
     /// reveal a loss of its events. `before` and `now` are the stream's states before and after the catch-up.
     pub(crate) async fn finish_catch_up(&self, before: Option<&StreamMark>, now: &StreamMark) -> Result<(), Fault> {
+        // The stream had no event of a relay before the catch-up, and has none after it.
         let is_takeover = now.event.is_none() && before.is_none_or(|before| before.event.is_none());
         // The source never resends the events of a catch-up, so all positions count as confirmed.
         let opening = Opening { has_lanes: None, known: before, confirmed: Lsn(u64::MAX), is_takeover };

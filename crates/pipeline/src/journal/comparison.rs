@@ -1,5 +1,9 @@
 //! Compares a stream with the *journal* (the index of published events), to tell whether the journaled sequences still
-//! hold the journaled events. The journal's *head* says that its *pages* cover the sequences from `floor` to `end`.
+//! hold the journaled events.
+//!
+//! A *refill* restores lost messages at their old sequences, which is safe only if no other messages have taken them.
+//! Reading the whole stream would be too slow, so only the last event that both should have is compared. The journal's
+//! *head* says that its *pages* cover the sequences from `floor` to `end`.
 
 use waljet_fault::Fault;
 
@@ -21,8 +25,8 @@ pub(super) enum Relation {
     Other,
 }
 
-/// Determines how a stream relates to the journal, by comparing the last event that both should have. Events are stored
-/// in order, so if that one matches, the earlier ones do, too.
+/// Determines how a stream relates to the journal. Events are stored in order, so if the last event that both should
+/// have matches, the earlier ones do, too.
 pub(super) async fn compare(
     journal: &dyn Journal,
     head: &Head,
@@ -36,7 +40,9 @@ pub(super) async fn compare(
         match entry_at(stream, state, entry.sequence).await? {
             // A matching event outweighs the creation time, which older servers change when a stream is edited.
             Some(Some(found)) if found.is_same_event(&entry) => return Ok(Relation::Same),
+            // The sequence holds another message.
             Some(_) => return Ok(Relation::Other),
+            // The message was removed, so only the creation times can decide.
             None => {}
         }
     }
@@ -95,14 +101,14 @@ pub(super) async fn valid_plan(
     let planned = |sequence| entries.iter().find(|entry| entry.sequence == sequence);
     let is_followed =
         |entry: &JournalEntry| planned(entry.sequence).is_some_and(|planned| planned.is_same_event(entry));
-    let is_valid = if last >= plan.first() {
-        match entry_at(stream, state, last).await? {
-            Some(found) => found.is_some_and(|entry| is_followed(&entry)),
-            // A message that NATS may have lost in a restart (a hole) says nothing against the plan.
-            None => head.servers.is_some() && has_restarted(head, state) || sequences::contains(&head.holes, last),
-        }
-    } else {
-        true
+    if last < plan.first() {
+        // The stream has not reached the plan, so nothing can contradict it.
+        return Ok(Some(plan.clone()));
+    }
+    let is_valid = match entry_at(stream, state, last).await? {
+        Some(found) => found.is_some_and(|entry| is_followed(&entry)),
+        // The last message is gone. That says nothing against the plan if NATS may have lost it in a restart.
+        None => (head.servers.is_some() && has_restarted(head, state)) || sequences::contains(&head.holes, last),
     };
     Ok(is_valid.then(|| plan.clone()))
 }

@@ -1,8 +1,11 @@
-//! Finds and raises the *floor* of the journal (the index of published events, stored in pages). The floor is the low
-//! watermark below which nothing is restored to a stream that has lost messages.
+//! Finds and raises the *floor* of the journal, the index of published events in PostgreSQL.
 //!
-//! Events older than `retention.keep` raise the floor only up to the first event whose row still exists. Entries of
-//! later deleted rows are removed in bulk, unless another relay shares the stream.
+//! If the stream loses messages, the relay restores them from the journal. The floor is the low watermark for that:
+//! messages below it have expired or were removed on purpose, and must not come back. The journal's maintenance raises
+//! the floor as events expire and their rows are deleted.
+//!
+//! The journal is stored in *pages*, each with the entries of a range of sequences. `journal.pages(from, bytes)` reads
+//! about `bytes` of pages, beginning at the sequence `from`.
 
 use std::time::Duration;
 
@@ -36,20 +39,22 @@ pub(super) async fn first_younger(
     age: Duration,
     now: Timestamp,
 ) -> Result<u64, Fault> {
-    let limit = Timestamp(now.0.saturating_sub(age.as_micros().try_into().unwrap_or(i64::MAX)));
-    let (mut first, mut from, mut bytes) = (head.floor, head.floor, 0);
+    let cutoff = Timestamp(now.0.saturating_sub(age.as_micros().try_into().unwrap_or(i64::MAX)));
+    let mut first_unexpired = head.floor;
+    let mut from = head.floor;
+    let mut bytes = 0;
     loop {
         let pages = journal.pages(from, next_read_size(&mut bytes)).await?;
         if pages.is_empty() {
-            return Ok(first);
+            return Ok(first_unexpired);
         }
         for page in pages {
             from = page.last() + 1;
             for entry in page.entries().unwrap_or_default() {
-                if entry.stored_at >= limit {
-                    return Ok(first);
+                if entry.stored_at >= cutoff {
+                    return Ok(first_unexpired);
                 }
-                first = first.max(entry.sequence + 1);
+                first_unexpired = first_unexpired.max(entry.sequence + 1);
             }
         }
     }

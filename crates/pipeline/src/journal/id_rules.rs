@@ -1,5 +1,8 @@
-//! Records in the journal (the index of published events) which settings derived the event ids from the row ids.
-//! Finding an event's row later needs the same settings.
+//! Records in the journal (the index of published events) how event ids were derived from row ids.
+//!
+//! An event's id is its row's id, possibly with a prefix that depends on the configuration. To restore a lost message,
+//! the relay has to find the row from the event id, so it needs the prefix that applied when the event was published.
+//! The journal therefore keeps a list of *rules*, and adds one whenever these settings change.
 
 use std::collections::BTreeMap;
 
@@ -40,8 +43,10 @@ impl IdRule {
 
     /// Returns `rules` with this rule in effect from a sequence on; `None` if it already is.
     pub(super) fn added_to(&self, rules: &[Self], from: u64) -> Option<Vec<Self>> {
-        let applies = rules.last().is_some_and(|last| last.tables == self.tables && last.from <= from);
+        if rules.last().is_some_and(|last| last.tables == self.tables && last.from <= from) {
+            return None;
+        }
         let earlier = rules.iter().filter(|rule| rule.from < from).cloned();
-        (!applies).then(|| earlier.chain([Self { from, ..self.clone() }]).collect())
+        Some(earlier.chain([Self { from, ..self.clone() }]).collect())
     }
 }

@@ -1,5 +1,9 @@
-//! The publishing half of a *refill*, which restores a stream's lost messages at their old sequences. It receives steps
-//! from `refill::walk`, stores each message or leaves its sequence empty, and checks every acknowledged sequence.
+//! The publishing half of a *refill*, which restores a stream's lost messages at their old sequences.
+//!
+//! NATS assigns sequences itself, so the messages must be sent in their old order, and the stream must be advanced past
+//! each sequence whose event no longer exists. `refill::walk` reads the journal (the index of published events), and
+//! sends these instructions as *steps*. The publisher executes them with pipelining, and stops as soon as an
+//! acknowledgement has an unexpected sequence.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -67,7 +71,8 @@ pub(super) struct RefillPublisher<'a, K> {
     pub(super) journal: Option<(&'a dyn Journal, String)>,
 }
 
-/// The messages in flight since the sink was last opened. Their tokens count from 0.
+/// The messages in flight since the sink was last opened. Each has a *token*, counted from 0, by which its
+/// acknowledgement refers to it. The message with token `n` must get the sequence `base_sequence + n + 1`.
 struct Generation {
     /// The sequence before that of token 0.
     base_sequence: u64,

@@ -1,5 +1,9 @@
-//! Rebuilds the message at any retained sequence of the stream. The *journal*, an index in PostgreSQL that is stored in
-//! *pages*, says which event the sequence had. The event's outbox row provides the content.
+//! Rebuilds the message at any retained sequence of the stream, even if NATS no longer has it. The *journal*, an index
+//! in PostgreSQL that is stored in *pages*, says which event the sequence had. The event's outbox row provides the
+//! content.
+//!
+//! Replays use this reader, and so does a *refill*, which restores lost messages at their old sequences. Where a page
+//! is missing or damaged, a refill stops. Other callers can fall back to the headers of the stream's messages.
 
 use std::iter::Enumerate;
 use std::ops::RangeInclusive;
@@ -48,7 +52,8 @@ impl<'a> JournalReader<'a> {
     /// Prepares to read a range. Where the journal has no page, the headers of `stream` say which event a sequence has.
     #[must_use]
     pub fn new(journal: &'a dyn Journal, stream: Option<&'a dyn JournaledStream>, range: RangeInclusive<u64>) -> Self {
-        let ((next, last), pending_entries) = (range.into_inner(), Vec::new().into_iter().enumerate());
+        let (next, last) = range.into_inner();
+        let pending_entries = Vec::new().into_iter().enumerate();
         let purpose = Purpose::Events(stream);
         Self { journal, purpose, next: next.max(1), last, unknown: 0, read_back: Vec::new(), pending_entries }
     }
@@ -96,7 +101,8 @@ impl<'a> JournalReader<'a> {
         // Read only as many pages as the range needs, at 64 bytes per sequence. An entry is smaller, unless its id is
         // long.
         let bytes = usize::try_from((self.last - self.next).saturating_mul(64)).unwrap_or(usize::MAX);
-        let (mut pages, mut entries) = (self.journal.pages(self.next, bytes.min(PAGE_BYTES)).await?, Vec::new());
+        let mut pages = self.journal.pages(self.next, bytes.min(PAGE_BYTES)).await?;
+        let mut entries = Vec::new();
         if let Purpose::Refill(plan) = &mut self.purpose
             && pages.is_empty()
         {
@@ -104,10 +110,16 @@ impl<'a> JournalReader<'a> {
         }
         self.read_back.clear();
         for page in pages.iter().take_while(|page| page.first() <= *range.end()) {
-            let Some(all) = page.range.contains(&self.next).then(|| page.entries()).flatten() else { break };
+            // Stop where a page is missing or damaged.
+            if !page.range.contains(&self.next) {
+                break;
+            }
+            let Some(all) = page.entries() else { break };
             self.unknown += page.dropped(&all, &range);
             entries.extend(all.into_iter().filter(|entry| range.contains(&entry.sequence)));
-            self.read_back.extend((page.source() == PageSource::ReadBack).then(|| page.range.clone()));
+            if page.source() == PageSource::ReadBack {
+                self.read_back.push(page.range.clone());
+            }
             self.next = page.last() + 1;
         }
         let has_page = self.next > *range.start();
@@ -149,7 +161,8 @@ impl<'a> JournalReader<'a> {
     ) -> Result<Vec<JournalEntry>, Fault> {
         let first = self.next;
         let Some(stream) = stream else {
-            (self.next, self.unknown) = (last + 1, self.unknown + last + 1 - first);
+            self.next = last + 1;
+            self.unknown += last + 1 - first;
             return Ok(Vec::new());
         };
         let last = last.min(first + STREAM_STEP - 1);
@@ -159,7 +172,8 @@ impl<'a> JournalReader<'a> {
         let first_covered = entries.first().map_or(state.first, |(entry, _)| entry.sequence.min(state.first));
         // The stream still covers this many of the sequences. The others count as unknown.
         let in_stream = (last.min(state.last) + 1).saturating_sub(first.max(first_covered));
-        (self.next, self.unknown) = (last + 1, self.unknown + last + 1 - first - in_stream);
+        self.next = last + 1;
+        self.unknown += last + 1 - first - in_stream;
         Ok(entries.into_iter().map(|(entry, _)| entry).collect())
     }
 }

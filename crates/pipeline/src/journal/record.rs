@@ -6,9 +6,14 @@
 //! leaves the sink task's queue, so the record needs neither its sequence nor its message, which a consumer may already
 //! have removed.
 //!
-//! Entries are numbered consecutively, and each page is extended to the sequence that the stream had reached. So an
-//! entry's number is not the sequence of its message, but **no message has a higher sequence than the end of its
-//! page.** That keeps the checkpoint, the cleanup and the boundary working with either kind of journal.
+//! The journal is stored in *pages*, each for a range of numbers. A record numbers its entries consecutively, and
+//! extends each page's range to the sequence that the stream had reached. So an entry's number is not the sequence of
+//! its message, but **no message has a higher sequence than the end of its page.** Code that only asks whether the
+//! journal has reached a sequence therefore works with either kind of journal.
+//!
+//! A record cannot show which messages the stream has lost in a crash of NATS. Instead, this module checks after each
+//! restart of NATS that the relay's last event is still there. `StreamState::servers` identifies the current run of
+//! NATS, so a new value means a restart.
 //!
 //! The *head* is the journal's metadata: it covers the entries from `floor` to `end`. A *gap* is the fault for events
 //! that may be missing from the stream.
@@ -43,6 +48,7 @@ impl Recorder {
             if pending.is_stored(&entry) {
                 continue;
             }
+            // Begin a new page if none takes more entries.
             if pending.pages.len() == pending.sealed {
                 pending.pages.push_back((PageWriter::new(1, PageSource::Recorded), reached));
             }
@@ -72,7 +78,9 @@ impl Recorder {
         for remaining in (0..count).rev() {
             let next = self.notes().record.pages.front().map(|(writer, reached)| (writer.page().clone(), *reached));
             let Some((page, reached)) = next else { break };
-            self.append(written, page, if remaining == 0 { reached.max(sequence) } else { reached }).await?;
+            // Only the last page is extended to the requested sequence.
+            let page_end = if remaining == 0 { reached.max(sequence) } else { reached };
+            self.append(written, page, page_end).await?;
             let pending = &mut self.notes().record;
             pending.pages.pop_front();
             pending.sealed = pending.sealed.saturating_sub(1);
@@ -85,10 +93,11 @@ impl Recorder {
 
     /// Writes a page after the last one, and extends it to the sequence `reached`.
     async fn append(&self, written: &mut Written, mut page: JournalPage, reached: u64) -> Result<(), Fault> {
-        let entries = page.last();
-        while self.status() == JournalStatus::RecordOnly && (entries > 0 || written.up_to < reached) {
+        // A buffered page is numbered from 1, so its last number is its count of entries.
+        let entry_count = page.last();
+        while self.status() == JournalStatus::RecordOnly && (entry_count > 0 || written.up_to < reached) {
             let first = written.up_to + 1;
-            page.range = first..=(written.up_to + entries).max(reached);
+            page.range = first..=(written.up_to + entry_count).max(reached);
             if self.journal.add(&page, &written.created).await? {
                 written.up_to = page.last();
                 break;
@@ -102,7 +111,7 @@ impl Recorder {
             let found = self.journal.pages(first, 0).await?.pop();
             written.up_to = head.end;
             // If the stored page is this one, only the response was lost. Otherwise try again after the new end.
-            if entries > 0 && found.is_some_and(|found| found.bytes == page.bytes) {
+            if entry_count > 0 && found.is_some_and(|found| found.bytes == page.bytes) {
                 break;
             }
         }
@@ -159,11 +168,14 @@ impl Recorder {
             return Ok(());
         }
         let Some(head) = self.journal.head().await? else { return Ok(()) };
-        if mismatch == Mismatch::IsGap {
-            lost_last_event(&*self.journal, &head, (&*self.stream, &state), last, now).await?.map_or(Ok(()), Err)?;
+        if mismatch == Mismatch::IsGap
+            && let Some(gap) = lost_last_event(&*self.journal, &head, (&*self.stream, &state), last, now).await?
+        {
+            return Err(gap);
         }
         let lacks_last_event = self.lacks_last_event(&state).await?;
         let servers = servers_to_store(&state, lacks_last_event);
+        // Store this run of NATS as checked, unless NATS has restarted again during the check.
         if head.servers.as_ref() != Some(&servers) && self.stream.state().await?.servers == state.servers {
             self.journal.change(JournalChange::Holes(servers, Vec::new())).await?;
         }

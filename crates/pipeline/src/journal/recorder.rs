@@ -2,9 +2,11 @@
 //! stream sequence, stored in *pages*. With it, a *refill* can restore lost messages.
 //!
 //! Usually the acknowledgements show the sequence of each event, and the sink task buffers them in memory as *notes*.
-//! After a crash, a lost acknowledgement or another publisher's message, the sequences are read from the stream
-//! instead. If the stream has lost one of these messages by then, the journal ends before it. That holds the checkpoint
-//! (the relay's saved position) back, because only the source still has the event.
+//! The notes are written when a page is full, and before each save of the checkpoint (the relay's saved position).
+//!
+//! After a crash, a lost acknowledgement or another publisher's message, the notes are incomplete, and the sequences
+//! are read from the stream instead. If the stream has lost one of these messages by then, the journal ends before that
+//! message. The checkpoint then cannot advance either, so the source keeps the event and can send it again.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -245,6 +247,7 @@ impl Recorder {
             return;
         }
         for (entry, row_time) in entries {
+            // A page of notes has consecutive sequences, so an entry after a skipped sequence begins a new page.
             let continues = |page: &JournalPage| page.last() + 1 == entry.sequence && !is_full(page);
             if !notes.pages.back().is_some_and(|writer| continues(writer.page())) {
                 if !notes.pages.is_empty() {
@@ -255,7 +258,9 @@ impl Recorder {
                 }
                 notes.pages.push_back(PageWriter::new(entry.sequence, PageSource::Sent));
             }
-            notes.pages.back_mut().into_iter().for_each(|writer| writer.push(&entry, row_time));
+            if let Some(writer) = notes.pages.back_mut() {
+                writer.push(&entry, row_time);
+            }
         }
     }
 
@@ -362,8 +367,9 @@ impl Recorder {
             let what = format!("stream {:?} lost messages before the journal had them", state.name);
             return Err(Fault::new(JOURNAL, what));
         }
-        // Some sequences of the range have no message of waljet. Past the checkpoint, none of them may be a hole.
-        if self.has_disk && ((events.len() + copies.len()) as u64) <= range.end() - range.start() {
+        // A sequence without a message of waljet may be a hole. Past the checkpoint, that must be ruled out.
+        let has_empty_sequences = ((events.len() + copies.len()) as u64) <= range.end() - range.start();
+        if self.has_disk && has_empty_sequences {
             let first = (*range.start()).max(self.checkpointed.load(Ordering::Relaxed) + 1);
             removals::check_explained(&*self.journal, &*self.stream, &state, first..=*range.end()).await?;
         }

@@ -3,7 +3,9 @@
 //! sequences from `floor` to `end`. Its *plan* has entries beyond that, written before their messages were sent.
 //!
 //! A refill keeps no state: it always continues after the stream's last sequence. So it can be killed at any moment,
-//! and the stream can lose messages again meanwhile.
+//! and the stream can lose messages again meanwhile. Each attempt runs two futures: the *walk* reads the journal and
+//! decides for each sequence whether it gets a message, and the *publisher* sends these messages. A stream is *shared*
+//! if it also has messages of other publishers.
 //!
 //! Up to the checkpoint (the relay's saved position), only the journal knows the order, so a sequence whose event is
 //! gone stays empty. After the checkpoint, the source has the events, too. There the refill ends at the first sequence
@@ -170,8 +172,9 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         if mode == PublisherMode::Lanes {
             return Ok(Err(RefillBlockReason::RecordOnly));
         }
-        // `last_rejection` holds the sequence at which the last attempt failed, and the number of failures there.
-        let (mut refilled, mut last_rejection) = (Refilled::default(), None);
+        let mut refilled = Refilled::default();
+        // The sequence at which the last attempt failed, and the number of failures there.
+        let mut last_rejection = None;
         loop {
             let Some(head) = self.journal.head().await? else { return Ok(Err(RefillBlockReason::NoJournal)) };
             self.stream.remove_fillers().await?;
@@ -180,6 +183,8 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
                 Ok(is_new) => is_new,
                 Err(block_reason) => return Ok(Err(block_reason)),
             };
+            // In a shared stream, give up if too many sequences would have to be skipped one by one, or if the newest
+            // events are lost but their sequences are used up.
             if state.is_shared {
                 let holes = removals::find_holes(self.journal, self.stream, options.now).await?;
                 let skips_many = state.is_empty() && head.floor > state.last + MAX_SKIPPED_IN_SHARED;
@@ -199,10 +204,8 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
             // planned may never have fitted; the relay will make it a dead letter.
             let needs_former_limit =
                 |sequence| options.policy != RefillPolicy::OwnBroker && sequence <= head.end.max(options.confirmed);
-            match self
-                .attempt((&head, &state), Attempt { options, is_new, unstorable }, &mut refilled, on_progress)
-                .await
-            {
+            let attempt = Attempt { options, is_new, unstorable };
+            match self.attempt((&head, &state), attempt, &mut refilled, on_progress).await {
                 Ok(ended) => return Ok(ended.map(|()| refilled)),
                 Err(Interruption::Fault(fault)) => return Err(fault),
                 Err(Interruption::TooLarge(sequence, fault)) if needs_former_limit(sequence) => return Err(*fault),
@@ -263,6 +266,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         refilled: &mut Refilled,
         on_progress: &mut (dyn FnMut(RefillProgress) + Send),
     ) -> Result<Result<(), RefillBlockReason>, Interruption> {
+        // On a standby, the journal belongs to the active relay, and is only read.
         let writes_journal = !attempt.options.stands_by;
         let plan = if writes_journal { valid_plan(head, self.stream, state).await? } else { None };
         let end = plan.as_ref().map_or(head.end, |plan| plan.last()).max(attempt.options.confirmed);
@@ -286,6 +290,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         let state = &Box::pin(self.skip_older(head, (floor, state), attempt.options)).await?;
         let (steps, step_receiver) = mpsc::channel(BATCHES);
         let mut walk = Walk::new(head, (floor, state), attempt, steps);
+        // Progress is counted from the sequence before the first one to restore.
         let first = if state.is_empty() { state.last.max(floor - 1) } else { state.last };
         let report_progress = |reached: u64| {
             on_progress(RefillProgress { done: reached.saturating_sub(first), total: end.saturating_sub(first) });

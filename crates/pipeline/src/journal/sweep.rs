@@ -1,8 +1,12 @@
 //! Lists the expired events from the *journal* (the index of published events, stored in pages), so that the outbox
 //! cleanup can find their rows without scanning the table.
 //!
-//! The events are only candidates: an id may belong to a newer row by now. The cleanup's own conditions decide about
-//! each row. For example, a row *waits* until a PostgreSQL snapshot shows that it was published.
+//! The cleanup calls [`Sweep::next_entries`] for each batch, deletes the rows that it may delete, and reports the
+//! others with [`Sweep::note_remaining`]. Afterwards, [`Sweep::done_to`] says how much of the journal is no longer
+//! needed.
+//!
+//! The events are only candidates: an id may belong to a newer row by now, so the cleanup checks each row itself. For
+//! example, a row *waits* until it is visible in a saved MVCC snapshot, which proves that it was published.
 
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
@@ -64,9 +68,11 @@ impl Sweep {
         entries
     }
 
-    /// Records that the cleanup has kept the rows of these events, so that the next pass tries them again. `waiting` is
-    /// how many of them wait for a later snapshot. If there are any, the grace period does not apply: after readers
-    /// have held the cleanup back, its snapshot can be much older than that.
+    /// Records that the cleanup has kept the rows of these events, so that the next pass tries them again.
+    ///
+    /// Normally only events within the grace period (`RETRY_GRACE_MICROS`) are retried. But if some of the rows are
+    /// `waiting` for a later snapshot, all are retried: after slow readers have held the cleanup back, its snapshot can
+    /// be much older than the grace period.
     pub fn note_remaining<'a>(&mut self, entries: impl IntoIterator<Item = &'a JournalEntry>, waiting: u64) {
         let limit = self.before.0.saturating_sub(RETRY_GRACE_MICROS);
         let first = entries.into_iter().find(|entry| waiting > 0 || entry.stored_at.0 >= limit);

@@ -1,8 +1,14 @@
 //! Background maintenance of the *journal*, the index of which event has which stream sequence. It polls the stream,
 //! records which messages it has removed or lost, and builds missing *pages* of the journal from its messages.
 //!
-//! The *head* is the journal's metadata, and the *floor* its first sequence. A *hole* is a message that NATS has lost,
-//! as opposed to one that was removed on purpose. A *refill* restores lost messages at their old sequences.
+//! The relay can restore lost messages at their old sequences (a *refill*), but must not bring back those that expired
+//! or were deleted on purpose. NATS reports all of them alike, so this module tells them apart by when they
+//! disappeared. A message that disappears while NATS keeps running was removed on purpose. One that is absent after a
+//! restart, without a limit of the stream to explain it, is a *hole*: a lost message. `StreamState::servers` identifies
+//! the current *run* of NATS, so a new value means a restart.
+//!
+//! The *head* is the journal's metadata, and the *floor* its first sequence. A stream is *shared* if it has other
+//! publishers, and a *cache* if it keeps only the newest events.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -164,7 +170,8 @@ impl Recorder {
                 .or_else(|fault| self.continue_without_journal(fault));
         }
         let holes = self.holes.borrow().clone();
-        let Some((gap, holes)) = holes.and_then(|holes| Some((holes.as_lost_end(tail)?, holes))) else { return Ok(()) };
+        let Some(holes) = holes else { return Ok(()) };
+        let Some(gap) = holes.as_lost_end(tail) else { return Ok(()) };
         if mismatch == Mismatch::IsGap { Err(gap) } else { accept_holes(&*self.journal, holes).await }
     }
 
@@ -187,8 +194,8 @@ impl Recorder {
         // Search now if this run of NATS was not checked yet. If that needs a full scan, leave it to the next poll,
         // unless a shared stream lacks its last event: that must be repaired before anything newer is published.
         let state = self.stream.state().await?;
-        if (state.deleted <= LISTED || state.is_shared && lacks_last_event)
-            && self.compared.lock().await.as_ref().is_none_or(|last| last.state.servers != state.servers)
+        let may_search_now = state.deleted <= LISTED || (state.is_shared && lacks_last_event);
+        if may_search_now && self.compared.lock().await.as_ref().is_none_or(|last| last.state.servers != state.servers)
         {
             self.reconcile_removals(now).await.map(drop).or_else(|fault| self.continue_without_journal(fault))?;
         }
@@ -198,6 +205,7 @@ impl Recorder {
         if holes.is_in_shared_stream {
             return Ok(());
         }
+        // Publishing must wait if the source would send an event of a hole again.
         let must_wait = holes.last_sequence > stored_to.min(self.recorded_to().await)
             || holes
                 .are_sent_again(&*self.journal, &from)
@@ -213,6 +221,7 @@ impl Recorder {
         let mut state = self.stream.state().await?;
         let is_same_run =
             |last: &&Compared| (&last.state.servers, &last.state.created) == (&state.servers, &state.created);
+        // The previous comparison counts only if NATS has not restarted since.
         let last = compared.as_ref().filter(is_same_run);
         // Until the next scan is due, ignore changes in the number of deleted messages.
         if let Some(last) = last.filter(|last| state.deleted > LISTED && Instant::now() < last.next_scan) {
@@ -240,7 +249,8 @@ impl Recorder {
         // The deleted messages need no new listing if nothing has changed, or if a long list has not grown.
         let is_list_current =
             is_unchanged || last.is_some_and(|last| (LISTED + 1..=last.state.deleted).contains(&state.deleted));
-        let (mut deleted, mut next_scan) = (head.holes.clone(), last.map_or_else(Instant::now, |last| last.next_scan));
+        let mut deleted = head.holes.clone();
+        let mut next_scan = last.map_or_else(Instant::now, |last| last.next_scan);
         if !is_list_current {
             let began = Instant::now();
             deleted = removals::list_deleted(&*self.stream, &state, head.floor).await?;
@@ -248,7 +258,9 @@ impl Recorder {
                 next_scan = began + began.elapsed() * SCAN_PAUSE_FACTOR;
             }
         }
-        let (absent, mut holes) = (removals::unrecorded(&head, &state, deleted), Vec::new());
+        // Find the holes among the newly absent messages, and store them with the run of NATS that was checked.
+        let absent = removals::unrecorded(&head, &state, deleted);
+        let mut holes = Vec::new();
         if self.has_disk {
             holes = removals::unexplained(&*self.journal, (&head, &state), &absent, now).await?;
         }
@@ -256,6 +268,7 @@ impl Recorder {
             self.journal.change(JournalChange::Holes(state.servers.clone(), holes.clone())).await?;
         }
         self.report(Holes::of(&state, &holes));
+        // The floor follows the stream's first sequence, but stays at the first hole, which a refill must restore.
         let mut floor = holes.first().map_or(state.first, |hole| state.first.min(*hole.start()));
         // The journal keeps the events that a cache has evicted, or was never filled with.
         let seen_first = last.map_or(state.first, |last| last.state.first);
@@ -269,6 +282,7 @@ impl Recorder {
         if floor > head.floor {
             raise_floor(&*self.journal, floor).await?;
         }
+        // The other absent messages above the floor were deleted on purpose.
         let removed = sequences::after(&sequences::without(&absent, &holes), floor.max(cached_from) - 1);
         if !removed.is_empty() {
             self.journal.change(JournalChange::Deleted(removed)).await?;
@@ -307,7 +321,8 @@ impl Recorder {
                 if !self.add_from_stream(first..=last, &head.created).await? {
                     return Ok(());
                 }
-                (built, last) = (built + last + 1 - first, first - 1);
+                built += last + 1 - first;
+                last = first - 1;
             }
         }
         if built > 0 {
@@ -340,7 +355,8 @@ pub async fn expire(
     // An advanced floor alone does not prove an expiry: after a takeover, the journal begins past messages that are
     // still young. Purge only if an event of the journal has expired.
     let has_expired_event = floor > head.floor || head.below_floor_at.is_some();
-    if (head.is_record_only || floor > state.first && has_expired_event) && !state.removes_consumed {
+    let may_have_expired_messages = head.is_record_only || (floor > state.first && has_expired_event);
+    if may_have_expired_messages && !state.removes_consumed {
         // A record does not know the sequences, so the stream's own timestamps decide.
         let oldest_kept = Timestamp(now.0.saturating_sub(age.as_micros().try_into().unwrap_or(i64::MAX)));
         match head.is_record_only {

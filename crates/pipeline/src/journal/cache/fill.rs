@@ -1,6 +1,9 @@
-//! Warms a stream that is a size-bounded cache with only the newest events. So the duration of a *refill*, which
-//! restores lost messages from the outbox and the journal of published events, does not depend on how many are
-//! retained. A *credit* is the part of the cache's capacity that may be published between two checks of its size.
+//! Decides where a stream begins if it is a size-bounded cache and has to be refilled.
+//!
+//! A *refill* restores lost messages from the outbox and the *journal*, the index of published events. A cache needs
+//! only the newest events, because most readers get older ones from the database. So the time of a refill does not
+//! depend on how many events are retained. The refill stores about one *credit*, which is a fixed fraction of the
+//! cache's capacity.
 
 use std::ops::RangeInclusive;
 
@@ -17,8 +20,10 @@ const GROWTH: u64 = 8;
 
 impl Cache {
     /// Returns where the stream should begin before it is refilled with the `lost` sequences; `None` if it can stay as
-    /// it is. A standby's `spare` stream has no sink task to evict for it, so its older messages are dropped here, too.
-    /// All of them came from the database.
+    /// it is.
+    ///
+    /// `spare` is set on a standby, which keeps a stream filled in case it takes over. Nothing else evicts messages
+    /// from that stream, so its older messages are dropped here. The database still has all of them.
     pub(in crate::journal) async fn first_to_fill(
         &self,
         (journal, originals): (&dyn Journal, &mut impl Originals),
@@ -34,7 +39,8 @@ impl Cache {
             Some(spare) if spare.bytes > self.capacity.credit() => spare.last,
             _ => return Ok(None),
         };
-        // Begin earlier for readers that cannot fall back to the database.
+        // Begin earlier for the readers that cannot fall back to the database: durable consumers of NATS, and services
+        // that read the stream without a dispatcher.
         let Some(readers) = self.tolerate_permanent_fault(self.readers().await)? else { return Ok(None) };
         let first = self.database.lowest_ack_floor().await?.map_or(first, |floor| first.min(floor + 1));
         let embedded = readers.iter().filter(|reader| reader.reads_only_stream);
@@ -48,11 +54,14 @@ impl Cache {
         originals: &mut impl Originals,
         range: &RangeInclusive<u64>,
     ) -> Result<u64, Fault> {
-        let (mut first, mut count, mut bytes) = (range.end() + 1, GROWTH, 0);
+        let mut first = range.end() + 1;
+        let mut batch_size = GROWTH;
+        let mut bytes = 0;
         let lowest = first.saturating_sub(MAX_FILL_EVENTS).max(*range.start());
         while first > lowest {
-            let from = first.saturating_sub(count).max(lowest);
-            let (mut reader, mut sizes) = (JournalReader::new(journal, None, from..=first - 1), Vec::new());
+            let from = first.saturating_sub(batch_size).max(lowest);
+            let mut reader = JournalReader::new(journal, None, from..=first - 1);
+            let mut sizes = Vec::new();
             while let Some((entry, message)) = reader.next_message(originals, &|_| true).await? {
                 sizes.extend(message.map(|message| (entry.sequence, stored_size(&message))));
             }
@@ -62,7 +71,8 @@ impl Cache {
                     return Ok(sequence);
                 }
             }
-            (first, count) = (from, count * GROWTH);
+            first = from;
+            batch_size *= GROWTH;
         }
         Ok(lowest)
     }

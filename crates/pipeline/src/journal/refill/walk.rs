@@ -2,7 +2,9 @@
 //! in the *journal* (the index of published events), decides for each whether it gets a message or stays empty, and
 //! sends the resulting steps to the publisher.
 //!
-//! After the *checkpoint* (the relay's saved position), the source still has the events, so the walk may stop there.
+//! A sequence stays empty if its message was deleted on purpose, or if its event is *missing*: the outbox row no longer
+//! exists. Missing events need the operator's consent. After the *checkpoint* (the relay's saved position), the source
+//! still has the events, so the walk simply stops at the first sequence that it cannot fill.
 
 use std::sync::Arc;
 
@@ -75,10 +77,13 @@ impl<'a> Walk<'a> {
         attempt: Attempt,
         steps: mpsc::Sender<Vec<RefillStep>>,
     ) -> Self {
+        // An empty stream may begin at the floor if it was recreated, if an earlier refill already went that far, or if
+        // the events before the floor have expired.
+        let begins_at_floor = state.is_empty() && (attempt.is_new || head.refilled_to >= floor || floor > head.floor);
         Self {
             head,
             floor,
-            begins_at_floor: state.is_empty() && (attempt.is_new || head.refilled_to >= floor || floor > head.floor),
+            begins_at_floor,
             attempt,
             decided: state.last,
             queued_to: state.last,
@@ -131,7 +136,8 @@ impl<'a> Walk<'a> {
             self.counts.missing += if self.begins_at_floor { 0 } else { self.floor - 1 - self.decided };
             self.decided = self.floor - 1;
         }
-        let (head, mut reader) = (self.head, JournalReader::for_refill(journal, plan, self.decided + 1..=end));
+        let head = self.head;
+        let mut reader = JournalReader::for_refill(journal, plan, self.decided + 1..=end);
         let is_kept = |entry: &JournalEntry| !head.is_deleted(entry.sequence);
         while let Some((entry, message)) = reader.next_message(originals, &is_kept).await? {
             let sequence = entry.sequence;
@@ -147,6 +153,7 @@ impl<'a> Walk<'a> {
             }
         }
         self.skip_up_to(reader.reached())?;
+        // The journal has no more entries. That is enough if it reached `end`, or if the source has the rest.
         match self.decided + 1 {
             next if next > end || self.is_resent_by_source(next) => Ok(()),
             next => Err(Stop::Blocked(RefillBlockReason::NotCovered(next))),
