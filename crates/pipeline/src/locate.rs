@@ -8,7 +8,8 @@
 //! ```
 //!
 //! LSNs increase only within the range of one history. So events are ordered by history first and by LSN second, which
-//! gives their [`Rank`].
+//! gives their [`Rank`]. The caller feeds the stream's events to a [`Locator`], which keeps a summary of each history,
+//! and then asks where the [`Bound`] is. An LSN that fits several histories is an error.
 
 use std::fmt;
 use std::str::FromStr;
@@ -122,18 +123,24 @@ pub struct Locator {
 /// The events of one history.
 #[derive(Clone, Debug)]
 struct HistoryRange {
-    /// The first event of the range, and the sequence of the preceding event.
-    first: (EventSample, u64),
-    /// The first event of the range that is not before the bound, and the sequence of the preceding event.
-    first_at_bound: Option<(EventSample, u64)>,
+    first: LinkedEvent,
+    /// The first event of the range that is not before the bound.
+    first_at_bound: Option<LinkedEvent>,
     last: EventSample,
     /// Whether one of its events has the bound's commit LSN.
     has_commit: bool,
 }
 
+/// An event, and the sequence of the event before it in the stream.
+#[derive(Clone, Copy, Debug)]
+struct LinkedEvent {
+    event: EventSample,
+    previous_sequence: u64,
+}
+
 impl HistoryRange {
     fn lsns(&self) -> std::ops::RangeInclusive<Lsn> {
-        self.first.0.position.commit_lsn..=self.last.position.commit_lsn
+        self.first.event.position.commit_lsn..=self.last.position.commit_lsn
     }
 
     /// Returns whether an event reveals a restore from a disk snapshot, which keeps the timeline: it has an earlier
@@ -154,7 +161,7 @@ impl HistoryRange {
     fn describe_bound(&self) -> String {
         let time = |event: EventSample| headers::commit_time(event.commit_time).unwrap_or_default();
         match self.first_at_bound {
-            Some((event, _)) => format!("{} (committed {})", event.position, time(event)),
+            Some(LinkedEvent { event, .. }) => format!("{} (committed {})", event.position, time(event)),
             None => {
                 let after = Position { ordinal: self.last.position.ordinal.saturating_add(1), ..self.last.position };
                 format!("{after} (after the last event, of {})", time(self.last))
@@ -176,8 +183,9 @@ impl Locator {
         if event.sequence <= self.last_sequence {
             return;
         }
-        let with_previous_sequence = (event, std::mem::replace(&mut self.last_sequence, event.sequence));
-        let first_at_bound = (!self.bound.is_after(&event.position)).then_some(with_previous_sequence);
+        let linked = LinkedEvent { event, previous_sequence: self.last_sequence };
+        self.last_sequence = event.sequence;
+        let first_at_bound = (!self.bound.is_after(&event.position)).then_some(linked);
         let has_commit = event.position.commit_lsn == self.bound.lsn();
         let own = self.ranges.iter_mut().rfind(|range| range.last.position.history == event.position.history);
         match own.filter(|range| !range.went_back(&event)) {
@@ -188,26 +196,22 @@ impl Locator {
                     range.last = event;
                 }
             }
-            None => self.ranges.push(HistoryRange {
-                first: with_previous_sequence,
-                first_at_bound,
-                last: event,
-                has_commit,
-            }),
+            None => self.ranges.push(HistoryRange { first: linked, first_at_bound, last: event, has_commit }),
         }
     }
 
     /// Returns the first event that was added.
     #[must_use]
     pub fn first(&self) -> Option<EventSample> {
-        self.ranges.first().map(|range| range.first.0)
+        self.ranges.first().map(|range| range.first.event)
     }
 
     /// Returns the rank of any event relative to the events that were added.
     #[must_use]
     pub fn rank(&self, sequence: u64, position: &Position) -> Rank {
-        let contains_event =
-            |range: &HistoryRange| range.last.position.history == position.history && range.first.1 < sequence;
+        let contains_event = |range: &HistoryRange| {
+            range.last.position.history == position.history && range.first.previous_sequence < sequence
+        };
         let range = self.ranges.iter().rposition(contains_event).unwrap_or(0);
         Rank { range, lsn_and_ordinal: (position.commit_lsn, position.ordinal) }
     }
@@ -226,11 +230,12 @@ impl Locator {
         // The next event is in the bound's own range, or else it is the first one of the following range.
         let own = self.ranges.get(rank.range);
         let own = own.and_then(|own| {
+            // The two differ if the bound is from an expired timeline, and so comes before the whole range.
             if rank.lsn_and_ordinal == self.bound.lsn_and_ordinal() { own.first_at_bound } else { Some(own.first) }
         });
         let next = own.or_else(|| self.ranges.get(rank.range + 1).map(|later| later.first));
-        let previous = next.map_or(self.last_sequence, |(_, previous)| previous);
-        Ok(Located { rank, next: next.map(|(event, _)| event.sequence), previous })
+        let previous = next.map_or(self.last_sequence, |next| next.previous_sequence);
+        Ok(Located { rank, next: next.map(|next| next.event.sequence), previous })
     }
 
     /// Returns the index of the only range that an LSN fits.
@@ -269,6 +274,8 @@ impl Locator {
         let Position { history, commit_lsn, ordinal } = position;
         let all = || self.ranges.iter().enumerate();
         let own = || all().filter(|(_, range)| range.last.position.history == history);
+        // A restore from a disk snapshot gives one timeline several ranges. Prefer the one that has this commit, then
+        // the first one with a later event, and otherwise the last one.
         let found = own().find(|(_, range)| range.has_commit);
         let found =
             found.or_else(|| own().find(|(_, range)| range.first_at_bound.is_some())).or_else(|| own().next_back());

@@ -1,5 +1,9 @@
-//! Turns the columns of a row into the message that is published: reads the event, routes it to a subject, renders the
-//! body, and writes the headers. A text is *simple* if it can be sent in a header without encoding.
+//! Turns the columns of an outbox row into the message that is published: reads the event, routes it to a subject,
+//! renders the body, and writes the headers.
+//!
+//! This runs for every event, so it avoids allocations. The subject and the header lines are written into one reused
+//! string, and then copied into an arena that many messages share. A text is *simple* if it can be sent in a header
+//! without encoding. Nearly all texts are, so one flag for the whole event lets it skip the encoder.
 
 use bytes::{Bytes, BytesMut};
 use bytestring::ByteString;
@@ -156,7 +160,7 @@ impl Composer {
             _ => return Ok(ComposeOutcome::Dropped(event.id.to_owned())),
         }
         // `text` now holds the subject. The header lines follow it.
-        let subject = text.len();
+        let subject_len = text.len();
         let column = &origin.columns.payload;
         if origin.json_only && event.payload.is_some_and(|payload| !json::is_valid(payload)) {
             return Err(EventError::NotJson(column.clone(), "outbox.payload_format is \"json\""));
@@ -184,42 +188,13 @@ impl Composer {
                 }
             }
         }
-        let is_claimed = |name: &str| {
-            event.header(name).is_some() || derived.iter().any(|(derived, _)| derived.eq_ignore_ascii_case(name))
-        };
-        let should_send = |name, send| match send {
-            FromColumn::Never => false,
-            FromColumn::Unclaimed => !is_claimed(name),
-            FromColumn::Always => true,
-        };
-        // If the table has no aggregate type, the event type is the whole type, and is sent in a header of its own.
-        let is_whole_type = event.aggregate_type.is_empty();
-        let standard_headers = [
-            (headers::AGGREGATE_ID, Some(event.aggregate_id)),
-            if is_whole_type {
-                (headers::WHOLE_TYPE, Some(event.event_type))
-            } else {
-                let is_sent = should_send(headers::AGGREGATE_TYPE, options.aggregate_type);
-                (headers::AGGREGATE_TYPE, is_sent.then_some(event.aggregate_type))
-            },
-            (
-                headers::EVENT_TYPE,
-                Some(event.event_type).filter(|_| should_send(headers::EVENT_TYPE, options.event_type)),
-            ),
-            (
-                headers::SCHEMA_VERSION,
-                event.schema_version.filter(|_| should_send(headers::SCHEMA_VERSION, options.schema_version)),
-            ),
-            (headers::TENANT_ID, event.tenant_id.filter(|_| should_send(headers::TENANT_ID, options.tenant_id))),
-            (headers::CONTENT_TYPE, content_type),
-            (headers::PAYLOAD, event.payload.is_none().then_some("null")),
-        ];
+        let standard_headers = standard_header_values(options, &event, &derived, content_type);
         let standard_headers = || standard_headers.iter().filter_map(|(name, value)| Some((*name, (*value)?)));
         // A column takes priority over a header of the same name in the row's `headers`.
         let is_overridden = |name: &str| {
             let is = |other: &str| other.eq_ignore_ascii_case(name);
             // Ignore an aggregate type in the row's headers, or readers would derive several keys for one aggregate.
-            let would_split_aggregate = is_whole_type && is(headers::AGGREGATE_TYPE);
+            let would_split_aggregate = event.aggregate_type.is_empty() && is(headers::AGGREGATE_TYPE);
             would_split_aggregate
                 || standard_headers().any(|(standard, _)| is(standard))
                 || derived.iter().any(|(derived, _)| is(derived))
@@ -257,11 +232,11 @@ impl Composer {
         }
         let key = OrderingKey::of(event.aggregate_type, event.aggregate_id);
         // The id is the value of the first header line.
-        let id = headers::MSG_ID.len() + ": ".len();
-        let id = id..id + event.id.len();
-        let (subject, header_text) = append_to_buffer(buffer, text).split_at(subject);
+        let id_start = headers::MSG_ID.len() + ": ".len();
+        let id_range = id_start..id_start + event.id.len();
+        let (subject, header_text) = append_to_buffer(buffer, text).split_at(subject_len);
         // Reuse the id's text in the header line, unless it may be encoded there.
-        let id = if simple { header_text.slice(id) } else { event.id.into() };
+        let id = if simple { header_text.slice(id_range) } else { event.id.into() };
         let headers =
             Headers::written(header_text, lines, values).ok_or_else(|| EventError::ControlCharacter(column.clone()))?;
         Ok(ComposeOutcome::Message(MessageParts { id, key, subject: Subject::from_checked(subject), headers, payload }))
@@ -288,6 +263,39 @@ fn read_event<'a>(
     let origin = origins.iter().find(named).or(origins.first()).ok_or(EventError::Context)?;
     let (event, simple) = raw.read_texts(&origin.columns, &origin.ids)?;
     Ok((origin, OutboxEvent { columns: context.columns, ..event }, simple))
+}
+
+/// Returns the headers that come from the event's own columns, each with its value, or with `None` if it is not sent.
+/// `derived` has the headers from additional columns, templates and CloudEvent attributes.
+#[inline]
+fn standard_header_values<'a>(
+    options: &HeaderOptions,
+    event: &OutboxEvent<'a>,
+    derived: &[RowHeader<'_>],
+    content_type: Option<&'a str>,
+) -> [(&'static str, Option<&'a str>); 7] {
+    let is_claimed = |name: &str| {
+        event.header(name).is_some() || derived.iter().any(|(derived, _)| derived.eq_ignore_ascii_case(name))
+    };
+    let optional = |name: &'static str, value: Option<&'a str>, setting: FromColumn| match setting {
+        FromColumn::Never => (name, None),
+        FromColumn::Unclaimed => (name, value.filter(|_| !is_claimed(name))),
+        FromColumn::Always => (name, value),
+    };
+    [
+        (headers::AGGREGATE_ID, Some(event.aggregate_id)),
+        // If the table has no aggregate type, the event type is the whole type, and is sent in a header of its own.
+        if event.aggregate_type.is_empty() {
+            (headers::WHOLE_TYPE, Some(event.event_type))
+        } else {
+            optional(headers::AGGREGATE_TYPE, Some(event.aggregate_type), options.aggregate_type)
+        },
+        optional(headers::EVENT_TYPE, Some(event.event_type), options.event_type),
+        optional(headers::SCHEMA_VERSION, event.schema_version, options.schema_version),
+        optional(headers::TENANT_ID, event.tenant_id, options.tenant_id),
+        (headers::CONTENT_TYPE, content_type),
+        (headers::PAYLOAD, event.payload.is_none().then_some("null")),
+    ]
 }
 
 /// Creates headers from additional columns; sets `simple` to false if one is not [simple](is_plain).

@@ -1,4 +1,7 @@
-//! The headers of a message in the form in which they are sent.
+//! The headers of a message, kept in their wire format so that sending them needs no further work.
+//!
+//! A value that is not *plain* (safe to send unchanged) is sent as an RFC 2047 *encoded word*. Its original is kept
+//! next to the lines, so that reading a header needs no decoding.
 
 mod stamp;
 
@@ -53,9 +56,11 @@ impl Headers {
         let added: usize = first.iter().map(|(name, value)| name.len() + value.len() + 4).sum();
         let (mut text, mut values) = (String::with_capacity(self.lines.len() + added), Values::default());
         first.iter().for_each(|(name, value)| values.line(&mut text, name, value));
-        let (mut count, mut decoded) = (first.len(), self.values.iter());
+        let mut count = first.len();
+        let mut originals = self.values.iter();
         for (name, rest) in self.lines.split_inclusive('\n').filter_map(|line| line.split_once(':')) {
-            let value = if decoded.len() > 0 && is_word(rest.trim_ascii()) { decoded.next() } else { None };
+            // Each encoded line has the next of the original values. Consume it even if the line is left out.
+            let value = if originals.len() > 0 && is_word(rest.trim_ascii()) { originals.next() } else { None };
             if let Some(name) = rename(name) {
                 text.extend([name, ":", rest]);
                 values.0.extend(value.cloned());

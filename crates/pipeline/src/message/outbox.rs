@@ -1,4 +1,8 @@
 //! Turns a row of the outbox table into an event.
+//!
+//! A [`RawEvent`] has the row's columns as unchecked bytes, which is also what a dead letter stores. Reading it
+//! validates the columns, and gives an [`OutboxEvent`], or an [`EventError`] if the row can never be published. The
+//! same pass notes whether all texts are *simple*: they can be sent in headers without encoding.
 
 mod error;
 mod mapping;

@@ -1,4 +1,9 @@
-//! Chooses the subject that an event is published to.
+//! Chooses the NATS subject that an event is published to.
+//!
+//! A [`Route`] takes the subject template from the first matching rule, or else from the event's table, or else uses
+//! its default template. A rule can also drop the event. The stream must capture every subject that a route can
+//! produce, so the route also computes that set of subjects (its *subject space*). The *bounds* are subject filters
+//! that the user has configured for that purpose. Without bounds, all templates must begin with the same literal token.
 
 mod bounds;
 #[cfg(test)]
@@ -62,18 +67,16 @@ pub struct Pattern {
 
 impl Pattern {
     fn matches(&self, event: &OutboxEvent<'_>, table: &str) -> bool {
-        let one = |patterns: &[String], text: &str| {
-            patterns.is_empty() || patterns.iter().any(|one| matches_pattern(one, text))
+        let accepts = |patterns: &[String], text: &str| {
+            patterns.is_empty() || patterns.iter().any(|pattern| matches_pattern(pattern, text))
         };
-        let tenant = event.tenant_id;
-        one(&self.table, table)
-            && one(&self.aggregate_type, event.aggregate_type)
-            && one(&self.event_type, event.event_type)
-            && (self.tenant_id.is_empty() || tenant.is_some_and(|tenant| one(&self.tenant_id, tenant)))
-            && self
-                .column
-                .as_ref()
-                .is_none_or(|(name, values)| event.column(name).is_some_and(|value| one(values, value)))
+        let accepts_column =
+            |(name, values): &(String, Vec<String>)| event.column(name).is_some_and(|value| accepts(values, value));
+        accepts(&self.table, table)
+            && accepts(&self.aggregate_type, event.aggregate_type)
+            && accepts(&self.event_type, event.event_type)
+            && (self.tenant_id.is_empty() || event.tenant_id.is_some_and(|tenant| accepts(&self.tenant_id, tenant)))
+            && self.column.as_ref().is_none_or(accepts_column)
     }
 }
 
@@ -113,10 +116,12 @@ impl Route {
         let space = route.template.subject_space();
         // All templates must share their first token, so that one stream filter covers them. Find one that does not.
         let has_other_first_token = |other: &&Template| {
-            let (Some((a, _)), other) = (space.split_once('.'), other.subject_space()) else {
-                return space != other.subject_space();
-            };
-            other != space && other.split_once('.').is_none_or(|(b, _)| a != b)
+            let other_space = other.subject_space();
+            match (space.split_once('.'), other_space.split_once('.')) {
+                (Some((first, _)), Some((other_first, _))) => first != other_first,
+                // A subject of one token matches only itself.
+                _ => space != other_space,
+            }
         };
         let other = route.templates().find(has_other_first_token).map(ToString::to_string);
         match other {

@@ -1,4 +1,7 @@
-//! Stored events by event type and tenant, if these labels are configured.
+//! Counts stored events by event type and tenant, if these Prometheus labels are configured.
+//!
+//! The label values come from outbox rows, so their cardinality has to be limited: once `max_series` combinations
+//! exist, all new ones are counted as `other`.
 
 use std::collections::HashMap;
 
@@ -59,10 +62,11 @@ impl ByLabel {
 
     /// Counts a stored event.
     pub(crate) fn count(&mut self, row: &PackedRow) {
-        let LabelOptions { event_type, tenant, max_series } = self.options;
-        let RawEvent { event_type: first, tenant_id: second, .. } = row.columns();
+        let LabelOptions { event_type: by_event_type, tenant: by_tenant, max_series } = self.options;
+        let RawEvent { event_type, tenant_id, .. } = row.columns();
         // A label that is not configured counts as empty, so that it does not multiply the series.
-        let values = [first.filter(|_| event_type), second.filter(|_| tenant)].map(Option::unwrap_or_default);
+        let values =
+            [event_type.filter(|_| by_event_type), tenant_id.filter(|_| by_tenant)].map(Option::unwrap_or_default);
         let key = values.join(&SEPARATOR);
         if let Some(counter) = self.known.get(&key) {
             return counter.inc();
@@ -70,7 +74,7 @@ impl ByLabel {
         // This is a new combination. It counts as `other` if a value is not a short text, or the limit is reached.
         let texts = values.map(|value| std::str::from_utf8(value).ok().filter(|text| text.len() <= MAX_LABEL_BYTES));
         let counter = |texts: [&str; 2]| {
-            let on = [event_type, tenant];
+            let on = [by_event_type, by_tenant];
             let labels: Vec<&str> = texts.into_iter().zip(on).filter_map(|(text, on)| on.then_some(text)).collect();
             self.counters.with_label_values(&labels)
         };

@@ -1,8 +1,12 @@
 //! Decides whether polling may continue at the stored checkpoint (the relay's saved position), and where it continues
 //! after an operator has accepted a *gap*: events may be missing from the stream.
 //!
-//! A *round* has the outbox rows that became visible between two MVCC snapshots. A `LeaseClaim` is what the relay found
-//! when it became the active one: the checkpoint, and the rounds recorded after it.
+//! A *round* has the outbox rows that became visible between two MVCC snapshots. Each round is recorded in the database
+//! before it is published, and the checkpoint has the snapshot of the last completed round. Transaction ids are
+//! comparable only within one *history* (cluster and timeline), so a failover or a restore is a gap.
+//!
+//! A `LeaseClaim` is what the relay found when it became the active one: the checkpoint, and the rounds recorded after
+//! it.
 
 use waljet_event::{History, Lsn, Timestamp};
 use waljet_fault::Remedy::{CatchUp, ConfirmOriginal, Init};
@@ -81,8 +85,11 @@ impl LeaseClaim {
         }
     }
 
-    /// Returns the stream's state `now`, without its last event if that comes from the cluster that this database was
-    /// copied from. The copied checkpoint shows that the stream is the database's own, so that event is no gap.
+    /// Returns the stream's state `now`, without its last event if that event was published from another cluster of
+    /// which this database is a copy.
+    ///
+    /// An event of another cluster normally counts as a gap. But if the copied checkpoint already knows this stream,
+    /// the stream belongs to this database.
     #[must_use]
     pub fn own_part(&self, now: StreamMark) -> StreamMark {
         let is_same = |seen: &StreamMark| seen.created == now.created || seen.event == now.event;
@@ -152,7 +159,7 @@ impl LeaseClaim {
     }
 }
 
-/// Returns the first transaction id after all that have ended in a snapshot.
+/// Returns the `xmax` of a snapshot (`xmin:xmax:xip_list`): the first transaction id after all that have ended.
 fn next_xid(snapshot: &str) -> Option<u64> {
     snapshot.split(':').nth(1)?.parse().ok()
 }

@@ -1,4 +1,8 @@
-//! Renders a template with the values of one row.
+//! Renders a message body or a header value from a parsed template, such as `{"total": "{column.total}"}`, and the
+//! values of one row.
+//!
+//! The values arrive in PostgreSQL's text format. In a JSON template, a placeholder that fills a whole string becomes a
+//! JSON value of the column's type, unless its `:text` or `:json` suffix says otherwise.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -103,12 +107,14 @@ impl ColumnTemplate {
 impl HeaderTemplate {
     /// Renders the header's value. Returns `None` if one of its columns is NULL.
     pub(crate) fn render(&self, lookup: Lookup<'_, '_>) -> Result<Option<String>, EventError> {
-        let (is_text, mut column_with_control_character) =
-            (matches!(self.value.parts[..], [TemplatePart::Text(_)]), None);
+        let is_text = matches!(self.value.parts[..], [TemplatePart::Text(_)]);
+        // A NULL in any column omits the header, so report a control character only after all columns are checked.
+        let mut column_with_control_character = None;
         for column in self.value.columns() {
             let Some(value) = lookup(column)? else { return Ok(None) };
-            column_with_control_character =
-                column_with_control_character.or((is_text && !row_headers::is_value(&value.text)).then_some(column));
+            if is_text && !row_headers::is_value(&value.text) {
+                column_with_control_character.get_or_insert(column);
+            }
         }
         if let Some(column) = column_with_control_character {
             return Err(EventError::ControlCharacter(column.to_owned()));

@@ -1,4 +1,13 @@
-//! Formats the position and commit-time headers, with a cache: within a transaction, they differ only in the ordinal.
+//! Formats the two headers that say where and when an event was committed:
+//!
+//! ```text
+//! Waljet-Position: 7431000000000000001:1:16/B374D848:0
+//! Waljet-Commit-Time: 2026-11-18T11:06:40.120000Z
+//! ```
+//!
+//! The position consists of the *history* (system identifier and timeline), the commit LSN, and the *ordinal* of the
+//! change within its transaction. Every event has these headers, so their text is cached, and only the part that
+//! differs from the previous event is formatted again.
 
 use std::fmt::Write as _;
 
@@ -11,11 +20,11 @@ use super::line;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Stamp {
     /// The history, commit LSN and commit time of the transaction whose headers are cached.
-    of: Option<(History, Lsn, Timestamp)>,
+    transaction: Option<(History, Lsn, Timestamp)>,
     /// The line of the position header, up to the ordinal.
     position: String,
     /// The length of the position header up to the LSN.
-    history: usize,
+    history_len: usize,
     /// The line of the commit-time header; empty if the time cannot be formatted.
     time: String,
     /// The second of `time`, and the length of the header up to the fraction of the second.
@@ -28,15 +37,15 @@ const FRACTION_LEN: usize = "123456Z\r\n".len();
 impl Stamp {
     /// Writes both headers, and returns how many there are.
     pub(crate) fn write(&mut self, position: &Position, time: Timestamp, text: &mut String) -> usize {
-        let of = Some((position.history, position.commit_lsn, time));
-        if self.of != of {
-            if self.of.is_none_or(|(history, ..)| history != position.history) {
+        let transaction = Some((position.history, position.commit_lsn, time));
+        if self.transaction != transaction {
+            if self.transaction.is_none_or(|(history, ..)| history != position.history) {
                 self.position.clear();
                 // Writing to a String cannot fail.
                 let _ = write!(self.position, "{POSITION}: {}:", position.history);
-                self.history = self.position.len();
+                self.history_len = self.position.len();
             }
-            self.of = of;
+            self.transaction = transaction;
             self.begin(position, time);
         }
         text.push_str(&self.position);
@@ -48,7 +57,7 @@ impl Stamp {
 
     /// Formats the cached parts for another transaction. Within the same second, only the fraction is rewritten.
     fn begin(&mut self, position: &Position, time: Timestamp) {
-        self.position.truncate(self.history);
+        self.position.truncate(self.history_len);
         let Lsn(lsn) = position.commit_lsn;
         push_hex(&mut self.position, lsn >> 32);
         self.position.push('/');

@@ -1,8 +1,11 @@
-//! The values of the columns that body and header templates use.
+//! Provides the column values for the templates that build a message's body or headers, such as `{column.total}`.
 //!
-//! A column that is also a field of the event, such as the id or the payload, is read from that field, so that an edit
-//! of a dead letter reaches the rendered message. The other values are slices of the row, and move into the event's
-//! context only when it becomes a dead letter:
+//! An event that cannot be published is stored as a *dead letter*, and may be retried after its row is gone. So a dead
+//! letter keeps these values, and their types, in its *context*: a JSON object that is stored with the event.
+//!
+//! A column that is also a *field* of the event, such as the id or the payload, is read from that field, so that an
+//! operator's edit of the dead letter reaches the rendered message. The other values are slices of the row, and are
+//! copied into the context only when the event becomes a dead letter:
 //!
 //! ```text
 //! {"columns": {"payload::type": "json", "total": "9.50", "total::type": "number", "note::type": "null"}}
@@ -141,16 +144,19 @@ impl<'a> TemplateInput<'a> {
         let names = &self.origin.columns;
         let field = field(names, &self.fields, column);
         let (column_type, value) = match self.row {
-            Some(row) => row.columns.iter().position(|known| known.name == column).map_or((None, None), |index| {
-                (Some(row.columns[index].column_type), row.values.get(index).and_then(Option::as_deref))
-            }),
+            Some(row) => match row.columns.iter().position(|known| known.name == column) {
+                Some(index) => (Some(row.columns[index].column_type), row.values.get(index).and_then(Option::as_deref)),
+                None => (None, None),
+            },
             None => self.stored(column, field.is_some())?,
         };
         let Some(bytes) = field.map_or(value, |field| *field) else { return Ok(None) };
         // An operator may have replaced the hexadecimal form of a `bytea` value by plain text.
-        let text = match (column_type == Some(ColumnType::Bytea)).then(|| decode_hex(bytes)).flatten() {
+        let decoded = if column_type == Some(ColumnType::Bytea) { decode_hex(bytes) } else { None };
+        let text = match decoded {
             Some(decoded) => String::from_utf8(decoded).ok().map(Cow::Owned),
             None => std::str::from_utf8(bytes).ok().map(|text| {
+                // The id field holds the event id, which may have a prefix. A template gets the row's own id.
                 let row_id = (column == names.id).then(|| self.origin.ids.row_id(text)).flatten();
                 Cow::Borrowed(row_id.unwrap_or(text))
             }),
