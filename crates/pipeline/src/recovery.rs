@@ -7,11 +7,15 @@
 //!                 └─ the tables contain it ── checkpoint "not finished" ── slot, with a snapshot ── publish ── checkpoint
 //! ```
 //!
-//! Before a slot is dropped, created or moved, the stored checkpoint (the relay's saved position) says that a recovery
-//! is not finished. It does not change until everything is stored. After a crash, the next start detects a gap and
-//! repeats the recovery; events that are already stored are found by their ids, in the stream or in the journal (the
-//! index of published events). All I/O goes through [`RecoveryBackend`], [`Rows`] and [`Passes`]. They contain no
-//! logic, so that all rules can run in the simulation.
+//! [`Recovery::prepare`] decides among these cases and takes the snapshot. [`Recovery::run`] then publishes in up to
+//! three *passes*, each of which reads either the tables or the slot's WAL. A slot is *kept* if the relay continues
+//! with it; otherwise a new slot replaces it.
+//!
+//! Before a slot is dropped, created or moved, the stored checkpoint (the relay's saved position) is marked as
+//! "recovery not finished". The mark stays until every event is stored. After a crash, the next start therefore detects
+//! a gap and repeats the recovery; events that are already stored are found by their ids, in the stream or in the
+//! journal (the index of published events). All I/O goes through [`RecoveryBackend`], [`Rows`] and [`Passes`]. These
+//! traits contain no logic, so that all rules can run in the simulation.
 
 mod attempts;
 mod loss;
@@ -243,19 +247,26 @@ impl Recovery {
         if let Some(recorder) = backend.recorder().await? {
             Box::pin(recorder.finish_catch_up(pass_store.stream().as_ref(), &stream)).await?;
         }
-        // Update the stream state that is kept with the dead letters only now, after the lost ones were published
-        // again. Until here, the old state revealed the loss to each new start, even if the checkpoint was lost again.
+        // The dead-letter store has its own copy of the stream's state. Update that copy only now that the lost dead
+        // letters are published again: the old copy lets a new start detect the loss, even without a checkpoint.
         let dead_letters = broker.dead_letters();
         if dead_letters.published().await?.is_some() {
             dead_letters.set_published(&stream).await?;
         }
-        let (confirmed, visible, stream) = (snapshot.at, Some(snapshot.visible), Some(stream));
-        // A new slot never goes back before its beginning, so it needs no last commit. A kept slot may go back, and
-        // would then resend events that were just published from the tables under other positions. So mark everything
-        // before `end` as stored, but nothing after it, since the database may be restored to that point.
-        let last_commit = Some(if kept.is_none() { LastCommit::NONE } else { LastCommit::before(end) });
-        let final_checkpoint =
-            Checkpoint { confirmed, last_commit, visible, publication, stream, at: backend.now(), ..pending };
+        // A kept slot can fall back to an earlier position, for example when the server crashes. It would then resend
+        // events that were just published from the tables, under other positions. `last_commit` makes the relay skip
+        // everything before `end`, but nothing after it, since the database may be restored to that point. A new slot
+        // never falls back before its creation, so it needs no such protection.
+        let last_commit = if kept.is_none() { LastCommit::NONE } else { LastCommit::before(end) };
+        let final_checkpoint = Checkpoint {
+            confirmed: snapshot.at,
+            last_commit: Some(last_commit),
+            visible: Some(snapshot.visible),
+            publication,
+            stream: Some(stream),
+            at: backend.now(),
+            ..pending
+        };
         if kept.is_some() {
             // Move the slot past the WAL that lacks the omitted events. First save the new position with the gap still
             // set, so that a crash in between repeats the recovery. Leave out the last commit: with it, a slot that is

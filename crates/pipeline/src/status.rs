@@ -236,7 +236,7 @@ pub struct StatusTracker {
     /// The last changes.
     pub changes: StatusHistory,
     /// The addresses of the database and NATS.
-    ends: [String; 2],
+    addresses: [String; 2],
     clock: fn() -> Timestamp,
     state: Mutex<State>,
 }
@@ -277,7 +277,7 @@ impl StatusTracker {
             last_progress: now,
             alive_at: now,
         };
-        Self { metrics, changes, ends: [source, sink], clock, state: Mutex::new(state) }
+        Self { metrics, changes, addresses: [source, sink], clock, state: Mutex::new(state) }
     }
 
     /// Returns a snapshot.
@@ -297,7 +297,7 @@ impl StatusTracker {
             fault.next_attempt_seconds = fault.next_at.filter(|next| *next > now).map(|next| seconds(next, now));
         }
         sink.read_backs = self.metrics.read_backs();
-        let why = not_ready(&state, &self.ends, now);
+        let why = not_ready(&state, &self.addresses, now);
         let received = state.source.received_lsn.unwrap_or(Lsn::ZERO);
         let events = EventCounts {
             stored: self.metrics.stored.get(),

@@ -1,7 +1,9 @@
 //! Detects a stream that was recreated, or has lost its latest messages.
 //!
-//! Sequences alone do not show a loss, because new messages reuse the sequences of lost ones. So a stream is identified
-//! by the last event that it acknowledged, together with that event's sequence.
+//! The relay saves a *mark* of the stream in its checkpoint, and compares the mark with the stream whenever it opens
+//! the stream. Sequences alone do not show a loss, because new messages reuse the sequences of lost ones. So a mark
+//! also has the stream's creation time, and the last acknowledged event with its sequence and its *position* in the
+//! WAL. If that sequence now holds another message, the stream has lost the event.
 
 use std::fmt;
 use std::str::FromStr;

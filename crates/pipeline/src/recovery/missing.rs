@@ -1,8 +1,10 @@
 //! The dry run of a *catch-up*, which publishes missing events from the outbox tables: counts the rows that it would
-//! publish, and changes nothing.
+//! publish, and changes nothing. The steps mirror those of a real catch-up, in `preparation.rs`.
 //!
-//! A row is *settled* if it needs no publishing, and *in doubt* if nothing shows whether it was published. The evidence
-//! is the snapshot in the relay's checkpoint, the stream, and the *journal* (the index of published events).
+//! Rows are excluded in three steps: those that are visible in a trusted PostgreSQL snapshot (`known`), which usually
+//! comes from the relay's checkpoint; those that the *journal* (the index of published events) shows as published,
+//! called *settled*; and those whose ids are in the stream. A row is *in doubt* if nothing shows whether it was
+//! published.
 
 use std::collections::HashSet;
 
@@ -50,7 +52,7 @@ impl Missing {
 /// The inputs of a repair's dry run. A dry run takes no lock, and has not run the steps that precede a real catch-up.
 #[derive(Debug)]
 pub struct Forecast<'a> {
-    /// The history of the database.
+    /// The cluster and timeline of the database.
     pub history: History,
     /// The stored checkpoint.
     pub stored: Option<Checkpoint>,
@@ -72,9 +74,11 @@ impl Forecast<'_> {
     /// The catch-up cannot tell which rows are missing, or any fault of a server.
     pub async fn count(self, backend: &mut impl Rows) -> Result<Missing, Fault> {
         let Self { history, stored, journal, .. } = self;
+        // A snapshot can be applied only to rows that record their transaction id, in the cluster that took it.
         let is_usable =
             |stored: &&Checkpoint| self.rows_have_xid && stored.confirmed.history.system_id == history.system_id;
-        // A snapshot whose rows all count as published, if there is one.
+        // Find a snapshot whose rows all count as published. After a loss in the stream, the checkpoint's snapshot also
+        // shows rows of lost events. Without a journal, an older snapshot is then derived from the stream.
         let known = match stored.as_ref().filter(is_usable) {
             None => None,
             Some(stored) if journal.is_some() => rows::of_this_cluster(backend, stored, None).await?,
@@ -88,10 +92,12 @@ impl Forecast<'_> {
             return Missing::count(backend, history, known.as_ref(), &HashSet::new()).await;
         };
         let mut evidence = JournalEvidence::read(journal, head).await?;
+        // A snapshot that cannot be trusted by itself can still help to classify rows, together with the journal.
         if let (Some(stored), None) = (&stored, &known) {
             evidence.adopt(stored);
         }
         let mut classified = evidence.classify_rows(backend, known.as_ref(), history).await?;
+        // Rows in doubt are reported separately (`Halt`), counted as missing (`Publish`), or left out (`Skip`).
         let rows_in_doubt = if self.in_doubt == InDoubt::Halt { classified.in_doubt.len() as u64 } else { 0 };
         if self.in_doubt != InDoubt::Publish {
             classified.settled.extend(classified.in_doubt.into_keys());

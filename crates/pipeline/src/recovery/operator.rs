@@ -1,5 +1,10 @@
-//! How an operator's slot commands change the stored checkpoint (the relay's saved position). Each function returns the
-//! new checkpoint, if any. A *gap* in it records that events may be missing from the stream.
+//! Keeps the stored checkpoint (the relay's saved position) consistent with the replication slot when an operator
+//! creates or advances the slot, or when the checkpoint was lost. The functions do no I/O: each returns the checkpoint
+//! to save, or `None` if the stored one can stay.
+//!
+//! A *gap* in a checkpoint records that events may be missing from the stream. A *catch-up* closes the gap by
+//! publishing from the outbox tables, and skips the rows that are visible in the checkpoint's snapshot (`visible`). A
+//! *history* is a cluster and timeline.
 
 use waljet_event::{Lsn, Timestamp};
 
@@ -7,8 +12,11 @@ use crate::error::STREAM_WENT_BACK;
 use crate::poll::POLLED;
 use crate::{Checkpoint, Confirmed, LastCommit, gap_text};
 
-/// Handles a newly created slot. If the slot is not past the checkpoint, the database was restored, and a gap is
-/// recorded now: later, this slot would look like the old one, and seem to have all rows since the restore.
+/// Records a gap if a newly created slot reveals that the database was restored.
+///
+/// A new slot starts at the end of the WAL, so it is past the checkpoint unless the WAL went back. The gap must be
+/// recorded now: a relay could not tell this slot from the old one, and would miss the rows that were written between
+/// the restore and the creation of the slot.
 ///
 /// Only a checkpoint outside the database needs this. A checkpoint in the database is restored together with it.
 #[must_use]
@@ -44,6 +52,7 @@ pub fn after_advance(stored: Checkpoint, to: Confirmed) -> Option<Checkpoint> {
     }
     let before = stored.confirmed.history;
     let was_promoted = before.system_id == to.history.system_id && before.timeline < to.history.timeline;
+    // After a promotion, continue on the new timeline. Otherwise keep the history, and never move the position back.
     let moved = if was_promoted {
         Checkpoint { confirmed: to, last_commit: None, ..stored }
     } else {

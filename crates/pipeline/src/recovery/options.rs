@@ -1,5 +1,10 @@
 //! What the operator and the settings allow a recovery to do. A recovery, or *catch-up*, closes a *gap* (events may be
-//! missing from the stream) by publishing from the outbox tables. The *checkpoint* is the relay's saved position.
+//! missing from the stream) by comparing the rows of the outbox tables with what was published, and publishing the
+//! rest.
+//!
+//! The *checkpoint* is the relay's saved position. It includes a PostgreSQL snapshot whose rows are all published, so a
+//! catch-up normally compares only newer rows. A *backfill* is a catch-up that an operator starts to publish older
+//! rows, either all of them or those *chosen* by a condition.
 
 use waljet_event::{History, Lsn};
 
@@ -29,7 +34,7 @@ pub struct RecoveryOptions {
 /// Which rows a recovery compares with what was published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compare {
-    /// The rows that are not certainly stored.
+    /// The rows that the checkpoint's snapshot does not show as published.
     Unconfirmed,
     /// All rows, including those in the checkpoint's snapshot, because that snapshot was taken for other tables.
     Uncovered,
@@ -42,7 +47,7 @@ pub enum Compare {
     ChosenAfterExpiry,
 }
 
-/// The value of `postgres.in_doubt`.
+/// The value of `postgres.in_doubt`: what to do with rows for which nothing shows whether they were published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InDoubt {
     /// The catch-up counts the rows, and publishes nothing.
@@ -66,7 +71,8 @@ impl RecoveryOptions {
         self.accepts_move && stored.confirmed.history.system_id != history.system_id
     }
 
-    /// Returns the part of a checkpoint that is valid on a server.
+    /// Returns the checkpoint that the recovery starts from: `stored`, without the position or the snapshot if these do
+    /// not apply to this server and these options.
     pub(super) fn start(self, stored: Checkpoint, server: &Identity) -> Checkpoint {
         let history = server.history;
         if self.is_move(&stored, history) {

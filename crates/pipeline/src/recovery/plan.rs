@@ -1,10 +1,16 @@
 //! Plans a recovery, without I/O: decides from slot, checkpoint (the relay's saved position) and stream whether events
-//! are missing, and whether the slot or the outbox tables have them.
+//! are missing, and whether the slot or the outbox tables have them. `Recovery::prepare` reads the inputs, and carries
+//! out the plan.
 //!
-//! A *gap* in the checkpoint records that an earlier run found such a loss. A *history* is a cluster and timeline, and
-//! the *tail* is the position of the stream's last event.
+//! Four things can have gone wrong: the database has lost transactions, for example by a restore (`history_lost`); the
+//! stream has lost messages (`stream_lost`); the slot is gone or was moved; or the publication was changed, so that the
+//! slot has omitted rows. The slot alone is enough only if nothing but the first has happened.
+//!
+//! A *gap* in the checkpoint records that an earlier run found one of these problems. The checkpoint's `visible` field
+//! is a PostgreSQL snapshot whose rows are all published. A *history* is a cluster and timeline, and the *tail* is the
+//! WAL position of the stream's last event.
 
-use waljet_event::Lsn;
+use waljet_event::{Lsn, Position};
 use waljet_fault::Remedy::AcceptGap;
 use waljet_fault::{Code, Fault};
 
@@ -33,7 +39,8 @@ pub struct SlotPosition {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct StoredCheckpoint<'a> {
     pub(super) checkpoint: &'a Checkpoint,
-    /// How far the slot may be past the stored position: see [`Checkpoints::own_wal`](crate::Checkpoints::own_wal).
+    /// How many bytes the slot may be past the stored position without counting as moved, because saving a checkpoint
+    /// writes WAL itself: see [`Checkpoints::own_wal`](crate::Checkpoints::own_wal).
     pub(super) own_wal: u64,
     /// Whether it is restored together with the database: see
     /// [`Checkpoints::in_database`](crate::Checkpoints::in_database).
@@ -90,12 +97,7 @@ pub(super) fn plan(
     let server = &server_state.server;
     let tail = stream.and_then(|stream| stream.event).map(|event| event.position);
     if let Some(tail) = tail.filter(|tail| tail.history.system_id != server.history.system_id) {
-        let stream = stream.map_or("", |stream| &stream.stream);
-        let what = format!(
-            "the last event in stream {stream:?} is at {tail}, which is from a different PostgreSQL cluster than {}",
-            server.history
-        );
-        return Err(Fault::new(STREAM_AHEAD, what).hint(other_databases_stream()).asking_for(AcceptGap));
+        return Err(stream_of_another_cluster(stream.map_or("", |stream| &stream.stream), tail, server));
     }
     let Some(StoredCheckpoint { checkpoint, own_wal, in_database, same_tables }) = stored else {
         let history = if tail.is_some() { DatabaseHistory::Unknown } else { DatabaseHistory::Whole };
@@ -105,25 +107,19 @@ pub(super) fn plan(
     if before != server.history.system_id {
         return Err(gap::other_cluster(before, server.history.system_id));
     }
-    // A slot before the last known transaction suggests a restore: the server may no longer have that transaction.
-    let is_last_commit_unverified =
-        checkpoint.last_commit.zip(server_state.slot).is_some_and(|(last, slot)| !last.is_verified_by(slot.confirmed));
-    let history_lost = is_last_commit_unverified
-        || !server.includes(checkpoint.confirmed)
-        || tail.is_some_and(|tail| !server.covers(&tail))
-        || checkpoint.has_gap(DATABASE_CHANGED)
-        || checkpoint.has_gap(WAL_BEHIND);
+    let history_lost = has_lost_transactions(server_state, checkpoint, tail);
     let stream_lost = stream_lost || checkpoint.has_gap(STREAM_WENT_BACK);
     if (history_lost || stream_lost) && stream.is_none() {
         let what = "cannot tell which events are missing without reading the stream, and NATS does not respond";
         return Err(Fault::new(CATCH_UP, what));
     }
-    // This policy does not cover a loss in the stream. The rows of some lost events may be deleted, so the operator
-    // must decide.
+    // `Policy::Publication` does not permit repairing a loss in the stream. The rows of some lost events may be
+    // deleted, so the operator must decide.
     if let Some(StreamMark { stream, .. }) = stream.filter(|_| stream_lost && policy == Policy::Publication) {
         return Err(stream_went_back(format!("stream {stream:?} was recreated, or has lost messages")));
     }
-    // Reduce the slot and the checkpoint to what is still valid.
+    // Reduce the slot and the checkpoint to what is still valid. A checkpoint that was restored together with the
+    // database, and whose position the server has, still describes that database correctly.
     let mut slot = server_state.slot.filter(|slot| slot.usable).map(|slot| slot.confirmed);
     let mut still_valid = checkpoint.clone();
     if history_lost && !(in_database && server.includes(checkpoint.confirmed)) {
@@ -133,6 +129,7 @@ pub(super) fn plan(
         still_valid.confirmed = Confirmed { history: server.history, lsn: slot.unwrap_or(Lsn::ZERO) };
         still_valid.visible = None;
     }
+    // The snapshot also shows the rows of the lost messages, so it no longer proves that a row is in the stream.
     if stream_lost {
         still_valid.visible = None;
     }
@@ -165,6 +162,8 @@ pub(super) fn plan(
         other_tables: !same_tables,
         goes_past: policy == Policy::Any,
     });
+    // A changed publication need not have omitted any row. Checking that takes the slot, a valid snapshot, rows that
+    // record their transaction id, and a primary, because only a primary knows which transactions are still open.
     let may_be_nothing = kept.is_some()
         && !history_lost
         && still_valid.visible.is_some()
@@ -175,12 +174,36 @@ pub(super) fn plan(
     // the database has lost nothing that was published.
     let is_history_proven =
         in_database && stream.is_some() && tail.is_none_or(|tail| tail.commit_lsn < checkpoint.confirmed.lsn);
-    let history = match kept {
-        _ if history_lost || still_valid.gap.as_deref().is_some_and(gap_text::follows_loss) => DatabaseHistory::Lost,
-        None if !is_history_proven => DatabaseHistory::Unknown,
-        _ => DatabaseHistory::Whole,
+    let history = if history_lost || still_valid.gap.as_deref().is_some_and(gap_text::follows_loss) {
+        DatabaseHistory::Lost
+    } else if kept.is_some() || is_history_proven {
+        DatabaseHistory::Whole
+    } else {
+        DatabaseHistory::Unknown
     };
     Ok(RecoveryPlan::Tables { still_valid: Some(Box::new(still_valid)), kept, may_be_nothing, history })
+}
+
+/// Creates the fault for a stream whose last event is not from this server's cluster.
+fn stream_of_another_cluster(stream: &str, tail: Position, server: &Identity) -> Fault {
+    let what = format!(
+        "the last event in stream {stream:?} is at {tail}, which is from a different PostgreSQL cluster than {}",
+        server.history
+    );
+    Fault::new(STREAM_AHEAD, what).hint(other_databases_stream()).asking_for(AcceptGap)
+}
+
+/// Returns whether the database seems to lack transactions that the checkpoint or the stream has, as after a restore.
+fn has_lost_transactions(server_state: &ServerState, checkpoint: &Checkpoint, tail: Option<Position>) -> bool {
+    let server = &server_state.server;
+    // A slot before the last known transaction suggests a restore: the server may no longer have that transaction.
+    let is_last_commit_unverified =
+        checkpoint.last_commit.zip(server_state.slot).is_some_and(|(last, slot)| !last.is_verified_by(slot.confirmed));
+    is_last_commit_unverified
+        || !server.includes(checkpoint.confirmed)
+        || tail.is_some_and(|tail| !server.covers(&tail))
+        || checkpoint.has_gap(DATABASE_CHANGED)
+        || checkpoint.has_gap(WAL_BEHIND)
 }
 
 /// Returns whether the relay itself can have moved the slot to `position` before the database was restored. If not, the
@@ -210,7 +233,7 @@ fn may_be_nothing(text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use waljet_event::{History, Position, Timestamp};
+    use waljet_event::{History, Timestamp};
 
     use super::*;
     use crate::{StoredEvent, Visible};

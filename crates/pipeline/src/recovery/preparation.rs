@@ -4,7 +4,11 @@
 //! 2. finds the rows that need no publishing: those in the `known` snapshot, and the `settled` ids, which mostly come
 //!    from the *journal* (the index of published events);
 //! 3. checks that the ids are unique and that the order is certain;
-//! 4. stores a *gap* in the checkpoint, so that a crash repeats the recovery, and takes the snapshot of the tables.
+//! 4. stores a *gap* (a note that events may be missing) in the checkpoint, so that a crash repeats the recovery, and
+//!    takes the snapshot of the tables.
+//!
+//! `known` is an earlier PostgreSQL snapshot whose rows all count as published. A *move* means that the database was
+//! restored into another cluster, together with its checkpoint. The second half is [`Recovery::run`].
 
 use std::collections::HashSet;
 
@@ -75,19 +79,20 @@ impl Recovery {
             }
         };
         let recorder = backend.recorder().await?;
-        let evidence = Box::pin(initial.evidence(recorder.as_ref(), backend.now())).await?;
-        let known = initial.known(backend, &catch_up, evidence.as_ref()).await?;
+        let evidence = Box::pin(initial.journal_evidence(recorder.as_ref(), backend.now())).await?;
+        let known = initial.snapshot_of_published_rows(backend, &catch_up, evidence.as_ref()).await?;
         rows::check_unique_ids(backend, known.as_ref()).await?;
         if may_be_nothing && initial.close_if_complete(backend, &catch_up, known.as_ref()).await? {
             return Ok(None);
         }
+        // The slot would have to be replaced, which this policy does not permit.
         if catch_up.kept.is_none() && options.policy == Policy::Publication {
             return Err(gap::publication_changed(initial.stored.map_or(Lsn::ZERO, |stored| stored.confirmed.lsn)));
         }
         initial.reused_ids(&catch_up).check(backend, known.as_ref()).await?;
         let has_evidence = evidence.is_some();
         let settled = match evidence {
-            Some(evidence) => Box::pin(initial.settled(backend, evidence, known.as_ref())).await?,
+            Some(evidence) => Box::pin(initial.settled_by_journal(backend, evidence, known.as_ref())).await?,
             None => Box::pin(initial.settled_without_journal(backend, &catch_up, known.as_ref())).await?,
         };
         if !options.is_attended {
@@ -169,6 +174,7 @@ impl InitialState {
     fn is_own_event(&self, created: &str, event: StoredEvent) -> bool {
         match (&self.last_known_stream, &self.stored) {
             _ if self.options.has_own_broker => true,
+            // Either the database has moved and this is still its stream, or the known state covers the event.
             (Some(last_known_stream), _) => {
                 self.has_moved() && last_known_stream.created == created || last_known_stream.includes(created, event)
             }
@@ -182,7 +188,7 @@ impl InitialState {
 
     /// Returns the journal if it can serve as evidence that its events were published: the stream has them, or had them
     /// until they were removed. A backfill uses only the stream.
-    async fn evidence<'a>(
+    async fn journal_evidence<'a>(
         &self,
         recorder: Option<&'a Recorder>,
         now: Timestamp,
@@ -200,7 +206,7 @@ impl InitialState {
     }
 
     /// Returns a snapshot whose rows all count as published, or `None` if no snapshot can be trusted.
-    async fn known(
+    async fn snapshot_of_published_rows(
         &self,
         backend: &impl RecoveryBackend,
         catch_up: &TableCatchUp,
@@ -214,15 +220,14 @@ impl InitialState {
         } else if self.went_back() && catch_up.history != DatabaseHistory::Lost {
             retained_range::rows_that_count_as_published(backend, self.visible(), self.has_lost_letters()).await
         } else {
-            rows::certainly_stored(
-                backend,
-                still_valid,
-                catch_up.history == DatabaseHistory::Unknown && !backend.store().in_database(),
-            )
-            .await
+            // A checkpoint outside the database survives a restore, so its snapshot may describe lost transactions.
+            let may_be_of_another_history =
+                catch_up.history == DatabaseHistory::Unknown && !backend.store().in_database();
+            rows::certainly_stored(backend, still_valid, may_be_of_another_history).await
         }
     }
 
+    /// Returns the checkpoint's snapshot, if it is valid on this server.
     fn visible(&self) -> Option<&Visible> {
         self.start.as_ref()?.visible.as_ref()
     }
@@ -262,7 +267,7 @@ impl InitialState {
     }
 
     /// Returns the ids of the rows to skip, according to the journal.
-    async fn settled(
+    async fn settled_by_journal(
         &self,
         backend: &mut impl RecoveryBackend,
         mut evidence: JournalEvidence<'_>,
@@ -290,7 +295,8 @@ impl InitialState {
     ) -> Result<HashSet<IdDigest>, Fault> {
         match self.options.compare {
             Compare::Chosen => Ok(HashSet::new()),
-            // Nothing else may run until this backfill has ended, so it needs a way forward.
+            // Failing as below would block the relay, because nothing else may run until this backfill has ended. So
+            // treat the rows outside the snapshot as in doubt, which lets the operator decide about them.
             Compare::ChosenAfterExpiry if known.is_none() => {
                 let snapshot = catch_up.still_valid.as_ref().and_then(|still_valid| still_valid.visible.as_ref());
                 let classified =

@@ -3,7 +3,10 @@
 //!
 //! A row counts as stored if the PostgreSQL snapshot in the relay's checkpoint (`stored` below) shows it, or if the
 //! stream has its id. Both can be wrong: a database that was restored uses transaction ids and serial numbers again,
-//! and a table may have the same id twice.
+//! and a table may have the same id twice. The functions here detect these cases before the catch-up publishes
+//! anything. They query PostgreSQL and NATS through the [`Rows`] trait, so that they also run in the simulation.
+//!
+//! The *journal* is the index of published events, and a *history* is a cluster and timeline.
 
 use std::collections::HashSet;
 use std::future::Future;
@@ -170,7 +173,8 @@ pub(super) async fn certainly_stored(
     may_be_of_another_history: bool,
 ) -> Result<Option<Visible>, Fault> {
     let Some(snapshot) = &checkpoint.visible else { return Ok(None) };
-    // If in doubt, prefer that comparison whenever the stream still has all its messages.
+    // A snapshot from before a restore may show transaction ids that new rows have reused. Comparing all rows by id
+    // avoids that risk, and is safe as long as the stream has removed no message.
     if may_be_of_another_history
         && (backend.broker().is_whole().await? || backend.may_reuse_xids(snapshot, checkpoint.at).await?)
     {
@@ -189,8 +193,9 @@ pub(super) async fn certainly_stored(
     Ok(Some(snapshot.clone()))
 }
 
-/// Returns the snapshot of a checkpoint, unless rows or transaction ids look like those of another cluster. The system
-/// identifier cannot rule that out, since clusters from one disk image share it. A slot that was kept does.
+/// Returns the snapshot of a checkpoint, unless rows or transaction ids look like those of another cluster. Comparing
+/// system identifiers is not enough, since clusters from one disk image share theirs. If the relay's slot still exists
+/// (`kept`), the transaction ids are those of the same cluster, and only the rows are checked.
 pub(super) async fn of_this_cluster(
     backend: &impl Rows,
     checkpoint: &Checkpoint,
@@ -296,6 +301,7 @@ impl ReusedIds<'_> {
             return Ok(None);
         }
         let (mut first, mut rows) = (None, 0_u64);
+        // Remember the first reused row, and count only the reused rows of the same table.
         let count = |known: KnownId| {
             if self.is_reused(&known) {
                 rows += u64::from(first.get_or_insert_with(|| known.row.clone()).table == known.row.table);
@@ -317,13 +323,15 @@ impl ReusedIds<'_> {
         // The row of an event that came from the table may be much older than its position, and may have survived.
         let is_of_this_cluster = position.history.system_id == self.server.history.system_id;
         let is_from_wal = is_of_this_cluster && !position.is_from_table() && !position.is_polled();
+        // The server no longer has the event's transaction, so the row must have been written after the restore.
         if is_from_wal && !self.server.covers(position) {
             return true;
         }
         match created_at {
+            // A row that was inserted after the event was committed cannot be that event's row.
             Some(created_at) => created_at.0 > committed_at.0.saturating_add(MAX_CLOCK_SKEW_MICROS),
-            // The row has no timestamp, and its event was polled. A lost round does not prove that the row was lost, so
-            // assume reuse only if the database is known to have lost transactions.
+            // The row has no timestamp, and its event was polled. The position then belongs to the poll, not to the
+            // row's commit, so assume reuse only if the database is known to have lost transactions.
             None if position.is_polled() => {
                 self.history == DatabaseHistory::Lost && is_of_this_cluster && position.commit_lsn >= self.verified_to
             }

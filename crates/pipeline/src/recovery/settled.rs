@@ -1,10 +1,15 @@
 //! Decides which rows a *catch-up* (publishing missing events from the tables) skips as *settled*: their events were
-//! published once, or were never meant to be.
+//! published once, or were never meant to be. The stream cannot show that once a message has expired, so the *journal*
+//! (the index of published events) is used. The evidence for a row is, from strongest to weakest:
 //!
-//! The stream cannot show that for a message that has expired. The *journal*, the index of published events, can: its
-//! *pages* have the id of the event, or the row is within its [boundary](Boundary), a high watermark for each table.
-//! Weaker evidence is needed only for a table without numbered rows, and for pages below the journal's *floor* that an
-//! older release has removed. A row for which the evidence is inconclusive is *in doubt* (undetermined).
+//! 1. Its id is in a *page*, which holds the journal's entries for a range of stream sequences.
+//! 2. It is within the journal's [boundary](Boundary), which has a high watermark (a *limit*) for each table. Pages are
+//!    removed only below the journal's *floor* (its low watermark), once the boundary covers their rows.
+//! 3. It is visible in the *inherited* snapshot, which the journal has copied from an earlier checkpoint, or its
+//!    insertion time shows its age. This is needed only for a table without numbered rows, and for pages that an older
+//!    release has removed.
+//!
+//! A row for which the evidence is inconclusive is *in doubt*, and the `postgres.in_doubt` setting decides about it.
 
 use std::collections::{HashMap, HashSet};
 
@@ -76,8 +81,9 @@ impl<'a> JournalEvidence<'a> {
         Ok(Self { journal, head, boundary: journal.boundary().await?.unwrap_or_default().0 })
     }
 
-    /// Saves the snapshot of a checkpoint that is about to be replaced, so that a repeated catch-up can use it, too. An
-    /// earlier inherited snapshot is kept, because no page was removed since then.
+    /// Copies the snapshot of a checkpoint into the journal before the checkpoint is replaced, so that a repeated
+    /// catch-up can use the snapshot, too. An earlier inherited snapshot is kept, because no page was removed since
+    /// then.
     pub(super) async fn inherit(&mut self, stored: &Checkpoint) -> Result<(), Fault> {
         if !self.adopt(stored) {
             return Ok(());
@@ -111,12 +117,14 @@ impl<'a> JournalEvidence<'a> {
     ) -> Result<ClassifiedRows, Fault> {
         let Boundary { settled_to, limits, except, inherited } = self.boundary.clone();
         let limits = limits.map(|limits| backend.fit(limits));
+        // Rows within the limits are settled, so do not even read them, unless the boundary lists exceptions.
         if let Some(limits) = limits.as_ref().filter(|_| known.is_none() && except.is_empty()) {
             backend.leave_out(limits);
         }
         let is_of_this_cluster = inherited.as_ref().is_some_and(|old| old.system_id == history.system_id);
         let snapshot = inherited.map(|old| (Visible { snapshot: old.snapshot, after: Lsn::ZERO }, old.at));
         let local_snapshot = snapshot.as_ref().map(|(visible, _)| visible).filter(|_| is_of_this_cluster);
+        // The rows that are not classified yet, by id, each with its table's limit and its age.
         let mut rows = HashMap::new();
         let add = |table: &str, id, age| _ = rows.insert(id, (limits.as_ref().and_then(|all| all.get(table)), age));
         backend.ages(known, local_snapshot, add).await?;
@@ -124,7 +132,8 @@ impl<'a> JournalEvidence<'a> {
         if rows.is_empty() {
             return Ok(classified);
         }
-        // The `known` snapshot is newer than the boundary. The rows that it does not show can only be in later pages.
+        // Settle the rows whose ids are in a page. The `known` snapshot is newer than the boundary, so the rows that it
+        // does not show can only be in later pages, and are missing if they are not found there.
         let from = if known.is_some() { settled_to + 1 } else { 1 };
         let last_without_page =
             self.read_ids(from, |id| classified.settled.extend(rows.remove(&id).map(|_| id))).await?;
@@ -132,13 +141,15 @@ impl<'a> JournalEvidence<'a> {
             return Ok(classified);
         }
         classified.settled.extend(backend.ids_before_edits().await?.into_iter().filter(|id| rows.remove(id).is_some()));
-        // Sequences from before this relay began had another publisher's messages, so their pages are not missing.
+        // The remaining rows are in no page. What that proves depends on which pages are missing. Sequences from before
+        // this relay began had another publisher's messages, so their pages do not count as missing.
         let last_without_page =
             if last_without_page <= backend.sequence_before_relay(&self.head) { 0 } else { last_without_page };
         let reaches_boundary = last_without_page <= settled_to;
         let has_all_pages = last_without_page == 0 || reaches_boundary && limits.is_none();
         let below_floor_at = self.head.below_floor_at.map(Timestamp::unix_micros);
         let evidence = Evidence { reaches_boundary, has_all_pages, below_floor_at, snapshot, is_of_this_cluster };
+        // The exceptions were unpublished dead letters, so the limits must not settle their rows.
         except.iter().for_each(|id| _ = rows.remove(&IdDigest::of(id)));
         for (id, (limit, age)) in rows {
             classified.add(id, &age, evidence.classify(limit, &age));
@@ -221,6 +232,7 @@ impl Evidence {
     /// Classifies a row whose id is in no page: by its table's limit if that decides, or else by the snapshot and the
     /// row's time.
     fn classify(&self, limit: Option<&Limit>, row: &RowAge) -> RowClass {
+        // Whether the row was inserted after a time; `None` if either time is unknown.
         let is_after = |time: Option<i64>| row.created_at.zip(time).map(|(row, time)| row > time);
         // `is_beyond`: the row is newer than its table's high watermark, so the boundary does not cover it.
         let is_beyond = match limit.copied() {
@@ -244,7 +256,9 @@ impl Evidence {
         // (`None`), only the completeness of the pages and the row's time are left.
         match self.snapshot.as_ref().zip(row.xid) {
             Some(((visible, at), xid)) if visible.shows(xid) => match is_after(Some(*at)) {
-                // The snapshot shows its transaction id, but the row may have been copied here from another cluster.
+                // The snapshot shows the row's transaction id. That proves that the row was published only if this very
+                // transaction wrote it. It did not if the row was copied from another cluster, or is newer than the
+                // snapshot. Without an insertion time (`None`), trust complete pages more than the snapshot.
                 Some(false) if self.has_all_pages && self.is_of_this_cluster && !row.is_before_snapshot => {
                     RowClass::Missing
                 }
@@ -256,11 +270,13 @@ impl Evidence {
             },
             // Even complete pages lack the rows from before the relay began, because release 0.5.0 did not record them.
             None if self.has_all_pages && row.is_before_snapshot && !is_after_snapshot => RowClass::Settled,
+            // The row is older than a time limit, but may have been committed after the limit was read.
             None if self.has_all_pages && limit.is_some() && !is_beyond => RowClass::InDoubt,
             _ if self.has_all_pages => RowClass::Missing,
             // An old row whose transaction had not begun at the snapshot may have been copied from an earlier cluster.
             Some(((visible, _), xid)) if is_above_floor == Some(false) && !visible.lists(xid) => RowClass::InDoubt,
             Some(_) => RowClass::Missing,
+            // The row is newer than every event whose page is missing, so its event would be in a page.
             None if is_above_floor == Some(true) && limit.is_none_or(|_| is_beyond) => RowClass::Missing,
             None if row.is_before_snapshot => RowClass::Settled,
             None => RowClass::InDoubt,

@@ -6,7 +6,11 @@
 //!                ▲ oldest        ▲ complete
 //! ```
 //!
-//! The *window* holds the events that were received and are not yet acknowledged by NATS.
+//! The *window* holds the events that were received and are not yet acknowledged by NATS. The lag in seconds is the age
+//! of its oldest event. If the window is empty, the relay may still be behind, but the commit times of transactions
+//! that it has not received are unknown. So the end of the server's WAL is sampled with the time of day. Once the relay
+//! has received the position of a sample, it has everything that was committed before the sample's time, and the lag
+//! counts from that time (`complete`).
 
 use std::collections::VecDeque;
 

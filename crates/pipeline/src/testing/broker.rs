@@ -1,5 +1,12 @@
-//! A simulated broker with one stream. It loses, delays and rejects messages according to a seed. A *generation* is one
-//! opening of the stream by a sink, which begins with a *read-back* of the stored events.
+//! A simulated broker with one stream, for deterministic simulation tests of the pipeline. It loses, delays and rejects
+//! messages according to a seed, and its methods let a test restart it, remove messages and inspect the result.
+//!
+//! No task runs in the background. A sent message waits in `wire` with its arrival time, and is stored when a later
+//! call runs `deliver`. The message with sequence `n` is `stream[n - 1]`; a removed message is only flagged.
+//!
+//! A *generation* is one opening of the stream by a sink, which begins with a *read-back* of the stored events. A
+//! *token* numbers the messages of a generation, and a *position* locates an event in the WAL. Messages of other
+//! publishers have no position.
 
 mod journal;
 mod sink;
@@ -109,6 +116,13 @@ struct StoredMessage {
     late: bool,
     /// Whether a limit or an operator has removed it. Only the checks of a test still see it.
     removed: bool,
+}
+
+impl StoredMessage {
+    /// Returns the position if this is an event that the stream still has, and that was published in WAL order.
+    fn ordered_position(&self) -> Option<Position> {
+        self.position.filter(|_| !self.late && !self.removed)
+    }
 }
 
 #[derive(Debug)]
@@ -487,13 +501,13 @@ impl State {
 
     /// Returns whether an event at or past a position may have been stored and removed.
     fn missing(&self, from: &Position) -> Option<Missing> {
-        let kept = |record: &StoredMessage| record.position.filter(|_| !record.late && !record.removed);
-        let is_before = |record: &StoredMessage| kept(record).is_some_and(|position| !from.at_or_before(&position));
+        let is_before =
+            |record: &StoredMessage| record.ordered_position().is_some_and(|position| !from.at_or_before(&position));
         let last_removed = self.stream.iter().rposition(|record| record.removed)?;
         if let Some(before) = self.stream.iter().rposition(is_before) {
             return (last_removed > before).then_some(Missing::Between);
         }
-        Some(match self.stream.iter().find_map(kept) {
+        Some(match self.stream.iter().find_map(StoredMessage::ordered_position) {
             None => Missing::Everything,
             Some(first) if self.stream[0].removed => Missing::Before(first),
             Some(_) => Missing::Between,
@@ -502,16 +516,17 @@ impl State {
 
     /// Simulates a read-back: returns the ids of the events at or past `from`, up to the limit of one read-back.
     fn stored(&self, from: &Position) -> StoredIds {
-        let placed = |record: &&StoredMessage| record.position.is_some() && !record.late && !record.removed;
-        let is_past = |record: &StoredMessage| record.position.is_some_and(|position| from.at_or_before(&position));
-        // Retried dead letters count from just after the last event before `from`.
-        let first = self.stream.iter().position(|record| placed(&record) && is_past(record));
+        let is_past =
+            |record: &StoredMessage| record.ordered_position().is_some_and(|position| from.at_or_before(&position));
+        // Retried dead letters are out of order, so they are selected by their place in the stream: the read-back sees
+        // those that follow the last event before `from`.
+        let first = self.stream.iter().position(is_past);
         let before = &self.stream[..first.unwrap_or(self.stream.len())];
-        let begin = before.iter().rposition(|record| placed(&record)).map_or(0, |last| last + 1);
+        let begin = before.iter().rposition(|record| record.ordered_position().is_some()).map_or(0, |last| last + 1);
         let late: Vec<_> =
             self.stream.iter().enumerate().skip(begin).filter(|(_, record)| record.late && !record.removed).collect();
-        let ours = self.stream.iter().filter(placed).filter_map(|record| Some((&record.id, record.position?)));
-        let mut past: Vec<_> = ours.filter(|(_, position)| from.at_or_before(position)).collect();
+        let events = self.stream.iter().filter_map(|record| Some((&record.id, record.ordered_position()?)));
+        let mut past: Vec<_> = events.filter(|(_, position)| from.at_or_before(position)).collect();
         // In `lanes` mode, the stream is ordered only per key. Sort, since a read-back returns all up to some position.
         past.sort_by_key(|(_, position)| (position.commit_lsn, position.ordinal));
         let mut past = past.into_iter();

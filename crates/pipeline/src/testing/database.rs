@@ -1,5 +1,9 @@
 //! A simulated database that commits according to a schedule, and a source that loses its connection according to a
-//! seed.
+//! seed. The deterministic simulation tests run the real pipeline between these and a simulated broker.
+//!
+//! All transactions are given in advance, and each counts as committed (*visible*) once the test's clock has reached
+//! its time. The methods inject incidents, such as a restore, a promotion or a dropped slot. Whenever the relay
+//! confirms an LSN, the database checks that every earlier event is stored, and otherwise records a *violation*.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -62,7 +66,9 @@ pub(super) struct State {
     random: fastrand::Rng,
     broker: Broker,
     violations: Vec<String>,
+    /// How often all connections were ended. A source that connected at a lower count has lost its connection.
     disconnects: u64,
+    /// Stands in for the settings of the publication. Any change of the text counts as a change of the settings.
     publication: String,
     dead_letters: Option<MemoryDeadLetters>,
     /// The events whose rows cannot be published.

@@ -1,4 +1,8 @@
-//! A dead-letter store in memory that fails according to a seed, and the actions of an operator.
+//! An in-memory store of dead letters (events that could not be published), for simulation tests. Its requests fail
+//! according to a seed, and its methods let a test act as an operator who edits, retries or discards a dead letter.
+//!
+//! Dead letters are numbered from 1. One is *open* until the relay *settles* it, by recording that it was published or
+//! discarded. The store also keeps a *mark*: the state of the stream after the last published dead letter.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,7 +25,9 @@ pub struct MemoryDeadLetters(Arc<Mutex<State>>);
 struct State {
     dead_letters: BTreeMap<u64, StoredDeadLetter>,
     count: u64,
+    /// The state of the stream after the last published dead letter.
     published: Option<StreamMark>,
+    /// The fraction of requests that fail.
     failing: f64,
     /// How long a request takes.
     slow: Duration,
@@ -200,6 +206,7 @@ impl MemoryDeadLetters {
 }
 
 impl State {
+    /// Stores a dead letter under the next number, unless its event is stored already.
     fn put(&mut self, dead_letter: &DeadLetter) -> OpenDeadLetter {
         let same = |record: &StoredDeadLetter| record.dead_letter.event_identity() == dead_letter.event_identity();
         if let Some((number, record)) = self.dead_letters.iter().find(|(_, record)| same(record)) {

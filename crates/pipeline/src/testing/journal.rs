@@ -1,5 +1,10 @@
 //! An in-memory *journal* (the index of published events) that fails according to a seed, and the simulated outbox rows
-//! from which a *refill* restores lost messages.
+//! from which a *refill* restores lost messages. Simulation tests use them in place of the tables in PostgreSQL.
+//!
+//! The journal keeps its entries in *pages*, each for a range of stream sequences. The *head* holds its metadata,
+//! including the *floor*: the first sequence that a refill restores. The *boundary* records which older rows were
+//! published, up to the sequence `settled_to`. A *record-only* journal lists events without their exact sequences.
+//! [`JournalChange`] describes each change that is applied here.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::RangeInclusive;
@@ -178,6 +183,7 @@ impl State {
             }
             _ => {}
         }
+        // Drop the pages that are both below the floor and covered by the boundary.
         let kept_from = self.head.as_ref().map_or(0, |head| head.floor.min(self.boundary.settled_to + 1));
         self.pages.retain(|page| page.last() >= kept_from);
     }
@@ -214,12 +220,15 @@ impl Journal for MemoryJournal {
 
     fn add<'a>(&'a self, page: &'a JournalPage, created: &'a str) -> Call<'a, bool> {
         self.request(move |state| {
+            // Add the page only if it is for this stream and this kind of journal, and overlaps no other page.
             let unsuited = |head: &Head| if head.is_record_only { PageSource::Sent } else { PageSource::Recorded };
             let is_of_stream =
                 state.head.as_ref().is_some_and(|head| head.created == created && page.source() != unsuited(head));
             let is_added = is_of_stream && !page.range.clone().any(|sequence| state.has(sequence));
-            state.pages.extend(is_added.then(|| page.clone()));
-            state.added.extend(is_added.then(|| (page.last(), Instant::now())));
+            if is_added {
+                state.pages.push(page.clone());
+                state.added.insert(page.last(), Instant::now());
+            }
             state.pages.sort_by_key(JournalPage::last);
             is_added
         })

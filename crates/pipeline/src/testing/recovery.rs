@@ -1,5 +1,10 @@
-//! Runs a recovery, which publishes missing events from the outbox, against simulated servers: a slot, the rows of a
-//! table, and a stream.
+//! Runs the real recovery logic, which publishes missing events from the outbox, against simulated servers: a slot, the
+//! rows of a table, and a stream. Simulation tests interrupt it at random steps, and then check the stream.
+//!
+//! [`Repair`] implements the I/O traits of a recovery: [`RecoveryBackend`] for the slot and the checkpoint (the relay's
+//! saved position), [`Rows`] and [`BrokerView`] for the table and the stream, and [`Surveyor`] for the table's high
+//! watermark. `PassPublisher` runs each *pass*: a pipeline that publishes either the table's rows or a range of the
+//! slot's WAL. The *journal* is the index of published events.
 
 use std::cell::Cell;
 use std::collections::HashSet;
@@ -137,6 +142,7 @@ impl RecoveryBackend for Repair {
     }
 
     fn same_tables(&self, before: Option<&str>, now: Option<&str>) -> bool {
+        // In a simulated publication, the text before the first comma stands for the tables.
         let [before, now] = [before, now].map(|publication| publication?.split(',').next());
         before == now || self.flaw == Some(Flaw::IgnoresRename)
     }
@@ -332,27 +338,25 @@ impl Passes for PassPublisher {
     type Error = Fault;
 
     async fn publish(&mut self, pass: Pass) -> Result<Passed, Fault> {
-        // Each transaction comes with whether it is sent: the slot omits those that the publication did not cover.
         let (transactions, to) = match pass {
+            // All rows are sent as one transaction, which commits just before the snapshot's position.
             Pass::Tables => {
                 let changes = std::mem::take(&mut self.rows);
                 let commit_lsn = Lsn(self.at.0 - 1);
-                (
-                    vec![(SimulatedTransaction { at: Duration::ZERO, commit_lsn, end_lsn: self.at, changes }, true)],
-                    self.at,
-                )
+                (vec![SimulatedTransaction { at: Duration::ZERO, commit_lsn, end_lsn: self.at, changes }], self.at)
             }
             Pass::Slot(slot, to) | Pass::FormerTables(slot, to) => {
                 let state = self.database.lock();
-                let sent = state.transactions.iter().filter(|tx| tx.commit_lsn >= slot.from && tx.end_lsn <= to);
-                let sent = sent.filter(|tx| matches!(pass, Pass::Slot(..)) || !state.is_in_table(tx));
-                (sent.map(|tx| (tx.clone(), !state.frames(tx).is_empty())).collect(), to)
+                let in_range = state.transactions.iter().filter(|tx| tx.commit_lsn >= slot.from && tx.end_lsn <= to);
+                let of_pass = in_range.filter(|tx| matches!(pass, Pass::Slot(..)) || !state.is_in_table(tx));
+                // The slot has no frames for a transaction that the publication did not cover.
+                (of_pass.filter(|tx| !state.frames(tx).is_empty()).cloned().collect(), to)
             }
         };
         // Rows have no commit time. They get the time of their catch-up.
         let at = if pass == Pass::Tables { self.database.now() } else { Timestamp(0) };
         let layout = frame(to, SourceChange::Layout(Box::new(layout(OUTBOX))));
-        let changes = transactions.iter().filter(|(_, sent)| *sent).flat_map(|(tx, _)| frames(tx, at, &HashSet::new()));
+        let changes = transactions.iter().flat_map(|tx| frames(tx, at, &HashSet::new()));
         let mut source =
             ListSource::new(self.database.lock().identity(), [layout].into_iter().chain(changes).collect(), to);
         let mut sink = self.broker.sink_by_id();

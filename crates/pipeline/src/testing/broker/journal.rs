@@ -1,4 +1,9 @@
-//! Implements, for the simulated broker, the stream operations that the journal (the index of published events) needs.
+//! Implements, for the simulated broker, the stream operations that the journal (the index of published events) needs
+//! to detect lost messages and to store them again at their old sequences.
+//!
+//! The message with sequence `n` is `stream[n - 1]`, and a removed message is only flagged. `store_foreign` appends a
+//! message that is no event. It stands in for a *copy* (a message that a replay has published again) and, once flagged
+//! as removed, for a sequence that is left empty. Operations that the simulation does not model succeed without effect.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -60,6 +65,7 @@ impl Broker {
 }
 
 impl State {
+    /// Returns the journal entry for the event at a sequence; `None` if the message is gone or is no event.
     fn entry(&self, sequence: u64) -> Option<JournalEntry> {
         let record = self.stream.get(sequence as usize - 1).filter(|record| !record.removed)?;
         let origin = if record.late { EntryOrigin::Retried } else { EntryOrigin::Row };
@@ -67,14 +73,17 @@ impl State {
         Some(JournalEntry { sequence, id, position: record.position?, commit_time, origin, ..JournalEntry::default() })
     }
 
+    /// Returns the stream's first sequence.
     fn first(&self) -> u64 {
         self.stream.iter().take_while(|record| record.removed).count() as u64 + 1
     }
 
+    /// Returns the sequences after the first one whose messages were removed.
     fn deleted(&self) -> impl Iterator<Item = u64> {
         (self.first()..=self.stream.len() as u64).filter(|sequence| self.at(*sequence).is_none())
     }
 
+    /// Advances the stream's last sequence to `last`, without leaving any messages.
     fn leave_empty_up_to(&mut self, last: u64) {
         while (self.stream.len() as u64) < last {
             self.store_foreign();

@@ -1,4 +1,11 @@
 //! The connection to a simulated broker: a `Sink` whose messages may be lost, delayed or rejected.
+//!
+//! `send` collects the messages of a batch, and puts the batch on the broker's simulated wire with an arrival time.
+//! `ack` lets the broker process what has arrived, and sleeps until the next response or the timeout. Outside atomic
+//! mode, each batch has one message.
+//!
+//! A *generation* lasts from `open` to the first failure, and a *token* numbers its messages from 0. The broker's
+//! `Fence` selects how order is protected, including some deliberately broken ways that the tests must detect.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -99,6 +106,7 @@ impl SimulatedSink {
         state.sent += messages.len();
         // A batch without its last message is never answered, and never stored.
         if messages.last().is_some_and(Option::is_some) || state.fence == Fence::Torn {
+            // The expected last sequence: each earlier message of this generation has added one, except duplicates.
             let expected = self.last_sequence + token + 1 - messages.len() as u64 - self.duplicates;
             self.last_batch.clone_from(&messages);
             state.wire.push(PendingPublish { generation, token, expected, arrives: Instant::now() + delay, messages });
@@ -116,10 +124,12 @@ impl SimulatedSink {
         self.in_flight = self.in_flight.saturating_sub(1);
         let is_duplicate = response.as_ref().is_ok_and(|ack| ack.duplicate);
         let refusal = response.as_ref().err().filter(|rejection| rejection.fault.code.name() == "batch-duplicate");
-        let repeated =
+        // The last token of a rejected batch, if that batch is to be resent message by message.
+        let resend_through =
             refusal.and_then(|refusal| refusal.token).filter(|_| self.follows_known_id && self.in_flight == 0);
         self.follows_known_id = is_duplicate || refusal.is_some();
-        if let Some(last) = repeated {
+        if let Some(last) = resend_through {
+            // Push to the front in reverse, so that the messages keep their order and their tokens.
             for (message, token) in std::mem::take(&mut self.last_batch).into_iter().rev().zip((0..=last).rev()) {
                 self.waiting
                     .push_front((token, vec![message.map(|message| SimulatedMessage { split: true, ..message })]));
@@ -133,7 +143,7 @@ impl SimulatedSink {
                 self.transmit(state, token, messages, LATENCY);
             }
         }
-        repeated.is_none().then_some(response)
+        resend_through.is_none().then_some(response)
     }
 }
 
