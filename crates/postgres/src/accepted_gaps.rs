@@ -1,5 +1,9 @@
-//! Reads and writes the notes that record accepted gaps. A gap is a situation in which events may be missing, and an
-//! operator accepts it by choosing to continue without them. The relay, consumers and the webhook deliverer use them.
+//! Reads and writes the notes that record accepted gaps. A *gap* is a situation in which events may be missing, and an
+//! operator accepts it by choosing to continue without them, which *gives up* those events.
+//!
+//! There are two kinds of notes. A consumer's row in `waljet.consumer_declaration` lists its gaps in the
+//! `accepted_gaps` array. Other tables have a `given_up` column, a JSON array whose notes also say when and how many
+//! events were given up.
 
 use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
@@ -40,6 +44,7 @@ pub fn add_given_up(gap: &str, events: Option<u64>, since: &str) -> String {
     let micros = |time: &str| format!("(extract(epoch FROM {time}) * 1000000)::bigint");
     // A row's timestamp precedes its commit, so the range of affected rows starts a minute earlier.
     let (first, now) = (micros(&format!("({since}) - interval '1 minute'")), micros("now()"));
+    // `- -10` removes the tenth element from the end, if there is one. `rows` is the time range of the affected rows.
     format!(
         "given_up = (given_up - -10) || jsonb_build_object('gave_up', {}, 'at', {now}, 'events', {}::bigint, \
          'rows', CASE WHEN {first} IS NOT NULL THEN jsonb_build_array({first}, {now}) END)",

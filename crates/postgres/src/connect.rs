@@ -1,4 +1,9 @@
 //! Opens SQL and replication connections: host selection, TLS, authentication and session settings.
+//!
+//! `conninfo` and `options` parse the connection string, and `dial` opens the socket. On top of a socket, there are two
+//! kinds of sessions: `control_connection` runs ordinary SQL through tokio-postgres, and `wire` speaks the replication
+//! protocol, which that driver lacks. `lazy_connection`, `common`, `shared_connection` and `steps` reuse SQL sessions,
+//! to keep the number of connections low. `fence`, `pinned` and `primary` notice that the server was replaced.
 
 #[cfg(test)]
 mod access_tests;

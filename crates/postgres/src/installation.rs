@@ -1,4 +1,5 @@
-//! Inspects and changes all of waljet's state in a database (an installation), across its components.
+//! Inspects and changes all of waljet's state in a database (an *installation*), across its components. This file has
+//! the session that the submodules share, and reads the two SQL functions with which `waljet copy` marks a copy.
 //!
 //! A copy of a database inherits all of that state: positions in the original's stream, waiting events, and the
 //! customers' webhook targets. `waljet dev` checks whether another installation [uses](Installation::running_process) a

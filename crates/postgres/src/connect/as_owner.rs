@@ -1,5 +1,9 @@
 //! Accesses tables in schema `waljet` as their owner. This prevents privilege escalation: code that the owner has
 //! attached to a table, such as a trigger, must not run with the privileges of a superuser who calls waljet.
+//!
+//! [`confined`] wraps a PL/pgSQL block so that it runs as the owner, but such a block cannot return a value. So the
+//! block raises an error whose message is the result. That error rolls the statement back, and the statement is then
+//! run a second time for its effects.
 
 use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
@@ -18,8 +22,7 @@ impl ControlConnection {
     /// Runs one statement that uses these tables of schema `waljet`, and returns the first column of its first row.
     ///
     /// If the tables belong to a role with fewer privileges than the caller, the statement runs [as that
-    /// role](confined), and may run twice. The confined block can only return a value by raising an error, and the
-    /// error rolls back the changes.
+    /// role](confined), and runs twice unless its result is NULL.
     pub(crate) fn value_as_owner<'a>(
         &'a self,
         context: &'a str,

@@ -1,4 +1,8 @@
-//! The channel binding `tls-server-end-point` (RFC 5929): a digest of the server's certificate.
+//! Computes the channel binding `tls-server-end-point` (RFC 5929): a digest of the server's certificate, with which a
+//! SCRAM login proves that nobody intercepts the TLS session.
+//!
+//! The digest uses the hash function of the certificate's signature. To find it, this file parses just enough DER to
+//! reach the OID of the signature algorithm:
 //!
 //! ```text
 //! Certificate ::= SEQUENCE { tbsCertificate SEQUENCE, signatureAlgorithm SEQUENCE { OID, … }, … }
@@ -25,7 +29,8 @@ pub(crate) fn server_end_point(certificate: &[u8]) -> Option<Vec<u8>> {
     let (algorithm, _) = element(rest, SEQUENCE)?;
     let (oid, _) = element(algorithm, OBJECT_IDENTIFIER)?;
     let (last, prefix) = oid.split_last()?;
-    // MD5 and SHA-1 are replaced by SHA-256 (RFC 5929, section 4.1).
+    // The last number of the OID names the hash. For RSA, 4 is MD5, 5 is SHA-1, 11 is SHA-256 and 12 is SHA-384. MD5
+    // and SHA-1 are replaced by SHA-256 (RFC 5929, section 4.1).
     let hash = match (prefix, last) {
         (RSA, 4 | 5 | 11) | (ECDSA, 2) => sha256()?,
         (RSA, 12) | (ECDSA, 3) => sha384()?,

@@ -52,9 +52,10 @@ impl Fence {
     /// Admits or rejects a new session, whose incarnation is `found`. A standby with another incarnation is rejected
     /// too, because its session would survive a promotion unnoticed. Only a primary marks the fence as outdated.
     pub(super) fn admit(&self, found: &str, is_standby: bool) -> Result<(), Fault> {
+        // Only a session with a primary may record what this address leads to.
         let first = if is_standby { self.first.get() } else { Some(self.first.get_or_init(|| found.to_owned())) };
-        // Admit the expected incarnation, and any session at an address that is not known to have led to it.
-        if *found == *self.incarnation || first.is_none_or(|first| **first != *self.incarnation) {
+        let guards_this_address = first.is_some_and(|first| **first == *self.incarnation);
+        if *found == *self.incarnation || !guards_this_address {
             return Ok(());
         }
         if is_standby {

@@ -88,6 +88,8 @@ pub(crate) async fn identify_with_end(
 
 /// Reads the history and the end of the WAL with SQL. `end` is the function for that end, if the server allows it.
 async fn identify_by_sql(control: &ControlConnection, end: &str) -> Result<(History, Lsn), Fault> {
+    // Some servers, such as Aurora without logical replication, reject the WAL functions. `wal_functions` then supplies
+    // a synthetic position, which is computed from transaction ids and the relay's own tables.
     let (timeline, end) = if control.standby {
         ("(pg_control_checkpoint()).timeline_id", "pg_last_wal_replay_lsn()")
     } else if control.wal == WalFunctions::Allowed {

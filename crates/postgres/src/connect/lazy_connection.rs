@@ -1,7 +1,11 @@
 //! A lazy connection: it is opened on first use, and reopened after a fault. Requests use it one at a time.
 //!
-//! The connection is either private, or the *common connection*, which all components of a process share for short
-//! requests, or the session that the successive steps of a command reuse (`Steps`).
+//! A request takes the connection out of its cell with `acquire`, and puts it back with `keep_open`. A request that
+//! fails or is cancelled never gets that far, so a connection in an unknown state is not left in the cell.
+//!
+//! The connection is one of three kinds. It is private; or it is the *common connection*, which all components of a
+//! process share for short requests; or it is the one session that the successive steps of a CLI command pass on to
+//! each other through [`Steps`].
 
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Weak};
@@ -117,6 +121,7 @@ impl LazyConnection {
         open: impl Future<Output = Result<ControlConnection, Fault>>,
     ) -> Result<ConnectionGuard<'_>, Fault> {
         let order = self.order.lock().await;
+        // Within `Steps`, also wait for the requests of other `LazyConnection`s, so that all reuse the one session.
         let steps = Steps::current().upgrade().filter(|_| matches!(self.owner, ConnectionOwner::OfSteps(_)));
         let queue = if let Some(steps) = steps { Some(steps.queue.lock().await) } else { None };
         let mut cell = self.cell().await;

@@ -1,4 +1,9 @@
-//! A session that is pinned to one server: after a failover or a restart, it fails instead of reconnecting.
+//! A session that is pinned to one server: after a failover or a restart, it fails instead of reconnecting. Commands
+//! use it when they write on the basis of what they have read, since another server may not have that data.
+//!
+//! The session either has a connection of its own, which is never reopened, or borrows the *common connection* that the
+//! components of a process share. That one is reopened after a fault, so each request compares the server's start time
+//! with the one that the session saw first.
 
 use std::sync::Arc;
 
@@ -116,6 +121,7 @@ impl PinnedSession {
         if let Some(known) = known {
             return Ok(Arc::unwrap_or_clone(known));
         }
+        // Read the result with a hash of each row. The next call sends these hashes for the server to compare.
         let with_hash = move |row: &Row| Ok((row.try_get::<_, i64>(HASH_COLUMN)?, read(row)?));
         let (hashes, rows) = self.query(context, &with_hashes(query), &[], with_hash).await?.into_iter().unzip();
         let mut locked = self.lock().await?;

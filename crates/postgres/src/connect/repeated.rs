@@ -1,8 +1,12 @@
 //! Prepared statements and result caching for the statements that an idle process repeats. Managed databases charge for
 //! traffic, so neither the statement's text nor an unchanged result is sent again.
 //!
-//! Statements are keyed by their text, so a statement whose values keep changing is planned anew each time. Nothing is
-//! prepared on a connection that may lead to a pooler.
+//! `repeated` prepares a statement at its second use, and from then on sends only `EXECUTE`. Statements are keyed by
+//! their text, so one whose values keep changing is planned anew each time. Nothing is prepared on a connection that
+//! may lead to a pooler.
+//!
+//! `cached` works like an HTTP request with an entity tag: the client keeps a result with the hashes of its rows, and
+//! asks the server whether the query still gives these hashes. It fetches the rows only if they differ.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -131,7 +135,6 @@ impl ControlConnection {
     pub(super) async fn unchanged<T: Any + Send + Sync>(
         &self,
         context: &str,
-
         query: &str,
     ) -> Result<Option<Arc<T>>, Fault> {
         let known = self.cache().as_mut().and_then(|cache| cache.stable_result(query));

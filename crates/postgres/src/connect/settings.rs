@@ -1,5 +1,9 @@
 //! The settings of each session. They override defaults of the role, the database and the server, which could change
 //! what waljet reads and writes.
+//!
+//! They are applied in up to three steps. The [`PINNED`] settings are sent at login. Settings that only some versions
+//! have follow in the session's first query. Finally, if the database has row-level security policies,
+//! [`ALLOW_POLICIES`] permits those that hide no rows. For sessions behind a pooler, see the `pooled` module.
 
 use std::time::Duration;
 
@@ -111,9 +115,13 @@ pub(crate) fn of_server(version: &str, encoding: &str) -> String {
     all.join("; ")
 }
 
-/// Turns `row_security` on again if policies hide no rows from the role, in all tables that it may read.
+/// Turns `row_security` on again if policies hide no rows from the role, in all tables that it may read. With
+/// `row_security = off`, every query that is subject to a policy fails, even if the policy is harmless.
 ///
-/// A policy shows all rows if its condition is `true`. This must also be so for restrictive policies.
+/// `policy` lists the policies that apply to the role or to `PUBLIC`; `shows_all` means that the condition is `true`.
+/// `used` lists the commands that the role may run on a table: `SELECT` (r), `UPDATE` (w) and `DELETE` (d). A table
+/// hides rows if one of these commands has no permissive policy that shows all rows, or if any restrictive policy does
+/// not show all rows.
 pub(crate) const ALLOW_POLICIES: &str = "WITH policy AS (SELECT polrelid, polcmd, polpermissive, \
       pg_get_expr(polqual, polrelid) = 'true' AS shows_all FROM pg_policy WHERE 0 = ANY (polroles) \
       OR EXISTS (SELECT FROM unnest(polroles) role WHERE role <> 0 AND pg_has_role(role, 'USAGE'))) \

@@ -1,5 +1,9 @@
 //! SQL expressions for the WAL position and the timeline, with substitutes for servers that reject the WAL functions.
 //! Aurora rejects them unless `wal_level` is logical.
+//!
+//! A relay that polls the outbox reads no WAL, but still needs increasing positions for its events and its checkpoint.
+//! On such a server it uses *synthetic* positions: numbers of type `pg_lsn` that grow by 8 with each transaction id.
+//! `waljet.checkpoint` has the relay's saved position, and `waljet.round` has the positions of its recent polls.
 
 use waljet_fault::Fault;
 
@@ -19,6 +23,12 @@ pub(crate) const FIRST_POSITION: &str = "('0/0'::pg_lsn + 8 * pg_snapshot_xmax(p
 
 /// A synthetic position after all that a polling relay has stored in `waljet.checkpoint` and `waljet.round`, which may
 /// be real LSNs. It grows with each transaction, and is a multiple of 8, as the end of the WAL is.
+///
+/// In units of 8 bytes, it is the greatest of three values:
+///
+/// 1. `next`, the next transaction id, as in [`FIRST_POSITION`];
+/// 2. each checkpoint's position, plus the number of transactions since that checkpoint's snapshot;
+/// 3. the highest position of any checkpoint or poll, plus 2.
 const NEXT_POSITION: &str = "(SELECT '0/0'::pg_lsn + 8 * greatest(next, \
        max(div(known.confirmed_lsn - '0/0', 8) + next - pg_snapshot_xmax(known.snapshot::pg_snapshot)::text::numeric), \
        max(div(greatest(known.confirmed_lsn, (SELECT max(lsn) FROM waljet.round \

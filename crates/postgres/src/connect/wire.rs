@@ -1,4 +1,6 @@
-//! The replication connection before the stream starts: start-up, authentication and simple queries.
+//! The replication connection before the stream starts: start-up, authentication and simple queries. tokio-postgres
+//! does not support replication, so this file speaks PostgreSQL's wire protocol itself. The letters below are that
+//! protocol's message types.
 //!
 //! ```text
 //! start-up        -> StartupMessage   <- R… (authentication)  S* K  Z

@@ -1,4 +1,7 @@
 //! Computes a fingerprint of the catalog with one query, to tell whether the database checks need to run again.
+//!
+//! Any change of a catalog row gives the row a new `xmin`. So the number of the relevant rows and the sum of their
+//! `xmin` values change with almost any DDL statement or `GRANT`, without the need to read the definitions themselves.
 
 use waljet_fault::Fault;
 
@@ -14,6 +17,7 @@ use crate::sql::quote_literal;
 ///
 /// Any fault of the connection.
 pub async fn catalog_version(source: &SourceOptions) -> Result<String, Fault> {
+    // `ours` is defined in the query below: the relations of schema `waljet`, and the outbox tables.
     let catalogs = [
         "pg_auth_members",
         "pg_db_role_setting",

@@ -17,6 +17,8 @@ use crate::store::checkpoint::HAS_EVENT;
 pub fn is_complete(source: &SourceOptions) -> BoxFuture<'_, Result<bool, Fault>> {
     Box::pin(async move {
         let control = source.connect.acquire().await?;
+        // Returns a row if `waljet.checkpoint` has its `stream_event` column, `waljet.dead_letter` exists, and no table
+        // of the schema has row-level security.
         let sql = format!(
             "SELECT WHERE {HAS_EVENT} AND {} IS NOT NULL \
              AND NOT EXISTS (SELECT FROM pg_class WHERE relnamespace = to_regnamespace('waljet') AND relrowsecurity)",

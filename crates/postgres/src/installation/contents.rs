@@ -1,4 +1,6 @@
-//! Lists what a copy of a database has inherited from its original.
+//! Lists what a copy of a database, such as one for staging, has inherited from its original: slots, consumers, webhook
+//! targets, timers and unfinished events. `waljet copy` pauses or removes these, so that the copy cannot act in the
+//! original's place. A component whose tables do not exist counts as empty.
 
 use serde::Serialize;
 use waljet_event::Timestamp;

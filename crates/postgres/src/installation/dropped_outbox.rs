@@ -1,7 +1,9 @@
 //! Removes the leftovers of a database that was reset by dropping its schemas or tables: the slot, and an empty
-//! publication.
+//! publication. The leftover slot would send the dropped rows, and none of the rows that the new outbox has received.
 //!
-//! The leftover slot would send the dropped rows, and none of the rows that the new outbox has received so far.
+//! Dropping a slot that is still needed would lose events, so most of this file looks for proof of a reset. The main
+//! evidence is the *marker* that a migration leaves when it creates `public.outbox`, and that the relay removes when it
+//! starts. A *catch-up* publishes missing events from the outbox table.
 
 use waljet_fault::{Action, Fault};
 use waljet_pipeline::error::DROP_SLOT_WARNING;
@@ -51,15 +53,18 @@ impl Installation {
         dropped.map(|_| true).map_err(|fault| hint_for(PRIVILEGE, fault, hint))
     }
 
-    /// Finds the leftovers of a dropped outbox, or returns `None` if the outbox was not dropped. The migration that
-    /// creates an outbox leaves a marker, which the relay removes. But a marker alone does not prove that the outbox is
-    /// new, because the relay may have lacked the privilege to remove it.
+    /// Finds the leftovers of a dropped outbox, or returns `None` if the outbox was not dropped. A marker alone does
+    /// not prove that the outbox is new, because the relay may have lacked the privilege to remove it.
     async fn leftovers(&self, publication: &str) -> Result<Option<Leftovers>, Fault> {
         let (slot, publication) = (quote_literal(&self.slot), quote_literal(publication));
         let outbox = TableName::new("public", "outbox").oid();
-        // The query returns no row if the slot also serves other tables or logical messages, because it may then hold
-        // the only copy of their events. Functions for logical messages that are newer than the slot's position do not
-        // count: they were created by the migrations after the reset.
+        // `is_slot_older` says that the outbox was created after the slot's `catalog_xmin`. The query returns no row,
+        // so that nothing is dropped, if:
+        // - the slot has another plugin, or there is neither a slot nor a publication that the role owns;
+        // - the server is a standby;
+        // - the slot may also serve other tables or logical messages, and so hold the only copy of their events. A
+        //   `message_prefix` function that is newer than the slot's position does not count as such a use: the
+        //   migrations have created it after the reset.
         let sql = format!(
             "SELECT slot_name IS NOT NULL AS has_slot, active_pid, p.oid IS NOT NULL AS has_publication,
                 puballtables OR EXISTS (SELECT FROM pg_publication_tables WHERE pubname = {publication}) AS has_tables,

@@ -4,6 +4,10 @@
 //! The record contains a hash of each id. A high watermark would not work: many tables have neither a sequence nor a
 //! timestamp, and the rows that a previous poller has not sent are interleaved with those that it has. An id also
 //! survives an update of its row, a table rewrite and a dump.
+//!
+//! The record is in two tables. `waljet.takeover` has one row for each slot and outbox table. `waljet.earlier_rows` is
+//! a hash table: each row is a *bucket*, with an array of the hashes that share their low 16 bits. [`Recording`] writes
+//! the record, and [`EarlierRows`] turns it into an SQL condition.
 
 use waljet_fault::Remedy::Init;
 use waljet_fault::{Action, Fault, hint};
@@ -60,7 +64,8 @@ impl EarlierRows {
             // were made from them. Fall back to the configuration only if they no longer exist.
             let oid = name.oid();
             let column = format!("SELECT attname FROM pg_attribute WHERE attrelid = {oid} AND attname =");
-            // Find the record by OID or by name: a renamed table has kept its OID, and a rebuilt one its name.
+            // Find the record by OID or by name: a renamed table has kept its OID, and a rebuilt one its name. The
+            // first statement only checks the privilege that the returned condition will need.
             let sql = format!(
                 "SELECT FROM waljet.earlier_rows LIMIT 0;
                 SELECT outbox::oid AS oid, ({column} id_column) AS id, ({column} time_column) AS time, newest,
@@ -180,7 +185,8 @@ impl Recording {
                 format!("{} IS NOT TRUE", is_stored(table.columns.xid.as_deref().unwrap_or_default(), first))
             }
         };
-        // The hashes pass through this process, since the owner of the record need not be allowed to read the outbox.
+        // Group the hashes by bucket. The time is read only for integer ids, because only those can be reused. The
+        // hashes pass through this process, since the owner of the record need not be allowed to read the outbox.
         let declare = format!(
             "DECLARE earlier NO SCROLL CURSOR FOR
             SELECT hash & {BUCKET_MASK} AS bucket, array_agg(hash) AS hashes, count(*), max(time) AS newest
@@ -212,6 +218,8 @@ impl Recording {
             as_owner(control, &insert).await?;
         }
         control.rows(CONTEXT, "CLOSE earlier").await?;
+        // The columns are `slot`, `outbox`, `outbox_name`, `id_column`, `time_column`, `newest`, `by_condition`,
+        // `stream_created` and `stream_sequence`.
         let insert = format!(
             "INSERT INTO waljet.takeover VALUES ({slot}, {outbox}, {}, {}, {}, {}, {}, {}, {}) RETURNING NULL",
             quote_literal(&name.quoted()),

@@ -1,8 +1,10 @@
-//! Decides what happens to the rows that `public.outbox` has before the first start of `waljet serve`.
+//! Decides what happens to the rows that `public.outbox` has before the first start of `waljet serve`. Rows that a
+//! service has written since the table was created must be published. Rows that came with a dump must not, because
+//! another installation may have published them already.
 //!
-//! The migration that creates the table leaves a marker. If no row is older than the marker, the rows belong to this
-//! installation, and are published. Otherwise they stay [unsent](UnsentRows), because another installation may have
-//! published them. The boundary is stored in `waljet.installation`, as a `seq` and a time.
+//! The migration that creates the table leaves a marker with its time. If no row is older than the marker, all rows are
+//! published. Otherwise the existing rows stay [unsent](UnsentRows). The boundary is stored in `waljet.installation`: a
+//! row is unsent if its `seq` is at most `unsent_to`, and its `created_at` is before `unsent_before`.
 
 use waljet_fault::Fault;
 
@@ -58,9 +60,9 @@ impl Installation {
 
     /// Returns whether no relay has ever used the database, and this role can record which outbox rows stay unsent.
     pub async fn awaits_first_start(mut self, is_built_in: bool) -> Result<bool, Fault> {
-        // Ignore the publication if the outbox is new: a migration may have created it, or it has survived a reset.
-        // With a shared NATS server it still counts, because it may be the only trace of a relay whose role cannot
-        // write.
+        // A publication normally shows that a relay has used the database. Ignore it if the outbox is new, since a
+        // migration may have created the publication, or it has survived a reset. With an external NATS server, it
+        // still counts: it may be the only trace of a relay whose role cannot write.
         if is_built_in && self.has_publication && self.marks().await?.own_time.is_some() {
             self.has_publication = false;
         }
@@ -81,6 +83,7 @@ impl Installation {
     /// Stores which rows stay unsent. This runs before the relay's first position is stored, so an interrupted start
     /// repeats it.
     pub async fn note_unsent_rows(&self) -> Result<(), Fault> {
+        // Rows before `since` stay unsent. A table with another layout had another reader, so all of its rows do.
         let since =
             if self.has_other_columns(&outbox()).await? { "now()" } else { &start_of_own_rows(&self.marks().await?) };
         // `created_at` of the installation is also the time from which the cleanup may remove rows.
@@ -135,6 +138,7 @@ impl Installation {
     /// number.
     pub async fn insert_again(&self, unsent: &UnsentRows) -> Result<u64, Fault> {
         let Some(is_unsent) = &unsent.condition else { return Ok(0) };
+        // Copy all columns except those that must get new values, so that the rows count as newly written.
         let columns = "SELECT quote_ident(attname) FROM pg_attribute WHERE attrelid = 'public.outbox'::regclass
             AND attnum > 0 AND NOT attisdropped AND attgenerated = '' AND attname NOT IN ('seq', 'xid', 'created_at')";
         let columns = self.texts(&[], columns).await?.join(", ");

@@ -52,8 +52,12 @@ impl Installation {
         if !self.has("installation") || !self.control.has_had_rows("installation").await? {
             return Ok(Vec::new());
         }
-        // Through `to_json`, the columns that older tables lack are NULL. The conditions exclude installations with an
-        // external NATS server, and those that `waljet run` has taken over, unless their leader still runs.
+        // Join each installation with its most recently renewed lease. Columns that older tables lack are read through
+        // `to_json`, which makes them NULL. The `WHERE` clause excludes:
+        // - a copy of a database, which has no location (`place`);
+        // - an installation with an external NATS server: its lease names `SHARED_STORE`, or it has neither a lease nor
+        //   settings;
+        // - one that `waljet run` has taken over, as a row with the `RUN` prefix records, unless its leader still runs.
         let sql = format!(
             "SELECT json_agg(found ORDER BY slot) FROM (
                 SELECT i.slot, to_json(i) ->> 'settings' AS settings, to_json(leader) AS leader

@@ -44,8 +44,9 @@ impl Installation {
         if marks.is_empty() {
             return Ok(Marks { exist: false, own_time: None });
         }
-        // Servers made from one disk image have the same ids, so several markers may match. Take the latest one, so
-        // that no row that was written on the other server is published.
+        // A marker has the form `[waljet.created: TIME SYSTEM_ID/DATABASE_OID/SEQUENCE_OID]`. Servers made from one
+        // disk image have the same ids, so several markers may match. Take the latest one, so that no row that was
+        // written on the other server is published.
         let own_time = format!(
             "SELECT max(substring(mark
                 FROM format('waljet.created: ([0-9T:.+-]+) %s/%s/%s]', system_identifier, d.oid, {SEQUENCE}))::timestamptz)
@@ -60,6 +61,7 @@ impl Installation {
 pub async fn remove_mark(database: &ConnectOptions) -> Result<(), Fault> {
     const CONTEXT: &str = "remove the mark of the new outbox";
     let control = database.acquire().await?;
+    // Remove a marker that is a comment, and then ask whether the role can delete from the table of markers.
     let sql = format!(
         "{UNMARK_OUTBOX}{IS_READABLE} AND has_table_privilege(oid, 'DELETE')
             AND current_setting('transaction_read_only') = 'off'"

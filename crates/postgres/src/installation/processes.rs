@@ -90,6 +90,7 @@ impl Installation {
             FROM waljet.consumer c {declared} JOIN waljet.consumer_position p ON p.consumer = c.id
             WHERE p.backend IN (SELECT pid FROM pg_stat_activity WHERE datname = current_database())"
         );
+        // Each query runs only if its table exists. `waljet.round` shows that the database is set up for polling.
         let mut leases = Vec::new();
         for (table, query) in [("round", &*of_relays), ("delivery", of_deliverer), (needed, &*of_consumers)] {
             if self.has(table) {

@@ -59,8 +59,13 @@ impl Installation {
         }
         let tables: String = source.tables.iter().map(|table| format!(", {}", table.name.oid())).collect();
         let [slot, stream] = [source.slot.as_str(), stream].map(quote_literal);
-        // A fingerprint has a word for each table, which begins with the table's object id. A relay's first checkpoint
-        // has no stream yet. A row whose name has a slash is no relay: it belongs to the count of dead letters.
+        // `tables` lists the OIDs of the configured tables, each after a comma. The dummy OID 0 begins that list.
+        // - `is_established`: stream and fingerprint are set. If the relay polls, each configured table must also have
+        //   the `waljet_xid` trigger.
+        // - `has_other_tables`: the fingerprint is neither empty nor that of polling, and names no configured table. It
+        //   has a word for each table, which begins with the table's OID and a colon.
+        // - `WHERE`: the configured slot, and the relays of the stream, including those whose first checkpoint has no
+        //   stream yet. A row whose name has a slash is no relay: it holds a counter for dead letters.
         let sql = format!(
             "SELECT json_agg(found ORDER BY slot) FROM (SELECT slot, publication, active AS is_active,
                 (num_nulls(stream, publication) = 0 AND (publication <> '{POLLED}' OR ARRAY[0{tables}]::oid[] <@ (

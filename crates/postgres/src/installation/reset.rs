@@ -1,7 +1,9 @@
-//! `waljet reset`: removes all events from the database of `waljet dev`, and keeps what services have set up.
+//! `waljet reset`: removes all events from the database of `waljet dev`, and keeps what services have set up. In one
+//! transaction, it empties the outbox, the timers, the dead letters and the waiting events, and removes the consumers'
+//! positions in the stream. The declarations of consumers and the webhook targets stay.
 //!
-//! The checkpoint (the relay's stored position) stays, because it shows who owns the database. Its LSN is set to 0/0,
-//! which no relay stores. This tells `waljet dev` to start with a new stream.
+//! The checkpoint (the relay's stored position) stays, too, because it shows who owns the database. Its LSN is set to
+//! 0/0, which no relay stores. This tells `waljet dev` to start with a new stream.
 
 use std::time::Duration;
 
@@ -81,6 +83,7 @@ impl Installation {
 
     /// Counts the dead letters, waiting events and timers.
     pub async fn pending(&self) -> Result<Pending, Fault> {
+        // Builds the SQL that adds up the row counts of (table, condition) pairs, skipping tables that do not exist.
         let sum = |counted: &[(&str, &str)]| {
             let each = counted.iter().filter(|(table, _)| self.has(table));
             each.fold("0".to_owned(), |sum, (table, rows)| {
@@ -162,8 +165,8 @@ impl Installation {
         let stream = quote_literal(stream);
         let of_stream = format!("SELECT id FROM waljet.consumer WHERE stream = {stream}");
         let others = format!("SELECT name FROM waljet.consumer WHERE stream <> {stream}");
-        // A handler's transaction holds its consumer's lock, and may hang. So end those sessions before taking the
-        // lock.
+        // A handler's transaction holds an advisory lock with the keys `LOCK` and its consumer's id, and may hang. So
+        // end those sessions, then take the locks, and then clear everything that refers to the old stream.
         format!(
             "SELECT pg_terminate_backend(pid) FROM pg_locks
             WHERE locktype = 'advisory' AND classid = {LOCK} AND objsubid = 2 AND objid::bigint IN ({of_stream})

@@ -7,6 +7,11 @@
 //! The *location* is `serve.name`, or else the database's address, and tells an original from a copy. The *checkpoint*
 //! is the relay's stored position, and the *journal* its index of published events. A *gap* means that events may be
 //! missing, and a *catch-up* publishes them from the outbox table.
+//!
+//! [`Served`] has one method for each query that a process needs to start, choose its source, and hold the lease.
+//! `waljet.installation` has a row for each slot, with the location in `place`. Its `object_ids` are OIDs that change
+//! when a dump is restored. Two further rows have a prefix before the slot's name: `RUN` records that `waljet run` has
+//! taken over, and `CONFIRMED` that an operator has declared this database to be the original.
 
 use std::time::Duration;
 
@@ -46,6 +51,7 @@ const REPLICATION_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The name of the store of all processes with a shared NATS server.
 pub const SHARED_STORE: &str = "shared";
 
+/// The `created_at` column in microseconds since 2000, the unit of a [`Timestamp`].
 const CREATED_AT: &str = "(extract(epoch FROM created_at - '2000-01-01 00:00+00') * 1e6)::bigint AS created_at";
 
 /// What a process needs to continue an installation without a new setup.
@@ -268,6 +274,7 @@ impl Served {
         if !self.rows(CONTEXT, &sql).await?.is_empty() {
             return Ok(SourceChoice::Kept { polls: false });
         }
+        // The checkpoint is that of a slot which no longer exists. Keep that source if the slot can be created again.
         if had_slot {
             let reason =
                 self.why_no_slot(with_slot, &check(with_slot, &SharedControlConnection::default()).await).await?;
@@ -284,6 +291,7 @@ impl Served {
             if let Some(reason) = self.why_no_slot(with_slot, &checks).await? {
                 return Ok(SourceChoice::Polling(reason));
             }
+            // A fault here means that the checks could not even try a replication command.
             match why_untried(checks) {
                 None => break,
                 Some(fault) if [TOO_MANY_CONNECTIONS, UNAVAILABLE].contains(&fault.code) => return Err(fault),
@@ -291,6 +299,7 @@ impl Served {
                 Some(_) => tokio::time::sleep(REPLICATION_RETRY_DELAY).await,
             }
         }
+        // A slot would miss the inserts that are redirected to child tables.
         let routed = ChildTables::routed(&ControlConnection::connect(&with_slot.connect).await?, with_slot).await?;
         Ok(routed.map_or(SourceChoice::Slot, |fault| SourceChoice::Polling(fault.message)))
     }
@@ -380,11 +389,12 @@ impl Served {
         // A pooler in session mode may accept the login, and drop its settings.
         let sql = "SELECT FROM pg_settings WHERE name = 'bytea_output' AND source = 'client'";
         let has_settings = control.rows("look for a pooler", sql).await.is_ok_and(|rows| !rows.is_empty());
-        has_settings
-            && Box::pin(shares_sessions(&control, &direct))
-                .await
-                .inspect(|_| control.keep_open())
-                .is_ok_and(|shares| !shares)
+        if !has_settings {
+            return false;
+        }
+        let Ok(is_shared) = Box::pin(shares_sessions(&control, &direct)).await else { return false };
+        control.keep_open();
+        !is_shared
     }
 
     /// Returns a text that changes whenever the journal or its privileges do, so that a standby process can follow the
@@ -415,7 +425,8 @@ impl Served {
     /// Acquires a lease, unless a process holds one for another store, or the installation belongs to another location.
     pub async fn take_lease(&self, store: &str, location: &str) -> Result<bool, Fault> {
         let Self { slot, process, .. } = self;
-        // One request is one transaction, so a process that freezes cannot keep the lock.
+        // Delete this process's old lease and all expired ones, and insert a lease unless another store has one. These
+        // statements are one request and one transaction, so a process that freezes cannot keep the table lock.
         let sql = format!(
             "LOCK TABLE waljet.store_lease IN SHARE ROW EXCLUSIVE MODE;
             DELETE FROM waljet.store_lease WHERE slot = {slot} AND (process = {process} OR NOT {});

@@ -1,7 +1,11 @@
 //! Reads the *limit* of an outbox table: the highest values of its sequence and time columns (high watermarks).
 //!
 //! The relay stores the limits with its journal (the index of published events). A catch-up, which publishes missing
-//! events from the table, then uses them to tell old rows from missing events.
+//! events from the table, then uses them to tell old rows from missing events: a row within the limit was published,
+//! even if its message has since expired from the stream.
+//!
+//! [`AgeColumns`] finds the columns that show a row's age, and builds the SQL on them. [`survey_tables`] reads the
+//! limits of all tables.
 
 use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
@@ -47,6 +51,7 @@ impl AgeColumns {
     ) -> Result<Vec<Self>, Fault> {
         let mut all = Vec::new();
         for (table, name) in tables {
+            // A subquery for the name of a configured column, which is NULL unless it exists with one of these types.
             let find = |column: &Option<String>, types: &str| {
                 format!(
                     "(SELECT attname FROM pg_attribute WHERE attrelid = c.oid AND attname = {} \
@@ -54,6 +59,8 @@ impl AgeColumns {
                     quote_literal(column.as_deref().unwrap_or_default())
                 )
             };
+            // `counts_up`: the column owns a sequence that has no cache, increases by 1, and does not cycle. The `LEFT
+            // JOIN` returns a row even if the table does not exist.
             let sql = format!(
                 "SELECT {} AS sequence, {} AS created_at, {} AS xid, has_table_privilege(c.oid, 'SELECT') \
                  AND has_schema_privilege(relnamespace, 'USAGE') \
@@ -77,7 +84,7 @@ impl AgeColumns {
         Ok(all)
     }
 
-    /// Returns the key of the table in [`TableLimits`].
+    /// Returns the key of the table in [`TableLimits`]. It has the form `table (sequence column, time column)`.
     #[must_use]
     pub fn key(&self) -> String {
         format!("{} ({}, {})", self.table.quoted(), value(self.sequence.as_deref()), value(self.created_at.as_deref()))
@@ -119,6 +126,8 @@ impl AgeColumns {
         snapshot: Option<&Visible>,
         mut each: impl FnMut(&str, RowAge),
     ) -> Result<(), Fault> {
+        // A row is before the snapshot unless this cluster wrote it later, or the snapshot is from another cluster or
+        // from before a restore.
         let is_before = |visible: &Visible| {
             let written_since = SqlSnapshot::new(&visible.snapshot).written_since();
             format!("NOT ({written_since} OR (SELECT {}))", shows_unfinished(visible))

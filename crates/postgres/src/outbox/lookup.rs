@@ -2,7 +2,11 @@
 //! index of published events), for a replay or for a refill, which rebuilds a stream that NATS has lost.
 //!
 //! One query joins the list of ids with all outbox tables. So each row of its result has the columns of every table,
-//! and those of the tables that lack the event are NULL.
+//! and those of the tables that lack the event are NULL. [`RowLookup::begin`] starts that query, and [`RowLookup::row`]
+//! reads its result one event at a time.
+//!
+//! An event's id may differ from its row's id, for example by a prefix for the table. An *id rule* describes that
+//! mapping. The settings can change it, so the journal records which rule applied from which stream sequence on.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -305,6 +309,8 @@ impl LookupTable {
         reads: Reads,
     ) -> Result<Self, Fault> {
         let name = &table.name;
+        // One row for each column. `base` is its type, or the base type of its domain. `is_indexed`: the column is the
+        // first of a valid, non-partial index. `divides`: it is the timestamp by which the table is range-partitioned.
         let sql = format!(
             "SELECT attrelid, attname, {}, base.typname, base.typcategory, format_type(base.oid, -1) AS base, \
              has_table_privilege(attrelid, 'SELECT') OR has_column_privilege(attrelid, attnum, 'SELECT') AS is_granted, \
@@ -344,6 +350,7 @@ impl LookupTable {
             _ => IdForm::Other,
         };
         let is_indexed = flag(&rows[index], "is_indexed") && !matches!(form, IdForm::Other);
+        // The payload can be left out only if its column is not also used for another part of the message.
         let others = [&names.id, &names.aggregate_type, &names.aggregate_id, &names.event_type].into_iter();
         let is_only_payload = others
             .chain(&names.headers)

@@ -1,6 +1,10 @@
 //! Reads the stream positions of a database's *readers*: its consumers and webhook targets. A position, `done_to`, is
 //! the sequence up to which the reader needs no more events. The slowest one is a low watermark for the cleanup of the
 //! outbox, and for eviction from the built-in NATS server of `waljet serve`.
+//!
+//! A consumer has a *declaration* if the *dispatcher* passes its events to workers; otherwise a service reads the
+//! stream itself, with the `waljet-consumer` crate. The *deliverer* sends events to the webhook targets. It stores the
+//! events that have to wait in `waljet.target_event`, with or without a copy of their payloads.
 
 use std::time::Duration;
 
@@ -64,6 +68,7 @@ pub(super) async fn positions_in(
     targets: Option<ReadTargets<'_>>,
 ) -> Result<Vec<ReaderPosition>, Fault> {
     const CONTEXT: &str = "read the positions of consumers and targets";
+    // First find out which tables and columns exist, since that depends on the components in use and their versions.
     let has = |table| format!("EXISTS (SELECT FROM pg_tables WHERE schemaname = 'waljet' AND tablename = '{table}')");
     let sql = format!(
         "SELECT {} AS has_consumers, {} AS has_targets, EXISTS (
@@ -122,10 +127,13 @@ pub(super) async fn positions_in(
     Ok(all)
 }
 
-/// Returns the query for the `count` slowest targets. `d.head` is the position of the deliverer, which sends webhooks.
+/// Returns the query for the `count` slowest targets. A target's `done_to` is the least of:
 ///
-/// A target needs the stream from its own position on, and for each event that waits without a copy of its payload.
-/// After a restore, the deliverer returns to the position in `journaled`, a column that older tables lack.
+/// 1. the deliverer's position, `d.head`;
+/// 2. the position in `journaled`, to which the deliverer returns after a restore. Older tables lack that column;
+/// 3. the target's `start_after`, if the deliverer has not served it yet;
+/// 4. the target's own position (`behind`), and the sequence before each event that waits without a copy of its
+///    payload.
 ///
 /// A target that meets the condition `is_given_up` (paused for a long time) needs only the events whose payloads the
 /// deliverer will still copy to the database. It copies none for a target that has reached its quota, none after the

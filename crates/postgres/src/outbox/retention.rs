@@ -3,6 +3,9 @@
 //! The relay's checkpoint has a position up to which all events are stored, and a PostgreSQL snapshot whose visible
 //! rows were all committed before that position. Only rows that are visible in this snapshot may be deleted. So neither
 //! a long transaction nor a wrong clock can cause a row to be deleted too early.
+//!
+//! [`CleanUp`] describes which rows of a table may go, and [`Cleaner`] is the session that removes them. This file
+//! handles partitions; the `rows` submodule deletes single rows.
 
 mod rows;
 
@@ -343,6 +346,7 @@ impl Cleaner {
     /// Returns whether all rows of an old partition may be deleted.
     async fn is_droppable(&self, clean_up: &CleanUp<'_>, partition: &Partition) -> Result<bool, Fault> {
         let Partition { name, quoted } = partition;
+        // Leave out the rows' times: the caller has checked the age by the partition's upper bound.
         let condition = self.condition(&CleanUp { created_at: None, ..clean_up.clone() });
         let sql = format!("SELECT EXISTS (SELECT FROM {quoted} WHERE ({condition}) IS NOT TRUE) AS needed");
         let needed = self.without_timeout(&format!("check the rows of {name}"), &sql).await;
@@ -390,7 +394,8 @@ fn leaves(table: &TableName) -> String {
     )
 }
 
-/// Returns `WITH parts AS (…)`: the partitions of a table with their ranges of time.
+/// Returns `WITH parts AS (…)`: the partitions of a table with their ranges of time, `start` and `stop`. These are
+/// parsed from the text of each bound, `FOR VALUES FROM ('…') TO ('…')`. The default partition is left out.
 fn parts(table: &TableName) -> String {
     let name = quote_literal(&table.quoted());
     format!(

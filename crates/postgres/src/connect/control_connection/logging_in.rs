@@ -1,8 +1,12 @@
 //! Opens a control connection (an ordinary SQL session).
 //!
-//! It tries the hosts until one is the wanted kind of server, logs in, and runs a first query that reads the server's
-//! properties and applies the session's settings. If the options have a fence, the session is then rejected unless the
-//! database is still the same, and has not been restarted.
+//! `log_in` tries the hosts until one is the wanted kind of server. `start` logs in, and `prepare_session` runs a first
+//! query that reads the server's properties and applies the session's settings. If a pooler in transaction mode may be
+//! in between (`options.pooled`), the settings are kept in `local` instead, and sent with each transaction.
+//!
+//! A *fence* in the options rejects the session if the database has been restarted or replaced, which makes it a new
+//! *incarnation*. `Primary` tracks whether a primary has become read-only, and whether a writable server has taken its
+//! place. `Steps` passes one idle session from one step of a CLI command to the next.
 
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -73,6 +77,7 @@ impl ControlConnection {
                     }
                 };
                 for endpoint in &silent_last(&addresses) {
+                    // Only a server of the wrong kind gets past this `match`. All other cases return or continue.
                     let (found, required) = match Self::connect_to(options, endpoint).await {
                         Ok(control) if wanted == TargetSessionAttrs::ReadWrite && control.standby => {
                             ("standby", "primary")
@@ -121,6 +126,7 @@ impl ControlConnection {
         let login = Login::at(endpoint, options)?;
         let mut config = options.config();
         config.user(&login.user);
+        // A pooler may reject settings at login, so waljet's own are sent only if there is none.
         if !options.pooled || options.is_known_direct {
             config.options(session_options(options.session_options()));
         } else if let Some(own) = options.session_options() {

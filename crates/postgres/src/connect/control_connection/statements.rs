@@ -181,11 +181,11 @@ impl ControlConnection {
                 .map_err(|error| self.failed(context, error));
             // Only a request that has ended cleanly leaves the session reusable. An error of class 42 (a missing object
             // or privilege) counts as clean, unless it has aborted an explicit transaction.
-            if messages
-                .as_ref()
-                .err()
-                .is_none_or(|fault| ServerError::has_sqlstate(fault, "42") && !sql.contains("BEGIN"))
-            {
+            let is_clean = match &messages {
+                Ok(_) => true,
+                Err(fault) => ServerError::has_sqlstate(fault, "42") && !sql.contains("BEGIN"),
+            };
+            if is_clean {
                 self.note_ended();
             }
             let row = |message| match message {
