@@ -217,7 +217,7 @@ def test_compose_runs_the_demo(engine: ContainerEngine) -> None:
         events.compare(incident)
         wait_for("the consumer", lambda: newest in logs("consumer"))
 
-    assert '{"total": 99.5}' in project.shell(block_of(DEPLOYMENT_PAGE, "--profile demo up", "sh"))
+    assert '{"total": 99.5}' in project.shell(block_of("../docs/relay/quickstart.md", "--profile demo up", "sh"))
     project.compose(up)
     compare("the start")
 

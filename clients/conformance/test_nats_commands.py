@@ -186,8 +186,8 @@ def test_each_command_works(operator: Operator) -> None:
     assert not refused, "\n\n".join(refused)
 
 
-def test_the_second_stream_of_the_page_on_the_outbox_copies_its_events(operator: Operator) -> None:
-    [block] = re.findall(rf"```sh\n([^`]*{ADD_COPY}[^`]*)```", (ROOT / "docs/advanced/outbox.md").read_text())
+def test_the_second_stream_of_the_page_on_messages_copies_its_events(operator: Operator) -> None:
+    [block] = re.findall(rf"```sh\n([^`]*{ADD_COPY}[^`]*)```", (ROOT / "docs/reference/messages.md").read_text())
     operator.shell(block)
     operator.shell("nats publish outbox.billing.paid '{}'")
     operator.wait_for_messages("BILLING", 1)

@@ -1,4 +1,4 @@
-"""The README and the page on the relay, typed as they are. Only addresses and the path of the clone are replaced."""
+"""The README and the relay's first pages, typed as they are. Only addresses and the path of the clone are replaced."""
 
 import contextlib
 import os
@@ -23,6 +23,26 @@ WORKERS = (ROOT / "docs/workers/tutorial.md").read_text().split("\n## Your first
 
 # Rust, and a C compiler with its binutils. Some settings of cargo fetch with git.
 COMPILERS = ["cargo", "rustc", "cc", "as", "ld", "ar", "git"]
+
+# Both ways to read a stream's only event again, with their output.
+READ_AGAIN = """
+```sh
+waljet seek --lsn 0/0 --consumer mine --yes
+```
+```text
+sequence  1
+event     7725338141108826111:1:0/1EFB738:0, committed 2026-12-31T05:37:32.594146Z
+consumer  mine, new, begins there
+```
+```sh
+waljet replay --from-lsn 0/0 --yes
+```
+```text
+from    the journal
+events  1 (fewer if rows are gone)
+to      stream OUTBOX, subjects outbox.>
+```
+"""
 
 
 class Machine:
@@ -79,6 +99,11 @@ def new_machine(*, installed: Path | None = None, nats: str = "WALJET_NATS_SERVE
         yield Machine(folder, cleanup, installed=installed, nats=program(nats))
 
 
+def quickstart(title: str) -> str:
+    """Returns one section of the quickstart."""
+    return (ROOT / "docs/relay/quickstart.md").read_text().split(f"\n## {title}\n")[1].split("\n## ")[0]
+
+
 def subjects_in(terminal: Terminal) -> list[str]:
     return [line.split()[0] for line in terminal.lines() if line.startswith("outbox.")]
 
@@ -122,10 +147,34 @@ def test_the_worker_writes_its_invoice() -> None:
         check_worker(machine)
 
 
-def test_the_page_on_the_relay_takes_over_a_slot_with_its_own_publication() -> None:
+def test_the_quickstart_publishes_an_event_and_leaves_no_slot_behind() -> None:
+    section = quickstart("With your own servers")
     with new_machine() as machine:
-        machine.follow((ROOT / "docs/start/relay.md").read_text())
+        terminal = machine.follow(section)
+        assert subjects_in(terminal) == ["outbox.order.created"]
+        terminal.stop_jobs()
+        terminal.enter(*re.findall(r"`(waljet slot drop .*?)`", section))
+        assert not machine.sql("TABLE pg_replication_slots")
+
+
+def test_the_quickstart_takes_over_a_slot_with_its_own_publication() -> None:
+    with new_machine() as machine:
+        terminal = machine.follow(quickstart("Use an existing replication slot"))
         assert machine.sql("SELECT pubname FROM pg_publication") == [("shop_events",)]
+        # The event that was waiting in the slot can be found and replayed like any other.
+        terminal.follow(READ_AGAIN)
+
+
+def test_the_example_consumer_writes_one_invoice_for_each_order_after_a_second_delivery() -> None:
+    page = (ROOT / "docs/relay/consuming-events.md").read_text()
+    # The partitioned subjects are an alternative configuration, not a step of the example.
+    page = re.sub(r"```toml\n.*?```", "", page, flags=re.DOTALL)
+    with new_machine() as machine:
+        terminal = machine.follow(quickstart("With your own servers") + page)
+        reports = [line for line in terminal.lines() if line.startswith(("billed ", "skipped duplicate "))]
+        assert {"billed order 42", "skipped duplicate for order 42", "skipped duplicate for order 43"} <= set(reports)
+        assert machine.sql("SELECT order_id, total::text FROM invoice ORDER BY n") == [("42", "99.5"), ("43", "25")]
+        assert machine.sql("SELECT count(*) FROM inbox") == [(2,)]
 
 
 def test_the_help_of_run_has_the_commands_of_the_readme() -> None:

@@ -73,7 +73,7 @@ async fn the_commands_for_docker_print_the_first_event() -> Result<()> {
     let mut terminal = container(&rig, &init)?;
     let compose = format!("docker compose --profile {}", init.list("profiles")?.concat());
     let (mut running, mut printed) = (None, String::new());
-    let page = section("docs/advanced/deployment.md", "Try it with Docker Compose")?;
+    let page = section("docs/relay/quickstart.md", "With Docker Compose")?;
     for command in blocks(&page).into_iter().flat_map(|(_, code)| commands(code)) {
         if command == format!("{compose} up -d --build --wait relay") {
             terminal.run(&format!("waljet {}", init.list("command")?.join(" ")))?;
