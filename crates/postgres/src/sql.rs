@@ -1,4 +1,5 @@
-//! Names and literals as SQL text.
+//! Quotes identifiers and writes values as SQL text. Most statements of this crate use the simple query protocol, which
+//! has no parameters, so their names and values must be escaped with these functions.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use waljet_event::Timestamp;

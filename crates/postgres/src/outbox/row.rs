@@ -1,7 +1,10 @@
-//! Reads rows of an outbox table for a catch-up, which publishes the events that a lost slot has missed.
+//! Queries that tell a catch-up which outbox rows it may have to publish. A catch-up runs after the slot was lost, and
+//! publishes the missed events from the table.
 //!
-//! A row is "certainly stored" if it is visible in the snapshot of the checkpoint (the relay's stored position), so
-//! that its event is known to be in the stream. A "published" row is one that passes the publication's row `filter`.
+//! The relay's checkpoint (its stored position) includes an MVCC snapshot. A row that is visible in this snapshot is
+//! "certainly stored": its event is known to be in the stream. The queries list the ids of the other rows, and detect
+//! the cases in which event ids or transaction ids cannot be trusted, as after a restore. A "published" row is one that
+//! passes the publication's row `filter`.
 
 pub(crate) mod order;
 
@@ -98,9 +101,11 @@ pub fn repeated_id<'a>(
     })
 }
 
-/// Returns whether a transaction id that the snapshot shows as ended may have been used after `at`, or can still be
-/// used. This happens if the database went back to a time before the snapshot. Without a column for the time of the
-/// insert, it cannot be ruled out.
+/// Returns whether the database may have reused transaction ids that the checkpoint's snapshot shows as finished, so
+/// that new rows would wrongly count as stored. This happens after a restore to a time before the snapshot.
+///
+/// There are two signs: a row counts as stored although it was inserted after `at`, or one of those transaction ids has
+/// not finished yet. Without columns for the transaction and the time of the insert, reuse cannot be ruled out.
 pub fn may_reuse_xids(options: &RowOptions, at: Timestamp) -> BoxFuture<'_, Result<bool, Fault>> {
     Box::pin(async move {
         let (Some((xid, stored)), Some(_)) = (&options.stored, &options.created_at) else { return Ok(true) };
@@ -167,7 +172,8 @@ async fn remaining_writer(
 ) -> Result<Option<String>, Fault> {
     let name = quote_literal(&table.quoted());
     let who = session_name("held.pid");
-    // An insert holds this lock until the end of its transaction, even if that is prepared and has no session.
+    // An insert holds `RowExclusiveLock` on the table until its transaction ends. So `pg_locks` shows every writer,
+    // even a prepared transaction, which has no session.
     let writers = format!(
         "SELECT DISTINCT virtualtransaction AS id, coalesce({who}, 'a prepared transaction') AS who \
              FROM pg_locks held WHERE locktype = 'relation' AND mode = 'RowExclusiveLock' AND granted \
@@ -179,22 +185,22 @@ async fn remaining_writer(
     // Both maps lead from the id of a transaction to its description.
     let mut previous_writers: Option<HashMap<String, String>> = None;
     loop {
-        let mut now = HashMap::new();
+        let mut open_writers = HashMap::new();
         for row in control.rows("find transactions that write to the table", &writers).await? {
-            now.insert(text(&row, "id").to_owned(), text(&row, "who").to_owned());
+            open_writers.insert(text(&row, "id").to_owned(), text(&row, "who").to_owned());
         }
         if let Some(before) = &previous_writers {
             // Wait only for the writers that the first poll has found.
-            now.retain(|id, _| before.contains_key(id));
+            open_writers.retain(|id, _| before.contains_key(id));
         }
-        let Some(who) = now.values().min().cloned() else { return Ok(None) };
+        let Some(who) = open_writers.values().min().cloned() else { return Ok(None) };
         if began.elapsed() >= limit {
             return Ok(Some(who));
         }
         if began.elapsed() >= WAIT_REPORT_INTERVAL {
             report(&who);
         }
-        previous_writers = Some(now);
+        previous_writers = Some(open_writers);
         sleep(WRITER_POLL_INTERVAL).await;
     }
 }
@@ -238,7 +244,7 @@ pub(super) fn created_at(row: &SimpleQueryRow) -> Option<Timestamp> {
 }
 
 impl RowOptions {
-    /// Reads the ids of the rows that meet a condition.
+    /// Reads the ids of the rows that meet an SQL condition and are not certainly stored.
     pub async fn ids(&self, condition: &str, mut each: impl FnMut(&str)) -> Result<(), Fault> {
         let sql =
             format!("SELECT {}::text AS id FROM {}", quote_ident(&self.id), self.rows_not_stored(Some(condition)));

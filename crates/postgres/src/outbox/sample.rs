@@ -1,4 +1,8 @@
-//! Reads the columns of a table and a sample of its rows, in order to guess what the columns mean.
+//! Reads the column definitions of an existing outbox table, and a sample of its rows.
+//!
+//! To propose a configuration for a table that another program has designed, waljet guesses which column is the event
+//! id, the payload and so on. This module supplies the evidence: types, defaults, indexes and some values. It can also
+//! convert the sampled rows to messages, to try a proposed configuration.
 
 mod rows;
 
@@ -62,6 +66,9 @@ impl TableSample {
     /// Reads the columns from the catalog, which needs no privilege.
     pub fn without_rows<'a>(connect: &'a ConnectOptions, table: &'a TableName) -> BoxFuture<'a, Result<Self, Fault>> {
         Box::pin(async move {
+            // One row for each column. `base` is the column's type, or the base type of a domain. `is_unique` looks for
+            // a unique index whose keys are this column and at most the partition key. `btree` looks at the B-tree
+            // indexes that begin with this column.
             let sql = format!(
                 "SELECT attname, quote_ident(attname) AS sql_name, {}, NOT attnotnull AS is_nullable,
                     CASE WHEN base.typcategory IN ('S', 'E') THEN 'text' ELSE base.typname END AS type,
@@ -146,10 +153,10 @@ impl TableSample {
         self.columns.first().map_or(0, |column| column.values.len())
     }
 
-    /// Converts each row as the relay would, and returns the results.
-    pub fn steps(&self, making: MessageOptions) -> Result<Vec<AssemblerStep>, Fault> {
+    /// Converts each row to a message as the relay would. The result for a row is its message, or why it has none.
+    pub fn steps(&self, message_options: MessageOptions) -> Result<Vec<AssemblerStep>, Fault> {
         let layout = |of: &SampledColumn| ColumnLayout { name: of.name.clone(), now: None, type_oid: Oid(of.type_oid) };
-        let mut assembler = assembler(making, &self.name, self.columns.iter().map(layout).collect())?;
+        let mut assembler = assembler(message_options, &self.name, self.columns.iter().map(layout).collect())?;
         let step = |index: usize| {
             let texts = self.columns.iter().map(|column| column.values.get(index)?.as_deref());
             let row =
@@ -161,7 +168,8 @@ impl TableSample {
 }
 
 impl SampledColumn {
-    /// Returns a condition for those of `keys` that are valid for its type; `None` if there are none.
+    /// Returns the SQL condition that the column equals one of `keys`. Keys that are invalid for the column's type are
+    /// left out. Returns `None` if no key remains, or if the condition could not use an index.
     fn is_any_of(&self, keys: &[&str]) -> Option<String> {
         let (is_valid, cast): (fn(&str) -> bool, _) = match self.type_name.as_str() {
             "int2" | "int4" | "int8" => (|key| key.parse::<i64>().is_ok(), "::int8[]"),

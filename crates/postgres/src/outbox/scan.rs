@@ -1,4 +1,5 @@
-//! Reads all rows of an outbox table, some pages at a time, and converts them to messages as the relay would.
+//! Reads all rows of an outbox table, one range of pages (`ctid`) at a time, and converts them to messages as the relay
+//! would. `waljet verify`, for example, compares these messages with the stream.
 //!
 //! Each statement is a short transaction of its own. So no snapshot keeps VACUUM from working, no lock delays the
 //! cleanup or producers, and no index is needed. The rows come in no particular order. A row that is updated meanwhile
@@ -37,7 +38,7 @@ const ROW_TIMEOUT: Duration = Duration::from_secs(60);
 const TIMESTAMP: Oid = Oid(1114);
 const TIMESTAMPTZ: Oid = Oid(1184);
 
-/// Any plan other than a scan of the range of pages would read the whole table for each statement.
+/// Planner settings that force a TID range scan. Any other plan would read the whole table for each range of pages.
 const SETTINGS: &[(&str, &str)] = &[
     ("statement_timeout", "10min"),
     ("enable_tidscan", "on"),
@@ -92,7 +93,8 @@ pub struct TableScan {
     role: String,
     /// The query, up to the condition for the pages.
     select: String,
-    /// The number of mapped columns in `select`. Three more follow: the sequence, the time, and whether it is selected.
+    /// The number of mapped columns (those that the configuration uses) at the start of `select`. Three more follow:
+    /// the sequence, the time, and whether the row is selected.
     mapped: usize,
     time: RowTime,
     /// The next page to read.
@@ -119,6 +121,7 @@ impl TableScan {
         Box::pin(async move {
             let control = ControlConnection::connect(&source.connect).await?;
             let mut columns = read_columns(&control, table, names).await?;
+            // The sequence and time columns are optional. The query selects NULL for one that is missing.
             let find = |name: &Option<String>| columns.iter().find(|column| Some(&column.name) == name.as_ref());
             let sequence = find(&names.sequence).map_or_else(|| "NULL".to_owned(), |column| quote_ident(&column.name));
             let (time, created_at) = match find(&names.created_at) {
@@ -126,6 +129,8 @@ impl TableScan {
                 Some(column) if column.type_oid == TIMESTAMP => (RowTime::Local, quote_ident(&column.name)),
                 _ => (RowTime::Unknown, "NULL::timestamptz".to_owned()),
             };
+            // A row is selected if it passes the publication's row filter, which does not apply to a polling relay, and
+            // lies between `since` and `until`.
             let filter = publication::inspect(&control, &source.publication, table).await?.filters;
             let filter = filter.filter(|_| source.polled.is_none());
             let mut condition = format!("({})", filter.as_deref().unwrap_or("true"));
@@ -211,15 +216,15 @@ impl TableScan {
 
     fn row(&mut self, row: &SimpleQueryRow) -> Result<ScannedRow, Fault> {
         let get = |index: usize| row.try_get(index).ok().flatten();
+        let (sequence, created_at, selected) = (get(self.mapped), get(self.mapped + 1), get(self.mapped + 2));
         let values = (0..self.mapped)
             .map(|index| get(index).map_or(ColumnValue::Null, |text| ColumnValue::Text(text.as_bytes())));
-        let seconds =
-            get(self.mapped + 1).and_then(|text| text.parse::<f64>().ok()).filter(|seconds| seconds.is_finite());
+        let seconds = created_at.and_then(|text| text.parse::<f64>().ok()).filter(|seconds| seconds.is_finite());
         Ok(ScannedRow {
             step: self.assembler.handle_change(SourceChange::Insert { table: Oid(0), row: values.collect() }, 0)?,
-            sequence: get(self.mapped).and_then(|text| text.parse().ok()),
+            sequence: sequence.and_then(|text| text.parse().ok()),
             created_at: seconds.map(|seconds| Timestamp::from_unix_micros((seconds * 1e6).round() as i64)),
-            selected: get(self.mapped + 2) == Some("t"),
+            selected: selected == Some("t"),
         })
     }
 
@@ -261,6 +266,7 @@ pub(super) fn assembler(
 ) -> Result<Assembler, Fault> {
     let mut assembler = Assembler::new(&message_options.outbox, message_options.route, message_options.headers);
     let layout = layout::table(Oid(0), table, columns);
+    // The assembler expects a replication stream, so send it a dummy transaction start and the table's columns.
     assembler.handle_change(SourceChange::Begin { commit_lsn: Lsn(1), commit_time: Timestamp(0), xid: Xid(0) }, 0)?;
     assembler.handle_change(SourceChange::Layout(Box::new(layout)), 0)?;
     Ok(assembler)

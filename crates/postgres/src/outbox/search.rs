@@ -1,7 +1,9 @@
-//! Finds rows of the outbox tables by event id or aggregate, for an operator.
+//! Finds rows of the outbox tables for `waljet trace`, which tells an operator what has become of an event.
 //!
-//! A row's event is "certainly stored" in the stream if the row is visible in the snapshot that the relay has recorded
-//! with its position.
+//! The operator gives an event id or an aggregate (the entity that events belong to, such as one order). That text is
+//! usually pasted from a log, so the module `pasted` supplies its possible spellings. Each search has a time limit,
+//! because the table may have no suitable index. A row's event is "certainly stored" in the stream if the row is
+//! visible in the snapshot that the relay has recorded with its position.
 
 use std::time::Duration;
 
@@ -85,6 +87,7 @@ impl RowSearch {
     ) -> Result<SearchedTable, Fault> {
         let sql = format!("SELECT attname FROM pg_attribute WHERE attrelid = {} AND NOT attisdropped", name.oid());
         let found = self.query(&format!("read the columns of {name}"), &sql).await?;
+        // Forget the optional columns that the table lacks. The tenant may also be a constant instead of a column.
         let exists = |column: &mut String| found.iter().any(|row| text(row, "attname") == column);
         let mut columns = columns.clone();
         for column in [&mut columns.sequence, &mut columns.xid, &mut columns.created_at] {
@@ -138,7 +141,8 @@ impl RowSearch {
         if let Some(value) = constant(column) {
             return Ok(Some(value.into()));
         }
-        // `coalesce` gives a domain its base type.
+        // Fetch the payload as hexadecimal bytes: a `bytea` unchanged, and any other type as its text. `coalesce` makes
+        // `pg_typeof` return the base type of a domain.
         let bytes = format!(
             "CASE WHEN pg_typeof(coalesce({0}, NULL)) = 'bytea'::regtype THEN {0}::text::bytea \
              ELSE convert_to({0}::text, CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN 'SQL_ASCII' ELSE 'UTF8' END) END",
@@ -196,7 +200,9 @@ impl SearchedTable {
         )
     }
 
-    /// Returns the expression for the aggregate id that the relay gives to the event of a row.
+    /// Returns the expression for the aggregate id that the relay gives to the event of a row. If empty ids are
+    /// allowed, the relay replaces an empty one with `waljet:event:<event id>`. To avoid collisions with these, it
+    /// prefixes an id that already starts with `waljet:`.
     fn key(&self) -> String {
         let (key, id) = (as_text(&self.columns.aggregate_id), as_text(&self.columns.id));
         if !self.columns.allows_null_key {
@@ -252,7 +258,9 @@ pub(crate) fn is_aggregate(columns: [&str; 3], aggregate: &str) -> String {
 
 /// Like [`is_aggregate`], for SQL expressions instead of columns.
 fn has_aggregate([aggregate_type, aggregate_id, event_type]: [String; 3], aggregate: &str) -> String {
-    // Split the event type into words, as `pasted::words` does. Without an aggregate type, those are searched.
+    // For `order/42`, a row matches if its id is `42` and its aggregate type is `order`. A row without an aggregate
+    // type matches if its event type contains that word. So split the event type as `pasted::words` does: `OrderPlaced`
+    // becomes `.order.placed.`.
     let words = format!(
         "'.' || translate(lower(regexp_replace({event_type} COLLATE \"C\", '(?<=[a-z0-9])(?=[A-Z])', '.', 'g')), {}, '{}') || '.'",
         quote_literal(pasted::SEPARATORS),

@@ -45,8 +45,9 @@ impl SqlSnapshot {
     fn written_from_bound(&self, limit: &str) -> String {
         let next = "FROM pg_snapshot_xmax(pg_current_snapshot()) AS next";
         let limit = format!("pg_snapshot_{limit}({})::text::bigint", self.0);
-        // `age()` counts from an id that is fixed for our whole transaction, so newer transactions have a negative age.
-        // The range therefore starts at the age of the next id, not at zero.
+        // Compare ages, since 32-bit ids have no order. `age()` counts from an id that is fixed for our whole
+        // transaction, so newer transactions have a negative age. The range therefore starts at the age of the next id,
+        // not at zero, and is as long as the distance from the bound to the next id.
         format!(
             "age(xmin) BETWEEN (SELECT age(next::xid) {next}) \
              AND (SELECT least(age(next::xid) + next::text::bigint - {limit}, 2147483647) {next})"
@@ -76,8 +77,9 @@ pub(crate) fn is_stored(xid: &str, stored: &Visible) -> String {
     format!("({} OR NOT {})", snapshot.shows(&quote_ident(xid)), snapshot.written_since())
 }
 
-/// Returns the condition for rows that are stored according to their `xid8` column, but were written later: they were
-/// updated, or copied from another cluster.
+/// Returns the condition for rows that are stored according to their `xid8` column, but whose `xmin` is another
+/// transaction that was open at the snapshot or began after it. These rows were updated, or copied from another
+/// cluster.
 pub(crate) fn written_again(xid: &str, stored: &Visible) -> String {
     let (snapshot, xid) = (SqlSnapshot::new(&stored.snapshot), quote_ident(xid));
     format!(

@@ -1,7 +1,10 @@
-//! Deletes old outbox rows whose events are in the stream, in small batches, so that locks are held only briefly.
+//! Deletes old outbox rows whose events are stored in the stream, in small batches, so that locks are held only
+//! briefly.
 //!
-//! A *walk* reads a table page by page. It needs no index, and does not read dead rows many times. But its cost grows
-//! with the rows that stay, so the rows of a large table are looked up by their ids if those are known.
+//! The parent module decides which rows are deletable: those that are old enough, and visible in the snapshot that the
+//! relay has recorded with its position. This module finds them in one of two ways. A *walk* deletes from one range of
+//! pages (`ctid`) after another, so it needs no index and passes each dead row only once. But a walk also reads all
+//! rows that stay, so the rows of a large table are looked up by their ids if those are known.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -36,7 +39,7 @@ const FEW_ROWS: u32 = 10_000;
 /// file cannot become shorter.
 const LAST_VACUUM: &str = "(INDEX_CLEANUP ON)";
 
-/// The deletes in each table, which decide when it is vacuumed.
+/// The counters of deleted rows for each table, by its quoted name. They decide when the table is vacuumed.
 #[derive(Debug, Default)]
 pub struct Deletes(HashMap<String, Deleted>);
 
@@ -95,11 +98,11 @@ impl Cleaner {
 
     /// Deletes the deletable rows of the default partition.
     pub(super) async fn delete_from_default(&mut self, clean_up: &CleanUp<'_>) -> Result<u64, Fault> {
-        let default = "pg_get_expr(c.relpartbound, c.oid) = 'DEFAULT'";
-        let default = format!("SELECT {LEAF} FROM {} AND {default}", leaves(clean_up.table));
-        let default = self.control.rows(&clean_up.context(), &default).await?;
-        let default: Vec<DeleteRange> = default.iter().map(DeleteRange::leaf).collect();
-        self.walk_and_vacuum(clean_up, &default).await
+        let is_default = "pg_get_expr(c.relpartbound, c.oid) = 'DEFAULT'";
+        let sql = format!("SELECT {LEAF} FROM {} AND {is_default}", leaves(clean_up.table));
+        let partitions = self.control.rows(&clean_up.context(), &sql).await?;
+        let ranges: Vec<DeleteRange> = partitions.iter().map(DeleteRange::leaf).collect();
+        self.walk_and_vacuum(clean_up, &ranges).await
     }
 
     /// Counts the rows that match `has_id` but are too new for the snapshot, and may become deletable with a later one.
@@ -140,7 +143,8 @@ impl Cleaner {
         Ok(total)
     }
 
-    /// Deletes one batch. Every row deletion goes through here, so all safety conditions always apply.
+    /// Deletes the deletable rows of table `from` that meet the condition `rows`, after the `SET LOCAL` statements in
+    /// `settings`. Every row deletion goes through here, so all safety conditions always apply.
     async fn delete_batch(&self, clean_up: &CleanUp<'_>, from: &str, settings: &str, rows: &str) -> Result<u64, Fault> {
         let (began, safety_conditions) = (Instant::now(), self.condition(clean_up));
         let sql = format!(

@@ -1,7 +1,9 @@
 //! The order in which a catch-up (which publishes missing events from the outbox table) reads the rows.
 //!
-//! Without a sequence column, the rows' times may not show the order of an aggregate's events. Such aggregates are
-//! counted as uncertain.
+//! The events of one aggregate, such as one order, must be published in the order in which they were written. A
+//! sequence column gives that order. Without one, the rows are sorted by time, but two rows can have equal or
+//! misleading times. The aggregates for which that happens are counted as *uncertain*, so that the operator can be
+//! warned.
 
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Fault;
@@ -33,8 +35,9 @@ struct RowPosition {
 }
 
 impl RowPosition {
-    /// Returns whether this row certainly comes after `before`, the previous one in time order. A row's time is usually
-    /// its transaction's start, so a later time is not enough: its transaction must also not have written first.
+    /// Returns whether this row certainly comes after `before`, the previous one in time order. A later time is not
+    /// enough, because it is usually the start of the transaction and not the time of the insert. So the order of the
+    /// transaction ids must agree with it.
     fn certainly_follows(&self, before: &Self) -> bool {
         !self.time.is_empty() && self.time != before.time && self.age <= before.age
     }
@@ -49,12 +52,14 @@ impl RowOptions {
         is_missing: impl Fn(&str) -> bool,
         missing: &mut Missing,
     ) -> Result<(), Fault> {
-        let value = |column: &str| constant(column).map_or_else(|| quote_ident(column), quote_literal);
+        // A configured column may be a constant instead of a column name.
+        let column_sql = |column: &str| constant(column).map_or_else(|| quote_ident(column), quote_literal);
+        // `aggregate` is `type/id`. It is NULL if the order is not in question: the table has a sequence column, or the
+        // row has no aggregate id.
         let (aggregate, order) = if columns.sequence.is_some() {
             ("NULL".to_owned(), "")
         } else {
-            // A row without a key has no order to keep.
-            let (kind, id) = (value(&columns.aggregate_type), value(&columns.aggregate_id));
+            let (kind, id) = (column_sql(&columns.aggregate_type), column_sql(&columns.aggregate_id));
             (format!("{kind}::text COLLATE \"C\" || '/' || nullif({id}::text COLLATE \"C\", '')"), "ORDER BY 2, 3")
         };
         let sql = format!(
