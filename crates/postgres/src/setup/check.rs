@@ -89,16 +89,16 @@ pub(crate) fn why_untried(checks: Vec<Check>) -> Option<Fault> {
     checks.into_iter().filter(|check| [CONNECTION, SERVER, REPLICATION].contains(&&*check.name)).find_map(fault_of)
 }
 
-/// Returns why no slot can be read, if a check shows that.
+/// Returns why the relay cannot use a replication slot on this server, if a check shows that. Polling may still work.
 pub(crate) fn why_no_slot(check: &Check) -> Option<&str> {
     let Finding::Fault(fault) = &check.finding else { return None };
     if fault.code == POOLER {
         return Some("the address leads to a connection pooler");
     }
-    let is_reason = [WAL_LEVEL, SLOTS_EXHAUSTED].contains(&fault.code)
-        || [server::ROLE, "max_wal_senders"].contains(&&*check.name)
-        || check.name == REPLICATION && fault.action != Action::Retry;
-    is_reason.then_some(&fault.message)
+    let is_server_unfit = [WAL_LEVEL, SLOTS_EXHAUSTED].contains(&fault.code) || check.name == "max_wal_senders";
+    let is_replication_denied =
+        check.name == server::ROLE || check.name == REPLICATION && fault.action != Action::Retry;
+    (is_server_unfit || is_replication_denied).then_some(&fault.message)
 }
 
 /// Runs the checks of the source. Each relay start waits for them, so independent checks are pipelined.

@@ -1,7 +1,10 @@
 //! `waljet init --consumer`: installs the tables and functions that make each event take effect once in a consumer's
-//! database. These are the inbox (the ids of processed events), and the objects that workers use.
+//! database. They form two separately versioned parts of schema `waljet`: the inbox (the ids of processed events), and
+//! the objects that workers use.
 //!
-//! Also checks that a role can run the dispatcher, which hands the events to the workers.
+//! This module also checks the role of the *dispatcher*, the process that reads the stream and hands events to the
+//! workers. Without its main privileges the dispatcher cannot run. Three further privileges are optional, and their
+//! absence is only a warning.
 
 use waljet_fault::hint::command;
 use waljet_fault::{Check, Code, Fault, hint, shell_option};
@@ -45,7 +48,8 @@ pub async fn init_consumer(connect: &ConnectOptions, grantees: &[Grantee<'_>]) -
     let for_workers = match Box::pin(init_part(connect, CONSUMERS, WORKER_OBJECTS, &[])).await {
         // The inbox alone is enough for consumers without workers.
         Err(fault) if fault.code == PRIVILEGE => {
-            let hint = hint!("without functions for workers: let its owner run {}", command("init --consumer"));
+            let hint =
+                hint!("without functions for workers: have the owner of the schema run {}", command("init --consumer"));
             StepResult { what: "schema waljet".to_owned(), outcome: StepOutcome::Outdated(hint), table: None }
         }
         done => done?,
@@ -53,12 +57,14 @@ pub async fn init_consumer(connect: &ConnectOptions, grantees: &[Grantee<'_>]) -
     Ok(vec![inbox, for_workers])
 }
 
-/// Checks which role can run the dispatcher. `no_tables` is the code for a database without the functions for workers.
+/// Checks that the connected role, or another one, can run the dispatcher. `no_tables` is the error code for a database
+/// without the functions for workers.
 ///
-/// Returns `None` if the dispatcher may run as another role, and no worker has ever declared a consumer here.
+/// Returns `None` if there is nothing to check: the connected role need not be the dispatcher's (`Duty::Unknown`), and
+/// no worker has ever declared a consumer here.
 pub async fn check_dispatcher(connect: &ConnectOptions, duty: Duty, no_tables: Code) -> Result<Option<Check>, Fault> {
-    let (control, role, database) =
-        (Box::pin(ControlConnection::connect(connect)).await?, connect.user(), connect.dbname());
+    let control = Box::pin(ControlConnection::connect(connect)).await?;
+    let (role, database) = (connect.user(), connect.dbname());
     if duty == Duty::Unknown && !control.has_had_rows("consumer_declaration").await? {
         return Ok(None);
     }
@@ -70,8 +76,9 @@ pub async fn check_dispatcher(connect: &ConnectOptions, duty: Duty, no_tables: C
         ));
     }
     let init = command(format!("init --consumer {}", shell_option("--dispatcher", role)));
-    let (holders, work) =
-        (Holders::read(&control, &dispatcher_grants()).await?, format!("dispatch in database {database:?}"));
+    let holders = Holders::read(&control, &dispatcher_grants()).await?;
+    let work = format!("dispatch in database {database:?}");
+    // Report only the most serious finding: missing tables, a missing main privilege, or a missing optional one.
     Ok(Some(if !holders.is_installed {
         let what = format!("database {database:?} has no functions for workers in schema waljet");
         Check::fault(CHECK, Fault::new(no_tables, what).hint(init))

@@ -1,7 +1,10 @@
-//! Finds the publication with which an existing slot can send its unread events.
+//! Helps a relay take over a slot that another program, such as Debezium, has created: finds a publication with which
+//! the slot can send its unread events.
 //!
 //! The server uses a publication as it was when a row was written. So a publication that is created now is useless for
-//! the WAL that a slot already retains, and the stream fails at the first change to any table in that WAL.
+//! the WAL that a slot already retains, and the stream fails at the first change to any table in that WAL. The relay
+//! must either use a publication that is older than the slot's position, or skip that WAL, which is safe only if the
+//! outbox has never had a row.
 
 use futures_util::future::BoxFuture;
 use waljet_event::Lsn;
@@ -47,7 +50,8 @@ pub enum Configured {
 pub struct OtherPublication {
     /// The publication's name.
     pub name: String,
-    /// The publication's fingerprint. A relay that has read this publication has stored it with its position.
+    /// A hash of the publication's catalog rows. A relay that has read this publication has stored the hash with its
+    /// position.
     pub fingerprint: String,
 }
 
@@ -61,6 +65,8 @@ pub fn inspect(source: &SourceOptions) -> BoxFuture<'_, Result<Option<ExistingSl
             return Ok(None);
         };
         let sql = format!(
+            // `is_newer`: the publication, or its newest entry for an outbox table, was written no earlier than the
+            // slot's position. The comparison uses transaction ages, so it is an estimate.
             "SELECT pubname, least(age(p.xmin), (SELECT min(age(xmin)) FROM pg_publication_rel
                 WHERE prpubid = p.oid AND prrelid = ANY ({}))) <= {} AS is_newer
             FROM pg_publication p, pg_replication_slots s WHERE slot_name = {} ORDER BY puballtables, p.oid",
@@ -98,7 +104,8 @@ pub fn sent_in_place_of_outbox<'a>(
         let [slot, publication] = [source.slot.as_str(), source.publication.as_str()].map(quote_literal);
         let (control, outbox, mut sent) = (source.connect.acquire().await?, tables(source), Vec::new());
         for table in others {
-            // A publication may list the partitions in place of their table.
+            // A publication may list the partitions in place of their table. `num_nonnulls` is zero if none of the
+            // configured tables exists.
             let sql = format!(
                 "SELECT FROM pg_replication_slots, pg_publication_tables
                 JOIN pg_namespace n ON nspname = schemaname JOIN pg_class c ON relnamespace = n.oid AND relname = tablename

@@ -171,7 +171,8 @@ fn not_the_owner(what: &str, owner: &str) -> Fault {
     Fault::new(PRIVILEGE, message).hint(format!("repeat the command as role {owner}, or as a member of it"))
 }
 
-/// Runs `sql`, which creates objects in version 1 of the relay's part, and then the migrations that follow it.
+/// Creates optional objects of the relay's part, such as the tables for polling. `sql` creates them as they were in
+/// version 1, and the later migrations then bring them up to date.
 pub(super) async fn create_for_relay(control: &ControlConnection, what: &str, sql: &str) -> Result<(), Fault> {
     let state = usable(control, RELAY).await?;
     // Append the later migrations only if the part is new, or has exactly this binary's version. Otherwise they would
@@ -194,8 +195,10 @@ pub(crate) async fn check(control: &ControlConnection) -> Result<Vec<Check>, Fau
             Some(fault) if name == RELAY.name => checks.push(Check::fault("schema", fault)),
             Some(fault) => checks.push(Check::warning("schema", fault.message, fault.advice.unwrap_or_default())),
             None if state.is_older() => {
-                let what =
-                    format!("part {name} of schema waljet has version {version}, and works without what {latest} adds");
+                let what = format!(
+                    "part {name} of schema waljet has version {version}; it works, but lacks the additions of \
+                     version {latest}"
+                );
                 let hint = hint!("as role {}: {}", state.owner().unwrap_or_default(), Init);
                 checks.push(Check::warning("schema", what, hint));
             }

@@ -1,7 +1,9 @@
 //! Creates and checks what a relay needs to poll the outbox instead of reading a slot.
 //!
-//! Such a relay keeps its position, a snapshot, in `waljet.checkpoint`. It records each *round* (the rows committed
-//! between two snapshots) in `waljet.round`.
+//! A polling relay takes one MVCC snapshot after another. The rows that became visible between two snapshots are a
+//! *round*, which it records in `waljet.round`. Its *checkpoint*, in `waljet.checkpoint`, is the last snapshot whose
+//! rows are all published. A row that is deleted before it is polled is lost, so this module also revokes the right to
+//! delete from the outbox.
 
 pub(crate) mod conditions;
 pub(crate) mod objects;
@@ -33,7 +35,8 @@ pub(crate) fn on_standby() -> Fault {
     Fault::new(STANDBY, what).hint("connect to the primary")
 }
 
-/// Explains an error of the server that means that the relay's own tables are missing, or lack privileges.
+/// Explains a server error that means that the relay's own tables are missing (SQLSTATE for an undefined table, schema
+/// or column), or that the role lacks privileges on them.
 pub(crate) fn explain_own_tables(fault: Fault, role: &str) -> Fault {
     if ["42P01", "3F000", "42703"].iter().any(|state| ServerError::has_sqlstate(&fault, state)) {
         let what = "the tables waljet.checkpoint and waljet.round are not set up for polling";
@@ -55,6 +58,7 @@ fn own_grants(role: &str) -> String {
 pub(crate) async fn check_own(control: &ControlConnection, options: &SourceOptions) -> Result<Vec<Check>, Fault> {
     let (name, role) = (&options.slot, options.connect.user());
     let sql = format!(
+        // Naming `owner` and `waljet.round` makes the query fail if either is missing or may not be read.
         "SELECT EXISTS (SELECT owner FROM waljet.checkpoint WHERE slot = {0}) AS started, \
          (SELECT 1 FROM waljet.round LIMIT 0), \
          has_table_privilege('waljet.checkpoint', 'UPDATE') AND has_table_privilege('waljet.round', 'INSERT') \

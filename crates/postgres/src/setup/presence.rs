@@ -1,5 +1,10 @@
 //! Detects whether waljet is installed in a database. Only the catalog is read, so this works for every role, and
 //! through a pooler.
+//!
+//! Commands use the result when environment variables name different servers. Release 0.4.0 ignored `NATS_URL`, and
+//! preferred `PGHOST` to `DATABASE_URL`, so an upgrade must not silently switch an old installation to another server.
+//! A newer installation therefore records the variables that it *follows*, as marks (fixed texts) in the comment of
+//! schema `waljet`.
 
 use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
@@ -13,8 +18,7 @@ use crate::sql::quote_literal;
 /// The comment of schema `waljet`, as SQL. It carries marks that every role can read.
 pub(super) const COMMENT: &str = "coalesce(obj_description(to_regnamespace('waljet'), 'pg_namespace'), '')";
 
-/// An environment variable with which this installation has located a server. Release 0.4.0 ignored these variables, so
-/// their use is recorded.
+/// An environment variable with which this installation has located a server.
 #[derive(Clone, Copy, Debug)]
 pub enum Variable {
     /// `DATABASE_URL` beside `PGHOST`.
@@ -58,6 +62,8 @@ pub struct Presence {
 /// Reads the catalog.
 pub fn read<'a>(database: &'a ConnectOptions, slot: &'a str) -> BoxFuture<'a, Result<Presence, Fault>> {
     Box::pin(async move {
+        // Each is the condition that the table has had rows. Unlike a `SELECT` from the table, its size needs no
+        // privilege.
         let [checkpoint, consumer, target, served] = ["checkpoint", "consumer", "target_state", "installation"]
             .map(|table| format!("pg_relation_size({}) > 0", TableName::new("waljet", table).oid()));
         let sql = format!(

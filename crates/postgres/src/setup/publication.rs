@@ -56,11 +56,19 @@ pub(crate) struct Membership {
     pub(crate) is_uncertain: bool,
 }
 
-/// Returns the query for [`Membership::from_row`]. Its result has one row.
+/// Returns the query for [`Membership::from_row`]. Its result has one row, even if the publication or the table is
+/// missing. Its common table expressions are:
 ///
-/// `p` is the publication, `t` the table, `u` and `a` the table with its partition ancestors, `e` the exceptions, `m`
-/// the entries that publish the table, and `top` the highest published ancestor. `in_doubt` is true if a transaction
-/// that may still be open has set `xmax` in one of these catalog rows.
+/// - `p`: the publication.
+/// - `t`: the table.
+/// - `u` and `a`: the table (level 1) and its partition ancestors. Publishing an ancestor publishes the table, too.
+/// - `e`: the tables in the publication's `EXCEPT` clause.
+/// - `m`: each entry that publishes a member of `a`: by name, by schema, or `FOR ALL TABLES`.
+/// - `top`: the highest published ancestor, whose name is sent with `publish_via_partition_root`.
+/// - `s`: the oldest transaction that may still be open, as a 32-bit id.
+///
+/// `fingerprint` hashes the OIDs and `xmin` values of these catalog rows, so it changes whenever one is rewritten.
+/// `in_doubt` is true if one of them has an `xmax` that is not older than `s`, compared modulo 2^32.
 pub(crate) fn select(version: u32, publication: &str, table: &TableName) -> String {
     // Schemas, row filters and column lists exist since PostgreSQL 15.
     let (schemas, no_schema, filter, columns) = if version >= 150_000 {
@@ -141,7 +149,7 @@ pub fn are_same_tables(one: Option<&str>, other: Option<&str>) -> bool {
     one.map(tables_of) == other.map(tables_of)
 }
 
-/// Returns the tables in a fingerprint.
+/// Returns the tables in a fingerprint, which is a list of `<table OID>:<hash>` separated by spaces.
 pub(crate) fn tables_of(fingerprint: &str) -> Vec<Oid> {
     let table = |one: &str| one.split(':').next()?.parse().ok().map(Oid);
     fingerprint.split(' ').filter_map(table).collect()
@@ -350,6 +358,8 @@ impl Membership {
 
     /// Returns the fault if the publication does not send all mapped columns.
     pub(crate) fn columns_fault(&self, publication: &str, table: &SourceTable) -> Option<Fault> {
+        // A required column is omitted if the column list lacks it or, without a list, if it is generated. An optional
+        // (`assumed`) column counts only if the table has it.
         let is_omitted =
             |name: &&String| self.columns.as_ref().map_or(self.omitted.contains(name), |sent| !sent.contains(name));
         let needed = table.columns.iter().filter(is_omitted);

@@ -26,15 +26,19 @@ pub struct Risks {
 /// role needs no privilege.
 pub fn read(options: &SourceOptions) -> BoxFuture<'_, Result<Risks, Fault>> {
     Box::pin(async move {
-        let (control, mut risks) = (options.connect.acquire().await?, Risks::default());
+        let control = options.connect.acquire().await?;
+        let mut risks = Risks::default();
         let slot = slot::read(&control, &options.slot).await?;
         let mut slot = slot.filter(|slot| slot.database.as_deref() == Some(options.connect.dbname()));
         let polls = options.polled.is_some();
-        risks.left_over = slot.take_if(|_| polls).map(|slot| polling::left_over(&slot.name));
-        let has_copy = other_hosts::check(&control, options, slot.as_ref(), &mut risks).await;
+        // A relay that polls the table reads no slot, so a slot with its name only retains WAL.
+        if polls {
+            risks.left_over = slot.take().map(|slot| polling::left_over(&slot.name));
+        }
+        let has_patroni_copy = other_hosts::check(&control, options, slot.as_ref(), &mut risks).await;
         if !polls {
             if patroni::is_connected(&control).await? {
-                risks.remarks.push(patroni::check(&control, options, slot.as_ref(), has_copy));
+                risks.remarks.push(patroni::check(&control, options, slot.as_ref(), has_patroni_copy));
             }
             for children in ChildTables::read(&control, options).await? {
                 let list =

@@ -163,14 +163,15 @@ pub(crate) async fn create_with(
 ) -> Result<SlotState, Fault> {
     if failover == Failover::On && control.version < 170_000 {
         let message = format!("failover slots need PostgreSQL 17, found {}", control.version_text);
-        return Err(Fault::new(UNSUPPORTED, message));
+        return Err(Fault::new(UNSUPPORTED, message).hint("create the slot without failover, or upgrade PostgreSQL"));
     }
     let context = format!("create slot {name:?}");
     let pid = parsed(&control.row("read the session's pid", "SELECT pg_backend_pid() AS pid").await?, "pid")?;
     let wait = if control.standby { STANDBY_CREATE_TIMEOUT } else { wait };
     let millis = wait.as_millis().max(1).to_string();
-    // Ask the server to cancel the creation if this client goes away. `has_keepalives` shows a direct session; in a
-    // pooler's, the setting would stay. A server on Windows rejects the setting, so an error is ignored.
+    // Ask the server to cancel the creation if this client goes away. Do so only on a direct connection, which
+    // `has_keepalives` indicates: behind a pooler, the setting would stay for the next client. A server on Windows
+    // rejects the setting, so an error is ignored.
     if control.has_keepalives {
         control.rows(&context, CANCEL_WITHOUT_CLIENT).await.ok();
     }
@@ -295,7 +296,8 @@ pub(crate) async fn read_by(control: &ControlConnection, name: &str, pid: i32, a
         "this relay waits as a standby; unless it has logged another error, it takes over when the other one stops"
             .to_owned()
     } else {
-        // A walsender whose socket is full survives the first call, and then ignores `wal_sender_timeout`.
+        // The hint says to repeat the call, because a walsender whose socket is full survives the first
+        // `pg_terminate_backend`, and then ignores `wal_sender_timeout`.
         format!("stop that reader, or repeat this until the slot is free: SELECT pg_terminate_backend({pid});")
     };
     let fault = Fault::acting(SLOT_ACTIVE, action, format!("slot {name:?} is read by {who}"));

@@ -30,6 +30,7 @@ pub fn check<'a>(
     Box::pin(async move {
         let control = database.acquire().await?;
         let outbox: Vec<&TableName> = relay.iter().flat_map(|relay| &relay.tables).map(|table| &table.name).collect();
+        // The SQL condition that publication `p` includes every table of a schema.
         let includes = |schema: &str| {
             if control.version < 150_000 {
                 return "p.puballtables".to_owned();
@@ -41,6 +42,7 @@ pub fn check<'a>(
             )
         };
         let includes_ours = includes("waljet");
+        // An outbox table matters only if it does not exist yet, so that subscribers cannot have it either.
         let new_outbox: String =
             outbox.iter().map(|table| format!(" OR {} AND {} IS NULL", includes(&table.schema), table.oid())).collect();
         // The relay's own publication is reported only if another slot exists, through which a subscriber may read it.
@@ -63,6 +65,8 @@ pub fn check<'a>(
     })
 }
 
+/// Returns the warning for one publication, with the `pg_dump` commands that create the tables on a subscriber.
+/// `schema` is set if the publication also includes the tables of schema `waljet`.
 fn warning(publication: &str, outbox: &[&TableName], schema: Option<&str>) -> Check {
     let tables = outbox.iter().map(|table| (format!("table {table}"), shell_option("--table", &table.quoted())));
     let schema = schema.map(|name| (format!("the tables of schema {name:?}"), format!("--schema={name}")));

@@ -1,5 +1,8 @@
-//! Installs the table and functions of timers (events that are published later) for `waljet init`, and checks who may
-//! set timers.
+//! Installs the table and functions of timers for `waljet init`, and checks who may set timers.
+//!
+//! A timer is an event that is published later. A service stores it in `waljet.timer`, and the relay inserts it into
+//! the outbox when it is due. That insert runs as the relay's role, so it bypasses any row-level security policy that
+//! limits the service's own inserts into the outbox. The checks here find the roles that have such a policy.
 
 use waljet_fault::{Check, Fault};
 use waljet_schema::TIMERS;
@@ -72,7 +75,9 @@ pub(crate) async fn check_policies(control: &ControlConnection, outbox: &TableNa
     Ok((!rows.is_empty()).then(|| Check::warning("timers and policies", what, hint)))
 }
 
-/// Returns the condition that a policy limits the inserts of the role `r`.
+/// Returns the condition that a policy limits the inserts of role `r`, a row of `pg_roles`. Row-level security must be
+/// enabled, the role must not be exempt from it, and a policy for `ALL` (`*`) or `INSERT` (`a`) with a condition other
+/// than `true` must apply to the role or to `PUBLIC` (0).
 fn is_limited_by_policy(outbox: &TableName) -> String {
     format!(
         "EXISTS (SELECT FROM pg_policy JOIN pg_class c ON c.oid = polrelid \

@@ -1,7 +1,9 @@
-//! Finds what would make `waljet init` fail, before it changes anything.
+//! Preflight checks for `waljet init`: finds what would make the command fail, before it changes anything.
 //!
-//! It checks the server and the slot (or the conditions for polling), the outbox tables, the publication, and whether
-//! the role may create the objects and grant the privileges. Then it counts the rows that a new slot would not send.
+//! They cover the server and the slot (or, for a relay that polls the table, the conditions for polling), the outbox
+//! tables, the publication, and whether the role may create the objects and grant the privileges. All problems are
+//! collected, so that the user can fix them at once. A new slot sends only later commits, so the rows that already
+//! exist are counted, too.
 
 use futures_util::future::BoxFuture;
 use waljet_fault::hint::command;
@@ -84,9 +86,9 @@ async fn collect_faults(
         standby::check(&control, options).await?;
     }
     let (source, polls) = (options.source(), options.polled.is_some());
-    // Whether this is a new relay, whose existing rows must be counted. With a slot, it is new if the slot does not
-    // exist; `check_slot` also adds to `faults`. With polling, that is only known later, so assume that it is.
-    let is_new = polls || !check_slot(&control, &source, faults).await?;
+    let has_slot = !polls && check_slot(&control, &source, faults).await?;
+    // A relay without a slot is new. Whether a polling relay is new is only known later, so assume that it is.
+    let starts_new_relay = !has_slot && options.create_slot;
     if polls {
         fault_of(server::version(&control)).map_or(Ok(()), Err)?;
     }
@@ -114,7 +116,7 @@ async fn collect_faults(
         }
     }
 
-    if is_new && !polls && options.create_slot && faults.is_empty() {
+    if starts_new_relay && !polls && faults.is_empty() {
         // If inserts are redirected to child tables, a new slot would send none of the events.
         let routed = Box::pin(ChildTables::routed(&control, &source)).await?;
         faults.extend(routed.map(|fault| fault.hint(format!("use declarative partitions instead; {POLL_INSTEAD}"))));
@@ -122,7 +124,7 @@ async fn collect_faults(
 
     let mut rows = Vec::new();
     // Count only if there is no fault: an unsuitable relation may be a view, and querying it runs its owner's code.
-    if is_new && options.create_slot && faults.is_empty() {
+    if starts_new_relay && faults.is_empty() {
         for (table, _) in tables.iter().filter(|(_, exists)| *exists) {
             match count(&control, &table.name).await {
                 Ok(0) => {}
@@ -184,7 +186,8 @@ async fn count(control: &ControlConnection, table: &TableName) -> Result<u64, Fa
     text(&row, "rows").parse().map_err(|_| protocol(format_args!("it sent no number for the rows of {table}")))
 }
 
-/// Returns a fault that lists the missing objects that the role may not create.
+/// Returns a fault that lists the missing objects that the role may not create. `tables` has each outbox table with
+/// whether it exists.
 async fn missing_privileges(
     control: &ControlConnection,
     options: &ProvisionOptions,
@@ -198,6 +201,7 @@ async fn missing_privileges(
             to_create.push((format!("table {}", table.name), table.name.schema.clone()));
         }
     }
+    // The relay's own tables, each with whether this configuration uses it.
     let own = [
         (options.checkpoint, CHECKPOINT_TABLE),
         (options.dead_letters, DEAD_LETTER_TABLE),
@@ -214,6 +218,8 @@ async fn missing_privileges(
     if options.message_prefix.is_some() && !flag(&control.row("look for waljet.emit", emit).await?, "present") {
         to_create.push(("functions waljet.emit and waljet.emit_bytes".to_owned(), "waljet".to_owned()));
     }
+    // Creating an object needs `CREATE` on its schema, or on the database if the schema is missing, too. `denied`
+    // collects the objects, and `lacks` the missing privileges.
     let (mut denied, mut lacks) = (Vec::new(), Vec::new());
     for (what, schema) in to_create {
         let sql = format!(
@@ -232,6 +238,7 @@ async fn missing_privileges(
             });
         }
     }
+    // Creating a publication needs `CREATE` on the database, and the ownership of its tables.
     if !has_publication {
         let mut why = Vec::new();
         let sql = "SELECT has_database_privilege(current_database(), 'CREATE') AS may";
@@ -267,7 +274,7 @@ fn ask_superuser(options: &ProvisionOptions, flags: &str) -> Hint {
         "have a superuser create the objects and grant what the relay needs: {variable} {}",
         command(format!("init {flags}"))
     );
-    // SQL alone cannot do a backfill.
+    // Without `create_slot`, the command has more to do than SQL can, such as a backfill of the existing rows.
     if options.create_slot {
         hint!("{}; or have a superuser run the output of {}", hint, command(format!("init --print {flags}")))
     } else {
@@ -275,7 +282,8 @@ fn ask_superuser(options: &ProvisionOptions, flags: &str) -> Hint {
     }
 }
 
-/// Returns the variable that lets a command connect as a superuser.
+/// Returns the assignment of `WALJET_POSTGRES__URL` with which a shell command connects to this database as `postgres`.
+/// A Unix socket needs the keyword/value form, and any other address gets a URL.
 fn as_superuser(connect: &ConnectOptions) -> String {
     let (addresses, database) = (connect.addresses(), connect.dbname());
     let url = match addresses.split_once("/.s.PGSQL.") {

@@ -1,5 +1,9 @@
-//! Checks that two rows of an outbox table cannot have the same event id: the column must be a UUID or have a unique
-//! index. Otherwise the result is a fault, or only a warning if duplicates are unlikely.
+//! Checks that two rows of an outbox table cannot have the same event id. JetStream would drop the second event as a
+//! duplicate.
+//!
+//! The id column must be a UUID or have a unique index. Otherwise the result is a fault, or only a warning if
+//! duplicates are unlikely. Partitioned tables need extra rules, because their unique indexes must include the
+//! partition key.
 
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::{Check, Fault};
@@ -23,11 +27,11 @@ struct Ids {
     partition_key: Option<String>,
     /// The columns of a unique index that contains the id and other columns.
     shared: Option<String>,
-    /// The columns of this index besides the id and the partition key.
+    /// The columns of the `shared` index besides the id and the partition key.
     besides: Option<String>,
     /// Whether the partition key is a time.
     by_time: bool,
-    /// Whether the id is the first column of that index.
+    /// Whether the id is the first column of the `shared` index.
     leads: bool,
 }
 
@@ -43,7 +47,12 @@ pub(super) async fn check(
     Ok(ids.check_unique(table, column))
 }
 
-/// Returns the query for [`Ids::from_row`].
+/// Returns the query for [`Ids::from_row`]. Its common table expressions are:
+///
+/// - `id`: the id column, with its default expression (`made`).
+/// - `part`: the columns of the partition key.
+/// - `i`: each key column of each valid, non-partial unique index that contains the id.
+/// - `shared`: the one of those indexes with the fewest columns.
 fn select(table: &TableName, column: &str) -> String {
     // For a domain, its base type counts. For a partitioned table, only an index that all partitions have counts.
     format!(
@@ -106,7 +115,7 @@ impl Ids {
             "map a column of type uuid: ALTER TABLE {quoted} ADD COLUMN event_id uuid NOT NULL DEFAULT \
              gen_random_uuid(); and set outbox.columns.id = \"event_id\""
         );
-        // No better index is possible with this partition key.
+        // The index has only the id and the partition key, and PostgreSQL allows no narrower unique index.
         let is_best_possible_index = self.partition_key.is_some() && self.shared.is_some() && self.besides.is_none();
         let hint = match (&self.partition_key, &self.shared) {
             _ if is_best_possible_index && self.by_time => return None,

@@ -82,10 +82,10 @@ async fn check_table(
         checks.push(Check::warning(
             name,
             format!(
-                "is for all tables: if {table} is named in its EXCEPT for a moment, or while no relay runs, events are \
-                 missing without a trace"
+                "is FOR ALL TABLES: if {table} is listed in its EXCEPT clause briefly, or while no relay runs, the \
+                 server skips its events without a trace"
             ),
-            hint!("never name the table there; {} finds such events", command("verify")),
+            hint!("never list the table in that clause; {} finds skipped events", command("verify")),
         ));
     }
     if let Some(filter) = &state.filters {

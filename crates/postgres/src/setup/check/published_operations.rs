@@ -1,8 +1,9 @@
-//! Checks which operations a publication sends besides inserts.
+//! Checks which operations a publication sends besides inserts, and gives two kinds of warnings.
 //!
-//! Published deletes let the relay recognize a row that is not new, but was moved to another partition by an `UPDATE`.
-//! The relay needs no other operation. Publishing more has a cost: PostgreSQL rejects published updates and deletes on
-//! a table without a primary key or another replica identity.
+//! - It sends too little. An `UPDATE` that moves a row to another partition is decoded as a delete and an insert.
+//!   Unless the publication sends that delete with the event id, the relay takes the row for a new event.
+//! - It sends too much. The relay needs no other operation, and PostgreSQL rejects published updates and deletes on a
+//!   table without a primary key or another replica identity.
 
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::{Check, Fault};
@@ -94,6 +95,9 @@ pub(super) async fn check(
 }
 
 /// Returns the query whose row [`PublishedTable::from_row`] reads.
+///
+/// `t` is the table, and `part` and `keys` are the columns of its partition key. `held` has a row for the table and for
+/// each partition: whether it has a replica identity (`identified`), and whether that includes the event id (`by_id`).
 fn select(table: &SourceTable) -> String {
     // For a partitioned table, the partitions decide, because they hold the rows. If there are none yet, the parent
     // shows what the first one will be like.
@@ -192,10 +196,10 @@ impl Publication {
         );
         // Once deletes are published, each table needs a replica identity, and that of this table must include the id.
         // Find the tables that fall short of that, and the statements that add their keys.
-        let lacks = |(other, table): (usize, &PublishedTable)| {
-            !(table.deletes_include_id || other != number && table.has_replica_identity)
+        let is_ready = |index: usize, other: &PublishedTable| {
+            other.deletes_include_id || index != number && other.has_replica_identity
         };
-        let lacking = tables.iter().enumerate().filter(|each| lacks(*each));
+        let lacking = tables.iter().enumerate().filter(|(index, other)| !is_ready(*index, other));
         let keys: Option<Vec<String>> = lacking.map(|(_, table)| table.add_key()).collect();
         let never = "never update these columns";
         let hint = match keys {

@@ -1,5 +1,9 @@
 //! Checks that each outbox table exists and is an ordinary or a partitioned table, and that its configured columns
 //! exist and are sent by the publication.
+//!
+//! The configuration names three kinds of columns. *Wanted* columns must exist. *Assumed* columns come from the preset
+//! (a known table layout), and are used if they exist. Both are *mapped* to parts of the event, such as its id or
+//! payload. *Further* columns are only named by routing rules and headers.
 
 use std::collections::BTreeSet;
 
@@ -117,8 +121,7 @@ fn missing_column_fault(table: &TableName, wanted: &[String], rows: &[SimpleQuer
     })
 }
 
-/// Checks the columns of one table. `wanted` must exist, `assumed` come from the preset (a known layout) and are used
-/// if they exist, and `further` are named by routing rules and headers.
+/// Checks the columns of one table. A mapped column that is missing or cannot be sent ends the check with a fault.
 async fn columns(
     control: &ControlConnection,
     options: &SourceOptions,
@@ -133,6 +136,7 @@ async fn columns(
         return Ok(vec![Check::fault(NAME, fault)]);
     }
     let (existing, absent): (Vec<&String>, Vec<&String>) = assumed.iter().partition(|column| find(column).is_some());
+    // The catalog rows of the mapped columns.
     let mapped = || wanted.iter().chain(existing.iter().copied()).filter_map(find);
     let is_sent =
         |row: &SimpleQueryRow| options.polled.is_some() || !state.omitted.iter().any(|name| name == text(row, "name"));
@@ -166,7 +170,7 @@ async fn columns(
         );
         checks.push(Check::warning(NAME, what, "use a column that is neither generated nor left out of a column list"));
     }
-    // The first column is the id.
+    // The first wanted column is the event id. `plain_ids` means that the relay adds no prefix to it.
     if let Some(row) = wanted.first().and_then(find).filter(|row| *plain_ids && is_number(text(row, "type"))) {
         let message = format!(
             "ids are numbers (column {:?} is {}) and only unique in this table: if another relay publishes to the \

@@ -1,5 +1,8 @@
-//! Finds columns that a query returns, but a slot would not send. A backfill, which publishes existing rows from the
-//! table, would succeed with them, and the relay would then not start.
+//! Finds configured outbox columns that a `SELECT` returns, but a slot would not send: generated columns, and those
+//! that the publication's column list omits.
+//!
+//! `waljet init` warns of such a column, and rejects it before a backfill, which publishes the existing rows by reading
+//! the table. The backfill would succeed, but the relay would then fail to start.
 
 use futures_util::future::BoxFuture;
 use waljet_fault::Fault;

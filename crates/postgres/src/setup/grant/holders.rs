@@ -1,4 +1,7 @@
-//! Finds out which role has the privileges that a component needs: the connected role, or another one.
+//! Finds out, for `waljet check`, which role has the privileges that a component needs.
+//!
+//! The dispatcher (for workers) and the deliverer (for webhooks) may run under roles of their own. So it is not always
+//! a problem if the connected role lacks their privileges: the check passes if another login role holds all of them.
 
 use futures_util::future::BoxFuture;
 use waljet_fault::{Check, Fault, Hint, hint};

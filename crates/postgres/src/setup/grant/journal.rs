@@ -37,14 +37,15 @@ pub fn journal_grants_sql(role: &str) -> String {
     format!("-- if this database has a journal\nDO {};\n", dollar_quoted(&body))
 }
 
-/// Warns if the connected role has `of_part`, the grants of a dispatcher or deliverer, but cannot read the journal.
+/// Warns if the connected role could run a dispatcher or a deliverer, but cannot read the journal. `of_part` lists the
+/// grants that this component needs.
 ///
 /// # Errors
 ///
 /// Any fault of the connection.
 pub async fn check_journal_reader(connect: &ConnectOptions, of_part: &[Grant]) -> Result<Option<Check>, Fault> {
-    let (control, role, database) =
-        (Box::pin(ControlConnection::connect(connect)).await?, connect.user(), connect.dbname());
+    let control = Box::pin(ControlConnection::connect(connect)).await?;
+    let (role, database) = (connect.user(), connect.dbname());
     let is_readable = !control.rows("look for the journal", IS_READABLE).await?.is_empty();
     if is_readable || !has_journal(&control).await? || !lacking(&control, of_part).await?.is_empty() {
         return Ok(None);
@@ -54,6 +55,7 @@ pub async fn check_journal_reader(connect: &ConnectOptions, of_part: &[Grant]) -
          second, and webhooks may skip events that NATS has lost"
     );
     let missing = lacking(&control, &grants()).await?;
+    // If no grant is missing, the journal is left unread for safety: reading a table can run code of its owner.
     let hint = if missing.is_empty() {
         "connect with a role that is not a superuser, or give the relay's tables to the owner of schema waljet"
             .to_owned()

@@ -52,7 +52,8 @@ END",
         format!("DO {};", dollar_quoted(&body))
     }
 
-    /// Returns the query for `nspname`, `relname` and `oid` of each sequence.
+    /// Returns the query for `nspname`, `relname` and `oid` of each sequence. `pg_depend` links a sequence either to a
+    /// column's default (the first branch of the union), or to an identity column itself (the second).
     pub(crate) fn query(&self) -> String {
         let wanted = match self {
             Self::InDefaults(_) => "attidentity = ''".to_owned(),

@@ -1,4 +1,5 @@
-//! Checks the preconditions under which polling a table neither loses nor reorders events.
+//! Checks the preconditions under which polling a table neither loses nor reorders events. A polling relay has no slot:
+//! it selects the rows whose transactions have ended since its last snapshot. That requires the following:
 //!
 //! - The relay can read all rows, and no other role can delete them.
 //! - An `xid8` column has the inserting transaction. A trigger enforces that.
@@ -242,6 +243,16 @@ impl<'a> Conditions<'a> {
 }
 
 /// Returns the query for [`Conditions`].
+///
+/// `c` is the table, `x` its `xid8` column and `s` its sequence column. `part` lists the table with all partitions and
+/// child tables. The result columns with less obvious names are:
+///
+/// - `hidden`: row-level security may hide rows from the relay.
+/// - `unlogged`: a partition or child table that is unlogged or foreign.
+/// - `partition_key`: a partition key that is not a time, and so may be updated.
+/// - `unguarded`: the topmost table in `part` that lacks the trigger for the `xid8` column.
+/// - `ascends`: the sequence column is a non-null integer, from an ascending sequence without `CYCLE`.
+/// - `deleters` and `revoke`: the other roles that may delete rows, and the statements that revoke their privilege.
 fn select(table: &PolledTable, role: Option<&str>) -> String {
     let (xid, sequence) = (quote_literal(&table.xid), quote_literal(&table.sequence));
     let role = role.map_or_else(|| "current_user".to_owned(), |role| format!("{}::name", quote_literal(role)));

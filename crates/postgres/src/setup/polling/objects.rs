@@ -86,11 +86,12 @@ pub(crate) async fn prepare_table(
     let context = format!("prepare table {} for polling", table.name);
     // Create the trigger on the table, which passes it on to partitions. Tables that merely inherit do not get it, so
     // repeat this for each table that still lacks it.
-    let (mut next, mut done) = (found.without_trigger().map(|_| table.name.quoted()), Vec::new());
-    while let Some(part) = next.filter(|part| !done.contains(part)) {
-        control.rows(&context, &trigger(&part, &table.xid)).await?;
-        done.push(part);
-        next = Conditions::read(control, table, None).await?.and_then(|found| found.without_trigger());
+    let mut next_table = found.without_trigger().map(|_| table.name.quoted());
+    let mut done = Vec::new();
+    while let Some(name) = next_table.filter(|name| !done.contains(name)) {
+        control.rows(&context, &trigger(&name, &table.xid)).await?;
+        done.push(name);
+        next_table = Conditions::read(control, table, None).await?.and_then(|found| found.without_trigger());
     }
     if let Some(sql) = found.uncache() {
         control.rows(&context, &sql).await?;
@@ -127,6 +128,7 @@ async fn create_index(control: &ControlConnection, context: &str, table: &Polled
         name.oid()
     );
     let found = control.row(context, &sql).await?;
+    // An interrupted `CREATE INDEX CONCURRENTLY` leaves an invalid index behind.
     if flag(&found, "unfinished") {
         control.rows(context, &format!("DROP INDEX {}", name.quoted())).await?;
     }
@@ -159,8 +161,10 @@ pub(crate) fn table_array(tables: &[PolledTable]) -> String {
 
 /// Returns the statement that stores the first checkpoint, unless there is one. It returns a row if it did.
 ///
-/// If a slot or the stream shows that a relay ran before, the checkpoint records a gap (events may be missing): rows
-/// may have been committed since that relay stopped.
+/// - `beginning` is the current snapshot and WAL position. It is empty if a slot or the stream shows that a relay ran
+///   before, because rows may have been committed since that relay stopped.
+/// - `started` inserts the checkpoint. Without a `beginning`, the checkpoint records a gap: events may be missing.
+/// - `left_over` deletes the rounds of an earlier checkpoint with the same name.
 pub(crate) fn start_sql(name: &str, tables: &[PolledTable], stream_has_events: bool) -> String {
     let (name, tables) = (quote_literal(name), table_array(tables));
     format!(

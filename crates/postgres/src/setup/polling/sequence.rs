@@ -1,8 +1,12 @@
-//! Makes sure that the values of a polled table's sequence column are in the order of the inserts. The relay publishes
-//! in that order.
+//! Makes sure that the values of a polled table's sequence column are in the order of the inserts. A relay that polls
+//! the table, instead of reading a slot, publishes rows in the order of that column.
 //!
-//! Producers cannot set a column that is `GENERATED ALWAYS`. For any other column, a trigger replaces each value that
-//! the insert did not just get from the sequence. A key cannot be replaced, because the producer relies on it.
+//! A producer (a service that inserts events) could break the order by supplying its own value. There are three cases:
+//!
+//! - The column is `GENERATED ALWAYS`. Producers cannot set it, so nothing is needed.
+//! - The column is the event id, or part of the primary or partition key. The producer relies on its value, so waljet
+//!   can only warn.
+//! - For any other column, a trigger replaces each value that the insert did not just get from the sequence.
 
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Remedy::Init;
@@ -48,10 +52,12 @@ fn is_key(table: &PolledTable) -> String {
     )
 }
 
-/// Returns a statement that turns off the cache of the sequence, and creates the trigger if the column needs it. It
-/// finds that out by itself, because `waljet init --print` does not connect.
+/// Returns a `DO` block that turns off the cache of the sequence, and creates the trigger if the column needs it. The
+/// block inspects the catalog itself, because `waljet init --print` does not connect.
 ///
-/// The trigger does not fire for rows that logical replication copies: they keep their order.
+/// An identity column normally needs no privilege on its sequence, but the trigger does. So the block grants `USAGE` to
+/// the roles that may insert. The trigger does not fire for rows that logical replication copies: they keep their
+/// order.
 pub(super) fn sequence_trigger_sql(table: &PolledTable) -> String {
     let body = format!(
         "DECLARE source regclass; col record; producer text; part regclass;
@@ -93,7 +99,8 @@ pub(super) struct SequenceColumn<'a> {
     table: &'a PolledTable,
     /// The sequence, as SQL.
     sequence: &'a str,
-    /// What the catalog says about the column, its sequence and its trigger.
+    /// What the catalog says about the column, its sequence and its trigger. `always` means `GENERATED ALWAYS`, `step`
+    /// is the increment, and `unguarded` means that the table or a descendant has no enabled trigger.
     row: SimpleQueryRow,
 }
 
@@ -153,8 +160,8 @@ impl<'a> SequenceColumn<'a> {
             name.quoted()
         );
         // Producers can set such a key, and no trigger may correct it.
-        let (is_settable_key, step) =
-            (flag(&self.row, "is_key") && !flag(&self.row, "always"), text(&self.row, "step"));
+        let is_settable_key = flag(&self.row, "is_key") && !flag(&self.row, "always");
+        let step = text(&self.row, "step");
         if is_settable_key && step != "1" {
             let what = format!(
                 "sequence {sequence}: expected INCREMENT BY 1, found {step}: producers that allocate the values of \

@@ -77,8 +77,9 @@ impl ChildTables {
 
     /// Returns the steps that publish the missed rows and prevent further loss.
     fn repair(&self) -> Hint {
-        // The relay's stored snapshot and high watermarks have moved past the missed rows. Without them, a catch-up
-        // (a repair from the table) compares each row with the journal of published events.
+        // The relay believes that the missed rows are published: the snapshot in its checkpoint and the high watermarks
+        // in its journal (its index of published events) have moved past them. `forget` clears both, so that a catch-up
+        // (a repair from the table) looks up each row in the journal.
         let slot = quote_literal(&self.slot);
         let forget = format!(
             "UPDATE waljet.checkpoint SET snapshot = NULL WHERE slot = {slot}; \
@@ -116,8 +117,12 @@ impl ChildTables {
     }
 }
 
-/// Returns the query for `ChildTables::read`. A child that is configured as an outbox is read under its own name.
-/// `tgtype` 7 is a row trigger before an insert. Sizes are not queried, because that waits for locks.
+/// Returns the query for `ChildTables::read`.
+///
+/// `t` lists the outbox tables, and `tree` their descendants, except those that are configured as an outbox themselves.
+/// `child` keeps the descendants that the slot does not send. `are_routed` looks for a redirecting `BEFORE INSERT` row
+/// trigger (`tgtype` 7), or an `ON INSERT DO INSTEAD` rule (`ev_type` 3) that refers to a descendant. Sizes are not
+/// queried, because that waits for locks.
 fn select(options: &SourceOptions) -> String {
     let tables = options.tables.iter().map(|table| &table.name);
     let tables: Vec<String> =

@@ -1,7 +1,9 @@
-//! Looks for the relay's slot on the other hosts of the URL.
+//! Looks for the relay's slot on the other hosts of a connection URL with several hosts, which are usually standbys.
 //!
-//! A former primary keeps its slot when it becomes a standby. Nobody advances that slot, and PostgreSQL cannot replace
-//! it by a copy. waljet does not drop it, because it may belong to a relay that reads this standby on purpose.
+//! A standby should have a copy of the slot, maintained by PostgreSQL or Patroni, so that the slot survives a failover.
+//! But a former primary keeps its own slot when it becomes a standby. Nobody advances that slot, so it retains WAL, and
+//! PostgreSQL cannot replace it by a copy. waljet only reports it, because it may belong to a relay that reads this
+//! standby on purpose.
 
 use std::time::Duration;
 
@@ -89,6 +91,7 @@ async fn inspect_host(
     let mut connect = options.connect.clone();
     connect.fence = None;
     let other = ControlConnection::connect_to(&connect, host).await?;
+    // The same start time means that this host is just another name for the same server.
     if other.started == control.started {
         return Ok(SlotOnHost::InUse);
     }

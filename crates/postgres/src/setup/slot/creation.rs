@@ -66,7 +66,8 @@ impl Creation<'_> {
             if let Some(session) = &session {
                 *last = find_blocker(session, self.pid).await.or(last.take());
             }
-            // Without a blocker, a primary that responds is only slow, which is not reported.
+            // Report the wait if there is a blocking transaction, if the server does not respond, or if it is a
+            // standby, which waits for its primary. Otherwise the server is merely slow.
             if last.is_some() || session.is_none() || self.control.standby {
                 wait.report(blocked(self.control, &format!("waiting to {}", self.context), last.as_ref()));
             }
