@@ -1,5 +1,8 @@
 //! The advisory lock for a catch-up, which replaces a lost slot and publishes the missed events from the outbox table.
-//! Only one relay at a time may run a catch-up.
+//!
+//! Normally the slot itself keeps a second relay out, because it has only one reader. During a catch-up nobody reads
+//! the slot, so this lock takes over that job. A refill, which republishes events that NATS has lost, uses the same
+//! lock.
 
 use std::sync::Arc;
 
@@ -55,13 +58,14 @@ impl CatchUpLock {
             let control = ControlConnection::connect(connect).await?;
             control.rows("keep the lock for the whole catch-up", "SET idle_session_timeout = 0").await?;
             if !control.try_lock("lock the catch-up", &catch_up_key(slot)).await? {
+                // The holder may have released the lock before it can be looked up.
                 let ended = || Fault::new(SLOT_ACTIVE, format!("another relay has just locked slot {slot:?}"));
                 return Err(holder(&control, slot).await?.unwrap_or_else(ended));
             }
             check_not_polled(&control, slot).await?;
             let published = Published::read(&control, options).await?;
             if let Some(fault) = published.fault(options) {
-                // The server would skip further rows after the catch-up.
+                // A catch-up is pointless until the publication is correct: the new slot would skip rows again.
                 return Err(Fault { action: Action::Retry, ..fault });
             }
             let mut wire = Wire::connect(connect, &control.endpoint).await?;

@@ -1,8 +1,9 @@
-//! The advisory lock with which `waljet repair` keeps relays out, and queries that name the processes blocking each
-//! other.
+//! The advisory lock that keeps relays from starting while `waljet repair` runs, and queries that name the process on
+//! either side: the repair that holds the lock, or the relay that is still reading.
 //!
-//! A refill (which rebuilds the stream) and a catch-up (which publishes missing events from the table) have a lock of
-//! their own. The other repair steps only [check](RepairLock::check) this one.
+//! A repair consists of several steps, which are planned in advance. Two of them, the refill (which rebuilds the
+//! stream) and the catch-up (which publishes missing events from the table), take a lock of their own. The other steps
+//! only [check](RepairLock::check) that this lock is still held.
 
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::{Action, Fault, process_name};

@@ -1,6 +1,9 @@
 //! A handshake over two advisory locks, by which a replay and a running relay agree to publish to the same stream.
 //!
-//! A replay publishes copies of old events. It takes `Request`, and waits until the relay has taken `Consent`.
+//! A replay is a separate process that publishes copies of old events. A relay may keep its events in order by naming
+//! the stream sequence that it expects for each message, which a second publisher would disturb. So the replay takes
+//! `Request`, and waits. The relay sees that lock in `pg_locks`, switches to another way of publishing, and takes
+//! `Consent`. Both locks are shared: they only serve as flags that vanish when their process ends.
 
 use futures_util::future::BoxFuture;
 use waljet_fault::Fault;

@@ -89,7 +89,8 @@ pub struct ReplicationSource {
     had_other_reader: bool,
     /// Whether the server could not send the text of a row, so that binary values are needed.
     binary: bool,
-    /// The transaction for which the last session had turned streaming off.
+    /// A large transaction that the last session could not receive while it was in progress (`streaming = on`).
+    /// Streaming stays off until the slot has passed it.
     fallback: Option<Fallback>,
 }
 
@@ -138,6 +139,8 @@ impl ReplicationSource {
         self.control.put(Arc::clone(&control));
         let slot = self.verify_slot(&control, resume.map(|resume| resume.confirmed.lsn));
         let (timeouts, slot) = tokio::try_join!(SessionTimeouts::read(&control, &options), slot)?;
+        // Check the publication. Comparing it with the previous connection's sample shows whether it was changed in
+        // between, so that the server may have skipped rows.
         let position = ServerPosition::read(&control, &options, &self.state).await?;
         let (sample, published) = CatalogSample::read(&control, &options, position.wal_end, &self.state, None).await?;
         let mut comparison = SampleComparison::Waiting;
@@ -153,6 +156,7 @@ impl ReplicationSource {
         if let SampleComparison::Changed(from, to) = comparison {
             warn_of_change(&options, from, to);
         }
+        // Open the replication connection, and identify the server behind it.
         let mut walsender = Walsender {
             options: options.clone(),
             endpoint: control.endpoint.clone(),
@@ -174,6 +178,7 @@ impl ReplicationSource {
         self.has_reported_skips = identity.skipped;
         // Check before streaming starts: the first status update moves the slot, even if this is the wrong server.
         verify_resume(&options.slot, resume, &identity, options.connect.fence.is_none())?;
+        // Choose the `pgoutput` options, and start the stream.
         let binary = self.binary && has_binary_forms(&control, &options).await?;
         // The fallback's LSN is meaningless on another cluster or timeline.
         self.fallback.take_if(|_| self.history != Some(identity.history));
@@ -383,8 +388,8 @@ async fn confirm_final_position(
     if slot.confirmed_flush.is_some_and(|confirmed| confirmed >= lsn) {
         return Ok(());
     }
-    // The address may lead to another server now, or to this one after a restore. Its WAL may have other events before
-    // this position.
+    // The slot has not advanced, so move it with SQL, but only on the same run of the same server. On another server,
+    // or after a restore, the WAL before this position may contain unpublished events.
     if control.started != server_started {
         let what = format!("slot {:?} was not moved to {lsn}: the server was restarted or replaced", options.slot);
         return Err(Fault::new(UNCONFIRMED, what));

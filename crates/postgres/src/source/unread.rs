@@ -1,4 +1,7 @@
 //! Counts the events in a slot that the relay has not published, without advancing the slot.
+//!
+//! It peeks at the slot with `pg_logical_slot_peek_binary_changes`, and lets the server count the `pgoutput` messages
+//! that are events: inserts into an outbox table, and logical messages with the configured prefix.
 
 use futures_util::future::BoxFuture;
 use waljet_event::Lsn;
@@ -22,7 +25,8 @@ pub fn unread_events<'a>(
 ) -> BoxFuture<'a, Result<u64, Fault>> {
     Box::pin(async move {
         let tables: Vec<String> = options.tables.iter().map(|table| format!("oidsend({})", table.name.oid())).collect();
-        // In `pgoutput`, an insert is an `I` and the table. A message is an `M`, 9 bytes, and its prefix with a zero.
+        // In `pgoutput`, an insert begins with `I` (73) and the OID of the table, which `oidsend` encodes in the same
+        // way. A logical message begins with `M` (77), 9 bytes of flags and LSN, and its zero-terminated prefix.
         let is_row =
             format!("get_byte(data, 0) = 73 AND substr(data, 2, 4) = ANY (ARRAY[{}]::bytea[])", tables.join(", "));
         let is_message = message_prefix.map_or_else(
@@ -32,6 +36,7 @@ pub fn unread_events<'a>(
                 format!("get_byte(data, 0) = 77 AND substr(data, 11, {}) = {bytes}", prefix.len() + 1)
             },
         );
+        // Count per transaction, whose highest LSN is its end, and then add up the transactions after `stored`.
         let sql = format!(
             "SELECT coalesce(sum(events), 0) AS events FROM ( \
                SELECT count(*) FILTER (WHERE {is_row} OR {is_message}) AS events, max(lsn) AS end_lsn \

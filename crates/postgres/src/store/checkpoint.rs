@@ -3,6 +3,9 @@
 //! Invariant: the slot is never confirmed past the checkpoint. A running relay writes with a conditional upsert, which
 //! never moves the checkpoint backwards, and never clears a recorded gap (a note that events may be missing). It uses
 //! the same control connection (an ordinary SQL session) as the reader of the slot.
+//!
+//! The store remembers the last row that it has seen. If the table later has an older row, the database was restored to
+//! an earlier state, which is reported as a fault.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -164,8 +167,8 @@ impl CheckpointTable {
     ///
     /// The table cannot be read, or any fault of the connection.
     pub async fn load_read_only(&self) -> Result<Option<Checkpoint>, Fault> {
-        // With a fence, all connections are checked to lead to the same server. So the process-wide connection cannot
-        // lead to a replaced one, and a new connection is not needed.
+        // `load` normally opens a new connection, in case the server was replaced. That is not needed with a `fence`,
+        // which rejects sessions on a restarted or replaced server.
         if self.connect.fence.is_some() { self.read_over_common_connection().await } else { self.load().await }
     }
 
@@ -208,6 +211,7 @@ impl CheckpointTable {
     fn explain_table_error(&self, fault: Fault) -> Fault {
         let state = fault.cause.as_deref().and_then(|cause| cause.downcast_ref::<ServerError>());
         match state.map(|error| error.sqlstate.as_str()) {
+            // The table or its schema does not exist.
             Some("42P01" | "3F000") => {
                 let what = format!("the table {CHECKPOINT_TABLE} does not exist");
                 Fault::acting(CHECKPOINT_MISSING, Action::Halt, what).hint(hint!("create it: {}", Init))
@@ -248,6 +252,8 @@ impl CheckpointTable {
                 )
             }
         };
+        // A table of an older release lacks `stream_event`. These fragments add it to the column list, the values and
+        // the update.
         let (mut column, mut event, mut set) = ("", String::new(), "");
         if self.has_event_column.load(Ordering::Relaxed) {
             let found = stream.and_then(|stream| stream.event).map(|event| event.to_string());

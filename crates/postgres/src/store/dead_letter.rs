@@ -1,7 +1,8 @@
 //! The relay's dead-letter queue, stored as rows of `waljet.dead_letter`.
 //!
 //! A dead letter is an event that the relay could not publish. It is *open* until it is stored in the stream or
-//! discarded. Meanwhile, later events of its ordering key can be *parked* in the same table.
+//! discarded. Meanwhile, later events of its ordering key can be *parked* in the same table. An operator *decides* to
+//! retry or discard a dead letter. The relay then *takes* it for sending if needed, and *settles* it with the outcome.
 //!
 //! The store has its own connection, because writing a large payload is slow. Each relay writes a random token when it
 //! loads the queue, and checks the token in later transactions. This fences off a relay that has been replaced.
@@ -124,6 +125,7 @@ impl DeadLetterTable {
              FROM {DEAD_LETTER_TABLE} WHERE open AND slot = {slot}"
         );
         let row = control.row("count the dead letters", &sql).await.map_err(|fault| self.explain(fault))?;
+        // The relay needs all privileges on the first two tables, but never deletes from `dead_letter_relay`.
         let granted =
             |table| move |privilege| format!("has_table_privilege('{DEAD_LETTER_TABLE}{table}', '{privilege}')");
         let needed = ["", "_payload"].into_iter().flat_map(|table| PRIVILEGES.map(granted(table)));
@@ -521,8 +523,9 @@ async fn forget(
     let mut old = "slot = $1 AND NOT open AND last_at < now() - $2::float8 * interval '1 second'".to_owned();
     let reads_journal = "SELECT has_table_privilege(to_regclass('waljet.journal'), 'SELECT') IS TRUE";
     if with_timeout(transaction.query_one(reads_journal, &[])).await?.get(0) {
-        // The outbox row lacks an operator's edit. So keep an edited dead letter while a rebuild of the stream (a
-        // refill) may still need its event.
+        // A refill rebuilds a lost stream from the outbox rows, which lack an operator's edit. So keep an edited dead
+        // letter while a refill may need it: while its event is at or above the `floor`, the lowest stream sequence
+        // that the relay would restore.
         old.push_str(
             " AND NOT (history @> '[{\"did\": \"edit\"}]' \
              AND EXISTS (SELECT FROM waljet.journal j WHERE j.slot = $1 AND j.floor <= stream_sequence))",

@@ -1,8 +1,12 @@
 //! Tracks which tables the snapshot in a polling relay's checkpoint (its stored position) is valid for.
 //!
-//! The snapshot is a watermark for the whole database: each polling round advances it past the rows of all tables,
-//! including tables that the round did not read. A table that is configured later may therefore have unpublished rows.
-//! That is recorded as a *gap* (events may be missing) when a relay claims the checkpoint, that is, takes its lease.
+//! The relay polls in *rounds*: each takes a new MVCC snapshot, and publishes the rows that have become visible since
+//! the last one. A snapshot applies to the whole database, so it also moves past the rows of tables that the round did
+//! not read. If such a table is configured later, its rows would wrongly count as published.
+//!
+//! The checkpoint therefore lists the tables that it *covers*. When a relay claims the checkpoint (takes its lease), it
+//! compares that list with its configuration. An uncovered table with rows is recorded as a *gap*: events may be
+//! missing.
 
 use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
@@ -57,6 +61,9 @@ impl PolledDatabase {
             return Ok(());
         }
         let (tables, mine) = (table_array(self.options.polled_tables()), self.is_mine());
+        // Read the OIDs of the configured (`wanted`) and the covered (`stored`) tables, the checkpoint's snapshot, and
+        // the snapshot of the `last` recorded round.
+        //
         // The query returns no row if the list is unchanged, or if a configured table is missing. A migration may have
         // renamed that table only for a moment, and no round can be recorded until it is back.
         let sql = format!(
@@ -77,6 +84,7 @@ impl PolledDatabase {
             confirmed: text(&row, "snapshot"),
             last: text(&row, "last"),
         };
+        // A table that a migration has put in the place of a covered one may count as covered, too.
         let Succession { covered, listed, replaced } = self.succession(&change).await?;
         self.state().replaced = replaced;
         if checkpoint.gap.is_some() {

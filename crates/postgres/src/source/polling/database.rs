@@ -1,7 +1,9 @@
 //! The connections and the state of a relay that polls the outbox tables instead of reading a slot.
 //!
-//! One connection renews the relay's lease, which is kept in its checkpoint (the row with its position). The other one
-//! reads the tables. Sibling modules add the statements to `PolledDatabase`.
+//! Only one relay may poll at a time: the one that holds the *lease*, which is kept in the checkpoint (the row with the
+//! relay's position). One connection renews that lease, and the other one reads the tables. This module opens both,
+//! adapts the statement timeout, and periodically checks that the tables can still be polled safely. Sibling modules
+//! add the actual statements to `PolledDatabase`.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
@@ -205,6 +207,7 @@ impl PolledDatabase {
         }
         let request = self.request().await?;
         let checks = conditions::check_all(&request.control, self.options.polled_tables(), None).await;
+        // A polling relay has no publication, but reports the result in the same field of its status.
         let new_state = match self.finish(request, checks)?.into_iter().find_map(fault_of) {
             Some(fault) if checked_at.is_none() => return Err(fault),
             fault => PublicationState::of(fault),

@@ -1,10 +1,14 @@
-//! Detects partitions that are detached from a polled table before a polling round (the rows committed between two
-//! snapshots) has counted all their rows. That is a *gap*: events may be missing.
+//! Detects partitions that are detached from a polled table while they still have unread rows.
 //!
-//! The checkpoint (the relay's stored position) lists the partitions, so that a relay also notices one that was
-//! detached while no relay was running. Rows of an already recorded round need no check here, because the reader of the
-//! round notices that they are missing. For a dropped partition, there is no way to tell whether it had unread rows.
-//! Maintenance tools drop old partitions every day, so a drop is only logged as a warning.
+//! A polling relay reads in *rounds*, each with the rows committed between two snapshots. It queries the parent table,
+//! so it never sees the rows of a partition that was detached before the next round. To notice this, even if no relay
+//! was running at the time, the checkpoint (the relay's stored position) lists the partitions. For each one that has
+//! left the table:
+//!
+//! - If it was detached and has rows from after the last round, a *gap* is stored: events may be missing. Rows of an
+//!   already recorded round need no check here, because the reader of the round notices that they are missing.
+//! - If it was dropped, there is no way to tell whether it had unread rows. Maintenance tools drop old partitions every
+//!   day, so a drop is only logged as a warning.
 
 use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
@@ -36,8 +40,9 @@ pub(crate) async fn release_partition(control: &ControlConnection, slot: &str, q
     if control.rows(&context, CAN_UPDATE_PARTITION_LIST).await?.is_empty() {
         return Ok(());
     }
-    // Update only while a relay holds the lease. Taking the lease detects a checkpoint that was restored from a dump
-    // by the row's `xmin`, which an earlier update would overwrite.
+    // Update only while a relay holds the lease (the exclusive right to poll). When a relay takes the lease, it
+    // inspects the row's `xmin` to detect a checkpoint that was restored from a dump. An update before then would
+    // overwrite that `xmin`.
     let sql = format!(
         "UPDATE waljet.checkpoint SET partitions = array_remove(partitions, {}::regclass) WHERE slot = {} AND {}",
         quote_literal(quoted),
@@ -94,7 +99,9 @@ impl PolledDatabase {
     /// Replaces the checkpoint's partition list with `present`, an SQL array.
     fn replace_partitions<'a>(&'a self, present: &'a str, last: &'a Round) -> BoxFuture<'a, Result<(), Fault>> {
         Box::pin(async move {
-            // A partition with an old `pg_inherits` row was not detached: its parent is just no longer configured.
+            // Find the listed partitions that still exist but are not in `present`, each with its `xid8` column. Leave
+            // out one whose `pg_inherits` row is older than the last round: it was not detached, but its parent is no
+            // longer configured.
             let sql = format!(
                 "SELECT format('%s.%I', relnamespace::regnamespace, relname) AS name, attname AS xid, \
                  has_table_privilege(c.oid, 'SELECT') AND has_schema_privilege(relnamespace, 'USAGE') AS readable \
@@ -142,6 +149,8 @@ impl PolledDatabase {
     /// not read the partition: privileges on its former parent no longer apply.
     async fn has_unread_rows(&self, partition: &SimpleQueryRow, last: &Round) -> Result<bool, Fault> {
         let name = text(partition, "name");
+        // The former parent is unknown, so use any polled table with an `xid8` column of this name to build the
+        // condition.
         let table = self.state().tables.iter().find(|open| open.table.xid == text(partition, "xid")).cloned();
         let Some(table) = table else { return Ok(false) };
         if !flag(partition, "readable") {

@@ -50,8 +50,11 @@ pub(crate) fn is_owned() -> String {
 }
 
 /// Returns the statement that stores a gap if the checkpoint was restored from a dump of a cluster with the same system
-/// identifier, as clusters made from one disk image have. The restored snapshot would hide new rows. A restored row is
-/// recognized by having been written (`xmin`) before its own snapshot or position. The next update of the row would
+/// identifier, as clusters made from one disk image have. The restored snapshot would hide new rows.
+///
+/// A genuine row is written after its own snapshot and WAL position. So the row was restored if `confirmed_lsn` is
+/// beyond the current `position`, or if the row's `xmin` is older than its snapshot. `since` is the number of
+/// transactions since the snapshot, and is negative for a snapshot in the future. The next update of the row would
 /// erase this evidence.
 fn store_gap_if_restored_sql(name: &str, position: &str) -> String {
     format!(
@@ -145,13 +148,17 @@ impl LeaseStore for PolledDatabase {
         let (name, token, mine) = (&self.name, &self.token, self.is_mine());
         let wal = self.wal_functions().await?;
         let (position, timeline) = (wal.position(), wal.timeline());
-        // The statements: mark a restored checkpoint, take the lease, wait for a round that the last owner is still
-        // recording, read the checkpoint, and read the unconfirmed rounds.
+        // One request runs five statements:
+        // 1. Store a gap if the checkpoint was restored from a dump.
+        // 2. Take the lease if it is free or already ours. `owner_epoch` counts the changes of owner.
+        // 3. Wait for a round that the last owner is still recording.
+        // 4. Read the checkpoint, the server's current state, and whether another checkpoint `shares` the stream.
+        // 5. Read the unconfirmed rounds.
         //
-        // A relay that reads a slot of this name, or runs a catch-up for it, uses the same row without a lease. So the
-        // lease is only taken if that slot is inactive and the catch-up's lock is free.
+        // A relay that reads a slot of this name, or runs a catch-up (a repair from the table) for it, uses the same
+        // row without a lease. So the lease is only taken if that slot is inactive and the catch-up's lock is free.
         let sql = format!(
-            "{copied}; \
+            "{mark_restored}; \
              UPDATE waljet.checkpoint \
              SET owner = {token}, owner_pid = pg_backend_pid(), renewed_at = clock_timestamp(), \
              owner_epoch = coalesce(owner_epoch, 0) + (owner IS DISTINCT FROM {token})::int \
@@ -165,14 +172,15 @@ impl LeaseStore for PolledDatabase {
              AS shares, {holder} AS holder FROM waljet.checkpoint c WHERE slot = {name}; \
              SELECT {ROUND} FROM waljet.round WHERE slot = {name} \
              AND lsn > (SELECT confirmed_lsn FROM waljet.checkpoint WHERE {mine}) ORDER BY lsn",
-            copied = store_gap_if_restored_sql(name, position),
+            mark_restored = store_gap_if_restored_sql(name, position),
             owned = is_owned(),
             holder = session_name("c.owner_pid"),
             catch_up = catch_up_key(&self.options.slot),
             lock = self.lock_rounds(),
         );
         let rows = self.own_rows("take the lease", &sql).await?;
-        // The statements that take the lease and wait for the lock return a row only if this relay has got the lease.
+        // Statements 2 and 3 return a row only if this relay has got the lease. Otherwise the first row is from
+        // statement 4, and names the holder.
         let (row, rounds) = match rows.as_slice() {
             [] => return Err(never_started(&self.options.slot)),
             [updated, _locked, row, rounds @ ..] if if_present(updated, "slot").is_some() => (row, rounds),

@@ -1,8 +1,12 @@
 //! Handles tables that a polling relay's checkpoint (its stored position) lists, but the configuration no longer names.
 //!
-//! If a migration has renamed a table and given its name to a new one, the old table is polled before the new one until
-//! its last rows are stored. Meanwhile the checkpoint's list contains the OIDs of the configured tables, then a 0 as
-//! separator, then for each configured table the OID of the table that it replaced, or 0.
+//! A migration may replace the outbox: it renames the table and gives the name to a new one, its *successor*. The old
+//! table may still have unpublished rows, so it is polled before its successor until those rows are confirmed (stored
+//! in the stream). A table without a successor was just removed from the configuration, and only causes a warning.
+//!
+//! The checkpoint normally lists the OIDs of the configured tables. While an old table is polled, they are followed by
+//! a 0 as separator, and then for each configured table by the OID of the table that it replaced, or 0. For example,
+//! `[11, 22, 0, 0, 20]` means that tables 11 and 22 are configured, and that 22 has replaced 20.
 
 use tracing::warn;
 use waljet_fault::hint::command;
@@ -41,6 +45,17 @@ pub(super) struct Succession<'a> {
     pub(super) replaced: Vec<ReplacedTable>,
 }
 
+/// What the catalog says about a table that is no longer configured.
+#[derive(Default)]
+struct OldTable {
+    /// The table's present name; `None` if it was dropped.
+    name: Option<TableName>,
+    /// Whether the role may read the table, and it has the xid, sequence and id columns of its successor.
+    is_readable: bool,
+    /// Whether the table was altered, for example renamed, after the snapshot of the checkpoint.
+    is_changed: bool,
+}
+
 /// Warns that the last rows of a table may remain unpublished.
 pub(super) fn warn_of_unpolled_table(table: &str) {
     let hint = hint!(
@@ -73,13 +88,12 @@ impl PolledDatabase {
             // The successor is the configured table at the same place in the list, unless that was already polled.
             let successor = self.options.polled_tables().get(index).zip(wanted.get(index));
             let successor = successor.filter(|(_, new)| is_recorded || !stored.contains(new));
-            let (name, is_readable, is_changed) =
+            let OldTable { name, is_readable, is_changed } =
                 self.inspect_table(oid, successor.map(|(table, _)| table), confirmed).await?;
             // Keep polling the old table only if it still exists, has a successor, can be read like that successor, and
             // was altered (renamed) after the checkpoint. Otherwise it was just removed from the configuration.
-            let (Some(name), Some((new, &new_oid)), true) =
-                (&name, successor, is_readable && (is_recorded || is_changed))
-            else {
+            let was_replaced = is_readable && (is_recorded || is_changed);
+            let (Some(name), Some((new, &new_oid))) = (&name, successor.filter(|_| was_replaced)) else {
                 warn_of_unpolled_table(
                     &name.map_or_else(|| format!("OID {oid}, which was dropped"), |name| name.to_string()),
                 );
@@ -87,8 +101,9 @@ impl PolledDatabase {
             };
             let (xid, id) = (quote_ident(&new.xid), quote_ident(&new.columns.id));
             let (from_old, from_new) = (name.quoted(), new.name.quoted());
-            // `waits`: the old table has unconfirmed rows. `copied`: the migration has copied rows to the new table, so
-            // only a catch-up (a repair from the table) can tell which of them are published.
+            // `waits`: the old table has unconfirmed rows. `copied`: the migration has copied rows to the new table,
+            // which then has rows from before the last round, or shares ids with the old one. Only a catch-up (a repair
+            // from the table) can tell which of those are published, so the new table does not count as covered.
             let sql = format!(
                 "SELECT EXISTS (SELECT FROM {from_old} WHERE {xid} >= pg_snapshot_xmin({confirmed}) \
                    AND NOT pg_visible_in_snapshot({xid}, {confirmed})) AS waits, \
@@ -117,14 +132,8 @@ impl PolledDatabase {
         Ok(Succession { covered, listed, replaced })
     }
 
-    /// Returns the table's present name (`None` if it was dropped), whether the role may read it and it has the key
-    /// columns of `successor`, and whether it was altered after the snapshot `since`.
-    async fn inspect_table(
-        &self,
-        oid: &str,
-        successor: Option<&PolledTable>,
-        since: &str,
-    ) -> Result<(Option<TableName>, bool, bool), Fault> {
+    /// Reads the catalog for the table with this OID. `since` is the snapshot of the checkpoint.
+    async fn inspect_table(&self, oid: &str, successor: Option<&PolledTable>, since: &str) -> Result<OldTable, Fault> {
         let needed = successor.iter().flat_map(|table| [&table.xid, &table.sequence, &table.columns.id]);
         let needed: Vec<String> = needed.map(|column| quote_literal(column)).collect();
         let sql = format!(
@@ -137,12 +146,11 @@ impl PolledDatabase {
             quote_literal(oid)
         );
         let rows = self.table_rows("look for a table that was polled", &sql).await?;
-        Ok(rows.first().map_or((None, false, false), |row| {
-            (
-                Some(TableName::new(text(row, "schema"), text(row, "relname"))),
-                flag(row, "readable"),
-                flag(row, "changed"),
-            )
-        }))
+        let Some(row) = rows.first() else { return Ok(OldTable::default()) };
+        Ok(OldTable {
+            name: Some(TableName::new(text(row, "schema"), text(row, "relname"))),
+            is_readable: flag(row, "readable"),
+            is_changed: flag(row, "changed"),
+        })
     }
 }

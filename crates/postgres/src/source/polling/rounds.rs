@@ -1,8 +1,9 @@
-//! Records polling rounds in `waljet.round`, and reads their rows. A round consists of the rows whose transactions
-//! ended between two snapshots.
+//! Records polling rounds in `waljet.round`, and reads their rows. This is how a relay without a slot finds new events:
+//! a *round* consists of the rows whose transactions ended between two MVCC snapshots.
 //!
 //! Each round stores its snapshot, a WAL position, and the number of its rows in each table. So a relay that takes over
-//! reads the same rows, and notices if some are missing. Only the owner of the lease can record a round.
+//! reads the same rows, and notices if some are missing. Only the relay that holds the lease in `waljet.checkpoint` can
+//! record a round. The pipeline's polling loop drives all this through the trait `Tables`.
 
 use std::sync::Arc;
 
@@ -50,6 +51,7 @@ impl PolledDatabase {
     /// Reads the columns and partitions of all tables. The rows of a replaced table come before those of its successor.
     pub(super) async fn read_layouts(&self) -> Result<(), Fault> {
         let replaced = self.state().replaced.clone();
+        // Each table, with the configured outbox name under which its rows are published.
         let mut all: Vec<_> = replaced.iter().map(|old| (&old.table, &old.outbox)).collect();
         all.extend(self.options.polled_tables().iter().map(|table| (table, &table.name)));
         let mut tables = Vec::new();
@@ -78,10 +80,18 @@ impl PolledDatabase {
         self.cover_tables(&mut checkpoint).await
     }
 
-    /// Returns the statements that record a round. The last statement sees exactly the rows that are visible in its
-    /// snapshot. It gets its own transaction id and reads the end of the WAL after taking the snapshot, so it commits
-    /// after every transaction in the snapshot. The earlier statements lock the tables, because a table that is
-    /// rewritten after a snapshot appears empty in that snapshot.
+    /// Returns the statements that record the round that follows `after`.
+    ///
+    /// The first statement takes the advisory lock for rounds. The next ones lock each table, because a table that is
+    /// rewritten after a snapshot appears empty in that snapshot. The last statement has two parts:
+    ///
+    /// - `found` counts the new rows of each table, as `OID:rows`. It is empty unless this relay has the lease, the
+    ///   checkpoint has no gap (a note that events may be missing), the timeline and the tables are unchanged, and
+    ///   `after` is still the latest round.
+    /// - `recorded` inserts the round, if it has rows or `when` demands it.
+    ///
+    /// The last statement sees exactly the rows that are visible in its snapshot. It gets its own transaction id and
+    /// reads the end of the WAL after taking the snapshot, so it commits after every transaction in the snapshot.
     fn record_sql(&self, history: History, after: &Round, when: RoundRecording, wal: WalFunctions) -> Vec<String> {
         let mut statements = vec![format!("SELECT FROM {}", self.lock_rounds())];
         let (mut counts, mut same_tables, mut oids) = (String::new(), String::new(), Vec::new());
@@ -146,6 +156,7 @@ impl Tables for PolledDatabase {
             match self.finish(request, rows)?.get(1) {
                 Some(row) if text(row, "lsn").is_empty() => return Ok(None),
                 Some(row) if flag(row, "is_later") => return round(row).map(Some),
+                // The new round's WAL position is not after the last one, so the server has changed.
                 Some(_) => break,
                 None => {}
             }

@@ -1,8 +1,9 @@
-//! The partitions of a polled table, and the tables that inherit from it.
+//! Detects changes to the partitions of a polled table, and to the tables that inherit from it.
 //!
-//! A statement is planned before it takes its snapshot, and attaching a table does not wait for readers of the parent.
-//! So the snapshot of a poll can include rows of a table that is missing from the query plan. A poll is therefore only
-//! recorded if its snapshot shows the same inheritance tree as was read before the statement began.
+//! Each poll takes a snapshot, and afterwards treats all rows that are visible in it as read. But a statement is
+//! planned before it takes its snapshot, and attaching a table does not wait for readers of the parent. So the snapshot
+//! can include rows of a table that is missing from the query plan, and those rows would be lost. A poll is therefore
+//! only recorded if its snapshot shows the same inheritance tree as was read before the statement began.
 
 use waljet_fault::Fault;
 use waljet_pgoutput::Oid;
@@ -41,8 +42,9 @@ impl InheritanceTree {
         let tree = Self { members, partitions, fingerprint };
         // An empty fingerprint means that the table has no children.
         if tree.fingerprint != "{}" {
-            // A commit becomes visible a moment before other sessions are told to invalidate their caches. The
-            // committing transaction holds its locks until then, so wait for them.
+            // A commit becomes visible a moment before other sessions are told to invalidate their caches, so the next
+            // statement could still be planned with the old tree. The committing transaction holds its locks until
+            // then, so wait for them. `SELECT;` makes the request a transaction block, which `LOCK` requires.
             control.rows(&context, &format!("SELECT; LOCK {} IN ACCESS SHARE MODE", name.quoted())).await?;
         }
         Ok(tree)

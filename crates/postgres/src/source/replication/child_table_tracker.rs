@@ -1,5 +1,9 @@
 //! Detects, while the relay runs, that events are inserted into [child tables](ChildTables) of the outbox, whose rows
 //! are not published.
+//!
+//! A child table may be a harmless archive, so its mere existence is only logged as a warning. The relay samples the
+//! tables' statistics periodically, and reports a fault if inserts are redirected to a child, or if the children have
+//! gained rows since the first sample.
 
 use waljet_fault::{Check, Fault, Finding, Hint};
 

@@ -2,6 +2,10 @@
 //!
 //! Messages are decoded when the pipeline takes them, not when they arrive. So the decoded values are still in the
 //! CPU's cache when they are used. Rows are slices of the received buffer.
+//!
+//! With `streaming = on`, the server also sends large transactions before their commit. `InProgress` buffers those
+//! messages, and returns them as an ordinary transaction at the commit. If that is not possible, the transaction is
+//! read again without streaming, which is called a *fallback*.
 
 use bytes::Bytes;
 use waljet_event::Lsn;
@@ -46,8 +50,8 @@ impl ChangeDecoder {
     #[inline]
     pub(crate) fn process_streamed(&mut self, wal_end: Lsn, data: &Bytes) -> Option<Result<StreamingOutcome, Fault>> {
         let Some(in_progress) = &mut self.in_progress else {
-            // Even without streaming, PostgreSQL 18 sends a Stream Abort for the savepoints of a large transaction that
-            // was rolled back. It has sent none of their changes.
+            // Even without streaming, PostgreSQL 18 sends a Stream Abort (`A`) for the savepoints of a large
+            // transaction that was rolled back. Ignore it: the server has sent none of their changes.
             return (data.first() == Some(&b'A')).then_some(StreamingOutcome::Nothing).map(Ok);
         };
         if !in_progress.accepts(data) {

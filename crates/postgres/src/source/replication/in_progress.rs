@@ -1,10 +1,14 @@
 //! Reassembles large transactions that the server streams before their commit (`streaming = on`) into the messages that
 //! protocol version 1 would have sent.
 //!
-//! Most streamed transactions do not touch the outbox. Outbox changes are buffered until the commit, up to a limit. The
-//! stream does not reliably report what a savepoint has undone, so the result of a commit lists the subtransactions
-//! that the buffered changes depend on. If one of them was rolled back, the transaction is read again without
-//! streaming, which is called a fallback. See `docs/contributing/decisions/0026`.
+//! Such a transaction arrives in *blocks*, each between a Stream Start and a Stream Stop. Outbox changes are buffered
+//! until the commit, up to a limit. Changes to other tables are only counted, because an event's position includes its
+//! index among all changes of the transaction, and must be the same with and without streaming.
+//!
+//! The stream does not reliably report what a savepoint has undone, so the result of a commit lists the subtransactions
+//! that the buffered changes depend on. If one of them was rolled back, or anything else makes the buffer unreliable,
+//! the transaction is read again without streaming. That is called a *fallback*. See
+//! `docs/contributing/decisions/0026`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -132,7 +136,9 @@ impl InProgress {
                         self.open.remove(&xid);
                     }
                     self.block = Some(xid);
-                    (xid, self.open.entry(xid).or_default().pending_fallback.map_or(Ok(StreamingOutcome::Nothing), Err))
+                    // Another block shows that the transaction continues, so a pending fallback is now due.
+                    let pending_fallback = self.open.entry(xid).or_default().pending_fallback;
+                    (xid, pending_fallback.map_or(Ok(StreamingOutcome::Nothing), Err))
                 }
                 StreamMessage::Commit(xid, commit) => {
                     (xid, self.open.remove(&xid).unwrap_or_default().commit(xid, commit))
@@ -273,8 +279,7 @@ impl StreamedTransaction {
         self.buffered.push(Received::Message { wal_end: Lsn::ZERO, data });
     }
 
-    /// Completes the transaction. A transaction without events does not advance the position: only a verified keepalive
-    /// does.
+    /// Wraps the buffered changes in Begin and Commit messages. An error is the reason for a fallback.
     fn commit(mut self, xid: Xid, commit: Commit) -> Result<StreamingOutcome, FallbackReason> {
         if let Some(reason) = self.pending_fallback {
             return Err(reason);
@@ -300,7 +305,10 @@ impl StreamedTransaction {
 /// Encodes a message in protocol version 1, in an allocation of its own. A slice of the received bytes would keep the
 /// whole receive buffer alive until the commit.
 fn encode_owned(message: &PgOutputMessage) -> Result<Bytes, FallbackReason> {
-    message.to_bytes().map(|data| Bytes::copy_from_slice(&data)).map_err(|_| "a message cannot be kept")
+    message
+        .to_bytes()
+        .map(|data| Bytes::copy_from_slice(&data))
+        .map_err(|_| "one of its messages could not be encoded for buffering")
 }
 
 #[cfg(test)]

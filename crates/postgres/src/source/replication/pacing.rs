@@ -5,8 +5,13 @@
 //! messages and send them together. So the receive buffer is kept barely larger than the round trip requires, and at
 //! high data rates the reader pauses whenever no message is queued at the server.
 //!
-//! With large messages, or without a small buffer, the kernel wakes the reader only when a whole block is in the buffer
-//! (`SO_RCVLOWAT`, `socket(7)`). If no block arrives within a few milliseconds, the reader reads what is there.
+//! With large messages, or without a small buffer, there are no pauses. Instead, the kernel wakes the reader only when
+//! a whole *block* is in the buffer (`SO_RCVLOWAT`, `socket(7)`). If no block arrives within a few milliseconds, the
+//! reader reads what is there.
+//!
+//! The socket reader calls `message` for each message, `read` after each read, and `update` before it waits. There is a
+//! *backlog* if the server sends transactions long after their commit. Latency then hardly matters, so pauses may be
+//! much longer.
 //!
 //! If the reader cannot read for a longer time, the buffer must become large again. Linux drops packets that do not fit
 //! into a full buffer, and those packets also carry the TCP acknowledgements of our status updates. Without the
@@ -150,7 +155,8 @@ impl ReadPacing {
             self.backlog = written.0.saturating_sub(committed.0) >= BACKLOG_THRESHOLD.as_micros() as i64;
         }
         // Measure the rate once per window. During batching, a window spans at least four pauses, to average over them.
-        if now - self.since >= if self.fast { SLOW_RATE_WINDOW.max(4 * self.wait) } else { FAST_RATE_WINDOW } {
+        let window = if self.fast { SLOW_RATE_WINDOW.max(4 * self.wait) } else { FAST_RATE_WINDOW };
+        if now - self.since >= window {
             self.adapt(now, stream);
         }
         if !self.backlog {
@@ -160,17 +166,8 @@ impl ReadPacing {
         // at once, so the server does not send single messages at the start of the pause.
         let allowed_queueing = if self.backlog && self.is_local { self.length.of(self.wait) } else { Duration::ZERO };
         let queue_state = written.map(|written| self.queue.arrived(written, now, allowed_queueing));
-        // If messages keep waiting at the server while we read all we can, the small buffer limits the throughput.
-        match (queue_state, self.small_buffer) {
-            (Some(QueueState::Waiting) | None, Some(size)) => {
-                let (since, bytes) = self.starved.get_or_insert((now, 0));
-                *bytes += read.bytes;
-                if *since + STARVED_THRESHOLD <= now && *bytes > BUFFERS_PER_WAIT * size {
-                    self.remove_limit(stream);
-                }
-            }
-            _ => self.starved = None,
-        }
+        self.detect_starvation(queue_state, read.bytes, now, stream);
+        // Batch by pausing if a pause fills the small buffer, and otherwise by waiting for a block.
         self.pauses = self.fills_during_pause && queue_state == Some(QueueState::Short);
         self.set_wake_threshold(if self.fast && !self.fills_during_pause { BLOCK } else { 1 }, stream);
         self.waits_until = if self.pauses {
@@ -180,14 +177,37 @@ impl ReadPacing {
         };
     }
 
+    /// Makes the buffer large if messages keep waiting at the server although the reader reads all it can. The small
+    /// buffer then limits the throughput. `queue_state` is `None` after a read without a complete message.
+    fn detect_starvation(
+        &mut self,
+        queue_state: Option<QueueState>,
+        bytes_read: usize,
+        now: Instant,
+        stream: &impl ReceiveBuffer,
+    ) {
+        match (queue_state, self.small_buffer) {
+            (Some(QueueState::Waiting) | None, Some(size)) => {
+                let (since, bytes) = self.starved.get_or_insert((now, 0));
+                *bytes += bytes_read;
+                if *since + STARVED_THRESHOLD <= now && *bytes > BUFFERS_PER_WAIT * size {
+                    self.remove_limit(stream);
+                }
+            }
+            _ => self.starved = None,
+        }
+    }
+
     /// Ends a window: computes its data rate, and from that whether to batch and how long to wait between reads.
     fn adapt(&mut self, now: Instant, stream: &impl ReceiveBuffer) {
         let rate = self.bytes as f64 / (now - self.since).as_secs_f64();
-        let (fast, max_pause) =
+        let (fast_rate, max_pause) =
             if self.backlog { (FAST_BACKLOG_RATE, MAX_BACKLOG_DELAY) } else { (FAST_RATE, MAX_BLOCK_DELAY) };
-        let time_for = |bytes: usize| Duration::from_secs_f64(bytes as f64 / rate.max(fast));
-        self.fast = rate >= fast;
-        if self.fast && self.bytes >= self.messages * LARGE_MESSAGE_BYTES {
+        // How long the server needs to write this many bytes.
+        let time_for = |bytes: usize| Duration::from_secs_f64(bytes as f64 / rate.max(fast_rate));
+        self.fast = rate >= fast_rate;
+        let has_large_messages = self.bytes >= self.messages * LARGE_MESSAGE_BYTES;
+        if self.fast && has_large_messages {
             self.remove_limit(stream);
         }
         let filling_buffer_size = self.small_buffer.filter(|size| self.fast && time_for(*size) < max_pause);

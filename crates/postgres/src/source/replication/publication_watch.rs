@@ -4,12 +4,14 @@
 //! but keeps sending keepalives. So waljet accepts a keepalive's position only up to the verified LSN, a watermark
 //! below which the publication is known to have been correct.
 //!
-//! Each catalog sample reads the WAL position first. Then, with a newer snapshot, it takes a fingerprint of all catalog
-//! rows that decide what is sent. If two samples have the same valid fingerprint, the position of the later sample is
-//! verified: a change between them would have changed an `xmin` or `oid`. A change may be committed in the WAL but not
-//! visible yet, for example because it waits for a synchronous standby. A catalog row then has an `xmax`, and the
-//! sample is uncertain. What happened to the publication before a process took its first sample is unknown. Samples are
-//! compared across connections.
+//! To advance the verified LSN, a background task takes *samples*. Each reads the WAL position first, and then a
+//! fingerprint of all catalog rows that decide what is sent. Any change to those rows, even one that was undone,
+//! changes an `xmin` or `oid` and so the fingerprint. If two samples have the same fingerprint, the position of the
+//! later one is therefore verified. Samples are compared across connections, but what happened before a process took
+//! its first sample is unknown.
+//!
+//! A change may be committed in the WAL but not visible yet, for example because it waits for a synchronous standby. A
+//! catalog row then has an `xmax`. Such a sample is *uncertain*, and verifies nothing.
 
 use std::collections::VecDeque;
 use std::io;
@@ -141,8 +143,10 @@ impl PublicationVerifier {
                 self.verified_lsn = self.verified_lsn.max(sample.wal_end);
                 SampleComparison::Verified(self.verified_lsn)
             }
+            // This is the first usable sample, so there is nothing to compare it with.
             None if was_uncertain && !was_broken => SampleComparison::Settled,
             None if !was_broken => SampleComparison::Waiting,
+            // The fingerprint differs, or the publication was broken in between.
             _ => {
                 self.skipped = true;
                 SampleComparison::Changed(self.verified_lsn, sample.wal_end)
@@ -239,6 +243,7 @@ impl PublicationWatcher {
         });
         if let Some(slot) = slot {
             self.slot_tracker.warn(&slot);
+            // Less often, look for what retains WAL, and for child tables of the outbox.
             if self.slot_tracker.is_check_due(Instant::now()) {
                 let is_much_kept = SlotTracker::is_much_kept(&slot);
                 let holders = if is_much_kept { held_back::read(control, &slot.name).await? } else { Vec::new() };
@@ -257,6 +262,7 @@ impl PublicationWatcher {
             }
         }
         let verified_lsn = self.verifier.borrow().verified_lsn();
+        // Sample the publication, unless no WAL was written since it was last verified.
         let (comparison, fault) = if self.unchanged_at == Some(wal_end) {
             (SampleComparison::Verified(verified_lsn), None)
         } else {
@@ -296,21 +302,13 @@ impl PublicationWatcher {
             }
             SampleComparison::Waiting | SampleComparison::StillBroken | SampleComparison::Settled => {}
         }
+        // After any change, end the session. The next connection attempt decides whether events are missing.
         if let SampleComparison::Broken
         | SampleComparison::StillBroken
         | SampleComparison::Changed(..)
         | SampleComparison::Settled = comparison
         {
-            let changed = || {
-                let what = format!(
-                    "publication {:?} was changed, so the relay reconnects to check it",
-                    self.options.publication
-                );
-                Fault::acting(PUBLICATION_CHANGED, Action::Retry, what)
-            };
-            let fault = fault.map_or_else(changed, |fault| Fault { action: Action::Retry, ..fault });
-            // If the channel already contains a fault, that is enough.
-            let _ = self.end.try_send(fault.retry_within(RECHECK_INTERVAL));
+            self.end_session(fault);
         }
         let verified_lsn = self.verifier.borrow().verified_lsn;
         self.state.send_modify(|state| state.proven = (verified_lsn > Lsn::ZERO).then_some(verified_lsn));
@@ -321,9 +319,19 @@ impl PublicationWatcher {
             next_aligned_tick(self.options.watch_interval * if self.unchanged_at.is_some() { 2 } else { 1 });
         Ok(if is_resample_due { next_tick.min(time::Instant::now() + RESAMPLE_DELAY) } else { next_tick })
     }
-}
 
-impl PublicationWatcher {
+    /// Ends the session with a retryable fault: what is wrong with the publication, or else just that it was changed.
+    fn end_session(&self, fault: Option<Fault>) {
+        let changed = || {
+            let what =
+                format!("publication {:?} was changed, so the relay reconnects to check it", self.options.publication);
+            Fault::acting(PUBLICATION_CHANGED, Action::Retry, what)
+        };
+        let fault = fault.map_or_else(changed, |fault| Fault { action: Action::Retry, ..fault });
+        // If the channel already contains a fault, that is enough.
+        let _ = self.end.try_send(fault.retry_within(RECHECK_INTERVAL));
+    }
+
     /// Records the end of the WAL, and returns the one from `MAX_VISIBILITY_DELAY` ago, or zero if there is none yet.
     /// Every commit before that position is assumed to be visible by now. A later one may still wait for the disk or
     /// for a synchronous standby.

@@ -4,7 +4,9 @@
 //! The task applies backpressure: it stops reading while the queue to the consumer (the pipeline) is full. It keeps
 //! sending status updates even then, so that the server does not end the session.
 //!
-//! A keepalive is forwarded only up to the *verified LSN*, below which the publication is known to have been correct.
+//! A keepalive lets the consumer advance its position without receiving rows, which is only safe if the server has
+//! skipped none. So a keepalive is forwarded only up to the *verified LSN*. Another task, the watcher, advances that
+//! LSN as it confirms that the publication was correct.
 
 use std::sync::Arc;
 use std::time::Duration;

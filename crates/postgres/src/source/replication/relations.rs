@@ -1,4 +1,5 @@
-//! Finds the relations that belong to the outbox tables, even if the tables were renamed.
+//! Matches the Relation messages of `pgoutput` with the configured outbox tables, even if tables or columns were
+//! renamed. The catalog is read once for each connection, while the messages may describe a much earlier state.
 //!
 //! The server decodes a row with the catalog as it was when the row was written, and sends the relation's name and
 //! columns of that time. A rename does not change the OID of a relation. So a relation with the OID of an outbox table
@@ -54,9 +55,12 @@ impl Relations {
         if tables.is_empty() {
             return Ok(Self::default());
         }
-        let number =
-            |(number, table): (usize, &crate::options::SourceTable)| format!("({number}, {})", table.name.oid());
-        let numbered: Vec<String> = options.tables.iter().enumerate().map(number).collect();
+        let numbered: Vec<String> = options
+            .tables
+            .iter()
+            .enumerate()
+            .map(|(number, table)| format!("({number}, {})", table.name.oid()))
+            .collect();
         // Read the position first. Each later statement has a newer snapshot.
         let sql = format!(
             "SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() \
@@ -89,6 +93,8 @@ impl Relations {
                 continue;
             }
             table.oid = oid("oid");
+            // A row that moves to another partition is decoded as a delete and an insert. Without published deletes, it
+            // looks like a new row.
             table.moves = match (flag(&row, "partitioned"), flag(&row, "deletes")) {
                 (false, _) => Moves::Never,
                 (true, true) => Moves::Whole,
@@ -182,11 +188,14 @@ impl Relations {
             columns,
             unclear: Vec::new(),
         };
+        // Match the message's columns with the current ones. Renames can only be traced in the same relation, and not
+        // in a partition or a replaced table.
         match (by_oid, outbox_table) {
             (Some(table), _) => columns::resolve_renames(&mut layout, &table.attributes, is_newer),
             (None, Some(table)) => columns::compare(&mut layout, &table.attributes),
             (None, None) => {}
         }
+        // Note the current columns that these older rows lack: each may be new, or a renamed one.
         if let Some(table) = outbox_table.filter(|_| !is_newer) {
             layout.unclear = columns::unclear(&layout, &table.attributes);
         }

@@ -1,5 +1,9 @@
 //! Checks with `pg_xact_status` whether the subtransactions (savepoints) of a streamed transaction were committed.
 //!
+//! The server streams a large transaction before its commit, and does not reliably report which savepoints were rolled
+//! back. So the relay asks before it publishes the transaction's events. If the answer is negative or missing, the
+//! relay reads the transaction again without streaming, which is called a *fallback*.
+//!
 //! A rollback is in the commit log before the transaction writes its commit record. So once Stream Commit has arrived,
 //! a subtransaction that is `in progress` is committed, too. It is only not visible yet, for example because the commit
 //! waits for a synchronous standby.

@@ -1,4 +1,7 @@
-//! Reads the server's snapshot, the end of its WAL and the slot in one query.
+//! Reads the server's snapshot, the end of its WAL and the state of the slot in one query.
+//!
+//! A relay runs this query periodically for as long as it is connected. To save traffic, the values are joined into one
+//! text column, since a row description would be longer than the values themselves.
 
 use std::time::{Instant, SystemTime};
 
@@ -27,7 +30,7 @@ pub(crate) struct ServerPosition {
 }
 
 impl ServerPosition {
-    /// Reads the snapshot, and then the WAL position and the slot.
+    /// Reads the snapshot, and then the WAL position and the slot. Also updates `state`, which operators see.
     pub(crate) async fn read(
         control: &ControlConnection,
         options: &SourceOptions,
@@ -47,8 +50,9 @@ impl ServerPosition {
             slot::packed(&options.slot),
         );
         let row = control.repeated_row("watch the server", &sql).await?;
+        // The sixth value is the packed slot, which contains separators itself. It is absent if there is no slot.
         let values: Vec<&str> = row.iter().flat_map(|row| text(row, "state").splitn(6, SEPARATOR)).collect();
-        let &[snapshot, wal_end, flushed, standby, names, ref slots @ ..] = values.as_slice() else {
+        let &[snapshot, wal_end, flushed, standby, names, ref packed_slot @ ..] = values.as_slice() else {
             return Err(error::protocol("it sent too few values for the state of the server"));
         };
         let wal_end = wal_end.parse().map_err(error::protocol)?;
@@ -57,7 +61,7 @@ impl ServerPosition {
         state.send_modify(|state| {
             state.server_version = Some(control.version_text.clone());
             state.wal_end = Some(flushed);
-            state.slot = slots.first().copied().map(SlotState::unpack);
+            state.slot = packed_slot.first().copied().map(SlotState::unpack);
             state.control_fault = None;
             state.refreshed_unix_seconds = Some(now);
             state.refreshed = Some(Instant::now());

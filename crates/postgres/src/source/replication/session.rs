@@ -1,5 +1,6 @@
 //! A streaming replication session, as the pipeline sees it. It receives batches from the task that owns the socket,
-//! decodes them, and holds events back until their transaction is visible.
+//! decodes them, and returns one *frame* at a time: a change, a keepalive or a snapshot. It holds events back until
+//! their transaction is visible to other sessions, so that a consumer can find the rows committed with them.
 //!
 //! With `streaming`, the server sends large transactions before their commit. If such a transaction cannot be
 //! reassembled safely, the session reads it again without streaming, over a new connection. That is a *fallback*. The
@@ -210,6 +211,7 @@ impl ReplicationSession {
             if let Some(frame) = self.release_held_event().await? {
                 return Ok(frame);
             }
+            // A streamed transaction is released if its savepoints were committed, and otherwise read again.
             if let Some((check, transaction)) = &mut self.unverified {
                 let outcome = match check.wait_for_result().await {
                     Ok(()) => StreamingOutcome::Committed(std::mem::take(&mut transaction.frames)),
@@ -231,7 +233,8 @@ impl ReplicationSession {
             {
                 return Ok(Frame::Horizon(snapshot));
             }
-            // Streaming can be turned on again only between transactions.
+            // Wait for the next batch. After a fallback, also watch the slot, to turn streaming on again. That is only
+            // possible between transactions.
             let resumable_fallback = self.changes.fallback.filter(|_| !self.changes.in_transaction());
             let batch = match &mut self.reports {
                 Some(WatcherReports { end, state, .. }) => tokio::select! {
@@ -311,6 +314,8 @@ impl ReplicationSession {
                     Some(Ok(Frame::Keepalive { wal_end }))
                 }
             };
+            // If this is the first event of a transaction that is not visible yet, hold it back with the rest of the
+            // batch. `next_frame` then waits for it.
             if let (Some(barrier), Some(Ok(Frame::Change { change, .. }))) = (&mut self.barrier, &frame)
                 && let Some(wait) = barrier.start_wait_if_needed(change)
                 && let Some(Ok(frame)) = frame
@@ -416,10 +421,11 @@ impl SessionTimeouts {
         let millis = text(&row, "setting").parse().map_err(error::protocol)?;
         let server_timeout = Duration::from_millis(millis);
         // Override the timeout only to shorten it, and not if it was set for this role or connection.
-        let is_needed =
+        let may_override =
             |own: &Duration| !flag(&row, "is_for_relay") && (server_timeout.is_zero() || *own < server_timeout);
-        let for_default = options.default_sender_timeout.filter(|_| flag(&row, "is_default"));
-        let own_sender_timeout = options.longest_sender_timeout.or(for_default).filter(is_needed);
+        // Use the configured limit. Without one, waljet replaces only PostgreSQL's built-in default.
+        let instead_of_default = options.default_sender_timeout.filter(|_| flag(&row, "is_default"));
+        let own_sender_timeout = options.longest_sender_timeout.or(instead_of_default).filter(may_override);
         // Derive `dead_after` from the server's timeout: our shorter one does not make a busy server respond sooner.
         let dead_after = Self::new(server_timeout, options).dead_after;
         Ok(Self { dead_after, own_sender_timeout, ..Self::new(own_sender_timeout.unwrap_or(server_timeout), options) })

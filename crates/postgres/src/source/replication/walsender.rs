@@ -1,7 +1,9 @@
 //! Opens the replication connection, and replaces it to turn the streaming of in-progress transactions off or on.
+//! `streaming` is an option of `START_REPLICATION`, so it cannot be changed on a running stream.
 //!
-//! The pipeline does not notice a replacement, which is only safe if the slot passes directly from the old connection
-//! to the new one. Any other outcome counts as a lost connection, after which the pipeline checks the server as usual.
+//! The pipeline, which consumes the changes, does not notice a replacement, and so does not repeat its checks for
+//! missing events. That is only safe if the slot passes directly from the old connection to the new one. Any other
+//! outcome counts as a lost connection, after which the pipeline checks the server as usual.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,6 @@
-//! Estimates from queueing delay whether messages are waiting in the server's send buffer.
+//! Estimates from queueing delay whether messages are waiting in the server's send buffer. The reader of the
+//! replication socket pauses between reads so that the server sends larger packets, but it must not pause while
+//! messages wait.
 //!
 //! Each message carries the time at which the server wrote it. The smallest observed delay is the network latency plus
 //! the offset between the two clocks. A message with a larger delay was queued. The size of a read would not show this,
@@ -58,7 +60,8 @@ impl ServerQueue {
         if waited <= 0.0 && now >= self.measurement_began + MEASURE_INTERVAL {
             self.measurement_began = now;
         }
-        // Pauses are forbidden from when a measurement is due until four tolerances after it has begun.
+        // A pause delays messages, and so would distort the measurement. The result is therefore `Measuring` from when
+        // a measurement is due until four times the tolerance after it has begun.
         if (4 * self.tolerance..MEASURE_INTERVAL).contains(&(now - self.measurement_began)) {
             QueueState::Short
         } else {
