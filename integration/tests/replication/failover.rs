@@ -7,7 +7,7 @@ use async_nats::jetstream::stream::DiscardPolicy;
 use tokio_postgres::Client;
 use waljet_integration::{
     LIMIT, commit_singly, confirmed, edit_stream, make_standby, newest, next_phase, not_ready_for, unrelated_wal,
-    walsender,
+    until_true, walsender,
 };
 use waljet_testbed::{
     Pair, Postgres, PostgresOptions, Rig, SLOT, STREAM, Workload, WorkloadOptions, connect, wait_for,
@@ -148,6 +148,24 @@ async fn a_standby_that_events_wait_for_is_named_and_holds_up_no_shutdown() -> R
     stored(&rig, 100).await?;
     rig.ready().await?;
     rig.compare().await?.check()
+}
+
+/// Otherwise a failover could lose the dead letter, although the copy of the slot is already past its event.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dead_letter_waits_for_a_standby_whose_slot_name_is_quoted() -> Result<()> {
+    let (mut rig, standby) = primary_and_standby().await?;
+    rig.relay()?.terminate(LIMIT)?;
+    rig.postgres.set(&[("synchronized_standby_slots", "\"standby\"")]).await?;
+    let client = connect(&rig.postgres.url()).await?;
+    let invalid = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('order', '1', E'a\\nb')";
+    client.batch_execute(invalid).await?;
+    let end: String = client.query_one("SELECT pg_current_wal_lsn()::text", &[]).await?.get(0);
+    until_true(&rig, &format!("(SELECT restart_lsn >= '{end}' FROM pg_replication_slots WHERE slot_name = 'standby')"))
+        .await?;
+    standby.stop_fast().await?;
+    rig.start_relay()?;
+    let waits = async || rig.log().contains("have not received the dead letter");
+    wait_for("the relay to wait for the standby", LIMIT, waits).await.with_context(|| rig.log())
 }
 
 async fn replayed(standby: &Client, end: &String) -> Result<()> {

@@ -264,8 +264,8 @@ impl DeadLetterTable {
         }
         let sql = format!(
             "SELECT NOT EXISTS (SELECT FROM pg_replication_slots WHERE coalesce(restart_lsn, '0/0') < '{}' \
-               AND slot_name = ANY (string_to_array(replace(current_setting('synchronized_standby_slots'), ' ', ''), \
-                   ','))) AS reached",
+               AND slot_name = ANY (string_to_array( \
+                   translate(current_setting('synchronized_standby_slots'), ' \"', ''), ','))) AS reached",
             text(&row, "end")
         );
         while !flag(&control.row("check the standbys", &sql).await?, "reached") {
