@@ -185,6 +185,10 @@ async fn a_slot_that_is_about_to_lose_its_wal_is_reported_beforehand_and_never_d
     wait_for("the slot to be free", LIMIT, free).await?;
     found_warning(&rig, "wal_status is extended: the slot is lost after", "raise max_slot_wal_keep_size").await?;
     ensure!(rig.log().contains("the slot is close to its limit"), "{}", rig.log());
+    // Without a limit, the slot is still `extended`, but PostgreSQL never invalidates it.
+    rig.postgres.set(&[("max_slot_wal_keep_size", "-1")]).await?;
+    let checked = good(&rig).await?;
+    ensure!(checked.contains("wal_status extended") && !checked.contains("lost after"), "{checked}");
     rig.relay()?.start_again()?;
     rig.settle(LIMIT).await
 }

@@ -74,8 +74,10 @@ async fn existing(control: &ControlConnection, options: &SourceOptions, name: St
             hint!("drop it ({DROP_SLOT_WARNING}), then run {}", Init),
         ));
     }
-    if let Some(status @ ("extended" | "unreserved")) = state.wal_status.as_deref() {
-        let safe = state.safe_wal_size.unwrap_or_default();
+    // Without max_slot_wal_keep_size, there is no safe size, and an `extended` slot is in no danger.
+    if let Some(status @ ("extended" | "unreserved")) = state.wal_status.as_deref()
+        && let Some(safe) = state.safe_wal_size
+    {
         checks.push(Check::warning(
             name,
             format!("wal_status is {status}: the slot is lost after {safe} more bytes of WAL"),
