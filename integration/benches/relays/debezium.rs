@@ -52,14 +52,16 @@ const COMMON: Settings = &[
 /// Saves the conversion of the columns that the messages do not contain.
 const NEEDED_COLUMNS: &str = "source.column.include.list=public.outbox.(id|aggregate_id|event_type|payload)";
 
-/// For a backlog of small events. The batch and the queue have four times their default sizes. A shorter poll interval
-/// is slower, because the engine holds the lock of its queue during the last millisecond of each interval.
+/// For a backlog of small events. Batches of 1,024 to 4,096 are about equally fast. Larger ones are slower, and need
+/// twice the memory.
 pub(crate) const THROUGHPUT: Settings = &[
-    "-XX:+UseParallelGC",
     "-Xmx1g",
-    "source.poll.interval.ms=50",
-    "source.max.batch.size=8192",
-    "source.max.queue.size=32768",
+    "-XX:+UseParallelGC",
+    // Java has compact object headers from version 25 on.
+    "-XX:+IgnoreUnrecognizedVMOptions",
+    "-XX:+UseCompactObjectHeaders",
+    "source.poll.interval.ms=10",
+    "source.max.batch.size=4096",
     "sink.nats-jetstream.async.timeout.ms=60000",
     NEEDED_COLUMNS,
 ];
