@@ -1,8 +1,10 @@
 //! Scheduled events: the table `waljet.timer`, from which the relay moves due timers into the outbox. The relay and the
 //! operator's commands use this module. Services use the table's SQL functions.
 //!
-//! The relay first makes a plan, which yields the statement for its outbox table. It then alternates between
-//! `next_due` and `move_due`.
+//! The relay first calls `plan`, which builds the statement for its outbox table. It then alternates between
+//! `next_due`, which says how long to sleep, and `move_due`. If the outbox rejects a timer's row, the timer is
+//! *refused*, and is retried later. While dead index entries make the search for due timers slow, it starts at a
+//! *floor*: a time before which no timer is expected (see `floor.rs`).
 
 mod floor;
 mod layout;
@@ -125,9 +127,11 @@ impl Timers {
     /// Returns the time until the next timer is due by the database's clock, or `limit` if that is shorter.
     pub async fn next_due(&self, statement: &MoveStatement, limit: Duration) -> Result<Duration, Fault> {
         let (layout, floor) = (statement.layout, self.floor().at(Instant::now()));
+        // While no timer is near and searches are fast, a yes-or-no query replaces the full one below.
         if floor.is_none() && self.is_idle.load(Ordering::Relaxed) && !self.needs_poll(layout, limit).await? {
             return Ok(limit);
         }
+        // Read the time of the next timer, the server's clock, and how long the search took, all in seconds.
         let query = format!(
             "SELECT next_try, date_part('epoch', clock_timestamp()) AS now,
                 date_part('epoch', clock_timestamp() - statement_timestamp()) AS took
@@ -179,9 +183,12 @@ impl Timers {
     /// Counts the timers that should have fired. A timer that was set for a time in the past is only late from the
     /// moment when it was set.
     pub async fn late(&self) -> Result<Late, Fault> {
-        let (layout, max_count) = (self.layout().await?, MAX_COUNTED.to_string());
+        let layout = self.layout().await?;
+        let max_count = MAX_COUNTED.to_string();
         let without_floor = floor::statement(None);
-        let (untried, refused) = (layout.untried("true", &max_count, ""), layout.refused("'infinity'", &max_count, ""));
+        let (any_timer, any_time, no_lock) = ("true", "'infinity'", "");
+        let untried = layout.untried(any_timer, &max_count, no_lock);
+        let refused = layout.refused(any_time, &max_count, no_lock);
         let sql = format!(
             "{without_floor} WITH overdue AS (SELECT greatest(due_at, set_at) AS since FROM ({untried}) due ORDER BY due_at LIMIT {max_count}),
                 refused AS ({refused} LIMIT {max_count}),
@@ -235,6 +242,7 @@ pub(crate) fn table() -> TableName {
 /// Returns whether a timer was ever set. Vacuum never shortens this table, so its size stays above 0. Reading the size
 /// takes a lock on the table, so the wait is limited to 100 ms: other components may share this connection.
 async fn are_used(control: &ControlConnection) -> Result<bool, Fault> {
+    // `CASE` forces the timeout to be set before the size is read.
     let is_used = format!(
         "CASE WHEN set_config('lock_timeout', '100ms', true) <> '' THEN pg_relation_size({}) > 0 END",
         table().oid()

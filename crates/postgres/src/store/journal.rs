@@ -7,6 +7,9 @@
 //! The metadata is the *head*. Its *floor* is the first sequence that a refill stores again. Its *boundary* has the
 //! outbox's high watermarks, by which a catch-up (a repair from the table) tells old rows from missing events. A
 //! *record-only* journal lists the published events without their real sequences, and allows no refill.
+//!
+//! The relay must also work before the schema is upgraded. So queries read the newer columns from `to_jsonb(j) whole`,
+//! the row as JSON, in which a column that does not exist is NULL instead of an error.
 
 mod absences;
 mod changes;
@@ -41,10 +44,10 @@ use crate::sql::{bytea, quote_literal, timestamptz};
 /// The tables in schema `waljet`, which `migrations/0030` creates.
 pub(crate) const JOURNAL_TABLES: [&str; 2] = ["journal", "journal_page"];
 
-/// What a relay must be allowed to do with them.
+/// The privileges that a relay needs on the journal's tables.
 pub(crate) const JOURNAL_PRIVILEGES: [&str; 4] = ["SELECT", "INSERT", "UPDATE", "DELETE"];
 
-/// The last sequence of the journal in the row `j`.
+/// SQL for the last sequence of the journal in the row `j`: the end of its last page, or else just below its floor.
 const END: &str = "greatest(j.floor - 1, (SELECT max(last_sequence) FROM waljet.journal_page WHERE slot = j.slot))";
 
 /// The columns that [`page`] reads.
@@ -69,6 +72,7 @@ pub struct JournalTable {
     /// The running relay's connection. Without one, requests use `own`.
     shared: Option<SharedConnection>,
     own: LazyConnection,
+    /// See [`Self::read_as_owner`].
     reads_as_owner: bool,
     /// Whether the pages of expired events stay until the cleanup [releases](Self::release_pages) them.
     is_swept: bool,
@@ -155,6 +159,8 @@ impl JournalTable {
     /// The role may not read the journal, or any fault of the connection.
     pub async fn sequences_at(&self, stream: &str, at: Timestamp) -> Result<Vec<(String, u64)>, Fault> {
         self.check_access().await?;
+        // Take the last page that was stored by then. If all such pages have expired, `below_floor_at` still tells
+        // when the message just below the floor was stored.
         let sql = format!(
             "SELECT history, sequence FROM waljet.journal j, LATERAL (SELECT greatest(CASE WHEN below_floor_at <= {at} THEN floor - 1 END, \
                (SELECT max(last_sequence) FROM waljet.journal_page WHERE slot = j.slot AND stored_at <= {at})) AS sequence) reached \
@@ -192,6 +198,7 @@ impl JournalTable {
         control.row_as_owner(context, &JOURNAL_TABLES, (query, columns)).await.inspect(|_| control.keep_open())
     }
 
+    /// Runs `sql` on the relay's connection, or else on this store's own. `context` names the action in errors.
     async fn rows(&self, context: &str, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
         let rows = match &self.shared {
             Some(SharedConnection::Lease(database)) => database.lease_rows(context, sql).await,
@@ -202,7 +209,9 @@ impl JournalTable {
             None => self.own_rows(context, sql).await,
         };
         rows.map_err(|fault| match ServerError::of(&fault).map(|error| error.sqlstate.as_str()) {
+            // The table or the schema does not exist.
             Some("42P01" | "3F000") => not_created(),
+            // Insufficient privilege.
             Some("42501") => self.not_granted(),
             // Retry any other fault: it must not make the relay continue without its journal.
             _ => Fault { action: Action::Retry, ..fault },
@@ -257,11 +266,10 @@ impl Journal for JournalTable {
     fn head(&self) -> Call<'_, Option<Head>> {
         Box::pin(async move {
             self.check_access().await?;
-            // The table of an older release lacks these columns, so read them through JSON, where they are just NULL.
-            let later = ["servers", "holes", "copies", "stream_settings", "id_rules"];
-            let later = later.map(|name| format!("whole ->> '{name}' AS {name}")).join(", ");
+            let newer_columns = ["servers", "holes", "copies", "stream_settings", "id_rules"];
+            let newer = newer_columns.map(|name| format!("whole ->> '{name}' AS {name}")).join(", ");
             let sql = format!(
-                "SELECT stream, stream_created, history, floor, deleted, refilled_to, plan, {later}, {END} AS last, \
+                "SELECT stream, stream_created, history, floor, deleted, refilled_to, plan, {newer}, {END} AS last, \
                  (extract(epoch FROM below_floor_at) * 1000000)::bigint AS below_floor_at, \
                  EXISTS (SELECT FROM waljet.checkpoint WHERE slot <> j.slot AND stream = j.stream) AS is_shared \
                  FROM waljet.journal j, to_jsonb(j) whole WHERE slot = {}",
@@ -296,9 +304,9 @@ impl Journal for JournalTable {
             {
                 self.check_access().await?;
             }
-            let mut statements = changes::of_first_columns(&self.slot, &change);
+            let mut statements = changes::for_base_schema(&self.slot, &change);
             if self.is_upgraded.load(Ordering::Relaxed) {
-                statements.extend(changes::of_later_columns(&self.slot, &change));
+                statements.extend(changes::for_upgraded_schema(&self.slot, &change));
             }
             // Delete the pages that are no longer needed now, unless the cleanup still reads them and releases them
             // itself.
@@ -316,10 +324,19 @@ impl Journal for JournalTable {
         Box::pin(async move {
             let (slot, first, last) = (&self.slot, page.first(), page.last());
             let range = format!("'{{[{first},{last}]}}'::int8multirange");
-            // The page is inserted only if the journal belongs to this stream, and no page overlaps it. The journal's
-            // row is only updated if the page skips sequences, or fills in sequences that were missing.
+            // A page fits a normal journal, a record-only one, or both, depending on where its entries come from.
+            let accepted_created = match page.source() {
+                PageSource::Sent => quote_literal(created),
+                PageSource::Recorded => of_record(created),
+                PageSource::ReadBack => format!("{}, {}", quote_literal(created), of_record(created)),
+            };
+            // - `before` has the journal's last sequence, and no row if the journal belongs to another stream.
+            // - `added` inserts the page unless an existing page overlaps it.
+            // - `noted` maintains `missing`, the sequences without a page: it adds those between the old end and this
+            //   page, and removes the page's own. It writes the row only if that changes anything.
             let sql = format!(
-                "WITH before AS (SELECT {END} AS last FROM waljet.journal j WHERE slot = {slot} AND stream_created IN ({})), \
+                "WITH before AS (SELECT {END} AS last FROM waljet.journal j WHERE slot = {slot} \
+                   AND stream_created IN ({accepted_created})), \
                  added AS (INSERT INTO waljet.journal_page \
                    (slot, first_sequence, last_sequence, oldest_row_at, stored_at, entries) \
                    SELECT {slot}, {first}, {last}, {}, {}, {} FROM before \
@@ -330,11 +347,6 @@ impl Journal for JournalTable {
                    SET missing = missing + int8multirange(int8range(least(last + 1, {first}), {first})) - {range} \
                    FROM before, added WHERE j.slot = {slot} AND (last + 1 < {first} OR missing && {range})) \
                  TABLE added",
-                match page.source() {
-                    PageSource::Sent => quote_literal(created),
-                    PageSource::Recorded => of_record(created),
-                    PageSource::ReadBack => format!("{}, {}", quote_literal(created), of_record(created)),
-                },
                 time(page.oldest_row_at),
                 time(page.stored_at),
                 bytea(&page.bytes),
@@ -345,6 +357,7 @@ impl Journal for JournalTable {
 
     fn pages(&self, from: u64, bytes: usize) -> Call<'_, Vec<JournalPage>> {
         Box::pin(async move {
+            // `before` is the total size of the preceding pages, so the first page is returned whatever its size.
             let sql = format!(
                 "SELECT {PAGE} FROM (SELECT *, sum(length(entries)) OVER (ORDER BY last_sequence) - length(entries) AS before \
                    FROM (SELECT * FROM waljet.journal_page WHERE slot = {} AND last_sequence >= {from} \
@@ -391,6 +404,7 @@ fn of_record(value: &str) -> String {
     quote_literal(&format!("{value}{RECORD_SUFFIX}"))
 }
 
+/// Parses the row that [`Journal::head`] selects.
 fn head(row: &SimpleQueryRow) -> Result<Head, Fault> {
     let is_record_only = text(row, "stream").ends_with(RECORD_SUFFIX);
     let refilled_to = parsed(row, "refilled_to")?;
@@ -415,6 +429,7 @@ fn head(row: &SimpleQueryRow) -> Result<Head, Fault> {
     })
 }
 
+/// Parses the column `copies`: for each replay, the sequences at which it has stored copies of old events.
 fn copies(row: &SimpleQueryRow) -> Result<Copies, Fault> {
     let stored: BTreeMap<String, String> = json(row, "copies")?;
     stored.into_iter().map(|(replay, sequences)| Ok((replay, ranges(&sequences)?))).collect()
@@ -424,8 +439,9 @@ fn copies(row: &SimpleQueryRow) -> Result<Copies, Fault> {
 fn json<T: DeserializeOwned + Default>(row: &SimpleQueryRow, column: &str) -> Result<T, Fault> {
     match text(row, column) {
         "" => Ok(T::default()),
-        stored => serde_json::from_str(stored)
-            .map_err(|cause| error::protocol(format_args!("waljet.journal.{column} has another form: {cause}"))),
+        stored => serde_json::from_str(stored).map_err(|cause| {
+            error::protocol(format_args!("column {column} of waljet.journal has unexpected JSON: {cause}"))
+        }),
     }
 }
 

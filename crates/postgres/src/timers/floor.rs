@@ -1,9 +1,10 @@
-//! Keeps the search for due timers cheap while an old snapshot keeps deleted timers in the indexes.
+//! Keeps the search for due timers (rows with scheduled events) cheap while a long transaction holds back vacuum.
 //!
-//! A search from the start of an index has to skip each timer that has fired since that snapshot. If that becomes slow,
+//! A timer is deleted when it fires, but its index entry stays as long as an old snapshot can see the row. A *full
+//! poll*, which searches from the start of the index, has to skip all these dead entries. If that becomes slow,
 //! most searches start at a *floor* (a low watermark): a time before which no timer was waiting at the last poll. These
-//! searches miss only a timer that is set for a time in the past, or whose transaction commits long after its time. A
-//! full poll finds those, and runs so rarely that it takes 1 % of the time.
+//! searches miss only a timer that is set for a time in the past, or whose transaction commits long after its time.
+//! Full polls still find those, but are spaced out so that they take about 1 % of the time.
 
 use std::time::{Duration, Instant};
 

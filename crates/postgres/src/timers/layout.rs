@@ -1,8 +1,17 @@
-//! The SQL on `waljet.timer` (events that are published later) that differs between a table that can have repeating
-//! timers and an older one. A relay also runs before the upgrade of the schema.
+//! SQL fragments for `waljet.timer`, the table of events that are published later. They depend on the table's *layout*,
+//! because a relay must also work before the schema upgrade that adds repeating timers.
 //!
-//! A timer's next attempt is in `due_at`, in `retry_at` after the outbox has rejected it, or in `repeat_at` if it
-//! repeats. Searches begin at `FLOOR`, a time before which no timer is expected.
+//! The column `retry_at` also encodes a timer's state, and so which column has the time of its next attempt:
+//!
+//! | `retry_at` | state | next attempt |
+//! | --- | --- | --- |
+//! | NULL | waits for its first attempt | `due_at` |
+//! | before `PAUSED` | the outbox has rejected it, with the error in `refusal` | `retry_at` |
+//! | `PAUSED` | paused | none |
+//! | `REPEATS`, which is after `PAUSED` | repeats | `repeat_at` |
+//!
+//! Each of the three time columns has its own index, so a query searches them separately and combines the results.
+//! Searches begin at `FLOOR`, a time before which no timer is expected.
 
 use super::floor::FLOOR;
 
@@ -51,7 +60,7 @@ impl Layout {
     }
 
     /// Returns a query for the first `limit` timers `t` of each index that are due, were not rejected, and match
-    /// `condition`. `lock` follows each limit.
+    /// `condition`. `lock` is a locking clause such as `FOR UPDATE`, or empty.
     pub(super) fn untried(self, condition: &str, limit: &str, lock: &str) -> String {
         let single = TimerQueue { condition: "retry_at IS NULL".to_owned(), time: "due_at" };
         let first = |TimerQueue { condition: own, time }| {
@@ -76,7 +85,7 @@ impl Layout {
         queues.map(first).collect::<Vec<_>>().join(" UNION ALL ")
     }
 
-    /// Returns the statement that takes the timers `ids`, and returns their events.
+    /// Returns the statement that fires the timers in the PL/pgSQL variable `ids`, and returns their rows.
     pub(super) fn take(self) -> &'static str {
         match self {
             Self::Single => "DELETE FROM waljet.timer WHERE id = ANY (ids) RETURNING *",
@@ -84,7 +93,7 @@ impl Layout {
         }
     }
 
-    /// Returns the assignments that let a timer wait until `next_try`.
+    /// Returns the `SET` list that postpones a timer until the time in the PL/pgSQL variable `next_try`.
     pub(super) fn postpone(self) -> &'static str {
         match self {
             Self::Single => "retry_at = next_try",

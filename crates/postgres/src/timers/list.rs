@@ -11,7 +11,7 @@ use crate::error::{PRIVILEGE, hint_for};
 use crate::outbox::search::{RowNames, is_aggregate, is_id};
 use crate::sql::{quote_ident, quote_literal};
 
-/// The whole type of a timer's event, as workers know it.
+/// SQL for the full type of a timer's event, such as `order.paid`. `event_type` may already have the prefix.
 const TYPE: &str = "CASE WHEN starts_with(lower(event_type), lower(aggregate_type) || '.') THEN event_type \
     ELSE aggregate_type || '.' || event_type END";
 
@@ -78,12 +78,12 @@ impl Timers {
         Ok(self.select(&is_id("id", id), 1).await?.pop())
     }
 
-    /// Finds the timers that fit and fire first, at most `limit`.
+    /// Returns the first `limit` timers that match the filter, in the order in which they fire.
     pub async fn list(&self, filter: Filter<'_>, limit: usize) -> Result<Vec<Timer>, Fault> {
         self.select(&filter.condition(), limit).await
     }
 
-    /// Counts the timers that fit.
+    /// Counts the timers that match the filter.
     pub async fn count(&self, filter: Filter<'_>) -> Result<u64, Fault> {
         self.count_where(&filter.condition()).await
     }
@@ -126,7 +126,7 @@ impl Timers {
         Ok(rows.iter().map(timer).collect())
     }
 
-    /// Returns the table with the columns that a list needs, whatever its version is.
+    /// Returns a subquery on `waljet.timer` that has the same columns in every schema version.
     async fn table(&self) -> Result<String, Fault> {
         Ok(format!(
             "(SELECT id, aggregate_type, aggregate_id, event_type, tenant_id, key, due_at, set_at, refusal, retry_at, \
@@ -142,7 +142,7 @@ impl Timers {
     }
 }
 
-/// Writes a pattern of types for `LIKE`.
+/// Converts a pattern with `*` as its wildcard into one for `LIKE`.
 fn for_like(pattern: &str) -> String {
     pattern.replace('\\', "\\\\").replace('%', "\\%").replace('_', "\\_").replace('*', "%")
 }

@@ -1,6 +1,8 @@
 //! Finds out whether the connected role can move due timers (scheduled events) into the outbox, and how.
 //!
 //! It checks the schema's version, that the server accepts writes, that the outbox's columns fit, and the privileges.
+//! The relay repeats this regularly, and `waljet check` prints the result. If a database has several relays, the others
+//! *yield* its timers to the relay of `public.outbox`.
 
 use waljet_fault::Remedy::Init;
 use waljet_fault::hint::command;
@@ -34,7 +36,7 @@ pub enum TimerPlan {
 }
 
 impl Timers {
-    /// Reads the catalog. The table of timers need not exist.
+    /// Decides from the catalog what the relay does with the timers. The table of timers need not exist.
     pub async fn plan(&self) -> Result<TimerPlan, Fault> {
         let (role, database) = (self.options.connect.user(), self.options.connect.dbname());
         let init =
@@ -44,10 +46,11 @@ impl Timers {
             return Ok(TimerPlan::Yield);
         }
         let control = self.acquire().await?;
-        let (state, is_standby) = (install::state(&control, waljet_schema::TIMERS).await?, control.standby);
+        let schema_state = install::state(&control, waljet_schema::TIMERS).await?;
+        let is_standby = control.standby;
         let is_read_only = self.options.connect.read_only_server().is_some() && control.is_read_only().await?;
         control.keep_open();
-        if let Some(refusal) = state.refusal() {
+        if let Some(refusal) = schema_state.refusal() {
             return Ok(TimerPlan::Blocked(refusal));
         }
         let Some((outbox, names)) = &self.options.outbox else {
@@ -134,8 +137,8 @@ impl Timers {
         crate::setup::timers::check_policies(&control, outbox).await.inspect(|_| control.keep_open())
     }
 
-    /// Returns whether the timers belong to another relay. A table that a relay reads is in a publication, or has the
-    /// trigger of polling.
+    /// Returns whether the timers are left to a relay that reads `public.outbox`. Such a relay is assumed to exist if
+    /// that table is in a publication, or has the trigger `waljet_xid`, which a polling relay needs.
     pub async fn yields(&self) -> Result<bool, Fault> {
         if !self.options.yields {
             return Ok(false);
@@ -151,6 +154,8 @@ impl Timers {
     /// Reads the columns of a table; none if it does not exist. If the table has a user's `BEFORE INSERT` trigger, no
     /// column needs a value, because the trigger may fill it.
     async fn columns(&self, table: &TableName) -> Result<Vec<Column>, Fault> {
+        // `is_numbered` finds serial and identity columns. `needs_value` finds NOT NULL columns that nothing fills: no
+        // default of the column or its domain, no identity, and no trigger.
         let sql = format!(
             "SELECT attname, format_type(atttypid, -1) AS type, typcategory = 'S' AS is_text,
                 pg_get_expr(adbin, adrelid) AS default, attgenerated <> '' OR attidentity = 'a' AS is_generated,

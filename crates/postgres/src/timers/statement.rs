@@ -1,8 +1,10 @@
 //! Builds the statement that moves due timers (scheduled events) into an outbox with any names and types of columns.
 //!
-//! It maps each field of a timer to a column, and fills in the PL/pgSQL block of `move.sql`. That block works in
-//! *portions* of timers. If the outbox rejects many timers of one type and tenant, it puts those *aside*, so that they
-//! do not delay the others.
+//! It maps each field of a timer to a column, and fills in the PL/pgSQL template `move.sql`. Two variables of that
+//! template appear in the SQL here. `portion` is the number of timers to move in one subtransaction. `aside` lists the
+//! *kinds* (type and tenant) that the outbox keeps rejecting, whose timers go last so that they delay no others.
+//!
+//! A *misfit* is a timer with a value that this outbox cannot store, such as a tenant without a tenant column.
 
 use waljet_pipeline::{Columns, constant};
 use waljet_schema::dollar_quoted;
@@ -12,12 +14,12 @@ use super::layout::{KIND, Layout, PAUSED};
 use crate::options::TableName;
 use crate::sql::{quote_ident, quote_literal};
 
-/// What the transaction begins with.
+/// The settings of the transaction that moves timers.
 ///
-/// - It holds timers that a service may want to cancel, so it does not wait long for a lock.
-/// - Its events are as durable as those of a service: a timer that came back after a failover would fire again.
-/// - Many timers may have come since the last `ANALYZE`. Without the indexes, each portion would read all of them.
-/// - A deferred constraint must reject its own timer, and not fail the commit.
+/// - `lock_timeout`: while the transaction waits, it keeps timers locked that a service may want to cancel.
+/// - `synchronous_commit`: if a failover lost the commit, the timers would come back and fire again.
+/// - Index scans only: the statistics may be outdated, and with any other plan each portion would read all timers.
+/// - Immediate constraints: a violation must reject only its own timer, instead of failing the whole commit.
 const SETTINGS: &str = "SET LOCAL lock_timeout = '200ms'; SET LOCAL synchronous_commit = on; \
     SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL jit = off; \
     SET CONSTRAINTS ALL IMMEDIATE;";
@@ -81,14 +83,16 @@ impl MoveStatement {
         let (columns, values): (Vec<_>, Vec<_>) =
             insert.values.into_iter().map(|(column, value)| (quote_ident(&column.name), value)).unzip();
         let lock = "FOR UPDATE SKIP LOCKED";
-        let first =
+        let next_portion =
             |timers: String| format!("ARRAY(SELECT id FROM ({timers}) due ORDER BY due_at, set_at LIMIT portion)");
+        // The template takes its next portion from the first of three sets that is not empty: `others` (the kinds that
+        // are not put aside), `untried` (all kinds), and `refused` (retries of rejected timers).
         let block = format!(
             include_str!("move.sql"),
             table = table.quoted(),
-            others = first(layout.untried(&format!("{KIND} <> ALL (aside) AND {IS_FIRST}"), "portion", lock)),
-            untried = first(layout.untried("true", "portion", lock)),
-            refused = first(layout.refused("now()", "portion", lock)),
+            others = next_portion(layout.untried(&format!("{KIND} <> ALL (aside) AND {IS_FIRST}"), "portion", lock)),
+            untried = next_portion(layout.untried("true", "portion", lock)),
+            refused = next_portion(layout.refused("now()", "portion", lock)),
             take = layout.take(),
             postpone = layout.postpone(),
             kind = KIND,

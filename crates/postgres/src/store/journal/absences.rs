@@ -14,14 +14,16 @@ use crate::connect::row::{parsed, text};
 use crate::sql::quote_literal;
 
 impl JournalTable {
-    /// Reads the floor, the deletions, the holes and the copies of a stream with this history, whichever relay has
-    /// noted them. `None` if there is no such journal, or the role may not use the schema.
+    /// Reads the floor, the deletions, the holes and the copies of a stream with this history, from the journal of any
+    /// relay. The other fields of the [`Head`] are left empty. `None` if there is no such journal, or the role may not
+    /// use the schema.
     ///
     /// # Errors
     ///
     /// Any fault of the connection.
     pub async fn absences(&self, stream: &str, history: &str) -> Result<Option<Head>, Fault> {
         let context = "read why the stream lacks messages";
+        // Readers need no privilege on the table: the SQL function `waljet.absences` reads it for them.
         let may_call = "SELECT FROM pg_proc p JOIN pg_namespace n ON n.oid = pronamespace \
             WHERE nspname = 'waljet' AND proname = 'absences' \
             AND has_schema_privilege(n.oid, 'USAGE') AND has_function_privilege(p.oid, 'EXECUTE')";
@@ -30,8 +32,9 @@ impl JournalTable {
         }
         let [stream, history] = [stream, history].map(quote_literal);
         let mut rows = self.rows(context, &format!("SELECT * FROM waljet.absences({stream}, {history})")).await?;
-        // The function returns nothing if the journal has another owner, whose code must not run with the function's
-        // privileges. Read the table directly then, if this role may.
+        // The function runs with its owner's privileges. If the table's owner lacks them, reading the table could run
+        // that role's code with more privileges, so the function returns nothing. Then read the table directly, if this
+        // role may. Of several journals, prefer the highest floor, and then the most deleted sequences.
         if rows.is_empty() && !self.rows(context, IS_READABLE).await?.is_empty() {
             let sql = format!(
                 "SELECT floor, deleted, holes, copies FROM waljet.journal \

@@ -1,8 +1,18 @@
 //! Builds the SQL statements for each `JournalChange`. In all functions, `slot` is the journal's name as a literal.
 //!
 //! The journal is the relay's index of published events, from which a *refill* rebuilds a lost stream. It has one row
-//! of metadata, and pages of entries. Its *floor* is the first sequence that a refill stores again. `deleted`,
-//! `missing` and `holes` are multiranges of sequences, for which `+` is the union and `*` the intersection.
+//! of metadata (`waljet.journal`), and pages of entries (`waljet.journal_page`). The main columns of that row:
+//!
+//! - `floor`: the first sequence that a refill stores again.
+//! - `deleted`, `missing`, `holes`: the sequences that a refill leaves empty, that have no page, and that NATS has
+//!   lost. They are multiranges, for which `+` is the union, `-` the difference and `*` the intersection.
+//! - `copies`: JSON that maps each replay to the sequences of the old events that it has published again.
+//! - `plan`: entries that were recorded before their messages were sent.
+//! - `given_up`: a JSON array with a note for each gap (a possible loss of events) that an operator has accepted.
+//! - `settled_to`: the sequence up to which a catch-up (a repair from the outbox table) needs no pages.
+//!
+//! `JournalTable::change` runs the statements of `for_base_schema` and then, if the tables have the newer columns,
+//! those of `for_upgraded_schema`, all in one transaction.
 
 use std::ops::RangeInclusive;
 
@@ -14,7 +24,7 @@ use crate::accepted_gaps::add_given_up;
 use crate::sql::{bytea, quote_literal};
 
 /// Returns the statements for the pages, and for the columns that exist in every schema version.
-pub(super) fn of_first_columns(slot: &str, change: &JournalChange) -> Vec<String> {
+pub(super) fn for_base_schema(slot: &str, change: &JournalChange) -> Vec<String> {
     let set = |columns: String| update(slot, &columns);
     let set_plan = |plan: &Option<JournalPage>| {
         set(format!("plan = {}", plan.as_ref().map_or_else(|| "NULL".to_owned(), |plan| bytea(&plan.to_plan()))))
@@ -26,6 +36,7 @@ pub(super) fn of_first_columns(slot: &str, change: &JournalChange) -> Vec<String
             let Head { stream, created, history, floor, is_record_only, .. } = &**head;
             let quote = if *is_record_only { of_record } else { quote_literal };
             let (stream, created, history) = (quote(stream), quote(created), quote_literal(history));
+            // Replace the row, but carry over the notes about accepted gaps.
             let replace = format!(
                 "WITH old AS (DELETE FROM waljet.journal WHERE slot = {slot} RETURNING given_up) \
                  INSERT INTO waljet.journal (slot, stream, stream_created, history, floor, given_up) \
@@ -35,6 +46,7 @@ pub(super) fn of_first_columns(slot: &str, change: &JournalChange) -> Vec<String
         }
         JournalChange::Plan(plan) => vec![set_plan(plan)],
         JournalChange::RaiseFloor(floor, below) => {
+            // Intersecting with `[floor,)` forgets the sequences below the new floor.
             let above = format!("'{{[{floor},)}}'");
             let columns = format!(
                 "floor = {floor}, below_floor_at = {}, deleted = deleted * {above}, missing = missing * {above}",
@@ -46,6 +58,7 @@ pub(super) fn of_first_columns(slot: &str, change: &JournalChange) -> Vec<String
         JournalChange::Copies(copies) => copies.values().map(|ranges| add_deleted(ranges)).collect(),
         JournalChange::GiveUp { gap, events, sequences } => {
             // Add a note for the gap unless the last one is about it, and then add to that note's count of events.
+            // The JSON path `{-1,…}` selects the last note.
             let is_new = format!("given_up #>> '{{-1,gave_up}}' IS DISTINCT FROM {}", quote_literal(gap));
             let sum = format!("to_jsonb(coalesce((given_up #>> '{{-1,events}}')::bigint, 0) + {events})");
             vec![
@@ -63,12 +76,14 @@ pub(super) fn of_first_columns(slot: &str, change: &JournalChange) -> Vec<String
             let cut = set(format!("deleted = deleted * '{{(,{last}]}}'"));
             vec![set_plan(plan), cut, format!("{remove_pages} AND last_sequence > {last}")]
         }
+        // Here and for `Republished`, `nullif` clears the checkpoint's gap only if it is still the repaired one.
         JournalChange::Refilled { created, closed_gap } => vec![format!(
             "UPDATE waljet.checkpoint SET stream_created = {}, gap = nullif(gap, {}) WHERE slot = {slot}",
             quote_literal(created),
             quote_literal(closed_gap.as_deref().unwrap_or_default())
         )],
         JournalChange::RecordOnly { stream, created, lost_from } => {
+            // A record-only journal allows no refill, so its column `refilled_to` is reused for `lost_from`.
             let (stream, created, first) = (of_record(stream), of_record(created), lost_from.unwrap_or(0));
             let plan = if lost_from.is_some() { "plan" } else { "NULL" };
             vec![set(format!("stream = {stream}, stream_created = {created}, refilled_to = {first}, plan = {plan}"))]
@@ -93,7 +108,7 @@ pub(super) fn of_first_columns(slot: &str, change: &JournalChange) -> Vec<String
 }
 
 /// Returns the statements for the columns that schema version 5 added.
-pub(super) fn of_later_columns(slot: &str, change: &JournalChange) -> Vec<String> {
+pub(super) fn for_upgraded_schema(slot: &str, change: &JournalChange) -> Vec<String> {
     let set = |columns: String| vec![update(slot, &columns)];
     match change {
         JournalChange::Copies(copies) => {
@@ -110,6 +125,7 @@ pub(super) fn of_later_columns(slot: &str, change: &JournalChange) -> Vec<String
         }
         JournalChange::IdRules(rules) => set(format!("id_rules = {}", quote_literal(&json!(rules).to_string()))),
         JournalChange::RowsGone(range) => {
+            // Advance `settled_to` only if the range continues it without leaving out a sequence.
             let (first, last) = (range.start(), range.end());
             let moved = update(slot, &format!("settled_to = {last}"));
             vec![format!("{moved} AND settled_to + 1 BETWEEN {first} AND {last}")]
@@ -119,8 +135,8 @@ pub(super) fn of_later_columns(slot: &str, change: &JournalChange) -> Vec<String
             set(format!("boundary = {json}, settled_to = greatest(settled_to, {last})"))
         }
         JournalChange::Boundary(None) => set("boundary = NULL, settled_to = 0".to_owned()),
-        // Forget the copies below the floor, except for a run that reaches up to it. That run shows a reader whose
-        // position is just before it that it has missed only copies, and no event.
+        // Forget the copies below the floor, except for a run of consecutive copies that reaches up to the floor. A
+        // reader that stopped just before that run needs it to see that only copies have expired, and no event.
         JournalChange::RaiseFloor(..) => {
             let all = "SELECT range_agg(one) FROM jsonb_each_text(copies), unnest(value::int8multirange) one";
             let first = format!("SELECT lower(run) FROM unnest(({all})) run WHERE run @> floor - 1");

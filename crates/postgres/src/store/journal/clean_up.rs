@@ -1,5 +1,9 @@
-//! How the journal (the relay's index of published events) supports the cleanup of the outbox: it keeps the ids of
-//! expired events until their rows are deleted, and the progress of the daily full scan of the table (the walk).
+//! The journal's support for the cleanup, which deletes old rows from the outbox table.
+//!
+//! The journal is the relay's index of published events, stored in *pages* of event ids. To avoid scanning a large
+//! outbox, the cleanup deletes rows by the ids in expired pages, and releases those pages afterwards. Once a day it
+//! still scans the whole table (the *walk*), for rows that the journal does not list. The journal's row stores when the
+//! last walk finished (`walked_at`), and the heap page at which an interrupted one resumes (`walked_to`).
 
 use waljet_fault::Fault;
 
@@ -20,8 +24,8 @@ impl JournalTable {
         self.rows("change the journal", &changes::remove_settled(&self.slot, last)).await.map(drop)
     }
 
-    /// Returns the query for the columns `is_due` and `page` of the daily walk. It has no row with the table of an
-    /// older release.
+    /// Returns the query for the state of the walk: `is_due` unless one has finished within the last day, and the heap
+    /// `page` at which to resume. It reads the row as JSON, so that an older schema gives no row instead of an error.
     #[must_use]
     pub fn walk_query(&self) -> String {
         format!(
