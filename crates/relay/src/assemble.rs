@@ -141,15 +141,16 @@ fn assemble_with<S: ChangeSource>(
     let status_tracker = Arc::new(StatusTracker::new(metrics.map_err(fault)?, options));
     let lane = PublisherOptions { matching: parts.run.matching(), ..config.lane };
     let sink = JetStreamSink::new(config.nats.clone(), config.stream.clone(), lane).with_replay_status(parts.replays);
-    // A catch-up is the only run that matches events by id. A run that is neither endless nor by id is a replay.
-    let (endless, by_id) = (matches!(parts.run, RunMode::Continuous), matches!(parts.run, RunMode::CatchUp));
+    let endless = matches!(parts.run, RunMode::Continuous);
+    let is_catch_up = matches!(parts.run, RunMode::CatchUp);
+    let is_replay = matches!(parts.run, RunMode::Copy { .. });
     // A replay does not write the journal. The running relay records the replay's copies.
-    let recorder = journal::recorder(config, parts.shared, sink.stream_of_journal()).filter(|_| endless || by_id);
+    let recorder = journal::recorder(config, parts.shared, sink.stream_of_journal()).filter(|_| !is_replay);
     if let Some(cache) = recorder.as_ref().and_then(Recorder::cache) {
         cache.trust_clients_until(process.consumers_restored_at());
     }
     // The built-in store of `waljet serve` has a size limit, so a replay into it is subject to flow control.
-    let replay_capacity = journal::capacity(config).filter(|_| !endless && !by_id);
+    let replay_capacity = journal::capacity(config).filter(|_| is_replay);
     let replay_capacity = replay_capacity.map(|capacity| ReplayCreditSource::new(sink.stream_of_journal(), capacity));
     let views = StatusViews {
         status_tracker: Arc::clone(&status_tracker),
@@ -186,7 +187,7 @@ fn assemble_with<S: ChangeSource>(
         // A finite run gets no replay window (WAL that is kept on purpose), so that it ends once all events are stored.
         replay_window: if endless { config.replay_window } else { ReplayWindow::default() },
         retry: config.retry,
-        dead_letters: DeadLetterOptions { by_id, ..config.dead_letters },
+        dead_letters: DeadLetterOptions { by_id: is_catch_up, ..config.dead_letters },
         drain_timeout: config.drain_timeout,
         accept_gap: gap == Gap::Accept,
         endless,

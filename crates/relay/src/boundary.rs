@@ -1,8 +1,11 @@
-//! Background task that advances the journal's [`Boundary`] when it is due.
+//! Background task that advances the journal's [`Boundary`], so that the journal can drop its expired entries.
 //!
-//! The journal is PostgreSQL's index of published events, and its floor is the lowest sequence that has not expired.
-//! The boundary is a watermark over the outbox's sequence and time columns. Once expired entries are dropped, it lets a
-//! catch-up (which publishes missing events from the table) tell old rows from missing events.
+//! The *journal* is PostgreSQL's index of published events, and its *floor* is the lowest sequence that has not
+//! expired. After a lost slot, a *catch-up* publishes the outbox rows that the journal does not list. If expired
+//! entries were simply dropped, their rows would look missing and be published again. So the relay first *draws a
+//! boundary*: it scans the tables (a *survey*) for the highest values of their sequence and time columns, and records
+//! these as a watermark below which rows are old. The cleanup makes that unnecessary if it deletes the rows of expired
+//! events anyway.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -43,7 +46,9 @@ const CLEANUP_ROUND_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) async fn run(config: &RelayOptions, shared: SharedConnection, views: &StatusViews) -> Infallible {
     let Some(journal) = journal::table(config, Some(shared)) else { return pending().await };
     let servers = ServerSurveyor { config, views, writes: AtomicU64::new(0), survey_millis: AtomicU64::new(0) };
-    let (mut last_logged_code, mut previous_state, mut unchanged_rounds) = (None, None, 0_u64);
+    let mut last_logged_code = None;
+    let mut previous_state = None;
+    let mut unchanged_rounds = 0_u64;
     let mut cleanup_progress = None;
     servers.checkpoint_changed().await;
     // While the stream is unchanged, only rounds 1, 2, 4, ... query whether a boundary is due. A change in the stream,
@@ -78,6 +83,7 @@ pub(crate) async fn run(config: &RelayOptions, shared: SharedConnection, views: 
                 );
             }
         }
+        // The longer this round's survey took, the longer the pause, so that surveys put little load on the database.
         let delay = Duration::from_millis(servers.survey_millis.swap(0, Ordering::Relaxed)) * DELAY_FACTOR;
         sleep(delay.clamp(config.retention.interval, config.retention.interval * MAX_DELAY_INTERVALS)).await;
     }
@@ -96,11 +102,15 @@ async fn is_left_to_clean_up(
     let Some((Boundary { limits: Some(_), settled_to, .. }, floor)) = journal.boundary().await? else {
         return Ok(false);
     };
+    // `settled_to` is the sequence that the cleanup has reached. If it has moved, restart the clock.
     cleanup_progress.take_if(|(known_sequence, _)| *known_sequence != settled_to);
     let cleanup_timeout = journal::row_margin(config) + config.retention.interval + CLEANUP_ROUND_TIMEOUT;
-    // True if the cleanup has passed all expired events, or has not been stuck at its sequence for too long.
-    Ok(floor <= settled_to + 1
-        || cleanup_progress.get_or_insert((settled_to, Instant::now())).1.elapsed() < cleanup_timeout)
+    if floor <= settled_to + 1 {
+        // The cleanup has passed all expired events.
+        return Ok(true);
+    }
+    let (_, unmoved_since) = cleanup_progress.get_or_insert((settled_to, Instant::now()));
+    Ok(unmoved_since.elapsed() < cleanup_timeout)
 }
 
 /// Gives [`Boundary::draw`] access to PostgreSQL and NATS.

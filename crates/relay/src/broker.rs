@@ -1,4 +1,8 @@
-//! Read access to the relay's stream and dead letters, for recovery and cleanup.
+//! Read access to the relay's stream and dead letters (events that could not be published), for recovery and cleanup.
+//!
+//! Their logic is in `waljet_pipeline`, which does not depend on NATS, and asks through the trait [`BrokerView`]
+//! whether the stream still has what the relay has published. It compares *stream marks*: a stream's creation time,
+//! last sequence and last event at one moment.
 
 use tokio::sync::OnceCell;
 use waljet_event::Position;

@@ -82,10 +82,12 @@ pub fn prepare<'a>(
                 .asking_for(AcceptGap));
         }
         // An unfinished backfill with a condition blocks every catch-up except the one that completes that backfill.
-        if !matches!(options.compare, Compare::Chosen | Compare::ChosenAfterExpiry) {
-            backfill::block_reason(&config.source, &SharedControlConnection::default(), None)
-                .await?
-                .map_or(Ok(()), Err)?;
+        let completes_backfill = matches!(options.compare, Compare::Chosen | Compare::ChosenAfterExpiry);
+        if !completes_backfill
+            && let Some(fault) =
+                backfill::block_reason(&config.source, &SharedControlConnection::default(), None).await?
+        {
+            return Err(fault);
         }
         let servers = Box::pin(RecoveryServers::read(config, options.compare)).await?;
         // Another relay may have published the missing events while this one had no lock, so `Recovery::prepare` looks
@@ -98,6 +100,7 @@ pub fn prepare<'a>(
             fault = owner.lost() => return Err(fault),
             recovery = Box::pin(Recovery::prepare(&mut servers, options)) => recovery,
         };
+        // Release the lock if the preparation has failed, or has found nothing to publish.
         let Ok(Some(mut recovery)) = recovery else {
             owner.release().await;
             return recovery.map(|_| None);
@@ -120,10 +123,11 @@ impl RecoveryServers {
         recovery: &mut Recovery,
         process: &ProcessState,
     ) -> Result<AssembledRelay<FiniteSource>, Fault> {
-        let (source, store) =
-            (FiniteSource::Table(Box::new(self.take_source()?)), RelayCheckpointStore::Pass(recovery.pass_store()));
+        let source = FiniteSource::Table(Box::new(self.take_source()?));
+        let store = RelayCheckpointStore::Pass(recovery.pass_store());
         let mut relay = assemble_finite(&self.config, source, store, RunMode::CatchUp, process)?;
         relay.pipeline = relay.pipeline.with_known_rows(recovery.take_rows());
+        // The reported lag runs from the last event that is known to be stored to the snapshot.
         let (stored, at) = recovery.since();
         let bytes = recovery.snapshot().at.lsn.bytes_since(stored);
         relay.views.set_catching_up(CatchingUp { first: None, bytes: Some(bytes), since: Some(at) });

@@ -1,5 +1,9 @@
-//! Decides how `waljet init` adopts a replication slot that already exists, without losing its unread events. A slot
-//! can only decode changes with a publication that existed when they were written.
+//! Decides how `waljet init` adopts a replication slot that already exists, without losing its unread events.
+//!
+//! A slot can decode a change only with a publication that existed when the change was written. So a slot from another
+//! tool, such as Debezium, may need that tool's publication instead of the configured one. `inspect` classifies the
+//! configured publication (for example as `Missing`, or as `MaybeNewer` than the slot's position), and lists the
+//! `others` that have the outbox table. The checkpoint, a relay's saved position, shows whether a relay has run before.
 
 use waljet_event::Lsn;
 use waljet_fault::Remedy::{CatchUp, Init};
@@ -56,7 +60,8 @@ pub fn assess_slot(relay: &RelayOptions) -> Call<'_, Result<SlotDecision, Fault>
         if !has_run {
             return Ok(before_first_run(relay, &found).await);
         }
-        // A relay that has run knows its position, so it can catch up after its own publication was dropped.
+        // Prefer the publication that the relay used before. If that is gone too, a warning is enough: the relay knows
+        // its position, so it can publish the skipped events from the table (a catch-up).
         let earlier_publication =
             found.others.into_iter().find(|other| Some(&other.fingerprint) == known_fingerprint.as_ref());
         Ok(match (found.configured, earlier_publication) {
@@ -91,6 +96,7 @@ async fn before_first_run(relay: &RelayOptions, found: &ExistingSlot) -> SlotDec
     if let Some(name) = better_publication(relay, found, sent_events).await {
         return SlotDecision::Use(name);
     }
+    // Advancing the slot discards its unread changes, which is safe only if no other program can need them.
     let may_serve_another = found.reader.is_some() || !found.unrelated.is_empty() || !found.others.is_empty();
     match found.configured {
         Configured::Missing if may_have_events || may_serve_another => {

@@ -3,7 +3,10 @@
 //!
 //! The checks compare the slot, the stream and the checkpoint (the relay's record of how far it has published). Their
 //! hints usually ask for a catch-up, which publishes the missing events from the outbox table. A history is a
-//! PostgreSQL cluster and timeline.
+//! PostgreSQL cluster and timeline. A relay that polls the table has no slot: its checkpoint is its only position.
+//!
+//! The `mark_` functions refine the faults that the preflight checks have found. The other checks query the servers
+//! for commands that run beside the relay, and return a gap as a `Fault`.
 
 use waljet_event::{Lsn, Position};
 use waljet_fault::Remedy::{AcceptGap, CatchUp};
@@ -35,7 +38,8 @@ pub async fn mark_lost_slot(config: &RelayOptions, checks: &mut [Check]) {
     });
     let Some(fault) = lost_slot_fault else { return };
     hint_at_catch_up(fault);
-    // If NATS does not respond, another check reports it.
+    // Look for evidence that a relay has run: first an event in the stream, and then a checkpoint. If NATS does not
+    // respond, another check reports it.
     if let Ok(Some(last)) = last_stored(config).await {
         if config.polls() {
             // A fault with a cause means that the query failed because the tables are not set up for polling yet. The
@@ -77,6 +81,7 @@ pub async fn mark_lost_slot(config: &RelayOptions, checks: &mut [Check]) {
         fault.set_advice(advice);
         fault.remedy = remedy;
     }
+    // The slot may only seem lost because its name is wrong.
     if (fault.code, fault.action) == (SLOT_MISSING, Action::Gap)
         && let Some(Fault { message, advice, .. }) = wrong_slot(config).await
     {
@@ -126,8 +131,11 @@ pub fn wrong_slot(config: &RelayOptions) -> Call<'_, Option<Fault>> {
     Box::pin(async move {
         let (slot, stream) = (&config.source.slot, &config.stream.stream);
         let Relays { own, others } = Relays::read(&config.source, stream).await.ok()?;
-        let other =
-            &others.first().filter(|_| own.is_none() && config.checkpoint.store == CheckpointStore::Postgres)?.slot;
+        // `Relays` knows only the checkpoints in PostgreSQL.
+        if own.is_some() || config.checkpoint.store != CheckpointStore::Postgres {
+            return None;
+        }
+        let other = &others.first()?.slot;
         let what = format!("no relay has used slot {slot:?}: the relay of stream {stream:?} uses slot {other:?}");
         Some(Fault::acting(SLOT_MISSING, Action::Halt, what).hint(format!("repeat the command with --slot {other}")))
     })
@@ -152,6 +160,7 @@ pub fn pending(config: &RelayOptions) -> Call<'_, Option<Fault>> {
             return Some(fault);
         }
         let stored = checkpoint::load(config).await;
+        // The relay's position is gone if its slot is missing or invalidated or, with polling, if it has no checkpoint.
         let lost = if config.polls() {
             matches!(stored, Ok(None)).then(|| Fault::new(CHECKPOINT_MISSING, "the relay has no checkpoint"))
         } else {
@@ -159,6 +168,7 @@ pub fn pending(config: &RelayOptions) -> Call<'_, Option<Fault>> {
             slot.map_or_else(|| Some(Fault::new(SLOT_MISSING, "the slot does not exist")), |slot| slot.invalidated())
         };
         if let Some(lost) = lost {
+            // That is a gap only if a relay has run before, which `mark_lost_slot` finds out.
             let mut checks = [Check::fault("slot", lost)];
             mark_lost_slot(config, &mut checks).await;
             if let [Check { finding: Finding::Fault(fault), .. }] = checks
@@ -200,6 +210,7 @@ async fn stream_ahead(config: &RelayOptions, stored: Option<Checkpoint>) -> Opti
     let client = waljet_jetstream::connect(&config.nats).await.ok()?;
     let now = waljet_jetstream::read_stream_mark(&client, &config.nats, &config.stream).await.ok()?;
     let last = now.event?;
+    // The checkpoint already accounts for that event.
     if stored.and_then(|stored| stored.stream).is_some_and(|known| known.includes(&now.created, last)) {
         return None;
     }
@@ -229,7 +240,8 @@ pub fn other_clusters_events(config: &RelayOptions) -> Call<'_, Option<Fault>> {
         if history.system_id == last.position.history.system_id {
             return None;
         }
-        // The database has moved together with its checkpoint, or an operator has accepted these events.
+        // Report nothing if the database has moved together with its checkpoint, if an operator has accepted these
+        // events, or if the checkpoint cannot be read.
         match checkpoint::load_as_owner(config).await {
             Ok(Some(stored)) if stored.confirmed.history.system_id != history.system_id => return None,
             Ok(Some(Checkpoint { stream: Some(known), .. })) if known.includes(&now.created, last) => return None,
@@ -264,7 +276,8 @@ pub fn unconfirmed<'a>(
 ) -> Call<'a, Result<Unconfirmed, Fault>> {
     Box::pin(async move {
         let Some(stored) = stored else { return Ok(Unconfirmed::Unproven) };
-        let (connect, now) = (&config.source.connect, NatsStreamView::new(config, None).stream().await?);
+        let connect = &config.source.connect;
+        let now = NatsStreamView::new(config, None).stream().await?;
         let history = waljet_postgres::identify(connect).await?;
         let is_known = |last| stored.stream.as_ref().is_some_and(|known| known.includes(&now.created, last));
         // If the checkpoint knows the stream's last event, only the database can still differ from it.

@@ -5,6 +5,9 @@
 //! The journal's entries are stored in pages. Its head is a summary with the range of sequences: from the floor, below
 //! which events have expired or were removed on purpose, to the end. The checkpoint is the relay's record of how far it
 //! has published, and a gap means that events may be missing.
+//!
+//! Most functions here are entry points for commands and for the cleanup. They open their own connections, and return
+//! an empty result if the journal is turned off.
 
 mod archive;
 mod cache;
@@ -82,7 +85,7 @@ pub fn is_record_only(config: &RelayOptions) -> Call<'_, Result<bool, Fault>> {
     })
 }
 
-/// Reads how the ids of the journal's events were made.
+/// Reads the rules by which the journal's event ids were derived from the ids of their rows.
 async fn id_rules(config: &RelayOptions) -> Result<Vec<IdRule>, Fault> {
     let Some(journal) = table(config, None) else { return Ok(Vec::new()) };
     Ok(usable_head(&journal).await?.unwrap_or_default().id_rules)
@@ -106,6 +109,8 @@ pub fn for_new_stream(config: &RelayOptions) -> Call<'_, Result<Option<Inherited
         if !config.has_own_broker && head.end >= until {
             inherited.settings = head.settings;
         }
+        // If the journal has every sequence up to the checkpoint, a note in the new stream's metadata tells readers
+        // that it continues the lost stream, and to wait until the refill has reached `until`.
         if !head.is_record_only && journal.last_missing(until).await?.is_none() {
             (inherited.note, inherited.copies) = (RefillNote { history: Some(head.history), until }, head.copies);
         }
@@ -157,8 +162,8 @@ pub fn without_rows(config: &RelayOptions, after: u64) -> Call<'_, Result<Option
 /// journal, it appears only in the log.
 pub(crate) async fn note_accepted(config: &RelayOptions, gap: Call<'_, Option<Fault>>) -> Result<(), Fault> {
     let Some(journal) = table(config, None) else { return Ok(()) };
-    // Query the holes first. `gap` returns `None` if a server does not respond, and a failure here keeps that from
-    // being taken for "no gap".
+    // `gap` yields `None` both if there is no gap and if a server does not respond. In the second case this query fails
+    // too, and its error is returned below.
     let holes = holes(config).await;
     // If there is a gap, the operator is accepting that, and may never have seen the holes.
     let Some(gap) = gap.await else {

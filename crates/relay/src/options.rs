@@ -115,17 +115,18 @@ impl RelayOptions {
     pub fn with_existing_columns(&self) -> Call<'_, Result<Self, Fault>> {
         Box::pin(async move {
             let mut options = self.clone();
-            for (table, (source, assumed)) in
+            for (table, (source, assumed_names)) in
                 options.outbox.tables.iter_mut().zip(self.source.tables.iter().zip(&self.assumed))
             {
                 let Columns { sequence, xid, created_at, .. } = &mut table.columns;
-                let assumed = |column: &Option<String>| column.as_ref().is_some_and(|name| assumed.contains(name));
-                if ![&*sequence, &*xid, &*created_at].into_iter().any(assumed) {
+                let is_assumed =
+                    |column: &Option<String>| column.as_ref().is_some_and(|name| assumed_names.contains(name));
+                if ![&*sequence, &*xid, &*created_at].into_iter().any(is_assumed) {
                     continue;
                 }
                 let found = waljet_postgres::columns(&self.source.connect, &source.name).await?;
                 for column in [sequence, xid, created_at] {
-                    if assumed(column) && column.as_ref().is_some_and(|name| !found.contains(name)) {
+                    if is_assumed(column) && column.as_ref().is_some_and(|name| !found.contains(name)) {
                         *column = None;
                     }
                 }

@@ -7,7 +7,9 @@
 //! ```
 //!
 //! `prepare` chooses the source and counts the events, which is all that a dry run needs. `PreparedReplay::publish`
-//! then runs a separate relay over them. The journal is PostgreSQL's index of published events.
+//! then runs a separate relay over them. The journal is PostgreSQL's index of published events. Each replay is a named
+//! *run*. By default, a copy's message id includes that name, so that NATS does not drop it as a duplicate of its
+//! event.
 //!
 //! See `docs/contributing/decisions/0008`.
 
@@ -61,7 +63,7 @@ pub struct PreparedReplay {
     run: String,
     /// Whether the user named an earlier run.
     continued: bool,
-    /// Keeps the relay in a mode that allows copies.
+    /// While this lock is held, the running relay uses a publisher mode that tolerates other publishers.
     lock: Option<HeldReplayLock>,
     /// The events that may be copied because the relay has published them. Set if the copies keep their original ids.
     published: Option<PublishedEvents>,
@@ -175,6 +177,7 @@ pub fn prepare_with_ids<'a>(
         let run = request.run.clone().map_or_else(|| Ok(new_run()), checked_run)?;
         let request = ReplayRequest { run: Some(run.clone()), ..request };
         request.check()?;
+        // `relay` has the options of the running relay, and `config` those with which the copies are published.
         let relay = &Box::pin(relay::find(given, request.has_lsns())).await?;
         let mut config = destination(relay, &request).await?;
         let mut found =
@@ -184,6 +187,7 @@ pub fn prepare_with_ids<'a>(
             let known = found.survey.events + found.removed.and_then(|removed| removed.events).unwrap_or(0);
             found.omitted.ids = named.saturating_sub(known);
         } else if found.source() == From::Table {
+            // The table cannot show which rows were deleted, so compare it with the stream.
             let (removed, has_compared_all) = removed::count(relay, &found.request, found.survey.events).await;
             (found.removed, found.omitted.unchecked) = (removed, !has_compared_all);
         }
@@ -243,6 +247,7 @@ pub fn replay_tables(config: &RelayOptions, one: bool) -> Result<Vec<ReplayTable
     }
     let read = |(table, name): (&OutboxTable, &TableName)| {
         let Columns { id, aggregate_type, aggregate_id, event_type, sequence, created_at, .. } = table.columns.clone();
+        // Order by the sequence column, or else by the time column. For a single event, the id will do.
         let Some(order) = sequence.or_else(|| created_at.clone()).or_else(|| one.then(|| id.clone())) else {
             let what = format!(
                 "cannot replay from the table: the order in which the rows of {name} were inserted is not known"

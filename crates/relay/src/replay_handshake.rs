@@ -66,6 +66,7 @@ impl ReplayHandshake {
         let (mode, is_requested) = (|| sink.borrow().mode, || *self.is_requested.borrow());
         loop {
             ticks.tick().await;
+            // Save the query unless the sink may use `chain` mode, or the end of a known request has to be noticed.
             let may_chain = matches!(mode(), Some(PublisherMode::Chain | PublisherMode::Serial));
             if (may_chain || is_requested()) && is_reading() {
                 self.poll_request().await;

@@ -128,6 +128,7 @@ impl<'a> RelayService<'a> {
     ) -> Result<(), Failure> {
         let is_first_start = !self.has_started.swap(true, Ordering::Relaxed);
         let mut gap = if self.on_gap == OnGap::Accept && is_first_start { Gap::Accept } else { Gap::Refuse };
+        // `CatchUps` decides from the faults of a failed run whether a refill or a catch-up may follow.
         let mut catch_ups = CatchUps::new(self.policy());
         if self.accepts_move() {
             catch_ups = catch_ups.accepting_copy();
@@ -157,9 +158,9 @@ impl<'a> RelayService<'a> {
                     RefillOutcome::Stopped => return Err(stopped_during_fault("refill")),
                 }
             }
-            let begins = catch_ups.begins(&failure.faults);
+            let may_catch_up = catch_ups.begins(&failure.faults);
             failure.faults.extend(refill_refusal);
-            if !begins {
+            if !may_catch_up {
                 return Err(failure);
             }
             if Box::pin(self.catch_up(failure.faults, &mut catch_ups, shutdown, reporter)).await? == RunOutcome::Stopped

@@ -4,6 +4,9 @@
 //! `waljet init` does this. Without a backfill, the relay's own rows are those that the slot will send, or that polling
 //! will find. A backfill with a condition publishes the existing rows that match it, such as those that the service's
 //! old poller has not sent.
+//!
+//! The record matters later, when a relay repairs a loss from the table (a catch-up). That publishes the rows that the
+//! stream lacks, and would otherwise include all rows from before waljet was installed.
 
 use std::time::Duration;
 
@@ -35,8 +38,8 @@ pub fn record_existing(config: &RelayOptions, is_new_slot: bool) -> Call<'_, Res
         if !may_be_first || !EarlierRows::can_be_recorded(&config.source, &tables).await? {
             return Ok(0);
         }
-        // Continue only if no relay has published yet. With polling, the checkpoint has the snapshot at which it
-        // begins.
+        // Continue only if no relay has published yet. With a slot, there is then no checkpoint (the relay's saved
+        // position). With polling, there is one that has only the snapshot after which polling begins.
         let first_snapshot = match checkpoint::load_as_owner(config).await? {
             None if !config.polls() => None,
             Some(Checkpoint { stream: None, gap: None, visible: Some(first), .. }) if config.polls() => Some(first),
@@ -101,6 +104,7 @@ pub fn warn_of_unread_history<'a>(config: &'a RelayOptions, unsent: Unsent<'a>) 
                 read_slot(config, each).await.map(|()| has_older)
             }
         };
+        // If the query has failed, warn to be safe.
         has_older.unwrap_or(true).then(|| {
             hint!(
                 "waljet compares unsent rows only with the newest messages of stream {stream:?}, back to {time}; an \
@@ -175,7 +179,8 @@ pub struct Excluded {
 pub fn record_excluded<'a>(config: &'a RelayOptions, condition: &'a str) -> Call<'a, Result<Excluded, Fault>> {
     Box::pin(async move {
         let (source, tables) = (&config.source, Vec::from_iter(config.tables()));
-        let (stored, current_stream) = (checkpoint::load(config).await?, stream_state(config).await?);
+        let stored = checkpoint::load(config).await?;
+        let current_stream = stream_state(config).await?;
         // Where the messages from before this relay end: as recorded if a relay has run, and otherwise at the stream's
         // end.
         let stream = if stored.is_some_and(|stored| stored.stream.is_some() || stored.gap.is_some()) {
@@ -186,7 +191,8 @@ pub fn record_excluded<'a>(config: &'a RelayOptions, condition: &'a str) -> Call
         // The old poller's last transaction may still be marking rows as sent, so `begin` is given the tables to wait
         // for.
         let names = Vec::from_iter(source.tables.iter().map(|table| &table.name));
-        let (recording, mut rows) = (Recording::begin(source, &names).await?, 0);
+        let recording = Recording::begin(source, &names).await?;
+        let mut rows = 0;
         for table in tables {
             rows += recording.add(table, OwnRows::Matching(condition), &stream).await?;
         }

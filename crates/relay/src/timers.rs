@@ -115,8 +115,9 @@ impl Mover<'_> {
 
     /// Moves timers as they come due, until the statement may be outdated.
     async fn move_as_due(&mut self, timers: &Timers, statement: &MoveStatement) -> Result<(), Fault> {
-        let (planned_at, plan_lifetime) =
-            (Instant::now(), if statement.awaits_upgrade() { BLOCKED_RETRY_DELAY } else { REPLAN_INTERVAL });
+        let planned_at = Instant::now();
+        // A statement for the old schema would miss repeating timers after an upgrade, so it is renewed sooner.
+        let plan_lifetime = if statement.awaits_upgrade() { BLOCKED_RETRY_DELAY } else { REPLAN_INTERVAL };
         while self.views.is_reading() && planned_at.elapsed() < plan_lifetime {
             let pause = if self.may_move() {
                 timers.next_due(statement, TIMER_POLL_INTERVAL).await?
@@ -158,7 +159,8 @@ impl Mover<'_> {
 
     /// Moves all timers that are due, but not faster than the stream stores their events.
     async fn drain(&self, timers: &Timers, statement: &MoveStatement) -> Result<Drained, Fault> {
-        let (mut totals, settled) = (Drained::default(), self.views.settled());
+        let mut totals = Drained::default();
+        let stored_at_start = self.views.settled();
         while self.may_move() {
             let moving = timers.move_due(statement);
             let batch = self
@@ -175,7 +177,7 @@ impl Mover<'_> {
             timers.next_due(statement, TIMER_POLL_INTERVAL).await?;
             // Backpressure: wait while too many of the moved timers are not yet stored in the stream.
             let began = Instant::now();
-            while self.views.settled() + MAX_UNPUBLISHED_TIMERS < settled + totals.moved
+            while self.views.settled() + MAX_UNPUBLISHED_TIMERS < stored_at_start + totals.moved
                 && began.elapsed() < BACKPRESSURE_TIMEOUT
             {
                 sleep(BACKPRESSURE_POLL_INTERVAL).await;

@@ -104,10 +104,12 @@ impl Idle {
 
 /// Describes who paused the relay, how much WAL has accumulated, and how to resume.
 pub(super) fn pause_reason(paused: &Paused, backlog: u64) -> (Option<String>, Option<Hint>) {
-    let since = headers::commit_time(paused.at).map(|at| format!(" since {}Z", at.split('.').next().unwrap_or(&at)));
-    let why = paused.reason.as_ref().map(|why| format!(": {why}"));
-    let (by, since, why, backlog) =
-        (&paused.by, since.unwrap_or_default(), why.unwrap_or_default(), human_bytes(backlog));
+    // Show the time without its fraction of a second.
+    let since = headers::commit_time(paused.at)
+        .map(|at| format!(" since {}Z", at.split('.').next().unwrap_or(&at)))
+        .unwrap_or_default();
+    let why = paused.reason.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
+    let (by, backlog) = (&paused.by, human_bytes(backlog));
     let hint = "resume it on the status page (admin.listen), or restart the relay";
     let reason = format!("relay: paused by {by}{since}{why}; {backlog} of WAL is waiting");
     (Some(reason), Some(hint.into()))

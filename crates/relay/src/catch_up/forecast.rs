@@ -37,10 +37,12 @@ pub fn forecast(config: &RelayOptions, stream: StreamFound, needs_table: bool) -
         servers.narrow(row_filters(&config.source).await?);
         servers.is_dry_run = true;
         servers.has_stream = stream != StreamFound::Replaced;
-        let (stored, table) = (checkpoint::load(config).await?, journal::table(config, None));
+        let stored = checkpoint::load(config).await?;
+        let table = journal::table(config, None);
         let checkpoint_sequence =
             stored.as_ref().and_then(|stored| stored.stream.as_ref()).map_or(0, |mark| mark.last_sequence);
-        // The journal's head has its range, `floor..=end`. A journal that ends before the checkpoint is ignored.
+        // The journal's head says which sequences it covers: `floor..=end`. A journal that ends before the checkpoint
+        // (the relay's saved position) is incomplete, and is ignored.
         let head = match &table {
             Some(table) => journal::usable_head(table).await?.filter(|head| head.end >= checkpoint_sequence),
             None => None,
@@ -51,17 +53,20 @@ pub fn forecast(config: &RelayOptions, stream: StreamFound, needs_table: bool) -
         let gets_new_sequences = stream != StreamFound::Intact
             && !config.has_own_broker
             && matches!(journal::how_to_restore(config).await?, Restore::Republish { .. });
+        // First step: count the messages that would be restored from the journal.
         let refill = match table.as_ref().zip(head.as_ref()) {
             Some((table, head)) if gets_new_sequences => {
                 let history = servers.has_stream.then_some(history);
                 Box::pin(journal::count_lost_events(config, (table, head), history)).await?
             }
-            // A refill restores the journal's sequences after the stream's last one.
+            // A refill restores the journal's sequences after the stream's last one. A record-only journal does not
+            // know the sequences, and allows no refill.
             Some((_, head)) if !head.is_record_only => {
                 (head.end + 1).saturating_sub(head.floor.max(last_in_stream + 1))
             }
             _ => 0,
         };
+        // Second step: count the rows that would still be missing after that.
         let is_from_slot = !needs_table && head.is_some();
         let forecast = Forecast {
             history,
@@ -73,8 +78,8 @@ pub fn forecast(config: &RelayOptions, stream: StreamFound, needs_table: bool) -
             in_doubt: config.in_doubt,
         };
         let counted = Box::pin(forecast.count(&mut servers)).await?;
-        // If the missing events can be read from the slot, none is in doubt and their order is known. Only the number
-        // of rows is then reported.
+        // `Missing` also counts the rows whose order, or whose earlier publication, is uncertain. If the missing events
+        // can be read from the slot, nothing is uncertain, so keep only the number of rows.
         let counted = if is_from_slot { Missing { rows: counted.rows, ..Missing::default() } } else { counted };
         Ok(Missing { refill, ..counted })
     })
@@ -84,10 +89,14 @@ pub fn forecast(config: &RelayOptions, stream: StreamFound, needs_table: bool) -
 /// requirements of polling are left to other checks.
 pub fn check_order(config: &RelayOptions) -> Call<'_, Vec<Check>> {
     Box::pin(async move {
-        let (Ok(config), false) = (config.with_existing_columns().await, config.polls()) else { return Vec::new() };
+        let Ok(config) = config.with_existing_columns().await else { return Vec::new() };
+        if config.polls() {
+            return Vec::new();
+        }
         let mut checks = Vec::new();
         for (table, name) in config.tables() {
             let columns = &table.columns;
+            // The order is known, or cannot matter because each event is its own aggregate.
             if columns.sequence.is_some() || columns.aggregate_id == columns.id {
                 continue;
             }

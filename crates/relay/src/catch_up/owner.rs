@@ -34,6 +34,7 @@ impl RecoveryLock {
     pub(crate) async fn acquire(config: &RelayOptions) -> Result<Self, Fault> {
         if !config.polls() {
             let lock = CatchUpLock::take(&config.source).await?;
+            // A checkpoint in PostgreSQL is accessed through the lock, so that only the owner can write it.
             let store = match RelayCheckpointStore::new(config, SharedControlConnection::default()) {
                 RelayCheckpointStore::Postgres(_) => {
                     RelayCheckpointStore::Postgres(Box::new(lock.checkpoints(&config.source)))
@@ -49,8 +50,8 @@ impl RecoveryLock {
         Ok(Self::Poll(Box::new(Leased { database, server: claim.identity(), claim })))
     }
 
-    /// Returns which rows the catch-up must compare: `wanted`, or more if the polling checkpoint does not cover the
-    /// tables.
+    /// Returns which rows the catch-up must compare with the stream. That is `wanted`, unless the snapshot in a polling
+    /// relay's checkpoint was taken for other tables. It then proves nothing, and all rows must be compared.
     pub(super) async fn compare(&self, wanted: Compare) -> Result<Compare, Fault> {
         let (Self::Poll(leased), Compare::Unconfirmed) = (self, wanted) else { return Ok(wanted) };
         Ok(if leased.database.is_covered_by(&leased.claim.checkpoint).await? { wanted } else { Compare::Uncovered })
@@ -108,6 +109,7 @@ fn lease_lost(cause: Fault) -> Fault {
         .cause(cause)
 }
 
+/// With a slot, this forwards to the configured store. A polling relay always keeps its checkpoint in PostgreSQL.
 impl Checkpoints for RecoveryLock {
     fn name(&self) -> &'static str {
         if let Self::Slot(_, store) = self { store.name() } else { "postgres" }
@@ -134,7 +136,8 @@ impl Checkpoints for RecoveryLock {
                 RelayCheckpointStore::Nats(bucket) => Box::pin(bucket.save_under(lock, checkpoint, replace)).await,
                 store => store.save(checkpoint, replace).await,
             },
-            // Keep no recorded polling rounds: the catch-up reads the rows of all of them itself.
+            // A polling relay also records its recent queries (rounds), to repeat them after a crash. Pass none to
+            // keep: the catch-up reads their rows itself.
             Self::Poll(leased) => leased.database.replace(checkpoint, &[]).await,
         }
     }

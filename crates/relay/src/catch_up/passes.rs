@@ -81,6 +81,7 @@ impl Passes for PassPublisher<'_> {
         match pass {
             Pass::Tables => self.tables().await,
             Pass::Slot(slot, to) => self.slot(slot, self.servers.slot_source(&slot, to)).await,
+            // Tables that have left the publication are not in the snapshot, so their events come from the WAL.
             Pass::FormerTables(slot, to) => {
                 let source = self.servers.slot_source(&slot, to);
                 let source = match &self.servers.owner.server().publication {

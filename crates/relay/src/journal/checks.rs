@@ -59,7 +59,8 @@ async fn check_stream(config: &RelayOptions) -> Result<Vec<Check>, Fault> {
     let state = stream.state().await?;
     let Some(journal) = table(config, None) else { return Ok(Vec::new()) };
     let head = usable_head(&journal).await?.filter(|head| head.stream == state.name);
-    // A relay in `auto` mode chooses its mode at the start, and the journal shows what it has chosen.
+    // A refill is ruled out by the stream's settings, by the configuration, or by the publisher mode that the relay has
+    // chosen at its start. In `lanes` mode it writes a record-only journal, which lacks the stream's sequences.
     let no_refill_reason = match (&state.unsuitable, config.why_no_refill()) {
         (Some(setting), _) => Some(format!("stream {:?} has {setting}", state.name)),
         (None, Some(setting)) => Some(setting.to_owned()),
@@ -116,7 +117,8 @@ async fn extent(journal: &JournalTable, head: &Head) -> Result<Check, Fault> {
     Ok(Check::good(NAME, format!("{}; {extent}", JournalMode::Refill.describe())))
 }
 
-/// Looks for the rows of the newest messages, as a refill after a power cut would.
+/// Rehearses a refill of the newest messages, which a power cut is most likely to lose. Warns if their rows have no
+/// index, are gone, or have become too large.
 async fn check_rows(config: &RelayOptions, state: &StreamState) -> Result<Vec<Check>, Fault> {
     let rules = id_rules(config).await?;
     let mut lookup = RowLookup::open(&config.source, &config.outbox).await?.with_id_rules(&rules, &config.outbox);
@@ -203,7 +205,11 @@ async fn newest_entries(config: &RelayOptions, state: &StreamState) -> Result<Ve
 
 /// Warns if cleanup removes the rows of messages that the stream still has.
 fn check_row_retention(config: &RelayOptions, state: &StreamState) -> Option<Check> {
-    let keep = config.retention.mode.filter(|_| !config.retention.stream).map(|_| config.retention.keep)?;
+    // With `retention.stream`, the cleanup removes the messages together with their rows.
+    if config.retention.mode.is_none() || config.retention.stream {
+        return None;
+    }
+    let keep = config.retention.keep;
     let kept = match state.max_age {
         Some(age) if age <= keep => return None,
         Some(age) => format!("for {}", format_duration(age)),

@@ -65,6 +65,7 @@ impl<'a> OriginalMessages<'a> {
 impl Originals for OriginalMessages<'_> {
     async fn look_up(&mut self, entries: &[JournalEntry]) -> Result<(), Fault> {
         self.letters.clear();
+        // Some events were published by the retry of a dead letter (an event that had failed). Load those records too.
         let wanted: HashSet<EventIdentity> =
             entries.iter().filter(|entry| entry.origin != EntryOrigin::Row).map(dead_letter_key).collect();
         if !wanted.is_empty() {
@@ -74,6 +75,7 @@ impl Originals for OriginalMessages<'_> {
             };
             self.dead_letters.list(&Scope::All, keep).await?;
         }
+        // Use the connection from `open_ahead` if there is one, and otherwise open it on first use.
         if let Some(Ok(opened)) = self.opening.join_next().await {
             self.tables = Some(opened?);
         }

@@ -3,13 +3,16 @@
 //!
 //! The attempt restores the durable consumers of a replaced stream, and stores the messages at their old sequences. If
 //! that is impossible, it may publish them at new ones. Finally, a new stream gets the settings of the lost one.
+//!
+//! The checkpoint is the relay's saved position, and names the stream that the relay last published to. The policy is
+//! what the operator allows: with `RefillPolicy::None`, only the newest messages of the same stream are restored.
 
 use waljet_fault::{Action, Fault};
 use waljet_jetstream::{JetStreamSink, Matching, ModeChoice, PublisherOptions, StreamOfJournal};
 use waljet_job::now;
 use waljet_pipeline::error::SLOT_ACTIVE;
 use waljet_pipeline::journal::{
-    Head, JournaledStream, Refill, RefillBlockReason, RefillPolicy, RefillProgress, can_refill,
+    Head, JournaledStream, Refill, RefillBlockReason, RefillPolicy, RefillProgress, StreamState, can_refill,
 };
 use waljet_pipeline::{Checkpoint, log_fault};
 use waljet_postgres::JournalTable;
@@ -61,9 +64,12 @@ pub(crate) async fn refill(
             cache: cache(config),
         };
         let broker = NatsStreamView::new(config, owner.claim());
+        // 1. Recreate the durable consumers first, so that none receives a message that it has acknowledged.
         let consumers = Box::pin(restore_consumers(config, (&journal, &head), &stored, policy)).await?;
         let positioned_at = now();
+        // 2. Store the messages at their old sequences.
         let refilled = refill.repair((&broker, &stored), (policy, now()), on_progress).await;
+        // 3. Keep or undo the consumers' positions, depending on the result.
         match consumers {
             // After a temporary fault, leave the consumers as they are: the next attempt continues the refill.
             _ if refilled.as_ref().is_err_and(|fault| fault.action == Action::Retry) => {}
@@ -84,6 +90,7 @@ pub(crate) async fn refill(
             }
             _ => {}
         }
+        // 4. If the old sequences are not available, publish the events at new ones.
         let repaired = match refilled? {
             Err(block_reason) if block_reason.allows_new_sequences() => {
                 let lane = PublisherOptions { mode: ModeChoice::Serial, matching: Matching::Id, ..config.lane };
@@ -95,13 +102,10 @@ pub(crate) async fn refill(
             }
             repaired => repaired.map(drop),
         };
-        // If the stream was recreated, it still needs the remaining settings of the lost one.
+        // 5. If the stream was recreated, it still needs the remaining settings of the lost one.
         if repaired.is_ok()
             && !config.has_own_broker
-            && stream
-                .state()
-                .await
-                .is_ok_and(|state| stored.stream.as_ref().is_some_and(|lost| lost.created != state.created))
+            && stream.state().await.is_ok_and(|state| is_replaced(&stored, &state))
             && let Err(fault) = stream.finish_settings(&head.settings).await
         {
             log_fault!(warn, fault, "the new stream is missing settings that the lost stream had");
@@ -117,6 +121,11 @@ pub(crate) async fn refill(
     repaired
 }
 
+/// Returns whether the stream is not the one that the checkpoint refers to, but was created in its place.
+fn is_replaced(checkpoint: &Checkpoint, stream: &StreamState) -> bool {
+    checkpoint.stream.as_ref().is_some_and(|lost| lost.created != stream.created)
+}
+
 /// Restores the durable consumers if the stream replaces a lost one, and is about to get its old sequences back.
 async fn restore_consumers<'a>(
     config: &'a RelayOptions,
@@ -127,10 +136,9 @@ async fn restore_consumers<'a>(
     let client = waljet_jetstream::connect(&config.nats).await?;
     let stream = StreamOfJournal::on_client(&client, &config.nats, &config.stream);
     let state = stream.state().await?;
-    let is_replaced = checkpoint.stream.as_ref().is_some_and(|lost| lost.created != state.created);
     // With `RefillPolicy::None`, a new stream is refilled only if an earlier refill was interrupted. An empty stream
     // (`first > last`) shows that none has begun.
-    if !is_replaced || policy == RefillPolicy::None && state.first > state.last {
+    if !is_replaced(checkpoint, &state) || policy == RefillPolicy::None && state.first > state.last {
         return Ok(None);
     }
     let Some(mut consumers) = ConsumerRestore::prepare(config).await? else { return Ok(None) };

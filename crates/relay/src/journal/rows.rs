@@ -1,5 +1,8 @@
 //! Looks up whether the events in the journal (PostgreSQL's index of published events) still have their rows in the
 //! outbox tables.
+//!
+//! An event without a row cannot be rebuilt. So callers ask this before they evict a message or repair the stream, and
+//! to find the journal entries that are no longer of use.
 
 use waljet_pipeline::journal::{Call, JournalEntry, OutboxRows};
 use waljet_postgres::RowLookup;
@@ -36,9 +39,10 @@ impl OutboxRows for Tables<'_> {
                 }
             };
             let found = lookup.exist(entries).await?;
-            // If logical messages are enabled, an event without a known id prefix may be one, and never had a row.
+            // The prefix of an event id can name its table. An id with an unknown prefix cannot be looked up, so its
+            // row is assumed to exist. But not if events can also be logical messages (`pg_logical_emit_message`): the
+            // event may then be one of those, which never have a row.
             let has_only_rows = self.config.outbox.message_prefix.is_none();
-            // Otherwise an id with an unknown prefix cannot be looked up, so its row is assumed to exist.
             let may_exist =
                 |entry: &JournalEntry| has_only_rows && !entry.id.is_empty() && lookup.has_unknown_prefix(entry);
             Ok(entries.iter().zip(found).map(|(entry, is_found)| is_found || may_exist(entry)).collect())

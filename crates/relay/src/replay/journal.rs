@@ -137,6 +137,7 @@ impl JournalSnapshot {
         reporter: &dyn Reporter,
     ) -> Result<Range, Fault> {
         let search_start = CommitPoint::now(relay).await?;
+        // A locator is shown all events in stream order, and then tells where among them its bound lies.
         let bound = request.from_lsn.unwrap_or(Bound::FIRST);
         let (mut from, mut to) = (Locator::new(bound), request.to_lsn.map(Locator::new));
         let first = self.first_sequence(relay, request).await?;
@@ -145,6 +146,7 @@ impl JournalSnapshot {
         // committed before this search began, and then scan what was added.
         let (stored, has_relay_caught_up) = search_start.wait(relay).await?;
         let mark = stored.as_ref().and_then(|stored| stored.stream.as_ref());
+        // The sequence of the newest event that is known to be published.
         let mut last = mark.map_or(0, |mark| mark.last_sequence).max(self.head.end);
         if self.head.is_record_only {
             // A record-only journal does not use stream sequences, so the stream cannot supply the newest events.
@@ -161,6 +163,7 @@ impl JournalSnapshot {
                 from.rank(oldest.sequence, &oldest.position) <= begin.rank
                     || request.since.is_some_and(|since| oldest.commit_time < since)
             }
+            // No event is left. Nothing is missing only if the request begins after the newest one ever published.
             None => mark
                 .and_then(|mark| mark.event)
                 .is_some_and(|newest| matches!(bound, Bound::Lsn(_)) && bound.is_after(&newest.position)),
@@ -168,15 +171,8 @@ impl JournalSnapshot {
         // Whether the relay has published everything up to the end of the request.
         let has_end = has_relay_caught_up || end.is_some_and(|end| end.next.is_some());
         let expired = if has_beginning { 0 } else { first - 1 };
-        let mut gaps = self.journal.periods_given_up().await?;
-        if !gaps.is_empty() {
-            // A gap is a period and has no sequences. Keep the gaps that overlap the time between the last event before
-            // the range and the first one after it.
-            let before = self.first_commit_time(begin.previous..=begin.previous).await?.max(request.since);
-            let after = self.first_commit_time(end.map_or(last, |end| end.previous) + 1..=last).await?;
-            let after = after.into_iter().chain(request.until).min();
-            gaps.retain(|gap| before.is_none_or(|at| at <= *gap.end()) && after.is_none_or(|at| at >= *gap.start()));
-        }
+        let last_in_range = end.map_or(last, |end| end.previous);
+        let gaps = self.overlapping_gaps(request, begin.previous, last_in_range + 1..=last).await?;
         let omitted = Omitted {
             gaps: gaps.len() as u64,
             gaps_since: gaps.iter().map(|gap| *gap.start()).min(),
@@ -197,6 +193,23 @@ impl JournalSnapshot {
             omitted,
             precedes_stream: !has_beginning && expired == 0,
         })
+    }
+
+    /// Returns the accepted gaps that may lie within a range. A gap is a period and has no sequences, so it is compared
+    /// with the commit times of the range's neighbours: the event at `preceding`, and the first one in `following`.
+    async fn overlapping_gaps(
+        &self,
+        request: &ReplayRequest,
+        preceding: u64,
+        following: RangeInclusive<u64>,
+    ) -> Result<Vec<RangeInclusive<Timestamp>>, Fault> {
+        let mut gaps = self.journal.periods_given_up().await?;
+        if !gaps.is_empty() {
+            let before = self.first_commit_time(preceding..=preceding).await?.max(request.since);
+            let after = self.first_commit_time(following).await?.into_iter().chain(request.until).min();
+            gaps.retain(|gap| before.is_none_or(|at| at <= *gap.end()) && after.is_none_or(|at| at >= *gap.start()));
+        }
+        Ok(gaps)
     }
 
     /// Returns the sequence at which the search begins. That is the journal's first one, unless the stream reaches
@@ -263,7 +276,8 @@ impl Range {
     /// deleted row is unknown, so it counts as gone even if `--aggregate` would not have selected it.
     pub(super) async fn count_rows(&self, config: &RelayOptions, reporter: &dyn Reporter) -> Result<Count, Fault> {
         let (mut reader, mut outbox) = (self.snapshot.reader(&self.sequences), OriginalMessages::new(config));
-        let (mut count, mut gone, mut show) = (Count::default(), 0, progress(reporter, "counting", &self.sequences));
+        let (mut count, mut gone) = (Count::default(), 0);
+        let mut show = progress(reporter, "counting", &self.sequences);
         while let Some((entry, message)) = reader.next_message(&mut outbox, &|entry| self.has(entry)).await? {
             match message {
                 Some(message) if self.selection.includes(&message) => {

@@ -1,8 +1,9 @@
 //! Coordinates a replay (which publishes copies of old events) with the running relay: finds the relay's settings,
 //! waits for its progress, and ensures that copies cannot disturb the order of its events.
 //!
-//! Settings and progress are read from the relay's checkpoint, its saved position. In the publisher mode `chain`, the
-//! relay has to be the only publisher of its stream.
+//! Settings and progress are read from the relay's checkpoint, its saved position. In the publisher mode `chain`, each
+//! message names the stream sequence that it expects, so the relay has to be the only publisher of its stream. A replay
+//! therefore takes a `Request` lock, and waits until the relay has left that mode and taken the `Consent` lock.
 
 use std::time::{Duration, Instant};
 
@@ -57,6 +58,7 @@ pub(super) async fn find(given: &RelayOptions, has_lsns: bool) -> Result<RelayOp
         _ => return Ok(relay),
     };
     relay.source.slot = found.slot;
+    // The checkpoint has a fingerprint of the publication that the relay reads, or `POLLED` if the relay polls.
     match found.publication {
         _ if relay.polls() => {}
         Some(fingerprint) if fingerprint == POLLED => {
@@ -95,12 +97,11 @@ impl CommitPoint {
     /// whether the checkpoint has passed this point.
     pub(super) async fn wait(&self, relay: &RelayOptions) -> Result<(Option<Checkpoint>, bool), Fault> {
         let deadline = Instant::now() + if is_read(relay).await? { RELAY_WAIT_TIMEOUT } else { Duration::ZERO };
-        let (store, tables) = (
-            RelayCheckpointStore::new(relay, SharedControlConnection::default()),
-            PolledDatabase::new(relay.source.clone()),
-        );
+        let store = RelayCheckpointStore::new(relay, SharedControlConnection::default());
+        let tables = PolledDatabase::new(relay.source.clone());
         loop {
             let stored = store.load().await?;
+            // A checkpoint that records a gap (a possible loss of events) does not prove that anything is stored.
             let has_passed = match (self, stored.as_ref().filter(|stored| stored.gap.is_none())) {
                 (Self::Position(position), Some(stored)) => stored.confirmed.lsn >= *position,
                 (Self::Snapshot(now), Some(Checkpoint { visible: Some(visible), .. })) => {

@@ -1,5 +1,8 @@
-//! Counts the events that a replay from the table cannot publish because their rows were deleted. Only the stream still
-//! knows about them, so the stream is compared with the table.
+//! Counts the events that a replay (which publishes copies of old events) cannot read from the outbox table, because
+//! their rows were deleted. The replay reports that number, and a *strict* replay fails instead of omitting them.
+//!
+//! Only the stream still knows these events. So this module reads the headers of the messages in the requested period,
+//! and looks up their rows in batches. The count is incomplete if the stream has removed some of those messages too.
 
 use std::time::Duration;
 
@@ -39,11 +42,13 @@ struct Tally {
 /// Returns the requested events that have no row, and whether the comparison was complete. `rows` is the number of rows
 /// that the request selects.
 pub(super) async fn count(config: &RelayOptions, request: &ReplayRequest, rows: u64) -> (Option<Removed>, bool) {
-    let (mut tally, limit) = (Tally::default(), if request.is_strict { Duration::MAX } else { COMPARISON_TIMEOUT });
-    // A failed comparison does not prevent the replay.
+    let mut tally = Tally::default();
+    let limit = if request.is_strict { Duration::MAX } else { COMPARISON_TIMEOUT };
+    // `None` after a failure or a timeout. Neither prevents the replay, but the tally is then only partial.
     let is_complete = timeout(limit, Box::pin(tally.compare(config, request, rows))).await.ok().and_then(Result::ok);
-    let events = (is_complete.is_some() && !tally.is_upper_bound).then_some(tally.without_row);
-    ((tally.without_row > 0).then_some(Removed { events }), is_complete == Some(true))
+    let is_exact = is_complete.is_some() && !tally.is_upper_bound;
+    let removed = (tally.without_row > 0).then_some(Removed { events: is_exact.then_some(tally.without_row) });
+    (removed, is_complete == Some(true))
 }
 
 impl Tally {
@@ -58,8 +63,8 @@ impl Tally {
             Some(until) => find_commit(&stream, SeekTarget::Time(until)).await?.sequence,
             None => stream.bounds.last + 1,
         };
-        // The range's beginning may be gone from the stream. That includes a deleted message right before the first
-        // event, whose time is unknown.
+        // The stream may lack the first events of the range: they have expired, or the message just before the first
+        // event found was deleted. The time of a deleted message is unknown, so it may have been in the range.
         let lacks_beginning = begin.may_lack_earlier
             || begin.deleted > 0
                 && begin.sequence > stream.bounds.first
@@ -92,7 +97,8 @@ impl Tally {
         self.add(tables.exist(&batch).await?);
         // A table that reaches further back than the stream is assumed complete, unless waljet itself deletes rows.
         let table_has_more = rows > self.with_row && config.retention.mode.is_none();
-        Ok(table_has_more || !(lacks_beginning || unseen_sequences > 0 && begin.deleted > 0))
+        let stream_may_lack_events = lacks_beginning || unseen_sequences > 0 && begin.deleted > 0;
+        Ok(table_has_more || !stream_may_lack_events)
     }
 
     fn add(&mut self, have_rows: Vec<bool>) {

@@ -45,6 +45,7 @@ impl SourceSearch<'_> {
             From::Auto if request.has_lsns() => match JournalSnapshot::open(relay).await? {
                 None if relay.polls() => Err(no_journal(relay).await),
                 None => wal::find(self).await,
+                // Without `replay.window`, the slot keeps no WAL for replays, so try the journal first.
                 Some(snapshot) if relay.replay_window.age.is_zero() => self.in_journal(snapshot).await,
                 Some(snapshot) => match self.in_wal().await? {
                     Some(found) => Ok(found),

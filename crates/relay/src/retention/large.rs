@@ -1,6 +1,8 @@
-//! Cleans up large tables at a cost proportional to the number of expired rows. Rows are deleted by the ids in the
-//! journal (PostgreSQL's index of published events, kept in pages), and a daily full scan (the "walk") finds the rows
-//! that the journal does not have.
+//! Deletes old rows from large outbox tables, at a cost proportional to the number of expired rows.
+//!
+//! Scanning such a table in each round of the cleanup would be too slow. Instead, a *sweep* reads the ids of the
+//! expired events from the journal (PostgreSQL's index of published events), and the rows are deleted through the index
+//! on their ids. Once a day, a full scan (the *walk*) finds the rows that the journal does not list.
 
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
@@ -26,8 +28,11 @@ pub(super) struct LargeTables<'a> {
 }
 
 impl LargeTables<'_> {
-    /// Deletes the rows of the expired events up to the sequence `last`, and returns [`Sweep::done_to`]. `None` if the
-    /// journal or an index is missing, so that only a walk can find them. The row lookup is left in `outbox` for reuse.
+    /// Deletes the rows of the expired events up to the sequence `last` and, if it is given, the time `until`. The row
+    /// lookup is left in `outbox` for reuse.
+    ///
+    /// Returns the sequence up to which later rounds no longer need the journal's entries. `None` if the journal or an
+    /// index is missing, so that only a full scan can find the rows.
     pub(super) async fn delete(
         &self,
         outbox: &mut Tables<'_>,
@@ -53,7 +58,8 @@ impl LargeTables<'_> {
         let mut sweep = Sweep::new(last.min(head.floor.saturating_sub(1)), age_limit.min(until.unwrap_or(age_limit)));
         while let Some(entries) = sweep.next_entries(&journal).await? {
             for batch in entries.chunks(MAX_IDS_PER_STATEMENT) {
-                // If not all rows were deleted, tell the sweep which ones still exist.
+                // A row that was not deleted is either gone already, or must stay for now. Tell the sweep which ones
+                // remain, so that a later round tries them again.
                 if self.delete_rows_of(lookup, batch).await? != batch.len() as u64 {
                     let exist = lookup.exist(batch).await?;
                     let waiting = if exist.contains(&true) { self.count_waiting(lookup, batch).await? } else { 0 };
@@ -78,6 +84,7 @@ impl LargeTables<'_> {
         Ok(total)
     }
 
+    /// Counts the rows of `entries` that are newer than the cleanup's snapshot, and so must wait for a later one.
     async fn count_waiting(&self, lookup: &mut RowLookup, entries: &[JournalEntry]) -> Result<u64, Fault> {
         let mut total = 0;
         for clean_up in self.tables {

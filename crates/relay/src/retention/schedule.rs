@@ -23,10 +23,11 @@ const MAX_ROUND_INTERVAL: Duration = Duration::from_secs(1800);
 /// Decides which rounds run.
 pub(super) struct CleanupSchedule<'a> {
     config: &'a RelayOptions,
-    /// The options that fit the columns of the tables.
+    /// A cached copy of `config` without the optional columns that the tables do not have.
     fitted_options: Option<Box<RelayOptions>>,
-    /// When the last round began, if nothing was due then; `None` makes the next round run. So one idle round follows
-    /// each busy one, to vacuum and to clear the report of a blocking reader. A new process needs neither.
+    /// When the last round began, if it had nothing to remove. `None` after a busy or failed round, which forces the
+    /// next one to run. That extra round vacuums, and clears the report of a consumer that held the cleanup back. A new
+    /// process needs neither, so it starts as if an idle round had just run.
     last_idle_round: Option<Instant>,
 }
 
@@ -78,6 +79,7 @@ impl<'a> CleanupSchedule<'a> {
 /// large table (the walk) is due.
 fn any_old_sql(config: &RelayOptions) -> String {
     let limit = format!("now() - interval '1 second' * {}", config.retention.keep.as_secs_f64());
+    // First condition: the journal's oldest page has expired.
     let mut conditions = vec![format!(
         "(SELECT least(oldest_row_at, stored_at) FROM waljet.journal_page WHERE slot = {slot} \
          AND stored_at IS NOT NULL ORDER BY last_sequence LIMIT 1) < {limit}",
@@ -92,6 +94,8 @@ fn any_old_sql(config: &RelayOptions) -> String {
             quote_ident(created_at),
             name.quoted()
         );
+        // One more condition for each table. The journal covers a large table, so only its walk can be due. For a small
+        // table, the subquery has no row, and the sampled rows decide.
         conditions.push(match journal::table(config, None).filter(|_| journal::deletes_expired_rows(config)) {
             Some(journal) => {
                 let (walk, is_large) = (journal.walk_query(), Cleaner::is_large_sql(name));

@@ -49,6 +49,7 @@ impl RelayService<'_> {
             self.process.changes.note(RelayComponent::Relay, Some(fault.code.name()), what);
         }
         let (mut last_warned_code, mut attempts) = (None, 0);
+        // A budget: each retry because of the lease takes one item.
         let mut lease_attempts = 1..LEASE_ATTEMPTS;
         loop {
             attempts += 1;
@@ -62,6 +63,7 @@ impl RelayService<'_> {
             }
             match catch_ups.failed(&failure.faults) {
                 NextStep::Repeat if !self.gives_up(attempts) => {}
+                // Another relay is already catching up.
                 NextStep::StandBy => {
                     let views = self.handle.views();
                     let wait = self.stand_by(&views, failure.faults.first());
@@ -86,8 +88,8 @@ impl RelayService<'_> {
                 () = shutdown.draining() => return Ok(RunOutcome::Stopped),
                 () = tokio::time::sleep(CATCH_UP_RETRY_DELAY) => {}
             }
-            // A hole in the stream may block this catch-up. If `waljet repair` is running meanwhile, it replaces the
-            // stream, so leave the work to it.
+            // A message that NATS has lost from the middle of the stream can block every attempt, until an operator
+            // runs `waljet repair`. If that command is running now, it replaces the stream, so leave the work to it.
             if self.running_repair_fault(&SharedControlConnection::default()).await.is_some() {
                 return Ok(RunOutcome::Done);
             }
@@ -145,6 +147,7 @@ impl RelayService<'_> {
         };
         let prepare = catch_up::prepare(self.config, NewSlot::default(), options, &self.process);
         let preparing = Fault::new(CATCH_UP, PREPARING);
+        // While the preparation waits for something in PostgreSQL, show that cause in the status.
         let prepare = waits::observe(prepare, |cause| views.set_idle(cause.unwrap_or(&preparing).into()));
         let prepared = tokio::select! {
             biased;

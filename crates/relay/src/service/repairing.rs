@@ -105,11 +105,13 @@ impl RelayService<'_> {
         loop {
             sleep(PROGRESS_POLL_INTERVAL).await;
             let status = self.handle.views().snapshot().pipeline;
-            let has_moved = std::mem::replace(&mut settled, status.events.settled()) != settled;
+            let settled_before = std::mem::replace(&mut settled, status.events.settled());
+            let has_moved = settled != settled_before;
             // A refill, the preparation of a catch-up and the opening of a large stream store nothing for a long time
             // although all is well. So the relay is stuck only if it has a fault, or has both ends open already.
             let has_fault = status.source.fault.is_some() || status.sink.fault.is_some();
             let is_open = [status.source.state, status.sink.state] == [ConnectionState::Open; 2];
+            // `reason` says why the relay is not ready. Without one, or after progress, the clock starts again.
             match status.reason.filter(|_| (has_fault || is_open) && !has_moved) {
                 None => progress_at = Instant::now(),
                 Some(reason) if progress_at.elapsed() >= STUCK_TIMEOUT => {
@@ -153,6 +155,7 @@ impl RelayService<'_> {
         views.set_start_fault(fault);
         self.handle.set_current(&views);
         let is_held = async || matches!(RepairLock::holder(&self.config.source, &control).await, Ok(Some(_)));
+        // Poll the lock. The timeout is the pause between two polls, which a shutdown cuts short.
         let wait =
             async { while timeout(LOCK_POLL_INTERVAL, shutdown.draining()).await.is_err() && is_held().await {} };
         with_heartbeat(&views, wait).await;

@@ -1,7 +1,8 @@
 //! Delays a graceful shutdown until the events of the most recently fired timers are published.
 //!
 //! An operator who has stopped all services expects that nothing is unread when the relay has ended, and may drop the
-//! slot. But the relay itself writes events until its last moment.
+//! slot. But the relay itself inserts events until its last moment, by moving due timers (scheduled events) into the
+//! outbox. So it adds each moved batch to its count of stored events, and at shutdown waits until that sum is reached.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
