@@ -1,11 +1,15 @@
-//! SQL with which a reader of the stream uses the journal, the relay's index of published events, in its own database.
-//! It finds the journal's last sequence, and locks out the cleanup, which would remove old entries. Each query returns
-//! one JSON column.
+//! SQL with which a reader of the stream, such as a consumer, uses the journal in its own database.
+//!
+//! The *journal* is the relay's record of the event at each stream sequence, from the column `floor` on. A reader needs
+//! its last sequence, because only positions up to there stay valid if the stream is rebuilt. It also needs to lock out
+//! the *cleanup*, which removes the events that all readers have passed. Each query returns one column of JSON, so that
+//! it works with any database driver.
 
 /// Returns a row if the role may read the journal. Trying the read itself would log an error on the server each time.
 ///
-/// The owner of a table chooses the code that reading it runs. So a superuser trusts only another superuser, or the
-/// schema's owner, who could replace the reader's own tables as well.
+/// Reading a table can run code that its owner has attached to it, with the reader's privileges. So for a superuser,
+/// the tables count as readable only if their owner gains nothing by that: a role that has the superuser's privileges
+/// anyway, or the schema's owner, who could replace the reader's own tables as well.
 pub const IS_READABLE: &str = "
     SELECT 'true' FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
     WHERE nspname = 'waljet' AND relname IN ('journal', 'journal_page', 'store_lease')
@@ -20,7 +24,9 @@ pub const WITHOUT_WAITING: &str = "SET LOCAL lock_timeout = '10ms'";
 /// Returns the query for the end of the journal, which has no row if there is none. `stream` is an expression for the
 /// name of the stream.
 ///
-/// A slot that is no longer used may have left a journal behind, and a killed `waljet serve` may have left its lease.
+/// `is_built_in` says that a running `waljet serve` keeps the stream in its built-in NATS server. A killed process
+/// leaves its row in `store_lease` behind, so only a recently renewed one counts. An abandoned slot may also have left
+/// a journal for the same stream, so the query prefers the journal of a running `serve`, and then the one furthest on.
 #[must_use]
 pub fn end_of(stream: &str) -> String {
     format!(

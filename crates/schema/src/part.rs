@@ -5,7 +5,7 @@
 //!
 //! The parts are statics, since each crate that uses a constant would get its own copy of the SQL.
 
-/// Makes a part from the files in `migrations/`.
+/// Makes a [`Part`] from its `name`, its `marks`, its `first` version, and its files in `migrations/`.
 macro_rules! part {
     ($name:literal, $marks:literal, $first:literal, [$($file:literal,)+]) => {
         Part {
@@ -21,8 +21,9 @@ macro_rules! part {
 /// The relay's objects: its position (the checkpoint), its index of published events (the journal), the dead letters,
 /// the rounds of polling and `waljet.emit`.
 ///
-/// Version 1 is whichever of them the configuration needs, so `waljet init` creates them one by one. After each it
-/// repeats the migrations of this list. So these must be repeatable, and must work if a table is missing.
+/// This list starts at version 2. Version 1 has no fixed content: `waljet init` creates only the objects that the
+/// configuration needs, and runs the whole list after each one. So these migrations must be idempotent, and must work
+/// if a table is missing.
 pub static RELAY: Part = part! { "relay", "checkpoint,dead_letter,message_prefix", 2, [
     "0011_relay_version",
     "0019_polled_partitions",
@@ -134,7 +135,7 @@ pub struct Part {
     pub name: &'static str,
     /// The SQL of all migrations of the part.
     pub sql: &'static str,
-    /// The names of tables or functions that every version has, with commas between them.
+    /// The tables or functions whose existence shows that the part is installed, separated by commas.
     pub(crate) marks: &'static str,
     /// The version that the first of `migrations` leads to.
     first: usize,

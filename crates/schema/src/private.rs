@@ -2,7 +2,7 @@
 //!
 //! `ALTER DEFAULT PRIVILEGES` is written for the tables of an application. Supabase uses it to give each new table to the
 //! roles of its public HTTP API. But whoever can read our tables reads the events of all tenants, and whoever can write
-//! them publishes events.
+//! them publishes events. So each migration is wrapped in a block that revokes such grants in the same transaction.
 
 use crate::dollar_quoted;
 
@@ -23,6 +23,8 @@ pub fn relations_of(table: &str) -> String {
 #[must_use]
 pub fn private_block(relations: &str, statements: &str) -> String {
     let statements = statements.trim();
+    // The loop pairs each new relation (one that is not in `existing`) with each grantee of the current role's default
+    // privileges for tables (`r`) and sequences (`S`). Grantee 0 is PUBLIC, and namespace 0 is any schema.
     format!(
         "DECLARE existing constant oid[] := ARRAY({relations});
     revocation text;

@@ -1,6 +1,8 @@
 //! The states of a row in `waljet.consumer_event`, and the texts that they depend on.
 //!
-//! Such a row is an event that a consumer has not processed yet, and that waits in its database.
+//! Such a row is an event that a consumer has not processed yet, and that waits in its database. The events of one
+//! *aggregate* (such as one order) are processed in order, so a row that is held up blocks the later ones. A *dead
+//! letter* is an event that is no longer retried. The constants below are SQL conditions on one row.
 //!
 //! The table has no column for the state. It follows from `dead`, `attempts`, `due`, `is_postponed` and `reason`. A
 //! statement that needs more than `dead` or `due` alone takes its condition from here.
@@ -46,7 +48,8 @@ pub fn is_no_handler_reason(reason: &str) -> bool {
 
 /// Whether a row is dead, has failed, was postponed, or waits for a handler. The later rows of its aggregate wait, too.
 ///
-/// A row that has waited for a handler keeps its reason, and is due as soon as there is one.
+/// A row that has waited for a handler keeps its reason after a worker with that handler appears. Only `due` changes
+/// then, so that reason counts only until `due` has passed.
 pub const IS_HELD_UP: &str = concat!(
     "(dead OR attempts > 0 OR reason IS NOT NULL AND reason <> '",
     moved_aside!(),
@@ -65,7 +68,8 @@ pub const WAITS_AFTER_FAILURE: &str = "(due > now() AND attempts > 0 AND NOT is_
 /// Whether a row must not be tried now, even if it is the first one of its aggregate.
 pub const IS_BLOCKED: &str = "(dead OR coalesce(due > now(), false))";
 
-/// Whether a row is a dead letter that later events pass. Its key has a tab and a number after the aggregate.
+/// Whether a row is a dead letter that no longer blocks its aggregate. To take it out of that aggregate's order, a tab
+/// and a number were appended to its key.
 pub const IS_PASSED: &str = "(dead AND key ~ (chr(9) || '[0-9]'))";
 
 /// The columns that a row keeps in `waljet.consumer_discarded`, beside its history.
@@ -96,7 +100,7 @@ pub struct Counted {
 }
 
 impl Counted {
-    /// Whether a row is one of a dead letter, of [`Counted::is_failing`] or of [`Counted::is_postponed`].
+    /// Whether a row is a dead letter, is [failing](Counted::is_failing), or is [postponed](Counted::is_postponed).
     #[must_use]
     pub fn is_any(self) -> String {
         format!("(dead OR {} OR {})", self.has_failed(), self.has_chosen_time())
