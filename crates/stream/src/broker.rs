@@ -514,7 +514,8 @@ impl Broker {
     }
 
     /// Like [`inspect`](Self::inspect), and adds what a [`GapDetector`](crate::gap::GapDetector) needs: whether a
-    /// message follows after `read`, and which ones were removed after `checked`.
+    /// message follows after `read`, and which ones were removed after `checked`. The reader has read up to `read`, and
+    /// has verified up to `checked` that the sequences it skipped were not lost.
     pub async fn inspect_ahead(&self, position: StreamPosition, checked: u64, read: u64) -> Result<Seen, Refused> {
         let mut info = self.refilled_info(position).await?;
         let mut seen = self.basic_snapshot(&info, position).await?;
@@ -544,8 +545,8 @@ impl Broker {
             // again, so that the archive is asked about that range below.
             info = self.info().await?;
         }
-        // Check this before reading the floor: anything that the reader skipped for being below the floor must be
-        // reported as a gap.
+        // Read the reader's progress before the floor. The floor only rises, so if the reader has skipped messages for
+        // being below it, the value read next shows that too, and they are reported as a gap.
         let has_examined_evicted = self.progress().has_nothing_between(read, info.first());
         let (first, deleted) = Box::pin(self.before_store(&info, checked)).await?;
         if self.has_archive() && first.max(read.saturating_add(1)) < info.first() && !has_examined_evicted {

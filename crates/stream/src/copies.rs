@@ -21,13 +21,14 @@ const MAX_LEN_IN_DESCRIPTION: usize = 2 * 1024;
 /// The sequences of the copies of each replay, in rising order, by its name. The name is empty if it is not known.
 pub type Copies = BTreeMap<String, Vec<RangeInclusive<u64>>>;
 
-/// Writes the newest copies into the settings of a stream. If there are none, it removes the note.
+/// Writes the newest copies into the settings of a stream. If there are none, it removes the note. `has_metadata` says
+/// whether the server supports stream metadata. If not, the note goes into the description.
 pub fn note_copies(copies: &Copies, settings: &mut Value, has_metadata: bool) {
     let mut all: Vec<_> =
         copies.iter().flat_map(|(replay, ranges)| ranges.iter().map(move |range| (range, replay))).collect();
     all.sort_unstable_by_key(|(range, _)| *range.start());
-    let (mut kept, mut capacity) =
-        (BTreeMap::<_, Vec<_>>::new(), if has_metadata { MAX_LEN_IN_METADATA } else { MAX_LEN_IN_DESCRIPTION });
+    let mut kept = BTreeMap::<_, Vec<_>>::new();
+    let mut capacity = if has_metadata { MAX_LEN_IN_METADATA } else { MAX_LEN_IN_DESCRIPTION };
     // Keep ranges from the newest backwards while they fit. Each takes a separator, and each replay its name.
     for (range, replay) in all.into_iter().rev() {
         let text = format!("{}-{}", range.start(), range.end());

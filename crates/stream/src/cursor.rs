@@ -1,6 +1,7 @@
 //! Reads a stream through an ephemeral pull consumer without acknowledgements, which does not affect the stream.
 //!
-//! Such a consumer never redelivers, so the cursor checks each consumer sequence, and fails if a message was lost.
+//! Such a consumer never redelivers, so the cursor checks each consumer sequence, and fails if a message was lost. The
+//! consumer may also run on a replica that is behind. So when it delivers nothing, callers ask the stream's leader.
 
 use std::error::Error;
 use std::fmt;
@@ -172,7 +173,9 @@ impl Cursor {
                     text => return Err(Refused::failed(format!("the consumer ended with {status} {text}"))),
                 },
                 PullResponse::Message { metadata, subject, headers, payload } => {
-                    (self.left, self.delivered, self.pending) = (self.left - 1, self.delivered + 1, metadata.pending);
+                    self.left -= 1;
+                    self.delivered += 1;
+                    self.pending = metadata.pending;
                     check(metadata, self.delivered, self.from)?;
                     // With one filter, the server has already applied it. With several, it sends all subjects.
                     if self.filters.len() <= 1 || self.filters.iter().any(|filter| covers(filter, &subject)) {

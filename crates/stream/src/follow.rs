@@ -3,6 +3,9 @@
 //!
 //! Before each round of reading, it checks that the stream was not replaced or rolled back. If it was, the last item in
 //! the channel is a gap: a report that events may be missing.
+//!
+//! Messages that vanish from within the stream are detected by the channel's receiver (see `gap.rs`). For that, this
+//! task records in `Broker::progress` what it has sent, and which sequences were empty when it passed them.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::{Duration, Instant};
@@ -22,7 +25,8 @@ use crate::{Broker, Cursor, Message, Refused, StreamPosition};
 /// itself, fit into this limit.
 const CHANNEL_BYTES: usize = 2 << 20;
 /// The minimum and maximum backoff between two attempts to read.
-const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
+const MIN_BACKOFF: Duration = Duration::from_millis(200);
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// The maximum backoff while a refill (the relay restoring lost messages) may resolve the failure at any moment.
 const MAX_REFILL_BACKOFF: Duration = Duration::from_secs(1);
 
@@ -48,6 +52,7 @@ impl Broker {
     ///
     /// `last` is the last message that is known to have been read. If the stream has a different message at that
     /// sequence when reading resumes, its later messages differ too. Reading then ends by sending a [`Gap`].
+    /// `created` is the creation time of the stream that `last` belongs to.
     pub async fn read<T: Send>(
         self,
         created: i64,
@@ -60,14 +65,14 @@ impl Broker {
             ReadPlan { last: None, detail: Detail::Whole, batch: messages.max_capacity() as u64 / 2, at_once: 1 };
         let reader = OrderedReader::new(self.clone(), after, plan);
         let mut follower = Follower { reader, created, last, empty: Vec::new(), messages, convert, block_reason: None };
-        let (mut backoff, mut failures) = (RETRY_BACKOFF.0, Repeats::default());
+        let (mut backoff, mut failures) = (MIN_BACKOFF, Repeats::default());
         loop {
             let before = follower.reader.after;
             // Tokio's cooperative scheduling would yield after a few dozen messages, to thousands of other tasks. The
             // channel bounds the work instead.
             match Box::pin(unconstrained(follower.round())).await {
                 Ok(Break(())) => return follower.reader.close().await,
-                Ok(Continue(())) => (follower.block_reason, backoff) = (None, RETRY_BACKOFF.0),
+                Ok(Continue(())) => (follower.block_reason, backoff) = (None, MIN_BACKOFF),
                 Err(refused) => {
                     let doing = format!("read stream {:?} after message {}", self.stream, follower.reader.after);
                     let fault = refused.fault(&doing);
@@ -77,9 +82,8 @@ impl Broker {
                         tracing::warn!(%code, error, stream, hint, "reading the stream failed, retrying");
                     }
                     follower.block_reason = Some(self.report(error));
-                    let max_backoff = if self.can_be_refilled() { MAX_REFILL_BACKOFF } else { RETRY_BACKOFF.1 };
-                    backoff =
-                        if follower.reader.after > before { RETRY_BACKOFF.0 } else { (backoff * 2).min(max_backoff) };
+                    let max_backoff = if self.can_be_refilled() { MAX_REFILL_BACKOFF } else { MAX_BACKOFF };
+                    backoff = if follower.reader.after > before { MIN_BACKOFF } else { (backoff * 2).min(max_backoff) };
                 }
             }
             // Back off only after a round without progress.
@@ -99,8 +103,10 @@ impl<T: Send, F: Fn(Message) -> T + Send + Sync> Follower<T, F> {
     async fn round(&mut self) -> Result<ControlFlow<()>, Refused> {
         let mut outcome = self.check().await?;
         while outcome.is_continue() && !self.messages.is_closed() {
-            let (before, cursor) = (self.reader.after, self.reader.cursor());
-            let (has_consumer, batch) = (cursor.is_some(), self.reader.plan.batch as usize);
+            let before = self.reader.after;
+            let cursor = self.reader.cursor();
+            let has_consumer = cursor.is_some();
+            let batch = self.reader.plan.batch as usize;
             // Before the next pull request, wait until the channel has room for a whole batch. Otherwise the messages
             // would queue up in the NATS client, where they take several times the memory.
             if cursor.is_some_and(Cursor::will_ask) && self.messages.reserve_many(batch).await.is_err() {
@@ -122,6 +128,7 @@ impl<T: Send, F: Fn(Message) -> T + Send + Sync> Follower<T, F> {
             self.block_reason.take_if(|_| after > before || matches!(step, ReadStep::CaughtUp));
             match step {
                 ReadStep::Record(Record::Message(message)) => outcome = self.send(message).await,
+                // NATS has evicted these messages, and their outbox rows are deleted too.
                 ReadStep::Record(Record::Absent(Absent { from, to, reason: Absence::RowsGone })) => {
                     self.reader.broker.progress().pass_over([(from, to)]);
                 }
@@ -172,7 +179,9 @@ impl<T: Send, F: Fn(Message) -> T + Send + Sync> Follower<T, F> {
             return Break(());
         };
         permit.send(Ok((self.convert)(message)));
-        self.last = if position.sequence > self.last.sequence { position } else { self.last };
+        if position.sequence > self.last.sequence {
+            self.last = position;
+        }
         self.reader.broker.progress().note_sent(position.sequence);
         Continue(())
     }

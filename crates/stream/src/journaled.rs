@@ -2,7 +2,8 @@
 //!
 //! The *journal* is the relay's record in PostgreSQL of the event at each sequence, and a reader can be up to a second
 //! ahead of it. A stream that is rebuilt from a restored database has the same events up to the end of the journal, but
-//! later events may get different sequences. A position beyond the end of the journal is then meaningless.
+//! later events may get different sequences. A position beyond the end of the journal is then meaningless. So
+//! `Journaled` queues the positions that the reader reaches, and adopts each one only when the journal has passed it.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,9 +17,9 @@ use crate::StreamPosition;
 /// With an external NATS server, how long to wait for a journal that does not advance. It may have been turned off, and
 /// the position would then stay behind until the messages after it expire.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The number of polls and the poll interval with which a new position waits for the journal, which usually lags by a
-/// second.
-const JOURNAL_POLLS: (u32, Duration) = (50, Duration::from_millis(100));
+/// How many times, and how often, a new position polls the journal, which usually lags by a second.
+const MAX_JOURNAL_POLLS: u32 = 50;
+const JOURNAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The maximum number of positions that wait for the journal. Beyond that, a new position replaces the newest one.
 const MAX_WAITING: usize = 256;
 
@@ -42,12 +43,11 @@ impl JournalEnd {
     where
         F: Future<Output = Result<Option<Self>, Fault>>,
     {
-        let (polls, pause) = JOURNAL_POLLS;
-        for _ in 0..polls {
+        for _ in 0..MAX_JOURNAL_POLLS {
             if read().await?.is_none_or(|end| !end.is_built_in || end.sequence >= last) {
                 break;
             }
-            sleep(pause).await;
+            sleep(JOURNAL_POLL_INTERVAL).await;
         }
         Ok(())
     }

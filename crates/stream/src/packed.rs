@@ -21,6 +21,7 @@ impl PackedHeaders {
             text.push_str(part);
             text.len() as u32
         };
+        // `append` returns the offset after its text, so appending nothing gives the offset at which the name begins.
         let bounds = pairs.map(|(name, value)| [append(""), append(name), append(value)]).collect();
         Self { text: text.into(), bounds }
     }

@@ -1,5 +1,9 @@
-//! Progress that the task reading a stream shares with the gap detection, which concurrently checks that no message
-//! was lost before it was read.
+//! Progress that the task reading a stream (`follow.rs`) shares with the gap detection, which concurrently checks that
+//! no message was lost before it was read.
+//!
+//! A reader gets only its own subjects, so it skips sequences, and the gap detection later asks NATS whether those
+//! still have messages. That is not always enough: the relay may have restored a lost message after the reader passed
+//! it, and evicted messages are no longer in NATS at all. So the reader records here what it found at the time.
 
 /// What one reader has seen and skipped. The stream's current state may no longer show it.
 #[derive(Debug, Default)]

@@ -28,8 +28,16 @@ pub(crate) struct ReadAhead {
     cached_since: Option<Instant>,
     /// The total size of the messages that were read since then.
     bytes: u64,
-    /// For each recent query, newest first: its first sequence, and the length of the next query in its series.
-    queries: VecDeque<(u64, u64)>,
+    /// The recent queries, newest first.
+    queries: VecDeque<RecentQuery>,
+}
+
+#[derive(Debug)]
+struct RecentQuery {
+    /// The first sequence that the query has read.
+    start: u64,
+    /// How many sequences the next query of the same series reads.
+    next_length: u64,
 }
 
 impl ReadAhead {
@@ -52,8 +60,8 @@ impl ReadAhead {
     pub(crate) fn length_from(&self, sequence: u64) -> u64 {
         // A request continues a series if a recent query began nearby. It usually lies just past the end of that query,
         // hence twice the maximum length. A repeated request for the same sequence does not count.
-        let nearby_query = self.queries.iter().find(|(start, _)| sequence.abs_diff(*start) <= 2 * MAX_SEQUENCES);
-        nearby_query.filter(|(start, _)| *start != sequence).map_or(1, |(_, next_length)| (*next_length).max(1))
+        let nearby_query = self.queries.iter().find(|query| sequence.abs_diff(query.start) <= 2 * MAX_SEQUENCES);
+        nearby_query.filter(|query| query.start != sequence).map_or(1, |query| query.next_length.max(1))
     }
 
     /// Caches the result of a query that began at `sequence`, and returns the message at that sequence.
@@ -64,7 +72,7 @@ impl ReadAhead {
         let (count, bytes) = (messages.len() as u64, messages.iter().map(Message::size).sum::<usize>() as u64);
         // Aim for `QUERY_BYTES`, but at most double the length.
         let next_length = (count * QUERY_BYTES / bytes.max(1)).min(2 * count).min(MAX_SEQUENCES);
-        self.queries.push_front((sequence, next_length));
+        self.queries.push_front(RecentQuery { start: sequence, next_length });
         self.queries.truncate(TRACKED_QUERIES);
         self.bytes += bytes;
         self.cached_since.get_or_insert_with(Instant::now);

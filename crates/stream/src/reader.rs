@@ -306,7 +306,8 @@ impl Pages {
                 self.last = *position;
             }
             let mut removed = None;
-            // Check the stream if it is idle, or if sequences were skipped.
+            // A skipped sequence usually has another subject, but its message may also be lost. Only the stream's state
+            // can tell, and only that reveals a loss while nothing arrives.
             if events.is_empty() || self.last.sequence - after > events.len() as u64 {
                 let seen = self.poll_state().await?;
                 let checked = self.advance(&seen);
@@ -325,16 +326,7 @@ impl Pages {
                     continue;
                 }
                 if let Err(Gap::Expired { to, .. }) = checked {
-                    // Report the gap now. The events that follow it are kept for the next call.
-                    events.retain(|(position, _)| position.sequence > to);
-                    self.last = self.last.max(Position::new(to, 0));
-                    (self.detector, self.expired_to) = (GapDetector::new(self.last), to);
-                    self.after_gap = (!events.is_empty()).then(|| Page {
-                        after: to,
-                        events: std::mem::take(&mut events),
-                        to: self.last,
-                        removed: None,
-                    });
+                    self.skip_expired(to, std::mem::take(&mut events));
                 }
                 checked?;
             }
@@ -345,6 +337,16 @@ impl Pages {
         }
     }
 
+    /// Moves past the messages that have expired up to the sequence `to`. The current call reports the gap, so the
+    /// `events` that follow it are kept for the next call.
+    fn skip_expired(&mut self, to: u64, mut events: Vec<(Position, Event)>) {
+        events.retain(|(position, _)| position.sequence > to);
+        self.last = self.last.max(Position::new(to, 0));
+        self.detector = GapDetector::new(self.last);
+        self.expired_to = to;
+        self.after_gap = (!events.is_empty()).then_some(Page { after: to, events, to: self.last, removed: None });
+    }
+
     /// Polls until the stream's state can be read, and checks that the stream was not replaced.
     async fn poll_state(&self) -> Result<Seen, Gap> {
         let (broker, mut block_reason) = (&self.stream.broker, None);
@@ -353,6 +355,7 @@ impl Pages {
             {
                 Ok(seen) => break seen,
                 Err(Refused::NotFound) => return Err(Gap::Recreated),
+                // The broker reports the reason for as long as `block_reason` keeps it alive.
                 Err(refused) => drop(block_reason.replace(broker.report(state_fault(refused).summary()))),
             }
             sleep(POLL_INTERVAL).await;

@@ -1,7 +1,8 @@
 //! A snapshot of where a stream begins and ends, for CLI commands.
 //!
 //! The *store* is the part of the stream that NATS holds. With an *archive*, which rebuilds evicted messages from the
-//! relay's journal in PostgreSQL, the stream begins earlier than the store.
+//! relay's *journal* (its record in PostgreSQL of the event at each sequence), the stream begins earlier than the
+//! store, at the archive's *floor*. A *refill note* says that the relay restores the messages that NATS loses.
 
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;

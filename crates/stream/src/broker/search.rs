@@ -1,5 +1,7 @@
-//! Finds a position in the stream by binary search over sequences. A consumer with a start time is no alternative: its
-//! replica may be behind, and the account may not allow consumers.
+//! Finds the position in a stream that corresponds to a time, or to any other ordered condition on its messages.
+//!
+//! It uses an exponential search backwards from the end, and then a binary search over sequences. A JetStream consumer
+//! with a start time is no alternative: its replica may be behind, and the account may not allow consumers.
 
 use super::Broker;
 use crate::refill::is_refilled;

@@ -88,7 +88,8 @@ impl StreamStore for ReadOnlyStore {
 
     fn first<'a>(&'a self, selection: Selection<'a>) -> StoreFuture<'a, Option<Message>> {
         Box::pin(async move {
-            // Behind a leaf node, prefer a consumer: the leader's response could be too large for the connection.
+            // Behind a leaf node (`is_remote`), prefer a temporary consumer: a direct response from the stream's leader
+            // could be too large for the connection. Skip it if the stream allows none, or the response is small.
             let needs_no_consumer = self.removes_consumed || self.was_small && selection.part == Part::Headers;
             // If the consumer finds nothing or fails (the user may not be allowed to create one), ask the leader.
             if !needs_no_consumer

@@ -1,4 +1,7 @@
-//! The ordering key of an event. Events with the same key are processed sequentially.
+//! The ordering key of an event, like a partition key in Kafka: events with the same key are processed sequentially.
+//!
+//! The key names the event's *aggregate*, the thing that it is about, such as `order/42`. It is built from the
+//! message's headers, whose values are ASCII: other text is sent as an RFC 2047 *encoded word* (`=?…?=`).
 
 use std::sync::Arc;
 

@@ -2,7 +2,8 @@
 //! subscription to an event type.
 //!
 //! A catch-up publishes the rows that are missing from the stream. Such an event carries the position and commit time
-//! of the catch-up, so only the headers derived from its row show when it was written.
+//! of the catch-up, so only the headers derived from its row show when it was written. Without them, a new target or
+//! subscription would get old events.
 
 use waljet_event::{Position, headers};
 
@@ -41,7 +42,8 @@ impl WrittenRow {
     pub fn may_be_committed_since(self, time: i64, oldest_running: Option<i64>) -> bool {
         let had_committed_before = self.transaction.zip(oldest_running).is_some_and(|(own, running)| own < running)
             || self.found_at.is_some_and(|found| found < time);
-        // A row that was written earlier may have been committed later, if its transaction was still open.
-        self.at >= time || !had_committed_before && self.at.saturating_add(MAX_TRANSACTION_MICROS) >= time
+        // A row that was written before `time` may have been committed after it, if its transaction was still open.
+        let may_have_been_open = !had_committed_before && self.at.saturating_add(MAX_TRANSACTION_MICROS) >= time;
+        self.at >= time || may_have_been_open
     }
 }

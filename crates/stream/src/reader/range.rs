@@ -1,4 +1,8 @@
 //! Reads a range of a stream, or tails it, for a CLI command. Unlike a consumer, it returns errors instead of retrying.
+//!
+//! `Records` drives an `OrderedReader` step by step. That reads through a temporary JetStream consumer or, if it cannot
+//! have one, by requests to the stream's leader. Each *record* is a message, or a range of sequences without one. When
+//! tailing, the stream is checked after each *round* of reading, in case it was recreated or rolled back.
 
 use std::ops::Range;
 use std::time::Duration;
