@@ -1,10 +1,15 @@
 //! Chooses the publisher mode of the next generation (a publishing session that lasts until the first failure).
 //!
-//! `auto` prefers `fast` mode, then `chain`. It falls back to a slower mode after repeated batch or fencing failures,
-//! or when it detects another publisher, and tries the faster mode again after a cooldown.
+//! The mode decides how messages stay in order:
 //!
-//! In a *fencing failure*, NATS rejects a message because the stream is not at the expected last sequence. A *replay*
-//! is another process that publishes copies of old events to the stream.
+//! - `fast` and `atomic` send batches that the server keeps in order.
+//! - `chain` pipelines single messages, each of which names the stream's expected last sequence. If the stream is at
+//!   another sequence, NATS rejects the message: a *fencing failure*. So `chain` needs to be the only publisher.
+//! - `lanes` has one message per ordering key in flight, and `serial` one in total.
+//!
+//! `auto` prefers `fast`, then `chain`. It falls back to a slower mode after repeated batch or fencing failures, or
+//! when it detects another publisher, and tries the faster mode again after a cooldown. A *replay* is another process
+//! that publishes copies of old events to the stream.
 
 use std::time::Duration;
 
@@ -37,7 +42,7 @@ const REPLAY_COOLDOWN_PERIOD: Duration = Duration::from_secs(30);
 const UNCLEAR_FAILURE_CODES: [Code; 4] =
     [error::BATCH, error::DUPLICATE_IN_PROCESS, error::UNEXPECTED_RESPONSE, error::ACK_TIMEOUT];
 
-/// Chooses between atomic, fast, chain, lanes and serial.
+/// Remembers recent failures and signs of other publishers, from which `auto` chooses the mode.
 #[derive(Debug)]
 pub(crate) struct ModeChooser {
     choice: ModeChoice,

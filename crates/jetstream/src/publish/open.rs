@@ -41,7 +41,8 @@ use crate::read::tail::Tail;
 const LEADER_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl JetStreamSink {
-    /// Opens a generation that resumes at the WAL position `from`. `seen` is the stream's last known state.
+    /// Opens a generation that resumes at the WAL position `from`. `seen` is the stream's *mark*: its last known
+    /// sequence and event, from which the relay can tell whether the stream has lost messages since.
     pub(crate) async fn open_generation(
         &mut self,
         from: &Position,
@@ -58,9 +59,10 @@ impl JetStreamSink {
         // has arrived.
         let max_payload = self.subscribe_to_replies(&format!("{prefix}>")).await?;
         let began = Instant::now();
-        let copies = matches!(self.publisher.matching, Matching::Copies | Matching::AllCopies);
+        // A replay publishes copies. They are not in WAL order, so a replay needs no tail and verifies nothing.
+        let is_replay = matches!(self.publisher.matching, Matching::Copies | Matching::AllCopies);
         let (info, tail) =
-            if copies { self.read_state_for_replay(&api).await? } else { self.read_state(&api, seen).await? };
+            if is_replay { self.read_state_for_replay(&api).await? } else { self.read_state(&api, seen).await? };
         if tail.other_publisher {
             self.note_other_publisher();
         }
@@ -87,7 +89,7 @@ impl JetStreamSink {
             Matching::Copies => read_copies(&api, stream, subject_space, &info, started_at).await?,
             Matching::AllCopies => read_copies(&api, stream, subject_space, &info, 0).await?,
         };
-        let shared = copies || self.publisher.shared || has_foreign_subjects(&info, subject_space);
+        let shared = is_replay || self.publisher.shared || has_foreign_subjects(&info, subject_space);
         let shared_stream = SharedStream {
             api: api.clone(),
             name: stream.clone(),
@@ -99,10 +101,13 @@ impl JetStreamSink {
             reader: OnceCell::new(),
             is_consumer_refused: false.into(),
         };
+        // An earlier process may have stored unconfirmed events under other subjects, where no read-back looks.
         if self.publisher.matching == Matching::Position {
             stored.ids.extend(Box::pin(self.former_events(&api, (&info, &tail), seen, from)).await?);
         }
-        if !copies && read_back.missing != Some(Missing::Everything) && self.was_duplicate_consumed(&api, &info).await?
+        if !is_replay
+            && read_back.missing != Some(Missing::Everything)
+            && self.was_duplicate_consumed(&api, &info).await?
         {
             read_back.missing = Some(Missing::Between);
         }
@@ -122,7 +127,7 @@ impl JetStreamSink {
                 shared: may_have_other_publishers,
                 duplicate_window: nanos(info.config.duplicate_window),
             })
-            .verified_by(match copies {
+            .verified_by(match is_replay {
                 true => Verification::None,
                 false if removes_at_once => Verification::Impossible,
                 false => Verification::ReadBack,
@@ -143,7 +148,7 @@ impl JetStreamSink {
             mode,
             batches,
             units,
-            verifier: (!copies).then(|| Verifier::new(shared_stream, self.publisher.window, Instant::now())),
+            verifier: (!is_replay).then(|| Verifier::new(shared_stream, self.publisher.window, Instant::now())),
             has_other_publishers: may_have_other_publishers,
             base,
             expected: base,
@@ -319,7 +324,7 @@ impl JetStreamSink {
         let version = self.watch.borrow().server_version.clone().unwrap_or_default();
         let unsupported = fast::unsupported(&version, info, &self.stream.stream);
         let traits = StreamTraits { shared, batches: unsupported.is_none() };
-        let missing = match self.publisher.mode {
+        let rejection = match self.publisher.mode {
             ModeChoice::Fast => unsupported.map(|why| (error::STREAM_NO_BATCHES, "fast", why)),
             ModeChoice::Atomic => {
                 let unsupported = atomic::unsupported(&version, info, &self.stream.stream);
@@ -327,7 +332,7 @@ impl JetStreamSink {
             }
             _ => None,
         };
-        match missing {
+        match rejection {
             Some((code, mode, (why, hint))) => {
                 let what = format!("could not publish in batches (publisher.mode = {mode:?}): {why}");
                 Err(Fault::acting(code, Action::Retry, what).hint(hint))

@@ -33,7 +33,7 @@ const RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 pub(crate) struct PathLimit {
     /// The first lost message, and how often it was lost in a row.
     lost: Option<(Position, u32)>,
-    /// The size of the largest message that was in flight with it.
+    /// The size of the largest message that was in flight together with the first lost one.
     largest: usize,
     /// The largest size that may reach the stream, and when this was determined.
     limit: Option<(usize, Instant)>,
@@ -43,8 +43,9 @@ impl PathLimit {
     /// Notes that a generation ended without storing anything: the position of its first message, and the size of its
     /// largest one.
     pub(crate) fn lost(&mut self, first: Position, largest: usize) {
-        let before = self.lost.filter(|(lost, _)| *lost == first).map_or(0, |(_, times)| times);
-        (self.lost, self.largest) = (Some((first, before + 1)), largest);
+        let earlier_losses = self.lost.filter(|(position, _)| *position == first).map_or(0, |(_, times)| times);
+        self.lost = Some((first, earlier_losses + 1));
+        self.largest = largest;
     }
 
     /// Notes that messages were stored.

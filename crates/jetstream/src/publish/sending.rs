@@ -1,8 +1,13 @@
-//! Hands messages to the raw connection, individually or in batches. In `chain` mode, it adds the fencing header
-//! (`Nats-Expected-Last-Sequence`).
+//! The sink's write path: hands messages to the raw connection, the NATS connection that carries the events.
 //!
-//! Each message belongs to the current *generation* (a publishing session), in which its *token* is its number. The
-//! *barrier* can hold messages back until a check shows that the stream was not replaced.
+//! A message is first added to the messages in flight of the current *generation* (a publishing session). Its *token*
+//! is its number in the generation, and ends its reply subject. When the message is written depends on the mode:
+//!
+//! - `chain` writes it at once, with the fencing header `Nats-Expected-Last-Sequence`.
+//! - `fast` (`generation.batches`) and `atomic` (`generation.units`) write it as part of a batch.
+//! - `lanes` and `serial` queue it. `barrier.next_out` is the token of the first message that is not written yet.
+//!
+//! The *barrier* can hold messages back until a `STREAM.INFO` request shows that the stream was not replaced.
 
 use std::sync::Arc;
 
@@ -83,6 +88,7 @@ impl JetStreamSink {
             }
         }
         let prefix = generation.prefix.as_str();
+        // Writes one message of a batch, and returns whether the write buffer has capacity for more.
         let mut send = |message: OutgoingMessage<'_>| {
             raw_connection.publish(&OutgoingMessage { reply: (prefix, message.reply.1), ..message });
             raw_connection.has_capacity()

@@ -39,6 +39,7 @@ impl Sink for JetStreamSink {
         if let Err(fault) = &opened {
             self.end_generation(fault);
         }
+        // A relay that cannot reach NATS still holds the slot, which keeps a standby from taking over. Say so.
         opened.map_err(|fault| match &fault.advice {
             Some(advice) if fault.code == error::UNREACHABLE && self.publisher.matching == Matching::Position => {
                 let hint = hint!(
@@ -73,6 +74,7 @@ impl Sink for JetStreamSink {
         if generation.in_flight.is_empty() {
             self.barrier.will_send(generation.is_fenced(), Instant::now());
         }
+        // Only the modes that send batches have a batch overhead.
         if generation.batch_overhead().is_some() {
             return self.send_in_batch(message, placement).await;
         }
@@ -84,8 +86,8 @@ impl Sink for JetStreamSink {
         let Some(raw_connection) = self.raw_connection.as_mut().filter(|_| self.generation.is_some()) else {
             return Err(no_generation());
         };
-        // In `lanes` mode, each verified acknowledgement releases one message. Skip the write until all are returned:
-        // the next wait writes those messages together.
+        // Do not flush while the barrier has verified acknowledgements for the pipeline. In `lanes` mode, each of them
+        // lets the pipeline send one more message, and the next wait for the server writes all those messages at once.
         if self.barrier.has_verified() {
             return Ok(());
         }
@@ -180,7 +182,7 @@ impl JetStreamSink {
                 self.handle_stream_check(&message);
                 continue;
             }
-            let before = generation.last_sequence;
+            let previous_sequence = generation.last_sequence;
             match generation.handle_response(&message, &self.stream.stream) {
                 ResponseOutcome::Nothing => {}
                 ResponseOutcome::VerifyEnd(sequence) => self.request_message(sequence, BATCH_END_SUFFIX),
@@ -189,7 +191,7 @@ impl JetStreamSink {
                     if generation.in_flight.is_empty() {
                         self.barrier.set_idle(Instant::now());
                     }
-                    self.record_ack(&ack, before);
+                    self.record_ack(&ack, previous_sequence);
                     // If the verifier holds this acknowledgement, a later iteration passes it on.
                     if !is_verifying && let Some(ack) = self.pass_to_barrier(ack) {
                         return Ok(ack);
@@ -233,15 +235,15 @@ impl JetStreamSink {
         }
     }
 
-    /// Checks an acknowledgement for signs of another publisher, and updates the status snapshot. `before` is the last
-    /// acknowledged sequence before it.
-    fn record_ack(&mut self, ack: &Ack, before: u64) {
+    /// Checks an acknowledgement for signs of another publisher, and updates the status snapshot. `previous_sequence`
+    /// is the sequence of the previous acknowledgement.
+    fn record_ack(&mut self, ack: &Ack, previous_sequence: u64) {
         let Some(generation) = &mut self.generation else { return };
         let other_publisher = match (&mut generation.batches, generation.mode) {
             (Some(batches), _) => batches.take_other_publisher(),
             (None, PublisherMode::Serial) if !ack.duplicate => {
                 // A jump in the sequences shows another publisher, unless a replay explains it.
-                !self.modes.follow_replays(Instant::now()) && ack.sequence != before + 1
+                !self.modes.follow_replays(Instant::now()) && ack.sequence != previous_sequence + 1
             }
             (None, _) => false,
         };
@@ -253,7 +255,7 @@ impl JetStreamSink {
             self.modes.clean_ack();
         }
         let (whole, split) = stored.map_or((0, 0), |stored| self.atomic.count(stored));
-        // Without a notification: waking all readers for each acknowledgement would cost too much.
+        // Return `false`, so that the readers are not notified: waking them for each acknowledgement costs too much.
         self.watch.send_if_modified(|watch| {
             watch.last_sequence = watch.last_sequence.max(ack.sequence);
             watch.whole_transactions += whole;

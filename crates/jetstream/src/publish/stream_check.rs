@@ -1,6 +1,9 @@
-//! Connects the sink to its [`StreamCheckBarrier`], which holds back messages and acknowledgements until a
-//! `STREAM.INFO` request (a *check*) shows that the stream was not replaced. This module sets up the barrier for each
-//! generation (publishing session), sends its checks, and applies their results.
+//! Connects the sink (the relay's publisher) to its [`StreamCheckBarrier`].
+//!
+//! A stream can be deleted and recreated while the relay publishes. The new stream acknowledges messages as usual,
+//! although it lacks the earlier events. So the barrier holds back messages and acknowledgements until a `STREAM.INFO`
+//! request (a *check*) shows that the stream was not replaced. This module sets up the barrier for each generation
+//! (publishing session), sends its checks, and applies their results.
 
 use std::time::Duration;
 
@@ -48,7 +51,8 @@ impl JetStreamSink {
         if generation.mode == PublisherMode::Serial {
             (generation.max_in_flight, opened.max_in_flight) = (self.publisher.window, self.publisher.window);
         }
-        // With delete markers, the server itself is another publisher, which rules out fencing.
+        // If the server writes delete markers, they take sequences between the relay's messages. Fencing (the expected
+        // last sequence in each batch) would then fail, so turn it off.
         self.markers = info.config.subject_delete_marker_ttl > 0;
         if self.markers {
             generation.batches.iter_mut().for_each(FastBatches::disable_fencing);
@@ -99,8 +103,10 @@ impl JetStreamSink {
 fn last_sequence(info: &[u8]) -> Option<u64> {
     const MEMBER: &[u8] = b",\"last_seq\":";
     // Search from the end. The stream's settings come before its state, and their metadata may have a key of this name.
-    let rest = info.get(memchr::memmem::rfind(info, MEMBER)? + MEMBER.len()..)?;
-    std::str::from_utf8(rest.get(..memchr::memchr(b',', rest)?)?).ok()?.parse().ok()
+    let value_start = memchr::memmem::rfind(info, MEMBER)? + MEMBER.len();
+    let rest = info.get(value_start..)?;
+    let digits = rest.get(..memchr::memchr(b',', rest)?)?;
+    std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
 /// Requests the stream's information if a check is due.

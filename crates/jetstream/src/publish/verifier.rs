@@ -9,8 +9,9 @@
 //!                        a foreign message can fill its sequence
 //! ```
 //!
-//! Later messages are sent meanwhile. Their acknowledgements wait here, so that all stay in order. A message's
-//! *position* is the WAL position in its headers, which only a relay sets.
+//! Later messages are sent meanwhile. Their acknowledgements wait here, so that all stay in order. Consecutive batches
+//! are verified together, as one *run*. A message's *position* is the WAL position in its headers, which only a relay
+//! sets; for a retried dead letter, it is in the field `late`.
 //!
 //! Reading every header costs a quarter of the throughput on a backlog. Other publishers do not reuse a UUID by chance,
 //! so a long run of events with UUIDs is only spot-checked: it must use exactly one sequence per event, begin with its
@@ -84,9 +85,13 @@ pub(crate) enum Unverified {
     Batch { base: u64, events: Vec<Arc<OutboundMessage>> },
 }
 
-/// A verification in progress, and the number of acknowledgements that it covers. The mutex is never locked; it only
-/// makes the type `Sync`.
-struct RunningVerification(Mutex<BoxFuture<'static, Result<Option<RecognizedDuplicate>, Rejection>>>, usize);
+/// A verification in progress.
+struct RunningVerification {
+    /// The mutex is never locked; it only makes the type `Sync`.
+    future: Mutex<BoxFuture<'static, Result<Option<RecognizedDuplicate>, Rejection>>>,
+    /// How many of the oldest held acknowledgements the verification covers.
+    ack_count: usize,
+}
 
 impl fmt::Debug for RunningVerification {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -102,8 +107,10 @@ pub(crate) struct Verifier {
     early_start_threshold: usize,
     /// The acknowledgements in order, each with what remains to be verified; `None` once it is verified.
     held: VecDeque<(Ack, Option<Unverified>)>,
-    /// The number and the payload bytes of the events in batches whose verification has not begun.
-    waiting: (usize, usize),
+    /// The number of events that were added since the last verification of batches began.
+    waiting_events: usize,
+    /// The payload bytes of the waiting events.
+    waiting_bytes: usize,
     running: Option<RunningVerification>,
     /// The earliest time for the next verification of a short run.
     next_start: Instant,
@@ -115,7 +122,8 @@ impl Verifier {
             stream: Arc::new(stream),
             early_start_threshold: (window / 4).min(LONG_RUN),
             held: VecDeque::new(),
-            waiting: (0, 0),
+            waiting_events: 0,
+            waiting_bytes: 0,
             running: None,
             next_start: now,
         }
@@ -132,7 +140,8 @@ impl Verifier {
                 Some(Unverified::Batch { events, .. }) => (events.len(), payload_bytes(events)),
                 _ => (1, 0),
             };
-            self.waiting = (self.waiting.0 + events, self.waiting.1 + bytes);
+            self.waiting_events += events;
+            self.waiting_bytes += bytes;
             self.held.push_back((ack, unverified));
         }
     }
@@ -161,19 +170,21 @@ impl Verifier {
         if self.running.is_none() {
             // Let a few short batches accumulate, so that one read verifies them all. A duplicate is verified at once.
             let may_wait = matches!(self.held.front(), Some((_, Some(Unverified::Batch { .. }))))
-                && self.waiting.0 < self.early_start_threshold
-                && self.waiting.1 < LONG_RUN_BYTES;
+                && self.waiting_events < self.early_start_threshold
+                && self.waiting_bytes < LONG_RUN_BYTES;
             if may_wait && Instant::now() < self.next_start {
                 tokio::time::sleep_until(self.next_start).await;
             }
             self.running = self.start(Instant::now());
         }
-        let Some(RunningVerification(future, count)) = &mut self.running else { return std::future::pending().await };
+        let Some(RunningVerification { future, ack_count }) = &mut self.running else {
+            return std::future::pending().await;
+        };
         let result = future.get_mut().unwrap_or_else(PoisonError::into_inner).await;
-        let count = *count;
+        let ack_count = *ack_count;
         self.running = None;
         let recognized = result?;
-        self.held.iter_mut().take(count).for_each(|(_, unverified)| *unverified = None);
+        self.held.iter_mut().take(ack_count).for_each(|(_, unverified)| *unverified = None);
         Ok(recognized)
     }
 
@@ -184,33 +195,38 @@ impl Verifier {
             (_, None) => return None,
             (ack, Some(Unverified::Duplicate(event))) => {
                 let (ack, event) = (*ack, Arc::clone(event));
-                return Some(RunningVerification(
-                    Mutex::new(Box::pin(async move { stream.duplicate(ack, &event).await })),
-                    1,
-                ));
+                let verify = async move { stream.verify_duplicate(ack, &event).await };
+                return Some(RunningVerification { future: Mutex::new(Box::pin(verify)), ack_count: 1 });
             }
             (ack, Some(Unverified::Batch { base, events })) => (*ack, *base, events.len() as u64),
         };
-        let (mut all, mut last, mut count) = (Vec::new(), first, 0);
+        // Collect the events of the run, and find its last acknowledgement.
+        let mut run = Vec::new();
+        let mut last = first;
+        let mut ack_count = 0;
         for (ack, unverified) in &self.held {
             match unverified {
                 Some(Unverified::Duplicate(_)) => break,
-                Some(Unverified::Batch { events, .. }) => all.extend(events.iter().cloned()),
+                Some(Unverified::Batch { events, .. }) => run.extend(events.iter().cloned()),
                 None => {}
             }
-            (last, count) = (*ack, count + 1);
+            last = *ack;
+            ack_count += 1;
         }
-        // Whether the run has used exactly one sequence per event.
+        // Whether the run has used exactly one sequence per event. Tokens number the events consecutively, so their
+        // difference is the number of events after the first batch.
         let is_gapless = last.sequence == base + first_len + (last.token - first.token);
-        let is_long = all.len() >= LONG_RUN || payload_bytes(&all) >= LONG_RUN_BYTES;
+        let is_long = run.len() >= LONG_RUN || payload_bytes(&run) >= LONG_RUN_BYTES;
         let may_spot_check =
-            is_gapless && is_long && !stream.reads_all.load(Relaxed) && all.iter().all(|event| event.has_uuid());
-        (self.waiting, self.next_start) = ((0, 0), now + VERIFY_INTERVAL);
+            is_gapless && is_long && !stream.reads_all.load(Relaxed) && run.iter().all(|event| event.has_uuid());
+        self.waiting_events = 0;
+        self.waiting_bytes = 0;
+        self.next_start = now + VERIFY_INTERVAL;
         let verify = async move {
-            let verified = stream.batches(base + 1..=last.sequence, &all, may_spot_check).await;
+            let verified = stream.verify_batches(base + 1..=last.sequence, &run, may_spot_check).await;
             verified.map(|()| None).map_err(|fault| Rejection { token: None, fault })
         };
-        Some(RunningVerification(Mutex::new(Box::pin(verify)), count))
+        Some(RunningVerification { future: Mutex::new(Box::pin(verify)), ack_count })
     }
 }
 
@@ -218,7 +234,11 @@ impl SharedStream {
     /// Finds out whose message made NATS report `event` as a duplicate. Returns `Some` if it is the event itself, and a
     /// rejection if it is another publisher's. `None` leaves the decision to the pipeline: the message is gone, or it
     /// is another event of this relay.
-    async fn duplicate(&self, ack: Ack, event: &OutboundMessage) -> Result<Option<RecognizedDuplicate>, Rejection> {
+    async fn verify_duplicate(
+        &self,
+        ack: Ack,
+        event: &OutboundMessage,
+    ) -> Result<Option<RecognizedDuplicate>, Rejection> {
         let found = self.api.head(&self.name, ack.sequence).await;
         let found = found.map_err(|error| Rejection { token: None, fault: self.failed(error) })?;
         let Some(found) = found else { return Ok(None) };
@@ -248,7 +268,7 @@ impl SharedStream {
     }
 
     /// Checks that `range` contains all `events`, in order. With `may_spot_check`, a successful spot check is enough.
-    async fn batches(
+    async fn verify_batches(
         &self,
         range: RangeInclusive<u64>,
         events: &[Arc<OutboundMessage>],
@@ -257,6 +277,7 @@ impl SharedStream {
         if may_spot_check && self.passes_spot_check(&range, events).await? {
             return Ok(());
         }
+        // Read the range in order, and tick off each event that is found. None may be left at the end.
         let mut expected = events.iter().peekable();
         let mut take = |stored: &StoredHeaders| {
             let position = stored.position.or(stored.late);

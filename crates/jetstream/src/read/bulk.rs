@@ -73,7 +73,7 @@ pub async fn read_in_bulk(
     let (consumer, max_batch) = created.map_err(|error| error.fault("read the stream", stream))?;
     let subject = format!("{}.CONSUMER.MSG.NEXT.{stream}.{consumer}", nats.js_prefix());
     let result = pull(nats, (&subject, &client.new_inbox()), max_batch.min(BATCH), range, on_message).await;
-    // If this fails, the server removes it after a while.
+    // If the deletion fails, the server removes the inactive consumer after a while.
     let _ = api.delete_consumer(stream, &consumer).await;
     result
 }
@@ -114,10 +114,12 @@ async fn pull(
             let is_taken = number == delivered
                 && range.contains(&sequence)
                 && on_message(&StreamMessage { sequence, stored_at, subject: Some(subject), headers, payload });
-            match received_in_request {
-                _ if !is_taken || sequence == *range.end() || pending == 0 => NextStep::Stop,
-                _ if received_in_request == batch => NextStep::Request,
-                _ => NextStep::Continue,
+            if !is_taken || sequence == *range.end() || pending == 0 {
+                NextStep::Stop
+            } else if received_in_request == batch {
+                NextStep::Request
+            } else {
+                NextStep::Continue
             }
         });
         match next_step? {

@@ -1,4 +1,7 @@
 //! Reports the progress of a stream's durable consumers, and the message on which each is stuck, if any.
+//!
+//! `CONSUMER.LIST` gives each consumer's ack floor and backlog, but not the age of the backlog. For that, this module
+//! looks up the first message after the ack floor that matches one of the consumer's filters.
 
 use async_nats::Client;
 use serde::{Deserialize, Serialize};
@@ -96,19 +99,20 @@ pub async fn durable_consumers(
         api.consumers::<ConsumerInfo>(stream).await.map_err(|error| error.fault("list the consumers", stream))?;
     // Durable consumers read only from NATS, so the archive is irrelevant here.
     let reader = open_stream(client, nats, (stream, ">"), None, 0).await?;
-    let age = |time: Timestamp| (now.0 - time.0).max(0) as f64 / 1e6;
+    let age_seconds = |time: Timestamp| (now.0 - time.0).max(0) as f64 / 1e6;
     let (mut consumers, mut lookups) = (Vec::new(), 0);
     for info in listed.into_iter().filter(|info| !info.config.durable_name.is_empty()) {
         let (subjects, waiting) = (info.config.subjects(), info.waiting());
         let position = info.position();
-        let mut next = Vec::new();
+        // The sequence and storage time of the first waiting message of each filter.
+        let mut first_waiting = Vec::new();
         lookups += usize::from(waiting > 0);
         if waiting > 0 && lookups <= MAX_LOOKUPS {
             for subject in &subjects {
-                next.extend(reader.next(subject, position + 1).await?);
+                first_waiting.extend(reader.next(subject, position + 1).await?);
             }
         }
-        let oldest = next.into_iter().min();
+        let oldest = first_waiting.into_iter().min();
         let last_active_at = info.delivered.last_active.as_ref().unwrap_or(&info.created);
         let has_client = info.num_waiting > 0 || info.push_bound;
         consumers.push(DurableConsumer {
@@ -116,8 +120,8 @@ pub async fn durable_consumers(
             position,
             delivered: info.delivered.stream_seq,
             waiting,
-            lag_seconds: oldest.map_or(0.0, |(_, stored)| age(stored)),
-            idle_seconds: parse_commit_time(last_active_at).filter(|_| !has_client).map(age),
+            lag_seconds: oldest.map_or(0.0, |(_, stored)| age_seconds(stored)),
+            idle_seconds: parse_commit_time(last_active_at).filter(|_| !has_client).map(age_seconds),
             stuck_on: oldest.and_then(|(sequence, _)| info.stuck_on(sequence)),
             name: info.config.durable_name,
         });

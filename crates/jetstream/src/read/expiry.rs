@@ -1,4 +1,5 @@
-//! Reads a stream's retention settings, so that a comparison with the outbox can tell expired events from missing ones.
+//! Reads a stream's retention settings, so that `waljet verify`, which compares the stream with the outbox, can tell
+//! expired events from missing ones.
 
 use std::time::Duration;
 
@@ -45,6 +46,7 @@ pub async fn expiry(client: &Client, nats: &NatsOptions, stream: &str) -> Result
     let is_full = limit(config.max_msgs).is_some_and(|max| sequences >= max)
         || limit(config.max_bytes).is_some_and(|max| state.bytes + FULLNESS_MARGIN.min(max / 2) >= max);
     let mut up_to = None;
+    // A full stream removes its oldest messages, unless `discard: new` makes it reject new ones instead.
     if is_full && config.discard != "new" {
         let first = api.next_head(stream, ">", state.first_seq).await;
         if let Some(first) = first.map_err(|error| error.fault("read the stream", stream))? {

@@ -59,8 +59,10 @@ pub struct SeekResult {
 /// An LSN fits several histories, a position fits none, or a request failed.
 pub fn find_commit(stream: &Stream, target: SeekTarget) -> BoxFuture<'_, Result<SeekResult, Fault>> {
     Box::pin(async move {
-        let (all, first) = (stream.bounds.sequences(), first_event(stream, stream.bounds.first).await?);
-        // `ignores_removed_events` means that the events that the stream has removed do not matter for this target.
+        let all = stream.bounds.sequences();
+        let first = first_event(stream, stream.bounds.first).await?;
+        // Events that the stream has removed may also be at or after the target. `ignores_removed_events` is set if
+        // they do not matter: the target asks for the oldest stored event, or is later than the newest message.
         let (found, ignores_removed_events) = match target {
             SeekTarget::Lsn(bound) => {
                 let is_first = first.is_some_and(|first| bound == Bound::Position(first.position));
@@ -98,12 +100,17 @@ pub async fn find_event(stream: &Stream, id: &str) -> Result<SeekResult, Fault> 
         .hint(hint!("if the event has expired, start at the oldest event in the stream: {}", begin)))
 }
 
-/// Finds the first event at or after `bound`. The stream may hold events of several histories (database clusters or
-/// timelines). From each, the locator needs only the first event, the last one, and those around `bound`.
+/// Finds the first event at or after `bound`. `next` is the stream's first event.
+///
+/// This searches each history in turn. The [`Locator`] then decides which history `bound` refers to. From each, it
+/// needs only the first event, the last one, and those around `bound`.
 async fn locate(stream: &Stream, bound: Bound, mut next: Option<EventSample>) -> Result<SeekResult, Fault> {
-    let (mut locator, mut results, mut is_beyond_stream) = (Locator::new(bound), Vec::new(), true);
+    let mut locator = Locator::new(bound);
+    let mut results = Vec::new();
+    let mut is_beyond_stream = true;
     while let Some(first) = next {
-        let (last, history) = (last_in_history(stream, first).await?, first.position.history);
+        let last = last_in_history(stream, first).await?;
+        let history = first.position.history;
         let is_before = |event: EventSample| event.position.history != history || bound.is_after(&event.position);
         let mut observe = |event: EventSample| {
             if event.position.history == history {
@@ -131,16 +138,17 @@ async fn first_event(stream: &Stream, from: u64) -> Result<Option<EventSample>, 
 
 /// Finds the last event that has the history of `first`.
 async fn last_in_history(stream: &Stream, first: EventSample) -> Result<EventSample, Fault> {
-    let (is_same_history, end) =
-        (|event: EventSample| event.position.history == first.position.history, stream.bounds.last + 1);
+    let is_same_history = |event: EventSample| event.position.history == first.position.history;
+    let end = stream.bounds.last + 1;
+    // A binary search gets close to the end of the history. From there, scan until another history begins.
     let low =
         stream.last_where(first.sequence + 1..end, &|message| sample(message).is_some_and(is_same_history)).await?;
     let mut last = first;
-    let mut take = |event| {
+    let mut needs_more = |event| {
         last = if is_same_history(event) { event } else { last };
         is_same_history(event)
     };
-    read(stream, low..end, &mut take).await?;
+    read(stream, low..end, &mut needs_more).await?;
     Ok(last)
 }
 
@@ -156,7 +164,7 @@ async fn search(
     // scan below corrects.
     let low = stream.last_where(range.clone(), &|message| sample(message).is_some_and(is_before)).await?;
     let mut found = at_end(stream);
-    let mut take = |event @ EventSample { sequence, position, commit_time }| {
+    let mut needs_more = |event @ EventSample { sequence, position, commit_time }| {
         observe(event);
         if !is_before(event) {
             found.first_commit = found.first_commit.into_iter().chain([position.commit_lsn]).min();
@@ -164,10 +172,11 @@ async fn search(
                 found = SeekResult { sequence, position: Some(position), commit_time: Some(commit_time), ..found };
             }
         }
-        // Read one more window past the result, because events with earlier commits may be stored there.
+        // Read `MAX_REORDERING` more messages after the result: events with earlier commits may be stored there.
         sequence < found.sequence + MAX_REORDERING as u64
     };
-    read(stream, low.saturating_sub(MAX_REORDERING as u64).max(range.start)..range.end, &mut take).await?;
+    let scan_start = low.saturating_sub(MAX_REORDERING as u64).max(range.start);
+    read(stream, scan_start..range.end, &mut needs_more).await?;
     Ok(found)
 }
 

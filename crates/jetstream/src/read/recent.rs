@@ -1,4 +1,5 @@
-//! Reads a bounded sample of a stream's newest messages.
+//! Reads a bounded sample of a stream's newest messages, from which `waljet config detect` learns the message format of
+//! the relay that waljet is to replace.
 //!
 //! It uses only `STREAM.MSG.GET`. A consumer would take messages away from a stream that removes consumed ones.
 
@@ -72,12 +73,14 @@ impl StreamSampler {
             if api.may_close_leaf_connection(&info) {
                 return Ok(None);
             }
+            // The `count` sequences that end at `last`, as far as the stream still has them.
             let window = |last: u64, count| (last + 1).saturating_sub(count).max(info.state.first_seq).max(1)..=last;
             let mut sequences: BTreeSet<u64> = window(info.state.last_seq, count).collect();
             for filter in filters {
                 let last = api.get(stream, &json!({ "last_by_subj": filter })).await.map_err(failed)?;
                 sequences.extend(last.into_iter().flat_map(|last| window(last.seq, count.div_ceil(10))));
             }
+            // Read the newest messages first, so that the byte limit cuts off the oldest ones.
             let get = |sequence| async move { api.get(stream, &json!({ "seq": sequence })).await };
             let mut responses = stream::iter(sequences.into_iter().rev()).map(get).buffered(CONCURRENT_REQUESTS);
             let (mut messages, mut bytes) = (Vec::new(), 0);

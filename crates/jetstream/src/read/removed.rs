@@ -24,17 +24,21 @@ use crate::options::{DEFAULT_CONNECT_TIMEOUT, NatsOptions, StreamOptions};
 use crate::read::readback::IdCollector;
 use crate::read::scan::HeaderScan;
 
-/// The server lists removed sequences in one response, so this is the largest range that is requested.
+/// The maximum number of deleted sequences that are requested. The server lists all of them in one response.
 const MAX_LISTED: u64 = 100_000;
 
 impl IdCollector {
-    /// Returns whether an event past the position where publishing resumes may have been stored and removed.
+    /// Returns why the read-back is incomplete, if an event past `from` may have been stored and then removed.
+    ///
+    /// The collector holds what the read-back has found: `before` is the sequence of the last event before `from`, and
+    /// `first` is the position of the first event past it.
     pub(crate) async fn missing(
         &self,
         api: &JetStreamApi,
         stream: &str,
         info: &StreamInfo,
     ) -> Result<Option<Missing>, Fault> {
+        // The collector has reached its memory limit, and has forgotten ids of messages without a readable position.
         if self.dropped_relay_ids {
             return Ok(Some(Missing::Unplaced));
         }
@@ -49,11 +53,8 @@ impl IdCollector {
             // Too many deletions to list. Only the stream's own retention policy removes that many individual messages.
             _ => info.removes_consumed() || info.config.max_msgs_per_subject > 0,
         };
-        Ok(is_removed_in_between.then_some(if self.before.is_none() && self.first.is_none() {
-            Missing::Everything
-        } else {
-            Missing::Between
-        }))
+        let has_no_events = self.before.is_none() && self.first.is_none();
+        Ok(is_removed_in_between.then_some(if has_no_events { Missing::Everything } else { Missing::Between }))
     }
 }
 
@@ -89,7 +90,9 @@ pub fn read_retained_range<'a>(
         let mut on_message = |message: &StoredHeaders| {
             if let Some(id) = message.id {
                 published.remove(&id);
-                events.extend(message.position.map(|_| id));
+                if message.position.is_some() {
+                    events.push(id);
+                }
             }
             ControlFlow::Continue(())
         };
@@ -103,7 +106,10 @@ pub fn read_retained_range<'a>(
 /// A restart makes the server forget the ids of removed messages, and the relay cannot tell when it last restarted. So
 /// deduplication is guaranteed only for messages stored since the relay first connected to that server process.
 #[derive(Debug, Default)]
-pub(crate) struct DedupTracker(Option<(String, Instant)>);
+pub(crate) struct DedupTracker {
+    /// The server's id, which changes with every restart, and when the relay first saw that id.
+    first_seen: Option<(String, Instant)>,
+}
 
 impl DedupTracker {
     /// Returns how far back deduplication is guaranteed to cover removed messages. `server` is the connected server.
@@ -111,15 +117,14 @@ impl DedupTracker {
         let leader = info.cluster.as_ref().and_then(|cluster| cluster.leader.as_ref());
         // If another server leads the stream, the relay cannot see its restarts, so nothing is guaranteed.
         if leader.is_some_and(|leader| *leader != server.server_name) {
-            self.0 = None;
+            self.first_seen = None;
             return Duration::ZERO;
         }
-        // The tracker holds the server's id and when that id was first seen. The id changes with every restart.
-        if self.0.as_ref().is_none_or(|(known, _)| *known != server.server_id) {
-            self.0 = Some((server.server_id.clone(), now));
+        if self.first_seen.as_ref().is_none_or(|(known, _)| *known != server.server_id) {
+            self.first_seen = Some((server.server_id.clone(), now));
         }
         let window = nanos(info.config.duplicate_window);
-        self.0.as_ref().map_or(Duration::ZERO, |(_, since)| now.duration_since(*since)).min(window)
+        self.first_seen.as_ref().map_or(Duration::ZERO, |(_, since)| now.duration_since(*since)).min(window)
     }
 }
 

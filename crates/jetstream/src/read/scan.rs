@@ -1,4 +1,5 @@
-//! Reads the headers of a range of the stream, in order.
+//! Reads the headers of a range of the stream, in order. The relay uses them to find out which events are already
+//! stored.
 //!
 //! The headers normally come from a headers-only consumer without acknowledgements. That is impossible on a stream that
 //! removes consumed messages, which would reject the consumer or retain messages for it. It also fails if the consumer
@@ -183,7 +184,9 @@ impl<'a> HeaderScan<'a> {
             return self.read_singly(range, on_message).await;
         }
         let (mut from, end) = range.into_inner();
-        let (mut reads_without_consumer, mut requests) = (1, None);
+        let mut reads_without_consumer = 1;
+        // The connection for the consumers, which is opened on first use.
+        let mut requests = None;
         // Each round asks the leader for the next message, and then reads on through a consumer. The consumer may run
         // on a replica that lacks the latest messages, so only the leader can confirm that everything was read.
         while from <= end {
@@ -203,23 +206,24 @@ impl<'a> HeaderScan<'a> {
                 self.is_consumer_refused = true;
                 return self.read_singly(from..=end, on_message).await;
             };
-            let before = from;
+            let consumer_start = from;
             let is_done = Box::pin(self.pull(&mut cursor, &mut from, end, on_message)).await.is_break();
             Box::pin(cursor.close()).await;
             if is_done {
                 break;
             }
             // Back off: each consumer that delivers nothing doubles the number of messages that are read without one.
-            reads_without_consumer = if from > before { 1 } else { (reads_without_consumer * 2).min(BATCH) };
+            reads_without_consumer = if from > consumer_start { 1 } else { (reads_without_consumer * 2).min(BATCH) };
             if reads_without_consumer > 2 {
-                let (to, mut is_done) = (end.min(from + reads_without_consumer), false);
+                let to = end.min(from + reads_without_consumer);
+                let mut is_done = false;
                 let mut forward = |head| {
                     let result = on_message(head);
                     is_done = result.is_break();
                     result
                 };
                 self.read_singly(from..=to, &mut forward).await?;
-                from = if is_done { end } else { to } + 1;
+                from = if is_done { end + 1 } else { to + 1 };
             }
         }
         Ok(())

@@ -1,5 +1,10 @@
-//! Moves a durable consumer to a sequence (`waljet seek`). Also lists the stored events, which a catch-up must skip
-//! when it publishes the missing events from the outbox table.
+//! Moves a durable consumer to a sequence (`waljet seek`).
+//!
+//! A recent server can reset a consumer in place. Otherwise the consumer is deleted, and created again with another
+//! start. Where possible, it keeps the deliver policy `all`, so that a service can still declare it at startup.
+//!
+//! This file also lists the stored events for a *catch-up*, in which the relay publishes from the outbox table the
+//! events that the stream lacks.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
@@ -54,7 +59,9 @@ pub async fn commits(
     let info = api.state(stream).await?;
     let mut commits = HashMap::new();
     let mut take = |message: &StoredHeaders| {
-        commits.extend(message.id.zip(message.position.or(message.late).zip(message.commit_time)));
+        // `late` is the position of a retried dead letter.
+        let position = message.position.or(message.late);
+        commits.extend(message.id.zip(position.zip(message.commit_time)));
         ControlFlow::Continue(())
     };
     HeaderScan::new(&api, stream, space, &info).read_from(1, &mut take).await?;

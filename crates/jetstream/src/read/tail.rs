@@ -164,8 +164,8 @@ pub fn stream_of<'a>(
 
 /// Reads the stream's state and its tail consistently: no relay event is stored between the two reads.
 ///
-/// Fencing depends on this. If the last sequence were older than the tail, the server would reject the first message,
-/// and store the second one in its place.
+/// In `chain` mode, each message names the stream's expected last sequence, counted from this state. If the state were
+/// one message behind, the server would reject the first message, but accept the second, and so skip an event.
 pub(crate) async fn info_and_tail(
     api: &JetStreamApi,
     stream: &str,
@@ -219,13 +219,16 @@ async fn locate(
     if let Some(last) = api.head(stream, state.last_seq).await.map_err(failed)? {
         let stored = last.stored_headers();
         let event = stored.position.or(stored.late).map(|position| StoredEvent { sequence: last.seq, position });
-        let may_be_ours = subjects.covers(&last.subject) || event.is_some() && event == known;
+        let is_known_event = event.is_some() && event == known;
+        let may_be_ours = subjects.covers(&last.subject) || is_known_event;
         if let Some(tail) = as_tail(&stored).filter(|_| may_be_ours) {
             return Ok(tail);
         }
         copies = stored.copy.is_some();
-        // A relay of another version is not another publisher.
-        other_publisher = !(copies || may_be_ours && stored.unreadable || is_marker(&last.headers));
+        // A retried dead letter, or an event from another version of the relay, has no usable position. Like a replay's
+        // copy and the server's delete marker, it is no sign of another publisher.
+        let is_ours_without_position = may_be_ours && stored.unreadable;
+        other_publisher = !(copies || is_ours_without_position || is_marker(&last.headers));
     }
     // Next, try the last message of each of the relay's subject filters.
     let mut newest = None;
@@ -246,6 +249,7 @@ async fn locate(
             }
         }
     }
+    // If no event was found so far, scan backwards.
     let tail = match newest.as_ref().and_then(as_tail) {
         Some(tail) => tail,
         None => {

@@ -207,9 +207,9 @@ fn fullness(StreamInfo { config, state, .. }: &StreamInfo, stream: &str) -> Opti
     })
 }
 
-/// Checks the settings that determine whether an event can be stored, found again and identified.
-fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
-    let (stream, config) = (&options.stream, &info.config);
+/// Returns a fault for each setting that makes publishing impossible.
+fn blocking_settings(info: &StreamInfo, stream: &str) -> Vec<Check> {
+    let config = &info.config;
     let mut checks = Vec::new();
     let edit = |option: &str| format!("nats stream edit {} {option}", shell_word(stream));
     let mut halt = |name: &str, code, what: &str, hint: &str| {
@@ -227,6 +227,14 @@ fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
         let hint = "set nats.stream to the mirror's origin";
         halt("stream mirror", error::STREAM_MIRROR, "is a mirror and accepts no messages", hint);
     }
+    checks
+}
+
+/// Checks the settings that determine whether an event can be stored, found again and identified.
+fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
+    let (stream, config) = (&options.stream, &info.config);
+    let mut checks = blocking_settings(info, stream);
+    let edit = |option: &str| format!("nats stream edit {} {option}", shell_word(stream));
     let mut warn = |name: &str, what: String, hint: Hint| checks.push(Check::warning(name, what, hint));
     if config.retention == "interest" && info.state.consumer_count == 0 {
         warn(
@@ -281,7 +289,7 @@ fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
         warn(
             "stream discard",
             "at its limit, the stream removes its oldest events, even if nobody has read them".into(),
-            edit("--discard=new, which makes new events wait in the database").into(),
+            format!("to make new events wait in the database instead, run: {}", edit("--discard=new")).into(),
         );
     }
     if config.max_msgs_per_subject > 0 {
@@ -340,7 +348,9 @@ fn replicas(info: &StreamInfo, options: &StreamOptions) -> Check {
         return Check::good(name, format!("{count}, led by {leader}"));
     }
     let raise_replicas = format!("nats stream edit {} --replicas=3", shell_word(stream));
-    // With a journal in PostgreSQL, the relay can refill the stream: it republishes the events that NATS has lost.
+    // With a journal in PostgreSQL (an index of the published events), the relay can refill the stream: it republishes
+    // the events that NATS has lost. With `nats.notes`, a note in the stream's settings says whether there is a
+    // journal.
     let can_refill = info.allows_journal() && if options.notes { info.note().is_some() } else { options.has_journal };
     let loss = if can_refill {
         "after a power failure, the relay has to publish the lost events again"
@@ -361,8 +371,9 @@ fn replicas(info: &StreamInfo, options: &StreamOptions) -> Check {
     } else if can_refill {
         Check::good(name, format!("1; {loss}"))
     } else {
-        let hint =
-            format!("three replicas ({raise_replicas}), or sync_interval: always in the server's jetstream block");
+        let hint = format!(
+            "use three replicas ({raise_replicas}), or set sync_interval: always in the server's jetstream block"
+        );
         Check::warning(name, format!("one server stores the stream: {loss}"), hint)
     }
 }

@@ -19,7 +19,8 @@ const AFTER_REFILL: [&str; 3] = ["deny_purge", "deny_delete", "sources"];
 
 /// Returns the edits: the settings of a stream that differ from the planned ones.
 pub(crate) fn of(mut actual: Value, planned: &Value) -> Map<String, Value> {
-    // Remove waljet's two notes and the server's own metadata first, so that they do not count as edits.
+    // waljet keeps two notes in the settings: that a refill is possible, and where replays have stored their copies.
+    // Remove them and the server's own metadata first, so that they do not count as edits.
     RefillNote::set(None, &mut actual, true);
     note_copies(&Copies::new(), &mut actual, true);
     if let Some(metadata) = actual.get_mut("metadata").and_then(Value::as_object_mut) {
@@ -72,6 +73,7 @@ fn subjects(settings: &Value) -> impl Iterator<Item = &str> {
 
 /// Describes the limits in `settings` that differ from the planned ones, such as `max_msgs = 500`.
 pub(crate) fn other_limits(settings: &Value, planned: &Value) -> Vec<String> {
+    // Only a positive value is a limit.
     let differs_from_plan = |name: &&str| settings[*name] != planned[*name] && settings[*name].as_i64() > Some(0);
     let limits = [("max_age", " ns"), ("max_bytes", ""), ("max_msgs", ""), ("max_msg_size", "")];
     limits

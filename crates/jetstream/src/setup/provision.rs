@@ -193,6 +193,8 @@ async fn remove_note(api: &JetStreamApi, name: &str) -> Option<Hint> {
 }
 
 /// Creates the stream, and returns the [warning](InitResult::warning) with the outcome.
+///
+/// The settings are the planned ones, plus the manual edits that the journal has recorded for a lost stream.
 async fn create(
     api: &JetStreamApi,
     options: &StreamOptions,
@@ -290,6 +292,7 @@ async fn refused(api: &JetStreamApi, options: &StreamOptions, err_code: u64, des
             "raise the account's or the server's JetStream limits, or set nats.max_bytes; nats account info shows them"
                 .into(),
         ),
+        // JetStream is not enabled, or is temporarily unavailable.
         10039 | 10076 | 10008 => {
             (error::JETSTREAM_UNAVAILABLE, error::remedy(error::JETSTREAM_UNAVAILABLE, name).unwrap_or_default().into())
         }

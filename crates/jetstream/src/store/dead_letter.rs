@@ -1,7 +1,8 @@
 //! Stores dead letters in a JetStream key-value bucket, for roles that may not write to the database, and for standbys.
 //!
 //! A dead letter is an event that the relay could not publish. It is *open* until it is *settled*: an operator decides
-//! to retry or discard it, and the relay carries out that decision. The keys are:
+//! to retry or discard it, and the relay carries out that decision. A *parked* event is stored in the same way, because
+//! it waits behind a dead letter. The keys are:
 //!
 //! ```text
 //! <stream>.<slot>.<number>.letter              the data for lists; written last, so that a dead letter is stored
@@ -77,9 +78,17 @@ pub struct DeadLetterBucket {
     prefix: String,
     /// The random fencing token of this relay process.
     token: String,
-    /// The highest dead letter number in use, and the events of the most recent `put`; `None` if that is not known.
-    last: Mutex<Option<(u64, HashSet<EventIdentity>)>>,
+    /// `None` unless the most recent `put` has succeeded.
+    last_put: Mutex<Option<LastPut>>,
     clock: fn() -> Timestamp,
+}
+
+/// What the most recent `put` has stored. It saves the next one from reading the whole bucket.
+#[derive(Debug)]
+struct LastPut {
+    /// The highest dead letter number in use.
+    last_number: u64,
+    events: HashSet<EventIdentity>,
 }
 
 impl DeadLetterBucket {
@@ -87,7 +96,7 @@ impl DeadLetterBucket {
     #[must_use]
     pub fn new(nats: NatsOptions, stream: &str, slot: &str, clock: fn() -> Timestamp) -> Self {
         let bucket = Bucket::new(nats, DEAD_LETTER_BUCKET, missing);
-        Self { bucket, prefix: format!("{stream}.{slot}"), token: random(), last: Mutex::default(), clock }
+        Self { bucket, prefix: format!("{stream}.{slot}"), token: random(), last_put: Mutex::default(), clock }
     }
 
     /// Creates the bucket if it does not exist.
@@ -125,6 +134,7 @@ impl DeadLetterBucket {
         let (mut picked, mut last, mut invalid) = (BTreeMap::new(), 0, None);
         let mut each = |value: BucketEntry| {
             let number = value.key.rsplit('.').nth(1).and_then(|number| number.parse::<u64>().ok());
+            // An empty value means that the key was deleted.
             let record = (!value.value.is_empty()).then(|| serde_json::from_slice(&value.value)).transpose();
             let (Some(number), Ok(record)) = (number, record) else {
                 invalid = Some(value.key);
@@ -298,40 +308,39 @@ impl DeadLetterBucket {
     /// Stores those dead letters that do not exist yet, and returns all of them. They are written one by one in order,
     /// so that their numbers follow the order of the events even if a write fails.
     async fn store_all(&self, dead_letters: &[DeadLetter]) -> Result<Vec<OpenDeadLetter>, Fault> {
-        let mut last_put = self.last.lock().await;
+        let mut last_put = self.last_put.lock().await;
         let wanted: HashSet<_> = dead_letters.iter().map(DeadLetter::event_identity).collect();
         // Use the remembered last number only if the previous call succeeded and had other events. A failed write may
         // have taken effect nevertheless, and the caller may repeat a successful call; then the bucket must be read.
-        let remembered = last_put.take().filter(|(_, before)| before.is_disjoint(&wanted));
+        let remembered = last_put.take().filter(|previous| previous.events.is_disjoint(&wanted));
         let pick = |_, record: StoredDeadLetter| {
             record.event_identity().is_some_and(|event| wanted.contains(&event)).then_some(record)
         };
         let (records, mut last) = match remembered {
-            Some((last, _)) => (BTreeMap::new(), last),
+            Some(previous) => (BTreeMap::new(), previous.last_number),
             None => self.records(pick).await?,
         };
         let mut known: HashMap<_, _> = records
             .into_iter()
             .filter_map(|(number, record)| Some((record.event_identity()?, (number, record))))
             .collect();
+        // First store the events of the new dead letters, concurrently. Each future yields the number, the record, and
+        // whether the record is already stored.
         let mut prepared = Vec::new();
         for dead_letter in dead_letters {
             let found = known.remove(&dead_letter.event_identity());
-            // A new dead letter gets the next number. Each future yields the number, the record, and whether it is
-            // stored.
+            // A new dead letter gets the next number.
             last += u64::from(found.is_none());
             prepared.push(async move {
                 if let Some((number, record)) = found {
                     return Ok((number, record, true));
                 }
-                Ok::<_, Fault>((
-                    last,
-                    StoredDeadLetter::new(dead_letter, self.put_event(last, dead_letter).await?),
-                    false,
-                ))
+                let parts = self.put_event(last, dead_letter).await?;
+                Ok::<_, Fault>((last, StoredDeadLetter::new(dead_letter, parts), false))
             });
         }
         let prepared = try_join_all(prepared).await?;
+        // Then write their records in order. Each write is fenced by the bucket sequence of the previous one.
         let mut stored = Vec::with_capacity(dead_letters.len());
         let mut at = self.confirm_owner().await?;
         for (number, record, is_stored) in prepared {
@@ -340,7 +349,7 @@ impl DeadLetterBucket {
             }
             stored.push(record.open_letter(number));
         }
-        *last_put = Some((last, wanted));
+        *last_put = Some(LastPut { last_number: last, events: wanted });
         Ok(stored)
     }
 }
@@ -380,8 +389,10 @@ impl DeadLetters for DeadLetterBucket {
         let is_at_or_after_start = |position: Position| {
             position.history.system_id == since.history.system_id && position.commit_lsn >= since.commit_lsn
         };
+        // Collects the events that must not be published again into `known`, and keeps the open dead letters.
         let pick = |number, record: StoredDeadLetter| {
-            let (identity, id) = (record.event_identity(), record.event_id.as_ref().map(|id| IdDigest::of(id)));
+            let identity = record.event_identity();
+            let id = record.event_id.as_ref().map(|id| IdDigest::of(id));
             known.places.extend(identity.filter(|_| record.position.parse().is_ok_and(is_at_or_after_start)));
             known.ids.extend(id.filter(|_| ids && record.state != DeadLetterState::Stored));
             let event = (identity.unwrap_or((Lsn::ZERO, 0, Timestamp(0))), id);
@@ -390,7 +401,7 @@ impl DeadLetters for DeadLetterBucket {
         // Take ownership, which fences off any earlier relay.
         self.set_shared("relay", |_| self.token.clone()).await?;
         let (open, _) = self.bucket.disconnect_on_error(self.records(pick).await).await?;
-        *self.last.lock().await = None;
+        *self.last_put.lock().await = None;
         (known.open, known.events) = open.into_values().map(|both| *both).unzip();
         Ok(known)
     }
@@ -414,9 +425,11 @@ impl DeadLetters for DeadLetterBucket {
                     found.filter(StoredDeadLetter::has_pending_decision).map(|record| record.open_letter(number)),
                 )
             };
-            let (mut all, mut dead_letters) = (Vec::new(), Vec::new());
-            self.bucket.each(&format!("{}.*.ask", self.prefix), &mut |ask| all.push(ask)).await?;
-            for asks in all.chunks(AT_ONCE) {
+            // Each `ask` key names a dead letter about which an operator has decided.
+            let mut all_asks = Vec::new();
+            self.bucket.each(&format!("{}.*.ask", self.prefix), &mut |ask| all_asks.push(ask)).await?;
+            let mut dead_letters = Vec::new();
+            for asks in all_asks.chunks(AT_ONCE) {
                 dead_letters.extend(try_join_all(asks.iter().map(read_decision)).await?.into_iter().flatten());
             }
             dead_letters.sort_unstable_by_key(|dead_letter| dead_letter.number);
@@ -428,13 +441,13 @@ impl DeadLetters for DeadLetterBucket {
 
     async fn take(&self, numbers: &[u64], sequence: u64) -> Result<Vec<(u64, DeadLetter)>, Fault> {
         let take = async |number: u64| {
-            let Some((last, record)) = self.record(number).await? else { return Ok(None) };
+            let Some((revision, record)) = self.record(number).await? else { return Ok(None) };
             let Some(event) = self.event(number, &record).await? else { return Ok(None) };
             let dead_letter = record.with_event(event);
             if record.sent_after.is_none() {
                 // Record the stream's sequence before the event is sent, so that it can be found after a crash.
                 let sent = StoredDeadLetter { sent_after: Some(sequence), ..record };
-                if !self.write(number, last, &sent).await? {
+                if !self.write(number, revision, &sent).await? {
                     // An operator has changed the record since it was read, and may have edited the event.
                     return Err(Fault::new(
                         error::FENCE,

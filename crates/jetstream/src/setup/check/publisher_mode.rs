@@ -1,5 +1,9 @@
 //! The part of `waljet check` that reports which publisher mode the relay will use on a stream, and whether the stream
-//! supports it. The `publish` module describes the modes.
+//! supports it.
+//!
+//! `fast` and `atomic` need a server and a stream that accept batches. `chain` needs the relay to be the only
+//! publisher. `lanes` and `serial` work everywhere, but more slowly. A stream may have other publishers if it also
+//! stores other subjects, or if `publisher.shared` says so.
 
 use waljet_fault::{Check, Code, Fault};
 
