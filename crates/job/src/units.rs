@@ -52,11 +52,13 @@ pub fn parse_bytes(text: &str) -> Option<u64> {
     let unit = rest.trim_start_matches(|c: char| c == '.' || c.is_ascii_digit());
     let fraction: f64 = format!("0{}", rest.strip_suffix(unit)?).parse().ok()?;
     let unit = unit.strip_suffix("bytes").or(unit.strip_suffix('b')).unwrap_or(unit).trim_start();
-    let factor = match (unit, unit.strip_suffix('i').map_or((unit, 1000_u64), |prefix| (prefix, 1024))) {
-        // In some countries, `1.000` is a thousand.
-        ("", _) => return (!rest.contains('.')).then_some(whole),
-        (_, (prefix, base)) => base.pow(1 + ["k", "m", "g", "t"].iter().position(|known| *known == prefix)? as u32),
-    };
+    if unit.is_empty() {
+        // Reject a fraction of a byte instead of rounding it: in some countries, `1.000` is a thousand.
+        return (!rest.contains('.')).then_some(whole);
+    }
+    let (prefix, base) = unit.strip_suffix('i').map_or((unit, 1000_u64), |prefix| (prefix, 1024));
+    let exponent = 1 + ["k", "m", "g", "t"].iter().position(|known| *known == prefix)? as u32;
+    let factor = base.pow(exponent);
     whole.checked_mul(factor)?.checked_add((fraction * factor as f64).round() as u64)
 }
 
