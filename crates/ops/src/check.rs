@@ -91,11 +91,14 @@ impl CheckResult {
 }
 
 /// Runs all checks. The role must be able to run the parts in `with`, and the parts that a running relay hosts.
+///
+/// The results are collected in the lists of a [`Preflight`], which has one each for PostgreSQL, NATS and webhooks.
 pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
     Box::pin(async move {
         let duties = Box::pin(roles::Duties::of(config, with)).await;
         let mut preflight = Preflight::make(&config.relay, &SharedControlConnection::default()).await;
         preflight.compare_checkpoint(&config.relay).await;
+        // The built-in NATS server of a `waljet serve` that runs elsewhere cannot be checked from here.
         let mut is_running = false;
         if config.servers.is_store_elsewhere {
             is_running = served::leader(config).await.is_ok_and(|leader| leader.is_some_and(|leader| leader.runs));
@@ -106,8 +109,9 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
             // If a server check has failed, the deliverer's checks would fail for the same reason. In that case, keep
             // only their faults about the webhook settings, which do not depend on a server.
             let has_server_fault = preflight.has_fault();
-            let is_independent = |check: &Check| {
-                !has_server_fault || !matches!(&check.finding, Finding::Fault(fault) if fault.code != SETTINGS)
+            let is_independent = |check: &Check| match &check.finding {
+                Finding::Fault(fault) => !has_server_fault || fault.code == SETTINGS,
+                _ => true,
             };
             preflight.deliver =
                 deliverer::check(config, duties.deliver).await.into_iter().filter(is_independent).collect();
@@ -146,6 +150,7 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
         preflight.deliver.retain(|_| !is_read_only);
         let dispatcher_checks =
             if is_read_only { Vec::new() } else { dispatcher::check(config, duties.dispatch).await };
+        // The stream's own readers are the dispatcher and the deliverer.
         let has_readers = delivers || !dispatcher_checks.is_empty();
         preflight.postgres.extend(dispatcher_checks);
         if has_readers && !preflight.has_fault() {
@@ -165,6 +170,7 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
         }
         preflight.nats.extend(waljet_relay::journal::checks(&config.relay).await);
         preflight.nats.extend(Box::pin(streams::of_other_services(config, duties.dispatch)).await);
+        // Some faults are typical of a copied database. Mention `waljet copy` in their hints.
         for check in preflight.postgres.iter_mut().chain(&mut preflight.deliver) {
             if let Finding::Fault(fault) = &mut check.finding {
                 copy::add_to_hint(fault);

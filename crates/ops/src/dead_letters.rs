@@ -126,19 +126,21 @@ impl<'a> DeadLetters<'a> {
             let (mut letters, mut more) = (Vec::new(), 0);
             let each = |record: DeadLetterRecord| match filter.matches(&record) {
                 true if letters.len() < limit => letters.push(self.summary(&record)),
-                wanted => more += usize::from(wanted),
+                true => more += 1,
+                false => {}
             };
             // For a webhook target, some fields must be read from the stream. Do that only for the records that are
             // listed, unless the filter needs those fields to test every record.
             let full_record_count = if filter == Filter::default() { limit } else { usize::MAX };
             let warning = self.read(&scope, |state| states.contains(&state), full_record_count, each).await?;
+            let has_no_match = letters.is_empty() && more == 0;
             // If nothing matches, check whether the type in the filter is malformed.
-            let type_remark = check_type(filter.event_type.as_deref().filter(|_| letters.is_empty() && more == 0))?;
+            let type_remark = check_type(filter.event_type.as_deref().filter(|_| has_no_match))?;
             let remark = match more {
                 0 => letters.is_empty().then(|| self.store.none()),
                 _ => Some(format!("{more} more; --limit {} shows them, too", letters.len() + more)),
             };
-            let how_to_ask = (letters.is_empty() && more == 0 && filter.names_events()).then_some(HOW_TO_ASK);
+            let how_to_ask = (has_no_match && filter.names_events()).then_some(HOW_TO_ASK);
             Ok(OperationOutcome::of(DeadLetterListing { letters, more })
                 .remarks(warning)
                 .remarks(type_remark)

@@ -75,7 +75,9 @@ pub struct Detected {
 /// Detects the configuration for these tables, or for the only outbox if none is named.
 pub fn detect<'a>(choice: &'a Choice, named: &'a [TableName]) -> Job<'a, OperationOutcome<Detected>> {
     Box::pin(async move {
-        let (given, relay) = (waljet_config::read(&choice.inputs).0, &choice.config.relay);
+        // `given` tells which settings the user has specified. `relay` also has the defaults.
+        let given = waljet_config::read(&choice.inputs).0;
+        let relay = &choice.config.relay;
         let tables = Box::pin(sample(&relay.source.connect, named)).await?;
         let (mut streams, nats_failure) = match existing_streams(&relay.nats).await {
             Ok(streams) => (streams, None),
@@ -86,19 +88,22 @@ pub fn detect<'a>(choice: &'a Choice, named: &'a [TableName]) -> Job<'a, Operati
         // A stream that the user has specified is the right one, even if no column contains its subjects.
         guess.stream = guess.stream.or(streams.first().filter(|_| given.is_given("nats.stream")));
 
+        // Learn from the stream's messages. Then parse the resulting TOML, and test that configuration against them.
         let redaction = Redaction::of(&choice.config);
         let samples = Box::pin(messages::read(&relay.nats, &streams, &guess)).await;
         let pairing = Box::pin(pair(&relay.source.connect, &guess, &samples, &redaction)).await;
         let (plan, warnings) = learned_plan(&guess, &pairing, &samples, &redaction);
         let mut settings = plan.settings();
         let mut detected = read_back(&setting::toml(&settings)).map_err(Failure::usage)?;
-        // The settings that were parsed back cover only the messages, so set `publisher.shared` by hand.
+        // An existing stream is shared with the present relay. `read_back` parses only the settings that shape the
+        // messages, so set `publisher.shared` here.
         detected.relay.lane.shared = plan.stream.is_some();
         let (samples, failure) = (&samples, nats_failure.as_deref());
         let evidence = Evidence { samples, pairing: &pairing, guess: &guess, plan: &plan, config: &detected, failure };
         let (comparison, mut lines) = evidence.summary()?;
         lines.extend(warnings);
 
+        // Add the settings for the servers and the slot, and find out what the switch from the present relay needs.
         add_servers(&mut settings, &given);
         let source = SourceOptions { tables: detected.relay.source.tables.clone(), ..relay.source.clone() };
         let slots = Box::pin(add_slot(&mut settings, &source, &given)).await?;
@@ -108,6 +113,7 @@ pub fn detect<'a>(choice: &'a Choice, named: &'a [TableName]) -> Job<'a, Operati
             settings.push(Setting::new("nats.stream", Value::Null).doubt(doubt));
         }
 
+        // A relay does not start if its subjects hold another database's events, so warn of that now.
         if let Some(existing) = plan.stream {
             let mut proposed = RelayOptions { stream: detected.relay.stream.clone(), ..relay.clone() };
             proposed.stream.stream.clone_from(&existing.name);
@@ -167,8 +173,9 @@ fn learned_plan<'a>(
     redaction: &Redaction,
 ) -> (ConfigPlan<'a>, Vec<String>) {
     let (mut plan, mut lines) = (guess.clone(), Vec::new());
-    let debezium_pairs =
-        Vec::from_iter(pairing.stream.is_none().then(|| debezium::recognize(guess, samples)).flatten());
+    // `pairing.stream` is the stream whose messages could be paired with rows. Without one, try Debezium's format.
+    let recognized = if pairing.stream.is_none() { debezium::recognize(guess, samples) } else { None };
+    let debezium_pairs = Vec::from_iter(recognized);
     let pairs = if debezium_pairs.is_empty() { &pairing.tables } else { &debezium_pairs };
     let first_stream = pairs.first().and_then(|pairs| pairs.messages.first()).map(|(stream, _)| *stream);
     let Some(stream) = pairing.stream.or(first_stream) else { return (plan, lines) };

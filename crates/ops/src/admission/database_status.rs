@@ -1,7 +1,10 @@
-//! Decides whether a database belongs to this installation, is a copy, or belongs to another one. Does no I/O.
+//! Decides whether a database belongs to this installation (one deployment of waljet), is a copy, or belongs to another
+//! installation. A process that mistook a copy for its own database would fire the original's timers and send its
+//! webhooks, so each process asks at startup. Does no I/O.
 //!
-//! `waljet serve` records its name or database address in the database. A copy inherits that record, so another name
-//! or address, or a restore from a dump, is a reason for doubt.
+//! `waljet serve`, which runs all components in one process, records its name or database address in the database. A
+//! copy inherits that record. So another name or address, or a restore from a dump, is a reason for *doubt*. The rules
+//! are more lenient for `run`, `dispatch` and `deliver`, which must keep working after a failover.
 
 use waljet_postgres::installation::InstallationLocation;
 

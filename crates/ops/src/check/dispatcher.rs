@@ -1,4 +1,7 @@
-//! The checks of `waljet check` for the databases that the dispatcher serves.
+//! The checks of `waljet check` for the dispatcher, which hands the stream's events to workers.
+//!
+//! The dispatcher keeps its state in the workers' databases. In each, it needs a direct connection, its tables, and the
+//! privileges on them and on the relay's journal (the index of published events).
 
 use futures_util::future::join_all;
 use waljet_config::Config;
@@ -11,7 +14,8 @@ use waljet_postgres::{Duty, check_dispatcher, check_journal_reader, dispatcher_g
 /// the database of `postgres.url`; `duty` says whether its role is known to run the dispatcher.
 pub(super) async fn check(config: &Config, duty: Duty) -> Vec<Check> {
     let has_own_database_list = config.dispatch.names_databases;
-    let (duty, mut checks) = (if has_own_database_list { Duty::Certain } else { duty }, Vec::new());
+    let duty = if has_own_database_list { Duty::Certain } else { duty };
+    let mut checks = Vec::new();
     let databases = config.dispatch.options.databases.iter();
     let results = join_all(databases.clone().map(|database| check_dispatcher(database, duty, TABLES))).await;
     for (database, found) in databases.zip(results) {

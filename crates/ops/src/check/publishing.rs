@@ -1,4 +1,8 @@
-//! Asks a running relay whether it is publishing. Configuration checks cannot detect a full disk or a stale password.
+//! The part of `waljet check` that asks a running relay whether it is publishing. Configuration checks cannot detect a
+//! full disk or a stale password.
+//!
+//! The relay's status has three parts: its *source* reads from PostgreSQL, its *sink* publishes to NATS, and its
+//! *window* holds the events that are not acknowledged yet.
 
 use waljet_config::Config;
 use waljet_fault::{Action, Check, Fault, hint};
@@ -46,6 +50,7 @@ fn sink_failure(RunningRelay { ready, details, .. }: RunningRelay) -> Option<Che
     if ready || !is_stalled {
         return None;
     }
+    // The status has only the name of the error code, so look the code up.
     let mut codes = waljet_jetstream::CODES.iter().chain(waljet_pipeline::error::CODES).map(|(code, _)| *code);
     let code = details.sink.fault.as_ref().and_then(|fault| codes.find(|code| code.name() == fault.code));
     let why = details.sink.fault.map(|fault| fault.message).or(details.reason).unwrap_or_default();

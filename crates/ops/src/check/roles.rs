@@ -49,13 +49,15 @@ pub(super) async fn name_the_relays_role(relay: &RelayOptions, checks: &mut Vec<
     let is_refusal =
         |check: &Check| matches!(&check.finding, Finding::Fault(fault) if NOT_GRANTED.contains(&fault.code));
     let Some(first_refusal) = checks.iter().position(is_refusal) else { return false };
-    let (connect, relay_role) = (&relay.source.connect, other_role_of_relay(relay).await);
+    let connect = &relay.source.connect;
+    let relay_role = other_role_of_relay(relay).await;
     let only_reads = async { SqlSession::connect(connect).await?.holds("read the privileges", ONLY_READS).await };
     let (purpose, name) = match &relay_role {
         Some(name) => ("belongs to a dispatcher or a deliverer", format!(" {name:?}")),
         None if only_reads.await.unwrap_or(false) => ("may only read", String::new()),
         None => return false,
     };
+    // Put the new fault where the first refusal was, and drop the later checks that only apply to a relay's role.
     let remaining_checks = checks.split_off(first_refusal);
     let what = format!("role {:?} {purpose}, so the relay cannot be checked with it", connect.user());
     let hint = format!("to check the relay, connect with its role{name}");
@@ -71,6 +73,7 @@ pub(super) async fn name_the_relays_role(relay: &RelayOptions, checks: &mut Vec<
 async fn other_role_of_relay(relay: &RelayOptions) -> Option<String> {
     let connect = &relay.source.connect;
     let Holders { lacking, others, .. } = Holders::of(connect, &grants_of_relay(relay).ok()?).await.ok()?;
+    // `lacking` is a relay privilege that the connected role lacks, and `others` are the roles that have them all.
     let relay_role = lacking.and(others.into_iter().next())?;
     for grants in [dispatcher_grants(), deliverer_grants()] {
         let holders = Holders::of(connect, &grants).await.ok()?;

@@ -39,7 +39,10 @@ impl StandbyChecks {
             // server is involved. If it cannot be read, the checks run and report why.
             let has_one_server = config.relay.has_own_broker && !config.dispatch.names_databases;
             let version = if has_one_server { catalog_version(&config.relay.source).await.ok() } else { None };
-            self.last_success.take_if(|(then, at)| version.as_ref() != Some(then) || at.elapsed() >= PASSED_CHECKS_TTL);
+            // Forget the last success if the catalog has changed since, or if the success is too old.
+            self.last_success.take_if(|(checked_version, passed_at)| {
+                version.as_ref() != Some(checked_version) || passed_at.elapsed() >= PASSED_CHECKS_TTL
+            });
             if self.last_success.is_none() {
                 let is_complete = check_servers(config).await?;
                 self.last_success = version.filter(|_| is_complete).map(|version| (version, Instant::now()));
@@ -63,7 +66,10 @@ fn check_servers(config: &Config) -> Call<'_, Result<bool, Fault>> {
         let mut faults: Vec<Fault> = checks.into_iter().filter_map(lasting_fault).collect();
         // The leader also starts if only some of the dispatcher's databases fail. So fail only if all of them do.
         let serves_none = faults.len() == config.dispatch.options.databases.len();
-        faults.pop().filter(|_| serves_none).map_or(Ok(is_complete), Err)
+        match faults.pop() {
+            Some(fault) if serves_none => Err(fault),
+            _ => Ok(is_complete),
+        }
     })
 }
 

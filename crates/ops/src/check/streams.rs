@@ -33,7 +33,9 @@ async fn unserved_consumers(options: &DispatcherOptions, database: &ConnectOptio
     let tables = connect(database).await?;
     let (rows, declarations) = (tables.consumers().await?, tables.declarations().await?);
     let mut faults = Vec::new();
+    // Workers declare their consumer in the database. `crew` is the report of the dispatcher that serves it, if any.
     for declaration in declarations.iter().filter(|declaration| declaration.crew.is_none()) {
+        // The consumer's stream is the one that it has read so far, else the one that its workers name, else ours.
         let read = rows.iter().find(|row| row.name == declaration.name).map(|row| &row.stream);
         let named = declaration.settings.as_ref().and_then(|settings| settings.stream.as_ref());
         let stream = read.or(named).unwrap_or(&options.stream);

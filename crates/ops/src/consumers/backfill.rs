@@ -2,8 +2,9 @@
 //!
 //! This operation only counts the events and stores a request. The dispatcher delivers them, even if it starts later.
 //!
-//! Workers declare the types that they handle, as names or patterns. An event is "in doubt" if it is older than the
-//! record of dropped types, so that the consumer may have processed it already.
+//! Workers declare the types that they handle, as names or patterns. The consumer's `Subscription` says since when each
+//! type applies, and which types it had earlier but has dropped. Dropped types were not always recorded. So an event
+//! from before that record began is "in doubt": the consumer may have processed it already.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -109,15 +110,15 @@ impl Consumers {
                 remarks.push(hint!("the backfill adds {pattern:?} to the consumer's declared types"));
             }
             let requested = effect.is_confirmed();
-            // This stores the requests. A pattern that still has an unfinished backfill is not stored.
-            if requested
-                && location.tables.request_backfills(name, &requests).await? < requests.len()
-                && event_count > 0
-            {
-                let what = format!("an earlier backfill of {pattern:?} for consumer {name:?} is not finished");
-                return Err(halt(CONSUMER_IN_USE, what)
-                    .hint(hint!("wait for it to finish with {}, then repeat the command", command("wait")))
-                    .into());
+            if requested {
+                // A request is not stored if its pattern still has an unfinished backfill.
+                let stored_count = location.tables.request_backfills(name, &requests).await?;
+                if stored_count < requests.len() && event_count > 0 {
+                    let what = format!("an earlier backfill of {pattern:?} for consumer {name:?} is not finished");
+                    return Err(halt(CONSUMER_IN_USE, what)
+                        .hint(hint!("wait for it to finish with {}, then repeat the command", command("wait")))
+                        .into());
+                }
             }
             if requested && event_count > 0 {
                 remarks.push(hint!(
@@ -170,7 +171,8 @@ async fn subscription_of(Location { name, tables, consumer, declaration }: &Loca
     }
     if declaration.crew.is_none() {
         // No dispatcher is running, so none has recorded the position at which types were dropped. Assume the
-        // consumer's current position, which is what the next dispatcher will record.
+        // consumer's current position, which is what the next dispatcher will record. `noticed` is a time and a
+        // sequence, and the time is still in the future.
         let noticed = Some((i64::MAX, consumer.as_ref().map_or(0, |row| row.position)));
         subscription.former_types.iter_mut().for_each(|range| range.noticed = range.noticed.or(noticed));
     }
@@ -203,7 +205,10 @@ fn resolve_patterns<'a>(
 
 /// Returns the remark about the events in doubt, if there are any.
 fn in_doubt_remark(subscription: &Subscription, in_doubt: u64, since: Option<i64>) -> Option<String> {
-    let recorded_since = commit_time(Timestamp(subscription.recorded_since.filter(|_| in_doubt > 0)?.min(now().0)))?;
+    if in_doubt == 0 {
+        return None;
+    }
+    let recorded_since = commit_time(Timestamp(subscription.recorded_since?.min(now().0)))?;
     let result = if since.is_some() { "--since includes them" } else { "to include them, add --since TIME" };
     Some(format!(
         "in doubt: {} from before {recorded_since}. The consumer may have processed them already, under a \

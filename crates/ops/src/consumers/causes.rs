@@ -2,6 +2,9 @@
 //!
 //! `of` derives the causes from a `ConsumerState`, without I/O. First comes what stops the whole consumer, such as a
 //! gap (the stream may have lost events) or a missing dispatcher. Pauses, workers, backfills and failed events follow.
+//!
+//! A consumer either has workers, to which a dispatcher hands its events, or is a service that reads the stream itself.
+//! `of_workers` is `None` for such a service. The `owner` is the process that currently runs the consumer.
 
 use serde::Serialize;
 use waljet_dispatch::backfill::repair_command;
@@ -101,22 +104,23 @@ fn stop_cause(consumer: &ConsumerState) -> Option<WaitCause> {
     let (cause, what, hint) = match (&consumer.of_workers, consumer.gap) {
         (workers, Some(code)) => {
             let accept = command(format!("consumers accept-gap {}", shell_operand(&consumer.name)));
-            let then = if workers.is_some() {
+            let way_to_continue = if workers.is_some() {
                 accept
             } else {
                 "start the service, whose error explains how to continue".into()
             };
             let (what, hint) = if code == TYPE_UNSURE {
-                ("a restore may have lost the declaration of a type", then)
+                ("a restore may have lost the declaration of a type", way_to_continue)
             } else {
                 let repair = if code == WENT_BACK { CatchUp.into() } else { command("repair") };
                 (
                     "events may be missing in the stream",
-                    hint!("first run {}; if events are still missing: {}", repair, then),
+                    hint!("first run {}; if events are still missing: {}", repair, way_to_continue),
                 )
             };
             return Some(WaitCause::problem(Stuck, "gap", format!("{what} [{code}]"), hint));
         }
+        // Only a dispatcher counts the workers, so `workers: None` means that no dispatcher serves the consumer.
         (Some(WorkersState { workers: None, named_stream: Some(stream), lacks_stream, is_in_copy, .. }), _) => {
             return Some(unserved_stream(&consumer.name, stream, *lacks_stream, *is_in_copy));
         }
@@ -270,8 +274,9 @@ fn handler_cause(consumer: &str, handler: &HandlerSummary) -> Option<WaitCause> 
 fn failures(consumer: &ConsumerState) -> impl Iterator<Item = WaitCause> {
     let ConsumerState { dead_letters: dead, behind_dead_letters, failing, postponed, .. } = *consumer;
     let list = list_command(&consumer.name);
-    // Dead letters make the consumer stuck only if they block later events. Those that block nothing are common: they
-    // need attention for a day, and after that `problems::remark` mentions them instead.
+    // `passed` counts the dead letters that later events have passed instead of waiting for them. Only the others make
+    // the consumer stuck. Passed ones need attention for a day; then they count as `passed_long_ago`, and
+    // `problems::remark` mentions them instead.
     let condition = if dead > consumer.passed { Stuck } else { Attention };
     let causes = [
         (dead > consumer.passed_long_ago).then(|| {

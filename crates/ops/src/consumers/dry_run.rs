@@ -1,12 +1,13 @@
 //! Counts the events that a consumer would lose through a command, for the command's dry run.
 //!
 //! Each count scans the consumer's unread messages. Most compare two subscriptions (the types that a consumer gets, and
-//! since when): the current one, and a modified copy.
+//! since when): the current one, and a modified copy. The events that only one of them gets are the difference that the
+//! command would make. A backfill gives a consumer the events from before it declared their type.
 
 use waljet_dispatch::{RelativePosition, Subscription};
 use waljet_event::matches_pattern;
 use waljet_fault::Fault;
-use waljet_stream::Event;
+use waljet_stream::{Event, StreamPosition};
 
 use super::Consumers;
 use super::location::Location;
@@ -22,11 +23,11 @@ impl Consumers {
     /// Counts the events that the consumer gets only because of `pattern`, in the stream and in the database.
     pub(super) async fn count_only_of(&self, at: &Location, pattern: &str) -> Result<u64, Fault> {
         let before = at.subscription().await?;
-        let (after, mut unread) = (without(&before, pattern), self.unread(at, &before).await?.with_backfills());
-        let in_stream = unread
-            .all(|event, position| !after.disposition_of(event, position, RelativePosition::Ahead).is_for_handler())
-            .await?;
+        let after = without(&before, pattern);
+        let mut unread = self.unread(at, &before).await?.with_backfills();
+        let in_stream = unread.all(|event, position| !gets_event(&after, event, position)).await?;
         let Some(row) = &at.consumer else { return Ok(in_stream.count()) };
+        // Add the events that wait in the database, unless they were counted in the stream or another type covers them.
         let is_selected = |sequence, event: &Event| {
             let matches = |pattern: &str| matches_pattern(pattern, &event.full_type());
             !in_stream.contains(sequence) && matches(pattern) && !after.patterns().any(|other| matches(other))
@@ -40,10 +41,7 @@ impl Consumers {
         let mut without_start_times = declared.clone();
         without_start_times.types.iter_mut().for_each(|own| own.range.since = None);
         let mut unread = self.unread(at, &without_start_times).await?;
-        Ok(unread
-            .all(|event, position| !declared.disposition_of(event, position, RelativePosition::Ahead).is_for_handler())
-            .await?
-            .count())
+        Ok(unread.all(|event, position| !gets_event(&declared, event, position)).await?.count())
     }
 
     /// Returns the sequences of unread events that the consumer gets only because of a backfill of `pattern`. They are
@@ -54,13 +52,16 @@ impl Consumers {
         before: &Subscription,
         pattern: &str,
     ) -> Result<Vec<u64>, Fault> {
-        let (mut without_backfill, mut sequences) = (without(before, pattern), Vec::new());
-        let own = before.types.iter().find(|own| own.range.pattern == pattern && own.original_since.is_some());
-        let Some(mut own) = own.cloned() else { return Ok(sequences) };
-        (own.range.since, own.backfill) = (own.original_since, None);
-        without_backfill.types.push(own);
-        let collect_sequence = |event: &Event, position| {
-            if !without_backfill.disposition_of(event, position, RelativePosition::Ahead).is_for_handler() {
+        let mut sequences = Vec::new();
+        // A backfill moves the type's start time back, and saves the old one in `original_since`. Undo that in a copy.
+        let backfilled = before.types.iter().find(|own| own.range.pattern == pattern && own.original_since.is_some());
+        let Some(mut original_type) = backfilled.cloned() else { return Ok(sequences) };
+        original_type.range.since = original_type.original_since;
+        original_type.backfill = None;
+        let mut without_backfill = without(before, pattern);
+        without_backfill.types.push(original_type);
+        let collect_sequence = |event: &Event, position: StreamPosition| {
+            if !gets_event(&without_backfill, event, position) {
                 sequences.push(position.sequence);
             }
             // Only the side effect matters, so the scan selects nothing.
@@ -84,6 +85,11 @@ impl Consumers {
     ) -> Result<UnreadEvents<'a>, Fault> {
         UnreadEvents::open(&self.streams, &at.tables, at.consumer.as_ref(), (self.stream_name(at), of)).await
     }
+}
+
+/// Returns whether a consumer with this subscription would hand an unread event to a handler.
+fn gets_event(subscription: &Subscription, event: &Event, position: StreamPosition) -> bool {
+    subscription.disposition_of(event, position, RelativePosition::Ahead).is_for_handler()
 }
 
 /// Returns the subscription without `pattern`. The types that `pattern` includes lose their start time here, so that

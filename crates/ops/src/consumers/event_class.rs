@@ -3,6 +3,10 @@
 //! A subscription says which events a consumer gets. A count of waiting events evaluates each of possibly a thousand
 //! subscriptions once per class, not once per message. Invariant: every property that a subscription tests must be part
 //! of the class.
+//!
+//! Subscriptions compare commit times and sequences with thresholds: the start of a type or of a backfill, and the end
+//! of a skip (an operator's order to discard waiting events). So a class records only between which thresholds a
+//! message lies, not its exact time and sequence.
 
 use std::collections::BTreeSet;
 
@@ -57,11 +61,11 @@ impl<'a> Classifier<'a> {
 
     pub(super) fn class_of(&self, event: &Event, position: StreamPosition) -> Class {
         let time = CommitTime::of(event, position.stored_at).at;
-        let next = self.times.range(time.saturating_add(1)..).next();
-        // The commit time may only be an estimate. If the real commit may be after the next start time, subscriptions
-        // must judge this event individually, so it gets a class of its own.
+        let next_start = self.times.range(time.saturating_add(1)..).next();
+        // An event that was published from the table has only the time at which its row was written. If its commit may
+        // have come after the next start time, subscriptions must judge it individually, so it gets a class of its own.
         let needs_own_class =
-            WrittenRow::of(event).zip(next).is_some_and(|(row, next)| row.may_be_committed_since(*next, None));
+            WrittenRow::of(event).zip(next_start).is_some_and(|(row, start)| row.may_be_committed_since(*start, None));
         Class {
             event_type: event.full_type().into(),
             subjects: self.subjects.iter().map(|filter| covers(filter, event.subject())).collect(),

@@ -75,6 +75,7 @@ impl FailedEventLister {
     /// returns `None`, and the database is not queried again.
     pub(crate) async fn list(&mut self, database: &str, consumer: &str, kind: FailedEventKind) -> Option<FailedEvents> {
         let index = self.databases.iter().position(|(known, _)| database_name(known) == database)?;
+        // Take the database out of the list. It is put back only after a successful query.
         let (options, session) = self.databases.swap_remove(index);
         let session = match session {
             Some(session) => session,
@@ -96,6 +97,8 @@ impl FailedEventLister {
     }
 }
 
+/// Returns a query for one [`FailedEvents`] as JSON. `failed` finds the numbers of all such events; only the first few
+/// rows are then read in full, and the rest are counted.
 fn query(consumer: &str, kind: FailedEventKind) -> String {
     let is_of_kind = match kind {
         FailedEventKind::Dead => "dead",

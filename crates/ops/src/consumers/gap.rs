@@ -59,7 +59,8 @@ pub(super) async fn accept(
     gap: String,
     effect: Effect,
 ) -> Result<OperationOutcome<GapAcceptance>, Fault> {
-    // Count the finished events after the position now, because accepting the gap moves the position.
+    // Workers finish events out of order, so some after the consumer's position may be done. Count those now, because
+    // accepting the gap moves the position.
     let finished_ahead = match consumer {
         Some(consumer) => tables.finished_ahead(consumer).await?,
         None => 0,
@@ -75,7 +76,8 @@ pub(super) async fn accept(
     let accepted = effect.is_confirmed();
     if accepted {
         // If events may stay lost, record that for `waljet status` and `waljet trace`.
-        if leaves_events_lost || !has_replays && missed != Some(0) {
+        let may_miss_without_replay = !has_replays && missed != Some(0);
+        if leaves_events_lost || may_miss_without_replay {
             // With a replay, only events without an outbox row stay lost, so there is no span of rows to record.
             given_up::note(tables, name, &gap, missed, advice.lost_rows().filter(|_| !has_replays)).await?;
         }
@@ -83,6 +85,7 @@ pub(super) async fn accept(
     }
     let remarks = match (has_replays, accepted) {
         (true, _) => advice.replay_remarks(replays),
+        // A dry run without a replay: the operator has not decided yet, so list the options.
         (false, false) => match Box::pin(unread_holes(relay, consumer)).await {
             Ok(Some(holes)) => advice.choices_with_holes(&holes),
             Ok(None) => advice.choices(),

@@ -30,7 +30,9 @@ pub async fn accept(database: &ConnectOptions, dispatcher: &DispatchStatusTracke
     while dispatcher.status().databases.get(&name) != Some(&true) {
         sleep(POLL_INTERVAL).await;
     }
-    let (deadline, mut tables, mut has_failed) = (Instant::now() + STARTUP_WINDOW, None, false);
+    let deadline = Instant::now() + STARTUP_WINDOW;
+    let mut tables = None;
+    let mut has_failed = false;
     while Instant::now() < deadline {
         // Only the first failure is logged.
         if let Err(fault) = Box::pin(accept_gaps(database, &mut tables)).await
@@ -81,7 +83,8 @@ pub(crate) async fn accept_gap(tables: &ConsumerTables, name: &str, gap: &str) -
     tables.accept_gap(name, gap, &[]).await
 }
 
-/// Returns the ids of the gaps at which a dispatcher has stopped with a consumer, or would stop.
+/// Returns the ids of the gaps that still need a decision: the one at which a dispatcher has stopped the consumer, and
+/// those at which it would stop. For the latter, this repeats the dispatcher's checks of the stream.
 pub(crate) async fn undecided(tables: &ConsumerTables, streams: &Streams, name: &str) -> Result<Vec<String>, Fault> {
     let declaration = tables.declarations().await?.into_iter().find(|declaration| declaration.name == name);
     let mut gaps = Vec::from_iter(declaration.and_then(|declaration| declaration.gap));
@@ -91,6 +94,7 @@ pub(crate) async fn undecided(tables: &ConsumerTables, streams: &Streams, name: 
     let stream_state = broker.inspect_to_begin(position).await.map_err(|refused| refused.fault("look for gaps"))?;
     // A gap at the position itself. Messages that were removed further ahead are a second gap.
     let gap_at_position = can_begin(created, position, &stream_state).err();
+    // A gap's id includes the stream's creation time. After a gap at the position, the stream may be a new one.
     let created = if gap_at_position.is_some() { stream_state.created } else { created };
     let last_removed = ahead_of(streams, &row).await?.removed.into_iter().map(|(_, to)| to).max();
     let found =

@@ -74,7 +74,9 @@ impl Consumers {
                     fault
                 }
             })?;
-            let (moved, from) = (effect.is_confirmed(), consumer.as_ref().map(|row| row.stream.clone()));
+            let moved = effect.is_confirmed();
+            let from = consumer.as_ref().map(|row| row.stream.clone());
+            // Builds the result for a consumer that continues after the sequence `after` of the new stream.
             let report = |left_behind, after: u64| {
                 let messages = new.bounds.last.saturating_sub(after);
                 Move { name: name.to_owned(), from: from.clone(), to: stream.to_owned(), left_behind, messages, moved }
@@ -109,6 +111,7 @@ impl Consumers {
                     .hint("specify a past time; to skip all stored events: --since 0s")
                     .into());
             }
+            // The lock is held exactly if this is not a dry run, so the move happens here.
             if let Some(lock) = lock {
                 let (created, stored_at) = (new.bounds.created.unwrap_or(Timestamp(0)), new.stored_at(sequence).await?);
                 // The relay's journal (its index of published events) must have reached the new position first.

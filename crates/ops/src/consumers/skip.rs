@@ -3,7 +3,8 @@
 //! The dispatcher discards the events in the stream as it reaches them. This operation discards the events in the
 //! database, after the dispatcher has confirmed that it will not store any more of them there.
 //!
-//! A stored `Skip` covers the matching events up to the stream's current end, so later events are not affected.
+//! A stored `Skip` covers the matching events up to the stream's current end, so later events are not affected. The
+//! dispatcher confirms it in its status report, the `crew` of the consumer's declaration row.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -78,16 +79,14 @@ impl Consumers {
             let (tables, name) = (&at.tables, &*at.name);
             let declaration = with_first_report(tables, at.declared()?).await?;
             let declared = &declaration.types;
+            // A malformed pattern is accepted only if the consumer has declared exactly that pattern.
             if let Some(why) = check_pattern(pattern).err().filter(|_| declared.iter().all(|known| known != pattern)) {
                 return Err(halt(CONSUMER, format!("the type {pattern:?} {why}")).hint(why.hint()).into());
             }
             if !declared.iter().any(|known| patterns_overlap(known, pattern)) {
                 let what = format!("consumer {name:?} gets no events of {pattern:?}; it has declared {declared:?}");
-                return succeed_unchanged(
-                    halt(CONSUMER, what).hint("specify one of these types"),
-                    effect,
-                    report(name, 0, None, false),
-                );
+                let why = halt(CONSUMER, what).hint("specify one of these types");
+                return succeed_unchanged(why, effect, report(name, 0, None, false));
             }
             let Some(consumer) = &at.consumer else {
                 let what = format!("no dispatcher has served consumer {name:?} yet, so it has no position in a stream");
@@ -108,13 +107,14 @@ impl Consumers {
                     hint!("upgrade all dispatchers, and as the owner of schema waljet: {}", command("init --consumer"));
                 return Err(halt(CONSUMER, what).hint(hint).into());
             }
-            let (subscription, skipped) = (at.subscription().await?, effect.is_confirmed());
+            let subscription = at.subscription().await?;
+            let is_confirmed = effect.is_confirmed();
             // Only a dry run also counts the events of unfinished backfills. The real skip does not, so that it still
             // works if a backfill is stuck because the stream cannot be searched.
             let unread = self.unread(&at, &subscription).await?;
-            let mut unread = if skipped { unread } else { unread.with_backfills() };
+            let mut unread = if is_confirmed { unread } else { unread.with_backfills() };
             let unfinished =
-                subscription.backfills().find(|one| skipped && patterns_overlap(&one.wanted.pattern, pattern));
+                subscription.backfills().find(|one| is_confirmed && patterns_overlap(&one.wanted.pattern, pattern));
             let backfill_remark = unfinished.map(|backfill| &backfill.wanted.pattern).map(|own| {
                 format!("the backfill of {own:?} is not finished; the count lacks the events that it has yet to find")
             });
@@ -136,12 +136,12 @@ impl Consumers {
                 is_selected
             });
             let in_stream = in_stream.await?;
-            // The dispatcher may have moved some of these into the database since they were counted.
+            // The dispatcher may have moved events from the stream into the database since the scan. Count each once.
             let is_selected =
                 |sequence, event: &Event| skip.includes_event(sequence, event) && !in_stream.contains(sequence);
             let in_database = tables.count_waiting(consumer, &is_selected).await?;
             let events = in_stream.count() + in_database;
-            if skipped {
+            if is_confirmed {
                 // The relay's journal (its index of published events) must have reached the end of the skip first.
                 JournalEnd::wait_for(skip.to, || tables.journal_end(&consumer.stream)).await?;
                 tables.write_skip(consumer, &skip).await?;
@@ -157,7 +157,7 @@ impl Consumers {
                 )
             });
             let what = format!("consumer {name:?} would never process {events} events of {pattern:?}");
-            Ok(OperationOutcome::of(report(name, events, timers, skipped))
+            Ok(OperationOutcome::of(report(name, events, timers, is_confirmed))
                 .remarks(backfill_remark)
                 .remarks(timers_remark)
                 .and(effect.confirm_with("--yes --reason TEXT", &what)))

@@ -39,6 +39,7 @@ const GAUGES: [Metric<ConsumerState>; 6] = [
     ("waljet_consumer_waiting_events", "Events that wait in the consumer's database.", |of| Some(of.waiting as f64)),
     ("waljet_consumer_dead_letters", "Failed events that are no longer retried.", |of| Some(of.dead_letters as f64)),
     ("waljet_consumer_gap", "1 if the stream may have lost events that the consumer has not read.", |of| {
+        // Without a gap, export 0 only if the stream could be read, which a known lag shows.
         of.gap.map(|_| 1.0).or(of.lag_messages.map(|_| 0.0))
     }),
 ];
@@ -172,8 +173,9 @@ impl ConsumerStatusTracker {
     }
 
     pub(crate) fn write_metrics(&self, text: &mut String) {
+        // The relay's own database is exported even if it is not watched, provided that it has consumers.
         let watched =
-            self.last_samples(|database, sample| database.is_watched || database.is_own && sample.has_consumers());
+            self.last_samples(|database, sample| database.is_watched || (database.is_own && sample.has_consumers()));
         if watched.is_empty() {
             return;
         }
@@ -227,7 +229,8 @@ struct DatabaseReader {
     reader: reader::ConsumerReader,
     count_demand: CountDemand,
     is_watched: bool,
-    /// Whether errors are logged: only for `consumers.databases`. The relay and the dispatcher log their own.
+    /// Whether read errors are logged. They are only for a database in `consumers.databases`, because the relay and the
+    /// dispatcher already log the errors of their own databases.
     is_logged: bool,
     /// The error code of the previous read, so that a persistent error is logged only once.
     last_code: Option<Code>,

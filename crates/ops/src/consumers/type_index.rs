@@ -1,5 +1,8 @@
-//! An in-memory index of a stream's newest messages by event type, with the consumers that get each of them. It is
-//! needed because NATS can count messages only by subject.
+//! An in-memory index of a stream's newest messages, from which the status counts each consumer's waiting events by
+//! type. It is needed because NATS can count messages only by subject.
+//!
+//! Messages are grouped by [`Class`]: those of one class have the same event type, and go to the same consumers. The
+//! index is a sliding window. It grows at the end of the stream, and shrinks as the consumers advance.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -19,8 +22,16 @@ pub(super) struct TypeIndex {
     pub(super) to: u64,
     /// The last message that was left out because there were too many classes.
     last_omitted: u64,
-    /// For each class: the sorted indexes of the consumers that get its events, and its sequences.
-    classes: HashMap<Class, (Vec<usize>, VecDeque<u64>)>,
+    classes: HashMap<Class, ClassMessages>,
+}
+
+/// The indexed messages of one class.
+#[derive(Debug)]
+struct ClassMessages {
+    /// The indexes of the consumers that get these messages, sorted.
+    recipients: Vec<usize>,
+    /// The stream sequences, in ascending order.
+    sequences: VecDeque<u64>,
 }
 
 impl TypeIndex {
@@ -33,7 +44,7 @@ impl TypeIndex {
             *self = Self { to: after, ..Self::default() };
         }
         self.after = after;
-        self.classes.retain(|_, (_, sequences)| {
+        self.classes.retain(|_, ClassMessages { sequences, .. }| {
             sequences.drain(..sequences.partition_point(|sequence| *sequence <= after));
             !sequences.is_empty()
         });
@@ -42,10 +53,10 @@ impl TypeIndex {
     /// Adds the next message. `recipients` returns the indexes of the consumers that get it, and is called only for a
     /// new class.
     pub(super) fn add(&mut self, sequence: u64, class: Class, recipients: impl FnOnce() -> Vec<usize>) {
-        if let Some((_, sequences)) = self.classes.get_mut(&class) {
-            sequences.push_back(sequence);
+        if let Some(messages) = self.classes.get_mut(&class) {
+            messages.sequences.push_back(sequence);
         } else if self.classes.len() < MAX_CLASSES {
-            self.classes.insert(class, (recipients(), [sequence].into()));
+            self.classes.insert(class, ClassMessages { recipients: recipients(), sequences: [sequence].into() });
         } else {
             self.last_omitted = sequence;
         }
@@ -57,15 +68,16 @@ impl TypeIndex {
         self.after.max(self.last_omitted) <= position && last <= self.to
     }
 
-    /// Counts a consumer's events in each class after `position`, excluding `finished`, which must be sorted.
+    /// Counts a consumer's events after `position`, and yields the event type and the count of each class. `finished`
+    /// has the sorted sequences that the consumer has already finished out of order, which are not counted.
     pub(super) fn count<'a>(
         &'a self,
         consumer: usize,
         position: u64,
         finished: &'a [u64],
     ) -> impl Iterator<Item = (&'a str, u64)> {
-        let own = self.classes.iter().filter(move |(_, (recipients, _))| recipients.binary_search(&consumer).is_ok());
-        own.map(move |(Class { event_type, .. }, (_, sequences))| {
+        let own = self.classes.iter().filter(move |(_, messages)| messages.recipients.binary_search(&consumer).is_ok());
+        own.map(move |(Class { event_type, .. }, ClassMessages { sequences, .. })| {
             let later = sequences.range(sequences.partition_point(|sequence| *sequence <= position)..);
             let may_be_finished = later.clone().take_while(|sequence| Some(*sequence) <= finished.last());
             let done = may_be_finished.filter(|sequence| finished.binary_search(sequence).is_ok()).count();

@@ -3,7 +3,9 @@
 //! The dispatcher reads only a short way ahead, so it does not know these counts. This module reads the message headers
 //! instead, once for all consumers of a stream. A consumer without a backlog causes no request.
 //!
+//! An event waits either in the stream, or in the consumer's database, to which the dispatcher has moved it.
 //! `Counter::count` extends a `TypeIndex` of each stream, counts the waiting events in the database, and adds the two.
+//! It runs for every status sample, so each count has a short deadline, and a long backlog takes several counts.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -74,7 +76,7 @@ impl Unprocessed {
 /// Identifies a stream by its name and creation time.
 type StreamIdentity = (String, i64);
 
-fn source(row: &ConsumerRow) -> StreamIdentity {
+fn stream_identity(row: &ConsumerRow) -> StreamIdentity {
     (row.stream.clone(), row.stream_created.0)
 }
 
@@ -136,8 +138,8 @@ impl Counter {
                 }
             }
             if has_unread {
-                let source = source(row);
-                let Some((index, last)) = self.indexes.get(&source).zip(ends.get(&source)) else { continue };
+                let stream = stream_identity(row);
+                let Some((index, last)) = self.indexes.get(&stream).zip(ends.get(&stream)) else { continue };
                 let Some(consumer) = self.subscriptions.iter().position(|(name, _)| *name == row.name) else {
                     continue;
                 };
@@ -167,17 +169,19 @@ impl Counter {
                 *self = Self { subscriptions, ..Self::default() };
             }
         }
+        // Each stream is indexed from the position of the consumer that is furthest behind.
         let mut positions = HashMap::<StreamIdentity, u64>::new();
         for row in rows {
-            let lowest = positions.entry(source(row)).or_insert(row.position);
+            let lowest = positions.entry(stream_identity(row)).or_insert(row.position);
             *lowest = row.position.min(*lowest);
         }
-        self.indexes.retain(|source, _| positions.contains_key(source));
+        self.indexes.retain(|stream, _| positions.contains_key(stream));
         let (deadline, mut ends) = (Instant::now() + SCAN_TIMEOUT, HashMap::new());
-        for (source, position) in positions {
-            let index = self.indexes.entry(source.clone()).or_default();
+        for (stream, position) in positions {
+            let index = self.indexes.entry(stream.clone()).or_default();
             let mut last = None;
-            let scan = Box::pin(read((index, &self.subscriptions), &source, (position, &mut last), streams, deadline));
+            let scan =
+                Box::pin(extend_index(index, &self.subscriptions, &stream, position, &mut last, streams, deadline));
             let result = timeout_at(deadline + GRACE_PERIOD, scan).await;
             let has_succeeded = matches!(result, Ok(Ok(())));
             self.refusal = result.ok().and_then(Result::err).filter(|fault| fault.code == PRIVILEGE);
@@ -186,17 +190,20 @@ impl Counter {
             if !has_succeeded && index.to <= position + 1 {
                 self.backoff_until = Some(Instant::now() + REJECTION_BACKOFF / 6);
             }
-            ends.extend(last.map(|last| (source, last)));
+            ends.extend(last.map(|last| (stream, last)));
         }
         Ok(ends)
     }
 }
 
-/// Adds the messages after `position` to an index, until the deadline. Stores the stream's last sequence in `last`.
-async fn read(
-    (index, consumers): (&mut TypeIndex, &[(String, Subscription)]),
+/// Adds the messages after `position` to an index, until the deadline. Stores the stream's last sequence in `last`
+/// first, so that the caller has it even if the scan fails or times out.
+async fn extend_index(
+    index: &mut TypeIndex,
+    consumers: &[(String, Subscription)],
     (name, _): &StreamIdentity,
-    (position, last): (u64, &mut Option<u64>),
+    position: u64,
+    last: &mut Option<u64>,
     streams: &Streams,
     deadline: Instant,
 ) -> Result<(), Fault> {

@@ -69,8 +69,8 @@ impl<'a> UnreadEvents<'a> {
         &mut self,
         is_selected: &mut (dyn FnMut(&Event, StreamPosition) -> bool + Send),
     ) -> Result<Vec<u64>, Fault> {
-        let (end, read_up_to) =
-            (self.rest.end.min(self.rest.start + BATCH_SIZE), self.row.map_or(0, |row| row.position));
+        let end = self.rest.end.min(self.rest.start + BATCH_SIZE);
+        let read_up_to = self.row.map_or(0, |row| row.position);
         // Sequences up to the position, which await a backfill, and sequences after it, which are simply unread.
         let (mut behind, mut ahead) = (Vec::new(), Vec::new());
         let mut take = |message: Message| {
@@ -82,6 +82,7 @@ impl<'a> UnreadEvents<'a> {
                 (decision, RelativePosition::Ahead) if decision.is_for_handler() => &mut ahead,
                 _ => return,
             };
+            // `insert` returns `false` for an id that was seen recently, so that a duplicate is counted once.
             if self.recent.insert(event.original_id()) && is_selected(&event, position) {
                 found.push(position.sequence);
             }

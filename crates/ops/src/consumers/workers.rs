@@ -2,6 +2,9 @@
 //!
 //! A declaration is the row with the event types that a consumer's workers handle. The dispatcher that owns the
 //! consumer adds its report (`crew`) to it, and the id of a gap (events may be missing) at which it has stopped.
+//!
+//! A consumer also stops at a type that seems new after a possible restore of its database, because the restore may
+//! have lost an earlier declaration. `accept-gap` then decides whether the type's earlier events are processed.
 
 use std::time::Duration;
 
@@ -109,16 +112,20 @@ impl Consumers {
             };
             let (pattern, subscription) = (types.remove(index), at.subscription().await?);
             ensure_drop_spares_backfills(&name, &subscription, &pattern)?;
-            if crew.as_ref().is_some_and(|crew| crew.workers > 0 && !crew.unserved_types.contains(&pattern)) {
+            let has_handler =
+                crew.as_ref().is_some_and(|crew| crew.workers > 0 && !crew.unserved_types.contains(&pattern));
+            if has_handler {
                 let what =
                     format!("cannot drop the event type: a worker of consumer {name:?} has a handler for {pattern:?}");
                 return Err(halt(CONSUMER_IN_USE, what).hint("deploy the workers without this handler first").into());
             }
             let loss = LostEventCount::count(effect, Box::pin(self.count_only_of(&at, &pattern))).await;
-            let (dropped, mut remark) = (effect.is_confirmed(), loss.remark());
+            let dropped = effect.is_confirmed();
+            let mut remark = loss.remark();
             if dropped {
-                // Find the unread events that only a backfill made due. If the stream cannot be read, drop the type
-                // anyway, and warn that a later backfill may miss them.
+                // A backfill (the delivery of events from before the type was declared) may still have unread events.
+                // Record them with the drop, so that a later backfill delivers them. If the stream cannot be read, drop
+                // the type anyway, and warn that a later backfill may miss them.
                 let unread = Box::pin(self.backfilled_ahead(&at, &subscription, &pattern)).await;
                 remark = unread.as_ref().err().map(|fault| {
                     hint!(
@@ -181,8 +188,8 @@ async fn decide_about_types(
     gap: String,
     effect: Effect,
 ) -> Result<OperationOutcome<GapAcceptance>, Fault> {
-    let (tables, earlier_events) =
-        (&at.tables, LostEventCount::count(effect, Box::pin(consumers.count_before_declaration(at))).await);
+    let tables = &at.tables;
+    let earlier_events = LostEventCount::count(effect, Box::pin(consumers.count_before_declaration(at))).await;
     let accepted = effect.is_confirmed();
     if accepted {
         tables.decide_unsure_types(name, was_restored).await?;

@@ -1,4 +1,7 @@
-//! What `waljet copy` has paused, and how to resume it.
+//! The report of `waljet copy`: what it has paused, how to resume it, and what to run next.
+//!
+//! That command separates a copied database, such as a restored dump for staging, from its original. It pauses the
+//! copy's consumers, webhook targets and timers, so that they do not repeat the original's work.
 
 use serde::Serialize;
 use waljet_config::Config;
@@ -53,6 +56,7 @@ impl Separation {
             let resume = command(format!("consumers {verb}{flag} {}", shell_operand(&name)));
             PausedConsumer { name, resume }
         };
+        // A consumer with workers can be resumed. One that uses the `waljet-consumer` crate has to be removed instead.
         let of_workers = of.consumers_of_workers.into_iter().map(|name| paused("resume", name));
         let of_crate = of.consumers_of_crate.into_iter().map(|name| paused("remove --yes", name));
         Self {

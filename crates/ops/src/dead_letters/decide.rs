@@ -34,6 +34,9 @@ pub enum DeadLetterSelection {
     Matching(Filter, Effect),
 }
 
+/// The number of a selected dead letter, with its record if it exists.
+type SelectedLetter = (u64, Option<DeadLetterRecord>);
+
 /// The results of a retry or discard.
 #[derive(Debug, Default, Serialize)]
 pub struct Decisions {
@@ -93,14 +96,15 @@ impl DeadLetters<'_> {
                 }
                 decisions.add(*number, (done, what));
             }
-            let none = if found.is_empty() { Some(self.why_none(&selection).await?) } else { None };
+            let why_none = if found.is_empty() { Some(self.why_none(&selection).await?) } else { None };
+            // If a filter by id, aggregate or type has found nothing in any state, add a hint about such filters.
             let is_by_name = matches!(&selection, DeadLetterSelection::Matching(filter, _) if filter.names_events());
-            let how_to_ask = (is_by_name && none == Some(self.store.none().into())).then_some(HOW_TO_ASK);
+            let how_to_ask = (is_by_name && why_none == Some(self.store.none().into())).then_some(HOW_TO_ASK);
             let is_bulk_discard =
                 decision == Decision::Discard && matches!(selection, DeadLetterSelection::Matching(..));
             let waiting_events_remark = (is_bulk_discard && count_not_dead(&found) > 0)
                 .then(|| format!("these were {}; --only-dead keeps those that wait", describe_counts(&found)));
-            Ok(OperationOutcome::of(decisions).remarks(waiting_events_remark).remarks(none).remarks(how_to_ask))
+            Ok(OperationOutcome::of(decisions).remarks(waiting_events_remark).remarks(why_none).remarks(how_to_ask))
         })
     }
 
@@ -128,7 +132,7 @@ impl DeadLetters<'_> {
         &self,
         selection: &DeadLetterSelection,
         decision: Decision,
-    ) -> Result<Vec<(u64, Option<DeadLetterRecord>)>, Failure> {
+    ) -> Result<Vec<SelectedLetter>, Failure> {
         match selection {
             DeadLetterSelection::AnyOf(numbers) => {
                 let found = self.numbered(numbers).await?;
@@ -161,8 +165,7 @@ impl DeadLetters<'_> {
                     }
                 };
                 self.read(&Scope::Open, can_change, usize::MAX, each).await?;
-                let is_failure =
-                    |(_, record): &(u64, Option<DeadLetterRecord>)| record.iter().any(|of| has_failed(of.letter.state));
+                let is_failure = |(_, record): &SelectedLetter| record.iter().any(|of| has_failed(of.letter.state));
                 // Parked events are selected only if nothing has failed.
                 if found.iter().any(is_failure) {
                     found.retain(is_failure);
@@ -195,7 +198,7 @@ impl DeadLetters<'_> {
     /// Waits until each retried dead letter has succeeded, or has failed and has no further attempt within `limit`.
     pub fn wait(&self, mut pending: Vec<u64>, limit: Duration) -> Operation<'_, Decisions> {
         let deadline = Instant::now() + limit;
-        let (succeeded, failed, hint) = match self.store {
+        let (success_verb, failure_verb, hint) = match self.store {
             DeadLetterBackend::Relay(_) => (
                 "published",
                 "was rejected",
@@ -220,22 +223,24 @@ impl DeadLetters<'_> {
             loop {
                 let next_tries = self.store.next_tries(&pending).await?;
                 let records = self.numbered(&pending).await?;
-                let left = deadline.saturating_duration_since(Instant::now());
-                let is_next_try_after_deadline = |number| next_tries.get(&number).is_some_and(|pause| *pause > left);
+                let time_left = deadline.saturating_duration_since(Instant::now());
+                let is_next_try_after_deadline =
+                    |number| next_tries.get(&number).is_some_and(|pause| *pause > time_left);
                 for number in std::mem::take(&mut pending) {
                     match records.get(&number).map(|record| (record.letter.state, record)) {
                         Some((state, record))
                             if state == DeadLetterState::Dead || is_next_try_after_deadline(number) =>
                         {
                             let error = plain_text(&self.summary(record).error);
-                            results.add(number, (false, hint!("{failed} again: {error}")));
+                            results.add(number, (false, hint!("{failure_verb} again: {error}")));
                         }
                         Some((DeadLetterState::Retry | DeadLetterState::Parked, _)) => pending.push(number),
                         // The event is queued for its next attempt, and is therefore not listed as a dead letter.
                         None if next_tries.contains_key(&number) => pending.push(number),
+                        // The dead letter is stored or discarded by now. `why_not` describes that state.
                         Some((_, record)) => results.add(number, (true, self.store.why_not(record))),
                         // Consumers and the deliverer remove the row of an event that has succeeded.
-                        None => results.add(number, (true, hint!("was {succeeded}"))),
+                        None => results.add(number, (true, hint!("was {success_verb}"))),
                     }
                 }
                 if pending.is_empty() {
@@ -244,7 +249,7 @@ impl DeadLetters<'_> {
                 }
                 if Instant::now() >= deadline {
                     let what =
-                        format!("{} dead letters were not {succeeded} within {} s", pending.len(), limit.as_secs());
+                        format!("{} dead letters were not {success_verb} within {} s", pending.len(), limit.as_secs());
                     return Ok(OperationOutcome::of(results).missing(vec![halt(DEAD_LETTER, what).hint(hint)]));
                 }
                 sleep(POLL_INTERVAL).await;
@@ -254,7 +259,7 @@ impl DeadLetters<'_> {
 }
 
 /// Rejects an ambiguous aggregate id: `42` can mean both `order/42` and `user/42`, and a discard must not guess.
-fn check_one_aggregate(filter: &Filter, found: &[(u64, Option<DeadLetterRecord>)]) -> Result<(), Failure> {
+fn check_one_aggregate(filter: &Filter, found: &[SelectedLetter]) -> Result<(), Failure> {
     let Some(aggregate) = &filter.aggregate else { return Ok(()) };
     let events = found.iter().filter_map(|(_, record)| Some(&record.as_ref()?.letter.event));
     let types: BTreeSet<_> =
@@ -268,7 +273,7 @@ fn check_one_aggregate(filter: &Filter, found: &[(u64, Option<DeadLetterRecord>)
 }
 
 /// Describes how many of the selected entries are dead letters, and how many are other events.
-fn describe_counts(selected: &[(u64, Option<DeadLetterRecord>)]) -> String {
+fn describe_counts(selected: &[SelectedLetter]) -> String {
     let others = count_not_dead(selected);
     let dead = selected.len() - others;
     match others {
@@ -278,7 +283,7 @@ fn describe_counts(selected: &[(u64, Option<DeadLetterRecord>)]) -> String {
 }
 
 /// Counts the selected entries that are not in the state `Dead`.
-fn count_not_dead(selected: &[(u64, Option<DeadLetterRecord>)]) -> usize {
+fn count_not_dead(selected: &[SelectedLetter]) -> usize {
     let records = selected.iter().filter_map(|(_, record)| record.as_ref());
     records.filter(|record| record.letter.state != DeadLetterState::Dead).count()
 }

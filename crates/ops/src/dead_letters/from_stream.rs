@@ -1,8 +1,9 @@
 //! Reads dead letters for the `waljet dead-letters` commands, and fills in missing fields from the stream.
 //!
-//! That is needed only for a webhook target (an endpoint). An event that waits for it without having failed is copied
-//! into the database after a while, and only with `retention.stream`. Until then, its row has no head (subject and
-//! headers), and so no tenant, and its id may be cut off. The stream has all of that.
+//! Only a webhook target (an endpoint) has rows with missing fields. If an event merely waits for the target, without
+//! having failed itself, its row at first only points to the message in the stream. The message is copied into the row
+//! later, and only with `retention.stream`. Until then, the row has no *head* (subject and headers). So its tenant is
+//! unknown, and its id may be cut off.
 
 use std::time::Duration;
 
@@ -47,9 +48,9 @@ impl DeadLetters<'_> {
         // Collecting all rows is safe: a target is blocked once it has `dead_letter.max_events` open rows.
         let mut events = Vec::new();
         targets.events(target, scope, |event| events.extend(is_wanted(event.state).then_some(event))).await?;
-        let without_copy =
+        let without_head =
             events.iter_mut().take(full_record_count).filter(|event| head_of(event).subject.is_empty()).collect();
-        let stream_fault = Box::pin(read_heads(self.config, without_copy)).await.err();
+        let stream_fault = Box::pin(read_heads(self.config, without_head)).await.err();
         events.into_iter().map(|event| record_of_target(event, target)).for_each(each);
         let warning = "warning: events that have not failed themselves lack their tenant, so --tenant misses them";
         Ok(stream_fault.map(|fault| format!("{warning}: {}", fault.summary())))

@@ -41,6 +41,8 @@ fn id(columns: &[SampledColumn]) -> Option<&SampledColumn> {
     let fits = |column: &&SampledColumn| has_type(column, KEYS) && is_distinct(column);
     let is_unique_and_set =
         |column: &&SampledColumn| column.is_unique && (!column.is_nullable || column.default.is_some());
+    // In order of preference: a unique column named like an id, a NOT NULL uuid column named like an id, any unique
+    // column, any column named like an id, and a serial column.
     let by_name = || named(columns, names::EVENT_ID).chain(named(columns, "id")).filter(fits);
     by_name()
         .find(is_unique_and_set)
@@ -55,6 +57,7 @@ pub(super) fn is_distinct(column: &SampledColumn) -> bool {
     is_filled(column) && texts(column).collect::<HashSet<_>>().len() == column.values.len()
 }
 
+/// Chooses the payload column: one that is named like a payload, or else any JSON or binary column other than headers.
 fn payload(columns: &[SampledColumn]) -> Option<&SampledColumn> {
     let is_document = |column: &&SampledColumn| {
         let has_json = column.type_name == "text" && texts(column).any(|text| text.starts_with('{'));
@@ -102,6 +105,7 @@ impl ColumnChoice {
     }
 }
 
+/// Chooses this column, or none, without a doubt.
 fn column(column: Option<&SampledColumn>) -> ColumnChoice {
     ColumnChoice::new(column.map_or("", |column| column.name.as_str()))
 }
@@ -174,6 +178,7 @@ impl<'a> ColumnPlan<'a> {
         let mut all = vec![id.setting("id")];
         all.extend(self.subject.map(|subject| column(Some(subject)).setting("subject")));
         all.extend([self.aggregate_type.setting("aggregate_type"), self.event_type.setting("event_type")]);
+        // If the ordering key can be missing, let each such event be an aggregate of its own.
         all.extend(self.key.is_some_and(may_be_empty).then(|| Setting::new("null_key", "own")));
         all.extend([
             key.setting("aggregate_id"),
@@ -196,14 +201,14 @@ fn types(table: &TableSample, subject: Option<&SampledColumn>, essentials: Essen
     let (aggregate_column, none) = (find(names::AGGREGATE_TYPE), column(None));
     let Some(event_column) = find(names::EVENT_TYPE) else {
         // No column is named like an event type. Fall back on another column that tells events apart, or a constant.
-        let other = subject.or_else(|| find(names::SUBJECT)).or(aggregate_column).or_else(|| find(names::QUEUE));
-        if other.is_some() {
+        let substitute = subject.or_else(|| find(names::SUBJECT)).or(aggregate_column).or_else(|| find(names::QUEUE));
+        if substitute.is_some() {
             let doubt = "No column name identifies the type of the event, so this is a guess.";
-            let unused = aggregate_column.filter(|unused| other.is_some_and(|used| used.name != unused.name));
+            let unused = aggregate_column.filter(|unused| substitute.is_some_and(|used| used.name != unused.name));
             let without = |unused: &SampledColumn| {
                 ColumnChoice::without_aggregate_type("The subject is the only type of an event", &unused.name)
             };
-            return [unused.map_or(none, without), column(other).doubt_if(subject.is_none(), doubt)];
+            return [unused.map_or(none, without), column(substitute).doubt_if(subject.is_none(), doubt)];
         }
         let mut constant = format!("={}", table.name.name.replace(|c: char| !c.is_ascii_alphanumeric(), "_"));
         constant.truncate(63);
@@ -257,6 +262,7 @@ fn header_refusal(text: &str, id: Option<&str>) -> Option<String> {
     parse_row_headers(&json).err().map(|error| error.to_string())
 }
 
+/// Chooses the column with the time of the insert: by its name, or else a timestamp that no later update seems to set.
 fn created_at(columns: &[SampledColumn]) -> ColumnChoice {
     let fits = |column: &&SampledColumn| has_type(column, TIMES) && is_filled(column);
     if let Some(found) = named(columns, names::CREATED_AT).find(fits) {

@@ -88,10 +88,12 @@ struct Diff {
 impl MessageComparison {
     /// Compares the pairs of all tables. `stream` is the one in `config`.
     pub(super) fn of(tables: &[Pairs<'_>], stream: &ExistingStream, config: &Config) -> Result<Self, Fault> {
+        // `counts` has the number of messages with each difference.
         let (mut comparison, mut counts) = (Self::default(), BTreeMap::<_, usize>::new());
         // Subjects can contain ids, so one example stands for all of them.
         let mut subject_example = None;
         for pairs in tables.iter().filter(|pairs| !pairs.messages.is_empty()) {
+            // One step for each row: the message that waljet would build, or why it would build none.
             let steps = pairs.rows.steps(config.relay.message_options())?;
             for (step, (stored_in, old)) in steps.into_iter().zip(&pairs.messages) {
                 let mut diff = Diff::default();
@@ -157,6 +159,7 @@ impl Diff {
         let is_instruction =
             |name: &str| ["Waljet-", "Nats-Expected-", "Nats-Batch-"].iter().any(|prefix| name.starts_with(prefix));
         for (name, (old, new)) in values.into_iter().filter(|(name, (old, new))| old != new && !is_instruction(name)) {
+            // Harmless differences are skipped: the headers that waljet always adds, and equivalent notations.
             let reason = match (old.as_slice(), new.as_slice()) {
                 ([], _) if OWN_HEADERS.contains(&name) => continue,
                 ([], _) => ADDED,

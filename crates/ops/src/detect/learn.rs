@@ -33,6 +33,7 @@ const MAX_PREFIX_LENGTH: usize = 63;
 /// Adjusts `plan` so that it reproduces the messages in `pairs`, which has one entry per table. Returns warnings.
 pub(super) fn apply(plan: &mut ConfigPlan<'_>, pairs: &[Pairs<'_>], redaction: &Redaction) -> Vec<String> {
     let (mut headers, mut warnings) = (Vec::<Header>::new(), Vec::new());
+    // The filters and single subjects that the events can have. `route.subjects` must cover all of them.
     let (mut template_filters, mut subjects) = (Vec::new(), Vec::new());
     for (index, (table, pairs)) in plan.tables.iter_mut().zip(pairs).enumerate() {
         if !pairs.messages.is_empty() {
@@ -42,20 +43,18 @@ pub(super) fn apply(plan: &mut ConfigPlan<'_>, pairs: &[Pairs<'_>], redaction: &
                 Learner { table: &mut *table, sources: &sources, messages: &messages, findings: Vec::new() };
             // If the stream transforms subjects, the stored ones are not what the relay publishes. A template learned
             // from them would be transformed a second time, so learn none.
-            match plan.stream.is_none_or(|stream| !stream.transforms_subjects).then(|| learner.subject()) {
-                Some(SubjectRange::Below(space)) => template_filters.push(space),
-                Some(SubjectRange::Values(values)) => subjects.extend(values),
-                None => {}
+            if plan.stream.is_none_or(|stream| !stream.transforms_subjects) {
+                match learner.learn_subject() {
+                    SubjectRange::Below(filter) => template_filters.push(filter),
+                    SubjectRange::Values(values) => subjects.extend(values),
+                }
             }
-            learner.id(index == 0);
-            learner.body();
+            learner.learn_id(index == 0);
+            learner.learn_body();
             // Header templates apply to all tables, so the first table that has a header decides.
-            let new: Vec<_> = learner
-                .headers()
-                .into_iter()
-                .filter(|new| headers.iter().all(|known| known.name != new.name))
-                .collect();
-            headers.extend(new);
+            let mut new_headers = learner.learn_headers();
+            new_headers.retain(|new| headers.iter().all(|known| known.name != new.name));
+            headers.extend(new_headers);
             warnings.extend(learner.warnings());
             table.is_learned = true;
         }
@@ -105,12 +104,13 @@ impl<'a, 'plan> Learner<'a, 'plan> {
     }
 
     /// Learns the subject column or the subject template. Returns the subjects that it can produce.
-    fn subject(&mut self) -> SubjectRange {
+    fn learn_subject(&mut self) -> SubjectRange {
         let (observed, mut findings) = (self.observe(|message| Some(&message.subject)), TemplateFindings::default());
         let mut seen_subjects: Vec<_> = observed.iter().map(|(_, subject)| (*subject).to_owned()).collect();
         let Some(text) = Text::learn(self.sources, ("subject", "the subject"), false, &observed, &mut findings) else {
             return self.approximate_subject(seen_subjects, &observed);
         };
+        // `whole` is the column that equals the whole subject, if there is one. Then no template is needed.
         self.table.columns.subject = text.whole().and_then(|source| self.sampled(source));
         if self.table.columns.subject.is_some() {
             self.findings.push(findings);
@@ -136,6 +136,7 @@ impl<'a, 'plan> Learner<'a, 'plan> {
         });
         // Only the fixed tokens before the first placeholder give a filter. Without any, list the subjects instead.
         let range = match template.split_once('{').map(|(fixed, _)| fixed.rsplit_once('.')) {
+            // The template has no placeholder, so it is its own filter.
             None => SubjectRange::Below(template.clone()),
             Some(Some((tokens, _))) => SubjectRange::Below(format!("{tokens}.>")),
             Some(None) => {
@@ -153,6 +154,7 @@ impl<'a, 'plan> Learner<'a, 'plan> {
 
     /// Approximates subjects that the relay computes. Keeps their common prefix, so that they still match the stream.
     fn approximate_subject(&mut self, seen_subjects: Vec<String>, observed: &Observed<'_>) -> SubjectRange {
+        // Take the longest prefix of whole tokens that all subjects share, and that contains no date and no secret.
         let is_common = |prefix: &&str| seen_subjects.iter().all(|subject| subject.starts_with(prefix));
         let end = self.sources.publish_date_at(&seen_subjects[0]).unwrap_or(seen_subjects[0].len());
         let prefixes = seen_subjects[0][..end].match_indices('.').map(|(at, _)| &seen_subjects[0][..=at]);
@@ -171,7 +173,7 @@ impl<'a, 'plan> Learner<'a, 'plan> {
     }
 
     /// Learns the id column and its prefix, if the `Nats-Msg-Id` of the messages has that form.
-    fn id(&mut self, is_first_table: bool) {
+    fn learn_id(&mut self, is_first_table: bool) {
         let (observed, mut findings) = (self.observe(|message| message.header(MSG_ID)), TemplateFindings::default());
         let Some(text) = Text::learn(self.sources, ("id", "the id"), false, &observed, &mut findings) else { return };
         let (prefix, source) = match text.0.as_slice() {
@@ -189,7 +191,7 @@ impl<'a, 'plan> Learner<'a, 'plan> {
     }
 
     /// Finds the column that is the whole body. Failing that, learns a template if at least half the bodies are JSON.
-    fn body(&mut self) {
+    fn learn_body(&mut self) {
         let is_body = |source: &&SourceColumn<'_>| {
             let mut bodies = self.messages.iter().enumerate();
             bodies.all(|(pair, message)| source.bytes[pair].as_deref().unwrap_or_default() == message.body)
@@ -201,6 +203,7 @@ impl<'a, 'plan> Learner<'a, 'plan> {
             let mut learner = DocumentLearner { sources: self.sources, findings: TemplateFindings::default() };
             let name = self.table.columns.payload.name.clone();
             let template = learner.learn(JsonField { name: &name, path: "$", is_secret: false }, &observed);
+            // A template that only embeds one column means that this column is the body, apart from its formatting.
             payload = self.sources.all.iter().find(|source| template == Some(embedded(source)));
             let findings = learner.findings;
             // If parts of the body are unknown and no column is used, the template would be only constants, and would
@@ -233,9 +236,8 @@ impl<'a, 'plan> Learner<'a, 'plan> {
             let is_allowed =
                 source.name() == guess || self.sampled(source).is_some_and(|column| texts(column).all(is_valid));
             let outcomes = outcomes(source);
-            source.name() != payload
-                && outcomes.iter().filter(|is_sent| **is_sent).count() * 2 > outcomes.len()
-                && is_allowed
+            let is_mostly_sent = outcomes.iter().filter(|is_sent| **is_sent).count() * 2 > outcomes.len();
+            source.name() != payload && is_mostly_sent && is_allowed
         };
         let sent = self.sources.ranked(&guess).into_iter().find(is_sent);
         let guessed = self.sources.all.iter().find(|source| source.name() == guess);
@@ -250,7 +252,7 @@ impl<'a, 'plan> Learner<'a, 'plan> {
     }
 
     /// Chooses the headers column, and learns a template for each other header.
-    fn headers(&mut self) -> Vec<Header> {
+    fn learn_headers(&mut self) -> Vec<Header> {
         let column = self.headers_column();
         let mut names: Vec<&str> = Vec::new();
         for (name, _) in self.messages.iter().flat_map(|message| &message.headers) {
@@ -259,11 +261,11 @@ impl<'a, 'plan> Learner<'a, 'plan> {
                 names.push(name);
             }
         }
-        names.into_iter().filter_map(|name| self.header(name, column)).collect()
+        names.into_iter().filter_map(|name| self.learn_header(name, column)).collect()
     }
 
     /// Learns the template of one header. Returns `None` if it needs none, or if none is reliable.
-    fn header(&mut self, name: &str, headers_column: Option<&SourceColumn<'_>>) -> Option<Header> {
+    fn learn_header(&mut self, name: &str, headers_column: Option<&SourceColumn<'_>>) -> Option<Header> {
         let mut observed = self.observe(|message| message.header(name));
         let is_always_sent = observed.len() == self.messages.len();
         let count = observed.len();
@@ -277,6 +279,7 @@ impl<'a, 'plan> Learner<'a, 'plan> {
         let (kind, template) = if is_json {
             let mut learner = DocumentLearner { sources: self.sources, findings };
             let template = learner.learn(JsonField { name, path: &location, is_secret }, &observed)?;
+            // Give up on the header if any of its JSON values could not be derived.
             findings = Some(learner.findings).filter(|findings| findings.gaps == 0)?;
             (HeaderKind::JsonTemplate, template)
         } else {
@@ -298,7 +301,9 @@ impl<'a, 'plan> Learner<'a, 'plan> {
         };
         // A template would also replace the value in rows that have this header in their own headers column.
         let overrides_rows = observed.len() < count && kind != HeaderKind::ContentType;
-        let is_reliable = name != AGGREGATE_ID && !overrides_rows && (is_always_sent || !findings.columns.is_empty());
+        // A constant would be sent with every message, so it is wrong for a header that only some messages have.
+        let is_occasional_constant = !is_always_sent && findings.columns.is_empty();
+        let is_reliable = name != AGGREGATE_ID && !overrides_rows && !is_occasional_constant;
         is_reliable.then(|| Header { name: name.to_owned(), kind, value: self.keep(template, findings) })
     }
 

@@ -30,6 +30,7 @@ pub(super) struct Handover {
     /// One entry for each table that has a sent mark: the condition for its unsent rows, if that is known.
     marks: Vec<Option<String>>,
     table_count: usize,
+    /// Whether a poller holds back rows until a future time, which waljet would not do.
     has_rows_due_later: bool,
     due_warnings: Vec<String>,
 }
@@ -42,12 +43,15 @@ impl Handover {
         named: &[TableName],
         slots: Slots,
     ) -> Self {
-        let (mut marks, mut due_warnings, mut has_rows_due_later) = (Vec::new(), Vec::new(), false);
+        let mut marks = Vec::new();
+        let mut due_warnings = Vec::new();
+        let mut has_rows_due_later = false;
         for table in tables {
             let mark = mark::find(&table.columns).map(|mark| mark.unsent);
+            // The SQL condition for unsent rows. If it is unknown, every row counts as unsent.
             let unsent = mark.as_ref().and_then(Option::as_deref).unwrap_or("true");
             for column in mark::due_times(&table.columns) {
-                // The sample would miss a few reminders in a large table.
+                // Count in the database: the sample could miss the few scheduled rows of a large table.
                 let (name, due) = (&table.name, &column.sql_name);
                 let query = format!("SELECT count(*) FROM {} WHERE ({unsent}) AND {due} > now()", name.quoted());
                 let count = async { SqlSession::read_only(connect).await?.first_column("count rows", &query).await };
@@ -123,6 +127,7 @@ impl Handover {
     /// Returns an explanation, and the `init` that publishes the rows that a poller has left.
     fn init_after_poller(&self) -> (Hint, Hint) {
         let backfill = |condition: &str| command(format!("init --backfill {}", shell_option("--where", condition)));
+        // `--where` applies to all tables, so suggest a condition only if every table has the same one.
         let is_in_all_tables = |first| self.marks.iter().filter(|other| *other == first).count() == self.table_count;
         match self.marks.first() {
             Some(first @ Some(condition)) if is_in_all_tables(first) => (

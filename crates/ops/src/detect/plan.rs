@@ -2,6 +2,9 @@
 //!
 //! `ConfigPlan::guess` makes the first guess from the tables and the streams' settings. The `learn` module corrects it
 //! from real messages, and `settings` converts it to keys and values. A "doubt" is a comment for the user to check.
+//!
+//! The first table is configured in `[outbox]`, and its subject in `route.subject`. Each further table gets an entry in
+//! `[[outbox.tables]]`, with a subject of its own.
 
 use serde_json::Value;
 use waljet_config::detected::table_text;
@@ -87,6 +90,7 @@ impl<'a> ConfigPlan<'a> {
         let mut all = Vec::new();
         for (index, table) in self.tables.iter().enumerate() {
             let mut columns = table.columns.clone();
+            // A stream without waljet's note belongs to another relay, whose bodies may differ from the payload column.
             columns.payload = columns.payload.doubt_if(
                 !table.is_learned && self.stream.is_some_and(|stream| !stream.has_note),
                 "This column alone becomes the body. Compare it with a message in your stream. If your present relay \
@@ -152,6 +156,7 @@ impl<'a> ConfigPlan<'a> {
         let has_keys = self.tables.iter().all(|table| table.columns.key.is_some());
         let result = format!("With this setting, {}.", order_and_speed(stream, has_keys));
         all.push(Setting::new("publisher.shared", true).doubt_if(!stream.takes_batches, result));
+        // Ids such as serial numbers are unique only in their table, unless they have a prefix.
         let may_collide = |table: &TablePlan<'_>| {
             table.columns.id.is_some_and(|id| id.type_name != "uuid")
                 && table.id_prefix.as_ref().is_none_or(|prefix| prefix.text.is_empty())

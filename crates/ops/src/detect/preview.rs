@@ -106,8 +106,10 @@ impl Preview {
             ));
         }
         if let Some(SentMark { status: Some(status), .. }) = &self.mark {
-            lines
-                .push(format!("note: the same holds for {status:?}; if your poller selects by it, so must a backfill"));
+            lines.push(format!(
+                "note: the same holds for {status:?}; if your poller selects rows by that column, use it in the \
+                 --where condition of a backfill, too"
+            ));
         }
         lines
     }

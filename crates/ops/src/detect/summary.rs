@@ -138,19 +138,22 @@ impl Evidence<'_> {
             .filter(|(stream, _)| stream.name == sample.stream.name)
             .map(|(_, message)| message.sequence)
             .collect();
+        // A table that marks its rows as sent keeps them, instead of deleting them.
         let tables_keeping_rows = self.plan.tables.iter().filter(|table| mark::find(&table.sample.columns).is_some());
         let times = tables_keeping_rows.flat_map(|table| column_texts(table.sample, &table.columns.created_at.name));
-        let (first, oldest_row) = (paired.iter().min().copied().unwrap_or(0), times.filter_map(instant).min());
+        let first_paired = paired.iter().min().copied().unwrap_or(0);
+        let oldest_row = times.filter_map(instant).min();
         let is_ignored = self.is_ignored();
         let is_unpaired = |message: &&RecentMessage| {
             !paired.contains(&message.sequence)
                 && !is_ignored(message)
-                && (message.sequence > first || oldest_row.is_some_and(|oldest| message.time > oldest))
+                && (message.sequence > first_paired || oldest_row.is_some_and(|oldest| message.time > oldest))
                 && self.config.relay.stream.subject_space.covers(&message.subject)
         };
         sample.messages.iter().filter(is_unpaired).collect()
     }
 
+    /// Returns the event types of the sampled rows that occur in no pair, and so were not compared.
     fn uncovered_event_types(&self) -> Vec<String> {
         let mut uncovered = BTreeSet::new();
         for (table, pairs) in self.guess.tables.iter().zip(&self.pairing.tables) {
@@ -163,6 +166,7 @@ impl Evidence<'_> {
 
     /// Explains why nothing was compared. `read` is the number of sampled messages.
     fn not_compared(&self, read: usize) -> Result<Vec<String>, Fault> {
+        // Report a read failure of the chosen stream, or of any stream if no message was read at all.
         let unread = self.sample().into_iter().chain(self.samples.iter().filter(|_| read == 0));
         let mut unread = unread.filter_map(|sample| Some((&sample.stream.name, sample.failure.as_ref()?)));
         let reason = match (self.failure, unread.next()) {
@@ -178,6 +182,7 @@ impl Evidence<'_> {
                 .unwrap_or_else(|| format!("none of the {read} messages that were read could be paired with a row")),
         };
         let mut lines = vec![format!("warning: nothing could be compared, because {reason}")];
+        // Outline a message of the chosen stream, or of any stream if none was chosen. Prefer the relay's subjects.
         let mut samples = self.sample().into_iter().chain(self.samples.iter().filter(|_| self.plan.stream.is_none()));
         let space = &self.config.relay.stream.subject_space;
         let Some(sample) = samples.find(|sample| !sample.messages.is_empty()) else { return Ok(lines) };
@@ -228,13 +233,9 @@ impl Evidence<'_> {
             };
             lines.push(format!("  {} {:?}: no column has its subjects, and {reason}", stream.name, stream.subjects));
         }
-        lines.extend(
-            self.samples
-                .len()
-                .checked_sub(MAX_LISTED)
-                .filter(|more| *more > 0)
-                .map(|more| format!("  and {more} more")),
-        );
+        if self.samples.len() > MAX_LISTED {
+            lines.push(format!("  and {} more", self.samples.len() - MAX_LISTED));
+        }
         lines
     }
 

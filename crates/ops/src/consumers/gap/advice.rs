@@ -1,10 +1,15 @@
 //! Builds the advice of `waljet consumers accept-gap`: how many events each option misses or repeats, and which
 //! commands to run. Does no I/O.
 //!
-//! A gap means that the stream has lost events that the consumer has not read. The consumer can continue without them,
-//! or with copies that a replay publishes from the outbox. A catch-up (the relay republishes what the stream lacks) or
-//! a refill (it rebuilds the stream at the old sequences) may restore them instead. Holes are messages lost in the
-//! middle of the stream. A row is "in doubt" if it is unknown whether the consumer has received its event.
+//! A gap means that the stream has lost events that the consumer has not read. The options are:
+//!
+//! - Continue without the events.
+//! - Continue with copies, which a *replay* publishes from the outbox table. A *run* is one named replay.
+//! - Let the relay restore the events, by a *catch-up* (it republishes what the stream lacks) or, for *holes* (messages
+//!   lost in the middle of the stream), by a *refill* (it rebuilds the stream at the old sequences).
+//!
+//! The numbers come from the `loss` module, which compares the outbox rows with the stream. A row is "in doubt" if it
+//! is unknown whether the consumer has received its event.
 
 use waljet_event::Timestamp;
 use waljet_event::headers::commit_time;
@@ -67,6 +72,8 @@ impl GapAdvice<'_> {
         match self.loss.damage {
             None => GapCost { missed: None, repeated: None },
             Some(Damage::Removed(messages)) => GapCost { missed: Some(messages), repeated: Some(0) },
+            // The stream cannot tell how many messages it has lost, so only a complete outbox gives that number. The
+            // consumer moves back with the stream, and repeats the events that are stored again.
             Some(Damage::WentBack { stored_again }) => {
                 let missed =
                     self.comparison().filter(|rows| !rows.may_be_cleaned_up).map(|rows| rows.lost + rows.in_doubt);
@@ -87,7 +94,8 @@ impl GapAdvice<'_> {
         }
     }
 
-    /// Returns whether the comparison shows that no replay brings all lost events back.
+    /// Returns whether the comparison shows that no replay brings all lost events back: even with one, the consumer may
+    /// miss more events than those in doubt.
     pub(super) fn cannot_be_filled(&self) -> bool {
         self.comparison().is_some_and(|rows| self.cost_with_replay().missed != Some(rows.in_doubt))
     }
@@ -110,8 +118,8 @@ impl GapAdvice<'_> {
         let name = shell_operand(self.name);
         let run = format!("gap{}", self.position);
         let accept = command(format!("consumers accept-gap --yes {name}"));
-        let [replay, accept_copies] =
-            [self.replay(&run), command(format!("consumers accept-gap --replay {run} --yes {name}"))];
+        let replay = self.replay(&run);
+        let accept_copies = command(format!("consumers accept-gap --replay {run} --yes {name}"));
         let choice = match (&self.loss.outbox, self.loss.damage) {
             (OutboxFinding::RelayHasGap, _) => hint!(
                 "the relay has a gap of its own. First let it republish the lost events, with {}. Then \
@@ -151,12 +159,10 @@ impl GapAdvice<'_> {
                 accept_copies
             ),
         };
-        self.why_unfilled()
-            .map(Hint::from)
-            .into_iter()
-            .chain(self.long_transaction_warning(&run))
-            .chain([choice])
-            .collect()
+        let mut remarks = Vec::from_iter(self.why_unfilled().map(Hint::from));
+        remarks.extend(self.long_transaction_warning(&run));
+        remarks.push(choice);
+        remarks
     }
 
     /// Lists the options if the stream has holes. A refill preserves the order of the lost events; a replay does not.

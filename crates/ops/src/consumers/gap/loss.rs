@@ -141,8 +141,13 @@ struct LossSearch<'a> {
     continues_after: u64,
 }
 
-/// The event id of an outbox row, and the time at which the row was inserted.
-type EventRowTime = (IdDigest, Timestamp);
+/// What the comparison needs to know about an outbox row.
+struct OutboxRow {
+    /// The id of the row's event.
+    id: IdDigest,
+    /// When the row was inserted.
+    created_at: Timestamp,
+}
 
 /// The events of the stream from some time on.
 #[derive(Default)]
@@ -174,7 +179,8 @@ impl<'a> LossSearch<'a> {
             let damage = Damage::WentBack { stored_again: position.saturating_sub(continues_after) };
             return Ok(Self { relay, consumer, streams, stream, damage, continues_after });
         }
-        // The events that only their outbox row could still provide, but whose row is gone too.
+        // Some messages are no longer in NATS, and are rebuilt from their outbox rows when they are read. Count those
+        // whose rows are gone too.
         let unreadable = streams.broker(&consumer.stream, consumer.subjects.clone()).await?.lost_after(position).await;
         let unreadable = unreadable.map_err(|refused| refused.fault("look for the rows of events"))?;
         let unreadable: u64 = unreadable.iter().map(|(first, last)| last - first + 1).sum();
@@ -200,20 +206,22 @@ impl<'a> LossSearch<'a> {
         let stored = self.stored(replays).await?;
         let is_lost = self.is_lost(&dead_letters, &stored);
         let since = self.first_unread_row(&mut rows, &is_lost).await?;
-        let (rows, older) = rows.split_at(rows.partition_point(|(_, created_at)| *created_at >= since));
+        // The rows are now sorted newest first, so the unread ones come before the older ones.
+        let (rows, older) = rows.split_at(rows.partition_point(|row| row.created_at >= since));
         // The consumer has received any older event that the stream lacks, unless its transaction was long-running.
-        let doubtful = older
-            .iter()
-            .filter(|row| row.1 >= self.comparison_start() && is_lost(row) && !stored.copied.contains(&row.0));
+        let doubtful = older.iter().filter(|row| {
+            row.created_at >= self.comparison_start() && is_lost(row) && !stored.copied.contains(&row.id)
+        });
         // Rows inserted after the consumer's last message are certainly unread. Only the removed messages that they do
         // not explain can belong to older rows.
-        let certain = rows.iter().filter(|row| is_lost(row) && Some(row.1) > read_at(self.consumer)).count() as u64;
+        let certain =
+            rows.iter().filter(|row| is_lost(row) && Some(row.created_at) > read_at(self.consumer)).count() as u64;
         let unexplained = match self.damage {
             Damage::Removed(messages) => messages.saturating_sub(certain),
             Damage::WentBack { .. } => u64::MAX,
         };
         let in_doubt = unexplained.min(doubtful.clone().count() as u64);
-        let doubt_since = doubtful.map(|(_, created_at)| *created_at).min().filter(|_| in_doubt > 0);
+        let doubt_since = doubtful.map(|row| row.created_at).min().filter(|_| in_doubt > 0);
         Ok(OutboxFinding::Compared(OutboxComparison { in_doubt, doubt_since, ..self.compare(rows, &is_lost, &stored) }))
     }
 
@@ -238,22 +246,26 @@ impl<'a> LossSearch<'a> {
     /// can therefore be later than rows that the consumer has not received.
     async fn first_unread_row(
         &self,
-        rows: &mut Vec<EventRowTime>,
-        is_lost: impl Fn(&EventRowTime) -> bool,
+        rows: &mut Vec<OutboxRow>,
+        is_lost: impl Fn(&OutboxRow) -> bool,
     ) -> Result<Timestamp, Fault> {
-        let (start, is_removed) = (start(Some(self.consumer)), matches!(self.damage, Damage::Removed(_)));
+        let start = start(Some(self.consumer));
+        let is_removed = matches!(self.damage, Damage::Removed(_));
         let expired =
             if is_removed { self.stream.bounds.first.saturating_sub(self.consumer.position + 1) as usize } else { 0 };
         if rows.iter().filter(|row| is_lost(row)).count() < expired {
-            rows.extend(self.rows(Timestamp(0)).await?.into_iter().filter(|(_, at)| *at < self.comparison_start()));
+            rows.extend(
+                self.rows(Timestamp(0)).await?.into_iter().filter(|row| row.created_at < self.comparison_start()),
+            );
         }
-        rows.sort_unstable_by_key(|(_, created_at)| Reverse(*created_at));
-        let oldest = rows.iter().filter(|row| is_lost(row)).take(expired).last().map(|(_, created_at)| *created_at);
+        rows.sort_unstable_by_key(|row| Reverse(row.created_at));
+        // Attribute the expired messages to the newest lost rows, and find the oldest of those rows.
+        let oldest = rows.iter().filter(|row| is_lost(row)).take(expired).last().map(|row| row.created_at);
         Ok(oldest.filter(|oldest| *oldest < start).map_or(start, earlier))
     }
 
     /// Returns the rows that were inserted since a time.
-    async fn rows(&self, since: Timestamp) -> Result<Vec<EventRowTime>, Fault> {
+    async fn rows(&self, since: Timestamp) -> Result<Vec<OutboxRow>, Fault> {
         let relay = self.relay.with_existing_columns().await?;
         if relay.outbox.tables.is_empty() {
             return Err(halt(CONSUMER, "the events are logical messages, which have no rows"));
@@ -272,7 +284,7 @@ impl<'a> LossSearch<'a> {
             }
             let mut take = |row: ScannedRow| {
                 if let (AssemblerStep::Event(message), Some(created_at)) = (row.step, row.created_at) {
-                    rows.push((IdDigest::of(&message.id), created_at));
+                    rows.push(OutboxRow { id: IdDigest::of(&message.id), created_at });
                 }
                 Ok(())
             };
@@ -322,7 +334,7 @@ impl<'a> LossSearch<'a> {
         &self,
         dead_letters: &'b HashSet<IdDigest>,
         stored: &'b InStream,
-    ) -> impl Fn(&EventRowTime) -> bool + use<'b> {
+    ) -> impl Fn(&OutboxRow) -> bool + use<'b> {
         let InStream { events, last_commit, .. } = stored;
         // A row inserted after this time is not lost: the relay has just not published it yet. If there is no event
         // after the gap, use the time of the stream's last message, which NATS keeps even for an empty stream.
@@ -330,30 +342,26 @@ impl<'a> LossSearch<'a> {
             Damage::Removed(_) => self.stream.bounds.last_at.map(|at| Timestamp(at.0 + STRICT_CLOCK_SKEW_MICROS)),
             Damage::WentBack { .. } => None,
         });
-        move |(id, created_at): &EventRowTime| {
-            !events.contains(id)
-                && !dead_letters.contains(id)
-                && published_until.is_none_or(|until| *created_at <= until)
+        move |row: &OutboxRow| {
+            !events.contains(&row.id)
+                && !dead_letters.contains(&row.id)
+                && published_until.is_none_or(|until| row.created_at <= until)
         }
     }
 
     /// Counts the lost rows among `rows`, and what a replay of their time span would restore or repeat.
-    fn compare(
-        &self,
-        rows: &[EventRowTime],
-        is_lost: impl Fn(&EventRowTime) -> bool,
-        stored: &InStream,
-    ) -> OutboxComparison {
+    fn compare(&self, rows: &[OutboxRow], is_lost: impl Fn(&OutboxRow) -> bool, stored: &InStream) -> OutboxComparison {
         let mut copied = stored.copied.clone();
         let read_at = read_at(self.consumer);
-        let may_be_read = |(_, created_at): &EventRowTime| read_at.is_some_and(|read_at| *created_at <= read_at);
+        let may_be_read = |row: &OutboxRow| read_at.is_some_and(|read_at| row.created_at <= read_at);
         let lost = || rows.iter().filter(|row| is_lost(row));
-        let times = || lost().map(|(_, created_at)| *created_at);
+        let times = || lost().map(|row| row.created_at);
         let span = times().min().zip(times().max()).map(|(first, last)| Span { first, last });
-        let replayed = rows.iter().filter(|(_, created_at)| span.is_some_and(|span| span.contains(*created_at)));
-        let without_copy = lost().filter(|(id, _)| !copied.contains(id)).count() as u64;
-        for (id, _) in rows {
-            copied.remove(id);
+        let replayed = rows.iter().filter(|row| span.is_some_and(|span| span.contains(row.created_at)));
+        let without_copy = lost().filter(|row| !copied.contains(&row.id)).count() as u64;
+        // Leave only the copies whose rows are gone.
+        for row in rows {
+            copied.remove(&row.id);
         }
         // Cleanup deletes the oldest rows first. So if a row from before the position remains, no later one is gone.
         let has_older_rows = rows.iter().any(may_be_read);
@@ -369,7 +377,8 @@ impl<'a> LossSearch<'a> {
     }
 }
 
-/// Returns a time just after the rows that the first start left unpublished. Their events do not count as lost.
+/// Returns a time just after the newest row that already existed at the relay's first start, and was left unpublished.
+/// Such rows were never in the stream, so their events do not count as lost.
 async fn end_of_unsent_rows(relay: &RelayOptions) -> Result<Option<Timestamp>, Fault> {
     let unsent = Installation::inspect(&relay.source).await?.unsent_rows().await?;
     let Some(is_unsent) = unsent.and_then(|unsent| unsent.condition) else { return Ok(None) };

@@ -21,7 +21,7 @@ pub(super) const NUMBERS: &str = "int2 int4 int8 numeric float4 float8";
 const RETRY_WORDS: &str = "attempt retry retries error locked claimed nextat";
 const RETRY_PREFIXES: &str = "tries lease lockid lockuntil claimtoken failure trycount numtries deliverycount \
     sendcount failcount failedcount";
-/// 26 hours. Noon in UTC is at most this far from any time that has the same date in some time zone.
+/// 26 hours: the maximum distance between noon UTC of a date, and any instant that has this date in some time zone.
 const SAME_DATE_MICROS: u64 = 26 * 3_600_000_000;
 
 /// The value of one header or JSON member in some of the pairs, each with the index of its pair.
@@ -87,12 +87,14 @@ impl<'a> SourceColumns<'a> {
         plan: &ColumnPlan<'_>,
         redaction: &'a Redaction,
     ) -> Self {
+        // The column in which a poller marks a row as sent.
         let mark = mark::find(&table.columns).map(|mark| mark.column);
         let is_usable = |column: &&SampledColumn| {
             let is_updated_by_poller = mark.as_ref() == Some(&column.name) || is_changed_by_poller(column);
             // A NOT NULL creation time is set at the insert, even if its name looks like that of a poller's column.
-            (!is_updated_by_poller || column.name == plan.created_at.name && !column.is_nullable)
-                && !column.name.contains(['{', '}'])
+            let is_insert_time = column.name == plan.created_at.name && !column.is_nullable;
+            // A placeholder cannot name a column that contains braces.
+            (!is_updated_by_poller || is_insert_time) && !column.name.contains(['{', '}'])
         };
         let source = |column| {
             let bytes: Vec<_> = (0..rows.rows()).map(|row| bytes(column, row)).collect();
@@ -132,6 +134,7 @@ impl<'a> SourceColumns<'a> {
     /// constant. Other dates are ignored, because they may be fixed, such as an API version.
     pub(super) fn publish_date_at(&self, text: &str) -> Option<usize> {
         (0..text.len()).find(|at| {
+            // Try to read the ten bytes at this offset as YYYY-MM-DD, with any common separator.
             let date = text.get(*at..at + 10).map(|date| date.replace(['.', '/', '_'], "-"));
             let noon = date.and_then(|date| instant(&format!("{date}T12:00:00Z")));
             noon.is_some_and(|noon| self.times.iter().any(|time| time.0.abs_diff(noon.0) <= SAME_DATE_MICROS))
@@ -167,9 +170,11 @@ fn is_changed_by_poller(column: &SampledColumn) -> bool {
     // An optional number such as `error_code` belongs to the event, unless its name is that of a counter.
     let is_counter = ["attempts", "tries", "errors", "failures", "count"].iter().any(|word| name.contains(word));
     let is_event_data = !is_counter && has_type(column, NUMBERS) && column.is_nullable && column.default.is_none();
-    [names::SENT, names::STATUS, "updated modified"].iter().any(|names| is_one_of(&column.name, names))
-        || !is_event_data && RETRY_WORDS.split(' ').any(|word| name.contains(word))
-        || !is_event_data && RETRY_PREFIXES.split(' ').any(|word| name.starts_with(word))
+    let has_status_name =
+        [names::SENT, names::STATUS, "updated modified"].iter().any(|names| is_one_of(&column.name, names));
+    let has_retry_name = RETRY_WORDS.split(' ').any(|word| name.contains(word))
+        || RETRY_PREFIXES.split(' ').any(|word| name.starts_with(word));
+    has_status_name || (has_retry_name && !is_event_data)
 }
 
 /// What the pairs could not prove about a template.

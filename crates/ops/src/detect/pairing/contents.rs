@@ -1,5 +1,9 @@
-//! Reduces a message to digests of its values, so that `waljet config detect` can find the row that it came from: the
-//! id or the payload of a row is looked up among these digests.
+//! Reduces a message to digests of its values, so that `waljet config detect` can find the outbox row that it came
+//! from.
+//!
+//! The message is from the relay that waljet is to replace, so its format is unknown. This module therefore hashes
+//! everything that could come from a row: the subject's tokens, the headers, and each JSON value at any depth. The id
+//! or the payload of a row is then looked up among these digests.
 //!
 //! A digest ignores whatever a relay may change without changing the value: the order of members, null members, letter
 //! case, the notation of numbers, instants and UUIDs, and quoting as a JSON string.
@@ -103,15 +107,14 @@ impl Contents {
         self.values.insert(digest);
         // Many JSON libraries write bytes in base64.
         if let Some(decoded) = BASE64_STANDARD.decode(text).ok().filter(|decoded| decoded.len() > 4) {
-            self.values.insert(Self::default().add_text(
-                &String::from_utf8_lossy(&decoded),
-                Location::Excluded,
-                &|_| Location::Excluded,
-            ));
+            // Add only the digest of the decoded text as a whole.
+            self.values.insert(self::digest(&decoded));
         }
         let mut keys: Vec<String> = uuids(text).collect();
         if location != Location::Other && text.len() <= MAX_ID_LENGTH {
-            // An id can have a prefix, or be one of several parts.
+            // The text is named like an id, but the row's id may be only a part of it, as in `orders-42`. So try the
+            // whole text and each suffix after a separator. Unless it has a UUID, also try each word and the digits at
+            // its end.
             let suffixes =
                 text.match_indices(|c: char| !c.is_alphanumeric()).map(|(at, sign)| &text[at + sign.len()..]);
             let parts = text.split(|c: char| !c.is_alphanumeric()).filter(|_| keys.is_empty());
@@ -137,6 +140,7 @@ fn is_id_name(normalized: &str) -> bool {
 fn uuids(text: &str) -> impl Iterator<Item = String> {
     let runs = text.split(|c: char| !c.is_ascii_hexdigit() && c != '-').filter(|run| run.len() >= 32);
     runs.filter_map(|run| {
+        // Look for the 8-4-4-4-12 form within the run of hex digits. Otherwise the whole run must be the UUID.
         let has_hyphens = |at: &usize| [8, 13, 18, 23].iter().all(|offset| run.as_bytes()[at + offset] == b'-');
         let hyphenated = (0..run.len().saturating_sub(35)).find(has_hyphens).map(|at| &run[at..at + 36]);
         let hex = hyphenated.unwrap_or(run).replace('-', "").to_lowercase();
@@ -150,11 +154,12 @@ fn hash(value: impl Hash) -> u64 {
     hasher.finish()
 }
 
+/// Hashes a timestamp by its instant, and any other text without regard to case.
 fn scalar_digest(text: &str) -> u64 {
     instant(text).map_or_else(|| hash(text.to_lowercase()), hash)
 }
 
-/// Returns the digest of a column's value.
+/// Returns the digest of a whole value, such as that of a column, without collecting its parts.
 pub(super) fn digest(bytes: &[u8]) -> u64 {
     Contents::default().add_text(&String::from_utf8_lossy(bytes), Location::Excluded, &|_| Location::Excluded)
 }
