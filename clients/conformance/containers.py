@@ -27,7 +27,7 @@ from rig.servers import answers, program
 
 pytestmark = pytest.mark.long
 
-DEPLOYMENT_PAGE = "../docs/advanced/deployment.md"
+RECOVERY_PAGE = "../docs/reference/recovery.md"
 RELAY_EXAMPLE = ROOT / "examples/relay"
 DATABASE_URL = "postgres://postgres:postgres@127.0.0.1:5432/postgres"
 NATS_URL = "nats://127.0.0.1:4222"
@@ -205,7 +205,7 @@ def test_compose_runs_the_servers_for_a_relay_on_the_host(engine: ContainerEngin
 
 def test_compose_runs_the_demo(engine: ContainerEngine) -> None:
     project, events = ComposeProject(engine, options="--profile demo"), EventLedger()
-    up, repair = "up -d --wait", block_of(DEPLOYMENT_PAGE, "--profile demo run", "sh")
+    up, repair = "up -d --wait", block_of(RECOVERY_PAGE, "--profile demo run", "sh")
 
     def logs(service: str) -> str:
         return engine.run(f"podman logs {PROJECT}-{service}-1 2>&1", code=None)

@@ -281,7 +281,7 @@ fn whatever_deploys_the_relay_sets_keys_that_there_are() {
 fn each_unit_of_systemd_accepts_the_configuration_of_the_manual_and_has_its_role() {
     let read =
         |file: &str| std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(file)).unwrap();
-    let (page, directory) = (read("docs/advanced/setup.md"), empty_directory("systemd"));
+    let (page, directory) = (read("docs/relay/production.md"), empty_directory("systemd"));
     let configuration = page.split_once("```toml\n").unwrap().1.split_once("```").unwrap().0;
     std::fs::write(directory.join("waljet.toml"), configuration).unwrap();
     for (unit, role) in

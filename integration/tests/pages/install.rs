@@ -1,14 +1,17 @@
-//! The page on your own servers, typed as it is. Only the addresses of the servers and the folder of JetStream are
-//! replaced.
+//! Follows the production guide on fresh servers. Only the servers' addresses, JetStream's directory and the duration
+//! of a measurement are replaced.
 
 use anyhow::{Context, Result, bail, ensure};
 use waljet_integration::{rig, settings, slot_free};
 use waljet_testbed::{Auth, Program, Rig, connect};
 
-use super::page::{blocks, commands, read, root, section};
+use super::page::{blocks, commands, read, section};
 use super::terminal::{Terminal, interrupt, only_test_servers, prints, run_sql};
 
-const PAGE: &str = "docs/advanced/setup.md";
+const PAGE: &str = "docs/relay/production.md";
+
+/// Sections that need systemd or a container engine.
+const NOT_FOLLOWED: [&str; 2] = ["Run it with systemd", "Run it in a container"];
 
 /// A reader with fresh servers, the database `shop` and a role for a service.
 struct Reader {
@@ -41,20 +44,27 @@ impl Reader {
         let text = section(page, heading)?
             .replace("db.example:5432", &format!("127.0.0.1:{}", self.rig.postgres.port()))
             .replace("nats.example:4222", &format!("127.0.0.1:{}", self.rig.nats.port()))
+            .replace("pg_sleep(60)", "pg_sleep(0)")
             .replace("/var/lib/nats", &self.rig.nats.store_dir().display().to_string());
         for (language, code) in blocks(&text) {
             only_test_servers(code)?;
             match language {
                 "sh" => {
-                    for command in commands(code) {
-                        self.enter(&command).await?;
+                    // The tests do not require the NATS command-line client.
+                    for command in commands(code).iter().filter(|command| !command.starts_with("nats ")) {
+                        self.enter(command).await?;
                     }
                 }
                 "sql" if code.starts_with("INSERT") => run_sql(&self.url("shop_service"), code).await?,
                 "sql" => run_sql(&self.url("postgres"), code).await?,
-                "toml" => std::fs::write(self.rig.config(), code)?,
+                "toml" if code.starts_with("[postgres]") => std::fs::write(self.rig.config(), code)?,
+                "toml" => {
+                    let earlier = std::fs::read_to_string(self.rig.config())?;
+                    std::fs::write(self.rig.config(), format!("{earlier}\n{code}"))?;
+                    self.terminal.run("waljet config validate")?;
+                }
                 "text" if code.starts_with("jetstream") => self.rig.nats.reload(code).await?,
-                // What a command prints.
+                // The output of a command, or the users of a NATS server that requires a login.
                 "text" => {}
                 _ => bail!("{page} has a block of {language:?}"),
             }
@@ -67,10 +77,7 @@ impl Reader {
 
     /// Types one command. A second terminal does not have the variables of the first one.
     async fn enter(&mut self, command: &str) -> Result<()> {
-        if let Some(path) = command.strip_prefix("cargo install --locked --path ") {
-            // The tests have built this package already.
-            ensure!(root().join(path).join("src/main.rs").is_file(), "{path} has no program");
-        } else if command == "waljet run" {
+        if command == "waljet run" {
             self.relay = Some(self.terminal.start_relay(&self.rig, command).await?);
         } else if command == "waljet tail" {
             let second = Terminal::open(&self.rig)?;
@@ -101,7 +108,9 @@ impl Reader {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_install_page_leads_from_fresh_servers_to_the_first_event() -> Result<()> {
     let mut reader = Reader::new().await?;
-    for heading in read(PAGE)?.lines().filter_map(|line| line.strip_prefix("## ")) {
+    let page = read(PAGE)?;
+    let headings = page.lines().filter_map(|line| line.strip_prefix("## "));
+    for heading in headings.filter(|heading| !NOT_FOLLOWED.contains(heading)) {
         if heading == "Rows that are in the table already" {
             reader.terminal.run("waljet slot drop --yes")?;
             reader.insert().await?;
