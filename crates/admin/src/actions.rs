@@ -1,5 +1,9 @@
 //! The HTTP actions that require `admin.token`: reading, retrying and discarding dead letters, and pausing or resuming
 //! the relay, a consumer or a webhook target.
+//!
+//! A *dead letter* is an event that has failed for good and waits for an operator. It belongs to the relay (which
+//! publishes to NATS), to a consumer (a service that processes events), or to a *target* (a webhook endpoint). This
+//! module only authorizes and validates requests. The operations are in `waljet-ops`, which the command line uses too.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -84,7 +88,8 @@ pub(super) fn routes() -> Router<Arc<RunningProcess>> {
 /// Lists unresolved dead letters. The list contains row ids and keys, so even reading it requires the token.
 async fn list(State(process): ProcessState, head: Parts) -> Result<Response, Rejection> {
     authorize(&process.config, &head.headers)?;
-    let (selector, states) = (ActionRequest::of(&head.uri), vec![DeadLetterState::Dead, DeadLetterState::Retry]);
+    let selector = ActionRequest::of(&head.uri);
+    let states = vec![DeadLetterState::Dead, DeadLetterState::Retry];
     respond_with_timeout(async {
         selector.dead_letters(&process.config).await?.list(Filter::default(), states, MAX_LISTED).await
     })
@@ -100,7 +105,8 @@ async fn show_dead_letter(
     authorize(&process.config, &head.headers)?;
     let number =
         number.parse().map_err(|_| bad_request(format!("expected the number of a dead letter, found {number:?}")))?;
-    let (selector, request) = (ActionRequest::of(&head.uri), ShowRequest { number, values: true, save: None });
+    let selector = ActionRequest::of(&head.uri);
+    let request = ShowRequest { number, values: true, save: None };
     respond_with_timeout(async { selector.dead_letters(&process.config).await?.show(request).await }).await
 }
 
@@ -137,7 +143,8 @@ async fn perform(
     let body_request = read_body(request).await?;
     let ActionRequest { by, reason, letters, all, consumer, pattern, target, .. } = &body_request;
     // Reject the type instead of ignoring it. Otherwise an action meant for one type would apply to all types.
-    if pattern.is_some() && (consumer.is_none() || target.is_some() || !["pause", "resume"].contains(&action)) {
+    let allows_type = consumer.is_some() && target.is_none() && ["pause", "resume"].contains(&action);
+    if pattern.is_some() && !allows_type {
         return Err(bad_request("\"type\" is allowed only when pausing or resuming a consumer"));
     }
     if pattern.as_ref().is_some_and(|pattern| pattern.contains('\0')) {
@@ -159,7 +166,8 @@ async fn perform(
         name = target,
         "action requested over HTTP"
     );
-    let relay = || process.relay().ok_or_else(|| bad_request("expected a consumer or a target"));
+    let no_relay = r#"this process runs no relay; set "consumer" or "target" in the request"#;
+    let relay = || process.relay().ok_or_else(|| bad_request(no_relay));
     let pause_request = consumer.as_ref().map(|name| PauseRequest {
         name,
         pattern: pattern.as_deref(),
@@ -178,6 +186,7 @@ async fn perform(
         ("pause", None, None) => return Ok(respond(&process::pause(relay()?, caller))),
         ("resume", None, None) => return Ok(respond(&process::resume(relay()?, &caller))),
         ("retry", ..) => Decision::Retry,
+        // The only action left is `discard`, which needs a reason.
         _ if caller.reason.is_some() => Decision::Discard,
         _ => {
             return Err(bad_request(
@@ -259,17 +268,17 @@ fn caller_name(name: &str, remote: IpAddr) -> String {
 pub(super) async fn respond_with_timeout<R: Serialize>(
     operation: impl Future<Output = Result<OperationOutcome<R>, Failure>>,
 ) -> Result<Response, Rejection> {
-    let faults = match timeout(OPERATION_TIMEOUT, operation).await {
+    let first_fault = match timeout(OPERATION_TIMEOUT, operation).await {
         Ok(Ok(OperationOutcome { report, faults, .. })) if faults.is_empty() => return Ok(respond(&report)),
-        // The operation has failed, or has finished with faults. The arm below it is the timeout.
-        Ok(Ok(OperationOutcome { faults, .. }) | Err(Failure { faults, .. })) => faults,
-        Err(_) => Vec::new(),
+        // The operation has failed, in part or completely.
+        Ok(Ok(OperationOutcome { faults, .. }) | Err(Failure { faults, .. })) => faults.into_iter().next(),
+        Err(_elapsed) => None,
     };
-    let timed_out = format!("PostgreSQL or NATS did not respond within {} s", OPERATION_TIMEOUT.as_secs());
-    Err(faults.into_iter().next().map_or_else(
-        || Rejection::request(StatusCode::SERVICE_UNAVAILABLE, timed_out),
-        |fault| Rejection::new(status_of(&fault), fault),
-    ))
+    let Some(fault) = first_fault else {
+        let timed_out = format!("PostgreSQL or NATS did not respond within {} s", OPERATION_TIMEOUT.as_secs());
+        return Err(Rejection::request(StatusCode::SERVICE_UNAVAILABLE, timed_out));
+    };
+    Err(Rejection::new(status_of(&fault), fault))
 }
 
 /// Returns the HTTP status for an error. 503 tells a client to retry, which does not help if the requested item does

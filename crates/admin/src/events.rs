@@ -1,4 +1,7 @@
 //! The routes that search for events and timers. All of them require `admin.token`.
+//!
+//! The status page uses them to show what has happened to an event, and which timers (events scheduled for later) are
+//! waiting. The handlers only parse the query string; `waljet-ops` does the searches.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,9 +70,9 @@ async fn events(State(process): State<Arc<RunningProcess>>, head: Parts) -> Resu
 /// Lists the timers that fire next.
 async fn waiting_timers(State(process): State<Arc<RunningProcess>>, head: Parts) -> Result<Response, Rejection> {
     authorize(&process.config, &head.headers)?;
-    let non_empty =
+    let filters =
         ["type", "aggregate", "tenant"].map(|name| parameter(&head.uri, name).filter(|value| !value.is_empty()));
-    let [pattern, aggregate, tenant] = non_empty.each_ref().map(Option::as_deref);
+    let [pattern, aggregate, tenant] = filters.each_ref().map(Option::as_deref);
     check_type(pattern)?;
     run_search(timers::list(&process.config, Filter { pattern, aggregate, tenant, ..Filter::default() }, MAX_LISTED))
         .await

@@ -2,6 +2,9 @@
 //! status page, and the actions that require a token.
 //!
 //! All actions go through `waljet-ops`. The server runs on its own thread, so requests never delay events.
+//!
+//! A process has one main component: the relay (PostgreSQL to NATS), the dispatcher (NATS to workers) or the deliverer
+//! (NATS to webhooks). The main component decides which setting holds the listen address.
 
 #![forbid(unsafe_code)]
 
@@ -105,7 +108,9 @@ impl Admin {
             address.ip().is_loopback().then(|| listen.rsplit_once(':').map_or(listen, |(name, _)| name).into());
         listener.set_nonblocking(true)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let ((stop, stopped), (ending, ended)) = (oneshot::channel(), mpsc::sync_channel(0));
+        let (stop, stopped) = oneshot::channel();
+        // Nothing is sent on this channel. The thread drops `ending` when the server has ended.
+        let (ending, ended) = mpsc::sync_channel(0);
         let serving = async move {
             let listener = LimitedListener::new(tokio::net::TcpListener::from_std(listener)?, CONNECTION_TTL);
             let router = routes::router(process(), allowed_host);

@@ -168,7 +168,8 @@ impl LimitedStream {
         self.eviction.take_if(|eviction| Pin::new(eviction).poll(cx).is_ready());
         let eviction_deadline =
             self.accepted + if self.has_headers() { EVICTED_REQUEST_TIMEOUT } else { EVICTED_IDLE_TIMEOUT };
-        let end = self.extended_deadline.get().copied().or(self.eviction.is_none().then_some(eviction_deadline));
+        let is_evicted = self.eviction.is_none();
+        let end = self.extended_deadline.get().copied().or(is_evicted.then_some(eviction_deadline));
         if let Some(end) = end.filter(|end| *end != self.end.deadline()) {
             self.end.as_mut().reset(end);
         }

@@ -44,8 +44,9 @@ pub(crate) fn router(process: RunningProcess, allowed_host: Option<Arc<str>>) ->
         .with_state(Arc::new(process))
 }
 
-/// Middleware that makes hints in responses include this process's global flags. They are in effect only inside
-/// `printing`, so each poll of the handler is wrapped in it.
+/// Middleware for the hints in responses. A hint that suggests a `waljet` command must repeat the flags with which this
+/// process was started (its `Invocation`). `printing` puts these flags into a thread-local variable for the duration of
+/// one call, so each poll of the handler is wrapped in it.
 async fn print_hints(State(invocation): State<Invocation>, request: Request, next: middleware::Next) -> Response {
     let mut response = pin!(next.run(request));
     poll_fn(|context| invocation.printing(|| response.as_mut().poll(context))).await
@@ -99,6 +100,7 @@ async fn status(State(process): State<Arc<RunningProcess>>) -> Response {
     http_response(StatusCode::OK, JSON, json_text(&process.status().await))
 }
 
+/// Returns the state of all components, including those in other processes. `search` filters the webhook targets.
 async fn overview(State(process): State<Arc<RunningProcess>>, uri: Uri) -> Response {
     let search = parameter(&uri, "search").unwrap_or_default();
     http_response(StatusCode::OK, JSON, json_text(&process.overview(&search).await))

@@ -1,5 +1,8 @@
-//! The `/targets` routes, with which a service builds a webhook settings page for its customers. They cover the
-//! operations that need the master key or the stream.
+//! The `/targets` routes, with which a service builds a webhook settings page for its customers.
+//!
+//! A *target* is a customer's webhook endpoint, and the *deliverer* is the component that sends events to targets.
+//! These routes cover the operations that SQL alone cannot do, because they need the NATS stream or the master key,
+//! from which signing secrets are derived.
 //!
 //! The service authenticates with `deliver.token`. The routes need only the database and the stream, so a standby
 //! deliverer serves them too.
@@ -51,7 +54,8 @@ struct Routes {
 }
 
 pub(crate) fn routes<S>(config: &Arc<Config>, deliverer: &DelivererHandle) -> Router<S> {
-    let (reads, actions) = (RequestLimiter::new(MAX_CONCURRENT_READS), RequestLimiter::new(MAX_CONCURRENT_ACTIONS));
+    let reads = RequestLimiter::new(MAX_CONCURRENT_READS);
+    let actions = RequestLimiter::new(MAX_CONCURRENT_ACTIONS);
     let routes = Routes { config: Arc::clone(config), deliverer: deliverer.clone(), reads, actions };
     Router::new()
         .route("/openapi.json", get(async || http_response(StatusCode::OK, JSON, OPENAPI)))
@@ -72,7 +76,7 @@ async fn serve(
     };
     access::check_token(request.headers(), token, "deliver.token")?;
     let request = TargetRequest::read(request).await?;
-    let (limiter, limit) = match request.verb {
+    let (limiter, time_limit) = match request.verb {
         Verb::State | Verb::Secret | Verb::Attempts(_) => (&routes.reads, SERVER_TIMEOUT),
         Verb::Test => (&routes.actions, SERVER_TIMEOUT + routes.config.deliver.options.access.timeout),
         _ => (&routes.actions, SERVER_TIMEOUT),
@@ -83,8 +87,8 @@ async fn serve(
     let _permit =
         permit.ok_or_else(|| unavailable("too many concurrent requests to the /targets routes".to_owned()))?;
     // The operation may take longer than the listener normally keeps a connection open.
-    remote.keep_open(limit + PERMIT_TIMEOUT);
-    let result = timeout(limit, routes.perform(request, &remote)).await;
+    remote.keep_open(time_limit + PERMIT_TIMEOUT);
+    let result = timeout(time_limit, routes.perform(request, &remote)).await;
     result
         .map_err(|_| unavailable(format!("PostgreSQL or NATS did not respond within {} s", SERVER_TIMEOUT.as_secs())))?
 }
@@ -92,7 +96,8 @@ async fn serve(
 impl Routes {
     async fn perform(&self, request: TargetRequest, remote: &Remote) -> Result<Response, Rejection> {
         let TargetRequest { name, tenant, verb } = request;
-        let (targets, name) = (self.deliverer.targets_of_service(tenant), name.as_str());
+        let targets = self.deliverer.targets_of_service(tenant);
+        let name = name.as_str();
         let caller = Caller { name: format!("the service at {}", remote.address), reason: None };
         let action = verb.logged_name();
         let response = match verb {
