@@ -2,6 +2,9 @@
 //!
 //! This is the last step of loading, after `resolve` has parsed each key and `check` has validated their combinations.
 //! So nothing here can fail.
+//!
+//! `Effective` holds the final value of every key, by its dotted path. A *preset* is a known layout of the outbox
+//! table, such as Debezium's, which supplies the column names that the user has not set.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,9 +35,11 @@ use super::{Config, LogConfig, check, deliver, libpq, otlp, templates};
 /// Builds the [`Config`] from values that have passed validation.
 pub(super) fn build(values: &Effective) -> Config {
     let route = check::route(values).expect("the templates were checked");
-    let (mut headers, deliver) = (build_headers(values), deliver::build(values));
-    // The tenant header decides which customer receives a webhook, so it must always come from the column. With
-    // `Unclaimed`, a header in the row would win, and a service may have copied that from an untrusted request.
+    let mut headers = build_headers(values);
+    let deliver = deliver::build(values);
+    // The tenant header decides which customer receives a webhook, so it must always come from the tenant column. By
+    // default (`Unclaimed`), a header in the row would win, and a service may have copied that from an untrusted
+    // request.
     if deliver.is_used() && headers.tenant_id == FromColumn::Unclaimed {
         headers.tenant_id = FromColumn::Always;
     }
@@ -285,36 +290,28 @@ const NO_PAYLOAD: &str = "={}";
 
 /// Builds `[outbox]` and `[[outbox.tables]]`; the presets have filled in the columns.
 fn build_outbox(values: &Effective, route: &Route, headers: &HeaderOptions) -> OutboxOptions {
-    let extensions = headers.cloud_events.iter().flat_map(|options| &options.extensions);
-    let header_columns: Vec<&str> =
-        headers.columns.iter().chain(extensions).map(|(column, _)| column.as_str()).collect();
-    // The additional columns that routing and headers read from a table.
-    let extra_columns = |table: &str| {
-        let all: BTreeSet<&str> = route.columns_of(table).into_iter().chain(header_columns.iter().copied()).collect();
-        all.into_iter().map(str::to_owned).collect::<Vec<_>>()
-    };
-    let (tables, message_prefix) = (check::tables(values), values.text_if("outbox.message_prefix"));
+    let sections = check::tables(values);
+    let message_prefix = values.text_if("outbox.message_prefix");
     let header_template_columns: BTreeSet<&str> =
         headers.templates.iter().flat_map(|header| header.value.columns()).collect();
     // Header templates apply to all tables and logical messages. With several of these sources, some may lack a
     // template's column, so the column is required only if there is a single source.
-    let is_only_source = tables.len() == 1 && message_prefix.is_none();
-    let table = |(prefix, TableName { schema, name }): (String, TableName)| {
-        let body = templates::body(values, &prefix);
+    let is_only_source = sections.len() == 1 && message_prefix.is_none();
+
+    let mut tables = Vec::new();
+    for (section, TableName { schema, name }) in sections {
+        let body = templates::body(values, &section);
         let mut in_templates: BTreeSet<&str> = body.iter().flat_map(|body| body.columns()).collect();
-        in_templates.extend(header_template_columns.iter().filter(|_| is_only_source));
-        // A key may have the form `name|earlier name`. The first two closures return the current name, and the third
-        // returns the pairs of the current and an earlier name.
-        let column = |key: &str| column_names(&values.text(&format!("{prefix}.columns.{key}"))).0;
-        let column_if = |key: &str| Some(column_names(&values.text_if(&format!("{prefix}.columns.{key}"))?).0);
-        let earlier = |key: &&str| Some(column_names(&values.text_if(&format!("{prefix}.columns.{key}"))?).1);
-        let renamed = values.list(&format!("{prefix}.columns.renamed"));
-        let renamed = renamed.iter().flat_map(|column| column_names(column).1);
+        if is_only_source {
+            in_templates.extend(&header_template_columns);
+        }
+        let column = |key: &str| column_names(&values.text(&format!("{section}.columns.{key}"))).current;
+        let column_if = |key: &str| Some(column_names(&values.text_if(&format!("{section}.columns.{key}"))?).current);
         let columns = Columns {
             id: column("id"),
             aggregate_type: column_if("aggregate_type").unwrap_or_else(|| Columns::NO_AGGREGATE_TYPE.to_owned()),
             aggregate_id: column("aggregate_id"),
-            allows_null_key: values.is(&format!("{prefix}.null_key"), "own"),
+            allows_null_key: values.is(&format!("{section}.null_key"), "own"),
             event_type: column("event_type"),
             payload: column_if("payload").unwrap_or_else(|| NO_PAYLOAD.to_owned()),
             headers: column_if("headers"),
@@ -323,26 +320,39 @@ fn build_outbox(values: &Effective, route: &Route, headers: &HeaderOptions) -> O
             sequence: column_if("sequence"),
             xid: column_if("xid"),
             created_at: column_if("created_at"),
-            further: extra_columns(&format!("{schema}.{name}")),
+            further: extra_columns(route, headers, &format!("{schema}.{name}")),
             optional_in_templates: header_template_columns.difference(&in_templates).map(ToString::to_string).collect(),
             in_templates: in_templates.into_iter().map(str::to_owned).collect(),
-            earlier: COLUMN_KEYS.iter().filter_map(earlier).flatten().chain(renamed).collect(),
+            earlier: renamed_columns(values, &section),
         };
-        let json_only = values.text(&format!("{prefix}.payload_format")) == "json";
-        let id_prefix = values.plain(&format!("{prefix}.id_prefix"));
-        OutboxTable { schema, name, columns, json_only, id_prefix, body }
-    };
-    // The additional JSON members that are read from a logical message, in place of columns.
-    let members = |prefix: &String| {
-        let is_extra = |name: &&&str| Columns::waljet().required().all(|field| field != **name);
-        let template_members = header_template_columns.iter().filter(is_extra).map(ToString::to_string);
-        extra_columns(&format!("message:{prefix}")).into_iter().chain(template_members).collect::<BTreeSet<_>>()
-    };
-    OutboxOptions {
-        tables: tables.into_iter().map(table).collect(),
-        message_members: message_prefix.iter().flat_map(members).collect(),
-        message_prefix,
+        let json_only = values.text(&format!("{section}.payload_format")) == "json";
+        let id_prefix = values.plain(&format!("{section}.id_prefix"));
+        tables.push(OutboxTable { schema, name, columns, json_only, id_prefix, body });
     }
+
+    // A logical message has no columns, so routing and headers read the JSON members with these names instead.
+    let mut members: BTreeSet<String> = BTreeSet::new();
+    if let Some(prefix) = &message_prefix {
+        members.extend(extra_columns(route, headers, &format!("message:{prefix}")));
+        let is_extra = |name: &&&str| Columns::waljet().required().all(|field| field != **name);
+        members.extend(header_template_columns.iter().filter(is_extra).map(ToString::to_string));
+    }
+    OutboxOptions { tables, message_members: members.into_iter().collect(), message_prefix }
+}
+
+/// Returns the additional columns that routing, headers and CloudEvents extensions read from a table, sorted by name.
+fn extra_columns(route: &Route, headers: &HeaderOptions, table: &str) -> Vec<String> {
+    let extensions = headers.cloud_events.iter().flat_map(|options| &options.extensions);
+    let header_columns = headers.columns.iter().chain(extensions).map(|(column, _)| column.as_str());
+    let all: BTreeSet<&str> = route.columns_of(table).into_iter().chain(header_columns).collect();
+    all.into_iter().map(str::to_owned).collect()
+}
+
+/// Returns a pair (current name, earlier name) for each renamed column of the table in `section`.
+fn renamed_columns(values: &Effective, section: &str) -> Vec<(String, String)> {
+    let event_columns = COLUMN_KEYS.iter().filter_map(|key| values.text_if(&format!("{section}.columns.{key}")));
+    let other_columns = values.list(&format!("{section}.columns.renamed"));
+    event_columns.chain(other_columns).flat_map(|column| column_names(&column).renames).collect()
 }
 
 /// Builds `[tracing]`. Returns `None` if tracing is off.

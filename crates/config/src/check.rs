@@ -1,7 +1,8 @@
 //! Validates combinations of keys, and values that have their own syntax, such as URLs and templates.
 //!
-//! This runs after `resolve` has parsed each key on its own. Every function adds its errors (faults) to one list, so
-//! that the user sees all of them at once.
+//! This runs after `resolve` has parsed each key on its own into `Effective`. Every function adds its errors (faults)
+//! to one list, so that the user sees all of them at once. One mistake must cause only one error, so the checks skip
+//! keys that are already reported as invalid (`faulty`) or as `misspelt`.
 
 mod bounds;
 mod filter_tree;
@@ -31,9 +32,9 @@ const AUTH_KEYS: [&str; 4] = ["nats.credentials", "nats.nkey", "nats.token", "na
 pub(crate) fn check(values: &Effective, faults: &mut Vec<Fault>) {
     let faults_before = faults.len();
     postgres(values, faults);
-    let mut invalid = values.faulty.iter().chain(&values.misspelt);
+    let has_invalid_key = values.faulty.iter().chain(&values.misspelt).any(|path| path.starts_with("postgres."));
     // Build the connection options only if `[postgres]` has no error so far, because that would repeat the error.
-    if faults.len() == faults_before && !invalid.any(|path| path.starts_with("postgres.")) {
+    if faults.len() == faults_before && !has_invalid_key {
         faults.extend(libpq::connect(values).err());
     }
     outbox(values, faults);
@@ -64,7 +65,7 @@ pub(crate) fn route(effective: &Effective) -> Result<Route, InvalidTemplate> {
     // The tables that have a subject column or a template of their own, instead of `route.subject`.
     let mut own = Vec::new();
     for (prefix, table) in tables(effective) {
-        let column = |key: &str| Some(column_names(&effective.text_if(&format!("{prefix}.columns.{key}"))?).0);
+        let column = |key: &str| Some(column_names(&effective.text_if(&format!("{prefix}.columns.{key}"))?).current);
         if let Some(subject) = column("subject") {
             own.push((table.to_string(), Template::of_column(&subject, &column("event_type").unwrap_or_default())));
         } else if let Some(template) = text(&format!("{prefix}.subject")) {
@@ -192,8 +193,10 @@ fn outbox(values: &Effective, faults: &mut Vec<Fault>) {
         }
     }
     // A table without an aggregate type cannot use a subject template that needs one.
-    for (section, _) in tables.iter().filter(|(section, _)| values.is(&format!("{section}.columns.aggregate_type"), ""))
-    {
+    for (section, _) in &tables {
+        if !values.is(&format!("{section}.columns.aggregate_type"), "") {
+            continue;
+        }
         let Some(path) = &bounds::template_key(values, section) else { continue };
         let template = values.plain(path).and_then(|text| text.parse::<Template>().ok());
         if template.is_some_and(|template| template.needs_aggregate_type()) {
@@ -246,7 +249,9 @@ fn subjects_and_headers(values: &Effective, faults: &mut Vec<Fault>) {
     let is_template = |path: &&String| path.ends_with(".subject") && !path.ends_with(".columns.subject");
     for path in values.entries.iter().map(|entry| &entry.path).filter(is_template) {
         let template = values.plain(path).unwrap_or_default();
-        if let Some(error) = (!template.is_empty()).then(|| bounds::check_template(values, &template).err()).flatten() {
+        if !template.is_empty()
+            && let Err(error) = bounds::check_template(values, &template)
+        {
             let what = format!("expected a template such as outbox.{{event_type}}, found {template:?}");
             faults.push(values.invalid_value(path, &what).cause(error));
         }
@@ -385,8 +390,8 @@ fn nats(values: &Effective, faults: &mut Vec<Fault>) {
 /// Checks that the duration in the `short` key does not exceed the duration in the `long` key.
 fn check_order(values: &Effective, short: &str, long: &str) -> Option<Fault> {
     let (shorter, longer) = (values.duration_if(short)?, values.duration_if(long)?);
-    let [a, b] = [shorter, longer].map(format_duration);
-    (shorter > longer).then(|| values.conflict_because(short, &format!("{a} is longer than {long}, which is {b}")))
+    let what = format!("{} is longer than {long}, which is {}", format_duration(shorter), format_duration(longer));
+    (shorter > longer).then(|| values.conflict_because(short, &what))
 }
 
 /// Checks that a token is too long to guess, and is valid in an HTTP header.

@@ -46,7 +46,8 @@ impl Deliver {
 
 /// Returns the errors in `[deliver]` and in combinations of each target's keys.
 pub(super) fn check(values: &Effective) -> Vec<Fault> {
-    let (mut faults, mut names) = (Vec::new(), HashSet::new());
+    let mut faults = Vec::new();
+    let mut names = HashSet::new();
     let proxy_fault = |path: &str| Some(values.invalid_value(path, check_proxy(&values.exposed(path)?).err()?));
     faults.extend(proxy_fault("deliver.proxy"));
     if values.is_set("deliver.master_key") && values.is_set("deliver.master_key_file") {
@@ -68,12 +69,18 @@ pub(super) fn check(values: &Effective) -> Vec<Fault> {
             faults.push(values.invalid_value(&path("name"), &what));
         }
         for pattern in values.list(&path("events")) {
-            let refusal = check_pattern(&pattern).err().filter(|why| why.is_refused());
-            faults.extend(refusal.map(|why| values.invalid_pattern(&path("events"), &pattern, why)));
+            if let Err(why) = check_pattern(&pattern)
+                && why.is_refused()
+            {
+                faults.push(values.invalid_pattern(&path("events"), &pattern, why));
+            }
         }
         let access = target_access(values, &path);
-        let url = values.exposed(&path("url")).and_then(|url| check_url(&url, &access).err());
-        faults.extend(url.map(|expected| values.invalid_value(&path("url"), expected)));
+        if let Some(url) = values.exposed(&path("url"))
+            && let Err(expected) = check_url(&url, &access)
+        {
+            faults.push(values.invalid_value(&path("url"), expected));
+        }
         faults.extend(proxy_fault(&path("proxy")));
         for (set, missing) in [("cert", "key"), ("key", "cert")] {
             if values.is_set(&path(set)) && is_missing(&missing) {
@@ -86,7 +93,8 @@ pub(super) fn check(values: &Effective) -> Vec<Fault> {
 
 /// Builds the deliverer's settings from validated values.
 pub(super) fn build(values: &Effective) -> Deliver {
-    // `halt` is treated as `park` here, because it would let one customer stop deliveries to all others.
+    // After a dead letter, later events of its aggregate are either sent (`pass`) or wait (`park`). The third setting,
+    // `halt`, is treated as `park`, because it would let one customer stop deliveries to all others.
     let passes = values.is("dead_letter.order", "pass");
     let options = DelivererOptions {
         master_key: (values.exposed("deliver.master_key").map(KeySource::Value))

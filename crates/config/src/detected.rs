@@ -1,4 +1,7 @@
-//! Helpers with which `waljet config detect` writes a configuration and parses it again.
+//! Helpers for `waljet config detect`, which writes a configuration for an existing outbox table.
+//!
+//! The command copies the user's server settings into its output (`server_settings`). It then parses the output again
+//! (`read_back`), to find out which messages the relay would publish with that configuration.
 
 use waljet_fault::Fault;
 use waljet_postgres::TableName;
@@ -31,21 +34,26 @@ pub fn table_text(table: &TableName) -> String {
 /// Returns the `[postgres]` and `[nats]` keys that the file or a flag sets. The value is `None` if it has a secret.
 #[must_use]
 pub fn server_settings(values: &Effective) -> Vec<(String, Option<serde_json::Value>)> {
-    let is_kept = |entry: &&ResolvedKey| {
-        matches!(entry.origin, ValueOrigin::File { .. } | ValueOrigin::Flag(_))
-            && matches!(entry.path.split_once('.'), Some(("postgres" | "nats", _)))
-    };
-    let setting = |ResolvedKey { path, value, secret_file, .. }: &ResolvedKey| {
-        if let Some(file) = secret_file {
-            return Some((format!("{path}_file"), Some(file.as_str().into())));
+    let mut settings = Vec::new();
+    for ResolvedKey { path, value, origin, secret_file } in &values.entries {
+        let is_from_file_or_flag = matches!(origin, ValueOrigin::File { .. } | ValueOrigin::Flag(_));
+        let is_server_key = matches!(path.split_once('.'), Some(("postgres" | "nats", _)));
+        if !is_from_file_or_flag || !is_server_key {
+            continue;
         }
-        let value = match value.as_ref()?.to_json() {
-            serde_json::Value::Array(mut items) if items.len() == 1 => items.remove(0),
-            value => value,
-        };
-        Some((path.clone(), Some(value).filter(|value| !value.to_string().contains(HIDDEN))))
-    };
-    values.entries.iter().filter(is_kept).filter_map(setting).collect()
+        if let Some(file) = secret_file {
+            settings.push((format!("{path}_file"), Some(serde_json::Value::from(file.as_str()))));
+        } else if let Some(value) = value {
+            let json = match value.to_json() {
+                serde_json::Value::Array(mut items) if items.len() == 1 => items.remove(0),
+                json => json,
+            };
+            // `to_json` replaces each secret with `HIDDEN`.
+            let has_secret = json.to_string().contains(HIDDEN);
+            settings.push((path.clone(), (!has_secret).then_some(json)));
+        }
+    }
+    settings
 }
 
 /// Parses the sections of a configuration that shape messages, including overrides from the environment. The other

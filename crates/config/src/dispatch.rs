@@ -24,7 +24,9 @@ pub(crate) fn build(values: &Effective, relay: &RelayOptions) -> Dispatch {
     let names_databases = !databases.is_empty();
     let options = DispatcherOptions {
         databases: or_default(databases, &[relay.source.connect.direct()]),
-        // If the relay keeps a journal of published events, it tells the dispatcher whether a lost one will come back.
+        // The journal is the relay's record of published events, from which it can restore messages that NATS has lost
+        // (a refill). If a refill is possible, the dispatcher reads the journal to learn whether a lost event will come
+        // back.
         journal: relay.why_no_refill().is_none().then(|| relay.source.connect.clone()),
         has_notes: relay.stream.notes,
         archive: waljet_relay::journal::archive(relay),

@@ -11,7 +11,10 @@ use super::value::{ConfigValue, RawValue};
 /// Parses a list in an unsupported notation by splitting it at its commas, if the key allows that. Returns `None` if an
 /// item has unbalanced brackets, as in `[a, b]`, because the brackets were then meant to enclose the list.
 pub(super) fn parse(path: &str, raw: &RawValue) -> Option<ConfigValue> {
-    let items = split(raw.text().filter(|_| is_compared_with_events(path) && raw.is_unsupported_list())?);
+    if !is_compared_with_events(path) || !raw.is_unsupported_list() {
+        return None;
+    }
+    let items = split(raw.text()?);
     let has_balanced_brackets =
         |item: &String| !item.is_empty() && item.matches(['[', '{']).count() == item.matches([']', '}']).count();
     items.iter().all(has_balanced_brackets).then_some(ConfigValue::List(items))
@@ -29,7 +32,9 @@ pub(super) fn warnings<'a>(
                 warnings.push(format!(
                     "{path}: the brackets or quotes in {item:?} are treated as part of the value; {NOTATIONS}"
                 ));
-            } else if let Some(why) = check_pattern(&item).err().filter(|_| path.starts_with("targets.")) {
+            } else if path.starts_with("targets.")
+                && let Err(why) = check_pattern(&item)
+            {
                 warnings.push(format!("{path}: the type {item:?} {why}; {}", why.hint()));
             }
         }

@@ -1,4 +1,8 @@
-//! Merges all configuration sources. `DATABASE_URL`, `NATS_URL` and libpq's variables rank below waljet's own settings.
+//! Merges all configuration sources (layers) into one value for each key.
+//!
+//! The caller passes waljet's own settings, from the file, `WALJET_*` variables and flags. This module adds the
+//! variables that waljet shares with the application, which rank below those: `DATABASE_URL`, `NATS_URL` and libpq's
+//! `PG*` variables.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,8 +26,10 @@ pub(crate) fn combine(mut given: Vec<GivenValue>, kept: LegacyServerRules, fault
     given.extend(servers::nats(kept));
     sanitize::clean_up_values(&mut given, std::env::home_dir().as_deref());
     let mut effective = resolve(&given, &read_cached, faults);
+    // `postgres.url` replaces keys from lower layers, and the `PG*` variables supply the options that are still unset.
     libpq::apply_url_precedence(&mut effective);
     libpq::fill(&mut effective, &std::env::vars_os().collect::<Vec<_>>(), faults);
+    // If the application requires TLS for the same servers, waljet must not connect to them without it.
     libpq::keep_tls_of_database_url(&mut effective);
     servers::keep_tls_of_nats_url(&mut effective);
     effective

@@ -3,6 +3,10 @@
 //! `keys` is the single table of keys. `file` and `environment` supply raw values, `resolve` picks and parses one
 //! value for each key, `check` validates combinations of keys, and `build` produces the [`Config`]. This crate makes no
 //! network connections; it reads only the configuration and files that hold secrets.
+//!
+//! The components are the relay (PostgreSQL to NATS), the dispatcher (NATS to workers) and the deliverer (NATS to
+//! webhooks). `waljet dev` and `waljet serve` run them in one process. They save their settings in a file (`running`),
+//! and `waljet serve` also in its database (`stored`), so that other commands can use the same servers.
 
 mod address;
 mod build;
@@ -135,9 +139,11 @@ impl Config {
 
     /// Prepares all databases for a command that [only reads](ConnectOptions::use_for_reading).
     pub fn use_for_reading(&mut self) {
-        let (outbox, dispatcher) = (&mut self.relay.source.connect, &mut self.dispatch.options);
+        let outbox = &mut self.relay.source.connect;
+        let dispatcher = &mut self.dispatch.options;
         outbox.use_for_reading();
         self.consumer_databases.iter_mut().chain(&mut dispatcher.databases).for_each(ConnectOptions::use_for_reading);
+        // The dispatcher has its own copies of the options for the outbox database, so derive them again.
         if !self.dispatch.names_databases {
             dispatcher.databases = vec![outbox.direct()];
         }
@@ -200,6 +206,7 @@ pub fn read(inputs: &Inputs) -> (Effective, Vec<Fault>) {
         origin: ValueOrigin::Flag(flag),
     };
     given.extend(inputs.flags.iter().map(flag));
+    // Use the command's own settings, or else those of a running process with the same file and database.
     let found = discovery::candidates(&running, path, &given, inputs.kept);
     let settings = inputs.settings.as_ref().or(found.first().copied());
     if let Some(settings) = settings {
@@ -209,7 +216,8 @@ pub fn read(inputs: &Inputs) -> (Effective, Vec<Fault>) {
         stored.add_to(&mut given, &file);
     }
     let mut effective = layers::combine(given, inputs.kept, &mut faults);
-    (effective.file, effective.ignored) = (file, ignored);
+    effective.file = file;
+    effective.ignored = ignored;
     // The built-in NATS server is used if the settings of a `waljet serve` came from the database, or if they came
     // from a running one and the user has not chosen another server.
     effective.has_own_nats = inputs.stored.is_some()

@@ -1,6 +1,11 @@
 //! Builds the PostgreSQL connection options, using libpq's option names.
 //!
-//! An option that neither `postgres.url` nor its own key sets is taken from the environment variables of libpq.
+//! An option can come from `postgres.url`, from its own key such as `postgres.sslmode`, or from a libpq variable such
+//! as `PGSSLMODE`. While the configuration is loaded, `apply_url_precedence`, `fill` and `keep_tls_of_database_url`
+//! decide which of these wins, in that order, and record the result in `Effective` (the final value of every key).
+//! `connect` then builds the options from it.
+//!
+//! The *origin* of a value is its source, such as the file or the environment. A greater origin has higher priority.
 
 mod ignored;
 
@@ -72,16 +77,16 @@ pub(super) fn apply_url_precedence(effective: &mut Effective) {
     let Some(origin) = effective.entry("postgres.url").map(|entry| entry.origin.clone()) else { return };
     // Only the options after host, port, user and database name can be combined with a URL.
     for LibpqOption { path, name, .. } in &OPTIONS[4..] {
-        let has_lower_priority = |entry: &ResolvedKey| {
-            entry.path == *path
-                && entry.origin != ValueOrigin::Default
-                && entry.origin < origin
-                && !entry.origin.same_layer(&origin)
-        };
-        if let Some(entry) =
-            effective.entries.iter_mut().find(|entry| has_lower_priority(entry) && url.get(name).is_some())
-        {
-            (entry.value, entry.origin, entry.secret_file) = (None, ValueOrigin::Default, None);
+        if url.get(name).is_none() {
+            continue;
+        }
+        let Some(entry) = effective.entries.iter_mut().find(|entry| entry.path == *path) else { continue };
+        let has_lower_priority = entry.origin < origin && !entry.origin.same_layer(&origin);
+        if has_lower_priority && entry.origin != ValueOrigin::Default {
+            // Unset the key, so that the option in the URL applies.
+            entry.value = None;
+            entry.origin = ValueOrigin::Default;
+            entry.secret_file = None;
         }
     }
 }
@@ -92,10 +97,13 @@ pub(super) fn fill(effective: &mut Effective, variables: &[(OsString, OsString)]
     let Ok(url) = url(effective) else { return };
     let has_passfile = effective.is_set("postgres.passfile") || url.get("passfile").is_some();
     for LibpqOption { path, name, variable } in &OPTIONS {
-        let given = variables.iter().find(|(found, value)| found == variable && !value.is_empty());
+        let is_configured = effective.is_set(path) || url.get(name).is_some();
         // A configured password file takes precedence over `PGPASSWORD`.
-        let is_unset = !effective.is_set(path) && url.get(name).is_none() && (*name != "password" || !has_passfile);
-        let (Some((_, value)), true, Some(key)) = (given, is_unset, Key::find(path)) else { continue };
+        if is_configured || (*name == "password" && has_passfile) {
+            continue;
+        }
+        let given = variables.iter().find(|(found, value)| found == variable && !value.is_empty());
+        let (Some((_, value)), Some(key)) = (given, Key::find(path)) else { continue };
         let mut text = as_option(name, &value.to_string_lossy()).to_owned();
         if *name == "connect_timeout" {
             match text.trim().parse::<i64>() {
@@ -131,12 +139,10 @@ fn as_option<'a>(name: &str, value: &'a str) -> &'a str {
 /// Applies the TLS requirements of `DATABASE_URL` if another setting points to the same server, so that TLS is not
 /// downgraded by accident. Only an explicit value in waljet's own settings can lower the requirements.
 pub(super) fn keep_tls_of_database_url(effective: &mut Effective) {
-    // `application` has the options of `DATABASE_URL`, and `effective_options` those that waljet would connect with.
-    let (Some(mut application), Ok(own_url), Ok(effective_options)) =
-        (of_database_url(), url(effective), options(effective))
-    else {
-        return;
-    };
+    let Some(mut application) = of_database_url() else { return };
+    let Ok(own_url) = url(effective) else { return };
+    // These are the options that waljet would connect with.
+    let Ok(effective_options) = options(effective) else { return };
     if Address::of(&application).servers != Address::of(&effective_options).servers {
         return;
     }
@@ -144,6 +150,7 @@ pub(super) fn keep_tls_of_database_url(effective: &mut Effective) {
     if application.get("sslrootcert") == Some("system") && effective_options.get("sslrootcert") != Some("system") {
         application.set("sslmode", "verify-full");
     }
+    // Weaker modes and unset options have the strength `None`, which is less than any `Some`.
     let strength =
         |value: Option<&str>| ["require", "verify-ca", "verify-full"].iter().position(|mode| Some(*mode) == value);
     let is_set_by_user = |name: &str| {

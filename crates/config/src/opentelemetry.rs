@@ -62,11 +62,17 @@ pub(super) fn read(variables: &[(OsString, OsString)]) -> (Vec<GivenValue>, Vec<
             }
         }
     };
+    // The endpoint's variable, if it cannot be used because it is for gRPC.
+    let mut grpc_endpoint = None;
     if let Some(name) = all.off() {
         add_value(ENDPOINT, name, Some(RawValue::Text("off".to_owned())));
-    } else if let Some((name, url)) = all.first(&ENDPOINTS).filter(|_| !all.wants_grpc()) {
-        let path = if name == ENDPOINTS[0] { "" } else { PATH };
-        add_value(ENDPOINT, name, Some(RawValue::Text(format!("{}{path}", url.trim_end_matches('/')))));
+    } else if let Some((name, url)) = all.first(&ENDPOINTS) {
+        if all.wants_grpc() {
+            grpc_endpoint = Some(name);
+        } else {
+            let path = if name == ENDPOINTS[0] { "" } else { PATH };
+            add_value(ENDPOINT, name, Some(RawValue::Text(format!("{}{path}", url.trim_end_matches('/')))));
+        }
     }
     for (path, names, read) in KEYS {
         if let Some((name, text)) = all.first(names) {
@@ -76,7 +82,7 @@ pub(super) fn read(variables: &[(OsString, OsString)]) -> (Vec<GivenValue>, Vec<
     if let Some((name, ratio)) = all.sampler() {
         add_value("tracing.sample_ratio", name, ratio.map(|ratio| RawValue::Untyped(ratio.to_owned())));
     }
-    if let Some((name, _)) = all.first(&ENDPOINTS).filter(|_| all.wants_grpc() && all.off().is_none()) {
+    if let Some(name) = grpc_endpoint {
         let why = format!(
             "{name} is ignored: OTEL_EXPORTER_OTLP_PROTOCOL says that it is for gRPC, but traces are sent over \
              HTTP; set tracing.endpoint"

@@ -2,6 +2,9 @@
 //!
 //! The input is the list of *given* values, as each source wrote them. A *preset* is a known layout of the outbox
 //! table, which supplies column names. Errors (faults) are collected, so that the user sees all of them at once.
+//!
+//! A key that holds a secret has a *file twin*, such as `nats.password_file` for `nats.password`, which names a file
+//! that contains the value. The keys of an array of tables have an index in their path, as in `route.rules.0.subject`.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -152,11 +155,14 @@ pub(crate) fn resolve(given: &[GivenValue], read: ReadFile<'_>, faults: &mut Vec
     let misspelt = named.iter().filter_map(|unknown| intended_key(unknown, &by_path)).collect();
     let mut effective = Effective { misspelt, ..Effective::default() };
     for (key, path) in paths(given, faults) {
-        let entry = choose(key, &path, &by_path, read).unwrap_or_else(|fault| {
-            faults.push(fault);
-            effective.faulty.insert(path.clone());
-            None
-        });
+        let entry = match choose(key, &path, &by_path, read) {
+            Ok(entry) => entry,
+            Err(fault) => {
+                faults.push(fault);
+                effective.faulty.insert(path.clone());
+                None
+            }
+        };
         effective.index_by_path.insert(path.clone(), effective.entries.len());
         effective.entries.push(entry.unwrap_or_else(|| default(key, path)));
     }
@@ -178,6 +184,8 @@ fn number_in(path: &str, list: &str) -> Option<usize> {
 /// Returns every key with its path. Keys in an array of tables are returned once for each table.
 fn paths(given: &[GivenValue], faults: &mut Vec<Fault>) -> Vec<(&'static Key, String)> {
     let mut all = Vec::new();
+    // Each chunk has either ordinary keys, or the keys of one array of tables. The highest index that was given
+    // determines the length of that array.
     for keys in KEYS.chunk_by(|a, b| a.list() == b.list()) {
         let Some(list) = keys[0].list() else {
             all.extend(keys.iter().map(|key| (key, key.path.to_owned())));
@@ -212,6 +220,7 @@ pub(super) fn key_of_file_variant(path: &str) -> Option<&'static Key> {
 /// Returns the key that an unknown key was probably meant to be, unless that key is set, too.
 fn intended_key(unknown: &GivenValue, given: &GivenByPath<'_>) -> Option<String> {
     let near = nearest(&unknown.path)?;
+    // If the suggestion is a file twin, the intended key is the one without `_file`.
     let key = near.strip_suffix("_file").filter(|_| Key::find(&near).is_none()).unwrap_or(&near).to_owned();
     let is_set = given.contains_key(key.as_str()) || given.contains_key(format!("{key}_file").as_str());
     (!is_set).then_some(key)
@@ -287,6 +296,7 @@ fn parse(key: &Key, path: &str, raw: &RawValue, origin: &ValueOrigin) -> Result<
     if let Some(refusal) = rejected_header(raw).filter(|_| matches!(key.kind, ValueKind::HeaderTable)) {
         return Err(halt(CONFIG_VALUE, format!("{path} ({origin}): {refusal}")));
     }
+    // If adding or removing quotes would make the value valid, say so.
     Err(match raw {
         RawValue::Text(text) if is_valid_as(RawValue::Untyped(text.clone())) => fault.hint("write it without quotes"),
         RawValue::Integer(_) | RawValue::Decimal(_) | RawValue::Bool(_)

@@ -2,6 +2,10 @@
 //! they use the same servers.
 //!
 //! The settings apply only while the process holds a lock on the file, so a file left behind by a crash has no effect.
+//!
+//! `waljet dev` runs all components for local development, and `waljet serve` runs them in production. Both choose some
+//! settings themselves, such as the address of a NATS server that they start. `Settings::running` finds their files,
+//! and `Settings::add_to` adds the values to another command's configuration.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};

@@ -36,11 +36,14 @@ pub(super) fn clean_up_values(given: &mut [GivenValue], home: Option<&Path>) {
             *text = home.join(rest).display().to_string();
         }
     }
-    let is_secret = |one: &&mut GivenValue| {
-        matches!(one.origin, ValueOrigin::Environment(_)) && kind(&one.path).is_some_and(|kind| kind.is_secret())
-    };
-    for one in given.iter_mut().filter(|_| has_quoted_variable).filter(is_secret) {
-        if let RawValue::Untyped(text) = &mut one.raw
+    if !has_quoted_variable {
+        return;
+    }
+    for one in given {
+        let is_variable = matches!(one.origin, ValueOrigin::Environment(_));
+        if is_variable
+            && kind(&one.path).is_some_and(|kind| kind.is_secret())
+            && let RawValue::Untyped(text) = &mut one.raw
             && let Some(inner) = unquoted(text)
         {
             *text = inner;

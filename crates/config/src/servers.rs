@@ -1,5 +1,9 @@
 //! Chooses the PostgreSQL and NATS servers. The precedence is: waljet's own settings, then `DATABASE_URL` and
 //! `NATS_URL`, then libpq's `PG*` variables.
+//!
+//! Release 0.4.0 had another precedence. An upgrade must not silently switch to other servers, so an upgraded
+//! installation can keep the old rules (`LegacyServerRules`, passed as `kept`). `ServerSelection` records how the
+//! choice was made, for the log and for later checks.
 
 use waljet_fault::Fault;
 
@@ -103,9 +107,10 @@ pub(crate) fn database(others: &[GivenValue], kept: LegacyServerRules) -> Result
     // `PGHOST` wins over `DATABASE_URL` under the rules of release 0.4.0. It also wins if `postgres.port` or
     // `postgres.dbname` is set, because these cannot be combined with a URL.
     let prefers_pghost = has_pghost && (kept.database || PART_KEYS.into_iter().any(is_given));
-    let Some(url) = exported(DATABASE_URL).filter(|_| !prefers_pghost && !SERVER_KEYS.into_iter().any(is_given)) else {
+    if prefers_pghost || SERVER_KEYS.into_iter().any(is_given) {
         return Ok(None);
-    };
+    }
+    let Some(url) = exported(DATABASE_URL) else { return Ok(None) };
     match DatabaseUrl::of_project(&url, is_given("postgres.user")) {
         Ok(url) => Ok(Some(of_variable("postgres.url", DATABASE_URL, url.text))),
         // `DATABASE_URL` is for another kind of database that the application also uses.
@@ -129,7 +134,8 @@ pub(crate) fn nats(kept: LegacyServerRules) -> Option<GivenValue> {
 
 /// Requires TLS if `NATS_URL` uses `tls://` for a server that another setting specifies without TLS.
 pub(crate) fn keep_tls_of_nats_url(values: &mut Effective) {
-    let (application_urls, configured_urls) = (exported(NATS_URL).unwrap_or_default(), values.urls("nats.url"));
+    let application_urls = exported(NATS_URL).unwrap_or_default();
+    let configured_urls = values.urls("nats.url");
     let is_secure = |url: &str| url.starts_with("tls://");
     let is_used_without_tls =
         |url: &str| configured_urls.iter().any(|own| !is_secure(own) && nats_server(own) == nats_server(url));

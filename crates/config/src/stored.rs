@@ -1,4 +1,8 @@
 //! The settings that `waljet serve` stores in its database, so that commands on other machines need only its URL.
+//!
+//! `waljet serve` is the all-in-one process, which can run a built-in NATS server. `StoredSettings::of` extracts the
+//! keys to store from its configuration, without any secrets. Another command, such as `waljet replay`, loads them and
+//! calls `add_to`, which adds them to its own (`given`) values with lower precedence.
 
 use std::collections::BTreeMap;
 
@@ -62,7 +66,9 @@ impl StoredSettings {
     pub fn of(effective: &Effective) -> Self {
         let value = |ResolvedKey { path, value, origin, .. }: &ResolvedKey| {
             let is_default = matches!(origin, ValueOrigin::Default | ValueOrigin::Preset(_));
-            stored_key(path).filter(|_| !is_default)?;
+            if is_default || stored_key(path).is_none() {
+                return None;
+            }
             // `to_json` hides parts of a text that looks like a URL with a password, which would change a template.
             let json = match value.as_ref()? {
                 ConfigValue::Text(text) if templates::is_key(path) => json!(text),
@@ -85,12 +91,15 @@ impl StoredSettings {
     /// Adds the values with lower precedence than the command's own. Keys that only a later release knows are skipped.
     pub(crate) fn add_to(&self, given: &mut Vec<GivenValue>, file: &ConfigFileState) {
         // A stored array of tables is dropped if the command has its own, because two arrays cannot be merged by index.
-        // Stored targets are also dropped if there is a file: a target that it does not list is about to be removed.
+        // Stored targets are also dropped if there is a configuration file, because the file is the complete list of
+        // webhook targets: a target that is missing from it is about to be removed.
         let is_replaced = |list: &str| {
-            given.iter().any(|own| own.path.starts_with(list)) || list == "targets" && *file == ConfigFileState::Read
+            given.iter().any(|own| own.path.starts_with(list)) || (list == "targets" && *file == ConfigFileState::Read)
         };
         let layer = |(path, value): (&String, &Json)| {
-            stored_key(path).filter(|key| !key.list().is_some_and(is_replaced))?;
+            if stored_key(path)?.list().is_some_and(is_replaced) {
+                return None;
+            }
             let raw = match value {
                 Json::Array(_) => RawValue::List(Vec::deserialize(value).ok()?),
                 Json::String(text) => RawValue::Untyped(text.clone()),

@@ -1,4 +1,8 @@
 //! Configuration values, both raw and parsed, and the parser for each kind of value.
+//!
+//! A `RawValue` is what the file, a variable or a flag contains. `ConfigValue::parse` converts it to the type that its
+//! key declares (a `ValueKind`), and returns `None` if it does not fit; the caller builds the error message. Both types
+//! hide passwords when they are printed.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -15,6 +19,9 @@ use super::key::ValueKind;
 use super::list::{self, split};
 use super::otlp::{endpoint, pair};
 use crate::secret::{HIDDEN, Printable, Secret, printable_urls};
+
+/// The maximum length of a PostgreSQL identifier.
+const MAX_NAME_BYTES: usize = 63;
 
 /// A value as it is written.
 #[derive(Clone)]
@@ -123,7 +130,9 @@ pub enum ConfigValue {
 impl ConfigValue {
     /// Parses a value of this kind; `None` if it is invalid.
     pub fn parse(kind: ValueKind, raw: &RawValue) -> Option<Self> {
+        // The value as a string, unless it is blank or contains a NUL.
         let text = || raw.text().filter(|text| !text.trim().is_empty() && !text.contains('\0'));
+        // `text_if` accepts a string that satisfies a condition, and `list_if` a list whose items all do.
         let text_if =
             |fits: &dyn Fn(&str) -> bool| text().filter(|text| fits(text)).map(|text| Self::Text(text.to_owned()));
         let list_if = |fits: &dyn Fn(&str) -> bool| {
@@ -134,13 +143,13 @@ impl ConfigValue {
                 Some(Self::Text(String::new()))
             }
             ValueKind::Text | ValueKind::Path => text_if(&|_| true),
-            ValueKind::Name => text_if(&|text| text.len() <= 63),
+            ValueKind::Name => text_if(&|text| text.len() <= MAX_NAME_BYTES),
             // The current name of a column may be followed by its earlier name.
             ValueKind::Column | ValueKind::OptionalColumn => {
-                text_if(&|text| text.split('|').all(|name| name.len() <= 63))
+                text_if(&|text| text.split('|').all(|name| name.len() <= MAX_NAME_BYTES))
             }
             ValueKind::Prefix => text_if(&|text| text.len() <= 63 && text.bytes().all(|byte| byte.is_ascii_graphic())),
-            ValueKind::Slot => text_if(&|text| text.len() <= 63 && text.bytes().all(is_slot_byte)),
+            ValueKind::Slot => text_if(&|text| text.len() <= MAX_NAME_BYTES && text.bytes().all(is_slot_byte)),
             ValueKind::Table | ValueKind::OptionalTable => text().and_then(parse_table).map(Self::Table),
             ValueKind::Bool => match raw {
                 RawValue::Bool(value) => Some(Self::Bool(*value)),
@@ -207,13 +216,10 @@ impl ConfigValue {
             ValueKind::HeaderTable => header_table(raw).map(Self::Headers),
             ValueKind::Networks if raw.is_blank() || raw.is_empty_array() => Some(Self::List(Vec::new())),
             ValueKind::Networks => list_if(&|item| network(item).is_some()),
-            ValueKind::Rate => raw
-                .items()?
-                .join(",")
-                .parse::<Rate>()
-                .ok()
-                .filter(|rate| !rate.is_daily())
-                .map(|rate| Self::Text(rate.into())),
+            ValueKind::Rate => {
+                let rate: Rate = raw.items()?.join(",").parse().ok()?;
+                (!rate.is_daily()).then(|| Self::Text(rate.into()))
+            }
             ValueKind::Secret => text().map(|text| Self::Secret(Secret::new(text))),
         }
     }
@@ -302,9 +308,9 @@ fn shown(urls: &[String]) -> Vec<String> {
 
 /// Returns a text unchanged, but hides secrets if it is a URL or a connection string in the wrong key.
 fn redact_if_url(text: &str) -> String {
-    let may_contain_secret =
-        text.contains("://") && text.contains(['@', '?']) || text.contains('=') && text.contains("password");
-    if may_contain_secret { Printable::new(text).shown } else { text.to_owned() }
+    let may_be_url_with_secret = text.contains("://") && text.contains(['@', '?']);
+    let may_be_connection_string = text.contains('=') && text.contains("password");
+    if may_be_url_with_secret || may_be_connection_string { Printable::new(text).shown } else { text.to_owned() }
 }
 
 /// Returns whether PostgreSQL allows the byte in the name of a slot.
@@ -332,7 +338,7 @@ fn parse_table(text: &str) -> Option<TableName> {
         let (name, "") = parse_identifier(rest.strip_prefix('.')?)? else { return None };
         TableName::new(first, name)
     };
-    let fits = |text: &str| (1..=63).contains(&text.len());
+    let fits = |text: &str| (1..=MAX_NAME_BYTES).contains(&text.len());
     (fits(&table.schema) && fits(&table.name)).then_some(table)
 }
 

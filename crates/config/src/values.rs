@@ -1,4 +1,8 @@
 //! Typed accessors for validated configuration values.
+//!
+//! `Effective` holds the final value of every key, by its dotted path such as `nats.stream`. `text`, `number`, `size`,
+//! `duration` and `share` are for keys that have a default, and panic if there is no value. The other accessors return
+//! `None`, `false` or an empty list for a key that is not set.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -82,7 +86,8 @@ impl Effective {
         self.renewable_file(path).map(Token::InFile).or_else(|| self.loaded_secret(path).map(Token::Fixed))
     }
 
-    /// Returns when a header is filled from its column. The only text that such a key accepts is `"auto"`.
+    /// Reads a key such as `headers.event_type`, which says whether a header is filled from its column. The only text
+    /// that such a key accepts is `"auto"`, which means: unless the row has a header with that name (`Unclaimed`).
     pub(super) fn header(&self, path: &str) -> FromColumn {
         match self.value(path) {
             Some(ConfigValue::Bool(true)) => FromColumn::Always,
@@ -119,6 +124,7 @@ impl Effective {
         (!self.faulty.contains(path)).then_some(*duration)
     }
 
+    /// Returns a ratio from 0 to 1.
     pub(super) fn share(&self, path: &str) -> f64 {
         let Some(ConfigValue::Share(millionths)) = self.value(path) else {
             unreachable!("{path} has a default of this kind")
@@ -145,14 +151,20 @@ impl Effective {
     }
 }
 
-/// Splits `name|earlier name` of a renamed column. Returns the current name, and a pair (current, earlier) for each
-/// earlier name.
-pub(super) fn column_names(column: &str) -> (String, Vec<(String, String)>) {
+/// The names in a column setting. After a column was renamed, the setting has the form `name|earlier name`.
+pub(super) struct ColumnNames {
+    pub(super) current: String,
+    /// A pair (current name, earlier name) for each earlier name.
+    pub(super) renames: Vec<(String, String)>,
+}
+
+/// Splits a column setting at each `|`. A constant (`=VALUE`) is not split.
+pub(super) fn column_names(column: &str) -> ColumnNames {
     if constant(column).is_some() || !column.contains('|') {
-        return (column.to_owned(), Vec::new());
+        return ColumnNames { current: column.to_owned(), renames: Vec::new() };
     }
     let mut names = column.split('|').map(|name| name.trim().to_owned());
     let current = names.next().unwrap_or_default();
-    let earlier = names.map(|earlier| (current.clone(), earlier)).collect();
-    (current, earlier)
+    let renames = names.map(|earlier| (current.clone(), earlier)).collect();
+    ColumnNames { current, renames }
 }

@@ -1,4 +1,8 @@
 //! Validates `route.subjects`, the allowlist of subjects, and the subject columns and templates that it restricts.
+//!
+//! An outbox table gets its NATS subjects either from a template such as `outbox.{event_type}`, or from a column. If
+//! row values can choose the start of a subject, `route.subjects` must list the allowed subject filters, which the code
+//! calls the *bounds*. These filters also become the subjects of the stream.
 
 use waljet_event::SubjectSpace;
 use waljet_event::filter::overlap;

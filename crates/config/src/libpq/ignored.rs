@@ -29,9 +29,8 @@ impl Config {
     pub fn ignored_protections(&self) -> Vec<(String, String)> {
         let mut ignored = Vec::new();
         for (name, required_value, alternative) in VARIABLES {
-            if exported(name).is_some_and(|value| {
-                required_value.is_none_or(|required_value| required_value.eq_ignore_ascii_case(&value))
-            }) {
+            let Some(value) = exported(name) else { continue };
+            if required_value.is_none_or(|required| required.eq_ignore_ascii_case(&value)) {
                 let message = format!("{name} is set, but waljet ignores this variable");
                 ignored.push((message, format!("{alternative}; then unset {name} for waljet")));
             }

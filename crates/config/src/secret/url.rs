@@ -3,6 +3,10 @@
 //! A password that was not percent-encoded or quoted may contain any character, so its end is not certain. Text after
 //! the start of a secret is shown only if it cannot be part of the secret: after the last `@`, or as an option that
 //! libpq knows.
+//!
+//! `Printable::new` reads one text from left to right, either as `scheme://login@location?query` or as `key=value`
+//! pairs, and appends each piece to `shown` or hides it. The *login* is `user:password` or a token. The functions at
+//! the end of the file handle comma-separated lists of URLs, in which a comma may also belong to a password.
 
 use super::HIDDEN;
 use crate::spelling::distance;
@@ -99,19 +103,15 @@ impl Printable {
     /// Finds and hides the secrets in a text.
     pub fn new(text: &str) -> Self {
         let mut this = Self::default();
-        let first = text.split(|c: char| c == '=' || c.is_whitespace()).find(|name| !name.is_empty());
-        match text.split_once("://") {
-            Some((scheme, rest)) if is_scheme(scheme.strip_prefix("jdbc:").unwrap_or(scheme)) => {
-                this.shown = format!("{scheme}://");
-                this.address(Scheme::named(scheme.strip_prefix("jdbc:").unwrap_or(scheme)), rest);
-            }
-            // A connection string of `key=value` pairs, unless it looks like a login with `=` in its password.
-            _ if text.contains('=')
-                && (!text.contains('@') || first.is_some_and(|name| visibility(name) != OptionVisibility::Unknown)) =>
-            {
-                this.pairs(text);
-            }
-            _ => this.address(Scheme::Known, text),
+        if let Some((scheme, rest)) = text.split_once("://")
+            && is_scheme(without_jdbc(scheme))
+        {
+            this.shown = format!("{scheme}://");
+            this.address(Scheme::named(without_jdbc(scheme)), rest);
+        } else if is_connection_string(text) {
+            this.pairs(text);
+        } else {
+            this.address(Scheme::Known, text);
         }
         this
     }
@@ -200,10 +200,12 @@ impl Printable {
             };
             // Hide the rest if this name may be part of a secret: it is unknown and follows one, or it has a colon
             // without a port. In `app:c2VjcmV0==`, what looks like a name is a login whose `@host` was forgotten.
-            if self.in_secret && visibility(name) == OptionVisibility::Unknown || !has_only_numeric_ports(name) {
+            let may_continue_secret = self.in_secret && visibility(name) == OptionVisibility::Unknown;
+            if may_continue_secret || !has_only_numeric_ports(name) {
                 return self.hide(rest);
             }
-            self.option(name, &after[..after.len() - value.len()], &value[..end]);
+            let equals_sign_with_spaces = &after[..after.len() - value.len()];
+            self.option(name, equals_sign_with_spaces, &value[..end]);
             rest = &value[end..];
         }
     }
@@ -212,10 +214,12 @@ impl Printable {
 impl<'a> UrlParts<'a> {
     /// Ends the login as libpq does: at an `@` that comes before any slash. `None` if another `@` may be the real end.
     fn of_libpq(text: &'a str) -> Option<Self> {
-        let address = Self::split(text, text.find(['@', '/']).filter(|at| text[*at..].starts_with('@')))?;
+        let login_end = text.find(['@', '/']).filter(|at| text[*at..].starts_with('@'));
+        let address = Self::split(text, login_end)?;
         let is_option = |option: &str| {
             option.split_once('=').is_some_and(|(name, _)| visibility(name) != OptionVisibility::Unknown)
         };
+        // An `@` in the query cannot be the end of a password if the whole query consists of recognized options.
         let is_query = address.query.is_none_or(|query| !query.contains('@') || query.split('&').all(is_option));
         (!address.location.contains('@') && is_query).then_some(address)
     }
@@ -237,6 +241,14 @@ impl<'a> UrlParts<'a> {
         };
         is_certain.then_some(Self { login, location, query })
     }
+}
+
+/// Returns whether a text without a scheme consists of `key=value` pairs. A text with an `@` may instead be a login
+/// with `=` in its password, so it counts only if it begins with the name of an option.
+fn is_connection_string(text: &str) -> bool {
+    let first_word = text.split(|c: char| c == '=' || c.is_whitespace()).find(|word| !word.is_empty());
+    let begins_with_option = || first_word.is_some_and(|name| visibility(name) != OptionVisibility::Unknown);
+    text.contains('=') && (!text.contains('@') || begins_with_option())
 }
 
 /// Returns whether every colon after a host is followed by a port number, and not by the rest of `user:password`.
@@ -292,7 +304,8 @@ pub(crate) fn has_ambiguous_comma(urls: &[String]) -> bool {
     later.any(|(scheme, _)| is_scheme(scheme) && Scheme::named(scheme) == Scheme::Unknown)
 }
 
-/// Returns whether one of the URLs of a list was split at a comma of its password.
+/// Returns whether one of the URLs of a list was split at a comma of its password. For example, `nats://u:a,b@host`
+/// arrives as the two items `nats://u:a` and `b@host`.
 pub fn has_split_url(urls: &[String]) -> bool {
     urls.chunk_by(|_, next| !has_scheme(next)).any(|urls| {
         // The first item has a scheme but no `@`, and a later item looks like the end of its login.
@@ -309,9 +322,9 @@ pub fn has_split_url(urls: &[String]) -> bool {
 fn groups(urls: &[String]) -> Vec<&[String]> {
     let mut groups = Vec::new();
     for urls in urls.chunk_by(|_, next| !has_scheme(next)) {
-        let last = urls.iter().rposition(|url| url.contains('@')).map_or(0, |last| last + 1);
-        let (first, rest) =
-            urls.split_at(if urls.iter().any(|url| url.contains(['?', '='])) { urls.len() } else { last });
+        let has_options = urls.iter().any(|url| url.contains(['?', '=']));
+        let up_to_last_login = urls.iter().rposition(|url| url.contains('@')).map_or(0, |last| last + 1);
+        let (first, rest) = urls.split_at(if has_options { urls.len() } else { up_to_last_login });
         groups.extend((!first.is_empty()).then_some(first));
         groups.extend(rest.chunks(1));
     }
@@ -320,6 +333,10 @@ fn groups(urls: &[String]) -> Vec<&[String]> {
 
 fn has_scheme(url: &str) -> bool {
     url.split_once("://").is_some_and(|(scheme, _)| is_scheme(scheme))
+}
+
+fn without_jdbc(scheme: &str) -> &str {
+    scheme.strip_prefix("jdbc:").unwrap_or(scheme)
 }
 
 fn is_scheme(text: &str) -> bool {
