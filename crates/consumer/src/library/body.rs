@@ -3,6 +3,9 @@
 //!
 //! These are types and not closures, because the compiler cannot prove that an async closure which captures a reference
 //! is `Send`. A service could then not spawn its consumer.
+//!
+//! There are three bodies. `Apply` runs the service's handler. `Consumer::call`, whose effect is outside the database,
+//! uses two transactions instead: `ClaimDryRun` before it calls the external provider, and `StoreResponse` afterwards.
 
 use std::error::Error as StdError;
 
@@ -46,6 +49,7 @@ where
         delivery: &Delivery,
     ) -> Result<TransactionEnd, Failed> {
         let Self { handler, input } = self;
+        // There is more than one call only for a group: several events that share one transaction.
         let mut call = 0;
         while let Some(argument) = input(delivery, call) {
             let with_call_index = |failed| Failed { call: Some(call), ..failed };

@@ -32,8 +32,8 @@ impl ClaimAttempts {
         Self { deadline: Instant::now() + CLAIM_TIMEOUT, has_retried: false }
     }
 
-    /// Runs one step of the claim within the deadline. A failure is blamed on the worker, so the event loses no
-    /// attempt.
+    /// Runs one step of the claim within the deadline. Any failure gets the kind `Worker`, which means that the event
+    /// is not at fault, so the failure does not count against the event's attempts.
     pub(super) async fn within<T, E>(&self, step: impl Future<Output = Result<T, E>>) -> Result<T, Failed>
     where
         E: StdError + Send + Sync + 'static,
@@ -42,15 +42,17 @@ impl ClaimAttempts {
             Ok(result) => result.map_err(|error| Failed { failure: FailureKind::Worker, ..Failed::of(error) }),
             Err(_) => Err(Failed::hung(
                 FailureKind::Worker,
-                format!("got no connection and no claim within {CLAIM_TIMEOUT:?}"),
+                format!("could not get a database connection and claim the event within {CLAIM_TIMEOUT:?}"),
             )),
         }
     }
 
-    /// Returns whether the claim is tried on another connection after this failure. If so, the one retry is now used
-    /// up.
+    /// Returns whether the claim may be retried on another connection, and if so, uses up the one retry. After a
+    /// timeout (`has_hung`), no time is left for a retry.
     pub(super) fn allows_another(&mut self, failed: &Failed) -> bool {
-        failed.blames_connection() && !failed.has_hung && !std::mem::replace(&mut self.has_retried, true)
+        let may_retry = failed.blames_connection() && !failed.has_hung && !self.has_retried;
+        self.has_retried |= may_retry;
+        may_retry
     }
 }
 
@@ -93,11 +95,15 @@ impl ClaimLog {
                 now
             });
         }
+        // A standby or the wrong database does not know the dispatcher's current tickets, and reports them as outdated.
         let may_be_standby = failed.has_state(TICKET_IS_OUTDATED);
-        match *state {
-            ClaimHealth::FailingSince(since) if now - since >= CLAIM_WARNING_DELAY => {}
-            ClaimHealth::Warned { has_named_standby: false } if may_be_standby => {}
-            _ => return,
+        let is_warning_due = match *state {
+            ClaimHealth::Working(_) => false,
+            ClaimHealth::FailingSince(since) => now - since >= CLAIM_WARNING_DELAY,
+            ClaimHealth::Warned { has_named_standby } => may_be_standby && !has_named_standby,
+        };
+        if !is_warning_due {
+            return;
         }
         *state = ClaimHealth::Warned { has_named_standby: may_be_standby };
         let hint = if may_be_standby {
@@ -105,7 +111,7 @@ impl ClaimLog {
         } else {
             "check the database, its pooler, and whether the pool has a free connection"
         };
-        tracing::warn!(reason = failed.reason, hint, "cannot claim events; they wait, and that is no attempt");
+        tracing::warn!(reason = failed.reason, hint, "cannot claim events; they are retried without using up attempts");
     }
 
     pub(super) fn succeeded(&self, now: Instant) {

@@ -384,7 +384,7 @@ impl<P: Pool + Clone> Consumer<P> {
     /// for a database that is unavailable.
     pub async fn events(self) -> Result<Events, Error> {
         if self.group.is_some() {
-            let wrong = "a handler with `group` begins with `run_batches`, `call` or `events`, expected `run`";
+            let wrong = "`group` does not work with `run_batches`, `call` or `events`, expected `run`";
             return Err(Fault::new(SETTINGS, wrong).into());
         }
         self.begin().await
@@ -447,23 +447,26 @@ impl<P: Pool + Clone> Consumer<P> {
             ..self.handler_limits.read()?
         };
         let member = Member { handler, deliveries, starts_at_first: self.starts_at_first };
+        // An additional handler hands itself to the first one, which collects all handlers and runs the worker.
         let Some(mut members) = self.team.join(member).await? else { return Ok(None) };
         members.iter_mut().for_each(|member| member.inherit(self.limits.retries));
-        let types_of = |is_selected: &dyn Fn(&Member) -> bool| {
-            members
-                .iter()
-                .filter(|member| is_selected(member))
-                .flat_map(|member| member.handler.types.clone())
-                .collect()
-        };
+        let mut types: Vec<String> = Vec::new();
+        let mut first_types: Vec<String> = Vec::new();
+        for member in &members {
+            types.extend_from_slice(&member.handler.types);
+            if member.starts_at_first {
+                first_types.extend_from_slice(&member.handler.types);
+            }
+        }
+        // Warn about old events only if the service has not chosen where to start.
+        let warned_types = if self.start.is_none() { types.clone() } else { Vec::new() };
         let declarer = Declarer {
             pool: Arc::new(self.pool),
             name: self.name,
-            types: types_of(&|_| true),
-            first_types: types_of(&|member| member.starts_at_first),
+            types,
+            first_types,
             only_new: self.start == Some(StartPosition::New),
-            // Warn about old events only if the service has not chosen where to start.
-            warned_types: types_of(&|_| self.start.is_none()),
+            warned_types,
             stream: self.stream,
             attempts: self.attempts.unwrap_or(self.limits.retries.attempts),
         };

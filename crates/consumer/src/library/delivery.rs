@@ -11,8 +11,9 @@
 //! | the handler runs | | |
 //! | the delivery is dropped | the outcome goes to the engine | the outcome goes to the dispatcher |
 //!
-//! The *owner* is a process that reads the stream itself, the *guard* keeps a handler from committing, and the *inbox*
-//! is the optional table of processed event ids.
+//! The *owner* is a process that reads the stream itself. A *worker* instead gets *tasks* (one or more events) from the
+//! dispatcher, each with a *ticket* (a fencing token) that the claim checks. The *guard* keeps a handler from
+//! committing, and the *inbox* is the optional table of processed event ids.
 //!
 //! A service that opens its own transactions calls [`Delivery::begin`] instead of the first two steps, and has no
 //! guard. The outcome is sent only on drop, so each delivery reports exactly once, also after a panic or an early
@@ -148,15 +149,10 @@ impl Delivery {
     ) -> Result<bool, Error> {
         let claim = match &mut self.source {
             DeliverySource::Owner { event, location, ownership, .. } => {
-                let guard = guard_and_timeout
-                    .map(|(guard, _)| [guard.before_claim(), REFUSE_COMMIT].concat())
-                    .unwrap_or_default();
-                let claim = begin_statement(
-                    ownership.owned,
-                    (*location, event.id()),
-                    guard_and_timeout.map(|(_, limit)| limit),
-                );
-                begin(tx, &format!("{guard}{claim}")).await
+                let (guard, timeout) = guard_and_timeout.unzip();
+                let guard_sql = guard.map(|guard| [guard.before_claim(), REFUSE_COMMIT].concat()).unwrap_or_default();
+                let claim_sql = begin_statement(ownership.owned, (*location, event.id()), timeout);
+                begin(tx, &format!("{guard_sql}{claim_sql}")).await
             }
             DeliverySource::Dispatcher { task, .. } => {
                 task.admit(tx).await.map(|is_new| if is_new { ClaimResult::New } else { ClaimResult::Done })

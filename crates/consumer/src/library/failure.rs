@@ -163,7 +163,7 @@ impl Failed {
     /// Converts the payload of a handler's panic.
     pub(super) fn panicked(value: Box<dyn Any + Send>) -> Self {
         let text = value.downcast_ref::<String>().map(String::as_str).or_else(|| value.downcast_ref().copied());
-        let reason = format!("the handler panicked: {}", text.unwrap_or("its value is no text"));
+        let reason = format!("the handler panicked: {}", text.unwrap_or("the panic value is not a string"));
         // Even dropping the value may panic.
         drop(catch_unwind(AssertUnwindSafe(|| drop(value))));
         Self::new(FailureKind::Event, reason)
@@ -263,6 +263,9 @@ mod tests {
         assert_eq!(reason(Failed::of(Odd::PanicsInDisplay)), "the handler's error panicked when it was printed");
         assert_eq!(reason(Failed::of(Odd::PanicsInDrop)), "the handler panicked: odd");
         assert_eq!(reason(Failed::of(Odd::IsItsOwnCause)), "odd");
-        assert_eq!(reason(Failed::panicked(Box::new(Odd::PanicsInDrop))), "the handler panicked: its value is no text");
+        assert_eq!(
+            reason(Failed::panicked(Box::new(Odd::PanicsInDrop))),
+            "the handler panicked: the panic value is not a string"
+        );
     }
 }

@@ -2,6 +2,10 @@
 //!
 //! The process stands by until it becomes the *owner*, the one process that works for the consumer. It then runs the
 //! engine, which gives the events to this process's handlers. If it loses the ownership, it stands by again.
+//!
+//! The *engine* is the `waljet-engine` crate: it reads the stream, and its `KeyedScheduler` decides which event may
+//! start, one at a time for each aggregate. `LocalHandlers` connects the scheduler to the handlers. It sends them
+//! events through one channel, and receives their outcomes through another.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,6 +35,7 @@ pub(crate) async fn run(
     let mut may_add = true;
     loop {
         let mut stop = service.stop.clone();
+        // Wait until this process is the owner. `takeover` has the consumer's stored state, such as its position.
         let (ownership, takeover) = tokio::select! {
             takeover = service.stand_by(may_add, || _ = is_declared.send_replace(true)) => takeover?,
             () = stopped(&mut stop) => return Ok(()),
@@ -48,7 +53,8 @@ pub(crate) async fn run(
             );
         }
         let owned = takeover.owned;
-        let lease_expiry = Box::pin(service.keeper.run_watchdog(owned));
+        // The watchdog lets the server terminate this owner's transactions if the process freezes.
+        let watchdog = Box::pin(service.keeper.run_watchdog(owned));
         let stopping = Arc::new(AtomicBool::new(false));
         // This never completes. It only tells the running handlers about a stop, while `own` finishes the work.
         let announce_stop = async {
@@ -64,7 +70,7 @@ pub(crate) async fn run(
         let end = tokio::select! {
             end = own => end,
             never = announce_stop => never,
-            () = lease_expiry => Ok(OwnershipEnd::TakenOver),
+            () = watchdog => Ok(OwnershipEnd::TakenOver),
         };
         // Ask the handlers that still run to end early. Once the ownership is gone, they cannot commit anyway.
         stopping.store(true, Ordering::Relaxed);
@@ -101,10 +107,12 @@ impl LocalHandlers {
 
 impl Executor for LocalHandlers {
     async fn wait(&mut self, scheduler: &mut KeyedScheduler<Event>, may_start: bool) -> Result<(), OwnershipEnd> {
+        // The scheduler measures all times from the start of the ownership.
         let since = self.ownership.since;
         let next_start = scheduler.next_start().filter(|_| may_start);
         let can_start = next_start.is_some_and(|at| at <= since.elapsed());
         tokio::select! {
+            // A handler has finished.
             Some((key, outcome)) = self.outcomes.recv() => match outcome {
                 DeliveryOutcome::Succeeded => scheduler.record_success(&key, 1),
                 DeliveryOutcome::Failed(Failed { failure, reason, stack, .. }) => {
@@ -116,6 +124,7 @@ impl Executor for LocalHandlers {
                 }
                 DeliveryOutcome::TakenOver => return Err(OwnershipEnd::TakenOver),
             },
+            // An event may start, and the handlers' queue has capacity for it.
             permit = self.deliveries.reserve(), if can_start => {
                 let permit = permit.map_err(|_| OwnershipEnd::Stopped)?;
                 if let Some(work) = scheduler.start_next(since.elapsed()) {
@@ -123,6 +132,7 @@ impl Executor for LocalHandlers {
                     permit.send(Delivery::of_owner(work, self.ownership.clone(), self.outcome_sender.clone()));
                 }
             }
+            // The next event is not due yet, for example because it waits for a retry.
             () = sleep_until(since + next_start.unwrap_or_default()), if next_start.is_some() && !can_start => {}
             () = self.deliveries.closed() => return Err(OwnershipEnd::Stopped),
         }

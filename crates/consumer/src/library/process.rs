@@ -1,8 +1,16 @@
-//! The part of `run` and `call` that all drivers share: timeouts, panics, and the classification of failures.
+//! The part of `Consumer::run` and `Consumer::call` that both database drivers share: timeouts, panics, and the
+//! classification of failures.
 //!
-//! For each transaction, a driver calls `prepare`, `admit`, `handle`, then `close` or `diagnose`, and finally `restore`
-//! and `report`. The *claim* is the statement that records an event as done. The *guard* is a cursor that keeps a
-//! handler from committing by itself.
+//! A driver calls these methods of `Handlers` for each transaction:
+//!
+//! 1. `prepare` chooses the *guard*, a cursor that keeps a handler from committing by itself.
+//! 2. `admit` completes the *claim*, the statement that records an event as done.
+//! 3. `handle` runs the service's handler.
+//! 4. `close` removes the guard before the commit. After a failure, `diagnose` looks for its cause instead.
+//! 5. `restore` cleans up the connection, and `report` reports the outcome.
+//!
+//! The kind of a failure decides whether it uses up one of the event's attempts. `Event` means that the event or its
+//! handler is at fault, `Server` that the database was unavailable, and `Worker` that the handler could not start.
 
 use std::error::Error as StdError;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -56,8 +64,8 @@ pub(crate) struct Handlers<P> {
     /// The commit guard, which the first connection chooses for all connections.
     guard: OnceLock<CommitGuard>,
     claims: Arc<ClaimLog>,
-    /// The calls of `process` that wait in `next` for another event, newest last. Those that have timed out there stay
-    /// until `pass_on` skips them.
+    /// The futures that have finished an event and still hold its connection, newest last. Each waits in `next` for
+    /// another event. The sender of one that has stopped waiting stays here until `pass_on` skips it.
     lingering: Mutex<Vec<oneshot::Sender<Delivery>>>,
 }
 
@@ -76,6 +84,7 @@ impl<P: Pool> Handlers<P> {
         loop {
             tokio::select! {
                 next = events.next() => match next? {
+                    // Start a new future only if no lingering one takes the event.
                     Some(delivery) => running.extend(self.pass_on(delivery).map(&process)),
                     None => break,
                 },
@@ -168,8 +177,8 @@ impl<P: Pool> Handlers<P> {
         // The block also catches the panic of a value that is dropped when the handler is cancelled.
         match AssertUnwindSafe(async { timeout(self.limit, handler).await }).catch_unwind().await {
             Ok(Ok(returned)) => returned.map_err(Failed::of),
-            // The handler timed out, but so did the lease. The database or this whole process has stalled, so the
-            // handler is not to blame.
+            // The handler timed out, and this process's lease as the consumer's owner has expired too. So the database
+            // or the whole process has stalled, and the handler is not to blame.
             Ok(Err(_)) if !delivery.is_owned() => Err(no_response()),
             Ok(Err(_)) => {
                 let reason = format!("the handler ran for more than {:?}; `.timeout(…)` allows more", self.limit);
@@ -183,7 +192,10 @@ impl<P: Pool> Handlers<P> {
     /// connection from an exhausted pool, or writing after its own `ROLLBACK`. Call it while `tx` is still open.
     pub(super) async fn diagnose(&self, tx: &mut dyn Transaction, failed: Failed) -> Failed {
         let may_have_waited = failed.failure == FailureKind::TimedOut || failed.reason.contains(POOL_TIMED_OUT);
-        if let Some(capacity) = self.pool.capacity().filter(|_| may_have_waited && self.pool.is_exhausted()) {
+        if let Some(capacity) = self.pool.capacity()
+            && may_have_waited
+            && self.pool.is_exhausted()
+        {
             let reason = format!(
                 "{}; the pool has {capacity} connections, and all are in use: a handler that also uses the pool needs \
                  a second one, so use `tx`, or a pool that is larger than `lanes`",
@@ -270,6 +282,7 @@ impl<P: Pool> Handlers<P> {
         if failed.has_hung && failed.failure != FailureKind::TimedOut {
             self.pool.close_idle();
         }
+        // In a group (several events in one transaction), the dispatcher needs to know which event has failed.
         let call = failed.call.filter(|_| self.has_groups);
         if let Some(call) = call {
             delivery.record_failed_call(call);

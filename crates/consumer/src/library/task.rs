@@ -1,5 +1,9 @@
 //! A task that a worker has received from the dispatcher: its events, and the statements that *claim* them, which
 //! record them as done in the handler's transaction.
+//!
+//! A task is one event, a *batch* (several events for one call of the handler) or a *group* (several calls in one
+//! transaction). If the consumer has an *inbox*, a table of processed event ids, `admit` also removes the duplicates
+//! before the handler runs.
 
 use std::sync::Arc;
 
@@ -22,8 +26,8 @@ pub(crate) struct Task {
     /// Never empty, which decoding the reply has checked too.
     events: Vec<Event>,
     /// For each event that the inbox did not know, its index in the reply. `admit` moves these events to the front of
-    /// `events`, so the handler gets the first `new.len()`.
-    new: Vec<usize>,
+    /// `events`, so the handler gets the first `new_indexes.len()`.
+    new_indexes: Vec<usize>,
     /// The index in the reply of the event at which a group has failed.
     pub(crate) failed_event: Option<usize>,
     /// The consumer's name, if it uses the *inbox*, the table of processed event ids.
@@ -42,12 +46,12 @@ impl Task {
         };
         let events: Vec<_> = task.events.into_iter().map(with_payload).collect();
         let protocol::AssignedTask { id, handler, ticket, .. } = task;
-        let new = (0..events.len()).collect();
+        let new_indexes = (0..events.len()).collect();
         Self {
             id,
             handler,
             ticket,
-            new,
+            new_indexes,
             failed_event: None,
             events,
             inbox_name,
@@ -62,15 +66,16 @@ impl Task {
 
     /// Returns the events that the inbox did not know, in their order.
     pub(crate) fn new_events(&self) -> &[Event] {
-        &self.events[..self.new.len()]
+        &self.events[..self.new_indexes.len()]
     }
 
     /// Notes at which of the new events a group has failed.
     pub(crate) fn record_failed_call(&mut self, event: usize) {
-        self.failed_event = self.new.get(event).copied();
+        self.failed_event = self.new_indexes.get(event).copied();
     }
 
-    /// Returns the statement that claims all events. Without parameters, it can share a round trip with `BEGIN`.
+    /// Returns the statement that claims all events. With `has_guard`, it also keeps the handler from committing. It
+    /// has no parameters, so that it can share a round trip with `BEGIN`.
     pub(crate) fn claim(&self, has_guard: bool) -> String {
         format!("SELECT waljet.claim('{}', {has_guard})", self.ticket)
     }
@@ -79,22 +84,23 @@ impl Task {
     /// whether any is new. Call it after the claim.
     pub(crate) async fn admit(&mut self, tx: &mut dyn Transaction) -> Result<bool, SqlError> {
         if let Some(consumer) = &self.inbox_name {
+            // For each id, in order, this records the id and returns whether it was new.
             let statement = "SELECT waljet.first_time_exact($1, id)::text FROM json_array_elements_text($2::json) id";
             let ids = json!(self.events.iter().map(Event::original_id).collect::<Vec<_>>());
             let rows = tx.rows(statement, &[consumer.to_string(), ids.to_string()]).await?;
             if rows.len() != self.events.len() {
                 return Err(SqlError::unexpected());
             }
-            self.new.clear();
+            self.new_indexes.clear();
             for (index, row) in rows.iter().enumerate() {
                 if row.get(0)? {
-                    self.events.swap(self.new.len(), index);
-                    self.new.push(index);
+                    self.events.swap(self.new_indexes.len(), index);
+                    self.new_indexes.push(index);
                 }
             }
         }
         self.has_reached_handler = true;
-        Ok(!self.new.is_empty())
+        Ok(!self.new_indexes.is_empty())
     }
 }
 

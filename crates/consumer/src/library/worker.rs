@@ -4,6 +4,10 @@
 //! The worker *declares* its consumer in the database, which returns the NATS subject for its requests. It then sends a
 //! request whenever a task has ended, and at least every two seconds. Each one has the worker's whole state, and serves
 //! as its heartbeat. The replies bring tasks, which wait in a queue until a handler is free.
+//!
+//! A *task* is one or more events for one transaction. The worker *returns* a task that it will not start, so that
+//! another worker can have it. The dispatcher *revokes* a started task that may no longer commit, as after a failover.
+//! Each reply also has the dispatcher's protocol *revision*, which tells the worker which options it supports.
 
 pub(super) mod declaration;
 mod old_events;
@@ -61,9 +65,11 @@ pub(crate) struct WorkerOptions {
     /// How many tasks run at once; 0 while the worker stops. Each member's queue has this capacity.
     pub(crate) concurrency: usize,
     pub(crate) has_inbox: bool,
+    /// How long the dispatcher waits for a request before it gives this worker's tasks to others.
     pub(crate) max_silence: Option<Duration>,
     pub(crate) attempts: Option<u32>,
     pub(crate) retry_for: Option<Duration>,
+    /// Whether tenants take turns, so that the backlog of one does not delay the others.
     pub(crate) is_fair: bool,
 }
 
@@ -202,20 +208,24 @@ impl Worker {
         let (result_sender, mut answers) = mpsc::channel(max_results);
         let mut stop = self.stop_or_dropped_handler(stop);
         let mut declaring: Option<BoxFuture<'static, Result<String, SqlError>>> = None;
+        // Whether a declaration has failed since the last successful one.
         let mut has_warned = false;
         let mut heartbeat = ticks(HEARTBEAT_INTERVAL);
+        // To stop, the worker sets its concurrency to 0, and then waits for the running tasks.
         while self.options.concurrency > 0 || !self.running.is_empty() {
-            let concurrency = self.options.concurrency;
+            let concurrency_before = self.options.concurrency;
             let mut is_heartbeat_due = false;
             tokio::select! {
                 Some(reply) = self.replies.next() => self.receive(&reply.payload),
+                // At least one task has ended.
                 1.. = answers.recv_many(&mut self.answers, max_results) => self.record_results(),
                 _ = heartbeat.tick() => {
                     self.return_older_than(QUEUE_TIMEOUT);
                     // Declare again if the dispatcher has asked for that, or has not replied for a while.
                     if declaring.is_none() && self.last_reply.is_none_or(|at| at.elapsed() >= REPLY_TIMEOUT) {
-                        let declaration_timeout = if self.last_reply.is_none() && !has_warned { FIRST_DECLARATION_TIMEOUT } else { CLAIM_TIMEOUT };
-                        declaring = Some(self.declarer.clone().declare(declaration_timeout).boxed());
+                        let is_first_requested = self.last_reply.is_none() && !has_warned;
+                        let time_limit = if is_first_requested { FIRST_DECLARATION_TIMEOUT } else { CLAIM_TIMEOUT };
+                        declaring = Some(self.declarer.clone().declare(time_limit).boxed());
                     }
                     self.warn_if_alone();
                     is_heartbeat_due = true;
@@ -234,10 +244,10 @@ impl Worker {
                         }
                     }
                 }
-                () = &mut stop, if concurrency > 0 => self.options.concurrency = 0,
+                () = &mut stop, if concurrency_before > 0 => self.options.concurrency = 0,
             }
             self.start_tasks(&result_sender);
-            if is_heartbeat_due || concurrency != self.options.concurrency || !self.answers.is_empty() {
+            if is_heartbeat_due || concurrency_before != self.options.concurrency || !self.answers.is_empty() {
                 self.request().await;
             }
         }
@@ -257,7 +267,8 @@ impl Worker {
     /// Logs once that no dispatcher replies, until one has replied again.
     fn warn_if_alone(&mut self) {
         let is_alone = self.last_reply.is_some_and(|at| at.elapsed() >= REPLY_TIMEOUT);
-        if !std::mem::replace(&mut self.is_alone, is_alone) && is_alone {
+        let was_alone = std::mem::replace(&mut self.is_alone, is_alone);
+        if is_alone && !was_alone {
             match &self.declarer.stream {
                 Some(stream) => tracing::warn!(
                     "no dispatcher answers for stream {stream:?}; the stream has to exist, and to be in nats.stream or \
@@ -359,7 +370,11 @@ impl Worker {
         if silence > self.options.max_silence.unwrap_or(DEFAULT_SILENCE_TIMEOUT) {
             let hint = "the process was frozen, or a handler has blocked the runtime; move such code into \
                 `spawn_blocking`, or allow a longer silence with `.max_silence(…)`";
-            tracing::warn!(?silence, hint, "sent no request for so long that the dispatcher gives the tasks to others");
+            tracing::warn!(
+                ?silence,
+                hint,
+                "the worker has missed its heartbeats, so the dispatcher reassigns its tasks"
+            );
         }
         let with_stacks = self.answers.iter_mut().filter(|result| result.stack.is_some());
         with_stacks.skip(MAX_STACKS_PER_REQUEST).for_each(|result| result.stack = None);

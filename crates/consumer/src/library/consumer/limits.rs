@@ -1,4 +1,8 @@
-//! The rate, concurrency and retry limits of a handler. The dispatcher enforces them across all workers.
+//! The builder methods of `Consumer` that limit a handler's rate, concurrency and retries.
+//!
+//! Most of them apply only to a *worker*: a process that gets its events from the dispatcher (`waljet dispatch`).
+//! `HandlerLimits` collects the settings, and converts them to the `HandlerSpec` that the worker sends with its
+//! requests. The dispatcher then enforces the limits across all workers.
 
 use std::time::Duration;
 
@@ -34,7 +38,7 @@ impl HandlerLimits {
         self.rate.is_some() || self.max_running.is_some()
     }
 
-    /// Returns a warning if the name of the limit looks like a rate.
+    /// Returns a warning if the name of the limit looks like a rate, as in `.limit("10/s")`.
     pub(super) fn warning(&self) -> Option<String> {
         let name = self.name.as_ref()?;
         let (calls, time) = name.split_once('/').or_else(|| name.split_once(" per "))?;
@@ -51,22 +55,17 @@ impl HandlerLimits {
         if let Some(calls) = self.max_running.filter(|calls| !(1..=MAX_RUNNING_LIMIT).contains(calls)) {
             return Err(Fault::new(SETTINGS, format!("`max_running` is {calls}, expected 1 to {MAX_RUNNING_LIMIT}")));
         }
-        let rate = self.rate.as_ref().map(parse).transpose()?;
-        let per = self.is_per_tenant.then_some(Per::Tenant);
-        let Self { max_running, burst, attempts, on_dead, .. } = *self;
         let milliseconds = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let (retry_for_ms, backoff_ms) = (self.retry_for.map(milliseconds), self.backoff.map(milliseconds));
-        let limit = self.name.clone();
         let handler = HandlerSpec {
-            rate,
-            max_running,
-            per,
-            limit,
-            burst,
-            retry_for_ms,
-            attempts,
-            backoff_ms,
-            on_dead,
+            rate: self.rate.as_ref().map(parse).transpose()?,
+            max_running: self.max_running,
+            per: self.is_per_tenant.then_some(Per::Tenant),
+            limit: self.name.clone(),
+            burst: self.burst,
+            retry_for_ms: self.retry_for.map(milliseconds),
+            attempts: self.attempts,
+            backoff_ms: self.backoff.map(milliseconds),
+            on_dead: self.on_dead,
             ..HandlerSpec::default()
         };
         handler.check_rules().map_err(|wrong| Fault::new(SETTINGS, wrong))?;

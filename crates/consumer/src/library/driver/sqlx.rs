@@ -2,6 +2,9 @@
 //!
 //! Each transaction takes a connection from the pool, *claims* its events (records them as done), runs the handler,
 //! and commits. The parts that do not depend on the driver are in `Handlers`.
+//!
+//! A worker's dispatcher can revoke a task, as after a failover. `revocation().limit(…)` then cancels the task's
+//! transaction, and wraps the transaction's own result in a second `Result`.
 
 use std::error::Error as StdError;
 
@@ -140,7 +143,7 @@ where
     G: AsyncFn(&mut Transaction<'_, Postgres>, &Event, T) -> Result<(), H>,
     H: Into<Box<dyn StdError + Send + Sync>>,
 {
-    // The dry run commits only if the event was processed before.
+    // The dry run normally rolls back. If it commits, the event was processed before, so the provider is not called.
     if delivery.revocation().limit(transact(handlers, delivery, ClaimDryRun)).await?? == TransactionEnd::Commit {
         return Ok(TransactionEnd::Commit);
     }
@@ -148,7 +151,8 @@ where
     delivery.revocation().limit(transact(handlers, delivery, StoreResponse { store, response })).await?
 }
 
-/// Claims the events, runs `body` unless all were processed before, and ends the transaction.
+/// Claims the events, runs `body` unless all were processed before, and ends the transaction. The loop repeats at most
+/// once, to retry a failed claim on another connection.
 async fn transact(
     handlers: &Handlers<PgPool>,
     delivery: &mut Delivery,
@@ -169,6 +173,8 @@ async fn transact(
             Err(failed) if claim_attempts.allows_another(&failed) => continue,
             Err(failed) => (Err(failed), "ROLLBACK; "),
         };
+        // Only a connection that is known to be clean returns to the pool. Any other is closed when `borrowed` is
+        // dropped.
         if handlers.restore(connection, rollback, &mut ended).await {
             borrowed.give_back();
         }

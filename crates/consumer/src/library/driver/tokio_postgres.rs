@@ -2,6 +2,12 @@
 //!
 //! Each transaction takes a connection from the pool, *claims* its events (records them as done), runs the handler,
 //! and commits. The parts that do not depend on the driver are in `Handlers`.
+//!
+//! To save round trips, this driver sends `COMMIT`, `ROLLBACK` and most `BEGIN`s as plain SQL, together with other
+//! statements. So one `Transaction` value can span several database transactions.
+//!
+//! A worker's dispatcher can revoke a task, as after a failover. `revocation().limit(…)` then cancels the task's
+//! transaction, and wraps the transaction's own result in a second `Result`.
 
 pub(crate) mod pool;
 
@@ -165,7 +171,8 @@ where
         let transaction = async {
             let handled = match claim(handlers, &mut tx, begin, &mut delivery, claim_attempts).await {
                 Ok(true) => Apply { handler, input }.run(handlers, &mut tx, &delivery).await,
-                claimed => claimed.map(|_| TransactionEnd::Commit),
+                Ok(false) => Ok(TransactionEnd::Commit),
+                Err(failed) => Err(failed),
             };
             end(handlers, &mut tx, handled).await
         };
@@ -198,7 +205,7 @@ where
     G: AsyncFn(&mut Transaction<'_>, &Event, T) -> Result<(), H>,
     H: Into<Box<dyn StdError + Send + Sync>>,
 {
-    // The dry run commits only if the event was processed before.
+    // The dry run normally rolls back. If it commits, the event was processed before, so the provider is not called.
     if delivery.revocation().limit(transact(handlers, delivery, ClaimDryRun)).await?? == TransactionEnd::Commit {
         return Ok(TransactionEnd::Commit);
     }
@@ -222,8 +229,9 @@ async fn transact(
         };
         let handled = match claim(handlers, &mut tx, "", delivery, &claim_attempts).await {
             Ok(true) => body.run(handlers, &mut tx, delivery).await,
+            Ok(false) => Ok(TransactionEnd::Commit),
             Err(failed) if claim_attempts.allows_another(&failed) => continue,
-            claimed => claimed.map(|_| TransactionEnd::Commit),
+            Err(failed) => Err(failed),
         };
         let (ended, is_reusable) = end(handlers, &mut tx, handled).await;
         forget(tx);
@@ -261,6 +269,7 @@ async fn claim(
             claim_attempts.within(tx.batch_execute(&statements)).await?;
         }
         let is_new = handlers.admit(tx, delivery, claim_attempts).await?;
+        // The handler may run for longer than the server waits for a client that is not reading, so lift that limit.
         if handlers.limit > SERVER_TCP_USER_TIMEOUT {
             claim_attempts.within(tx.batch_execute(ALLOW_SLOW_READING)).await?;
         }

@@ -74,6 +74,7 @@ impl Declarer {
     async fn add_consumer(&self, end: &str, time_limit: Duration) -> Result<String, SqlError> {
         let start = if self.only_new { "new" } else { "first" };
         let attempts = self.attempts.min(i32::MAX as u32);
+        // $1 is the name, $2 the types, $3 the start, and $4 the attempts. $5 is the stream, and $6 has `first_types`.
         let mut parameters =
             vec![self.name.clone(), json!(self.types).to_string(), start.to_owned(), attempts.to_string()];
         // Pass the optional arguments only if they are needed, because an older schema has only the shorter signatures.
@@ -88,7 +89,12 @@ impl Declarer {
             "SELECT waljet.add_consumer($1, ARRAY(SELECT json_array_elements_text($2::json)), $3, $4::integer{optional})"
         );
         let response = timeout(time_limit, self.transact(statement, &parameters, end)).await;
-        response.inspect_err(|_| self.pool.close_idle()).map_err(|_| SqlError::no_answer())??.get(0)
+        let Ok(row) = response else {
+            // The connection hangs, as after a failover, so the idle ones probably do too.
+            self.pool.close_idle();
+            return Err(SqlError::no_answer());
+        };
+        row?.get(0)
     }
 
     /// Runs a statement in a transaction that ends with `end`, and returns its first row.

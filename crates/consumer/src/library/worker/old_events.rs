@@ -1,4 +1,7 @@
 //! Warns if a new consumer is about to process old events: a handler that sends mail would write to all past customers.
+//!
+//! A worker does not read the stream, so it estimates the number of old events from two figures in the database: the
+//! rows of the outbox table, and the last stream sequence that the relay has recorded.
 
 use serde_json::json;
 use tokio::time::timeout;
@@ -11,19 +14,17 @@ use crate::library::claim::CLAIM_TIMEOUT;
 const MAX_COUNTED_ROWS: u64 = 1_000_000;
 
 /// Logs how many old events the handlers get, unless the database shows that there are none.
-///
-/// A worker cannot ask the stream itself, so the number is an estimate.
 pub(super) async fn warn(declarer: &Declarer) {
     let patterns = &declarer.warned_types;
-    let (matching, rows) = count_rows(declarer, patterns).await.unwrap_or_default();
-    // Prefer the number of matching outbox rows. If there are none, the stream may still have events whose rows were
-    // deleted, and any of those could match.
+    let RowCounts { matching, total } = count_rows(declarer, patterns).await.unwrap_or_default();
     let amount = match count_stored(declarer).await {
         _ if matching > 0 => {
-            format!("{} {matching} old events", if rows < MAX_COUNTED_ROWS { "about" } else { "at least" })
+            format!("{} {matching} old events", if total < MAX_COUNTED_ROWS { "about" } else { "at least" })
         }
-        Some(stored) if stored > rows => format!("up to {} old events", stored - rows),
-        None if rows == 0 || rows == MAX_COUNTED_ROWS => "all old events that the stream has".to_owned(),
+        // No row matches, but the stream has more events, such as those of deleted rows, and any of them could match.
+        Some(stored) if stored > total => format!("up to {} old events", stored - total),
+        // The size of the stream is unknown, and the table is empty, unreadable, or was counted only in part.
+        None if total == 0 || total == MAX_COUNTED_ROWS => "all old events that the stream has".to_owned(),
         _ => return,
     };
     let hint = "with `.only_new()`, a new consumer gets only the events that follow; to get the old events without \
@@ -33,8 +34,16 @@ pub(super) async fn warn(declarer: &Declarer) {
     tracing::warn!(consumer = declarer.name, types, hint, "this consumer is new, so its handlers get {amount}");
 }
 
-/// Returns (matching rows, all rows) among the first `MAX_COUNTED_ROWS` of the outbox, or `None` if it cannot be read.
-async fn count_rows(declarer: &Declarer, patterns: &[String]) -> Option<(u64, u64)> {
+#[derive(Default)]
+struct RowCounts {
+    /// The rows whose event type matches one of the handlers' patterns.
+    matching: u64,
+    total: u64,
+}
+
+/// Counts the first `MAX_COUNTED_ROWS` rows of the outbox. Returns `None` if the table cannot be read, or if the worker
+/// has named a stream, which may be filled from another database.
+async fn count_rows(declarer: &Declarer, patterns: &[String]) -> Option<RowCounts> {
     // A query that the role may not run would leave an error in the server's log.
     let may_read = "SELECT has_table_privilege(to_regclass('public.outbox'), 'SELECT')::text";
     if declarer.stream.is_some() || !query_first_row(declarer, may_read, &[]).await?.get::<bool>(0).ok()? {
@@ -49,11 +58,13 @@ async fn count_rows(declarer: &Declarer, patterns: &[String]) -> Option<(u64, u6
     );
     let patterns: Vec<_> = patterns.iter().map(|pattern| waljet_engine::sql::like_pattern(pattern)).collect();
     let row = query_first_row(declarer, &statement, &[json!(patterns).to_string()]).await?;
-    Some((row.get(0).ok()?, row.get(1).ok()?))
+    Some(RowCounts { matching: row.get(0).ok()?, total: row.get(1).ok()? })
 }
 
 /// Returns how many events the relay of this database has stored, if the worker's role may know that.
 async fn count_stored(declarer: &Declarer) -> Option<u64> {
+    // `stream_marks` has the last sequence of each stream that this database fills. An empty $1 selects any stream.
+    // Without a match, the result is the empty text, which does not parse as a number and so becomes `None`.
     let statement = "SELECT coalesce(max((mark ->> 'sequence')::bigint)::text, '')
         FROM jsonb_array_elements(waljet.stream_marks()) mark WHERE $1 IN ('', mark ->> 'stream')";
     query_first_row(declarer, statement, &[declarer.stream.clone().unwrap_or_default()]).await?.get(0).ok()

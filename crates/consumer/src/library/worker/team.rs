@@ -1,4 +1,6 @@
-//! How the handlers of one worker find each other.
+//! Collects the handlers of one worker (its *team*), so that they are declared together and share its concurrency. A
+//! worker is a process that gets its events from the dispatcher. A service creates additional handlers with
+//! `Consumer::another_handler`.
 //!
 //! Each handler is a [`Consumer`](crate::Consumer) with a future of its own, so its closure keeps its type, and needs
 //! no box. When an additional handler begins, it sends its queue to the first one, which runs the worker for all.
@@ -58,6 +60,7 @@ impl Team {
 
     /// Returns whether the worker has more than one handler.
     pub(crate) fn has_others(&self) -> bool {
+        // Either another handler holds a sender, or this one is not the first, or another one has already joined.
         self.joining.strong_count() > 1 || self.joined.as_ref().is_none_or(|joined| !joined.is_empty())
     }
 

@@ -1,4 +1,8 @@
-//! A pool for tokio-postgres, which has none of its own.
+//! A connection pool for tokio-postgres, which has none of its own.
+//!
+//! The pool is a stack of idle connections without a size limit: the consumer's concurrency already limits how many are
+//! in use. Most of the code sets TCP keepalives and timeouts on both ends of a connection, so that either side notices
+//! when the other machine disappears.
 
 use std::fmt;
 use std::str::FromStr;
@@ -22,8 +26,13 @@ const MULTI_HOST_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// A connection is closed if the server has not responded for about this long.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Enables TCP keepalives, so that the server notices if this machine disappears. A pooler's shared sessions are left
-/// alone. If the operator has configured keepalives, `tcp_user_timeout` is not set, since it would override them.
+/// Enables TCP keepalives on the server's side, so that the server notices if this machine disappears.
+///
+/// The `WHERE` clause has three conditions:
+///
+/// 1. The setting still has its default value.
+/// 2. The session was opened with our application name (`$1`), so it is not a pooler's shared session.
+/// 3. For `tcp_user_timeout`: the operator has not configured keepalives, which this timeout would override.
 const ASK_FOR_KEEPALIVES: &str = "SELECT set_config(name, wanted, false) FROM pg_catalog.pg_settings JOIN (VALUES \
     ('tcp_keepalives_idle', '10'), ('tcp_keepalives_interval', '5'), ('tcp_keepalives_count', '4'), \
     ('tcp_user_timeout', '30000')) AS ours (name, wanted) USING (name) WHERE source = 'default' AND EXISTS ( \
@@ -120,7 +129,8 @@ impl Database {
             let config = config.clone();
             let tls = tls.clone();
             Box::pin(async move {
-                let (mut writable, same_tls) = (config.clone(), tls.clone());
+                let mut writable = config.clone();
+                let same_tls = tls.clone();
                 writable.target_session_attrs(TargetSessionAttrs::ReadWrite);
                 let primary = if prefers_primary { writable.connect(same_tls).await.ok() } else { None };
                 // If no host accepted writes, fall back to any host. The role may merely be read-only by default.
