@@ -13,7 +13,8 @@
 //! ```
 //!
 //! A message never spans two groups, and its subject is the offset in the group at which it begins. So each subject
-//! gets at most one message from each group, and the last 99 groups are always complete.
+//! gets at most one message from each group, and the last 99 groups are always complete. In the diagram, `T` is
+//! the target's subject. 99 groups of 11 are 1,089 attempts, whether each message holds one attempt or a whole group.
 
 mod page;
 mod unsaved;
@@ -162,6 +163,7 @@ impl AttemptLog {
         let stream = log.context.get_stream(ATTEMPTS_STREAM).await.map_err(|error| failed("read").cause(error))?;
         let subjects =
             try_join_all((0..GROUP_SIZE).map(|offset| read(&stream, log.subject(target.id, offset)))).await?;
+        // Merge the subjects newest first, keep the newest attempts, and then sort those oldest first.
         let mut messages: Vec<_> = subjects.into_iter().flatten().collect();
         messages.sort_unstable_by_key(|(sequence, _)| std::cmp::Reverse(*sequence));
         let parsed = messages.iter().filter_map(|(_, json)| serde_json::from_slice::<Vec<Attempt>>(json).ok());
@@ -189,7 +191,8 @@ impl AttemptLog {
             ..Config::default()
         };
         let stream = self.context.get_or_create_stream(config).await.map_err(|error| failed("create").cause(error))?;
-        let (config, used_bytes) = (&stream.cached_info().config, stream.cached_info().state.bytes.cast_signed());
+        let config = &stream.cached_info().config;
+        let used_bytes = stream.cached_info().state.bytes.cast_signed();
         // Only a power of two in this range can come from the doubling. Any other limit is an operator's, and stays.
         let is_ours =
             (INITIAL_STREAM_BYTES..MAX_STREAM_BYTES).contains(&config.max_bytes) && config.max_bytes.count_ones() == 1;
@@ -219,11 +222,13 @@ impl AttemptLog {
 /// Splits `count` attempts into messages that do not cross the end of a group, and advances `offset` past them. Each
 /// message is returned as (its offset in the group, the indices of its attempts).
 fn messages(offset: &mut usize, count: usize) -> Vec<(usize, Range<usize>)> {
-    let (mut messages, mut done) = (Vec::new(), 0);
+    let mut messages = Vec::new();
+    let mut done = 0;
     while done < count {
         let length = (GROUP_SIZE - *offset).min(count - done);
         messages.push((*offset, done..done + length));
-        (*offset, done) = ((*offset + length) % GROUP_SIZE, done + length);
+        *offset = (*offset + length) % GROUP_SIZE;
+        done += length;
     }
     messages
 }

@@ -89,7 +89,8 @@ pub(crate) struct Credentials {
     /// moves to the next version, and so retires an imported secret just like a derived one.
     secrets: BTreeMap<i32, Vec<u8>>,
     headers: BTreeMap<String, String>,
-    /// The only origin that gets the headers.
+    /// The scheme, host and port of the target's URL when the headers were set. The headers are sent only to this
+    /// origin, so that changing the URL cannot leak them to another server.
     origin: Option<String>,
 }
 
@@ -107,18 +108,22 @@ impl Credentials {
     pub(crate) fn to_change(row: &TargetRow, key: &MasterKey, new: &NewCredentials) -> Result<Self, Fault> {
         // An import changes the version of the secret, so a row without a previous version has no imported secret.
         let loses_no_secret = new.secret.is_some() || row.previous_version.is_none();
-        Self::of(row, key).or_else(|| loses_no_secret.then(Self::default)).ok_or_else(|| {
-            let what = format!(
-                "the credentials of webhook target {:?} were encrypted for another master key or target, and may \
-                 contain an imported secret, which this change would discard",
-                row.name
-            );
-            Fault::new(MASTER_KEY, what).hint(format!(
-                "restore the earlier master key, or send the secret together with the headers; to use the derived \
-                 secret, first run: UPDATE waljet.target SET credentials = NULL WHERE name = {}",
-                quote_literal(&row.name)
-            ))
-        })
+        if let Some(stored) = Self::of(row, key) {
+            return Ok(stored);
+        }
+        if loses_no_secret {
+            return Ok(Self::default());
+        }
+        let what = format!(
+            "the credentials of webhook target {:?} were encrypted for another master key or target, and may contain \
+             an imported secret, which this change would discard",
+            row.name
+        );
+        Err(Fault::new(MASTER_KEY, what).hint(format!(
+            "restore the earlier master key, or send the secret together with the headers; to use the derived secret, \
+             first run: UPDATE waljet.target SET credentials = NULL WHERE name = {}",
+            quote_literal(&row.name)
+        )))
     }
 
     /// Returns the headers, or `None` if the URL's origin has changed since they were set.
@@ -185,11 +190,13 @@ impl Credentials {
         }
         if let Some(headers) = &new.headers {
             check_headers(headers).map_err(|what| rejected(&what))?;
-            (self.headers, self.origin) = (headers.clone(), origin(row));
+            self.headers.clone_from(headers);
+            self.origin = origin(row);
         }
         let is_empty = self.secrets.is_empty() && self.headers.is_empty();
         let json = serde_json::to_vec(&self).expect("it has only numbers and texts");
-        Ok(SealedCredentials { text: (!is_empty).then(|| key.seal(row.id, json)).transpose()?, secret_version })
+        let text = if is_empty { None } else { Some(key.seal(row.id, json)?) };
+        Ok(SealedCredentials { text, secret_version })
     }
 }
 

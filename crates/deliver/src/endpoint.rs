@@ -1,4 +1,8 @@
 //! Builds, signs and sends the requests to one target (a webhook endpoint), and describes each result as an `Attempt`.
+//!
+//! Requests follow the Standard Webhooks specification: the signature covers the event's id, a timestamp and the body.
+//! For a day after the target's secret is rotated, a request carries a signature from the old secret too. This module
+//! sends a single request; retries and ordering are decided in `rules`.
 
 use std::fmt;
 use std::sync::Arc;
@@ -37,9 +41,15 @@ pub struct Endpoint {
     /// Kept only to redact them from responses.
     imported_secrets: Box<[String]>,
     signer: Signer,
-    /// The signer from before the last rotation of the secret, and until when it also signs.
-    previous: Option<Box<(Signer, Time)>>,
+    previous: Option<Box<PreviousSigner>>,
     has_warned_of_clock: AtomicBool,
+}
+
+/// The signer from before the last rotation of the secret.
+struct PreviousSigner {
+    signer: Signer,
+    /// Until when requests are also signed with the previous secret.
+    until: Time,
 }
 
 impl fmt::Debug for Endpoint {
@@ -66,10 +76,9 @@ impl Endpoint {
         let headers = credentials.as_ref().and_then(|credentials| credentials.headers_for(&row));
         let credentials = credentials.unwrap_or_default();
         let signer = |version| credentials.signer(&row, key, version);
-        let previous = row
-            .previous_version
-            .zip(row.rotated_at)
-            .map(|(version, at)| Box::new((signer(version), at + SECRET_OVERLAP_PERIOD)));
+        let previous = row.previous_version.zip(row.rotated_at).map(|(version, at)| {
+            Box::new(PreviousSigner { signer: signer(version), until: at + SECRET_OVERLAP_PERIOD })
+        });
         let signer = signer(row.secret_version);
         let imported_secrets = credentials.imported_secrets();
         Self { address, client, headers, imported_secrets, signer, previous, has_warned_of_clock: false.into(), row }
@@ -90,12 +99,13 @@ impl Endpoint {
         message: &WebhookMessage,
         params: AttemptParams,
     ) -> (Attempt, Option<RequestFailure>) {
-        let (now, started) = (SystemTime::now(), Instant::now());
+        let now = SystemTime::now();
+        let started = Instant::now();
         let response = match (&self.address, &self.headers) {
             (Err(expected), _) => HttpResponse::explained(FailureReason::UrlNotAllowed, *expected),
             (Ok(_), None) => FailureReason::Credentials.into(),
             (Ok(uri), Some(custom_headers)) => {
-                let request = self.signed_request((uri, custom_headers), message, params.traceparent.as_ref(), now);
+                let request = self.signed_request(uri, custom_headers, message, params.traceparent.as_ref(), now);
                 if params.is_test { self.client.send_alone(request).await } else { self.client.send(request).await }
             }
         };
@@ -122,7 +132,8 @@ impl Endpoint {
     /// Builds and signs a request. Each attempt is signed again, because receivers reject an old timestamp.
     fn signed_request<'a>(
         &self,
-        (uri, custom_headers): (&'a Uri, &HeaderMap),
+        uri: &'a Uri,
+        custom_headers: &HeaderMap,
         message: &'a WebhookMessage,
         traceparent: Option<&HeaderValue>,
         now: SystemTime,
@@ -130,10 +141,10 @@ impl Endpoint {
         let (body, content_type) = message.body(self.row.options.body);
         let (mut seconds, mut length) = (itoa::Buffer::new(), itoa::Buffer::new());
         let timestamp = seconds.format(now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs());
-        let previous = self.previous.as_deref().filter(|(_, until)| Time::from(now) < *until).map(|(signer, _)| signer);
+        let previous = self.previous.as_deref().filter(|previous| Time::from(now) < previous.until);
         // 47 bytes fit one HMAC signature: `v1,` and 44 characters of Base64.
         let mut signature = String::with_capacity(47);
-        for signer in [&self.signer].into_iter().chain(previous) {
+        for signer in [&self.signer].into_iter().chain(previous.map(|previous| &previous.signer)) {
             signer.sign([message.id.as_bytes(), timestamp.as_bytes(), body], &mut signature);
         }
         let standard_headers: [Header<'_>; 9] = [

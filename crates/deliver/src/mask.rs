@@ -12,26 +12,11 @@ const SHORTEST_PART: usize = 6;
 pub(crate) const BODY_PREFIX_BYTES: usize = MAX_KEPT_BYTES + RUN_BYTES;
 
 /// Returns the beginning of a body as text, with secrets replaced by `***`.
-/// It marks each byte that belongs to a secret, and then replaces each marked span.
 pub(crate) fn masked<'a>(body: &[u8], secrets: impl Iterator<Item = &'a [u8]>) -> Box<str> {
-    let mut is_secret = vec![false; body.len()];
-    let mut runs = Vec::new();
-    for secret in secrets.filter(|secret| secret.len() > 1) {
-        if body.len() >= RUN_BYTES {
-            runs.extend(secret.windows(RUN_BYTES).filter_map(packed_run));
-        }
-        let parts = secret.split(|byte| b"/?&= ".contains(byte)).filter(|part| part.len() >= SHORTEST_PART);
-        for short in parts.chain([secret]).filter(|part| part.len() < RUN_BYTES) {
-            memchr::memmem::find_iter(body, short).for_each(|at| is_secret[at..at + short.len()].fill(true));
-        }
-    }
-    runs.sort_unstable();
-    for (at, run) in body.windows(RUN_BYTES).filter_map(packed_run).enumerate() {
-        if runs.binary_search(&run).is_ok() {
-            is_secret[at..at + RUN_BYTES].fill(true);
-        }
-    }
-    let (mut kept, mut rest) = (Vec::with_capacity(body.len()), body);
+    let is_secret = secret_bytes(body, secrets);
+    let mut kept = Vec::with_capacity(body.len());
+    let mut rest = body;
+    // Each span is either all secret or all public.
     for span in is_secret[..body.len().min(MAX_KEPT_BYTES)].chunk_by(|one, next| one == next) {
         let bytes = rest.split_off(..span.len()).unwrap_or_default();
         kept.extend_from_slice(if span[0] { b"***" } else { bytes });
@@ -42,6 +27,31 @@ pub(crate) fn masked<'a>(body: &[u8], secrets: impl Iterator<Item = &'a [u8]>) -
         text.pop();
     }
     text.into()
+}
+
+/// Returns, for each byte of the body, whether it belongs to a secret.
+fn secret_bytes<'a>(body: &[u8], secrets: impl Iterator<Item = &'a [u8]>) -> Vec<bool> {
+    let mut is_secret = vec![false; body.len()];
+    // Every run of `RUN_BYTES` consecutive bytes in any secret.
+    let mut runs = Vec::new();
+    for secret in secrets.filter(|secret| secret.len() > 1) {
+        if body.len() >= RUN_BYTES {
+            runs.extend(secret.windows(RUN_BYTES).filter_map(packed_run));
+        }
+        // A secret or a part of one that is shorter than a run is searched for as a whole.
+        let parts = secret.split(|byte| b"/?&= ".contains(byte)).filter(|part| part.len() >= SHORTEST_PART);
+        for short in parts.chain([secret]).filter(|part| part.len() < RUN_BYTES) {
+            memchr::memmem::find_iter(body, short).for_each(|at| is_secret[at..at + short.len()].fill(true));
+        }
+    }
+    // Slide a window over the body, and mark it wherever it equals one of the runs.
+    runs.sort_unstable();
+    for (at, run) in body.windows(RUN_BYTES).filter_map(packed_run).enumerate() {
+        if runs.binary_search(&run).is_ok() {
+            is_secret[at..at + RUN_BYTES].fill(true);
+        }
+    }
+    is_secret
 }
 
 /// Packs a run of 8 bytes into an integer, so that runs are cheap to sort and compare.

@@ -1,5 +1,9 @@
 //! The body and headers of a webhook that come from its event. They are built once for all targets (endpoints), so the
 //! bytes that are signed are the bytes that are sent.
+//!
+//! A target gets one of two bodies: the *envelope*, which is the JSON object `{"type": …, "timestamp": …, "data": …}`,
+//! or the raw payload. Each message adds its size to a `MemoryGauge` until it is dropped, so that the total memory of
+//! all messages is known.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -41,19 +45,24 @@ impl MemoryGauge {
 /// An event, prepared for sending.
 #[derive(Debug)]
 pub(crate) struct WebhookMessage {
+    /// What is kept to schedule and log the event, such as its id, type and ordering key.
     pub(crate) summary: Arc<Summary>,
+    /// The value of the `webhook-id` header.
     pub(crate) id: HeaderValue,
     pub(crate) traceparent: Option<HeaderValue>,
     tracestate: Option<HeaderValue>,
     aggregate_id: Option<HeaderValue>,
     tenant_id: Option<HeaderValue>,
     schema_version: Option<HeaderValue>,
-    /// The JSON body with type, timestamp and payload. `payload` is the body of a target that wants it raw.
+    /// The JSON body with type, timestamp and payload.
     envelope: Bytes,
+    /// The body for a target that wants the raw payload.
     payload: Bytes,
     payload_type: HeaderValue,
-    /// The gauge that counts this message, and the size to subtract when the message is dropped.
-    memory: (MemoryGauge, usize),
+    /// The gauge that counts this message.
+    memory: MemoryGauge,
+    /// The bytes to subtract from the gauge when the message is dropped.
+    size: usize,
 }
 
 /// Returns the version of an event's schema.
@@ -94,7 +103,8 @@ impl WebhookMessage {
             envelope,
             payload,
             payload_type,
-            memory: (memory.clone(), size),
+            memory: memory.clone(),
+            size,
         }
     }
 
@@ -121,8 +131,7 @@ impl WebhookMessage {
 
 impl Drop for WebhookMessage {
     fn drop(&mut self) {
-        let (MemoryGauge(used), size) = &self.memory;
-        used.fetch_sub(*size, Ordering::Relaxed);
+        self.memory.0.fetch_sub(self.size, Ordering::Relaxed);
     }
 }
 
@@ -149,8 +158,9 @@ pub(crate) fn is_named(stored: &str, id: &str) -> bool {
 /// whole buffer in memory.
 fn envelope(event_type: &str, time: &str, payload: &[u8]) -> (Bytes, Bytes, &'static str) {
     let mut json = Vec::with_capacity(40 + event_type.len() + time.len() + payload.len());
-    let member = |json: &mut Vec<u8>, name: &str, text: &str| {
-        json.extend_from_slice(name.as_bytes());
+    // Appends literal JSON, and then a text as a JSON string.
+    let member = |json: &mut Vec<u8>, literal: &str, text: &str| {
+        json.extend_from_slice(literal.as_bytes());
         serde_json::to_writer(json, text).expect("a text can be written to memory");
     };
     member(&mut json, r#"{"type":"#, event_type);

@@ -1,5 +1,10 @@
 //! The in-memory registry of targets (webhook endpoints), built from their rows and the configuration. It routes each
 //! event to the targets that subscribe to it.
+//!
+//! A target is either defined by its row in `waljet.target`, or is `configured` in `[[targets]]` by the operator.
+//! `PreparedSettings` turns a row into an `Endpoint`, which sends requests, and a `Policy`, by which the scheduler
+//! paces them. `Registry` groups the endpoints into *audiences*: one for each tenant, and one for the targets that get
+//! the events of all tenants.
 
 mod audience;
 mod filter;
@@ -61,8 +66,8 @@ impl PreparedSettings {
         })
     }
 
-    /// Prepares the requests to a target. The headers and networks of the configuration are only used with the URL of
-    /// the configuration.
+    /// Prepares the requests to a target. A configured target's client has extra headers and may reach private
+    /// networks, so a customer's row never gets that client, even if the names are equal.
     #[must_use]
     pub fn endpoint(&self, row: TargetRow) -> Endpoint {
         let client = self.configured_clients.get(&row.name).filter(|_| row.configured).unwrap_or(&self.table_client);
@@ -114,20 +119,24 @@ impl PreparedSettings {
         let (max_concurrency, max_rate) =
             if *configured { (u32::MAX, None) } else { (self.options.max_concurrency, self.options.max_rate) };
         let client = self.configured_clients.get(name).filter(|_| *configured).unwrap_or(&self.table_client);
-        // Leave `schema_versions` out if it is not set, so that hashes stored before that setting existed still match.
+        // Hash the conditions that select the target's events. If the hash changes, the waiting events are selected
+        // again. `schema_versions` is left out if it is not set, so that hashes stored before that setting existed
+        // still match.
         let mut conditions = vec![json!(options.events), json!(options.tenant_id), json!(self.options.replays)];
         conditions.extend(options.schema_versions.iter().map(|versions| json!(versions)));
         let filter = digest(&SHA256, json!(conditions).to_string().as_bytes());
         Policy {
             ordering: options.order,
             concurrency: options.concurrency.clamp(1, max_concurrency),
+            // The slower of the two rates wins.
             interval: options.rate.into_iter().chain(max_rate).map(Rate::interval).max().unwrap_or_default(),
             timeout: client.access.timeout,
             final_statuses: options.final_statuses.iter().flatten().copied().collect(),
             // If a target is missing in this process's configuration, its events wait in the stream for a process that
             // knows it.
             paused: *paused || options.url.is_none(),
-            // A target that is missing from the configuration matches every event, so copying would store them all.
+            // When a paused target's events are copied from the stream to the database. Never for a target that is
+            // missing from the configuration: it matches every event, so all events would be copied.
             copy_after: self.options.copy_after().filter(|_| options.url.is_some()),
             filter: filter.as_ref().first_chunk().copied().map_or(0, i64::from_be_bytes),
         }
@@ -188,8 +197,8 @@ impl Registry {
     pub(crate) fn matching(&mut self, event: &Event, stored_at: Time) -> Vec<TargetId> {
         // A replay is usually for one consumer. It must not send old events to all customers.
         let replay = event.replay();
-        if let Some(run) =
-            replay.as_deref().filter(|run| !self.prepared.options.replays.iter().any(|accepted| accepted == run))
+        if let Some(run) = replay.as_deref()
+            && !self.prepared.options.replays.iter().any(|accepted| accepted == run)
         {
             if !std::mem::replace(&mut self.has_logged_replay, true) {
                 let hint = hint!(
@@ -200,7 +209,7 @@ impl Registry {
             }
             return Vec::new();
         }
-        // Marker messages from the relay are never delivered.
+        // A delete marker, which NATS writes when the last message of a subject is removed, is not an event.
         if event.header(headers::MARKER_REASON).is_some() {
             return Vec::new();
         }
@@ -208,11 +217,13 @@ impl Registry {
             self.by_tenant.values_mut().chain([&mut self.of_all_tenants]).for_each(Audience::forget_types);
             self.type_cache_bytes = 0;
         }
-        let (event_type, commit) = (event.full_type(), LazyCell::new(|| Commit::of(event, stored_at)));
+        let event_type = event.full_type();
+        let commit = LazyCell::new(|| Commit::of(event, stored_at));
         let tenant_audience = event.tenant_id().and_then(|tenant| self.by_tenant.get_mut(&*tenant));
         let mut targets = Vec::new();
         for audience in [&mut self.of_all_tenants].into_iter().chain(tenant_audience) {
             self.type_cache_bytes += audience.for_each_matching(&event_type, |endpoint| {
+                // A target gets only the events that were committed after it was created.
                 if endpoint.row.wants_version(event) && endpoint.row.precedes(&commit) {
                     targets.push(endpoint.row.id);
                 }

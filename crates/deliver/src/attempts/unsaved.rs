@@ -53,13 +53,13 @@ impl Unsaved {
     /// Removes and returns the next batch, failures first. For each ring, it has at most `RING` attempts, oldest first.
     pub(crate) fn take(&mut self) -> Vec<Logged> {
         let mut batch = Vec::new();
-        // Takes all attempts of one target at a time, starting at `next` and wrapping around.
         for AttemptBuffer { by_target, count, next } in [&mut self.failures, &mut self.successes] {
-            while batch.len() < BATCH_SIZE
-                && let Some(target) = by_target.range(*next..).chain(&*by_target).map(|(target, _)| *target).next()
-            {
+            while batch.len() < BATCH_SIZE {
+                // Take the first target from `next` on, or wrap around to the first of all.
+                let Some((&target, _)) = by_target.range(*next..).next().or(by_target.first_key_value()) else { break };
                 let attempts = by_target.remove(&target).unwrap_or_default();
-                (*count, *next) = (*count - attempts.len(), target.saturating_add(1));
+                *count -= attempts.len();
+                *next = target.saturating_add(1);
                 batch.extend(attempts);
             }
         }

@@ -1,4 +1,8 @@
-//! The HTTP client: sends a request and reads the whole response, within one deadline.
+//! The HTTP/1.1 client for webhooks: sends a request and reads the whole response, within one deadline.
+//!
+//! A `Client` combines a pool of keep-alive connections with a `Connector`, which opens new ones only to allowed
+//! addresses. Sending never returns an error: a failure to connect or a timeout is an `HttpResponse` with a failure
+//! reason. A *target* is a webhook endpoint.
 
 use std::collections::hash_map::{Entry, HashMap};
 use std::path::Path;
@@ -26,6 +30,7 @@ use crate::error::SETTINGS;
 use crate::options::{HeaderSource, NetworkAccess};
 use crate::rules::FailureReason;
 
+/// The names of the configuration keys that errors in the TLS settings refer to.
 const NAMES: SettingNames =
     SettingNames { code: SETTINGS, authorities: "ca", identity: ("cert", "key"), any_name: None };
 
@@ -64,7 +69,7 @@ impl Client {
             Entry::Occupied(entry) => entry.get().clone(),
             Entry::Vacant(entry) => {
                 let session = TlsSettings { verify: Verify::Name, authorities, identity, names: &NAMES };
-                entry.insert((Arc::new(session.prepare()?.config), Sessions::default())).clone()
+                entry.insert(Tls { config: Arc::new(session.prepare()?.config), sessions: Sessions::default() }).clone()
             }
         };
         let proxy = access.proxy.as_deref().map(check_proxy).transpose();
@@ -152,7 +157,8 @@ async fn exchange(
 ) -> (HttpResponse, Duration) {
     let (reader, mut writer) = tokio::io::split(connection.socket());
     let mut writing = pin!(request.write(&mut writer).fuse());
-    let (mut receiving, mut is_written) = (pin!(read_response(reader, deadline)), false);
+    let mut receiving = pin!(read_response(reader, deadline));
+    let mut is_written = false;
     let (response, keep_alive) = loop {
         tokio::select! {
             biased;

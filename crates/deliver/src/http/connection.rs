@@ -1,4 +1,8 @@
 //! A TCP or TLS connection that enforces a limit on the bytes read for each handshake and each response.
+//!
+//! A webhook's server is not trusted, and could send data without end. So `Metered` wraps the TCP socket beneath TLS,
+//! and fails a read once the limit is reached. It also makes an unusually large handshake or response wait for a
+//! *reservation*: memory from a budget that all connections share (see `tls_budget`).
 
 use std::fmt::Debug;
 use std::io;
@@ -14,7 +18,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
-use super::tls_budget::{FOR_CERTIFICATES, FOR_RESPONSES, LARGEST, TlsReservation};
+use super::tls_budget::{FOR_CERTIFICATES, FOR_RESPONSES, MAX_TLS_MESSAGE_BYTES, TlsReservation};
 use super::wire::MAX_RESPONSE_BYTES;
 
 /// The memory of a connection with TLS besides its certificates, roughly.
@@ -24,16 +28,18 @@ const OVERHEAD: usize = 8 << 10;
 #[derive(Debug)]
 pub(super) struct HttpConnection {
     socket: Box<dyn Socket>,
-    /// The size of the certificates, which stay in memory with the connection, and the memory reserved for them.
-    certificates: (usize, TlsReservation),
+    /// The size of the server's certificates, which stay in memory as long as the connection.
+    certificate_bytes: usize,
+    /// The memory that is reserved for the certificates.
+    certificate_reservation: TlsReservation,
 }
 
 impl HttpConnection {
-    /// Wraps a socket after its handshake. `certificates` is the size of the server's certificates in bytes.
-    pub(super) fn new(mut socket: impl Socket + 'static, certificates: usize) -> Self {
-        let (read, mut reservation) = socket.metered().begin_next_response();
-        reservation.shrink_to(read);
-        Self { socket: Box::new(socket), certificates: (certificates, reservation) }
+    /// Wraps a socket after its handshake, and keeps only as much of the handshake's reservation as was needed.
+    pub(super) fn new(mut socket: impl Socket + 'static, certificate_bytes: usize) -> Self {
+        let (handshake_bytes, mut certificate_reservation) = socket.metered().begin_next_response();
+        certificate_reservation.shrink_to(handshake_bytes);
+        Self { socket: Box::new(socket), certificate_bytes, certificate_reservation }
     }
 
     pub(super) fn socket(&mut self) -> &mut dyn Socket {
@@ -43,9 +49,12 @@ impl HttpConnection {
     /// Prepares the connection for the idle pool. Returns its memory use while idle. Returns `None` if it should be
     /// closed instead, because its certificates hold reserved memory and that budget is running low.
     pub(super) fn prepare_for_idle(&mut self) -> Option<usize> {
-        let ((read, _), (certificates, reservation)) =
-            (self.socket.metered().begin_next_response(), &self.certificates);
-        (!reservation.is_wanted()).then(|| OVERHEAD + certificates + read.min(LARGEST))
+        // This releases the reservation of the response that has just ended.
+        let (response_bytes, _) = self.socket.metered().begin_next_response();
+        if self.certificate_reservation.holds_scarce_memory() {
+            return None;
+        }
+        Some(OVERHEAD + self.certificate_bytes + response_bytes.min(MAX_TLS_MESSAGE_BYTES))
     }
 
     /// Returns whether the server has neither closed the connection nor sent unsolicited data.
@@ -92,7 +101,12 @@ pub(super) struct Metered {
 
 impl Metered {
     pub(super) fn new(socket: TcpStream) -> Self {
-        Self { socket, read: Arc::default(), allowed: 0..LARGEST, reservation: TlsReservation::new(&FOR_CERTIFICATES) }
+        Self {
+            socket,
+            read: Arc::default(),
+            allowed: 0..MAX_TLS_MESSAGE_BYTES,
+            reservation: TlsReservation::new(&FOR_CERTIFICATES),
+        }
     }
 
     /// Ends a handshake or a response, and resets the limit for the next response. Returns the size and the memory

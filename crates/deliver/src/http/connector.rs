@@ -1,5 +1,8 @@
-//! Opens connections. Addresses are checked between resolving and connecting, which prevents DNS rebinding: a name
-//! cannot resolve to another address after its check.
+//! Opens the connections for webhook requests: DNS, TCP, an optional `CONNECT` tunnel through a proxy, and TLS.
+//!
+//! Customers choose the URLs, so a host must not lead into a private network. Its addresses are checked between
+//! resolving and connecting, and the socket connects to exactly those addresses. This prevents DNS rebinding, in which
+//! a name resolves to another address after its check. Each failure is returned as an `HttpResponse` with its reason.
 
 use std::io;
 use std::net::IpAddr;
@@ -42,7 +45,11 @@ const MAX_UNSENT_BYTES: usize = 16 << 10;
 pub(super) type Proxy = (Uri, Option<HeaderValue>);
 
 /// The settings of TLS, and the sessions that were made with them.
-pub(super) type Tls = (Arc<ClientConfig>, Sessions);
+#[derive(Clone, Debug)]
+pub(super) struct Tls {
+    pub(super) config: Arc<ClientConfig>,
+    pub(super) sessions: Sessions,
+}
 
 #[derive(Debug)]
 pub(super) struct Connector {
@@ -73,7 +80,8 @@ impl Connector {
     /// Resolves and checks the host, connects directly or through the proxy, and does the TLS handshake for HTTPS.
     pub(super) async fn connect(&self, (scheme, authority): &UrlOrigin) -> Result<HttpConnection, HttpResponse> {
         let is_plain = *scheme == Scheme::HTTP;
-        let (host, port) = (authority.host(), authority.port_u16().unwrap_or(if is_plain { 80 } else { 443 }));
+        let host = authority.host();
+        let port = authority.port_u16().unwrap_or(if is_plain { 80 } else { 443 });
         // The next hop, to which the socket connects: the proxy if there is one, or else the host itself.
         let (next_host, next_port) = match &self.proxy {
             Some((proxy, _)) => (proxy.host().unwrap_or_default(), proxy.port_u16().unwrap_or(80)),
@@ -142,8 +150,9 @@ impl Connector {
             HttpResponse::explained(FailureReason::Tls, "this host name is not valid in a TLS certificate")
         })?;
         let limit = |session: &mut rustls::ClientConnection| session.set_buffer_limit(Some(MAX_UNSENT_BYTES));
-        let (mut config, sessions) = (ClientConfig::clone(&self.tls.0), &self.tls.1);
-        config.resumption = Resumption::store(sessions.of_connection(socket.read.clone()));
+        // Each connection gets its own session store, which estimates a session's size from the bytes read.
+        let mut config = ClientConfig::clone(&self.tls.config);
+        config.resumption = Resumption::store(self.tls.sessions.of_connection(socket.read.clone()));
         let socket = TlsConnector::from(Arc::new(config)).connect_with(name, socket, limit).await;
         let socket = socket.map_err(|error| HttpResponse::of_error(&error, FailureReason::Tls))?;
         let certificates = socket.get_ref().1.peer_certificates().unwrap_or_default();
@@ -158,8 +167,10 @@ fn without_brackets(host: &str) -> &str {
 
 /// Connects to the first address that responds. An address that drops packets does not block the next.
 async fn first_connection(addresses: &[IpAddr], port: u16) -> io::Result<Metered> {
-    let (mut untried, mut under_way) = (interleave_families(addresses).into_iter(), FuturesUnordered::new());
+    let mut untried = interleave_families(addresses).into_iter();
+    let mut under_way = FuturesUnordered::new();
     loop {
+        // Each pass starts one more address: after `NEXT_ADDRESS_DELAY`, or as soon as an earlier one has failed.
         under_way.extend(untried.next().map(|address| TcpStream::connect((address, port))));
         let connected = tokio::select! {
             connected = under_way.next() => connected.ok_or(io::ErrorKind::AddrNotAvailable)?,

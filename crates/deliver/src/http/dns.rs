@@ -116,7 +116,8 @@ impl NameCache {
     /// Looks a name up and caches the result. Dropping `_running` then wakes the waiting requests.
     async fn resolve(self, name: String, _running: watch::Sender<()>) {
         let _permit = LOOKUPS.acquire().await;
-        let (Resolver { resolve, valid }, asked) = (self.resolver, name.clone());
+        let Resolver { resolve, valid } = self.resolver;
+        let asked = name.clone();
         let found = tokio::task::spawn_blocking(move || resolve(&asked)).await;
         let addresses = found.ok().and_then(Result::ok).map(|found| Addresses {
             list: found.into_iter().take(MAX_ADDRESSES).collect(),

@@ -1,5 +1,9 @@
 //! The cache for TLS session resumption. It is limited in bytes, because each session holds a copy of its server's
 //! certificates.
+//!
+//! Resumption saves a full handshake when a new connection goes to a known webhook host. rustls calls the
+//! `ClientSessionStore` methods to save and fetch sessions, but does not report their size. So each connection gets its
+//! own `ConnectionSessionStore`, which estimates the size, and writes to the shared `Sessions`.
 
 use std::collections::{HashMap, VecDeque};
 use std::fmt;
@@ -67,7 +71,10 @@ impl Sessions {
     /// Updates a host's entry, and then evicts other hosts until the cache fits. The callback is told whether less than
     /// half of the cache is used.
     fn change<T>(&self, name: &ServerName<'_>, change: impl FnOnce(&mut Host, bool) -> T) -> T {
-        let (Hosts { by_name, bytes }, name) = (&mut *self.lock(), name.to_owned());
+        let mut hosts = self.lock();
+        let Hosts { by_name, bytes } = &mut *hosts;
+        let name = name.to_owned();
+        // Take the host out of the map while it changes, so that it cannot be evicted below.
         let mut host = by_name.remove(&name).inspect(|host| *bytes -= host.bytes()).unwrap_or_default();
         let result = change(&mut host, *bytes < SESSION_BYTES / 2);
         *bytes += host.bytes();
@@ -98,8 +105,9 @@ impl ConnectionSessionStore {
     /// Caches a session, unless it is unusually large. Only TLS 1.3 tickets are kept several to a host.
     fn keep(&self, name: &ServerName<'_>, session: CachedSession) {
         let bytes = self.read.load(Relaxed).max(self.resumed.load(Relaxed));
-        // Large certificates need a memory reservation, which is made while they are read. A resumed connection gets
-        // them from the cache without reading them, and would bypass it.
+        // Certificates above this size must reserve memory from the budget in `tls_budget`, which happens while they
+        // are read from the socket. A resumed connection would get them from this cache instead, and so bypass the
+        // budget.
         if bytes > UNRESERVED_BYTES {
             return;
         }
