@@ -1,5 +1,9 @@
-//! Checks that NATS still has the events and dead letters that the relay counts as stored, by comparing the stream with
-//! its last known state (a `StreamMark`). Recovery and the cleanup of the outbox share this check.
+//! Checks that NATS still has the events and dead letters that the relay counts as stored.
+//!
+//! NATS can lose messages that it has acknowledged, for example after a power failure or a restore from a backup. The
+//! relay notices that by comparing the stream with its last known state, a `StreamMark`: the stream's creation time,
+//! its last sequence, and one event that must still be at its sequence. Recovery and the cleanup of the outbox share
+//! this check.
 
 use std::future::Future;
 

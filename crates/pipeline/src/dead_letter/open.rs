@@ -1,9 +1,13 @@
 //! An in-memory index of the open (unresolved) dead letters: which ordering keys they block, and which of them can be
-//! published now.
+//! published now. The sink task, which publishes events to NATS, uses it to keep each aggregate's events in order.
 //!
-//! Later events with the key of a dead letter are *parked*: they wait behind it in the dead-letter store. After an
-//! operator asks for a retry, a dead letter is read from the store (`release`), enters the *window*, the sink task's
-//! queue of events to publish (`enter`), reaches the stream (`stored`), and is *settled* once the store has the result.
+//! A dead letter is an event that cannot be published, and is kept in the dead-letter store. Later events with the same
+//! ordering key (the same aggregate) are *parked*: they wait behind it in that store, and have entries in this index,
+//! too.
+//!
+//! After an operator asks for a retry, an entry is read from the store (`release`), enters the *window*, the sink
+//! task's queue of events to publish (`enter`), reaches the stream (`stored`), and is *settled* once the store has the
+//! result.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -21,13 +25,15 @@ pub(crate) struct OpenLetters {
     order: DeadLetterOrder,
     /// The open dead letters, by number.
     dead_letters: BTreeMap<u64, Open>,
+    /// The dead letters of each ordering key.
     queues: HashMap<OrderingKey, KeyQueue>,
     /// Keys whose first dead letters may be ready for the window.
     keys_to_check: BTreeSet<OrderingKey>,
     /// Dead letters without a key that are ready for the window.
     without_key: BTreeSet<u64>,
-    /// In a catch-up (which republishes lost events from the table): keys whose dead letters have rows that are yet to
-    /// be read. The rows before those are earlier events that the stream lost, so they are not parked.
+    /// Used in a catch-up, which republishes lost events from the outbox table. These keys have dead letters whose rows
+    /// the catch-up has not reached yet. Until then, their events are older than the dead letters, so they are not
+    /// parked.
     ahead: HashSet<OrderingKey>,
     /// How many dead letters are being written to the store.
     being_stored: usize,
@@ -35,7 +41,7 @@ pub(crate) struct OpenLetters {
     reasons: BTreeMap<String, WaitingCounts>,
     /// How many dead letters are in the window.
     in_window: usize,
-    /// How many admissions there were, which is the serial number of the last one.
+    /// The serial number of the last [`Admission`].
     admissions: u64,
 }
 
@@ -125,9 +131,13 @@ impl OpenLetters {
 
     /// Returns why the event with this key and window entry number must be parked; `None` if it need not be.
     pub(crate) fn park_reason(&self, key: OrderingKey, entry: u64) -> Option<&str> {
-        let queue =
-            self.queues.get(&key).filter(|_| self.order != DeadLetterOrder::Pass && !self.ahead.contains(&key))?;
-        (queue.outside + queue.being_stored > 0 || entry < queue.last_entry).then_some(queue.reason.as_str())
+        if self.order == DeadLetterOrder::Pass || self.ahead.contains(&key) {
+            return None;
+        }
+        let queue = self.queues.get(&key)?;
+        let has_letter_outside_window = queue.outside + queue.being_stored > 0;
+        let would_overtake_in_window = entry < queue.last_entry;
+        (has_letter_outside_window || would_overtake_in_window).then_some(queue.reason.as_str())
     }
 
     /// Notes that the rows of a key's dead letters are yet to be read. The key's events are not parked until these rows
@@ -270,25 +280,25 @@ impl OpenLetters {
     /// Returns the dead letters of a key that are ready: first the retried one alone, because the retry may fail; after
     /// that, the events parked behind it.
     fn ready_numbers(&self, queue: &KeyQueue) -> Vec<u64> {
-        let dead_letter = |number: &u64| self.dead_letters.get(number).map(|dead_letter| (*number, dead_letter));
-        let mut all =
-            queue.numbers.iter().filter_map(dead_letter).filter(|(_, dead_letter)| dead_letter.stage != Stage::Stored);
-        let waits = |(_, dead_letter): &(u64, &Open)| dead_letter.stage == Stage::Waiting;
+        let mut not_in_stream = queue
+            .numbers
+            .iter()
+            .filter_map(|number| Some((*number, self.dead_letters.get(number)?)))
+            .filter(|(_, open)| open.stage != Stage::Stored)
+            .peekable();
+        let number_if_waiting = |(number, open): (u64, &Open)| (open.stage == Stage::Waiting).then_some(number);
         if self.order == DeadLetterOrder::Pass {
-            return all
-                .filter(waits)
-                .filter(|(_, dead_letter)| dead_letter.state != DeadLetterState::Dead)
-                .map(|(n, _)| n)
-                .collect();
+            // Events may overtake a dead letter, so all but the dead ones are ready.
+            let not_dead = not_in_stream.filter(|(_, open)| open.state != DeadLetterState::Dead);
+            return not_dead.filter_map(number_if_waiting).collect();
         }
-        match all.next() {
-            Some((number, first)) if first.state == DeadLetterState::Retry && waits(&(number, first)) => vec![number],
-            Some(first) if first.1.state == DeadLetterState::Parked => std::iter::once(first)
-                .chain(all)
-                .take_while(|(_, dead_letter)| dead_letter.state == DeadLetterState::Parked)
-                .filter(waits)
-                .map(|(number, _)| number)
-                .collect(),
+        let first_state = not_in_stream.peek().map(|(_, first)| first.state);
+        match first_state {
+            Some(DeadLetterState::Retry) => not_in_stream.take(1).filter_map(number_if_waiting).collect(),
+            Some(DeadLetterState::Parked) => {
+                let parked = not_in_stream.take_while(|(_, open)| open.state == DeadLetterState::Parked);
+                parked.filter_map(number_if_waiting).collect()
+            }
             _ => Vec::new(),
         }
     }
@@ -367,15 +377,17 @@ impl OpenLetters {
     /// Notes that a retry failed. The dead letter and those of its key behind it wait again.
     pub(crate) fn refused(&mut self, number: u64, reason: &str) {
         let Some(dead_letter) = self.dead_letters.get_mut(&number) else { return };
-        let (key, old) = (dead_letter.key, std::mem::replace(&mut dead_letter.reason, reason.to_owned()));
-        let state = std::mem::replace(&mut dead_letter.state, DeadLetterState::Dead);
-        self.count(&old, state, -1);
+        let key = dead_letter.key;
+        let old_reason = std::mem::replace(&mut dead_letter.reason, reason.to_owned());
+        let old_state = std::mem::replace(&mut dead_letter.state, DeadLetterState::Dead);
+        self.count(&old_reason, old_state, -1);
         self.count(reason, DeadLetterState::Dead, 1);
-        let lets_later_events_pass = self.order == DeadLetterOrder::Pass;
         let mut waiting_again = vec![number];
         if let Some(queue) = key.and_then(|key| self.queues.get_mut(&key)) {
             reason.clone_into(&mut queue.reason);
-            waiting_again.extend(queue.numbers.range(number + 1..).filter(|_| !lets_later_events_pass));
+            if self.order != DeadLetterOrder::Pass {
+                waiting_again.extend(queue.numbers.range(number + 1..));
+            }
         }
         for number in waiting_again {
             if self.dead_letters.get(&number).is_some_and(|dead_letter| dead_letter.stage != Stage::Stored) {
@@ -386,6 +398,7 @@ impl OpenLetters {
 
     /// Removes a settled dead letter.
     pub(crate) fn settled(&mut self, number: u64) {
+        // Even a discarded one goes through this stage, which takes it out of the `outside` and `in_window` counts.
         self.set_stage(number, Stage::Stored);
         let Some(dead_letter) = self.dead_letters.remove(&number) else { return };
         self.count(&dead_letter.reason, dead_letter.state, -1);
