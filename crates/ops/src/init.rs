@@ -1,8 +1,12 @@
-//! `waljet init`: checks that everything can be created, then creates what is missing, in an order that skips no row.
+//! `waljet init`: checks that everything can be created, and then creates what is missing. It can be repeated safely.
 //!
-//! It creates the stream, then the tables and the publication, and only then the replication slot (for a polling relay,
-//! its checkpoint: the record of its progress). Grants and the tables of the other parts (timers, dispatcher, webhook
-//! deliverer) follow. Rows from before the slot are "unsent": only a backfill publishes them.
+//! It creates the stream, then the tables and the publication, and only then the replication slot, because a slot would
+//! skip rows that are written before the publication exists. A polling relay has no slot: its checkpoint (the record of
+//! its progress) takes that place. Grants and the tables of the other parts (timers, dispatcher, webhook deliverer)
+//! follow.
+//!
+//! A slot sends only the rows that are committed after its creation. Earlier rows are called "unsent", and only a
+//! backfill (`--backfill`, which reads the table directly) publishes them.
 
 mod backfill;
 mod changes;
@@ -126,10 +130,10 @@ impl fmt::Display for InitStep<'_> {
 /// Creates the tables, publication, slot and stream, and the objects for any other requested or configured parts.
 pub fn init<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn StepReporter) -> Job<'a, ()> {
     Box::pin(async move {
-        let (is_new_slot, mut unsent) = Box::pin(check_and_create(config, request, reporter)).await?;
+        let SetupResult { is_new_slot, mut unsent } = Box::pin(check_and_create(config, request, reporter)).await?;
         let (relay, roles) = (&config.relay, &request.roles);
         let options = &request.options_for_now(relay)?;
-        // The rows in a copy belong to the original, so do not suggest publishing them.
+        // If this database is a copy of another one, publishing its rows is the original's job, so do not suggest it.
         if is_new_slot && !unsent.is_empty() && Box::pin(copied_at(&options.connect)).await?.is_some() {
             unsent.clear();
         }
@@ -171,20 +175,27 @@ async fn record_existing_rows(relay: &RelayOptions, is_new_slot: bool, reporter:
         Ok(rows) => reporter.step(InitStep::Created(&format!("record of {}", counted(rows, "earlier row")))),
         Err(fault) => {
             let again = || hint!("to try again before the first start: {}", hint::command("init"));
-            let (why, advice) = (fault.summary(), fault.advice.unwrap_or_else(again));
+            let why = fault.summary();
+            let advice = fault.advice.unwrap_or_else(again);
             reporter
                 .warn(&hint!("the existing rows are not recorded, so a repair may publish them ({why}); {}", advice));
         }
     }
 }
 
-/// Runs all checks, and then creates what is missing. Returns whether the slot is new, and the tables with rows that a
-/// new slot does not send.
+/// The result of [`check_and_create`].
+struct SetupResult {
+    is_new_slot: bool,
+    /// The tables with rows that a new slot does not send.
+    unsent: Vec<ExistingRows>,
+}
+
+/// Runs all checks, and then creates what is missing.
 async fn check_and_create(
     config: &Config,
     request: &InitRequest,
     reporter: &dyn StepReporter,
-) -> Result<(bool, Vec<ExistingRows>), Failure> {
+) -> Result<SetupResult, Failure> {
     let relay = &config.relay;
     let options = &request.options_for_now(relay)?;
     Box::pin(condition::check(relay, request.condition.as_deref())).await?;
@@ -195,9 +206,9 @@ async fn check_and_create(
              the table, and put it into waljet.toml:\n\n{section}"
         ));
     }
-    let (slot_check, check_result) =
+    let (slot_check, outbox_check) =
         tokio::join!(slot::check(config, request), Box::pin(outbox::check(relay, options, request, &flags)));
-    let check_result = match (slot_check, check_result) {
+    let check_result = match (slot_check, outbox_check) {
         // The slot does not fit the configured publication or table. Report only that: the other checks have examined
         // the wrong object, so their faults would mislead.
         (Err(fault), _) if [PUBLICATION_MISSING, TABLE_MISSING].contains(&fault.code) => Err(fault.into()),
@@ -207,11 +218,13 @@ async fn check_and_create(
         {
             Ok((slot_check, Vec::new()))
         }
-        (slot_check, check_result) => check_result.and_then(|unsent| Ok((slot_check?, unsent))),
+        // Otherwise both checks must pass. If both fail, the faults of the outbox check are reported.
+        (slot_check, outbox_check) => outbox_check.and_then(|unsent| Ok((slot_check?, unsent))),
     };
     let (slot_check, unsent) = check_result.inspect_err(|_: &Failure| {
         reporter.remark("nothing was created or changed; fix this first, then repeat the command:");
     })?;
+
     warn_of_subscribers(&options.connect, Some(&relay.source), reporter).await?;
     let create = async {
         let is_new_slot = outbox::create(relay, options, request, reporter).await?;
@@ -234,6 +247,8 @@ async fn check_and_create(
         }
     }
     let is_new_slot = created?;
+
+    // Everything exists now. Warn about what may still keep the relay from working.
     if is_new_slot
         && !relay.polls()
         && let Some(warning) = crate::slot::why_unreadable(relay).await
@@ -247,7 +262,7 @@ async fn check_and_create(
         }
     }
     warnings::warn_of_risks(relay, reporter).await;
-    Ok((is_new_slot, unsent))
+    Ok(SetupResult { is_new_slot, unsent })
 }
 
 /// Returns whether [`init`] has nothing to do for a relay that has run before, except to create a built-in stream.
@@ -289,6 +304,8 @@ pub async fn note_message_limit(relay: &RelayOptions) -> Result<(), Fault> {
 /// Creates the objects for timers, and for the dispatcher and webhooks if they are wanted.
 async fn create_parts(config: &Config, request: &InitRequest, reporter: &dyn StepReporter) -> Result<(), Failure> {
     let (database, roles) = (&config.relay.source.connect, &request.roles);
+    // A migration marks a new outbox, so that the first `waljet serve` publishes its rows. After `init`, the mark no
+    // longer applies. A backfill removes the mark itself, when it has finished.
     if !request.backfill {
         remove_mark(database).await?;
     }
@@ -321,7 +338,8 @@ async fn record_server_choice(Config { relay, servers, .. }: &Config) -> Result<
 ///
 /// The request does not fit the configuration.
 pub fn sql(config: &Config, request: &InitRequest) -> Result<String, Failure> {
-    let (relay, mut text) = (&config.relay, format!("{}\n\n", subscribers::WARNING_SQL));
+    let relay = &config.relay;
+    let mut text = format!("{}\n\n", subscribers::WARNING_SQL);
     let options = request.options(relay)?;
     for statement in waljet_postgres::plan(&options) {
         text.push_str(&format!("-- {}\n{}\n\n", statement.what, statement.sql.trim_end()));
@@ -364,13 +382,13 @@ impl InitRequest {
         }
         let source = &relay.source;
         let form = if self.partitioned { TableForm::Partitioned } else { TableForm::Plain };
-        let own = Columns::waljet();
-        let has = |column: &str| own.required().any(|name| name == column);
+        let standard_columns = Columns::waljet();
+        let is_standard = |column: &str| standard_columns.required().any(|name| name == column);
         let table = |(table, name): (&OutboxTable, &TableName)| {
             // Ignore the columns that only templates use: they may be optional columns of waljet's own table.
             let fields = Columns { in_templates: Vec::new(), ..table.columns.clone() };
             // `init` can create only a table that has waljet's own columns.
-            let can_create = !fields.has_whole_type() && fields.required().all(has);
+            let can_create = !fields.has_whole_type() && fields.required().all(is_standard);
             ProvisionTable { name: name.clone(), form: can_create.then_some(form) }
         };
         let tables = relay.tables().map(table).collect();
@@ -396,8 +414,8 @@ impl InitRequest {
         Ok(ProvisionOptions { create_slot: !self.backfill && !self.keeps_position, ..self.options(relay)? })
     }
 
-    /// Returns the flags with which a superuser does what `caller` asked for. Without `--grant-to`, the caller is the
-    /// relay's role.
+    /// Returns the flags with which a superuser can repeat this request for the role `caller`. If the request has no
+    /// `--grant-to`, they grant the relay's privileges to `caller`.
     fn superuser_flags(&self, caller: &str) -> String {
         self.flags(Some(caller))
     }

@@ -18,7 +18,8 @@ pub(crate) struct Proposal {
 
 /// Returns a proposal for each table that lacks a configured column. Other steps report a table that cannot be read.
 pub(crate) async fn of_unfit_tables(relay: &RelayOptions) -> Vec<Proposal> {
-    let (connect, mut proposals) = (&relay.source.connect, Vec::new());
+    let connect = &relay.source.connect;
+    let mut proposals = Vec::new();
     for (index, (table, source)) in relay.outbox.tables.iter().zip(&relay.source.tables).enumerate() {
         let found = waljet_postgres::columns(connect, &source.name).await.unwrap_or_default();
         if found.is_empty() || source.columns.iter().all(|name| found.contains(name)) {
@@ -32,7 +33,8 @@ pub(crate) async fn of_unfit_tables(relay: &RelayOptions) -> Vec<Proposal> {
         let has_subject = settings.iter().any(|setting| setting.key == "outbox.columns.subject");
         settings.retain(|setting| has_subject || setting.key.starts_with("outbox."));
         keep_configured(&mut settings, &table.columns, &found);
-        // The guess is for a single table, so its keys are then moved to this table's section.
+        // The guess was made as if this were the only table. Move its keys from `outbox` to this table's own section,
+        // such as `outbox.tables.0`.
         for setting in settings.iter_mut().filter(|setting| setting.key.starts_with("outbox.")) {
             setting.key = setting.key.replacen("outbox", &section(index), 1);
         }
@@ -44,7 +46,8 @@ pub(crate) async fn of_unfit_tables(relay: &RelayOptions) -> Vec<Proposal> {
     proposals
 }
 
-/// Keeps each value that the user has chosen, if it fits the columns that were found.
+/// Replaces a guessed column setting with the value that the user has configured, if that value is not the default, and
+/// is either a constant (`=VALUE`) or one of the columns that were `found` in the table.
 fn keep_configured(settings: &mut [Setting], configured: &Columns, found: &[String]) {
     let values = |of: Columns| {
         [
@@ -65,8 +68,11 @@ fn keep_configured(settings: &mut [Setting], configured: &Columns, found: &[Stri
     for (key, value) in values(configured.clone()).into_iter().filter(|value| !defaults.contains(value)) {
         let fits = |value: &String| constant(value).is_some_and(|text| !text.is_empty()) || found.contains(value);
         let setting = settings.iter_mut().find(|setting| setting.key.strip_prefix("outbox.columns.") == Some(key));
-        if let Some((setting, value)) = setting.zip(value.filter(fits)) {
-            (setting.value, setting.doubts) = (value.into(), Vec::new());
+        if let Some(setting) = setting
+            && let Some(value) = value.filter(fits)
+        {
+            setting.value = value.into();
+            setting.doubts = Vec::new();
         }
     }
 }

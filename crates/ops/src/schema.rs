@@ -20,7 +20,8 @@ use waljet_schema::{LOCK, MARK_OUTBOX, OWN_RELATIONS, Part, private_block, relat
 
 const OUTBOX: &str = include_str!("../../../migrations/0001_outbox.up.sql");
 
-/// The migration that moves the outbox's mark into a table row. The mark tells `waljet serve` which rows are new.
+/// The migration that moves the outbox's mark into a table row. The mark records that an outbox table is new, so that
+/// the first `waljet serve` publishes the rows that were inserted before it started.
 const MOVE_MARK: &str = include_str!("../../../migrations/0052_outbox_mark_row.up.sql");
 
 /// The first release whose script moves the mark.
@@ -104,7 +105,8 @@ struct PartFiles {
 }
 
 impl PartFiles {
-    /// Writes the statements that end a block if the part needs no upgrade, or can do without one.
+    /// Writes the PL/pgSQL statements that leave the part's [`block`] early, in three cases: the part is up to date; it
+    /// is optional, and the role may not create it; or its version is sufficient, and the role does not own it.
     fn return_if_sufficient(self) -> String {
         let mut text = format!("IF installed >= {} THEN RETURN; END IF;", self.part.latest());
         if self.sufficient == 0 {
@@ -149,15 +151,17 @@ pub fn script(purposes: Purposes, since: Option<&str>) -> Result<String, Failure
         }
     }
     // Move the mark, unless the script starts from a release that has moved it already.
-    let mut earlier = RELEASES.iter().take_while(|(name, _)| *name != MOVES_MARK_SINCE);
-    if purposes.need_schema() && since.is_none_or(|since| earlier.any(|(name, _)| *name == since)) {
+    let mut releases_with_old_mark = RELEASES.iter().take_while(|(name, _)| *name != MOVES_MARK_SINCE);
+    let may_have_old_mark = since.is_none_or(|since| releases_with_old_mark.any(|(name, _)| *name == since));
+    if purposes.need_schema() && may_have_old_mark {
         let block = private_block(OWN_RELATIONS, &format!("EXECUTE $sql$\n{MOVE_MARK}$sql$;"));
         let _ = write!(text, "\nDO $row$ BEGIN\nPERFORM pg_advisory_xact_lock({LOCK}, 0);\n{block}END $row$;\n");
     }
     Ok(text)
 }
 
-/// Writes one statement that creates the outbox if that is wanted, and marks it unless the script is an upgrade.
+/// Writes one statement that creates the outbox table if that is wanted. It marks the outbox as new (`is_new`) if it
+/// creates the table, or if the database has no schema `waljet` yet.
 fn outbox_block(purposes: Purposes) -> String {
     let outbox = "to_regclass('public.outbox')";
     let create = private_block(&relations_of(outbox), &only_if(&format!("{outbox} IS NULL"), OUTBOX));
@@ -240,8 +244,15 @@ fn migrations_after(files: PartFiles, known: usize) -> String {
 
 /// Writes a block of PL/pgSQL in which the variable `installed` has the database's version of the part, or 0, and
 /// `is_owner` says whether the role can act as the part's owner.
+///
+/// The block takes the advisory lock that serializes changes to the schema, and reads both variables from the result of
+/// the part's version query, whose words are separated by spaces. Unless `early_return` leaves the block, it takes the
+/// locks that an upgrade needs, and runs `body` with a safe search path. `private_block` revokes what default
+/// privileges grant on the new relations.
 fn block(part: &Part, early_return: &str, body: &str) -> String {
-    let (name, query, body) = (part.name, part.version_query(), private_block(OWN_RELATIONS, body));
+    let name = part.name;
+    let query = part.version_query();
+    let body = private_block(OWN_RELATIONS, body);
     let locks = part.upgrade_locks().map_or_else(String::new, |(versions, statements)| {
         only_if(&format!("installed BETWEEN {} AND {}", versions.start(), versions.end()), &statements)
     });

@@ -1,4 +1,8 @@
-//! Parses the values of columns and messages for `waljet config detect`, and compares them regardless of notation.
+//! Parses and compares values for `waljet config detect`, which guesses a configuration by matching the rows of an
+//! outbox table with the messages that another relay has published for them.
+//!
+//! That relay may write a value in another notation than PostgreSQL does, such as `1.0` for `1`, or a timestamp in
+//! another time zone. The comparisons here ignore these differences.
 
 use std::collections::BTreeMap;
 
@@ -47,6 +51,7 @@ pub(super) fn members(json: &str) -> Option<Vec<(String, &str)>> {
 
 /// Parses a date with a time. Without an offset it is in UTC, as the relay assumes for a `timestamp` column.
 pub(super) fn instant(text: &str) -> Option<Timestamp> {
+    // A quick test before parsing: the text has a plausible length, and the two hyphens of `YYYY-MM-DD`.
     let has_date = (16..=40).contains(&text.len()) && [4, 7].iter().all(|at| text.as_bytes()[*at] == b'-');
     has_date.then(|| parse_commit_time(text).or_else(|| parse_commit_time(&format!("{text}Z"))))?
 }
@@ -76,7 +81,10 @@ pub(super) fn is_same(a: &Value, b: &Value) -> bool {
 
 /// Returns one text for `1` and `1.0`. Integers keep all their digits.
 pub(super) fn number_text(number: &Number) -> String {
-    number.as_f64().filter(|_| number.is_f64()).map_or_else(|| number.to_string(), |float| float.to_string())
+    match number.as_f64() {
+        Some(float) if number.is_f64() => float.to_string(),
+        _ => number.to_string(),
+    }
 }
 
 /// Returns the letters and digits of a name in lower case, so that `eventId` and `event_id` are equal.

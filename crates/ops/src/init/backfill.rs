@@ -44,10 +44,10 @@ pub fn backfill<'a>(
         }
         let Some(condition) = request.condition.as_deref() else {
             ensure_no_slot(relay).await?;
-            return Box::pin(publish(relay, (request, Compare::All), shutdown, reporter)).await;
+            return Box::pin(publish(relay, request, Compare::All, shutdown, reporter)).await;
         };
         let compare = exclude_unmatched_rows(relay, condition, reporter).await?;
-        let mut run_result = Box::pin(publish(relay, (request, compare), shutdown, reporter)).await;
+        let mut run_result = Box::pin(publish(relay, request, compare, shutdown, reporter)).await;
         match &mut run_result {
             Ok(Exit::Done) => {
                 unmark(&relay.source).await?;
@@ -69,6 +69,8 @@ pub(super) async fn has_finished_slot(relay: &RelayOptions) -> Result<bool, Faul
     if relay.polls() || slot::own(&relay.source).await?.is_none() {
         return Ok(false);
     }
+    // Until a catch-up has finished, the checkpoint (the relay's record of its progress) has a gap with code
+    // `CATCH_UP`.
     match checkpoint::load(relay).await {
         Err(fault) if fault.code == CHECKPOINT_MISSING => Ok(true),
         stored => Ok(!stored?.is_some_and(|stored| stored.has_gap(CATCH_UP))),
@@ -115,14 +117,17 @@ async fn exclude_unmatched_rows(
     Ok(Compare::ChosenAfterExpiry)
 }
 
-/// Prepares and runs the catch-up, and reports its result.
+/// Prepares and runs the catch-up, and reports its result. `compare` selects the rows that it looks for in the stream.
 async fn publish(
     relay: &RelayOptions,
-    (request, compare): (&InitRequest, Compare),
+    request: &InitRequest,
+    compare: Compare,
     mut shutdown: Shutdown,
     reporter: &dyn StepReporter,
 ) -> Result<Exit, Failure> {
-    let (process, in_doubt) = (ProcessState::default(), relay.in_doubt);
+    let process = ProcessState::default();
+    // What to do with rows for which it cannot be told whether they were published.
+    let in_doubt = relay.in_doubt;
     let recovery_options =
         RecoveryOptions { compare, in_doubt, accepts_move: relay.polls(), is_attended: true, ..Policy::Any.into() };
     let stopped = || {
@@ -139,8 +144,8 @@ async fn publish(
         reporter.remark("nothing is missing in the stream");
         return Ok(Exit::Done);
     };
-    // A full backfill also publishes the rows that were recorded as predating the slot, so release that record. Do it
-    // only now, so that a rejected backfill leaves the record intact.
+    // `waljet init` records the rows that predate a slot, so that no repair publishes them. A full backfill does
+    // publish them, so release that record. Do it only now, so that a rejected backfill leaves the record intact.
     if compare == Compare::All && !Box::pin(EarlierRows::release(&relay.source)).await? {
         reporter.warn(&"the rows that --where has excluded stay unpublished; only --where true includes them".into());
     }

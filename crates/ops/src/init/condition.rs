@@ -1,5 +1,8 @@
-//! Checks the SQL condition of `waljet init --backfill --where`, which selects the existing rows to publish, before
-//! anything is changed. The condition must be valid for each table, and no relay may have started yet.
+//! Checks the SQL condition of `waljet init --backfill --where`, before anything is changed.
+//!
+//! A backfill publishes the rows that an outbox table had before the relay's slot was created, and the condition
+//! selects among those rows. It must be valid SQL for each table. No relay may have started yet, because a relay
+//! publishes every new row, regardless of the condition.
 
 use waljet_config::error::{CONFIG_CONFLICT, CONFIG_VALUE};
 use waljet_fault::Remedy::StartRelay;
@@ -17,24 +20,29 @@ use super::backfill::has_finished_slot;
 
 /// Validates the condition. Also rejects any `init` that would not continue an unfinished backfill.
 pub(super) async fn check(relay: &RelayOptions, condition: Option<&str>) -> Result<(), Failure> {
-    let (source, shared) = (&relay.source, &SharedControlConnection::default());
+    let source = &relay.source;
+    let control = &SharedControlConnection::default();
     let Some(condition) = condition else {
         return takeover::unfinished_backfill(relay).await.map_or(Ok(()), |fault| Err(fault.into()));
     };
-    let has_tables = match relay.checkpoint.store {
+    // The excluded rows are recorded in schema `waljet`, so the configuration must use that schema for something.
+    let uses_schema = match relay.checkpoint.store {
         CheckpointStore::Postgres => true,
         CheckpointStore::Nats => relay.dead_letter_store == DeadLetterStore::Postgres,
         CheckpointStore::None => false,
     };
-    if !has_tables || relay.outbox.tables.is_empty() {
+    if !uses_schema || relay.outbox.tables.is_empty() {
         let what = "--where needs an outbox table, a checkpoint, and schema waljet to record the excluded \
              rows, but the configuration has no outbox table, or keeps no checkpoint or dead letters in PostgreSQL";
         return Err(Failure::usage([halt(CONFIG_CONFLICT, what)
             .hint("check that outbox.table is not empty, and set checkpoint.store = \"postgres\"")]));
     }
-    // Fails if something, such as another unfinished backfill, blocks this one.
-    block_reason(source, shared, Some(condition)).await?.map_or(Ok(()), Err)?;
-    if unfinished(source, shared).await?.is_none() {
+    // Something, such as another unfinished backfill, may block this one.
+    if let Some(fault) = block_reason(source, control, Some(condition)).await? {
+        return Err(fault.into());
+    }
+    // A backfill that is being continued has created its own slot, which must not be mistaken for that of a relay.
+    if unfinished(source, control).await?.is_none() {
         ensure_no_relay(relay, condition).await?;
     }
     for (_, table) in relay.tables() {
@@ -57,6 +65,7 @@ pub(super) async fn check(relay: &RelayOptions, condition: Option<&str>) -> Resu
 
 /// Fails if a relay already has a position: that relay would publish every new row, regardless of the condition.
 async fn ensure_no_relay(relay: &RelayOptions, condition: &str) -> Result<(), Fault> {
+    // `waljet serve` starts its own relay, and records the earlier rows that it leaves unsent.
     let unsent = Installation::inspect(&relay.source).await?.unsent_rows().await?;
     if relay.has_own_broker || unsent.is_some_and(|unsent| unsent.condition.is_some()) {
         return Err(halt(CATCH_UP, "--where cannot select among the rows that waljet serve has left unpublished")

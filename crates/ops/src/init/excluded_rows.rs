@@ -32,8 +32,10 @@ async fn warning(relay: &RelayOptions, table: &TableName, condition: &str) -> Re
     let mut sample = TableSample::without_rows(&relay.source.connect, table).await?;
     sample.read_rows(&relay.source.connect).await?;
     let due_later: Vec<_> = mark::due_times(&sample.columns).map(|due| format!("{} > now()", due.sql_name)).collect();
+    // `unsent` is an SQL condition for the rows that the poller has yet to send, and `state` describes them in words.
     let (unsent, state) = match mark::find(&sample.columns) {
         Some(SentMark { unsent: Some(unsent), column, .. }) => (unsent, format!("not marked as sent in {column:?}")),
+        // A column marks sent rows, but the meaning of its values is unknown. So any excluded row may be unsent.
         Some(SentMark { column, .. }) => {
             let count = count_excluded(&relay.source, table, condition, "true").await?;
             return Ok((count > 0).then(|| {
@@ -43,6 +45,7 @@ async fn warning(relay: &RelayOptions, table: &TableName, condition: &str) -> Re
                 )
             }));
         }
+        // Without a sent mark, only a due time in the future shows that a row is unsent.
         None if due_later.is_empty() => return Ok(None),
         None => (due_later.join(" OR "), "due later".to_owned()),
     };

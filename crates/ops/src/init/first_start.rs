@@ -1,7 +1,10 @@
 //! Handles the rows that are already in the outbox when `waljet serve` starts for the first time.
 //!
-//! Rows inserted since the migration created the outbox are published by a backfill. Older rows stay "unsent":
-//! warnings mention them until the user deletes them, or publishes them with `waljet init --backfill`.
+//! A new replication slot sends only later rows, but the service may have inserted events since its migration created
+//! the outbox. So the first start begins with a backfill, which reads these rows from the table and publishes them.
+//! Rows from before the migration stay "unsent": warnings mention them until the user deletes them, or publishes them
+//! with `waljet init --backfill`.
+//!
 //! `has_own_broker` means that the stream is in the built-in NATS server of `waljet serve`.
 
 use waljet_fault::hint::command;
@@ -38,7 +41,8 @@ pub async fn clear_after_reset(relay: &RelayOptions, reporter: &dyn Reporter) ->
     Ok(())
 }
 
-/// Returns whether a relay without a position is the first one of its outbox, and can [begin] with a backfill.
+/// Returns whether a relay that has no slot or checkpoint yet can [begin] with a backfill. That requires waljet's own
+/// outbox table, a stream that has never had events, and a database that awaits its first start.
 pub async fn is_due(relay: &RelayOptions) -> Result<bool, Fault> {
     if relay.outbox.tables.is_empty() || !has_own_outbox(relay) || relay.why_no_refill().is_some() {
         return Ok(false);
@@ -100,7 +104,8 @@ fn remedies(UnsentCount { delete, .. }: &UnsentCount) -> Hint {
     )
 }
 
-/// Publishes the rows that the first start left out. Returns `false` if an ordinary [`backfill()`] is needed instead.
+/// Publishes the rows that the first start left out, by inserting them again so that the relay sees them as new rows.
+/// Returns `false` if an ordinary [`backfill()`] is needed instead.
 pub fn publish_unsent<'a>(relay: &'a RelayOptions, reporter: &'a dyn Reporter) -> Job<'a, bool> {
     Box::pin(async move {
         // `init` reports an unreachable database later, together with all other faults.

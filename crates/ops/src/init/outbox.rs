@@ -27,6 +27,7 @@ pub(super) async fn check(
     flags: &str,
 ) -> Result<Vec<ExistingRows>, Failure> {
     let grantees = request.roles.grantees(relay, options);
+    // Check both servers concurrently, and collect the faults of both.
     let nats = (!request.without_stream).then(|| Box::pin(waljet_jetstream::check_init(&relay.nats, &relay.stream)));
     let (postgres, nats) =
         tokio::join!(Box::pin(waljet_postgres::check_init(options, &grantees, flags)), OptionFuture::from(nats));
@@ -35,8 +36,8 @@ pub(super) async fn check(
         Err(faults) => (Vec::new(), faults),
     };
     faults.extend(nats.and_then(Result::err));
-    // A backfill reads the table directly, so it would succeed even if the publication lacks columns. The relay could
-    // then not use the slot that it leaves, so fail now.
+    // A backfill (which publishes the existing rows) reads the table directly, so it would succeed even if the
+    // publication lacks columns. The relay could then not use the backfill's slot, so fail now.
     if request.backfill && faults.is_empty() {
         faults.extend(waljet_postgres::unpublished_columns(&relay.source).await?);
     }
@@ -77,22 +78,16 @@ pub(super) async fn create(
     InitRequest { roles, without_stream, .. }: &InitRequest,
     reporter: &dyn StepReporter,
 ) -> Result<bool, Failure> {
-    // Reports a step, and returns whether its object is new.
-    let report = |done: &waljet_jetstream::InitResult| {
-        let is_new = done.outcome == waljet_jetstream::InitOutcome::Created;
-        reporter.step(if is_new { InitStep::Created(&done.what) } else { InitStep::Exists(&done.what) });
-        done.warning.iter().for_each(|warning| reporter.warn(warning));
-        is_new
-    };
     let inherited = journal::for_new_stream(relay).await?;
     let streams = if *without_stream {
         Vec::new()
     } else {
         waljet_jetstream::init(&relay.nats, &relay.stream, inherited.as_ref()).await?
     };
+    let has_lost_stream = !relay.has_own_broker && inherited.as_ref().is_some_and(|lost| lost.note.until > 0);
     for done in streams {
-        // `report` prints the step. The rest applies only to a new stream that replaces a lost one.
-        if report(&done) && !relay.has_own_broker && inherited.as_ref().is_some_and(|lost| lost.note.until > 0) {
+        let is_new = report_nats_step(&done, reporter);
+        if is_new && has_lost_stream {
             if !relay.catches_up && !matches!(relay.invocation.runner, Runner::Dev) {
                 reporter.warn(&hint!(
                     "{} replaces a lost one; to refill it with the lost events: {}",
@@ -105,13 +100,17 @@ pub(super) async fn create(
             warn_of(&checks.unwrap_or_default(), reporter);
         }
     }
+
+    // The checkpoint (the relay's record of its progress) and the dead letters may be kept in key-value buckets.
     let had_bucket = match RelayCheckpointStore::new(relay, SharedControlConnection::default()) {
-        RelayCheckpointStore::Nats(bucket) => !report(&bucket.init(&relay.stream).await?),
+        RelayCheckpointStore::Nats(bucket) => !report_nats_step(&bucket.init(&relay.stream).await?, reporter),
         _ => false,
     };
     if let RelayDeadLetters::Nats(bucket) = RelayDeadLetters::new(relay) {
-        report(&bucket.store().init(&relay.stream).await?);
+        report_nats_step(&bucket.store().init(&relay.stream).await?, reporter);
     }
+
+    // The tables, the publication and the slot.
     let last_stored = if relay.polls() && !without_stream { gap::last_stored(relay).await? } else { None };
     let options = &ProvisionOptions { last_stored, ..options.clone() };
     let (mut is_new_slot, mut new_tables) = (false, Vec::new());
@@ -132,6 +131,7 @@ pub(super) async fn create(
     {
         reporter.warn(&warning);
     }
+
     roles.grant(relay, options, reporter).await?;
     let owner = options.connect.user();
     // A polling relay misses a row that is deleted before it is read, so the owner gives up that privilege.
@@ -143,4 +143,12 @@ pub(super) async fn create(
         }
     }
     Ok(is_new_slot)
+}
+
+/// Reports a stream or a bucket, and returns whether it is new.
+fn report_nats_step(done: &waljet_jetstream::InitResult, reporter: &dyn StepReporter) -> bool {
+    let is_new = done.outcome == waljet_jetstream::InitOutcome::Created;
+    reporter.step(if is_new { InitStep::Created(&done.what) } else { InitStep::Exists(&done.what) });
+    done.warning.iter().for_each(|warning| reporter.warn(warning));
+    is_new
 }

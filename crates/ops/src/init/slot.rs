@@ -1,7 +1,8 @@
 //! The steps of `waljet init` for a replication slot that exists already, such as one taken over from another relay.
 //!
-//! `check` runs before anything is created, and `finish` afterwards. A slot cannot decode WAL from before its
-//! publication existed, so one without events is moved past that WAL.
+//! `check` runs before anything is created, and rejects a configuration with which the slot would lose its unread
+//! events. `finish` runs afterwards. PostgreSQL cannot decode WAL with a publication that was created later, so
+//! `finish` advances the slot past that WAL, provided that the WAL contains no events.
 
 use waljet_config::{Config, ProcessCommand};
 use waljet_fault::Remedy::StartRelay;
@@ -16,7 +17,8 @@ use crate::servers::OtherTables;
 
 /// The result of [`check`], which [`finish`] acts on.
 pub(super) struct SlotCheckResult {
-    slot_check: SlotDecision,
+    decision: SlotDecision,
+    /// The warning that other tables look like an outbox.
     other_tables: Option<Box<Check>>,
 }
 
@@ -27,6 +29,7 @@ pub(super) async fn check(config: &Config, request: &InitRequest) -> Result<Slot
     if let Some(others) = &others {
         others.protect_slot().await?;
     }
+    // The command that a hint tells the user to repeat: `waljet serve` runs this setup, too.
     let is_serve = config.servers.process == Some(ProcessCommand::Serve) && config.servers.found.is_empty();
     let command = if is_serve { StartRelay.into() } else { hint::command(format!("init {}", request.flags(None))) };
     match assess_slot(&config.relay).await? {
@@ -36,7 +39,7 @@ pub(super) async fn check(config: &Config, request: &InitRequest) -> Result<Slot
             (Some(others), Some(advice)) => fault.hint(hint!("{}; {}", others.hint(), advice)),
             _ => fault,
         }),
-        slot_check => Ok(SlotCheckResult { slot_check, other_tables: others.map(|others| Box::new(others.warning())) }),
+        decision => Ok(SlotCheckResult { decision, other_tables: others.map(|others| Box::new(others.warning())) }),
     }
 }
 
@@ -50,7 +53,7 @@ pub(super) async fn finish(relay: &RelayOptions, checked: &SlotCheckResult, repo
             recreate_slot_hint()
         ));
     };
-    match &checked.slot_check {
+    match &checked.decision {
         SlotDecision::Warn(warning) => reporter.warn(warning),
         SlotDecision::Skip => match skip_wal_without_events(&relay.source).await {
             Ok(true) => reporter.remark(&format!("slot {slot:?} had no events, and now begins after its publication")),

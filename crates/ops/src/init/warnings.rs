@@ -87,12 +87,15 @@ pub(super) async fn of_slot(
     options: &ProvisionOptions,
     unsent: Option<Vec<ExistingRows>>,
 ) -> Result<Vec<Hint>, Fault> {
-    let (name, failover) = (&options.slot, options.failover == Failover::On);
+    let name = &options.slot;
+    let failover = options.failover == Failover::On;
     let Some(unsent) = unsent else {
+        // The slot existed already, so it can only lack the requested `--failover`.
         let slot = if failover { slot::show(&options.connect, name).await? } else { None };
         let warn = |remedy| hint!("slot {name:?} was created without --failover, so a failover loses it; {remedy}");
         return Ok(slot.and_then(|slot| slot.failover_remedy()).map(warn).into_iter().collect());
     };
+    // A new slot for a stream that has events: an earlier slot may have been lost, with the events that it still had.
     if let Ok(Some(last)) = gap::last_stored(relay).await {
         let stream = &relay.stream.stream;
         return Ok(vec![
@@ -130,18 +133,23 @@ pub(super) async fn of_polling(
     let gap = if options.create_slot { gap::find(relay).await } else { None };
     let is_stream_used =
         unsent.is_some() && !relay.has_own_broker && matches!(gap::last_stored(relay).await, Ok(Some(_)));
-    let unsent =
-        unsent.filter(|_| gap.is_none()).unwrap_or_default().into_iter().map(|ExistingRows { table, .. }| {
-            hint!(
-                "the rows that {table} has now will not be published; {WHERE_HINT}; to publish them, too: {}",
-                command("init --backfill")
-            )
-        });
+    // With a gap, the relay does not start at all, so the gap is reported instead of the unsent rows.
+    let unsent = if gap.is_none() { unsent.unwrap_or_default() } else { Vec::new() };
     let faults = waljet_postgres::polling_faults(&relay.source, roles.grant_to.as_deref()).await?;
-    let faults = faults.into_iter().chain(gap).map(|Fault { message, code, advice: hint, .. }| {
-        hint!("the relay will not start: {message} [{code}]; {}", hint.unwrap_or_default())
-    });
-    Ok(faults.chain(unsent).chain(is_stream_used.then(|| used_stream_warning(relay))).collect())
+    let mut warnings = Vec::new();
+    for Fault { message, code, advice, .. } in faults.into_iter().chain(gap) {
+        warnings.push(hint!("the relay will not start: {message} [{code}]; {}", advice.unwrap_or_default()));
+    }
+    for ExistingRows { table, .. } in unsent {
+        warnings.push(hint!(
+            "the rows that {table} has now will not be published; {WHERE_HINT}; to publish them, too: {}",
+            command("init --backfill")
+        ));
+    }
+    if is_stream_used {
+        warnings.push(used_stream_warning(relay));
+    }
+    Ok(warnings)
 }
 
 /// Warns that the stream has events already. This is no error: the database may have moved, or may share the stream.

@@ -24,12 +24,16 @@ pub(super) async fn settle(
     if !has_pghost_beside_url() {
         return Ok(None);
     }
+    // Load the configuration twice: `named` follows `DATABASE_URL`, and `earlier` follows the rule of release 0.4.0.
     let [named, earlier] =
         [false, true].map(|database| choice.with(LegacyServerRules { database, ..choice.inputs.kept }, load));
     // If the old rule gives no valid configuration, release 0.4.0 cannot have run with these variables.
     let Ok(earlier) = earlier else { return Ok(None) };
-    let (new, old) = (named.as_ref().ok().map(|named| &named.config), &earlier.config);
-    let (new_login, old_login) = (new.map(|new| &new.relay.source.connect), &old.relay.source.connect);
+    let old = &earlier.config;
+    let old_login = &old.relay.source.connect;
+    // `None` if `DATABASE_URL` gives no valid configuration.
+    let new = named.as_ref().ok().map(|named| &named.config);
+    let new_login = new.map(|new| &new.relay.source.connect);
     // There is nothing to decide if both rules give the same login, and TLS is not weaker. The role and the address
     // must match: another role may lack privileges, and `waljet serve` treats another address as a sign of a copy.
     if new_login.is_some_and(|login| login.describe() == old_login.describe() && login.ssl_mode >= old_login.ssl_mode) {
@@ -76,10 +80,12 @@ async fn compare(old: &Config, new: Option<&Config>) -> Result<Earlier, Fault> {
     let Some(found) = found else { return Ok(Earlier::Unused) };
     let Some(new) = new else { return Ok(Earlier::OtherDatabase) };
     match installation(new, new).await {
-        // Both lead to the same installation. Keep the old login, unless it is known to use `DATABASE_URL` already.
+        // Both lead to the same installation. Keep the old login, unless `waljet init` has recorded that the
+        // installation was set up with `DATABASE_URL`.
         Ok(Some(named)) if named.identity == found.identity => {
             Ok(if found.follows_database_url { Earlier::Unused } else { Earlier::OtherLogin })
         }
+        // The installation was set up with `DATABASE_URL`, so a failure of that URL is no reason to use the old login.
         Err(fault) if found.follows_database_url => Err(fault),
         _ => Ok(Earlier::OtherDatabase),
     }

@@ -1,8 +1,12 @@
-//! Completes the configuration of a command with what its database says about the installation, in one session.
+//! Completes the configuration of a command with what its database says about the installation.
 //!
-//! `waljet serve` stores its settings, its slot and its source (WAL or polling) in the database. Before a command runs,
-//! `Choice::follow` adopts as much of that as the command needs. If the settings cannot be read, the names to redact
-//! are unknown, so all values of events are hidden.
+//! A command such as `waljet status` may run on another machine than `waljet serve`, with nothing but the database URL.
+//! So `waljet serve` stores its settings, its slot and its source (WAL or polling) in the database. Before a command
+//! runs, `Choice::follow` reads them in one session, and adopts as much as the command needs (see `OfServe`). A
+//! `Choice` is the command's configuration, together with the inputs from which it can be loaded again.
+//!
+//! The stored settings include the names of the fields to redact. If they cannot be read, all values of events are
+//! hidden.
 
 use std::time::Duration;
 
@@ -48,6 +52,7 @@ impl Choice {
     /// installation.
     pub fn follow<'a>(&'a mut self, needs: OfServe, unnamed: UnnamedSlot, reporter: &'a dyn Reporter) -> Job<'a, bool> {
         Box::pin(async move {
+            // With `process`, the configuration includes the settings of a running process already.
             if needs == OfServe::Nothing || self.config.servers.process.is_some() {
                 return Ok(false);
             }
@@ -58,22 +63,24 @@ impl Choice {
             let wants_settings = needs != OfServe::Source;
             let depends_on_settings =
                 matches!(needs, OfServe::Settings | OfServe::Tables) || wants_settings && !names_nats;
-            let installation =
-                match inspect(&self.config, if depends_on_settings { REQUIRED_LOGIN_TIMEOUT } else { LOGIN_TIMEOUT })
-                    .await
-                {
-                    Ok(installation) => installation,
-                    Err(fault) if needs == OfServe::Settings && !names_nats && fault.action == Action::Retry => {
-                        return Err(fault.into());
-                    }
-                    // The database is unreachable for now, so the names to redact are unknown. Keep the configured NATS
-                    // server, though: `waljet run` may be using it, and these commands must work during an outage.
-                    Err(fault) if wants_settings && needs != OfServe::Check && fault.action == Action::Retry => {
-                        self.hide_values(&fault, reporter);
-                        return Ok(false);
-                    }
-                    Err(_) => return Ok(false),
-                };
+            let login_timeout = if depends_on_settings { REQUIRED_LOGIN_TIMEOUT } else { LOGIN_TIMEOUT };
+            let installation = match inspect(&self.config, login_timeout).await {
+                Ok(installation) => installation,
+                // Without the settings and without a NATS server, the command has no way to find the events.
+                Err(fault) if needs == OfServe::Settings && !names_nats && fault.action == Action::Retry => {
+                    return Err(fault.into());
+                }
+                // The database is unreachable for now, so the names to redact are unknown. Keep the configured NATS
+                // server, though: `waljet run` may be using it, and these commands must work during an outage.
+                Err(fault) if wants_settings && needs != OfServe::Check && fault.action == Action::Retry => {
+                    self.hide_values(&fault, reporter);
+                    return Ok(false);
+                }
+                // The command itself reports what is wrong with the database.
+                Err(_) => return Ok(false),
+            };
+
+            // The configuration with the stored settings; `Ok(None)` if there is no installation with built-in NATS.
             let stored =
                 if wants_settings || !names_nats { built_in::settings(self, &installation).await } else { Ok(None) };
             // The slot of an installation with built-in NATS, unless another relay has taken over from it.
@@ -85,10 +92,12 @@ impl Choice {
                 }
                 _ => None,
             };
-            // Adopt the stored settings, unless the command does not need them, or cannot work from here.
             match (stored, needs) {
+                // There are no stored settings, or the command does not need them.
                 (Ok(None), _) | (_, OfServe::Source) => {}
+                // No built-in server is known to be in use, so these commands keep the configured NATS server.
                 (_, OfServe::Check) | (Ok(_), OfServe::Store(_)) if built_in_slot.is_none() => {}
+                // The command needs the built-in server, which cannot be reached from here.
                 (Ok(_), OfServe::Store(name)) => return Err(served::needs_store(name).into()),
                 (Ok(Some(stored)), _) => *self = stored,
                 (Err(fault), _) => return self.handle_unreadable_settings(fault, needs, reporter).await.map(|()| true),
@@ -96,6 +105,8 @@ impl Choice {
             if let Some(Fault { message, advice: hint, .. }) = served::unseen_consumers(&self.config) {
                 reporter.warn(&hint!("{message}; {}", hint.unwrap_or_default()));
             }
+
+            // Adopt the relay's slot and source. `location` is the record that `waljet serve` has used this database.
             let followed = slot::follow(self, &installation, unnamed, reporter).await;
             let location = slot::follow_serve(self, &installation).await;
             if let Some(fault) = followed.as_ref().err().or(location.as_ref().err()) {
@@ -107,10 +118,8 @@ impl Choice {
             if built_in_slot.is_some_and(|slot| slot == self.config.relay.source.slot) {
                 self.forget_default_nats();
             }
-            Ok(location
-                .ok()
-                .flatten()
-                .is_some_and(|location| location.is_of_slot || self.config.servers.is_store_elsewhere))
+            let Ok(Some(location)) = location else { return Ok(false) };
+            Ok(location.is_of_slot || self.config.servers.is_store_elsewhere)
         })
     }
 

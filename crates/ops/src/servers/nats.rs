@@ -36,13 +36,17 @@ pub(super) async fn settle(
     if !choice.config.servers.follows_nats_url && !choice.inputs.kept.nats {
         return Ok(None);
     }
+    // Load the configuration twice: `named` follows `NATS_URL`, and `earlier` follows the rule of release 0.4.0.
     let [named, earlier] =
         [false, true].map(|nats| choice.with(LegacyServerRules { nats, ..choice.inputs.kept }, load));
-    let (earlier, new) = (earlier?, named.as_ref().ok());
+    let earlier = earlier?;
+    // `None` if `NATS_URL` gives no valid configuration.
+    let new = named.as_ref().ok();
     let name = new.map_or_else(|| "no usable server".to_owned(), Choice::nats_servers);
     let both = format!("{NATS_URL} names {name}, but release 0.4.0 has used {}", earlier.nats_servers());
     let candidates = CandidateServers { both, earlier: earlier.nats_servers(), hint: CHOOSE_SERVER_HINT };
-    let (default, other) = (&earlier.config.relay, new.map(|new| &new.config.relay));
+    let default = &earlier.config.relay;
+    let other = new.map(|new| &new.config.relay);
     let uses_default = match record(default).await {
         Ok(Some(record)) => Box::pin(is_on_default_server(record, default, other)).await,
         Err(fault) if fault.action == Action::Retry && access != ServerAccess::Reads => return Err(fault.into()),
@@ -53,6 +57,7 @@ pub(super) async fn settle(
     match uses_default.map_err(|fault| candidates.undecided(fault)) {
         Ok(true) => candidates.keep(access).map(Some),
         Ok(false) => Ok(None),
+        // The servers gave no evidence. A command that only reads continues with `NATS_URL`, and any other fails.
         Err(fault) if access == ServerAccess::Reads => {
             Ok(Some(format!("{}; reading {name}; {CHOOSE_SERVER_HINT}", fault.summary())))
         }
@@ -71,6 +76,7 @@ async fn is_on_default_server(
         None => Ok(None),
     };
     match (record, on_named) {
+        // The creation time identifies the stream to which the relay has published.
         (StreamRecord::Created(time), Ok(Some(stream))) if stream.created == time => Ok(false),
         (StreamRecord::Created(time), on_named) => match stream(default).await? {
             Some(stream) if stream.created == time => Ok(true),
@@ -93,18 +99,19 @@ async fn is_on_default_server(
 /// database on the default server.
 async fn record(relay: &RelayOptions) -> Result<Option<StreamRecord>, Fault> {
     let found = presence::read(&relay.source.connect, &relay.source.slot).await?;
-    if found.follows_nats_url || !found.has_tables || !found.has_relay && !found.has_readers {
+    // The readers are the consumers and the webhook targets.
+    let has_installation = found.has_tables && (found.has_relay || found.has_readers);
+    if found.follows_nats_url || !has_installation {
         return Ok(None);
     }
     if !found.has_relay || relay.checkpoint.store != CheckpointStore::Postgres {
         return Ok(Some(StreamRecord::Unknown));
     }
     match checkpoint::load_as_owner(relay).await {
-        Ok(stored) => Ok(Some(
-            stored
-                .and_then(|stored| stored.stream)
-                .map_or(StreamRecord::Unused, |stream| StreamRecord::Created(stream.created)),
-        )),
+        Ok(stored) => match stored.and_then(|stored| stored.stream) {
+            Some(stream) => Ok(Some(StreamRecord::Created(stream.created))),
+            None => Ok(Some(StreamRecord::Unused)),
+        },
         Err(fault) if fault.code == CHECKPOINT_MISSING && fault.remedy != Remedy::Grant => Ok(None),
         Err(fault) if fault.action == Action::Retry => Err(fault),
         Err(_) => Ok(Some(StreamRecord::Unknown)),

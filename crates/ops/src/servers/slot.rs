@@ -50,12 +50,13 @@ impl OtherSlots {
         if slots.contains(&relay.source.slot) {
             return Ok(None);
         }
+        // `own` is the checkpoint of the configured slot, and `others` are the checkpoints of other slots.
         let Relays { own, mut others } = relays(installation, config).await?;
         others.retain(|other| !other.has_other_tables && other.slot != DEV_CHECKPOINT);
         // If no checkpoint is visible, list all usable slots in the warning. None of them is adopted, because it may
         // belong to another program.
         let names = if others.is_empty() { slots } else { others.iter().map(|other| other.slot.clone()).collect() };
-        let only = others.pop().filter(|_| others.is_empty());
+        let only = if others.len() == 1 { others.pop() } else { None };
         Ok((own.is_none() && !names.is_empty()).then_some(Self { names, only }))
     }
 
@@ -77,7 +78,9 @@ pub(crate) async fn follow(
     reporter: &dyn Reporter,
 ) -> Result<bool, Fault> {
     let Some(others) = OtherSlots::find(installation, &choice.config).await? else { return Ok(false) };
-    if let Some(relay) = others.only.as_ref().filter(|_| unnamed != UnnamedSlot::IsDefault) {
+    if unnamed != UnnamedSlot::IsDefault
+        && let Some(relay) = &others.only
+    {
         let changed = Box::pin(as_relay(choice, installation, relay)).await?;
         if unnamed == UnnamedSlot::OfOnlyRelay || Box::pin(continues_run(&changed.config, relay)).await? {
             reporter.remark(&format!("using --slot {}, which the relay of this database uses", relay.slot));
@@ -96,6 +99,7 @@ async fn as_relay(given: &Choice, installation: &Installation, relay: &RelayReco
     choice.inputs.invocation.slot = Some(slot.clone());
     choice.assume("postgres.slot", slot);
     let source = &choice.config.relay.source;
+    // A checkpoint has only the fingerprint of its publication, so look up the name of the publication that matches.
     let name = publication_of(source, publication.as_deref().unwrap_or_default()).await?;
     if let Some(name) = name.filter(|name| *name != source.publication && publication.is_some()) {
         choice.assume("postgres.publication", &name);
@@ -111,11 +115,17 @@ async fn as_relay(given: &Choice, installation: &Installation, relay: &RelayReco
 async fn continues_run(config: &Config, relay: &RelayRecord) -> Result<bool, Fault> {
     let source = &config.relay.source;
     let none_unless_transient = |fault: Fault| if fault.action == Action::Retry { Err(fault) } else { Ok(None) };
-    Ok(relay.is_established
-        && relay.polls() == config.relay.polls()
-        && (relay.polls() || fingerprint(source).await.or_else(none_unless_transient)? == relay.publication)
-        && !or_default_if_denied(Installation::inspect(source).await?.location().await)?
-            .is_some_and(|location| location.is_of_slot))
+    if !relay.is_established || relay.polls() != config.relay.polls() {
+        return Ok(false);
+    }
+    // A relay that reads the WAL must have used a publication with the same settings.
+    if !relay.polls() && fingerprint(source).await.or_else(none_unless_transient)? != relay.publication {
+        return Ok(false);
+    }
+    // `waljet serve` records its location in the database, and `waljet run` does not.
+    let location = or_default_if_denied(Installation::inspect(source).await?.location().await)?;
+    let belongs_to_serve = location.is_some_and(|location| location.is_of_slot);
+    Ok(!belongs_to_serve)
 }
 
 /// Adopts the source that `waljet serve` chose, and returns its record. `None` if it has never used the database.
