@@ -1,6 +1,8 @@
 //! `waljet tail`: follows the stream, and reports events as they arrive.
 //!
 //! It reads without a durable consumer, filters by subject, type and aggregate, and reconnects after a lost connection.
+//! With the built-in NATS server of `waljet serve`, older events are read from the outbox table. Sequences that can no
+//! longer be read, because they have expired or their rows are gone, are "absent", and are reported as left out.
 
 mod fields;
 
@@ -97,7 +99,8 @@ pub fn tail<'a>(
         if let Some(warning) = check_type(request.event_type.as_deref())? {
             reporter.remark(&warning);
         }
-        let (templates, stream) = (Templates::new(relay), relay.stream.stream.as_str());
+        let templates = Templates::new(relay);
+        let stream = relay.stream.stream.as_str();
         let client = waljet_jetstream::connect(&relay.nats).await?;
         let mut events = kept_events(relay, &client, u64::MAX).await?;
         let from = request.begin.find(&mut events).await?;
@@ -108,9 +111,14 @@ pub fn tail<'a>(
                 StartRelay
             ));
         }
-        let mut records = request.subject.as_deref().into_iter().fold(events, Stream::with_subjects).follow(from);
+        if let Some(subject) = request.subject.as_deref() {
+            events = events.with_subjects(subject);
+        }
+        let mut records = events.follow(from);
         let mut left_out = Vec::new();
-        let (mut shown_count, mut is_disconnected, mut has_warned) = (0, false, false);
+        let mut shown_count = 0;
+        // These flags keep each of the two remarks below from being repeated.
+        let (mut is_disconnected, mut has_warned) = (false, false);
         while request.count.is_none_or(|count| shown_count < count) {
             let next = tokio::select! {
                 biased;
@@ -119,7 +127,8 @@ pub fn tail<'a>(
             };
             let record = match next {
                 Err(fault) if fault.action == Action::Retry => {
-                    if !std::mem::replace(&mut is_disconnected, true) {
+                    if !is_disconnected {
+                        is_disconnected = true;
                         reporter.remark(&format!("waiting: {}", fault.summary()));
                     }
                     tokio::select! {
@@ -131,6 +140,7 @@ pub fn tail<'a>(
             };
             is_disconnected = false;
             let message = match record {
+                // A message with this header is a delete marker of NATS, and not an event.
                 Some(Record::Message(message)) if message.headers.get(headers::MARKER_REASON).is_none() => message,
                 Some(Record::Absent(absent)) => {
                     record_absent_range(&mut left_out, absent, reporter);
@@ -143,7 +153,8 @@ pub fn tail<'a>(
                 let left_out = std::mem::take(&mut left_out);
                 each(&TailedEvent { left_out, ..TailedEvent::new(&message, fields, request.redaction.as_ref()) })?;
                 shown_count += 1;
-            } else if request.lacks_field(&fields) && !std::mem::replace(&mut has_warned, true) {
+            } else if request.lacks_field(&fields) && !has_warned {
+                has_warned = true;
                 reporter.remark(
                     "skipped messages whose headers and subject do not contain the type or aggregate: set \
                      headers.aggregate_type = true and headers.event_type = true, or use --subject",
@@ -234,7 +245,7 @@ impl TailedEvent {
         Self {
             sequence: message.position.sequence,
             subject: message.subject.clone(),
-            fields: redaction.into_iter().fold(fields, Fields::without_hidden),
+            fields: if let Some(redaction) = redaction { fields.without_hidden(redaction) } else { fields },
             commit_time: own(headers::COMMIT_TIME),
             position: own(headers::POSITION).or_else(|| own(headers::REPLAY_POSITION)),
             replay: own(headers::REPLAY),

@@ -91,31 +91,34 @@ pub fn look_up<'a>(
         if let Some(whole) = request.for_the_id().filter(|_| is_unknown_id && !results.is_whole()) {
             results = Box::pin(search::run(config, &whole, None, reporter)).await?;
         }
+        // Report one event if the text is, or can only be, an id. Otherwise list the events of the aggregate.
         Ok(match request.wanted.id() {
             Some(id) if results.has_the_id() || is_unknown_id || request.wanted.aggregate().is_none() => {
                 // A number can be both an event id and an aggregate id.
                 let is_ambiguous = results.has_the_id() && id.bytes().all(|byte| byte.is_ascii_digit());
                 let other = is_ambiguous
                     .then(|| hint!("for the aggregates with this id: {}", command(format!("trace --aggregate {id}"))));
-                Box::pin(report_one(config, id, results))
-                    .await
-                    .remarks(other)
-                    .map(|trace| SearchResult::Event(Box::new(trace)))
+                let outcome = Box::pin(report_one(config, id, results)).await;
+                outcome.remarks(other).map(|trace| SearchResult::Event(Box::new(trace)))
             }
-            _ => Box::pin(all(config, results)).await.map(|listing| SearchResult::Aggregate(Box::new(listing))),
+            _ => Box::pin(report_all(config, results)).await.map(|listing| SearchResult::Aggregate(Box::new(listing))),
         })
     })
 }
 
 /// Lists the wanted events, each with its state in the consumers and targets that want it.
 pub fn list<'a>(config: &'a Config, request: &'a SearchRequest) -> Operation<'a, EventListing> {
-    Box::pin(async move { Ok(Box::pin(all(config, search::run(config, request, None, &Silent).await?)).await) })
+    Box::pin(async move {
+        let results = search::run(config, request, None, &Silent).await?;
+        Ok(Box::pin(report_all(config, results)).await)
+    })
 }
 
 /// Traces one event.
 pub fn trace(config: &Config, TraceRequest { event, patience, content }: TraceRequest) -> Operation<'_, Trace> {
     Box::pin(async move {
         let stream = &config.relay.stream.stream;
+        // For a sequence, read its message first: the search then starts with the id and this `known` message.
         let (id, known) = match event {
             EventName::Id(id) => (id, None),
             EventName::Sequence(sequence) => {
@@ -125,6 +128,7 @@ pub fn trace(config: &Config, TraceRequest { event, patience, content }: TraceRe
                 (id.unwrap_or_else(|| format!("{stream}:{sequence}")), known)
             }
         };
+        // An id that was read from the stream may have to be hidden. One that the caller has supplied is no secret.
         let shown_id = if known.is_some() { Redaction::of(config).column("id", &id) } else { id.clone() };
         let request = SearchRequest { wanted: Wanted::Id(id), since: None, before: None, limit: 1, patience };
         let results = search::run(config, &request, known, &Silent).await?;
@@ -133,8 +137,9 @@ pub fn trace(config: &Config, TraceRequest { event, patience, content }: TraceRe
     })
 }
 
-/// Describes the accepted gaps of the relay and the deliverer that cover the insert time of an event's row, if the
-/// stream lacks that event. It may have been given up there.
+/// Looks for the reason why an event has a row but no message. After a possible loss of events (a gap), an operator can
+/// let the relay or the webhook deliverer continue without them. This describes each such gap that covers the time at
+/// which the row was inserted.
 async fn gaps_that_may_cover(config: &Config, finding: &FoundEvent) -> Vec<String> {
     let written = finding.row.as_ref().and_then(|found| found.row.created_at).filter(|_| finding.message.is_none());
     let Some(written) = written else { return Vec::new() };
@@ -155,7 +160,8 @@ async fn report_one(config: &Config, id: &str, mut results: Results) -> Operatio
     };
     let followed = Box::pin(follow(config, std::slice::from_ref(&finding), TraceDepth::OneEvent)).await;
     let mut event = Summary::of(&finding, state, &redaction);
-    (event.names.id, event.effects) = (id.to_owned(), followed.effects.into_iter().next().unwrap_or_default());
+    event.names.id = id.to_owned();
+    event.effects = followed.effects.into_iter().next().unwrap_or_default();
     let is_refused = timer.as_ref().is_some_and(|timer| timer.refusal.is_some());
     // In any other state, the command exits with a fault.
     let is_fine =
@@ -179,9 +185,10 @@ async fn report_one(config: &Config, id: &str, mut results: Results) -> Operatio
 }
 
 /// Reports all events that were found.
-async fn all(config: &Config, mut results: Results) -> OperationOutcome<EventListing> {
+async fn report_all(config: &Config, mut results: Results) -> OperationOutcome<EventListing> {
     warn_of_checkpoint(&mut results);
-    let (redaction, is_whole) = (Redaction::of(config), results.is_whole());
+    let redaction = Redaction::of(config);
+    let is_whole = results.is_whole();
     let Results { findings, timers, searched, mut warnings, refusal, .. } = results;
     warnings.extend(refusal.as_ref().map(outbox_unread));
     let findings = findings.in_order();
@@ -194,7 +201,8 @@ async fn all(config: &Config, mut results: Results) -> OperationOutcome<EventLis
     let has_pending = events.iter().any(|event| event.state == EventState::Pending);
     let relay = if has_pending { Some(RelayResponse::ask(config).await) } else { None };
     let timers: Vec<_> = timers.into_iter().map(|timer| ListedTimer::of(timer, &redaction)).collect();
-    let (is_empty, remarks) = (events.is_empty() && timers.is_empty(), remarks(&followed.unread, &warnings));
+    let is_empty = events.is_empty() && timers.is_empty();
+    let remarks = remarks(&followed.unread, &warnings);
     let listing = EventListing { events, timers, relay, searched, unread: followed.unread, warnings };
     OperationOutcome::of(listing).remarks(remarks).shows_fault(is_empty)
 }
@@ -203,10 +211,9 @@ async fn all(config: &Config, mut results: Results) -> OperationOutcome<EventLis
 fn warn_of_checkpoint(results: &mut Results) {
     let has_row_without_message =
         results.findings.all.iter().any(|found| found.row.is_some() && found.message.is_none());
-    let unread = results.outbox.as_ref().and_then(|outbox| outbox.unread.as_ref()).filter(|_| has_row_without_message);
-    results
-        .warnings
-        .extend(unread.map(|fault| hint!("a missing event may still be pending: {}", explain_read_failure(fault))));
+    if has_row_without_message && let Some(fault) = results.outbox.as_ref().and_then(|outbox| outbox.unread.as_ref()) {
+        results.warnings.push(hint!("a missing event may still be pending: {}", explain_read_failure(fault)));
+    }
 }
 
 fn outbox_unread(fault: &Fault) -> Hint {

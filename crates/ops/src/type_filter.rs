@@ -1,4 +1,8 @@
-//! Validates and matches the `--type` filter. The rules for ids and aggregates are in [`waljet_event::pasted`].
+//! Validates and matches the `--type` filter of the commands that list events.
+//!
+//! An outbox row has an aggregate type such as `order`, and an event type such as `created`. Together they form the
+//! full type, `order.created`. The filter accepts the event type, the full type, or a pattern such as `order.*`. The
+//! rules for ids and aggregates are in [`waljet_event::pasted`].
 
 use waljet_config::error::CONFIG_VALUE;
 use waljet_event::{check_pattern, matches_pattern};

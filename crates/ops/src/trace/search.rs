@@ -3,7 +3,9 @@
 //!
 //! A stream has no index, and a scan of it is about ten times slower than a table scan. So the tables are queried
 //! first, and their rows show where to look in the stream. Rows may have been deleted, so the stream is also scanned
-//! backwards.
+//! backwards, until a limit or the timeout is reached. A later request can continue from there, as the next page.
+//!
+//! The user's text may be an event id or an aggregate such as `order/42`, so both are searched for until an id matches.
 
 mod elsewhere;
 mod stream;
@@ -98,10 +100,14 @@ pub(super) async fn run(
     known: Option<FoundMessage>,
     reporter: &dyn Reporter,
 ) -> Result<Results, Fault> {
-    let (relay, templates, mut results) = (&config.relay, Templates::new(&config.relay), Results::default());
+    let relay = &config.relay;
+    let templates = Templates::new(relay);
+    let mut results = Results::default();
+    let is_first_page = request.before.is_none();
+
     // Search the tables only for the first page, because later pages continue in the stream. Skip them for the newest
     // events too, because only the stream shows which those are.
-    if request.before.is_none() && !matches!(request.wanted, Wanted::Newest { .. }) {
+    if is_first_page && !matches!(request.wanted, Wanted::Newest { .. }) {
         // Search in the order in which an event travels, so that one that moves meanwhile is still found.
         Box::pin(results.add_timers(config, request)).await;
         match Box::pin(results.add_rows(relay, request)).await {
@@ -110,7 +116,7 @@ pub(super) async fn run(
             other => other?,
         }
         if results.id.as_deref().is_some_and(|id| results.findings.get(id).is_none()) {
-            // It is the id of a timer, which has no event yet.
+            // The id has matched, but no row has it. So it belongs to a timer, which has no event yet.
             return Ok(results);
         }
         Box::pin(results.add_letters(relay, request, &templates)).await;
@@ -121,8 +127,10 @@ pub(super) async fn run(
     if let Some(known) = known {
         results.add_message(known, &request.wanted);
     }
+
+    // Search the stream, and concurrently the aggregate's events that wait in the tables of consumers and targets.
     let began = Instant::now();
-    let aggregate = request.wanted.aggregate().filter(|_| request.before.is_none());
+    let aggregate = request.wanted.aggregate().filter(|_| is_first_page);
     let waiting_search = aggregate.map(|aggregate| Box::pin(waiting::search(config, aggregate, request.limit + 1)));
     let in_stream = Box::pin(stream::search(config, request, &templates, &mut results, reporter));
     let (searched, waiting) = join(in_stream, OptionFuture::from(waiting_search)).await;
@@ -135,8 +143,11 @@ pub(super) async fn run(
             .warnings
             .push(hint!("only the newest {rows_without_message} rows of the outbox are listed; it may have more"));
     }
+    // A timer that has fired during the search is listed only as an event.
     results.timers.retain(|timer| results.findings.get(&timer.names.id).is_none());
-    let has_found_nothing = request.before.is_none() && results.is_empty();
+
+    // An unknown id may belong to the stream of another service. Search there for the time that is left.
+    let has_found_nothing = is_first_page && results.is_empty();
     if let Some(id) = request.wanted.id().filter(|_| has_found_nothing) {
         let rest = SearchRequest { patience: request.patience.saturating_sub(began.elapsed()), ..request.clone() };
         Box::pin(elsewhere::search(config, &rest, id, &mut results)).await;
@@ -239,12 +250,18 @@ impl Results {
 
     /// Adds the relay's matching dead letters. A missing dead-letter store counts as empty.
     async fn add_letters(&mut self, relay: &RelayOptions, request: &SearchRequest, templates: &Templates) {
-        let (mut capacity, mut left_out) = (request.limit, 0_u64);
+        // The limit applies only to dead letters that match by aggregate, and whose events were not found before.
+        let mut capacity = request.limit;
+        let mut left_out = 0_u64;
         let each = |DeadLetterRecord { number, letter, .. }| {
             let text = letter.event.map(|value| String::from_utf8_lossy(&value).into_owned());
-            let (aggregate_type, aggregate_id) = (text.aggregate_type, text.aggregate_id);
-            let (id, event_type, tenant_id) = (text.id.unwrap_or_default(), text.event_type, text.tenant_id);
-            let names = RowNames { id, aggregate_type, aggregate_id, event_type, tenant_id };
+            let names = RowNames {
+                id: text.id.unwrap_or_default(),
+                aggregate_type: text.aggregate_type,
+                aggregate_id: text.aggregate_id,
+                event_type: text.event_type,
+                tenant_id: text.tenant_id,
+            };
             let event = event_of(&names.id, &names);
             if request.wanted.has_id_of(&event) {
                 self.id.get_or_insert(names.id);

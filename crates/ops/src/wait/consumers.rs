@@ -33,7 +33,7 @@ struct ConsumerDatabase {
     session: Option<SqlSession>,
     /// Whether the role has only the privileges of a watcher, which do not include the rows of events.
     lacks_event_access: bool,
-    /// The state of each consumer's search, by consumer name.
+    /// How far the stream has been searched for the events of each consumer without workers, by consumer name.
     searches: HashMap<String, UnreadEventSearch>,
 }
 
@@ -55,7 +55,8 @@ impl<'a> ConsumerProgress<'a> {
     /// Returns what the consumers have not finished. Adds another service's stream to `ends` when it first sees a
     /// consumer of that stream, so that later polls wait for the same sequence.
     pub(super) async fn unfinished(&mut self, ends: &mut Ends) -> Result<Vec<Unfinished>, Fault> {
-        let (relay, mut unfinished) = (&self.config.relay, Vec::new());
+        let relay = &self.config.relay;
+        let mut unfinished = Vec::new();
         for database in &mut self.databases {
             let (consumers, fault) = Box::pin(database.reader.read()).await;
             if let Some(fault) = fault {
@@ -72,18 +73,20 @@ impl<'a> ConsumerProgress<'a> {
                     },
                 };
                 ends.insert(stream.clone(), end);
+                // The position of a consumer without workers stands still, so search the stream for events that it
+                // wants.
                 let search = database.searches.entry(consumer.name.clone()).or_default();
                 let has_passed = consumer.position >= end
                     || consumer.lag_messages == Some(0)
                     || search.finds_nothing((&database.reader.database, self.streams), &consumer, (stream, end)).await;
-                let unread = search.refusal.take().as_ref().map(crate::problem::explain_read_failure);
+                let missing_privilege = search.refusal.take().as_ref().map(crate::problem::explain_read_failure);
                 if consumer.gap.is_some()
                     || consumer.has_backfill()
                     || !has_passed
                     || database.has_waiting_rows(&consumer, end).await?
                 {
                     let found = waiting(&consumer);
-                    unfinished.push(Unfinished { hint: unread.or(found.hint), ..found });
+                    unfinished.push(Unfinished { hint: missing_privilege.or(found.hint), ..found });
                 }
                 if consumer.dead_letters > 0 {
                     let (name, counts) = (&consumer.name, (consumer.dead_letters, consumer.behind_dead_letters));
@@ -115,6 +118,8 @@ impl ConsumerDatabase {
     /// position moves past an event once it has such a row, so the position alone does not show that it is processed.
     async fn has_waiting_rows(&mut self, consumer: &ConsumerState, end: u64) -> Result<bool, Fault> {
         if consumer.waiting > 0 && !self.lacks_event_access {
+            // Look for a row that is not dead, is not after `end` (a row without a sequence counts), and has no earlier
+            // dead letter with the same key, that is, of the same aggregate.
             let query = format!(
                 "SELECT 1 FROM waljet.consumer_event e WHERE {} AND NOT dead AND (sequence <= {end}) IS NOT FALSE
                     AND NOT EXISTS (SELECT FROM waljet.consumer_event
@@ -129,6 +134,7 @@ impl ConsumerDatabase {
                 rows => return Ok(!rows?.is_empty() || self.dead_letters(consumer).await? != consumer.dead_letters),
             }
         }
+        // Without access to the rows, any waiting event counts.
         Ok(consumer.waiting > 0)
     }
 

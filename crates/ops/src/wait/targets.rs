@@ -57,11 +57,13 @@ impl<'a> TargetProgress<'a> {
 
     /// Returns what the deliverer and the targets have not finished up to sequence `end`.
     pub(super) async fn unfinished(&self, end: u64) -> Result<Vec<Unfinished>, Fault> {
-        let (relay, is_configured) = (&self.config.relay, !self.config.deliver.options.targets.is_empty());
+        let relay = &self.config.relay;
+        let is_configured = !self.config.deliver.options.targets.is_empty();
         if !is_configured && self.database.first_column("look for targets", HAS_HAD_TARGETS_QUERY).await?.is_empty() {
             return Ok(Vec::new());
         }
         let saved = self.read(end).await?;
+        // Whether the stream has an event up to `end` that the deliverer has not read yet.
         let has_unread = saved.head < end && {
             let stream = self.streams.open_after(&relay.stream.stream, saved.head).await?;
             // If unread events expired while no deliverer ran, they were never sent, so they count as unfinished.
@@ -77,16 +79,26 @@ impl<'a> TargetProgress<'a> {
             unfinished.push(Unfinished::waiting(SystemPart::Webhooks, "", "the deliverer has not read all events yet"));
         }
         for target in &saved.targets {
-            unfinished.extend(target.waits.then(|| target.waiting()));
-            let (name, flag) = (&target.name, shell_option("--target", &target.name));
-            let dead = Some(target.dead_letters).filter(|dead| *dead > 0);
-            unfinished.extend(dead.map(|dead| Unfinished::dead(SystemPart::Target, name, (dead, 0), &flag)));
+            if target.waits {
+                unfinished.push(target.waiting());
+            }
+            if target.dead_letters > 0 {
+                let flag = shell_option("--target", &target.name);
+                unfinished.push(Unfinished::dead(SystemPart::Target, &target.name, (target.dead_letters, 0), &flag));
+            }
         }
         Ok(unfinished)
     }
 
     /// Reads the saved progress in one statement. The deliverer advances its position and writes rows for the waiting
     /// events together, so separate reads could miss an event.
+    ///
+    /// The query returns a [`Saved`] as JSON. It has one condition for each way in which a target can still wait:
+    ///
+    /// 1. The deliverer has saved no state for the target yet, and the target's events begin before `end`.
+    /// 2. The target has fallen behind the deliverer, and its own position (`behind`) is before `end`.
+    /// 3. The target has a row for an event up to `end` that is neither dead nor discarded. An event that is parked
+    ///    behind a dead letter of its aggregate does not count, because waiting does not help it.
     async fn read(&self, end: u64) -> Result<Saved, Fault> {
         let parks = self.config.deliver.options.limits.after_dead_letter == AfterDeadLetter::Park;
         let query = format!(

@@ -1,6 +1,9 @@
 //! Checks, for `waljet wait`, whether the stream has any event for a consumer that currently has no workers.
 //!
-//! The position of such a consumer does not advance, because its next worker may declare further types.
+//! `waljet wait` normally waits until each consumer's position has reached the end of the stream. The position of a
+//! consumer without workers does not advance, because its next worker may declare further event types. So this file
+//! scans the rest of the stream itself, over as many polls as that takes. If no event matches the consumer's current
+//! types, there is nothing to wait for.
 
 use std::time::Duration;
 
@@ -20,10 +23,12 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The progress of the scan for one consumer, kept between polls.
 #[derive(Default)]
 pub(super) struct UnreadEventSearch {
-    /// The consumer's position and types for which the progress is valid.
-    of: (u64, Vec<String>),
+    /// The consumer's position and event types when the scan began. If either changes, the scan starts over.
+    position: u64,
+    types: Vec<String>,
     /// The last sequence that was scanned.
     read_to: u64,
+    /// Whether the scan has found an event for the consumer.
     has_found: bool,
     /// The privilege error, if the role may not read the events.
     pub(super) refusal: Option<Fault>,
@@ -45,9 +50,8 @@ impl UnreadEventSearch {
             *self = Self::default();
             return false;
         }
-        let of = (consumer.position, workers.types.clone());
-        if self.of != of {
-            *self = Self { of, ..Self::default() };
+        if self.position != consumer.position || self.types != workers.types {
+            *self = Self { position: consumer.position, types: workers.types.clone(), ..Self::default() };
         }
         // Report "nothing found" only at the poll after the scan. An event may move into the database during the scan,
         // and only the next poll's counts include it.
@@ -71,6 +75,7 @@ impl UnreadEventSearch {
         let row = tables.consumers().await?.into_iter().find(|row| row.name == name);
         let subscription = tables.subscription(name, row.as_ref()).await?;
         let mut unread = UnreadEvents::open(streams, &tables, row.as_ref(), (stream, &subscription)).await?;
+        // `rest` is the range of sequences that is left to scan. Skip what earlier polls have read, and stop at `end`.
         unread.rest = unread.rest.start.max(self.read_to + 1)..unread.rest.end.min(end + 1);
         loop {
             self.read_to = unread.rest.start - 1;

@@ -1,8 +1,12 @@
-//! Determines the state of events in each consumer: those with a position in a database, and durable NATS consumers.
+//! Determines, for `waljet trace`, the state of events in each consumer: waljet's own, which keep their progress in a
+//! database, and NATS's durable consumers.
 //!
-//! This is part of `waljet trace`. An event that has a row in the consumer's database is waiting or has failed. For any
-//! other, the state follows from the consumer's position (the sequence up to which it has read) and its subscription. A
-//! gap means that the stream may have lost events; an operator who accepts it "gives them up".
+//! One of waljet's consumers keeps a row for each event that is waiting or has failed (`EventProgress::Open`). For an
+//! event without a row, the state follows from the consumer's subscription, and from whether its position (the sequence
+//! up to which it has read) has passed the event.
+//!
+//! A gap means that the stream may have lost events, and an operator who accepts it "gives them up". A copy is a
+//! message that `waljet replay` has published.
 
 use waljet_config::Config;
 use waljet_dispatch::backfill::backfill_command;
@@ -44,7 +48,8 @@ pub(super) async fn of_database(
 ) -> Result<Reactions, Fault> {
     // Run these queries before the reader's. If a privilege is missing, their hint lists all grants that a trace needs,
     // and the reader's only those for monitoring.
-    let (tables, mut reactions) = (connect(database).await?, Vec::new());
+    let tables = connect(database).await?;
+    let mut reactions = Vec::new();
     let rows = tables.consumers().await?;
     tables.check_declarations_readable().await?;
     let (states, fault) = ConsumerReader::new(database, Streams::new(config)).read().await;
@@ -55,9 +60,11 @@ pub(super) async fn of_database(
         .iter()
         .map(|found| (found.event.original_id(), found.stored().map(|stored| stored.position.sequence)))
         .collect();
+    // Accepted gaps matter only for an event whose original message is not in the stream.
     let has_event_without_original = events.iter().any(|found| found.stored().is_none_or(FoundMessage::is_copy));
     let all_given_up = if has_event_without_original { given_up::read(database).await? } else { Vec::new() };
-    let (redaction, own) = (Redaction::of(config), config.relay.stream.stream.as_str());
+    let redaction = Redaction::of(config);
+    let own = config.relay.stream.stream.as_str();
     let stream = other_stream(events).unwrap_or(own);
     // A consumer has no stream until a dispatcher has served it, unless its workers name one.
     for state in states.into_iter().filter(|state| state.stream == stream || state.stream.is_empty() && stream == own) {
@@ -82,7 +89,8 @@ impl TracedConsumer {
     /// `None` if neither the stream nor the consumer's database knows the event.
     fn reaction_to(&self, found: &FoundEvent, progress: EventProgress, redaction: &Redaction) -> Option<Reaction> {
         let name = &self.state.name;
-        let wait_reason = self.wait_reason(&found.stored().map_or(&found.event, |stored| &stored.event).full_type());
+        let event = found.stored().map_or(&found.event, |stored| &stored.event);
+        let wait_reason = self.wait_reason(&event.full_type());
         let step = match (progress, self.gave_up(found)) {
             (EventProgress::Open(_), _) if self.state.gap.is_some() => at_gap(name, wait_reason),
             (EventProgress::Open(row), _) => EffectStep::open(name, row, "--consumer", wait_reason, redaction),
@@ -99,7 +107,8 @@ impl TracedConsumer {
         Some(self.wants(step))
     }
 
-    /// Describes the state of an event that has no row in the consumer's database.
+    /// Describes the state of an event that has no row in the consumer's database. `location` says whether the event is
+    /// still ahead of the consumer's position, or already behind it.
     fn explain(
         &self,
         FoundMessage { position, event }: &FoundMessage,
@@ -182,22 +191,26 @@ fn at_gap(name: &str, wait_reason: Option<WaitReason>) -> EffectStep {
 
 /// Asks the durable consumers of the stream.
 pub(super) fn durable(stream: &DurableConsumers, events: &[FoundEvent]) -> Reactions {
-    let stored = events.iter().enumerate().filter_map(|(index, found)| Some((index, found.stored()?)));
-    let reaction_to = |consumer: &DurableConsumer, FoundMessage { position, event }: &FoundMessage| {
-        if consumer.subjects.iter().any(|subject| covers(subject, event.subject())) {
-            Reaction::Wants(durable_step(consumer, stream.last_sequence, position.sequence))
-        } else {
-            Reaction::passes_over(SystemPart::DurableConsumer, &consumer.name, only("reads", &consumer.subjects))
+    let mut reactions = Reactions::new();
+    for (index, found) in events.iter().enumerate() {
+        let Some(FoundMessage { position, event }) = found.stored() else { continue };
+        for consumer in &stream.consumers {
+            let reaction = if consumer.subjects.iter().any(|subject| covers(subject, event.subject())) {
+                Reaction::Wants(durable_step(consumer, stream.last_sequence, position.sequence))
+            } else {
+                Reaction::passes_over(SystemPart::DurableConsumer, &consumer.name, only("reads", &consumer.subjects))
+            };
+            reactions.push((index, reaction));
         }
-    };
-    let each = |(index, stored)| stream.consumers.iter().map(move |consumer| (index, reaction_to(consumer, stored)));
-    stored.flat_map(each).collect()
+    }
+    reactions
 }
 
 /// Derives the state of the message at `sequence` from a durable consumer's delivered and acknowledged sequences.
 fn durable_step(consumer: &DurableConsumer, last_sequence: u64, sequence: u64) -> EffectStep {
     let waiting = EffectStep::waiting(&consumer.name, of_durable(consumer, last_sequence).map(WaitReason::from));
     match consumer.stuck_on {
+        // The consumer is ahead of the stream, so its sequences say nothing about this message.
         _ if consumer.delivered > last_sequence => EffectStep { state: StepState::Unknown, ..waiting },
         _ if sequence <= consumer.position => EffectStep::new(&consumer.name, StepState::Done, "acknowledged"),
         Some(stuck) if stuck.sequence == sequence => EffectStep {

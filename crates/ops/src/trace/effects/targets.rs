@@ -1,7 +1,8 @@
 //! Determines, for `waljet trace`, the delivery state of events for each webhook target (endpoint).
 //!
-//! The state comes from the progress that the deliverer (the webhook sender) has saved in PostgreSQL. For a single
-//! event, the logs of attempts add when it was accepted.
+//! The state comes from the progress that the deliverer (the webhook sender) has saved in PostgreSQL. For each event, a
+//! target gives one `Reaction`: it wants the event and has a state for it, or it "passes over" the event because of its
+//! filters. When a single event is traced, the target's log of attempts adds when the endpoint accepted it.
 
 use tokio::sync::OnceCell;
 use waljet_config::Config;
@@ -34,7 +35,8 @@ struct Deliverer<'a> {
 
 /// Asks all targets.
 pub(super) async fn all(config: &Config, events: &[FoundEvent], depth: TraceDepth) -> Result<Reactions, Fault> {
-    let (targets, options) = (TargetStore::new(&config.relay.source.connect), &config.deliver.options);
+    let targets = TargetStore::new(&config.relay.source.connect);
+    let options = &config.deliver.options;
     if !targets.is_installed().await? {
         return Ok(Vec::new());
     }
@@ -47,9 +49,12 @@ pub(super) async fn all(config: &Config, events: &[FoundEvent], depth: TraceDept
         .iter()
         .map(|found| found.stored().map_or((&found.event, None), |stored| (&stored.event, Some(stored.position))))
         .collect();
-    // `unwanted_counts` has, for each event, the number of targets that do not want it. `with_logs` has the index and
-    // the target of each reaction to which the attempt log adds details below.
-    let (mut reactions, mut unwanted_counts, mut with_logs) = (Reactions::new(), vec![0; events.len()], Vec::new());
+    let mut reactions = Reactions::new();
+    // For each event, the number of targets that do not want it.
+    let mut unwanted_counts = vec![0_usize; events.len()];
+    // The index and the target of each reaction to which the attempt log adds details below.
+    let mut with_logs = Vec::new();
+    // Called once for each target, with one response for each event.
     let each = |target: TargetRow, status: TargetStatus, responses: Vec<Result<EventProgress, Mismatch>>| {
         for (index, (found, response)) in events.iter().zip(responses).enumerate() {
             let is_done = matches!(response, Ok(EventProgress::Done)) && deliverer.ignored_run(found).is_none();
@@ -69,12 +74,11 @@ pub(super) async fn all(config: &Config, events: &[FoundEvent], depth: TraceDept
         }
     };
     targets.progress(options, &positions, each).await?;
-    reactions.extend(
-        unwanted_counts
-            .into_iter()
-            .map(|all: usize| Reaction::MorePassOver(all.saturating_sub(MAX_PASSED_OVER_LISTED)))
-            .enumerate(),
-    );
+    for (index, count) in unwanted_counts.into_iter().enumerate() {
+        reactions.push((index, Reaction::MorePassOver(count.saturating_sub(MAX_PASSED_OVER_LISTED))));
+    }
+
+    // If the last logged attempt of a finished event has no failure reason, report its time and number.
     let source = OnceCell::new();
     for (reaction_index, target) in with_logs {
         let (index, reaction) = &mut reactions[reaction_index];
@@ -89,10 +93,11 @@ pub(super) async fn all(config: &Config, events: &[FoundEvent], depth: TraceDept
 }
 
 impl Deliverer<'_> {
-    /// `None` if neither the stream nor the target's rows have the event.
+    /// Returns the state of an event in one target; `None` if neither the stream nor the target's rows have the event.
     fn step(&self, target: &TargetStatus, found: &FoundEvent, progress: EventProgress) -> Option<EffectStep> {
         let name = &target.name;
         let step = match (progress, self.ignored_run(found)) {
+            // The target has a row for the event, which is waiting, in flight or failed.
             (EventProgress::Open(row), _) => {
                 // Unless the target is paused, its problem would only repeat the error of a failed event.
                 let has_failed = row.attempts > 0 && target.state != "paused";
@@ -103,7 +108,7 @@ impl Deliverer<'_> {
                     wait_reason(target).filter(|_| !has_failed),
                     &self.redaction,
                 );
-                // Offer to resume the target, because that also makes it retry its failed events at once.
+                // Offer to resume the whole target (`*`), because that also makes it retry its failed events at once.
                 if step.state == StepState::Retry { EffectStep { resume: Some("*".to_owned()), ..step } } else { step }
             }
             _ if found.stored().is_none() => return None,
@@ -116,6 +121,7 @@ impl Deliverer<'_> {
             }
             (EventProgress::Done, None) => EffectStep::new(name, StepState::Done, "accepted"),
         };
+        // If no deliverer runs, that is the real reason why an event waits, or seems to be in flight.
         if self.is_running || !matches!(step.state, StepState::Waiting | StepState::Sending) {
             return Some(step);
         }

@@ -52,15 +52,21 @@ struct StreamFindings {
 pub(super) async fn search(config: &Config, request: &SearchRequest, id: &str, results: &mut Results) {
     let own = &config.relay.stream.stream;
     let targets = TargetStore::new(&config.relay.source.connect);
-    let copy = timeout(GRACE_PERIOD, Box::pin(targets.kept_event(id)));
-    let (ConsumerFindings { mut streams, kept }, copy) =
-        join(ask_consumers(config, id, &mut results.warnings), copy).await;
-    if copy.is_err() {
+    let ask_targets = timeout(GRACE_PERIOD, Box::pin(targets.kept_event(id)));
+    let (consumer_findings, targets_response) =
+        join(ask_consumers(config, id, &mut results.warnings), ask_targets).await;
+    let ConsumerFindings { mut streams, kept } = consumer_findings;
+    if targets_response.is_err() {
         results.warnings.push(hint!("the events that wait for targets could not be searched in time"));
     }
     // Ignore errors of the targets' search. The outbox search has reported an unreachable database, and the role need
     // not have access to the targets.
-    let kept = kept.or_else(|| Some((own.clone(), copy.ok()?.ok()??)));
+    let kept = match (kept, targets_response) {
+        (None, Ok(Ok(Some(event)))) => Some((own.clone(), event)),
+        (kept, _) => kept,
+    };
+
+    // Search all other streams concurrently. The first one that has the event ends the search.
     streams.extend(config.dispatch.options.streams.iter().cloned());
     streams.remove(own);
     // The streams that were searched completely. If one of them lacks a kept event, the event has expired there.
@@ -84,10 +90,13 @@ pub(super) async fn search(config: &Config, request: &SearchRequest, id: &str, r
             Err(why) => results.warnings.push(hint!("stream {stream:?} could not be searched: {}", why)),
         }
     }
+
+    // No stream has the event, so fall back on the kept one.
     let Some((stream, event)) = kept else { return };
     results.id = Some(event.original_id().to_owned());
     let finding = results.findings.entry(&event);
-    (finding.is_kept_by_reader, finding.has_expired) = (true, fully_searched.contains(&stream));
+    finding.is_kept_by_reader = true;
+    finding.has_expired = fully_searched.contains(&stream);
     if stream != *own {
         finding.other_stream = Some(stream);
         results.searched = None;
@@ -120,7 +129,7 @@ async fn ask_database(database: &ConnectOptions, id: &str) -> Result<ConsumerFin
     let row = if streams.is_empty() { None } else { tables.kept_event(id).await? };
     let kept =
         row.map(|(stream, head)| (stream, StoredHead::parse(&head).unwrap_or_default().with_payload(Bytes::new())));
-    // A row whose head cannot be parsed gives an event without an id, which is dropped here.
+    // If a row's head (its subject and headers) cannot be parsed, the event has no id, and is dropped here.
     Ok(ConsumerFindings { streams, kept: kept.filter(|(_, event)| !event.id().is_empty()) })
 }
 
@@ -139,11 +148,16 @@ async fn ask_stream(
     (stream, response)
 }
 
-/// Reads until it has the event's own message, or the request allows no further step.
+/// Scans a stream from its newest message backwards, in batches. Stops once it has the event's original message (a
+/// replayed copy is not enough), or when it reaches the request's `since` time or its timeout.
 async fn read_backwards(config: &Config, request: &SearchRequest, name: &str) -> Result<StreamFindings, Fault> {
-    let (stream, began) = (open_other_stream(config, name).await?, Instant::now());
+    let stream = open_other_stream(config, name).await?;
+    let began = Instant::now();
     let all = stream.bounds.sequences();
-    let (mut oldest, mut messages, mut is_too_old) = (all.end, Vec::new(), false);
+    // The oldest sequence that has been scanned.
+    let mut oldest = all.end;
+    let mut messages = Vec::new();
+    let mut is_too_old = false;
     while oldest > all.start && messages.iter().all(FoundMessage::is_copy) {
         let from = oldest.saturating_sub(BATCH_SIZE).max(all.start);
         let mut take = |message| {

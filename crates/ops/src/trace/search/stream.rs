@@ -1,8 +1,12 @@
-//! The stream search of `waljet trace`: first by binary search near the outbox rows that were found, then by scanning
-//! backwards from the newest message.
+//! Searches the stream for `waljet trace`. A stream has no index by event id, so this has two phases.
 //!
-//! Only matching messages are kept, without their payloads, so memory use does not grow with the stream. With
-//! `waljet serve`, NATS (the "store") has only the newest events, and older, "evicted" ones are read from PostgreSQL.
+//! First, for each outbox row that the caller has found, a binary search estimates the sequence of its message, and the
+//! messages around that sequence are read. Then the stream is scanned backwards from its newest message, which also
+//! finds events whose rows were deleted. That scan is kept short if the outbox is "conclusive": its rows already
+//! account for the wanted events.
+//!
+//! Only matching messages are kept, without their payloads, so memory use does not grow with the stream. With `waljet
+//! serve`, NATS (the "store") has only the newest events, and older, "evicted" ones are read from PostgreSQL.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -48,6 +52,14 @@ struct StreamSearch<'a> {
     unreadable_range: Option<(u64, u64)>,
 }
 
+/// The messages of one batch that match the request, but have neither the wanted id nor a known row.
+struct OtherMatches {
+    /// How many of them were added to the results.
+    added: usize,
+    /// The sequence of the oldest one that was added, if the limit has left out older ones.
+    cut_at: Option<u64>,
+}
+
 pub(in crate::trace) async fn open_stream(config: &Config) -> Result<Stream, Fault> {
     Streams::new(config).open(&config.relay.stream.stream, &config.relay.stream.subject_space).await
 }
@@ -65,7 +77,8 @@ pub(super) async fn search(
     results: &mut Results,
     reporter: &dyn Reporter,
 ) -> Result<(), Fault> {
-    let (relay, stream) = (&config.relay, open_stream(config).await?);
+    let relay = &config.relay;
+    let stream = open_stream(config).await?;
     let all = stream.bounds.sequences();
     results.first_sequence = all.start;
     let start = match request.since {
@@ -75,9 +88,12 @@ pub(super) async fn search(
         Some(time) => find_commit(&stream, SeekTarget::Time(time)).await?.sequence,
         None => all.start,
     };
-    let [start, end] = [start, request.before.unwrap_or(all.end)].map(|sequence| sequence.clamp(all.start, all.end));
-    let (outbox, mut search) =
-        (results.outbox.take(), StreamSearch { relay, request, templates, stream, results, unreadable_range: None });
+    let start = start.clamp(all.start, all.end);
+    let end = request.before.unwrap_or(all.end).clamp(all.start, all.end);
+
+    // Take the outbox session out of the results for now, because the search changes the results while it uses it.
+    let outbox = results.outbox.take();
+    let mut search = StreamSearch { relay, request, templates, stream, results, unreadable_range: None };
     // Whether the outbox still has the rows of all events in the stream.
     let mut covers_stream = false;
     if let Some(outbox) = &outbox {
@@ -85,6 +101,7 @@ pub(super) async fn search(
         covers_stream = search.results.has_searched_tables && Box::pin(search.is_covered_by(outbox)).await?;
     }
     search.results.outbox = outbox;
+
     let oldest = Box::pin(search.scan_backwards(start..end, covers_stream, reporter)).await?;
     if !search.has_the_message() {
         search.results.searched = Some(search.searched_range(oldest, covers_stream).await?);
@@ -94,7 +111,8 @@ pub(super) async fn search(
                  rows are gone from the outbox"
             ));
         }
-        // When the built-in server is refilled at its start, an event whose row is gone leaves an empty sequence.
+        // The built-in server rebuilds its stream from the outbox at each start. An event whose row is gone then leaves
+        // an empty sequence.
         let empty = search.stream.bounds.removed;
         if relay.has_own_broker && empty > 0 {
             search.results.warnings.push(hint!(
@@ -152,26 +170,36 @@ impl StreamSearch<'_> {
         }
     }
 
-    /// Reads a range from its end, until there is a reason to stop. Returns the oldest sequence that it has covered.
+    /// Reads a range in batches from its end, until it has found the wanted id or enough matches, or its time is up.
+    /// Returns the oldest sequence that it has covered.
     async fn scan_backwards(
         &mut self,
         range: Range<u64>,
         covers_stream: bool,
         reporter: &dyn Reporter,
     ) -> Result<u64, Fault> {
-        let (mut progress, began) = (reporter.begin("searching the stream"), Instant::now());
-        let (mut oldest, mut step, mut capacity) = (range.end, FIRST_STEP, self.request.limit);
+        let mut progress = reporter.begin("searching the stream");
+        let began = Instant::now();
+        let mut oldest = range.end;
+        let mut batch_size = FIRST_STEP;
+        // How many more matches may be added.
+        let mut capacity = self.request.limit;
+        // The time for scanning if the outbox is conclusive. Only NATS can have events without rows, so one batch is
+        // enough if all messages come from PostgreSQL.
         let initial_scan = if self.stream.bounds.has_store { INITIAL_SCAN_TIMEOUT } else { Duration::ZERO };
         while oldest > range.start && capacity > 0 && !self.has_the_message() {
-            let (from, step_began) = (oldest.saturating_sub(step).max(range.start), Instant::now());
-            let (count, cut_at) = self.read(from..oldest, capacity).await?;
-            (oldest, capacity) = (cut_at.unwrap_or(from), capacity - count);
-            step *= if step_began.elapsed() < QUICK_STEP_THRESHOLD { 2 } else { 1 };
+            let from = oldest.saturating_sub(batch_size).max(range.start);
+            let batch_began = Instant::now();
+            let OtherMatches { added, cut_at } = self.read(from..oldest, capacity).await?;
+            oldest = cut_at.unwrap_or(from);
+            capacity -= added;
+            if batch_began.elapsed() < QUICK_STEP_THRESHOLD {
+                batch_size *= 2;
+            }
             progress.show(range.end - oldest, range.end - range.start);
             let is_initial_scan = self.request.since.is_none() && self.is_outbox_conclusive(covers_stream);
-            if began.elapsed()
-                >= if is_initial_scan { initial_scan.min(self.request.patience) } else { self.request.patience }
-            {
+            let timeout = if is_initial_scan { initial_scan.min(self.request.patience) } else { self.request.patience };
+            if began.elapsed() >= timeout {
                 break;
             }
         }
@@ -179,8 +207,7 @@ impl StreamSearch<'_> {
     }
 
     /// Adds the messages in `range` that have the wanted id or a known row, and the newest `limit` other matches.
-    /// Returns the number of those other matches and, if there were more, the sequence of the first one added.
-    async fn read(&mut self, mut range: Range<u64>, limit: usize) -> Result<(usize, Option<u64>), Fault> {
+    async fn read(&mut self, mut range: Range<u64>, limit: usize) -> Result<OtherMatches, Fault> {
         let mut evicted = 0..0;
         if limit == 0 || matches!(self.request.wanted, Wanted::Id(_)) {
             // Only known ids are wanted. Reading evicted messages in full needs their outbox rows, so first scan just
@@ -208,7 +235,8 @@ impl StreamSearch<'_> {
             *unreadable_range =
                 Some(unreadable_range.map_or((from, to), |(first, last)| (first.min(from), last.max(to))));
         }
-        let found = (newest.len(), newest.front().filter(|_| has_more).map(|first| first.position.sequence));
+        let cut_at = if has_more { newest.front().map(|first| first.position.sequence) } else { None };
+        let found = OtherMatches { added: newest.len(), cut_at };
         newest.into_iter().for_each(|stored| results.add_message(stored, wanted));
         Ok(found)
     }
@@ -234,7 +262,9 @@ impl StreamSearch<'_> {
         self.results.finding().is_some_and(|finding| finding.message.is_some())
     }
 
-    /// Returns whether the outbox rows are conclusive, so that older messages are unlikely to add anything.
+    /// Returns whether the outbox rows are conclusive, so that older messages are unlikely to add anything. For an id,
+    /// its row must be known to be unpublished. Otherwise the outbox must reach back as far as the stream
+    /// (`covers_stream`), and no row may still have a message that the search has yet to find.
     fn is_outbox_conclusive(&self, covers_stream: bool) -> bool {
         match self.results.finding() {
             Some(finding) => finding.state(false) == EventState::Pending,

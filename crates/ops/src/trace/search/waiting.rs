@@ -1,5 +1,8 @@
-//! Finds, for `waljet trace`, an aggregate's events that wait in the databases of consumers or webhook targets. These
-//! keep them longer than the stream does. A row's `key` is its aggregate, and its `head` has the subject and headers.
+//! Finds, for `waljet trace`, the events of an aggregate that wait in the tables of consumers or webhook targets.
+//!
+//! These tables keep an unfinished event even after the stream has expired its message, so they may have the only trace
+//! of it. In both tables, the `key` column identifies the aggregate, such as `order/42`, and the `head` column has the
+//! message's subject and headers.
 
 use std::time::Duration;
 
@@ -31,7 +34,8 @@ pub(super) struct WaitingEvents {
 
 /// Reads the oldest `limit` events from each table. The key match is approximate, so the caller checks the headers.
 pub(super) async fn search(config: &Config, aggregate: &str, limit: usize) -> WaitingEvents {
-    let (databases, key_condition) = (Consumers::new(config, None).databases, key_condition(aggregate));
+    let databases = Consumers::new(config, None).databases;
+    let key_condition = key_condition(aggregate);
     let stream = quote_literal(&config.relay.stream.stream);
     let consumer_condition =
         format!("{key_condition} AND consumer IN (SELECT id FROM waljet.consumer WHERE stream = {stream})");
@@ -42,7 +46,8 @@ pub(super) async fn search(config: &Config, aggregate: &str, limit: usize) -> Wa
     for (database, table, condition) in &tables {
         searches.push(timeout(QUERY_TIMEOUT, Box::pin(read(database, table, condition, limit))));
     }
-    let (responses, mut waiting) = (join_all(searches).await, WaitingEvents::default());
+    let responses = join_all(searches).await;
+    let mut waiting = WaitingEvents::default();
     for ((database, table, _), response) in tables.iter().zip(responses) {
         let why = match response {
             Ok(Ok(events)) => {
@@ -62,14 +67,18 @@ pub(super) async fn search(config: &Config, aggregate: &str, limit: usize) -> Wa
 /// Returns the SQL condition for an aggregate as the user has typed it. Only the key before a tab is compared, because
 /// rows that were taken out of their aggregate's order have a suffix.
 fn key_condition(aggregate: &str) -> String {
-    let (key, mut conditions) = ("split_part(key, chr(9), 1)", Vec::new());
+    let key = "split_part(key, chr(9), 1)";
+    let mut conditions = Vec::new();
+    // The text may be `TYPE/ID` or just an id, and the stored id may be in lowercase or uppercase. Try each reading.
     for (kind, id) in pasted::interpretations(aggregate) {
         for id in pasted::spellings(id) {
             let names =
                 RowNames { aggregate_type: kind.map(str::to_owned), aggregate_id: Some(id), ..RowNames::default() };
             let EventKey { full, without_type } = EventKey::of(&event_of("", &names));
             conditions.push(match without_type {
+                // With a type, match `order/42`, and also `/42`, the key of a message that states no type.
                 Some(short) => format!("{key} IN ({}, {})", quote_literal(&full), quote_literal(&short)),
+                // Without a type, match any key that ends in `/42`.
                 None => format!("right({key}, {}) = {}", full.len(), quote_literal(&full)),
             });
         }
@@ -84,12 +93,15 @@ async fn read(
     condition: &str,
     limit: usize,
 ) -> Result<Vec<(u64, Event)>, Fault> {
-    let (session, context) = (SqlSession::read_only(database).await?, "look for the waiting events");
+    let session = SqlSession::read_only(database).await?;
+    let context = "look for the waiting events";
     let exists = format!("SELECT 1 FROM pg_tables WHERE schemaname = 'waljet' AND tablename = '{table}'");
     if session.first_column(context, &exists).await?.is_empty() {
         return Ok(Vec::new());
     }
-    // An event from an earlier incarnation of the stream has no sequence. It gets 0, and so counts as expired.
+    // An event has one row for each consumer or target that it waits for. The subquery picks one row of each of the
+    // oldest `limit` events, and the outer query returns that row as the text "SEQUENCE BASE64_HEAD". An event from an
+    // earlier incarnation of the stream has no sequence. It gets 0, and so counts as expired.
     let query = format!(
         "SELECT coalesce(sequence, 0) || ' ' || encode(head, 'base64') FROM waljet.{table} WHERE number = ANY (ARRAY(
             SELECT min(number) FROM waljet.{table} WHERE {condition}
@@ -98,6 +110,7 @@ async fn read(
     Ok(session.first_column(context, &query).await?.iter().filter_map(|row| parsed(row)).collect())
 }
 
+/// Parses one result of the query in [`read`]. PostgreSQL breaks its base64 output into lines.
 fn parsed(row: &str) -> Option<(u64, Event)> {
     let (sequence, head) = row.split_once(' ')?;
     let head = StoredHead::parse(&BASE64_STANDARD.decode(head.replace('\n', "")).ok()?).ok()?;
