@@ -86,7 +86,7 @@ pub(crate) fn of_durable(consumer: &DurableConsumer, last_sequence: u64) -> Opti
     if let Some(stuck) = consumer.stuck_on {
         let times = stuck.deliveries.map_or_else(|| "repeatedly".to_owned(), |times| format!("{times} times"));
         let what = format!(
-            "the message at sequence {} was delivered {times}; {} in all wait",
+            "the message at sequence {} was delivered {times}, and the consumer is behind by {}",
             stuck.sequence,
             events(*waiting)
         );
