@@ -107,8 +107,11 @@ impl StatusCaches {
             }
         };
         let (relay, mut overview) = tokio::join!(relay, self.apart_from_the_relay(config));
-        let problems =
-            relay.as_ref().map_or_else(|why| vec![rules::unread(SystemPart::Relay, "", why)], rules::of_relay);
+        // The relay's state is shown as the first stage, the outbox.
+        let problems = match &relay {
+            Ok(relay) => rules::of_relay(relay),
+            Err(why) => vec![rules::unread(SystemPart::Relay, "", why)],
+        };
         let (count, lag_seconds) = relay.map_or((None, None), |relay| (relay.settled, relay.lag_seconds));
         let figures = Figures { count, backlog: rules::lag(lag_seconds), lag_seconds };
         let outbox = Stage { figures, ..Stage::of(SystemPart::Outbox, &config.relay.table_names(), &problems) };
@@ -129,18 +132,12 @@ impl StatusCaches {
         // The page computes rates from the counters and `read_at`. The counters may be cached, so use their time.
         let read_at = self.durable.last().filter(|_| durable.is_ok()).map_or_else(now, |sample| sample.at);
         let mut overview = Overview { read_at, problems: timer_problems, ..Overview::default() };
-        // The reads above have just connected to these databases, so their read-only state is known.
-        let databases = [&config.relay.source.connect].into_iter().chain(&config.dispatch.options.databases);
-        let mut read_only: Vec<_> = databases.filter_map(ConnectOptions::read_only_server).collect();
-        read_only.dedup_by(|one, other| one.message == other.message);
-        overview.problems.extend(read_only.into_iter().map(|Fault { message, advice: hint, .. }| Problem {
-            hint,
-            ..Problem::new(SystemPart::Outbox, "", Condition::Attention, "read-only", message)
-        }));
+        overview.add_read_only_problems(config);
+
         let name = &config.relay.stream.stream;
         let unread = durable.as_ref().err().map(|why| rules::unread(SystemPart::Stream, name, why));
         let durable = durable.ok();
-        let times = durable.as_ref().map(|stream| Arc::clone(&stream.times));
+        let opened_stream = durable.as_ref().map(|stream| Arc::clone(&stream.times));
         let last = durable.as_ref().map(|stream| stream.last_sequence);
         let backlog = last.map(|last| format!("sequence {last}"));
         overview.add(
@@ -153,44 +150,25 @@ impl StatusCaches {
         let AllConsumers { consumers, unread } = consumers;
         overview.problems.extend(unread.iter().map(|why| rules::unread(SystemPart::Consumer, "", why)));
         for consumer in &consumers {
-            let (count, backlog, lag_seconds) =
-                (Some(consumer.position), rules::backlog(consumer), consumer.lag_seconds);
-            overview.add(
-                SystemPart::Consumer,
-                &consumer.name,
-                of_consumer(consumer),
-                Figures { count, backlog, lag_seconds },
-            );
-            // Do not show a partly read consumer as healthy. The reason is in the problem of its database.
-            if let Some(stage) = overview.stages.last_mut().filter(|stage| stage.condition == Condition::Good)
-                && consumer.is_partly_read
-            {
-                (stage.condition, stage.state) = (Condition::Unknown, "not seen");
-            }
+            overview.add_consumer(consumer);
         }
         overview.consumers = consumers;
 
         for consumer in durable.map(|stream| stream.consumers).unwrap_or_default() {
             let problems = Vec::from_iter(of_durable(&consumer, last.unwrap_or_default()));
-            let (count, backlog) = (Some(consumer.position), rules::waiting(consumer.waiting));
-            let figures = Figures { count, backlog, lag_seconds: Some(consumer.lag_seconds) };
+            let backlog = rules::waiting(consumer.waiting);
+            let figures = Figures { count: Some(consumer.position), backlog, lag_seconds: Some(consumer.lag_seconds) };
             overview.add(SystemPart::DurableConsumer, &consumer.name, problems, figures);
             overview.durable_consumers.push(consumer);
         }
 
         match webhooks {
             Ok(Some(webhooks)) => {
-                let (count, backlog) = (Some(webhooks.totals.delivered), rules::waiting(webhooks.totals.waiting));
-                let unread_since = match times {
-                    Some(times) => webhooks.unread_since(&times, &config.relay.stream.subject_space).await,
+                let unread_since = match opened_stream {
+                    Some(stream) => webhooks.unread_since(&stream, &config.relay.stream.subject_space).await,
                     None => None,
                 };
-                let oldest =
-                    webhooks.totals.waiting_since.map(|time| Timestamp(time.0)).into_iter().chain(unread_since).min();
-                let age = oldest.map_or(0, |since| (now().0 - since.0).max(0));
-                let figures = Figures { count, backlog, lag_seconds: Some(age as f64 / 1e6) };
-                overview.add(SystemPart::Webhooks, "", rules::of_webhooks(config, &webhooks, unread_since), figures);
-                overview.webhooks = Some(webhooks);
+                overview.add_webhooks(config, webhooks, unread_since);
             }
             Ok(None) => {}
             Err(why) => overview.problems.push(rules::unread(SystemPart::Webhooks, "", &why)),
@@ -207,14 +185,51 @@ impl Overview {
         self.problems.extend(problems);
     }
 
-    /// Adds the problem of a part that has stopped in this process.
-    pub(crate) fn add_stopped(&mut self, problem: Problem) {
-        for stage in self
-            .stages
-            .iter_mut()
-            .filter(|stage| stage.part == SystemPart::Webhooks && problem.part == SystemPart::Webhooks)
+    /// Adds a problem for each database that is read-only. Only a connection shows that, so call this after the reads.
+    fn add_read_only_problems(&mut self, config: &Config) {
+        let databases = [&config.relay.source.connect].into_iter().chain(&config.dispatch.options.databases);
+        let mut read_only: Vec<_> = databases.filter_map(ConnectOptions::read_only_server).collect();
+        read_only.dedup_by(|one, other| one.message == other.message);
+        for Fault { message, advice: hint, .. } in read_only {
+            let problem = Problem::new(SystemPart::Outbox, "", Condition::Attention, "read-only", message);
+            self.problems.push(Problem { hint, ..problem });
+        }
+    }
+
+    fn add_consumer(&mut self, consumer: &ConsumerState) {
+        let backlog = rules::backlog(consumer);
+        let figures = Figures { count: Some(consumer.position), backlog, lag_seconds: consumer.lag_seconds };
+        self.add(SystemPart::Consumer, &consumer.name, of_consumer(consumer), figures);
+        // Do not show a partly read consumer as healthy. The reason is in the problem of its database.
+        if consumer.is_partly_read
+            && let Some(stage) = self.stages.last_mut()
+            && stage.condition == Condition::Good
         {
-            (stage.condition, stage.state) = (problem.condition, problem.state);
+            (stage.condition, stage.state) = (Condition::Unknown, "not seen");
+        }
+    }
+
+    /// Adds the stage of the webhooks. `unread_since` is when the stream stored the deliverer's first unread event.
+    fn add_webhooks(&mut self, config: &Config, webhooks: Webhooks, unread_since: Option<Timestamp>) {
+        // The lag is the age of the oldest event, whether it waits for a target or has not been read yet.
+        let waiting_since = webhooks.totals.waiting_since.map(|time| Timestamp(time.0));
+        let oldest = waiting_since.into_iter().chain(unread_since).min();
+        let age_micros = oldest.map_or(0, |since| (now().0 - since.0).max(0));
+        let figures = Figures {
+            count: Some(webhooks.totals.delivered),
+            backlog: rules::waiting(webhooks.totals.waiting),
+            lag_seconds: Some(age_micros as f64 / 1e6),
+        };
+        self.add(SystemPart::Webhooks, "", rules::of_webhooks(config, &webhooks, unread_since), figures);
+        self.webhooks = Some(webhooks);
+    }
+
+    /// Adds the problem of a part that has stopped in this process. A stopped deliverer also marks the webhook stage.
+    pub(crate) fn add_stopped(&mut self, problem: Problem) {
+        if problem.part == SystemPart::Webhooks {
+            for stage in self.stages.iter_mut().filter(|stage| stage.part == SystemPart::Webhooks) {
+                (stage.condition, stage.state) = (problem.condition, problem.state);
+            }
         }
         self.problems.insert(0, problem);
     }

@@ -1,6 +1,8 @@
-//! Hides the values that `dead_letter.redact` names, wherever a payload, header, error or HTTP response is shown.
+//! Hides sensitive values wherever a payload, header, error or HTTP response is shown to an operator.
 //!
-//! It replaces values in the text, and changes nothing else. So numbers keep their digits.
+//! The `dead_letter.redact` setting lists field names such as `password`. `names` decides whether a field matches one
+//! of them. This file redacts JSON, `free_text` any other text, and `urls` the passwords in URLs. Values are replaced
+//! within the text, without serializing it again, so everything else stays exactly as it was written.
 
 mod free_text;
 mod names;
@@ -114,20 +116,26 @@ impl Redaction {
 
     /// Redacts JSON by scanning from string to string without recursion, so that any nesting depth works.
     fn redact_json(&self, json: &str, levels: usize) -> String {
-        let (mut shown, mut rest) = (String::with_capacity(json.len()), json);
+        let mut shown = String::with_capacity(json.len());
+        let mut rest = json;
         while let Some(at) = rest.find('"') {
             shown.push_str(&rest[..at]);
             let (string, after) = first_value(&rest[at..]);
             let text: String = serde_json::from_str(string).unwrap_or_else(|_| string.trim_matches('"').to_owned());
-            rest = match after.trim_start().strip_prefix(':').map(str::trim_start) {
+            // A string that is followed by a colon is a key.
+            let value_of_key = after.trim_start().strip_prefix(':').map(str::trim_start);
+            rest = match value_of_key {
+                // A secret key: copy the key and the colon, and replace the whole value.
                 Some(value) if self.names.hides(&text, first_word(value)) => {
-                    shown.extend([&rest[at..rest.len() - value.len()], "\"", HIDDEN, "\""]);
+                    let key_and_colon = &rest[at..rest.len() - value.len()];
+                    shown.extend([key_and_colon, "\"", HIDDEN, "\""]);
                     first_value(value).1
                 }
                 Some(_) => {
                     shown.push_str(string);
                     after
                 }
+                // A string value may itself contain JSON or free text with secrets.
                 None => {
                     let inner = self.redact_nested(&text, levels);
                     shown.push_str(&if inner == text { string.to_owned() } else { json!(inner).to_string() });

@@ -1,8 +1,10 @@
-//! `waljet replay`: republishes a range of events as marked copies, while the relay keeps running.
+//! `waljet replay`: publishes a range of past events once more, while the relay keeps running. The new messages are
+//! called copies, and a header marks them with the name of their replay (its "run").
 //!
 //! `prepare` finds and counts the events in the WAL, the outbox table or the journal (the relay's index of published
 //! events). `Replay::dry_run` reports that plan, and `Replay::publish` carries it out. The work is done by
-//! `waljet_relay::replay`; this file builds the report, and explains which events the replay cannot include.
+//! `waljet_relay::replay`. This file builds the report, and explains which events the replay cannot include, such as
+//! those whose outbox rows were deleted. A replay that may lack events is "partial".
 
 use std::num::NonZeroU32;
 use std::time::{Duration, Instant};
@@ -141,7 +143,8 @@ pub fn prepare_with_ids<'a>(
 impl Replay {
     /// Reports the plan, and why nothing was published.
     pub fn dry_run(self) -> OperationOutcome<ReplayPlan> {
-        let (ReplayPlan { events, stream, .. }, fails) = (&self.plan, self.plan.fails(self.is_strict));
+        let ReplayPlan { events, stream, .. } = &self.plan;
+        let fails = self.plan.fails(self.is_strict);
         if *events == 0 {
             if self.plan.omitted.expired > 0 {
                 let fault =
@@ -184,7 +187,9 @@ impl Replay {
             let Self { mut plan, prepared, is_strict, .. } = self;
             let to_continue =
                 hint!("to continue without duplicates: {}", command(format!("replay {} --yes", plan.again)));
-            let (events, began, mut progress) = (plan.events, Instant::now(), reporter.begin("replay"));
+            let events = plan.events;
+            let began = Instant::now();
+            let mut progress = reporter.begin("replay");
             let mut show = |views: &StatusViews| {
                 progress.show(views.settled().min(events), events);
                 progress.waits_for(views.reason());
@@ -193,16 +198,22 @@ impl Replay {
             let published = prepared.publish(shutdown, &mut show).await;
             let Published { ended, views, gone } =
                 published.inspect_err(|_: &Failure| reporter.advise(&to_continue))?;
+
             // Correct the plan for rows that turned out to be gone. Either the plan counted their events without
             // reading the rows, or they were deleted in the meantime.
             let newly_gone = gone.saturating_sub(plan.removed.unwrap_or(0));
             if newly_gone > 0 {
-                (plan.events, plan.removed, plan.rows_removed) = (events.saturating_sub(newly_gone), Some(gone), true);
+                plan.events = events.saturating_sub(newly_gone);
+                plan.removed = Some(gone);
+                plan.rows_removed = true;
             }
             let omissions = if plan.from == From::Journal { plan.omissions() } else { Vec::new() };
             let omissions = omissions.into_iter().map(|what| hint!("not included: {}", what));
-            let (counts, seconds) = (views.events(), began.elapsed().as_secs_f64());
-            let (published, already_there) = (counts.stored, counts.duplicate + counts.skipped);
+
+            let counts = views.events();
+            let seconds = began.elapsed().as_secs_f64();
+            let published = counts.stored;
+            let already_there = counts.duplicate + counts.skipped;
             plan.result = Some(PublishCounts {
                 published,
                 already_published: already_there,
@@ -227,7 +238,9 @@ impl Replay {
                     command(format!("replay {} --yes", plan.again))
                 )
             });
-            let unfinished = match (ended, plan.events.saturating_sub(views.settled())) {
+
+            let events_left = plan.events.saturating_sub(views.settled());
+            let unfinished = match (ended, events_left) {
                 (RunOutcome::Done, 0) => None,
                 (RunOutcome::Done, left) if plan.from == From::Journal => Some(hint!(
                     "{left} events could not be published: they have expired meanwhile, or the stream does \
@@ -237,9 +250,10 @@ impl Replay {
                 (RunOutcome::Stopped, _) => Some(to_continue),
             };
             plan.partial |= plan.rows_removed || unfinished.is_some() || dropped > 0;
+            let has_dropped_all = dropped > 0 && dropped == views.settled();
             let exit = match unfinished {
                 Some(_) => Exit::Failed,
-                None if plan.fails(is_strict) || dropped > 0 && dropped == views.settled() => Exit::CheckFault,
+                None if plan.fails(is_strict) || has_dropped_all => Exit::CheckFault,
                 None => Exit::Done,
             };
             Ok(OperationOutcome {

@@ -1,8 +1,11 @@
 //! `waljet retention`: shows what the cleanup of the outbox tables would remove, or removes it once.
 //!
-//! A row may go only if the relay's checkpoint (its record of progress) shows that its event is in the stream, and no
-//! reader still needs it. A confirmed run creates due partitions, checks NATS and the readers, expires old events,
-//! removes rows or partitions, and finally trims the journal (the relay's index of published events).
+//! A row may be removed only if its event is in the stream. The relay's checkpoint (its record of progress) shows that:
+//! it has a PostgreSQL snapshot, and all rows that are visible in that snapshot are published. The cleanup can also
+//! wait for the readers, which are the consumers and the webhook targets.
+//!
+//! With `--yes`, the command creates due partitions, checks NATS and the readers, removes expired events from the
+//! stream, removes rows or partitions, and finally trims the journal (the relay's index of published events).
 
 use serde::Serialize;
 use tokio::time::Instant;
@@ -58,15 +61,19 @@ pub fn clean_up_once(relay: &RelayOptions, effect: Effect) -> Operation<'_, Vec<
         let has_partitions = effect.is_confirmed() && relay.retention.mode == Some(RetentionMode::Partitions);
         let (checkpoint, published) = Box::pin(published(relay, cleaner.history(), effect)).await?;
         let tables: Vec<_> = relay.tables().collect();
-        // Create partitions before checking NATS, because inserts need them even while NATS is down.
+
+        // Create partitions before checking NATS, because inserts need them even while NATS is down. `created` has the
+        // new partitions of each table, and stays empty if this run does not manage partitions.
         let mut created = Vec::new();
         if has_partitions {
             for (_, name) in &tables {
                 created.push(cleaner.create_partitions(name, relay.retention.partition, relay.polls()).await?);
             }
         }
-        let (dead_letters, mut all, mut remarks) = (dead_letter_ids(relay).await?, Vec::new(), Vec::new());
-        let last = checkpoint.stream.as_ref().map_or(0, |mark| mark.last_sequence);
+
+        let dead_letters = dead_letter_ids(relay).await?;
+        let (mut reports, mut remarks) = (Vec::new(), Vec::new());
+        let last_sequence = checkpoint.stream.as_ref().map_or(0, |mark| mark.last_sequence);
         let precheck = async {
             // A dry run skips this check for the built-in server, which may be on another machine.
             if effect.is_confirmed() || !relay.has_own_broker {
@@ -74,6 +81,7 @@ pub fn clean_up_once(relay: &RelayOptions, effect: Effect) -> Operation<'_, Vec<
             }
             check_readers(relay, &checkpoint, effect).await
         };
+        // A failed check stops a confirmed run. A dry run only mentions it, and continues without a lock.
         let lock = match precheck.await {
             Err(fault) if !effect.is_confirmed() => {
                 remarks.push(hint!("--yes would remove nothing now: {}", fault.summary()));
@@ -81,14 +89,15 @@ pub fn clean_up_once(relay: &RelayOptions, effect: Effect) -> Operation<'_, Vec<
             }
             precheck => precheck?,
         };
-        let round = async {
+
+        let remove_old_rows = async {
             // As in the relay's own cleanup, first remove expired events from the stream. Then limit the deletion to
             // rows that are older than those of the events that remain.
             let until = if effect.is_confirmed() {
-                if let Err(fault) = journal::expire(relay, last).await {
+                if let Err(fault) = journal::expire(relay, last_sequence).await {
                     remarks.push(hint!("warning: old events stay in the stream: {}", explain_read_failure(&fault)));
                 }
-                journal::before_kept_rows(relay, last).await?
+                journal::before_kept_rows(relay, last_sequence).await?
             } else {
                 None
             };
@@ -104,36 +113,36 @@ pub fn clean_up_once(relay: &RelayOptions, effect: Effect) -> Operation<'_, Vec<
                 let (deleted, partitions) = match created.get(index).cloned() {
                     Some(partitions_created) => {
                         let changes = Box::pin(cleaner.remove_partitions(&clean_up, old_partitions(relay))).await?;
-                        let (partitions_dropped, partitions_detached) = (changes.dropped, changes.detached);
-                        (
-                            changes.deleted,
-                            Some(Partitions { partitions_created, partitions_dropped, partitions_detached }),
-                        )
+                        let partitions = Partitions {
+                            partitions_created,
+                            partitions_dropped: changes.dropped,
+                            partitions_detached: changes.detached,
+                        };
+                        (changes.deleted, Some(partitions))
                     }
                     None if effect.is_confirmed() => (Box::pin(cleaner.delete(&clean_up)).await?, None),
                     None => (0, None),
                 };
-                let (rows, due, bytes, partitions_due) =
-                    (estimate.rows, estimate.due, estimate.bytes, estimate.partitions);
-                all.push(TableCleanUp {
+                reports.push(TableCleanUp {
                     table: name.to_string(),
-                    rows,
-                    due,
-                    bytes,
-                    partitions_due,
+                    rows: estimate.rows,
+                    due: estimate.due,
+                    bytes: estimate.bytes,
+                    partitions_due: estimate.partitions,
                     deleted,
                     partitions,
                 });
             }
-            if effect.is_confirmed()
-                && let Err(fault) = journal::trim(relay, last).await.and(journal::release_pages(relay, last).await)
-            {
-                remarks.push(hint!("warning: the journal is not trimmed: {}", explain_read_failure(&fault)));
+            if effect.is_confirmed() {
+                let trimmed = journal::trim(relay, last_sequence).await;
+                if let Err(fault) = trimmed.and(journal::release_pages(relay, last_sequence).await) {
+                    remarks.push(hint!("warning: the journal is not trimmed: {}", explain_read_failure(&fault)));
+                }
             }
             Ok(())
         };
-        lock.during(Box::pin(round)).await?;
-        Ok(OperationOutcome::of(all).remarks(remarks))
+        lock.during(Box::pin(remove_old_rows)).await?;
+        Ok(OperationOutcome::of(reports).remarks(remarks))
     })
 }
 
@@ -194,6 +203,8 @@ async fn published(relay: &RelayOptions, history: History, effect: Effect) -> Re
             halt(RETENTION, what).hint(hint!("first close the gap by publishing the missing events: {}", CatchUp))
         );
     }
+    // A checkpoint in NATS is not restored together with the database. After a restore or a promotion, its snapshot
+    // could cover new rows that were never published, so check that neither has happened.
     if effect.is_confirmed() && relay.checkpoint.store == CheckpointStore::Nats {
         let connect = &relay.source.connect;
         let slot = slot::show(connect, &relay.source.slot).await?;

@@ -55,9 +55,13 @@ pub fn sample(relay: &RelayOptions, rows: u32) -> Job<'_, OperationOutcome<Vec<R
             last: Some(rows),
         };
         let (mut source, _) = TableSource::replay(&rows).await?;
-        let (everything, mut events) = (ReplaySelection { to: source.end(), ..ReplaySelection::default() }, Vec::new());
+        let everything = ReplaySelection { to: source.end(), ..ReplaySelection::default() };
+        let mut events = Vec::new();
+        // A survey builds the message of each row as a replay would, but publishes nothing.
         survey(&mut source, relay.message_options(), &everything, |found| events.push(RoutedEvent::of(found)), |_| {})
             .await?;
+
+        // Ask NATS which stream would store each message, once for each distinct subject.
         let client = waljet_jetstream::connect(&relay.nats).await?;
         let mut streams = HashMap::new();
         for event in &mut events {

@@ -75,7 +75,9 @@ pub struct Placement {
 /// Finds the position, and moves the consumer if one is specified.
 pub fn seek(relay: &RelayOptions, request: SeekRequest) -> Operation<'_, SeekPosition> {
     Box::pin(async move {
-        let (nats, stream, space) = (&relay.nats, relay.stream.stream.as_str(), &relay.stream.subject_space);
+        let nats = &relay.nats;
+        let stream = relay.stream.stream.as_str();
+        let relay_subjects = &relay.stream.subject_space;
         let client = waljet_jetstream::connect(nats).await?;
         let events = kept_events(relay, &client, 0).await?;
         let found = match &request.target {
@@ -93,12 +95,15 @@ pub fn seek(relay: &RelayOptions, request: SeekRequest) -> Operation<'_, SeekPos
             consumer: None,
         };
         let Some(name) = request.consumer else { return Ok(OperationOutcome::of(start)) };
+
         let warning = match request.target {
             Landmark::Commit(SeekTarget::Lsn(bound)) if found.is_beyond_stream => check_wal(relay, bound.lsn()).await?,
             _ => None,
         };
         let before = waljet_jetstream::consumer(&client, nats, stream, &name).await?;
-        let (stood_at, to) = (before.as_ref().map(|before| before.acknowledged), found.sequence);
+        let stood_at = before.as_ref().map(|before| before.acknowledged);
+        let to = found.sequence;
+        // A new consumer needs no confirmation. For an existing one, `confirmed` is an error unless `--yes` was given.
         let confirmed = stood_at.map_or(Ok(()), |at| {
             let what = if to <= at {
                 format!("would get the messages from sequence {to} to {at} again")
@@ -108,7 +113,7 @@ pub fn seek(relay: &RelayOptions, request: SeekRequest) -> Operation<'_, SeekPos
             request.effect.confirm(&format!("consumer {name:?} {what}, and its clients would have to bind again"))
         });
         let filter_warning = if confirmed.is_ok() {
-            let subjects = request.subject.as_deref().map_or_else(|| space.clone(), Into::into);
+            let subjects = request.subject.as_deref().map_or_else(|| relay_subjects.clone(), Into::into);
             waljet_jetstream::seek_consumer(&client, nats, (stream, &subjects), &name, before.as_ref(), to).await?
         } else {
             None

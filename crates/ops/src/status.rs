@@ -1,9 +1,11 @@
 //! `waljet status`: reports what the relay is doing or, if no relay is running, the state of the slot and the stream.
 //!
-//! `relay_status` asks the running relay, or else PostgreSQL and NATS. `status` adds the problems of the timers,
-//! consumers and webhook targets, and checks that the database is no copy (the "admission"). A gap means that events
-//! may be missing, and a hole is a message lost in the middle of the stream. "Given-up" events are those of a gap that
-//! an operator has accepted. The checkpoint is the relay's record of its progress.
+//! `relay_status` asks the running relay, or else PostgreSQL and NATS. `status` adds the problems of the timers, the
+//! consumers and the webhook targets. It also runs the admission check, which objects if the database may be a copy of
+//! another one, such as a restored dump.
+//!
+//! The checkpoint is the relay's record of its progress. A gap means that events may be missing, and a hole is a
+//! message lost from the middle of the stream. "Given-up" events are those of a gap that an operator has accepted.
 
 mod outbox;
 
@@ -151,7 +153,7 @@ pub fn status(config: &Config) -> Operation<'_, StatusReport> {
         }
         // Poll the admission check first. It can then reuse the session that has read the settings, which the login of
         // another read would close.
-        let (objection, relay, others, (given_up, unread_notes)) = tokio::join!(
+        let (objection, outcome, others, (given_up, unread_notes)) = tokio::join!(
             biased;
             timeout(OPTIONAL_READ_TIMEOUT, Box::pin(admission::objection(config))),
             relay_status(config),
@@ -160,29 +162,21 @@ pub fn status(config: &Config) -> Operation<'_, StatusReport> {
         );
         let objection = objection.ok().flatten();
         let Overview { problems, consumers, .. } = others?.report;
-        let mut relay = relay?;
+        let mut outcome = outcome?;
         // The built-in NATS server stops with `waljet serve`, so only starting that process helps.
-        if relay.faults.iter().any(|fault| fault.code == UNREACHABLE) && served::has_used(config).await.unwrap_or(false)
-        {
+        let is_nats_unreachable = outcome.faults.iter().any(|fault| fault.code == UNREACHABLE);
+        if is_nats_unreachable && served::has_used(config).await.unwrap_or(false) {
             return Err(objection.unwrap_or_else(served::not_found).into());
         }
+
         // If a server is unreachable, the faults say so. Leave out the "cannot be read" problems that would repeat it.
-        let is_unreported = |problem: &Problem| relay.faults.is_empty() || problem.condition != Condition::Unknown;
-        relay.report.problems.extend(problems.into_iter().filter(is_unreported));
-        if relay.faults.is_empty() {
-            relay.report.problems.extend(problems_of_slot(&config.relay).await);
-            relay.report.problems.extend(outbox::missing_columns(&config.relay).await);
-            // Rows that the first start left unpublished are a problem while they are recent, and a remark afterwards.
-            let unpublished = timeout(ALL_HOSTS_TIMEOUT, Box::pin(first_start::remark(&config.relay))).await;
-            let timeout_remark = |_| Some("the unpublished rows of the outbox were not counted in time".into());
-            if matches!(unpublished, Ok(Some(_)))
-                && let Ok(Some(recent)) =
-                    timeout(ALL_HOSTS_TIMEOUT, Box::pin(first_start::problem(&config.relay))).await
-            {
-                relay.report.problems.push(recent);
-            } else {
-                relay.report.remarks.extend(unpublished.unwrap_or_else(timeout_remark));
-            }
+        let has_faults = !outcome.faults.is_empty();
+        let is_unreported = |problem: &Problem| !has_faults || problem.condition != Condition::Unknown;
+        outcome.report.problems.extend(problems.into_iter().filter(is_unreported));
+        if !has_faults {
+            outcome.report.problems.extend(problems_of_slot(&config.relay).await);
+            outcome.report.problems.extend(outbox::missing_columns(&config.relay).await);
+            add_unsent_rows(&config.relay, &mut outcome.report).await;
         }
         // If the database may be a copy, report only that. The other problems follow from it, and their hints would
         // make the operator start processes in a copy.
@@ -190,18 +184,19 @@ pub fn status(config: &Config) -> Operation<'_, StatusReport> {
             let Fault { message, code, advice: hint, .. } = &objection;
             let problem =
                 Problem::new(SystemPart::Outbox, "", Condition::Stuck, "refused", format!("{message} [{code}]"));
-            relay.report.problems = vec![Problem { hint: hint.clone(), ..problem }];
-            if !relay.faults.is_empty() {
-                relay.faults = vec![objection];
+            outcome.report.problems = vec![Problem { hint: hint.clone(), ..problem }];
+            if has_faults {
+                outcome.faults = vec![objection];
             }
         }
-        relay.report.failures = Box::pin(failures(config, &relay.report.problems)).await;
-        relay.report.given_up = given_up;
-        relay.report.remarks.extend(unread_notes);
-        relay.report.remarks.extend(consumers.iter().filter_map(remark_on_consumer));
-        relay.report.answer = match relay.report.answer {
+
+        outcome.report.failures = Box::pin(failures(config, &outcome.report.problems)).await;
+        outcome.report.given_up = given_up;
+        outcome.report.remarks.extend(unread_notes);
+        outcome.report.remarks.extend(consumers.iter().filter_map(remark_on_consumer));
+        outcome.report.answer = match outcome.report.answer {
             StatusResponse::Relay(running) => {
-                relay.report.remarks.extend(serial_mode_hint(&config.relay, &running));
+                outcome.report.remarks.extend(serial_mode_hint(&config.relay, &running));
                 // `waljet serve` leaves the consumers out of its stored status, because the database has them anyway.
                 let running =
                     if config.relay.has_own_broker { running.with("consumers", &consumers) } else { *running };
@@ -209,8 +204,22 @@ pub fn status(config: &Config) -> Operation<'_, StatusReport> {
             }
             answer => answer,
         };
-        Ok(relay)
+        Ok(outcome)
     })
+}
+
+/// Reports the outbox rows that the first start of `waljet serve` has left unpublished. They are a problem while they
+/// are recent, and only a remark afterwards.
+async fn add_unsent_rows(relay: &RelayOptions, report: &mut StatusReport) {
+    let Ok(remark) = timeout(ALL_HOSTS_TIMEOUT, Box::pin(first_start::remark(relay))).await else {
+        report.remarks.push("the unpublished rows of the outbox were not counted in time".into());
+        return;
+    };
+    let Some(remark) = remark else { return };
+    match timeout(ALL_HOSTS_TIMEOUT, Box::pin(first_start::problem(relay))).await {
+        Ok(Some(recent)) => report.problems.push(recent),
+        Ok(None) | Err(_) => report.remarks.push(remark),
+    }
 }
 
 /// Returns a hint on restoring throughput if the relay has fallen back to `serial` mode. The built-in server gets none:
@@ -287,22 +296,12 @@ async fn all_given_up(config: &Config) -> (Vec<GivenUp>, Vec<Hint>) {
 pub fn relay_status(config: &Config) -> Operation<'_, StatusReport> {
     Box::pin(async move {
         let why = match running_relay::status(config).await {
-            Ok((relay, from)) => {
-                let letters = &relay.details.dead_letter_store;
-                let part_problems = relay.details.parts.iter().filter_map(overview::of_colocated_part);
-                let mut problems = Vec::from_iter(relay.details.holes.as_ref().map(overview::of_holes));
-                let has_gap = !problems.is_empty();
-                problems
-                    .extend(overview::of_dead_letters(letters.dead, letters.parked).into_iter().chain(part_problems));
-                problems.extend(relay.clean_up_fault().map(outbox::failed_clean_up));
-                let answer = StatusResponse::Relay(Box::new(relay));
-                let outcome = OperationOutcome::of(StatusReport::of_relay(from, answer, problems));
-                return Ok(if has_gap { OperationOutcome { exit: Exit::Gap, ..outcome } } else { outcome });
-            }
+            Ok((relay, from)) => return Ok(of_running_relay(relay, from)),
+            // The stream is in the built-in NATS server of `waljet serve`, which this command cannot reach.
             Err(why) if config.servers.is_store_elsewhere => return Ok(Box::pin(without_serve(config, &why)).await),
             Err(why) => why,
         };
-        let (FromServers { answer, no_relay_problem, faults }, blocker, gap, loss, stored, holes) = tokio::join!(
+        let (servers, blocker, gap, stream_loss, stored, holes) = tokio::join!(
             ask_servers(&config.relay, stream_state(&config.relay)),
             blocking_session(&config.relay),
             gap::pending(&config.relay),
@@ -310,11 +309,13 @@ pub fn relay_status(config: &Config) -> Operation<'_, StatusReport> {
             checkpoint::load(&config.relay),
             journal::holes(&config.relay)
         );
+        let FromServers { answer, no_relay_problem, faults } = servers;
+
         // If the checkpoint cannot be read, a missing slot is no proof of a gap: the slot may never have existed,
         // because the relay polls, or because the stream's events come from another relay.
         let is_checkpoint_hidden = stored.as_ref().is_err_and(|fault| fault.remedy == Remedy::Grant);
         let gap = gap.filter(|gap| !(is_checkpoint_hidden && gap.code == SLOT_MISSING));
-        let mut problems = Vec::from_iter(gap.or(loss).map(gap_problem));
+        let mut problems = Vec::from_iter(gap.or(stream_loss).map(gap_problem));
         problems.extend(holes.iter().flatten().map(overview::of_holes));
         let has_gap = !problems.is_empty();
         let ready = (blocker.is_some() || no_relay_problem.is_some()).then_some(false);
@@ -325,10 +326,13 @@ pub fn relay_status(config: &Config) -> Operation<'_, StatusReport> {
         if faults.is_empty() {
             problems.extend(outbox::open_dead_letters(&config.relay).await);
         }
+
+        // Without a checkpoint and without NATS, this is probably a new installation.
         let is_new = matches!(stored, Ok(None)) && faults.iter().any(|fault| fault.code == UNREACHABLE);
         let new = is_new.then_some("no relay has a checkpoint here yet; waljet serve starts a NATS server of its own");
-        let unread = stored.err().into_iter().chain(holes.err());
-        for Fault { message, advice: hint, .. } in unread.filter(|fault| fault.remedy == Remedy::Grant) {
+        // If the role may not read the checkpoint or the holes, say that this status cannot rule out a gap.
+        let read_faults = stored.err().into_iter().chain(holes.err());
+        for Fault { message, advice: hint, .. } in read_faults.filter(|fault| fault.remedy == Remedy::Grant) {
             let what = format!("gaps cannot be seen: {message}");
             problems
                 .push(Problem { hint, ..Problem::new(SystemPart::Relay, "", Condition::Unknown, "not seen", what) });
@@ -338,6 +342,19 @@ pub fn relay_status(config: &Config) -> Operation<'_, StatusReport> {
         let outcome = OperationOutcome::of(status).remarks(new).missing(faults);
         Ok(if has_gap { OperationOutcome { exit: Exit::Gap, ..outcome } } else { outcome })
     })
+}
+
+/// Builds the report from the response of a running relay. `from` says where that response came from.
+fn of_running_relay(relay: RunningRelay, from: String) -> OperationOutcome<StatusReport> {
+    let letters = &relay.details.dead_letter_store;
+    let has_gap = relay.details.holes.is_some();
+    let mut problems = Vec::from_iter(relay.details.holes.as_ref().map(overview::of_holes));
+    problems.extend(overview::of_dead_letters(letters.dead, letters.parked));
+    problems.extend(relay.details.parts.iter().filter_map(overview::of_colocated_part));
+    problems.extend(relay.clean_up_fault().map(outbox::failed_clean_up));
+    let answer = StatusResponse::Relay(Box::new(relay));
+    let outcome = OperationOutcome::of(StatusReport::of_relay(from, answer, problems));
+    if has_gap { OperationOutcome { exit: Exit::Gap, ..outcome } } else { outcome }
 }
 
 /// Reports what the database knows when no `waljet serve` process reports its state. The outcome is always a failure.

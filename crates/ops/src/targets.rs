@@ -1,7 +1,8 @@
 //! `waljet targets`: lists, shows, tests, pauses, resumes and removes webhook targets, and resends their events.
 //!
 //! A target is a webhook endpoint: a row of `waljet.target`, which a service inserts or the configuration creates. The
-//! deliverer is the component that sends the webhooks. Most operations only change rows, on which it then acts.
+//! deliverer is the component that sends the webhooks. Most operations here only change rows, and the deliverer then
+//! acts on those changes. Each target's signing secret is derived from one master key.
 
 pub(crate) mod patterns;
 mod settings_page;
@@ -233,7 +234,8 @@ impl<'a> TargetOperations<'a> {
     /// Returns what the receiver needs to verify requests.
     pub fn secret(&'a self, name: &'a str) -> Operation<'a, TargetSecret> {
         Box::pin(async move {
-            let (prepared, (row, _)) = (self.prepared()?, self.find(name).await?);
+            let prepared = self.prepared()?;
+            let (row, _) = self.find(name).await?;
             let secret_version = row.secret_version;
             let secret = TargetSecret { name: name.to_owned(), secret: prepared.secret(row)?, secret_version };
             // Ignore an error here: the role may have access only to the targets, and not to the record of the key.
@@ -322,17 +324,21 @@ impl<'a> TargetOperations<'a> {
     /// Sends the events again that the stream has stored since a time.
     pub fn resend(&'a self, name: &'a str, since: Timestamp) -> Operation<'a, Resend> {
         Box::pin(async move {
-            let ((row, _), relay) = (self.find(name).await?, &self.config.relay);
-            let stream = Streams::new(self.config).open(&relay.stream.stream, ">").await?;
+            let (row, _) = self.find(name).await?;
+            let stream = Streams::new(self.config).open(&self.config.relay.stream.stream, ">").await?;
+            // The deliverer sends everything after this sequence again.
             let after = stream.last_before(since).await?;
             self.store.resend(&row, after).await?;
+
+            // The resend is requested. The rest only finds out whether it can cover the whole time.
             let creation_remark = (Time(since.0) < row.created_at)
                 .then(|| format!("the target was created at {}, and gets no older events", row.created_at));
             let Bounds { first, last, last_at, .. } = stream.bounds;
             // The resend begins at the stream's first message, so earlier ones since that time may have expired.
             let has_expired = after > 0 && after < first && last_at.is_none_or(|at| since <= at);
             let expired = has_expired.then(|| format!("the stream has no messages before sequence {first}"));
-            let (messages, mut found) = (last.saturating_sub(after), 0);
+            let messages = last.saturating_sub(after);
+            let mut found = 0;
             // Count the messages that still exist, but only for an operator: a customer's request must not be able to
             // trigger a scan of the whole stream.
             let is_counted = matches!(self.viewer, Viewer::Operator)
@@ -388,7 +394,9 @@ impl<'a> TargetOperations<'a> {
         let search = Streams::new(self.config).open(&stream.stream, &stream.subject_space).await?;
         let mut count = 0;
         let mut take = |message: Message| {
-            let (stored_at, event) = (Time(message.position.stored_at), Event::new(message, &stream.stream));
+            let stored_at = Time(message.position.stored_at);
+            let event = Event::new(message, &stream.stream);
+            // A copy from `waljet replay` is delivered only if the configuration accepts that replay.
             let is_deliverable = event.replay().is_none_or(|run| replays.iter().any(|accepted| *accepted == *run));
             count += u64::from(is_deliverable && target.mismatch(&event, stored_at).is_none());
         };

@@ -1,7 +1,10 @@
-//! Setup shared by the deliverer (the webhook sender) and the operations on its targets (endpoints): loads the keys,
-//! opens the stream, and reads the log of attempts.
+//! Setup that is shared by the deliverer (the webhook sender) and by the operations on its targets (endpoints): loads
+//! the keys, opens the stream, and reads the log of delivery attempts. Each target's signing secret is derived from the
+//! master key.
 //!
-//! `is_store_elsewhere` means that the built-in NATS server of `waljet serve` is out of this command's reach.
+//! Where the data is depends on the installation. `has_own_broker` means that the stream is in the built-in NATS server
+//! of `waljet serve`. `is_store_elsewhere` means that this command cannot reach that server, and so has to read
+//! everything from PostgreSQL.
 
 use futures_util::future::BoxFuture;
 use tokio::sync::OnceCell;
@@ -26,8 +29,11 @@ pub fn prepared(config: &Config) -> Result<PreparedSettings, Failure> {
 
 /// Connects to NATS. The future borrows nothing, so it can run on another thread.
 pub fn source(config: &Config) -> impl Future<Output = Result<EventSource, Fault>> + Send + use<> {
-    let (nats, stream) = (config.relay.nats.clone(), &config.relay.stream);
-    let (name, subjects) = (stream.stream.clone(), stream.subject_space.clone());
+    let nats = config.relay.nats.clone();
+    let name = config.relay.stream.stream.clone();
+    let subjects = config.relay.stream.subject_space.clone();
+    // The journal is the relay's index of published events. The archive provides the events that the built-in server
+    // has evicted.
     let journal = config.dispatch.options.journal_for_readers();
     let archive = waljet_relay::journal::archive(&config.relay);
     async move {

@@ -43,23 +43,29 @@ pub(super) fn mentions(text: &str, names: &SecretNames) -> bool {
 
 /// Replaces the value of each of these names.
 pub(super) fn without_values(text: &str, names: &SecretNames) -> String {
-    // `copied` is how much of `text` has been written to `shown`, and `at` is the scan position. Once a secret name has
-    // occurred (`has_seen_name`), Pydantic's `input_value` counts as one too.
-    let (mut shown, mut copied, mut at) = (String::new(), 0, 0);
-    let (lowercase, mut has_seen_name) = (text.to_ascii_lowercase(), false);
+    let lowercase = text.to_ascii_lowercase();
+    let mut shown = String::new();
+    // `copied` is how much of `text` has been written to `shown`, and `at` is the scan position.
+    let (mut copied, mut at) = (0, 0);
+    // Once a secret name has occurred, Pydantic's `input_value` counts as one too.
+    let mut has_seen_name = false;
     while at < text.len() {
-        let all = names.listed().chain(has_seen_name.then_some(REPEATED_VALUE));
-        let mut here = all.filter(|name| lowercase.as_bytes()[at..].starts_with(name.as_bytes()));
-        let value = here.find_map(|name| {
+        // First try each listed name that begins at this position.
+        let candidates = names.listed().chain(has_seen_name.then_some(REPEATED_VALUE));
+        let mut names_here = candidates.filter(|name| lowercase.as_bytes()[at..].starts_with(name.as_bytes()));
+        let value = names_here.find_map(|name| {
             has_seen_name = true;
             value_of(name, &text[..at], &text[at + name.len()..])
         });
+        // Then try an identifier that contains a listed name.
         let value = value.or_else(|| {
             let name = longer_name_at(text, at, names)?;
             has_seen_name = true;
             let value = value_of(name, &text[..at], &text[at + name.len()..])?;
             names.hides(name, first_word(value.from)).then_some(value)
         });
+        // Replace the value unless it is empty. Both parts of its span are suffixes of `text`, so their lengths give
+        // the offsets.
         match value.filter(|value| value.after.len() < value.from.len()) {
             Some(ValueSpan { from, after }) => {
                 shown.extend([&text[copied..text.len() - from.len()], HIDDEN]);

@@ -1,10 +1,15 @@
 //! The first half of `waljet repair`: finds out what keeps the relay from continuing, and plans the steps. It changes
 //! nothing.
 //!
-//! `diagnose` looks for lost objects and gaps (events may be missing), checks that the database is no copy, examines
-//! the stream for holes (messages lost in its middle), and plans a relay run. That run refills the stream (stores lost
-//! events at their old sequences, from the journal: the index of published events) or catches up (publishes the rows
-//! that the stream lacks). `stored` is the relay's checkpoint, its record of how far it has published.
+//! `diagnose` looks for a lost slot, publication or stream, and for gaps (events may be missing). It checks that the
+//! database is not a copy, and examines the stream for holes (messages lost from its middle).
+//!
+//! Most repairs end with a run of the relay, which has two ways to bring events back. A *refill* stores lost events at
+//! their old sequences, from the journal (the relay's index of published events). A *catch-up* reads the outbox table,
+//! and publishes the rows that the stream lacks.
+//!
+//! Throughout, `stored` is the relay's checkpoint, its record of how far it has published. `has_own_broker` means that
+//! the stream is in the built-in NATS server of `waljet serve`.
 
 use waljet_config::Config;
 use waljet_fault::Remedy::{AcceptGap, CatchUp, ConfirmOriginal, Other};
@@ -43,7 +48,8 @@ const REPEATS_AFTER_CRASH: &str = "if the relay had crashed, the events since it
 /// Plans the steps for the relay. Fails on a fault that no repair can fix, such as an unreachable server.
 pub fn diagnose(config: &Config, request: RepairRequest) -> Job<'_, Repair> {
     Box::pin(async move {
-        let (relay, mut repair) = (&config.relay, Repair::default());
+        let relay = &config.relay;
+        let mut repair = Repair::default();
         takeover::unfinished_backfill(relay).await.map_or(Ok(()), Err)?;
         // The checks below report a missing checkpoint table or bucket.
         let stored = checkpoint::load(relay).await.or_else(|fault| match fault.action {
@@ -80,6 +86,7 @@ pub fn diagnose(config: &Config, request: RepairRequest) -> Job<'_, Repair> {
                 Box::pin(repair.plan_durable_consumers(relay)).await?;
             }
         }
+        // Only a run of the relay can verify an unproven checkpoint, so a dry run just lists it as unchecked.
         if !repair.found.is_empty() || is_unproven && request.effect.is_confirmed() {
             repair.plan_catch_up(relay, needs_table);
             if needs_table && journal::is_record_only(relay).await? {
@@ -94,6 +101,7 @@ pub fn diagnose(config: &Config, request: RepairRequest) -> Job<'_, Repair> {
                 this, as does --yes";
             repair.unchecked.push(why.into());
         }
+        // A database that was restored from a backup has timers again that have fired since that backup.
         let may_be_restored = needs_table || is_unproven || request.is_original;
         // If the timers cannot be read, assume that there are some: a needless warning does no harm.
         repair.may_repeat_timers =
@@ -114,6 +122,7 @@ async fn damage(relay: &RelayOptions, stored: Option<&Checkpoint>) -> Result<Vec
     };
     // An installation that never existed has lost nothing. It needs `waljet init`.
     let has_existed = stored.is_some() || slot::show(&relay.source.connect, &relay.source.slot).await?.is_some();
+    // `found` gets the damage that a repair can fix, and `faults` all other faults.
     let (mut found, mut faults) = (Vec::new(), Vec::new());
     for check in checks {
         let Finding::Fault(fault) = check.finding else { continue };
@@ -130,10 +139,13 @@ async fn damage(relay: &RelayOptions, stored: Option<&Checkpoint>) -> Result<Vec
         return Err(Failure { exit: Exit::CheckFault, faults });
     }
     // Add the gap that the relay has recorded, or else the one that it would find, unless it is listed already.
-    let pending = if relay.has_own_broker { None } else { gap::pending(relay).await };
-    let pending = if pending.is_some() { pending } else { gap::find(relay).await };
-    let pending = pending.filter(|gap| found.iter().all(|known| known.code != gap.code));
-    found.extend(pending.map(|gap| if gap.remedy == Other { gap.asking_for(CatchUp) } else { gap }));
+    let recorded = if relay.has_own_broker { None } else { gap::pending(relay).await };
+    let pending = if recorded.is_some() { recorded } else { gap::find(relay).await };
+    if let Some(gap) = pending
+        && found.iter().all(|known| known.code != gap.code)
+    {
+        found.push(if gap.remedy == Other { gap.asking_for(CatchUp) } else { gap });
+    }
     Ok(found)
 }
 
@@ -197,7 +209,7 @@ impl Repair {
         // Holes after that sequence cannot simply be accepted, because the catch-up would publish their events anyway.
         let would_repeat = |holes: &Holes| catches_up_after.is_some_and(|sequence| holes.last_sequence > sequence);
         let holes = if needs_new_stream { None } else { journal::holes(relay).await? };
-        // Repairing the lost tail of a shared stream also covers its holes.
+        // A shared stream also has the subjects of other publishers. Repairing its lost tail covers its holes, too.
         match holes.filter(|holes| !holes.is_in_shared_stream || !self.found.iter().any(is_loss_of_stream)) {
             Some(holes) if holes.is_in_shared_stream => {
                 self.plan(StepKind::AcceptHoles, format!("give up the events that stream {name:?} lacks"));
@@ -207,12 +219,14 @@ impl Repair {
                 ));
                 self.found.push(holes.into_fault());
             }
+            // The operator prefers to continue without the events.
             Some(holes) if request.accepts_gap && !request.replaces_stream && !would_repeat(&holes) => {
                 self.plan(StepKind::AcceptHoles, format!("give up the events that stream {name:?} lacks"));
                 self.losses
                     .push_certain(hint!("{}, which --replace-stream could refill", counted(holes.events, "event")));
                 self.found.push(holes.into_fault().asking_for(AcceptGap));
             }
+            // NATS cannot store a message at a used sequence, so filling a hole takes a new stream.
             Some(holes) => {
                 needs_new_stream = true;
                 self.plan(StepKind::DeleteStream, format!("delete stream {name:?}"));
@@ -231,7 +245,9 @@ impl Repair {
         if !self.awaits_refill {
             return Ok(());
         }
-        // The last sequence that needs no restoring.
+
+        // The rest predicts what the refill cannot bring back, and who gets its events twice. `intact_to` is the last
+        // sequence that needs no restoring.
         let mut intact_to = if needs_new_stream { 0 } else { Streams::new(config).end(name).await? };
         match journal::how_to_restore(relay).await? {
             Restore::Refill => {}

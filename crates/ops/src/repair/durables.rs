@@ -21,18 +21,20 @@ const NOT_RESTORED_TEXT: &str = "it is not at its recorded position; restoring i
 impl Repair {
     /// Predicts what happens to the consumers of a stream that has lost messages.
     pub(super) async fn plan_durable_consumers(&mut self, relay: &RelayOptions) -> Result<(), Fault> {
-        let has_step = |kind| self.steps.iter().any(|step| step.kind == kind);
-        let (creates_stream, deletes_stream) = (has_step(StepKind::CreateStream), has_step(StepKind::DeleteStream));
+        let creates_stream = self.steps.iter().any(|step| step.kind == StepKind::CreateStream);
+        let deletes_stream = self.steps.iter().any(|step| step.kind == StepKind::DeleteStream);
         let stream = &relay.stream.stream;
         if !creates_stream && !journal::is_stream_replaced(relay).await? {
             return Ok(());
         }
+        // The relay's record of the consumers, or the reason why there is none.
         let record = match durables::recorded(relay).await {
             Ok(record) => record.ok_or_else(|| NOT_RECORDED_TEXT.into()),
             Err(fault) if fault.action == Action::Halt => Err(explain_read_failure(&fault)),
             Err(fault) => return Err(fault),
         };
         let admin = ConsumerAdmin::connect(&relay.nats, stream).await?;
+        // Report the consumers that the record lacks. If the old stream still exists, NATS can list them by name.
         let present = if deletes_stream { admin.list(usize::MAX).await.ok() } else { None };
         match (&present, &record) {
             (Some(present), _) => {
@@ -48,7 +50,9 @@ impl Repair {
             (None, Ok(_)) => {}
         }
         let Ok(record) = record else { return Ok(()) };
+        // A recorded position is a sequence, so it stays valid only if the events get their old sequences back.
         let keeps_sequences = !self.uses_new_sequences && journal::covers_stream(relay).await?;
+        // Whether the stream's retention policy removes messages once they are consumed.
         let removes_consumed =
             !keeps_sequences && matches!(journal::how_to_restore(relay).await?, Restore::Undecidable(_));
         let reports = record.consumers.iter().map(|(name, lost)| match admin.restore_blocker(lost) {
@@ -56,7 +60,8 @@ impl Repair {
             Some(obstacle) => ConsumerReport::needs_start_sequence(stream, name, lost, obstacle),
             None => ConsumerReport::restored(name, lost),
         });
-        (self.durable_consumers, self.consumer_record) = (reports.collect(), Some(record));
+        self.durable_consumers = reports.collect();
+        self.consumer_record = Some(record);
         Ok(())
     }
 
@@ -71,14 +76,16 @@ impl Repair {
 
     /// Reports for each recorded consumer whether NATS has it at its recorded position again.
     async fn compare_with_record(&mut self, relay: &RelayOptions) -> Result<(), Fault> {
-        let (stream, stored) = (&relay.stream.stream, durables::recorded_if_any(relay).await?);
+        let stream = &relay.stream.stream;
+        let stored = durables::recorded_if_any(relay).await?;
         // If the record is gone, the journal has started afresh, and the events have new sequences.
         let keeps_sequences = stored.is_some() && !journal::is_record_only(relay).await?;
+        // Prefer the record that this run has read before its steps. A later run has only the stored record.
         let was_planned = self.consumer_record.is_some();
         let record = self.consumer_record.take().or(stored).filter(|record| !record.consumers.is_empty());
         let Some(ConsumerRecord { stream_created, mut consumers, .. }) = record else { return Ok(()) };
         let state = waljet_relay::takeover::stream_state(relay).await?;
-        // It is still the recorded stream, so no consumer was lost.
+        // If the stream is still the one in the record, no consumer was lost.
         if !was_planned && state.created == stream_created {
             return Ok(());
         }
@@ -109,6 +116,7 @@ impl Repair {
                 ConsumerReport::needs_start_sequence(stream, name, lost, obstacle)
             }
         });
+        // A later run reports only the consumers that still need an operator.
         self.durable_consumers = reports.filter(|consumer| was_planned || consumer.obstacle.is_some()).collect();
         Ok(())
     }

@@ -68,10 +68,12 @@ impl Repair {
             self.record_unchecked(&format!("consumers of {}", database_name(database)), fault);
         }
         for consumer in consumers {
-            let (name, Some(code)) = (&consumer.name, consumer.gap) else { continue };
+            let Some(code) = consumer.gap else { continue };
+            let name = &consumer.name;
             let what =
                 format!("consumer {name:?} of {} stops at a gap: it may miss or repeat events", consumer.database);
             let fault = Fault::new(Code::gap(code), what);
+            // A consumer without workers runs inside its own service, so the gap has to be accepted there.
             if consumer.of_workers.is_none() {
                 self.found.push(fault.hint("start its service, whose error says how to continue"));
                 continue;
@@ -82,7 +84,8 @@ impl Repair {
                 continue;
             }
             // If the repair has republished all lost events, the only risk is that some arrive twice. A consumer with
-            // the inbox option skips those, so it may continue without `--accept-gap`.
+            // the inbox option records the ids that it has processed, and skips duplicates. So it may continue without
+            // `--accept-gap`.
             let is_restored = self.uses_new_sequences && !self.losses.loses_events && code == WENT_BACK;
             if let [gap] = &gaps[..]
                 && is_restored
@@ -105,8 +108,10 @@ impl Repair {
             self.losses
                 .push_certain(hint!("the events that consumer {name:?} has not read, and that the stream lacks"));
             let done = request.effect.is_confirmed() && request.allows(AcceptGap);
-            for gap in gaps.iter().filter(|_| done) {
-                gaps_at_start::accept_gap(&tables, name, gap).await?;
+            if done {
+                for gap in &gaps {
+                    gaps_at_start::accept_gap(&tables, name, gap).await?;
+                }
             }
             let what = format!("let consumer {name:?} continue after its gap");
             self.steps.push(RepairStep { kind: StepKind::ContinueConsumer, what, done });
