@@ -3,7 +3,7 @@
 #   docker build -t waljet .
 #   docker run --read-only --tmpfs /tmp -v ./waljet.toml:/etc/waljet/waljet.toml:ro -p 127.0.0.1:9464:9464 waljet
 #
-# docs/advanced/deployment.md has more.
+# docs/relay/production.md has more.
 
 FROM docker.io/library/golang:1.26-bookworm AS nats-server
 WORKDIR /waljet

@@ -1,4 +1,4 @@
-"""The examples of docs/advanced/patterns.md: events from an ordinary table, and on to Kafka."""
+"""The examples of docs/reference/recipes.md: events from an ordinary table, and on to Kafka."""
 
 import contextlib
 import json

@@ -1,4 +1,4 @@
-# Two relays: one publishes. The other waits for the slot, and takes over when the first one ends (docs/advanced/failover.md#two-relays).
+# Two relays: one publishes. The other waits for the slot, and takes over when the first one ends (docs/reference/failover.md#standby-relays).
 #
 # Write your servers into the configuration and your image into the Deployment. Create the secrets separately:
 #
@@ -76,7 +76,7 @@ spec:
               path: /readyz?standby=ok
               port: admin
             periodSeconds: 5
-          # docs/advanced/sizing.md says how much memory a relay needs. There is no CPU limit, because it would only add latency.
+          # docs/reference/limits.md#memory-of-the-relay says how much memory a relay needs. There is no CPU limit, because it would only add latency.
           resources:
             requests:
               cpu: 50m

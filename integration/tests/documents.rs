@@ -241,8 +241,8 @@ fn every_fault_of_webhook_senders_has_a_test() -> Result<()> {
 }
 
 #[test]
-fn figures_of_the_readme_are_those_of_the_page_on_performance() -> Result<()> {
-    let [readme, page] = ["README.md", "docs/advanced/performance.md"].map(|page| read(&root().join(page)));
+fn figures_of_the_readme_are_those_of_the_benchmarks() -> Result<()> {
+    let [readme, page] = ["README.md", "docs/reference/benchmarks.md"].map(|page| read(&root().join(page)));
     let readme = readme?;
     let (_, section) = readme.split_once("\n## Performance\n").context("README.md has no section Performance")?;
     let section = section.split("\n## ").next().unwrap_or_default();
@@ -254,7 +254,7 @@ fn figures_of_the_readme_are_those_of_the_page_on_performance() -> Result<()> {
         .collect();
     let page = page?;
     let other: Vec<&&str> = figures.iter().filter(|figure| !page.contains(**figure)).collect();
-    ensure!(other.is_empty(), "docs/advanced/performance.md does not have {other:?}");
+    ensure!(other.is_empty(), "docs/reference/benchmarks.md does not have {other:?}");
     ensure!(figures.len() > 2, "only {figures:?} were found");
     Ok(())
 }

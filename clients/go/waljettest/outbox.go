@@ -186,7 +186,7 @@ func (o *Outbox[Tx]) explain(err error) error {
 	// The table is missing, has other columns, or is a view that takes no rows.
 	case "42P01", "42703", "42804", "23502", "0A000", "55000":
 		return fmt.Errorf("expected a table %s with the columns of waljet's outbox: %w\nhint: run waljet.Schema() in the "+
-			"database of the tests. With a table of your own, read it through a view (docs/build/testing.md), or test "+
+			"database of the tests. With a table of your own, read it through a view (docs/workers/testing.md), or test "+
 			"with: waljet dev -- go test", o.table, err)
 	}
 	return err

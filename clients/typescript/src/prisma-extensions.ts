@@ -35,7 +35,7 @@ function refusal(operation: string): string {
   return (
     `an extension of the Prisma client runs ${operation} outside of the handler's transaction, so an event could be ` +
     "lost or take effect twice\nhint: give database() the client without that extension. For row security, call " +
-    "set_config through tx in worker.around(), as docs/build/prisma.md shows"
+    "set_config through tx in worker.around(), as docs/workers/frameworks/prisma.md shows"
   );
 }
 

@@ -8,7 +8,7 @@ use super::lookup::header;
 /// The text before the tables.
 const INTRODUCTION: &str = "# Configuration
 
-This page lists the configuration keys of the `waljet` binary. Workers have [their own options](../build/workers.md#options).
+This page lists the configuration keys of the `waljet` binary. Workers have [their own options](../workers/handlers.md#options).
 
 Most keys have a default. A minimal `waljet.toml` specifies only the two servers:
 
@@ -21,13 +21,13 @@ url = \"nats://nats.example:4222\"
 ```
 
 If these keys are not set, every command uses the [`DATABASE_URL` and `NATS_URL`](#which-servers-are-used) environment variables.
-[`waljet serve`](../run/serve.md) has different defaults for `postgres.source`, `postgres.on_gap`, `[nats]` and `[retention]`.
+[`waljet serve`](../workers/deployment.md) has different defaults for `postgres.source`, `postgres.on_gap`, `[nats]` and `[retention]`.
 
 `waljet config show` prints the effective values and their sources, without secrets. `waljet config validate` checks your configuration
 without connecting to a server. Unknown keys and unknown `WALJET_` variables are rejected.
 
-After you change a key, restart the process. Only changes to [`[[targets]]`](../advanced/webhooks-operation.md#endpoints-of-your-own) and
-[secret files](../advanced/security.md#rotation) take effect without a restart.
+After you change a key, restart the process. Only changes to [`[[targets]]`](../webhooks/operations.md#endpoints-of-your-own) and
+[secret files](security.md#rotating-secrets) take effect without a restart.
 
 ## Where values come from
 
@@ -42,7 +42,7 @@ For each key, waljet uses the first of these sources that has a value:
 If both `postgres.url` and an individual key such as `postgres.password_file` specify a value, the individual key wins, unless the URL comes
 from a source higher in this list. For example, a password in `WALJET_POSTGRES__URL` overrides a password in the file.
 
-The `[tracing]` section also uses [the standard OpenTelemetry variables](../advanced/tracing.md#configuration).
+The `[tracing]` section also uses [the standard OpenTelemetry variables](tracing.md#environment-variables).
 
 ## Which servers are used
 
@@ -58,7 +58,7 @@ the same directory, other commands use its settings, unless their environment sp
 If `DATABASE_URL` or `NATS_URL` requires TLS, the requirement also applies when another setting points to the same server. To lower it, set
 `sslmode` or `nats.tls.required` in waljet's own settings.
 
-An upgraded installation [keeps its servers](../advanced/upgrades.md#which-servers-an-upgraded-installation-uses).
+An upgraded installation [keeps its servers](upgrades.md#the-two-servers-warning).
 
 ## How to read the tables
 

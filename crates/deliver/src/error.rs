@@ -56,7 +56,7 @@ pub const CODES: &[(Code, &str)] = &[
          stream was created again, lost its newest messages, or lost messages that the deliverer had not read; or the \
          database was restored from a backup. After a restore, first replace any secrets and delete any targets that \
          you had replaced or deleted since the backup. Then run `waljet repair --yes --accept-gap` to \
-         [continue](../run/recovery.md#dispatcher-and-deliverer) with the events that the stream has. Until then, \
+         [continue](recovery.md#dispatcher-and-deliverer) with the events that the stream has. Until then, \
          `waljet deliver` exits with code 4, and a deliverer inside `waljet run` waits. If you republish the missing \
          events with `waljet replay`, add the name of that replay to `deliver.replays` before you start the replay.",
     ),
@@ -86,7 +86,7 @@ pub const CODES: &[(Code, &str)] = &[
         "The key in `deliver.master_key_file` is not the key from which the targets' secrets were derived. The \
          deliverer signs with new secrets, so receivers reject its requests, and targets with stored credentials get \
          no requests at all. Usually the key file was replaced or generated again. Restore the earlier key, or \
-         [accept the new key](../advanced/webhooks-operation.md#the-master-key). New headers for a target are also \
+         [accept the new key](../webhooks/operations.md#the-master-key). New headers for a target are also \
          rejected with this code if the master key cannot decrypt the target's stored credentials, because replacing \
          them could lose a secret that you imported. In that case, send the secret together with the headers.",
     ),
@@ -108,7 +108,7 @@ pub const CODES: &[(Code, &str)] = &[
         PAUSED,
         "The deliverer has paused a target. The target either responded with status 410, or failed for as long as \
          `deliver.max_outage`. Its events wait for as long as the stream keeps them, or \
-         [as copies](../advanced/webhooks-operation.md#waiting-events-and-the-cleanup) in the database. Fix the \
+         [as copies](../webhooks/operations.md#waiting-events-and-the-cleanup) in the database. Fix the \
          endpoint and run `waljet targets resume NAME` to send the events, or run `waljet targets remove NAME` to drop \
          the target and its events. `waljet dead-letters list` also shows this code for the parked events of any \
          paused target.",
@@ -116,8 +116,8 @@ pub const CODES: &[(Code, &str)] = &[
     (
         REFUSED,
         "An event has become a dead letter of a target: the deliverer no longer retries it. Usually the target \
-         [rejected](../build/webhooks.md#one-event-fails) the event five times while it accepted other events. There \
-         are four other causes: the target rejected a [resent event](../build/webhooks.md#send-events-again) with a \
+         [rejected](../webhooks/guide.md#one-event-fails) the event five times while it accepted other events. There \
+         are four other causes: the target rejected a [resent event](../webhooks/guide.md#send-events-again) with a \
          status other than 409; the event failed for as long as `deliver.retry_for`; the target responded with a \
          status in its `final_statuses`; or the deliverer crashed three times in a row while sending only this event. \
          Run `waljet dead-letters list --target NAME` to see these events, and then retry, edit or discard them.",

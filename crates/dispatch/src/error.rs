@@ -45,10 +45,10 @@ pub const CODES: &[(Code, &str)] = &[
         "The workers of a consumer specify a stream that no running dispatcher of their database reads, so they get no \
          events. Usually the stream is missing from `dispatch.streams`, or its name is wrong. If the name is right, \
          add the stream to `dispatch.streams`. If the name is wrong, correct it in the workers, and move the consumer \
-         to the right stream with `waljet consumers move`. In a [copy](../advanced/staging.md) of a production \
+         to the right stream with `waljet consumers move`. In a [copy](staging.md) of a production \
          database, a consumer that reads another service's stream still specifies the production stream. If you have \
          copied the other service too, \
-         [move the consumer](../advanced/staging.md#a-worker-reads-the-stream-of-another-service) to the stream of the \
+         [move the consumer](staging.md#consumers-of-another-services-stream) to the stream of the \
          other service's copy. Otherwise, move the consumer to the stream of your own copy.",
     ),
 ];

@@ -229,7 +229,7 @@ pub const CODES: &[(Code, &str)] = &[
         STREAM_WENT_BACK,
         "The stream no longer has messages that it had acknowledged. Usually it was deleted and recreated, or its \
          server lost data in a power failure. A relay that keeps a journal of published events [republishes the lost \
-         ones](../run/recovery.md#repair). If the relay has exited, run `waljet repair --yes` to publish the outbox \
+         ones](recovery.md#the-repair-command). If the relay has exited, run `waljet repair --yes` to publish the outbox \
          rows that the stream lacks. To continue without these events, run `waljet run --accept-gap`.",
     ),
     (

@@ -96,7 +96,7 @@ pub const CODES: &[(Code, &str)] = &[
         "waljet cannot tell which of two servers you mean. `DATABASE_URL` or `NATS_URL` points to a different server \
          than an earlier release chose with the same environment: the database of `PGHOST`, or NATS on this machine. \
          That earlier server has an installation, or does not respond. Set `postgres.url` or `nats.url` to the server \
-         that you want. [Upgrades](../advanced/upgrades.md#which-servers-an-upgraded-installation-uses) describes what \
+         that you want. [Upgrades](upgrades.md#the-two-servers-warning) describes what \
          each command does until then.",
     ),
     (

@@ -153,7 +153,7 @@ pub const CODES: &[(Code, &str)] = &[
         MESSAGE_UNREADABLE,
         "A logical message has the prefix in `outbox.message_prefix`, but is not a valid event. The relay set it aside \
          as a dead letter, with the whole message as the payload. Usually the message is in neither of [the two \
-         formats](../advanced/outbox.md#no-table): a JSON object, or a header block that begins with `waljet/1` and is \
+         formats](messages.md#logical-messages): a JSON object, or a header block that begins with `waljet/1` and is \
          followed by the payload. It can also contain a value that PostgreSQL cannot store as text. Complete the event \
          with `waljet dead-letters edit`, or discard it. To prevent this, write messages with the SQL function \
          `waljet.emit`, which `waljet init` installs.",
@@ -247,7 +247,7 @@ pub const CODES: &[(Code, &str)] = &[
          restore, a move, a failover that lost transactions, or a stream that belongs to another database. After a \
          restore, a move or a failover, run `waljet repair --yes` to publish the events that are missing from the \
          stream. Events that the database lost stay in the stream. [Backup and \
-         restore](../run/recovery.md#backup-and-restore) has all steps. If the stream belongs to another database, \
+         restore](recovery.md#restoring-or-moving-the-database) has all steps. If the stream belongs to another database, \
          correct `postgres.url`, or give this database its own stream with `nats.stream` and `route.subject`. Take \
          over the stream with `waljet repair --yes --accept-gap` only if the other database will never publish again, \
          because its relay then no longer starts.",
@@ -256,7 +256,7 @@ pub const CODES: &[(Code, &str)] = &[
         OTHER_CLUSTER,
         "The relay connected to a different PostgreSQL cluster than before: the system identifier has changed. It has \
          confirmed nothing to that cluster's slot. Either the address is wrong, or the database was [restored or \
-         moved](../run/recovery.md#backup-and-restore). If the address is wrong, correct `postgres.url`. Otherwise, \
+         moved](recovery.md#restoring-or-moving-the-database). If the address is wrong, correct `postgres.url`. Otherwise, \
          run `waljet repair --yes --is-original` to publish the events that are missing from the stream, or `waljet \
          run --accept-gap` to continue without them.",
     ),
@@ -314,11 +314,11 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         JOURNAL,
-        "The relay cannot write its [journal](gaps.md#the-journal), the record of published events from which it \
+        "The relay cannot write its [journal](recovery.md#the-journal), the record of published events from which it \
          restores messages that NATS loses. If the journal's tables or the privileges on them are missing, the relay \
          publishes without a journal: run `waljet init` to create them. After any other failure, the relay retries, \
          and saves no checkpoint until it succeeds: fix the cause that the message names. The relay also waits with \
-         this code if a message after its checkpoint is [missing from the middle of the stream](gaps.md#holes).",
+         this code if a message after its checkpoint is [missing from the middle of the stream](recovery.md#holes).",
     ),
     (
         REFILL,
@@ -332,7 +332,7 @@ pub const CODES: &[(Code, &str)] = &[
         "NATS has lost messages, and the relay did not restore them automatically. The message says why. Usually the \
          stream was recreated, or the outbox rows of some lost events were deleted. In those cases, run `waljet repair \
          --yes` to allow the restore. In the other cases, the same command republishes the lost events at new \
-         sequences. See [Repair](../run/recovery.md#repair).",
+         sequences. See [Repair](recovery.md#the-repair-command).",
     ),
     (
         POSITION_UNCLEAR,
@@ -347,21 +347,21 @@ pub const CODES: &[(Code, &str)] = &[
         "`postgres.source` is `poll`, but the saved checkpoint does not tell the relay where to start polling. Usually \
          a relay that read a slot wrote the checkpoint. It may also have been created after a relay had already run, \
          or may not cover a table that has rows. Run `waljet repair --yes`, which publishes the rows that are missing \
-         from the stream and then starts polling. See [Change the source](../advanced/polling.md#change-the-source).",
+         from the stream and then starts polling. See [Change the source](polling.md#switching-between-polling-and-a-slot).",
     ),
     (
         POLL_ROWS,
         "A polling relay can no longer find rows that it had counted, and their events may not be in the stream. The \
          rows were deleted, their table was replaced or removed from the configuration, or their partition was \
          detached. If a partition was detached, attach it again. Otherwise, run `waljet repair --yes` to publish the \
-         rows that still exist, and [rebuild the others](../advanced/rebuild-events.md). If this code is only a \
+         rows that still exist, and [rebuild the others](recipes.md#rebuilding-lost-events). If this code is only a \
          warning, a partition that may have had unread rows was dropped or cannot be read.",
     ),
     (
         CHECKPOINT_MISSING,
         "The relay has nowhere to save its checkpoint, the record of how far it has published. A relay that reads the \
          WAL still publishes events, but cannot detect changes to the slot or the stream that happen while it is \
-         stopped. A [polling relay](../advanced/polling.md) does not start. The checkpoint's table or bucket does not \
+         stopped. A [polling relay](polling.md) does not start. The checkpoint's table or bucket does not \
          exist, or the role lacks privileges on it. Run `waljet init` to create it. If the role must not write to the \
          database, keep the checkpoint in JetStream with `checkpoint.store = \"nats\"`. To run without a checkpoint on \
          purpose, set `checkpoint.store = \"none\"`.",

@@ -145,7 +145,7 @@ pub const CODES: &[(Code, &str)] = &[
         POOLER,
         "The server did not accept a replication connection. The configured address leads to a connection pooler \
          that does not pass replication connections through, such as an older PgBouncer. Configure the address of \
-         PostgreSQL itself, or [poll the table](../advanced/polling.md).",
+         PostgreSQL itself, or [poll the table](polling.md).",
     ),
     (
         TLS,
@@ -202,7 +202,7 @@ pub const CODES: &[(Code, &str)] = &[
         WAL_LEVEL,
         "Logical decoding is not enabled, because PostgreSQL's setting `wal_level` is not `logical`. PostgreSQL 19 \
          also accepts `replica`. Set it to `logical`, and restart the server. If you cannot change the setting, [poll \
-         the table](../advanced/polling.md).",
+         the table](polling.md).",
     ),
     (
         TOO_MANY_CONNECTIONS,
@@ -234,13 +234,13 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         TIMERS,
-        "The relay cannot move due [timers](timers.md#your-own-outbox-table) into the outbox. The timers wait, and \
+        "The relay cannot move due [timers](sql.md#timers-with-a-custom-outbox-table) into the outbox. The timers wait, and \
          other events are still published. Usually a privilege is missing, or the outbox has a column that a timer \
          cannot fill. Do what the hint says. The relay notices the fix within seconds.",
     ),
     (
         TIMER_REFUSED,
-        "A timer is due, but the outbox table has [rejected its event](timers.md#timers-that-are-late), usually \
+        "A timer is due, but the outbox table has [rejected its event](sql.md#late-timers), usually \
          because of a constraint or a trigger. The relay retries this timer, and other timers still fire. Run `waljet \
          trace ID` to see the error, and fix its cause.",
     ),
@@ -275,7 +275,7 @@ pub const CODES: &[(Code, &str)] = &[
         POLL_SEQUENCE,
         "A polling relay could publish the events of one aggregate in the wrong order. It orders rows by the column \
          that `outbox.columns.sequence` names, and this column does not meet one of the [conditions for \
-         polling](../advanced/polling.md#conditions). For example, the sequence must not be behind the values in the \
+         polling](polling.md#table-requirements). For example, the sequence must not be behind the values in the \
          table. Run the statement in the hint.",
     ),
     (

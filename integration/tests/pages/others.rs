@@ -9,27 +9,27 @@ use super::terminal::{Terminal, interrupt, prints, run_sql};
 
 /// Pages that have a test of their own, and its file.
 const OWN_TEST: &[(&str, &str)] = &[
-    ("docs/reference/privileges.md", "integration/tests/privileges.rs"),
-    ("docs/build/dev.md", "integration/tests/dev.rs"),
-    ("docs/build/go.md", "clients/conformance/test_go.py"),
-    ("docs/build/nextjs.md", "clients/typescript/test/projects.ts"),
-    ("docs/build/testing.md", "clients/conformance/test_integration_tests.py"),
-    ("docs/advanced/setup.md", "integration/tests/pages/install.rs"),
-    ("docs/start/install.md", "clients/conformance/test_install.py"),
-    ("docs/start/job-queues.md", "clients/conformance/test_job_pages.py"),
-    ("docs/start/relay.md", "clients/conformance/test_readme.py"),
-    ("docs/relay/migrate-from-debezium.md", "clients/conformance/debezium_server.py"),
-    ("docs/start/tutorial.md", "integration/tests/pages/tutorial.rs"),
-    ("docs/build/webhooks.md", "integration/tests/webhooks/examples.rs"),
-    ("docs/advanced/webhooks-operation.md", "integration/tests/webhooks/examples.rs"),
-    ("docs/advanced/polling.md", "integration/tests/polling/setup.rs"),
-    ("docs/advanced/rebuild-events.md", "integration/tests/migration/backfill.rs"),
-    ("docs/run/serve.md", "clients/conformance/test_serve.py"),
-    ("docs/advanced/staging.md", "integration/tests/copies/staging.rs"),
+    ("docs/relay/quickstart.md", "clients/conformance/test_readme.py"),
+    ("docs/relay/consuming-events.md", "clients/conformance/test_readme.py"),
     ("docs/relay/migrate-from-a-poller.md", "clients/conformance/test_poller.py"),
-    ("docs/advanced/migrate.md", "clients/conformance/test_migration.py"),
-    ("docs/advanced/migrate-from-nats.md", "integration/tests/migration/mod.rs"),
+    ("docs/relay/migrate-from-debezium.md", "clients/conformance/debezium_server.py"),
+    ("docs/relay/production.md", "integration/tests/pages/install.rs"),
+    ("docs/relay/runbook.md", "clients/conformance/test_runbook.py"),
+    ("docs/workers/tutorial.md", "integration/tests/pages/tutorial.rs"),
+    ("docs/workers/testing.md", "clients/conformance/test_integration_tests.py"),
+    ("docs/workers/migrate-from-a-job-queue.md", "clients/conformance/test_migration.py"),
+    ("docs/workers/frameworks/go.md", "clients/conformance/test_go.py"),
+    ("docs/workers/frameworks/nextjs.md", "clients/typescript/test/projects.ts"),
+    ("docs/webhooks/guide.md", "integration/tests/webhooks/examples.rs"),
+    ("docs/webhooks/operations.md", "integration/tests/webhooks/examples.rs"),
+    ("docs/reference/install.md", "clients/conformance/test_install.py"),
+    ("docs/reference/polling.md", "integration/tests/polling/setup.rs"),
+    ("docs/reference/privileges.md", "integration/tests/privileges.rs"),
+    ("docs/reference/staging.md", "integration/tests/copies/staging.rs"),
 ];
+
+/// The sections of `docs/reference/recipes.md` that the tests in `migration` follow.
+const SECTIONS_WITH_OWN_TEST: [&str; 2] = ["Migrating from dual writes\n", "Rebuilding lost events\n"];
 
 /// The beginnings of commands that are not run.
 const NOT_RUN: &[&[&str]] = &[
@@ -164,7 +164,9 @@ impl Examples {
     /// Runs the examples of a page, and returns their number.
     async fn follow(&mut self, page: &str) -> Result<usize> {
         let mut count = 0;
-        for (language, code) in blocks(&read(page)?) {
+        let text = read(page)?;
+        let has_own_test = |section: &&str| SECTIONS_WITH_OWN_TEST.iter().any(|heading| section.starts_with(heading));
+        for (language, code) in text.split("\n## ").filter(|section| !has_own_test(section)).flat_map(blocks) {
             if language == "sql" {
                 self.sql(code).await?;
                 count += 1;
@@ -196,7 +198,8 @@ fn is_exception(command: &str) -> bool {
 /// Returns the pages that have no test of their own.
 fn pages() -> Result<Vec<String>> {
     let mut pages = Vec::new();
-    let manual = ["start", "build", "run", "advanced", "reference", "contributing", "contributing/decisions"];
+    let manual =
+        ["relay", "workers", "workers/frameworks", "webhooks", "reference", "contributing", "contributing/decisions"];
     let manual = manual.map(|folder| format!("docs/{folder}"));
     for folder in manual.iter().map(String::as_str).chain(["examples/consumers", "examples/producers"]) {
         for entry in std::fs::read_dir(root().join(folder))? {
@@ -208,7 +211,7 @@ fn pages() -> Result<Vec<String>> {
     }
     pages.retain(|page| page.ends_with(".md") && OWN_TEST.iter().all(|(own, _)| own != page));
     // The first page needs a stream with one event. The last one replaces the table, after which the relay is busy with a catch-up.
-    pages.sort_by_key(|page| (page != "docs/advanced/verify.md", page == "docs/advanced/outbox.md", page.clone()));
+    pages.sort_by_key(|page| (page != "docs/reference/verify.md", page == "docs/reference/messages.md", page.clone()));
     Ok(pages)
 }
 

@@ -1,4 +1,4 @@
-//! The steps of docs/advanced/upgrades.md, with a real `pg_upgrade`, while timers come due.
+//! The steps of docs/reference/upgrades.md, with a real `pg_upgrade`, while timers come due.
 //!
 //! `WALJET_UPGRADE_TO` names the programs of the new server. Without it, both servers have the same version.
 

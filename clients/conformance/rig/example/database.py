@@ -16,7 +16,7 @@ from ..servers import Postgres, program
 class Standby(enum.Enum):
     NONE = enum.auto()
     SYNCHRONOUS = enum.auto()
-    """It has every commit, and a copy of the relay's slot, as docs/advanced/failover.md says."""
+    """It has every commit, and a copy of the relay's slot, as docs/reference/failover.md says."""
     ASYNCHRONOUS = enum.auto()
     """It has no copy of the slot, and can lack the last commits."""
 

@@ -1,4 +1,4 @@
-"""The steps of docs/advanced/upgrades.md, for each way to run waljet."""
+"""The steps of docs/reference/upgrades.md, for each way to run waljet."""
 
 import contextlib
 import itertools

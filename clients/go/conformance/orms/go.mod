@@ -1,4 +1,4 @@
-// The name is that of a service, since docs/build/go-orms.md shows files of this module.
+// The name is that of a service, since docs/workers/frameworks/go-orms.md shows files of this module.
 module shop
 
 go 1.25.0

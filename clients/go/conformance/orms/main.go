@@ -1,4 +1,4 @@
-// Shop runs the worker of the conformance suite with an ORM, through the adapters of docs/build/go-orms.md.
+// Shop runs the worker of the conformance suite with an ORM, through the adapters of docs/workers/frameworks/go-orms.md.
 //
 //	orms gorm | ent | bun | sqlx
 package main

@@ -1,6 +1,6 @@
 package main
 
-// These tests run the shops of docs/build/go-orms.md. clients/conformance/test_go.py provides their database.
+// These tests run the shops of docs/workers/frameworks/go-orms.md. clients/conformance/test_go.py provides their database.
 
 import (
 	"context"

@@ -19,7 +19,7 @@ import (
 	"example.com/waljet/internal/values"
 )
 
-// These are the relay's rules, which docs/advanced/outbox.md and docs/reference/limits.md describe.
+// These are the relay's rules, which docs/relay/writing-events.md and docs/reference/limits.md describe.
 const mostHeaderBytes = 65_535
 
 var (

@@ -12,7 +12,7 @@ from ._json import payload_of
 from ._log import warn_once
 from ._names import SPACE_AT_AN_END
 
-# The relay's rules, which docs/advanced/outbox.md and docs/reference/limits.md describe.
+# The relay's rules, which docs/relay/writing-events.md and docs/reference/limits.md describe.
 HEADER_NAME = re.compile("[!-9;-~]+")
 RESERVED_HEADER = re.compile("(nats-|waljet-).*|status|description|kv-operation", re.IGNORECASE)
 MOST_HEADER_BYTES = 65_535

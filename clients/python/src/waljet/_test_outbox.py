@@ -103,7 +103,7 @@ class Steps:
             raise RuntimeError(
                 f"the helpers for unit tests expected a table {self._table} with the columns of waljet's outbox\n"
                 "hint: run your migrations, or waljet.schema(). With a table of your own, read it through a view "
-                "(docs/build/testing.md), or test with: waljet dev -- pytest"
+                "(docs/workers/testing.md), or test with: waljet dev -- pytest"
             ) from error
 
     async def _query(self, template: str, **values: object) -> Rows:

@@ -80,7 +80,7 @@ pub(super) const KEYS: &[Key] = &[
         ValueKind::Choice(&["wal", "poll"]),
         "wal",
         "How events are read. `wal`: through a logical replication slot. `poll`: by [polling the \
-         table](../advanced/polling.md), for databases where you cannot create a slot.",
+         table](polling.md), for databases where you cannot create a slot.",
     ),
     key(
         "postgres.slot",
@@ -117,7 +117,7 @@ pub(super) const KEYS: &[Key] = &[
         "halt",
         "What the relay does if events may be missing from the stream (a gap). `halt`: exit with code 4. `catch-up`: \
          publish the missing events from the outbox table and continue, like `waljet run --catch-up`. Also affects [a \
-         dispatcher and a deliverer that run with `--with`](../run/recovery.md#dispatcher-and-deliverer).",
+         dispatcher and a deliverer that run with `--with`](recovery.md#dispatcher-and-deliverer).",
     ),
     key(
         "postgres.in_doubt",
@@ -188,7 +188,7 @@ pub(super) const KEYS: &[Key] = &[
         "outbox.timers",
         ValueKind::BoolOrAuto,
         "auto",
-        "Whether this relay moves due [timers](../build/timers.md) into the outbox. Timers go into `public.outbox` if \
+        "Whether this relay moves due [timers](../workers/timers.md) into the outbox. Timers go into `public.outbox` if \
          the relay reads that table, and otherwise into `outbox.table`. With `auto`, a relay that reads \
          `public.outbox` always moves timers, and any other relay moves them only if no relay reads `public.outbox`. \
          Only one relay per database, including its standby servers, should move timers. If `auto` would enable \
@@ -215,7 +215,7 @@ pub(super) const KEYS: &[Key] = &[
         ValueKind::OptionalColumn,
         "The message body; the column can have any type. Set this to `\"\"` if the table has no payload column and \
          `outbox.body` builds the body from other columns. After you \
-         [rename](../advanced/outbox.md#rename-the-table-or-a-column) any column in this section, specify both names, \
+         [rename](messages.md#renaming-the-table-or-a-column) any column in this section, specify both names, \
          as in `body\\|payload`.",
     ),
     unset(

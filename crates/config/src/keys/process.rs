@@ -82,7 +82,7 @@ pub(super) const KEYS: &[Key] = &[
         "serve.name",
         ValueKind::Name,
         "The name of this `waljet serve` installation, such as `production`. If it differs from the name stored in the \
-         database, the database [may be a copy](../run/serve.md#copies-of-the-database). If this key is not set, the \
+         database, the database [may be a copy](../workers/deployment.md#copies-of-the-database). If this key is not set, the \
          host, port and database name are compared instead.",
     ),
     key(
@@ -90,7 +90,7 @@ pub(super) const KEYS: &[Key] = &[
         ValueKind::BytesOrAll("5MiB", "1024TiB"),
         "256MiB",
         "The maximum size of the temporary directory in which [the built-in NATS \
-         server](../run/serve.md#the-built-in-store) of `waljet serve` keeps the newest events. It never uses more \
+         server](../workers/deployment.md#the-built-in-nats-server) of `waljet serve` keeps the newest events. It never uses more \
          than half of the free space. If the directory is in memory, as on a tmpfs, the default is 32MiB. Below 32MiB, \
          a backlog is published more slowly. With \"all\", there is no limit, and each start copies all retained \
          events into the directory, for readers that cannot get them from PostgreSQL.",

@@ -22,7 +22,7 @@ pub(super) const KEYS: &[Key] = &[
         ValueKind::Bool,
         "true",
         "Whether waljet may record in the stream's configuration that it can restore lost messages (a refill). Disable \
-         this if [your service sets up the stream](../advanced/setup.md#a-stream-that-your-service-sets-up).",
+         this if [your service sets up the stream](install.md#a-stream-that-your-service-creates).",
     ),
     key(
         "nats.replicas",
@@ -80,7 +80,7 @@ pub(super) const KEYS: &[Key] = &[
         ValueKind::Choice(&["auto", "fast", "chain", "lanes", "serial", "atomic"]),
         "auto",
         "How the relay keeps events in order. [Publisher modes](publisher-modes.md) describes what each mode needs. \
-         `atomic` stores [all events of a transaction at once](publisher-modes.md#whole-transactions).",
+         `atomic` stores [all events of a transaction at once](publisher-modes.md#publishing-transactions-atomically).",
     ),
     key(
         "publisher.shared",
@@ -113,7 +113,7 @@ pub(super) const KEYS: &[Key] = &[
         "postgres",
         "Where the relay stores its position, so that it can detect at startup whether the slot or the stream changed \
          while it was stopped. `postgres`: in the `waljet.checkpoint` table. `nats`: in the `waljet` JetStream bucket; \
-         use this for [a relay without write access](../advanced/read-only.md). `none`: no checkpoint is stored.",
+         use this for [a relay without write access](privileges.md#running-a-relay-without-write-access). `none`: no checkpoint is stored.",
     ),
     key(
         "checkpoint.interval",
@@ -127,7 +127,7 @@ pub(super) const KEYS: &[Key] = &[
         ValueKind::Bool,
         "true",
         "Whether the relay records in PostgreSQL which events it has published, so that it can \
-         [repair](../run/recovery.md#repair) a lost slot, or a stream that has lost messages.",
+         [repair](recovery.md#the-repair-command) a lost slot, or a stream that has lost messages.",
     ),
     key(
         "replay.window",
@@ -149,7 +149,7 @@ pub(super) const KEYS: &[Key] = &[
         "Whether the relay removes old rows from the outbox tables. `delete`: delete rows in small batches. \
          `partitions`: drop whole partitions and create new ones, which requires a table partitioned by time \
          (`waljet init --partitioned`). The relay removes only rows that it has read past, and keeps the rows of dead \
-         letters. It also removes [rows that it never published](../advanced/outbox.md#cleanup-and-retention), such as \
+         letters. It also removes [rows that it never published](messages.md#cleanup), such as \
          rows from before its first start.",
     ),
     key(
@@ -166,7 +166,7 @@ pub(super) const KEYS: &[Key] = &[
         "Whether the relay also removes events from the stream and the journal after `retention.keep`. If enabled, the \
          relay keeps every message and row that a consumer or webhook target in its databases still needs. It never \
          removes messages outside its own subjects, or from a `workqueue` or `interest` stream. Requires the \
-         [journal](gaps.md#the-journal).",
+         [journal](recovery.md#the-journal).",
     ),
     key(
         "retention.interval",
@@ -201,7 +201,7 @@ pub(super) const KEYS: &[Key] = &[
         "postgres",
         "Where the relay stores dead letters: events that cannot be published until you fix them. `postgres`: in the \
          `waljet.dead_letter` table. `nats`: in the `waljet_dead_letters` JetStream bucket; use this for [a relay \
-         without write access](../advanced/read-only.md).",
+         without write access](privileges.md#running-a-relay-without-write-access).",
     ),
     key(
         "dead_letter.order",
@@ -237,7 +237,7 @@ pub(super) const KEYS: &[Key] = &[
         ValueKind::List,
         "api_key, authorization, card_number, cookie, credential, cvc, cvv, jwt, otp, passphrase, passwd, password, \
          private_key, secret, token",
-        "Names of headers, columns and JSON keys whose values are [hidden](../advanced/personal-data.md#hidden-values) \
+        "Names of headers, columns and JSON keys whose values are [hidden](personal-data.md#redaction) \
          in all commands, HTTP routes and pages. A name also matches as part of a longer name: `token` hides \
          `access_token` and `refreshToken`. Your list replaces the default.",
     ),

@@ -21,7 +21,7 @@ const NOT_IN_ENCODING: &str = "22P05";
 
 /// A row of the view `waljet.target_status`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "docs/build/webhooks.md describes the columns")]
+#[allow(missing_docs, reason = "docs/webhooks/guide.md describes the columns")]
 pub struct TargetStatus {
     pub name: String,
     pub state: String,

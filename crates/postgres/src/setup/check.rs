@@ -43,7 +43,7 @@ const REPLICATION: &str = "replication connection";
 
 /// The hint for users who cannot get a replication slot.
 const POLL_INSTEAD: &str = "if you cannot fix that, set postgres.source = \"poll\" in waljet.toml, or export \
-    WALJET_POSTGRES__SOURCE=poll; see docs/advanced/polling.md";
+    WALJET_POSTGRES__SOURCE=poll; see docs/reference/polling.md";
 
 /// Runs all checks of the database. If they find no fault, their connection is left in `shared` for the relay.
 pub fn check<'a>(options: &'a SourceOptions, shared: &'a SharedControlConnection) -> BoxFuture<'a, Vec<Check>> {

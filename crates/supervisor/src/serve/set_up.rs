@@ -241,7 +241,7 @@ fn log_source_choice(source: &SourceChoice) {
         SourceChoice::Polling(reason) | SourceChoice::NoSlotHere(reason) => info!(
             reason,
             "the outbox is polled, because no slot can be read: its rows must stay until the cleanup removes them; \
-             later starts keep this source (docs/advanced/polling.md)"
+             later starts keep this source (docs/reference/polling.md)"
         ),
         SourceChoice::Slot | SourceChoice::Kept { .. } => info!(
             "the outbox is read through a slot, because the server and the role allow one: while waljet does not run, \

@@ -106,11 +106,11 @@ section takes precedence. An error in another command, such as `waljet seek`, do
   may still need to fix the cause. The relay then resumes without a restart, unless you change the configuration or the section says to
   restart it.
 - **The event becomes a dead letter.** The error affects one event, which is set aside until you fix the event or the cause.
-  [Dead letters](dead-letters.md#dead-letters-of-the-relay) explains how to fix the event, and what happens to later events.
+  [Dead letters](recovery.md#dead-letters-of-the-relay) explains how to fix the event, and what happens to later events.
 - **An operator must fix this.** `waljet run` does not start until the cause is fixed. A relay that is already running either waits or
   exits with code 1. It exits with code 4 if the section says so.
 - **The relay exits with code 4.** Events may be missing from the stream, and a restart alone usually does not help.
-  [Recovery](../run/recovery.md) explains how to continue, and when `postgres.on_gap` lets the relay recover automatically.
+  [Recovery](recovery.md) explains how to continue, and when `postgres.on_gap` lets the relay recover automatically.
 
 The numbers after *JetStream* in these lines are the JetStream error codes that cause the error. If a server responds with an error that
 waljet does not recognize, the relay retries.

@@ -67,7 +67,7 @@ pub(super) async fn check(
                 risks.remarks.push(Check::warning(
                     NAME,
                     format!("{host} has no usable copy of slot {name:?} yet, which a failover to it needs"),
-                    "set sync_replication_slots = on there, and let the relay run; see docs/advanced/failover.md",
+                    "set sync_replication_slots = on there, and let the relay run; see docs/reference/failover.md",
                 ));
             }
             Ok(SlotOnHost::Nothing | SlotOnHost::InUse) => {}
