@@ -20,7 +20,7 @@ use super::address::Address;
 use super::database_url::{DATABASE_URL, DatabaseUrl, exported, ssl_mode};
 use super::key::Key;
 use super::origin::ValueOrigin;
-use super::resolve::{Effective, ResolvedKey};
+use super::resolve::Effective;
 use super::value::{ConfigValue, RawValue};
 use crate::error::CONFIG_VALUE;
 use crate::secret::Printable;
