@@ -1,7 +1,8 @@
 //! Finds one event by its id, so that a target (a webhook endpoint) gets it again.
 //!
-//! The stream has no index of ids. So the target's unfinished events and its last attempts are checked first, and then
-//! the stream is scanned backwards for a limited time.
+//! The stream has no index of ids, so the event is looked for in three places, the cheapest first: the rows of the
+//! target's unfinished events, the log of its last attempts, and the stream itself, which is scanned backwards for a
+//! limited time. The event is then queued in the database for the deliverer, the process that sends the webhooks.
 
 mod permit;
 mod search;
@@ -50,17 +51,20 @@ impl EventResend<'_> {
     ) -> Result<(), Fault> {
         let search = EventSearch::new(self.target, self.event_id, self.options);
         let mut known = self.among_unfinished(&search, targets, stream).await?;
-        if known.is_none()
-            && let Some(sequence) = self.logged_sequence(stream, &attempts.await.unwrap_or_default()).await?
-        {
-            known = search.search_range(stream, sequence..sequence + 1).await?;
+        if known.is_none() {
+            // If the log cannot be read, the scan below may still find the event.
+            let logged = attempts.await.unwrap_or_default();
+            if let Some(sequence) = self.logged_sequence(stream, &logged).await? {
+                known = search.search_range(stream, sequence..sequence + 1).await?;
+            }
         }
         let found = match known {
             Some(found) => found,
             None => search.search_on_own_thread(connect).await?,
         };
         // A dead letter is retried. Any other event is queued for a resend.
-        if targets.decide_dead(self.target, Some(self.event_id), (Decision::Retry, self.entry)).await? == 0 {
+        let retried = targets.decide_dead(self.target, Some(self.event_id), (Decision::Retry, self.entry)).await?;
+        if retried == 0 {
             targets.resend_one(self.target, &found).await?;
         }
         Ok(())
@@ -78,6 +82,7 @@ impl EventResend<'_> {
             return Ok(None);
         };
         let mut event = targets.database().copy(self.target.id, sequence).await?;
+        // Without a copy, read the stream. A negative sequence is not in the current stream, and fails the conversion.
         if let (None, Ok(sequence)) = (&event, sequence.try_into()) {
             event = stream.event(Position::new(sequence, stored_at.0)).await.map_err(stream_fault)?;
         }

@@ -1,8 +1,13 @@
 //! The main loop of the deliverer (the webhook sender): it stands by until it gets the lease, and then delivers as the
 //! *owner* until it is stopped or loses the lease.
 //!
-//! Each takeover first checks for a *gap*: the stream has lost unread events, or the database was restored. The saved
-//! *head* is the last stream position read, and the *journal* is the relay's index of published events in PostgreSQL.
+//! Each takeover first checks for a *gap*: the stream has lost unread events, or the database was restored. It compares
+//! the saved *head* (the last stream position read) with the stream, and with the *save marker*, a copy of the saved
+//! progress that is kept in NATS and so survives a restore. At a gap, the deliverer stops until an operator accepts it,
+//! unless a relay in the same process republishes the missing events (a *catch-up*).
+//!
+//! The *journal* is the relay's index of published events in PostgreSQL. In a *refill*, the relay uses it to put lost
+//! messages back into the stream.
 
 mod attempt_lines;
 mod attempt_table;
@@ -44,6 +49,7 @@ use crate::stream::EventSource;
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay before a retry after a fault that a person must correct, such as a rejected login.
 const STOPPED_RETRY_DELAY: Duration = Duration::from_secs(2);
+
 /// Everything that the deliverer needs.
 pub struct Deliverer {
     /// The database with the targets.
@@ -73,9 +79,9 @@ struct TakeoverState {
     has_started: bool,
     /// Since when another process has had the lease without a break.
     standby_since: Option<Instant>,
-    /// A restore that an event missing from the WAL has revealed, and that is not accepted yet, with the progress that
-    /// the database had then. The evidence disappears as soon as the WAL grows past that event's position. So the
-    /// finding is kept here until the saved progress changes.
+    /// A restore that is not accepted yet, with the progress that the database had when it was found. This is set only
+    /// if the evidence is an event in the stream whose LSN is beyond the end of the WAL. That evidence disappears as
+    /// the WAL grows, so the finding is kept here until the saved progress changes.
     restore: Option<(Restore, SavedProgress)>,
     /// Since when the stream has reached the end of the journal but not the saved head, as it does during a refill.
     short_since: Option<Instant>,
@@ -93,8 +99,10 @@ impl Deliverer {
     }
 
     async fn serve(mut self) -> Result<(), Fault> {
-        let (database, mut stop) = (WebhookDatabase::new(&self.database), self.stop.clone());
-        let (mut takeover, mut logged_state) = (TakeoverState::default(), None);
+        let database = WebhookDatabase::new(&self.database);
+        let mut stop = self.stop.clone();
+        let mut takeover = TakeoverState::default();
+        let mut logged_state = None;
         loop {
             let takeover_result = tokio::select! {
                 biased;
@@ -171,7 +179,8 @@ impl Deliverer {
         // This process may have been a standby for a long time, and the row-level security policies may have changed.
         database.check_policies_again().await;
         let session = async {
-            let (mut marks, saved) = (SaveMarkerStore::new(&self.source, &lease), lease.progress());
+            let mut marks = SaveMarkerStore::new(&self.source, &lease);
+            let saved = lease.progress();
             let mark = marks.take_over(saved).await;
             let is_repaired = mark.is_some_and(|mark| mark.repaired_to.is_some());
             // A restore that an earlier try has found still counts, unless it was repaired or an owner has saved since.

@@ -19,8 +19,9 @@ use crate::rules::{Sequence, Summary, Time};
 use crate::store::TargetRow;
 use crate::stream::{SCAN_AHEAD, stream_fault};
 
-/// The number of messages in the first step, and the maximum. Each further step doubles.
-const STEPS: (u64, u64) = (1000, 32_000);
+/// The number of messages in the first step of a search. Each further step doubles it, up to the maximum.
+const FIRST_STEP_MESSAGES: u64 = 1000;
+const MAX_STEP_MESSAGES: u64 = 32_000;
 /// How often an idle reader inspects the stream. If the last messages of a range have other subjects, they never
 /// arrive, and only this shows that the range is finished.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -31,7 +32,7 @@ pub(super) struct EventSearch {
     customer: Customer,
     /// The event id, in the form that the tables and the log use.
     event_id: String,
-    /// The replays whose copies are delivered.
+    /// The runs of `waljet replay` whose republished events are delivered. Those of other runs do not match.
     replays: Vec<String>,
 }
 
@@ -41,7 +42,7 @@ impl EventSearch {
         Self { target: target.clone(), customer, event_id: event_id.to_owned(), replays: options.replays.clone() }
     }
 
-    /// Describes an event, if it has the id and the target wants it.
+    /// Returns the summary of an event if it has the id and the target wants it. A delete marker of NATS never matches.
     pub(super) fn matched(&self, event: &Event, (sequence, stored_at): (Sequence, Time)) -> Option<Arc<Summary>> {
         let has_id = is_named(&short(event.original_id()), &self.event_id);
         let is_wanted = has_id
@@ -83,7 +84,8 @@ impl EventSearch {
     /// Searches range by range from the end of the stream. If nothing is found, the error says what was searched.
     async fn search_backwards(self, stream: &Stream, mut permit: SearchPermit) -> Result<Arc<Summary>, Fault> {
         let kept_sequences = stream.sequences().await.map_err(stream_fault)?;
-        let (mut searched_from, mut step) = (kept_sequences.end, STEPS.0);
+        let mut searched_from = kept_sequences.end;
+        let mut step = FIRST_STEP_MESSAGES;
         // `None` means that the time is up, and `Some(Ok(None))` that the whole stream was searched in vain.
         let searched = loop {
             if searched_from <= kept_sequences.start {
@@ -91,7 +93,10 @@ impl EventSearch {
             }
             let from = searched_from.saturating_sub(step).max(kept_sequences.start);
             match permit.step(Box::pin(self.search_range(stream, from..searched_from))).await {
-                Some(Ok(None)) => (searched_from, step) = (from, STEPS.1.min(2 * step)),
+                Some(Ok(None)) => {
+                    searched_from = from;
+                    step = MAX_STEP_MESSAGES.min(2 * step);
+                }
                 end => break end,
             }
         };
@@ -99,10 +104,9 @@ impl EventSearch {
         // runtime and connection end.
         tokio::time::sleep(IDLE_POLL_INTERVAL).await;
         let scope = match searched {
-            Some(found) => match found? {
-                Some(found) => return Ok(found),
-                None => "in the stream".to_owned(),
-            },
+            Some(Ok(Some(found))) => return Ok(found),
+            Some(Err(fault)) => return Err(fault),
+            Some(Ok(None)) => "in the stream".to_owned(),
             None => format!("among its last attempts and the last {} messages", kept_sequences.end - searched_from),
         };
         Err(Fault::new(

@@ -2,7 +2,9 @@
 //! into memory, and the rest is only a position in the stream.
 //!
 //! The *main reader* follows the stream for all targets, and the *head* is the last sequence that it has read. A target
-//! that is behind it gets its events from catch-up scans. Each page of a scan needs three calls, in this order:
+//! that cannot buffer an event from the main reader falls *behind*, and gets its events later from *scans*, which
+//! reread the stream page by page. Such a target has two positions: up to where it has buffered its events, and up to
+//! where it has counted them for the status. Each page of a scan needs three calls, in this order:
 //!
 //! 1. [`Backlog::begin_page`] decides whether the page continues where the target stopped buffering events, or stopped
 //!    counting them. It comes first, because the other two calls move these positions.
@@ -21,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use super::tail::Tail;
 use super::{Sequence, TargetId, Time};
 
-/// A message of the stream, and the targets that want it.
+/// A message of the stream, and the targets that want it. `B` is the request body, and `F` the closure that builds it.
 pub(crate) struct Matched<B, F> {
     pub(crate) sequence: Sequence,
     pub(crate) stored_at: Time,
@@ -112,13 +114,14 @@ impl<B> Backlog<B> {
     pub(super) fn position(&self) -> Option<Behind> {
         let next = self.ahead.front().map(|next| next.summary.position());
         let Some((first, stored_at)) = self.tail.first().or(next) else { return self.behind };
-        let (events, counted_to) =
-            (self.tail.len() as u64 + self.len(), self.behind.and_then(|behind| behind.counted_to));
+        let events = self.tail.len() as u64 + self.len();
+        let counted_to = self.behind.and_then(|behind| behind.counted_to);
         Some(Behind { after: first - 1, since: Some(stored_at), events, counted_to })
     }
 
     /// Keeps only the first `count` events in memory. The others are read from the stream again later.
     pub(super) fn keep_only(&mut self, count: usize) {
+        // Treat the dropped events as a backlog of their own. Its position is where scans must resume.
         let rest = Self { ahead: self.ahead.split_off(count.min(self.ahead.len())), ..Self::new(self.behind) };
         self.behind = rest.position();
         self.ahead.shrink_to_fit();
@@ -151,9 +154,11 @@ impl<B> Backlog<B> {
     /// Begins a page that has all messages in `after + 1..=to`. Returns `None` if the page is of no use to this
     /// backlog.
     pub(super) fn begin_page(&self, after: Sequence, to: Sequence) -> Option<Visit> {
-        let (behind, page) = (self.behind?, after..to);
-        let (buffers, counts) =
-            (page.contains(&behind.after), behind.counted_to.is_some_and(|counted| page.contains(&counted)));
+        let behind = self.behind?;
+        // The page continues a position if it has the message that follows that position.
+        let continued_positions = after..to;
+        let buffers = continued_positions.contains(&behind.after);
+        let counts = behind.counted_to.is_some_and(|counted| continued_positions.contains(&counted));
         (buffers || counts).then_some(Visit { buffers, counts })
     }
 
@@ -172,9 +177,12 @@ impl<B> Backlog<B> {
             return false;
         }
         // The position moves to just before this event, where it stays if the event does not fit.
-        (behind.after, behind.since) = (sequence - 1, Some(stored_at));
+        behind.after = sequence - 1;
+        behind.since = Some(stored_at);
         visit.buffers = self.ahead.len() < capacity;
-        behind.events = behind.events.saturating_sub(visit.buffers.into());
+        if visit.buffers {
+            behind.events = behind.events.saturating_sub(1);
+        }
         visit.buffers
     }
 

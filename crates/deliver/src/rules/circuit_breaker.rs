@@ -17,10 +17,10 @@ use super::{Sequence, Time};
 
 /// After this many failures in a row, a target is down. The view `waljet.target_status` has the same number.
 const DOWN_AFTER: u32 = 5;
-/// The threshold rises for a target that works only partly, since it has short runs of failures all the time. This is
-/// the upper limit.
+/// A target that works only partly has short runs of failures all the time. Each of these *intermittent* failures
+/// raises the target's threshold above [`DOWN_AFTER`], up to this limit.
 const MAX_DOWN_THRESHOLD: u32 = 100;
-/// Each time this many events are delivered, that raised threshold falls by one.
+/// Each time this many events are delivered, one intermittent failure is forgotten.
 const FORGET_AFTER: u64 = 8;
 /// After this many [refusals](RequestFailure::is_refusal) without a success, the events are probably not the cause.
 const REFUSING_AFTER: u32 = 100;
@@ -95,7 +95,8 @@ impl CircuitBreaker {
     /// Rebuilds the failure streak, which is not saved, from the counters that the previous deliverer has saved.
     pub(super) fn restored(mut self) -> Self {
         if !self.has_refused() {
-            (self.streak.failures, self.streak.first_attempts) = (self.failures_in_a_row, self.failures_in_a_row);
+            self.streak.failures = self.failures_in_a_row;
+            self.streak.first_attempts = self.failures_in_a_row;
         }
         self
     }
@@ -183,7 +184,9 @@ impl CircuitBreaker {
     /// breaker.
     pub(super) fn note(&mut self, failure: RequestFailure, now: Time) {
         self.failed += 1;
-        (self.last_failure_at, self.last_reason, self.last_status) = (Some(now), Some(failure.reason), failure.status);
+        self.last_failure_at = Some(now);
+        self.last_reason = Some(failure.reason);
+        self.last_status = failure.status;
         self.wait_until(now + failure.retry_after.unwrap_or_default().min(MAX_RETRY_DELAY));
     }
 
@@ -195,6 +198,7 @@ impl CircuitBreaker {
         // The streak is not saved. If the breaker was restored as `Refusing`, counting from zero would close it.
         let min_refusals = if self.condition() == CircuitState::Refusing { REFUSING_AFTER } else { 0 };
         let refusals = self.streak.refusals.saturating_add(is_another_event.into()).max(min_refusals);
+        // Below the threshold, the refusal shows that the target is up, so it closes the breaker like a success.
         if refusals < REFUSING_AFTER {
             self.end_streak();
         }
@@ -211,10 +215,13 @@ impl CircuitBreaker {
     /// Counts a failure that is not a refusal, and opens the breaker at the threshold. An outage reaches the threshold
     /// at once. Failures that are due to the rate do not count while the breaker is closed.
     fn count_failure(&mut self, FailedTry { failure, cause, is_first, others_arrive, .. }: FailedTry) {
-        let (was_unhealthy, streak) = (self.is_unhealthy(), &mut self.streak);
+        let was_unhealthy = self.is_unhealthy();
+        let is_due_to_rate = cause == FailureCause::Rate || failure.is_throttled();
+        let streak = &mut self.streak;
         if cause == FailureCause::Outage {
-            (streak.failures, streak.first_attempts) = (MAX_DOWN_THRESHOLD, MAX_DOWN_THRESHOLD);
-        } else if was_unhealthy || cause == FailureCause::Other && !failure.is_throttled() {
+            streak.failures = MAX_DOWN_THRESHOLD;
+            streak.first_attempts = MAX_DOWN_THRESHOLD;
+        } else if was_unhealthy || !is_due_to_rate {
             streak.failures = streak.failures.saturating_add(1);
             streak.first_attempts = streak.first_attempts.saturating_add(is_first.into());
             self.intermittent += u32::from(others_arrive);
@@ -248,10 +255,14 @@ impl CircuitBreaker {
     /// Closes the breaker and forgets the failures, so that one new failure does not open it or pause the target.
     pub(super) fn reset(&mut self) {
         self.end_streak();
-        (self.not_before, self.pause_cause) = (Time::default(), None);
+        self.not_before = Time::default();
+        self.pause_cause = None;
     }
 
     fn end_streak(&mut self) {
-        (self.failures_in_a_row, self.probes, self.failing_since, self.streak) = (0, 0, None, FailureStreak::default());
+        self.failures_in_a_row = 0;
+        self.probes = 0;
+        self.failing_since = None;
+        self.streak = FailureStreak::default();
     }
 }

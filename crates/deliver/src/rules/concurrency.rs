@@ -11,8 +11,9 @@ use super::policy::Policy;
 /// If the only request in flight takes this long, and twice as long as usual, a second may start: the first may hang
 /// because of its event.
 const SECOND_REQUEST_DELAY: Duration = Duration::from_millis(500);
-/// Each timeout in the endpoint's queue multiplies `growth_slowdown` by the first number, up to the second.
-const GROWTH_SLOWDOWN: (u32, u32) = (32, 1024);
+/// Each timeout in the endpoint's queue multiplies `growth_slowdown` by this factor, up to the maximum.
+const GROWTH_SLOWDOWN_FACTOR: u32 = 32;
+const MAX_GROWTH_SLOWDOWN: u32 = 1024;
 
 /// The latency of a request to which the endpoint has responded.
 #[derive(Clone, Copy, Debug)]
@@ -55,31 +56,33 @@ impl ConcurrencyLimiter {
             self.base_latency = latency;
         }
         // A request that took over 1.5 times the baseline has probably waited in the endpoint's queue.
-        let (has_queued, is_at_limit) = (latency > self.base_latency * 3 / 2, after + 1 >= self.allowed);
+        let has_queued = latency > self.base_latency * 3 / 2;
+        let is_at_limit = after + 1 >= self.allowed;
         self.streak = if has_queued { 0 } else { self.streak.saturating_add(is_at_limit.into()) };
-        // The limit grows in three cases:
-        // - Even an endpoint that handles one request at a time would answer them all within half the timeout.
-        // - The limit was reached, and the latency is at most a quarter of the timeout. The margin is needed because,
-        //   while the limit grows, the newest request waits twice as long as the one that has just ended.
-        // - Enough responses in a row did not queue, so the endpoint is slow but works in parallel.
-        let grows = latency * (self.allowed + 1) <= policy.timeout / 2
-            || is_at_limit && latency <= policy.timeout / 4
-            || self.streak >= self.allowed * self.growth_slowdown;
-        if grows {
-            (self.allowed, self.streak) = ((self.allowed + 1).min(policy.concurrency), 0);
+        // Even an endpoint that handles one request at a time would respond to all of them within half the timeout.
+        let fits_if_serial = latency * (self.allowed + 1) <= policy.timeout / 2;
+        // The margin is a quarter of the timeout because, while the limit grows, the newest request waits twice as long
+        // as the one that has just ended.
+        let is_fast_at_limit = is_at_limit && latency <= policy.timeout / 4;
+        // Enough responses in a row did not queue, so the endpoint is slow but works in parallel.
+        let works_in_parallel = || self.streak >= self.allowed * self.growth_slowdown;
+        if fits_if_serial || is_fast_at_limit || works_in_parallel() {
+            self.allowed = (self.allowed + 1).min(policy.concurrency);
+            self.streak = 0;
         } else if has_queued && latency > policy.timeout / 2 {
             self.allowed = (self.allowed - 1).max(1);
         }
     }
 
     pub(super) fn halve(&mut self) {
-        (self.allowed, self.streak) = (self.allowed.div_ceil(2), 0);
+        self.allowed = self.allowed.div_ceil(2);
+        self.streak = 0;
     }
 
     /// Slows future growth after a request has timed out behind `before` others. Returns how long the endpoint is
     /// probably still busy with them.
     pub(super) fn overflowed(&mut self, before: u32, policy: &Policy) -> Duration {
-        self.growth_slowdown = (self.growth_slowdown * GROWTH_SLOWDOWN.0).min(GROWTH_SLOWDOWN.1);
+        self.growth_slowdown = (self.growth_slowdown * GROWTH_SLOWDOWN_FACTOR).min(MAX_GROWTH_SLOWDOWN);
         (self.base_latency * before).min(policy.timeout)
     }
 }

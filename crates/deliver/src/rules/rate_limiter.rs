@@ -9,9 +9,13 @@
 //! sent with exponential backoff. Afterwards, the rate is set to what the target has accepted, and rises with each
 //! response.
 //!
-//! Status 429 says that the rate is the cause. Status 503 may also mean that these events fail at any rate. So during
-//! an overload, a rejected event and an untried one alternate. Only a success of the rejected event shows that waiting
-//! helps.
+//! Status 429 says that the rate is the cause. Status 503 may also mean that these events fail at any rate. So the
+//! *rounds* of an overload alternate between retrying a rejected event and sending an untried one. Only a success of
+//! the rejected event shows that waiting helps. If waiting repeatedly does not help, the limiter ignores 503 for a
+//! while.
+//!
+//! The target's scheduler asks `next_start` when it may send, calls `start` for each request, and reports the response
+//! to `on_accepted` or `on_rejected`.
 
 use std::time::Duration;
 
@@ -24,12 +28,14 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(25);
 /// During an overload, how long to wait for a response before another request may start.
 const RESPONSE_WAIT_PERIOD: Duration = Duration::from_millis(500);
 /// Status 503 for this long, and for this many rounds, is an outage rather than an overload.
-const OUTAGE_THRESHOLD: (Duration, u32) = (Duration::from_millis(2500), 5);
+const MIN_OUTAGE_DURATION: Duration = Duration::from_millis(2500);
+const MIN_OUTAGE_ROUNDS: u32 = 5;
 /// Rejections that are further apart than this say nothing about a rate. If waiting has not helped, 503 is ignored for
 /// the same time.
 const REJECTION_WINDOW: Duration = Duration::from_secs(60);
 /// The minimum and maximum interval between two requests. Below the minimum, the rate is unlimited.
-const INTERVALS: (Duration, Duration) = (Duration::from_micros(20), Duration::from_secs(5));
+const MIN_INTERVAL: Duration = Duration::from_micros(20);
+const MAX_INTERVAL: Duration = Duration::from_secs(5);
 /// Each overload lowers the rate at least by this factor.
 const SLOWDOWN_FACTOR: f64 = 1.15;
 /// Requests may start this much earlier, since timers are not exact.
@@ -37,8 +43,9 @@ const EARLY_START_WINDOW: Duration = Duration::from_millis(2);
 /// How often an event may be rejected while others are delivered, before the event itself is suspected.
 const MAX_OVERTAKEN: u8 = 3;
 /// The initial and the maximum value of `AdaptiveRateLimiter::credit`.
-const CREDIT: (u8, u8) = (4, 8);
-/// If the rate has fallen this many times and the rejections continue, they do not depend on it.
+const INITIAL_CREDIT: u8 = 4;
+const MAX_CREDIT: u8 = 8;
+/// If the rate has fallen this many times and the rejections continue, they do not depend on the rate.
 const MAX_FUTILE_SLOWDOWNS: u8 = 12;
 
 /// When a request was started, and its serial number for its target.
@@ -74,7 +81,7 @@ struct Overload {
     /// number of rounds a rejected event is retried, and after an even number an untried event is sent.
     rounds: u32,
     /// Requests up to this number belong to earlier rounds.
-    after: u64,
+    counted_to: u64,
     /// Whether the target has responded with 429, and so has stated that the rate is the cause.
     is_429: bool,
     /// The part of the overload's duration that is due to the rounding of `Retry-After`, and says nothing about the
@@ -108,21 +115,18 @@ pub(super) struct AdaptiveRateLimiter {
 
 impl AdaptiveRateLimiter {
     pub(super) fn new() -> Self {
-        let (interval, next_at, last_start, overload, previous, accepted, hold_rate_for, last_rejected) =
-            Default::default();
-        let (credit, futile_slowdowns, ignores_503_until) = (CREDIT.0, 0, Time::default());
         Self {
-            interval,
-            next_at,
-            last_start,
-            overload,
-            previous,
-            accepted,
-            hold_rate_for,
-            last_rejected,
-            credit,
-            futile_slowdowns,
-            ignores_503_until,
+            interval: Duration::ZERO,
+            next_at: Time::default(),
+            last_start: RequestStart::default(),
+            overload: None,
+            previous: None,
+            accepted: 0,
+            hold_rate_for: 0,
+            last_rejected: None,
+            credit: INITIAL_CREDIT,
+            futile_slowdowns: 0,
+            ignores_503_until: Time::default(),
         }
     }
 
@@ -165,23 +169,27 @@ impl AdaptiveRateLimiter {
         let has_other_rejection =
             previous_rejection.is_some_and(|(other, at)| other != sequence && now.since(at) < REJECTION_WINDOW);
         let may_be_rate = (has_other_rejection || is_limited || self.is_overloaded()) && now >= self.ignores_503_until;
-        // The rate is not blamed for a lone 503, or for an event that keeps being rejected while others are delivered.
-        // Once is enough for the latter, unless a 429 or a learned limit shows that the target limits its rate.
-        if !is_429 && !may_be_rate || overtaken >= if is_429 || is_limited { MAX_OVERTAKEN } else { 1 } {
+        let is_isolated_503 = !is_429 && !may_be_rate;
+        // An event that is rejected while others are delivered is probably at fault itself. More evidence is needed if
+        // a 429 or a learned limit shows that the target does limit its rate.
+        let max_overtaken = if is_429 || is_limited { MAX_OVERTAKEN } else { 1 };
+        if is_isolated_503 || overtaken >= max_overtaken {
             return FailureCause::Other;
         }
-        // `Retry-After` is rounded up to seconds.
+        // `Retry-After` is rounded up to whole seconds, which adds half a second on average.
         let rounding = failure.retry_after.unwrap_or_default().min(Duration::from_secs(1)) / 2;
-        let overload = self.overload.get_or_insert(Overload { since: start.at, rounds: 0, after: 0, is_429, rounding });
+        let overload =
+            self.overload.get_or_insert(Overload { since: start.at, rounds: 0, counted_to: 0, is_429, rounding });
         // This request was in flight during a round that is already counted.
-        if start.number <= overload.after {
+        if start.number <= overload.counted_to {
             return FailureCause::Rate;
         }
-        let max_backoff = if is_429 { limits.longest_pause.max(OUTAGE_THRESHOLD.0) } else { OUTAGE_THRESHOLD.0 };
-        if overload.rounds >= OUTAGE_THRESHOLD.1 && now.since(overload.since) >= max_backoff {
+        let max_backoff = if is_429 { limits.longest_pause.max(MIN_OUTAGE_DURATION) } else { MIN_OUTAGE_DURATION };
+        if overload.rounds >= MIN_OUTAGE_ROUNDS && now.since(overload.since) >= max_backoff {
             return FailureCause::Outage;
         }
-        (overload.rounds, overload.after) = (overload.rounds + 1, self.last_start.number);
+        overload.rounds += 1;
+        overload.counted_to = self.last_start.number;
         // The backoff doubles every second round, since rounds alternate between a rejected and an untried event.
         let pause = self.interval.max(INITIAL_BACKOFF).saturating_mul(2_u32.saturating_pow((overload.rounds - 1) / 2));
         // After a 503 for a retried event, an untried one follows without a pause. If that is accepted, the problem was
@@ -192,11 +200,13 @@ impl AdaptiveRateLimiter {
 
     /// Records that the target has accepted a request, which may be the retry of a rejected one.
     pub(super) fn on_accepted(&mut self, start: RequestStart, was_rejected: bool, now: Time) {
-        if let Some(overload) = self.overload.take_if(|overload| start.number > overload.after) {
+        // Only a request that started after the last round of rejections ends the overload.
+        if let Some(overload) = self.overload.take_if(|overload| start.number > overload.counted_to) {
             if overload.is_429 || was_rejected {
-                self.credit = (self.credit + 2).min(CREDIT.1);
+                self.credit = (self.credit + 2).min(MAX_CREDIT);
                 self.slow_down(overload.since + overload.rounding, start.at);
             } else {
+                // Only an untried event has succeeded, so the 503 may have been about the rejected event.
                 self.credit -= 1;
             }
             if self.credit == 0 || self.futile_slowdowns >= MAX_FUTILE_SLOWDOWNS {
@@ -207,17 +217,19 @@ impl AdaptiveRateLimiter {
         } else if !self.interval.is_zero() && !self.is_overloaded() {
             // The steps grow, so that a limit that was removed does not slow the target for long.
             // Each response after the first `hold_rate_for` ones shortens the interval by 0.02 % more, up to 10 %.
-            let faster =
-                self.interval - self.interval * self.accepted.saturating_sub(self.hold_rate_for).min(500) / 5000;
-            self.interval = if faster < INTERVALS.0 { Duration::ZERO } else { faster };
+            let steps = self.accepted.saturating_sub(self.hold_rate_for).min(500);
+            let faster = self.interval - self.interval * steps / 5000;
+            self.interval = if faster < MIN_INTERVAL { Duration::ZERO } else { faster };
         }
         self.accepted = self.accepted.saturating_add(1);
     }
 
     /// Lengthens the interval after an overload that lasted from `began` to `ended`.
     fn slow_down(&mut self, began: Time, ended: Time) {
-        let (accepted, waited) = (std::mem::take(&mut self.accepted), ended.since(began));
+        let accepted = std::mem::take(&mut self.accepted);
+        let waited = ended.since(began);
         let previous = self.previous.replace((ended, self.interval));
+        // If the rate was already 3 % lower than at the previous overload, the previous slowdown has not helped.
         let has_fallen = previous.is_some_and(|(_, interval)| self.interval > interval.mul_f64(1.03));
         self.futile_slowdowns =
             if has_fallen { self.futile_slowdowns + 1 } else { self.futile_slowdowns.saturating_sub(3) };
@@ -228,6 +240,7 @@ impl AdaptiveRateLimiter {
         let share = waited / accepted.saturating_add(4);
         self.hold_rate_for = 0;
         if is_repeated && waited >= self.interval.saturating_mul(accepted) {
+            // The overload took at least as long as sending those requests, so the rate was far too high.
             self.interval += share;
         } else if !self.interval.is_zero() {
             // The rate was nearly right, so lower it only a little. Then hold it for ten times the overload's duration
@@ -235,6 +248,6 @@ impl AdaptiveRateLimiter {
             self.interval += share.min(self.interval / 4);
             self.hold_rate_for = (10.0 * waited.div_duration_f64(self.interval)).min(200.0) as u32;
         }
-        self.interval = self.interval.mul_f64(SLOWDOWN_FACTOR).min(INTERVALS.1);
+        self.interval = self.interval.mul_f64(SLOWDOWN_FACTOR).min(MAX_INTERVAL);
     }
 }

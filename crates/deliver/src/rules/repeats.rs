@@ -10,8 +10,8 @@
 //! ```
 //!
 //! Some repeats may never have been delivered: they were discarded, or did not match the target at the time. So the
-//! repeats of one aggregate are sent in order, and pass only a dead letter. Their failures never open the target's
-//! circuit breaker. Instead, the repeats back off.
+//! repeats of one aggregate are sent in order, except that none waits for a dead letter. Failed repeats never open the
+//! target's circuit breaker, because that would stop its new events too. Instead, only the repeats back off.
 
 use serde::{Deserialize, Serialize};
 
@@ -26,7 +26,8 @@ const PAUSE_AFTER: u32 = 5;
 /// aggregate, and only one could be sent at a time.
 const LANE_EVENTS_PER_REQUEST: usize = 8;
 
-/// The `behind` column: the stream position of a target's events that have no row.
+/// The column `behind` of `waljet.target_state`: where a target's backlogs begin in the stream. Their events have no
+/// rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BacklogPosition {
     /// Both backlogs merged. The `waljet.target_status` view reads only this, and so does release 0.2.0.
@@ -115,10 +116,11 @@ impl<B> Repeats<B> {
 
     /// Returns whether the next event of the backlog can move to its lane. `requests` is the concurrency limit.
     pub(super) fn can_admit(&self, requests: u32, limits: &DeliveryLimits) -> bool {
-        let (all, failed) = (self.lanes.len(), self.lanes.parked());
+        // Parked repeats have failed or wait behind a failed one, so they do not keep the requests busy.
+        let in_lanes = self.lanes.len();
         !self.backlog.ahead.is_empty()
-            && all < limits.window
-            && all - failed < LANE_EVENTS_PER_REQUEST * requests as usize
+            && in_lanes < limits.window
+            && in_lanes - self.lanes.parked() < LANE_EVENTS_PER_REQUEST * requests as usize
     }
 
     /// Returns when the next repeat in a lane is due.
@@ -139,7 +141,7 @@ impl<B> Repeats<B> {
         if self.is_failing() { ReadyFilter::Untried } else { ReadyFilter::All }
     }
 
-    /// Counts a failure that was not a refusal.
+    /// Counts a failure that may affect all repeats, and starts a backoff after several in a row.
     pub(super) fn failed(&mut self, now: Time, limits: &DeliveryLimits, random: &mut fastrand::Rng) {
         self.failures_in_a_row = self.failures_in_a_row.saturating_add(1);
         // Requests that were in flight together cause one pause.
@@ -150,6 +152,8 @@ impl<B> Repeats<B> {
     }
 
     pub(super) fn forget_failures(&mut self) {
-        (self.failures_in_a_row, self.pauses, self.not_before) = (0, 0, Time::default());
+        self.failures_in_a_row = 0;
+        self.pauses = 0;
+        self.not_before = Time::default();
     }
 }

@@ -1,8 +1,12 @@
 //! The retry policy for one event of a target (a webhook endpoint): its exponential backoff, and when it becomes a dead
 //! letter.
 //!
-//! The backoff triples after each [refusal](RequestFailure::is_refusal), a 4xx status that is about the event. After
-//! other failures, it initially triples only if other events were delivered in between.
+//! An event must not become a dead letter merely because its target is down. So a failure *counts* against the event
+//! only with evidence that the target works: other events were delivered since the last attempt, or this is the event's
+//! first [refusal](RequestFailure::is_refusal), a 4xx status that is about the event. The backoff triples with each
+//! counted failure. It also triples with each further refusal, and with any failure after the first ten attempts.
+//!
+//! A *repeat* is an event that is resent on request, after the target had finished it.
 
 use std::time::Duration;
 
@@ -102,35 +106,42 @@ impl RetryState {
         limits: &DeliveryLimits,
     ) -> bool {
         let FailureContext { attribution, delivered, up_since, now } = context;
-        let (others_arrive, is_refusal) = (self.others_have_arrived(delivered), failure.is_refusal());
+        let others_arrive = self.others_have_arrived(delivered);
+        let is_refusal = failure.is_refusal();
         // `counted` counts one kind of failure, so it restarts when the kind changes.
         if is_refusal != self.was_refused() {
             self.counted = 0;
         }
-        (self.overtaken, self.delivered_then) = (self.overtaken(delivered), Some(delivered));
+        self.overtaken = self.overtaken(delivered);
+        self.delivered_then = Some(delivered);
         self.attempts = self.attempts.saturating_add(1);
-        (self.crashes, self.suspect, self.reason, self.status) = (0, false, Some(failure.reason), failure.status);
+        self.reason = Some(failure.reason);
+        self.status = failure.status;
+        // The attempt has ended with a result, so the event does not crash the process.
+        self.crashes = 0;
+        self.suspect = false;
         let previous_failure_at = self.failed_at.replace(now);
         if attribution == FailureAttribution::Target {
             return false;
         }
         self.failing_ms += previous_failure_at.map_or(0, |at| now.since(at.max(up_since)).as_millis() as u64);
-        // A failure counts if other events got through meanwhile, or if it is the first refusal.
-        self.counted = self.counted.saturating_add((others_arrive || is_refusal && self.counted == 0).into());
+        let is_first_refusal = is_refusal && self.counted == 0;
+        if others_arrive || is_first_refusal {
+            self.counted = self.counted.saturating_add(1);
+        }
         // The time limit applies only with evidence that the target is up: it has responded with a refusal, or has
         // accepted another event.
         let is_too_long = Duration::from_millis(self.failing_ms) >= limits.retry_for && (is_refusal || others_arrive);
+        let is_refused_too_often = is_refusal && self.counted >= MAX_REFUSALS;
         // A dead letter that an operator has retried gets one attempt: it is known to be at fault.
-        attribution == FailureAttribution::Final
-            || self.was_dead
-            || is_too_long
-            || is_refusal && self.counted >= MAX_REFUSALS
+        attribution == FailureAttribution::Final || self.was_dead || is_too_long || is_refused_too_often
     }
 
     /// Returns the backoff before the next attempt.
     pub(super) fn backoff(&self, limits: &DeliveryLimits, random: &mut fastrand::Rng) -> Duration {
         // The first backoffs stay short while the target may be down, so that an outage is detected quickly.
         let quick_attempts = if self.was_refused() { 1 } else { QUICK_ATTEMPTS };
-        limits.backoff(3, self.counted.saturating_sub(1).max(self.attempts.saturating_sub(quick_attempts)), random)
+        let triplings = self.counted.saturating_sub(1).max(self.attempts.saturating_sub(quick_attempts));
+        limits.backoff(3, triplings, random)
     }
 }

@@ -1,5 +1,13 @@
-//! The scheduler for all targets (webhook endpoints): it decides which request starts next. `readers` feeds it events,
-//! `saving` persists its state for the next process, and `crashes` isolates an event that crashed the previous process.
+//! The scheduler for all targets (webhook endpoints): it decides which request starts next. It does no I/O. Its caller
+//! sets the time with `advance`, sends what `start_next_request` returns, and reports each result to `finish_request`.
+//!
+//! Each target decides for itself when it could send. Until then it has a timer, and from then on it waits in a queue
+//! for a *permit*, one of the limited number of concurrent requests. A target's events are in its *backlog* until it
+//! starts on them, and then in *lanes*, one FIFO queue per aggregate. Those that have failed, or wait behind a failed
+//! event, are *parked*.
+//!
+//! `readers` feeds the scheduler with events, `saving` persists its state for the next process (a *save*), and
+//! `crashes` isolates a *suspect*: an event that may have crashed the previous process.
 
 mod crashes;
 mod readers;
@@ -98,9 +106,15 @@ impl<B: Clone> Scheduler<B> {
 
     /// Returns the time of the next timer, at which the scheduler must be advanced even if nothing happens.
     pub(crate) fn wake_at(&self) -> Option<Time> {
-        let (timer, now) = (self.timers.first().map(|(at, _)| *at), self.shared.now);
-        let times = [timer, self.crashes.alone_until(now), self.permits.wake_at(now)];
-        times.into_iter().chain([self.reader_waits_until(), self.scans_wait_until()]).flatten().min()
+        let now = self.shared.now;
+        let times = [
+            self.timers.first().map(|(at, _)| *at),
+            self.crashes.alone_until(now),
+            self.permits.wake_at(now),
+            self.reader_waits_until(),
+            self.scans_wait_until(),
+        ];
+        times.into_iter().flatten().min()
     }
 
     /// Changes a target, or adds one whose events are after `start_after`.
@@ -167,6 +181,7 @@ impl<B: Clone> Scheduler<B> {
             if !self.crashes.needs_save(&request, self.shared.now) {
                 return Some(request);
             }
+            // Just after a crash, a request is saved before it is sent, in case it crashes the process again.
             self.saving.unsaved.push(request);
         }
     }
@@ -210,7 +225,10 @@ impl<B: Clone> Scheduler<B> {
     ) -> Option<T> {
         let Slot { target, queue_entry, timer, demand, is_changed } = &mut **self.targets.get_mut(&id)?;
         let shared = &mut self.shared;
-        let (ahead, in_lanes, parked) = (target.ahead(), target.lanes.len(), target.lanes.parked());
+        // The target's share of the totals before the change. The totals are adjusted by the difference below.
+        let ahead = target.ahead();
+        let in_lanes = target.lanes.len();
+        let parked = target.lanes.parked();
         let was_busy = target.is_busy();
         // `up_since` follows the clock while the target is not up, and so stops at the moment when it recovers.
         if target.is_paused() || target.health.is_unhealthy() {
@@ -232,6 +250,7 @@ impl<B: Clone> Scheduler<B> {
             None if target.is_blocked(shared) => (None, Some(shared.now + shared.limits.first_pause)),
             None => (None, target.next_parking_check(shared)),
         };
+        // A target that stays in the same queue keeps its position there.
         if let Some(outdated) = queue_entry.take_if(|entry| Some(entry.queue) != queue) {
             self.permits.remove_entry(outdated);
         }

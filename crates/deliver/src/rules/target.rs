@@ -3,6 +3,10 @@
 //! An event is *admitted* from the backlog (events not started yet) to its lane (the FIFO queue of its aggregate), and
 //! is sent from there. It is *parked*, without its body, if it has failed or waits behind a failed event.
 //!
+//! The scheduler asks `next_start` when the target could send, and calls `start_next_request` once the target has a
+//! permit (one of the concurrent requests that all targets share). While the target's circuit breaker is open, it gets
+//! only events that were never tried, and *probes*: single retries that test whether it has recovered.
+//!
 //! `read_ahead` buffers the events, `results` handles the results of requests, `pause` moves events to the database
 //! during a long pause, and `resending` schedules *repeats* (events that are sent again on request).
 
@@ -202,7 +206,8 @@ impl<B: Clone> TargetState<B> {
     pub(super) fn is_blocked(&self, shared: &SharedState) -> bool {
         let limit = shared.limits.failed_events;
         // Once all targets together have twice the limit, each may have only 1 % of it.
-        self.lanes.parked() >= if shared.parked >= 2 * limit { limit.div_ceil(100) } else { limit }
+        let own_limit = if shared.parked >= 2 * limit { limit.div_ceil(100) } else { limit };
+        self.lanes.parked() >= own_limit
     }
 
     /// Returns whether the backlog has a next event, and the lanes have capacity for it.
@@ -212,9 +217,11 @@ impl<B: Clone> TargetState<B> {
         if self.health.condition() == CircuitState::Down && self.lanes.is_blocked(&next.summary.key) {
             // This event would only be parked. A target that is down does that just to reach an event of another key to
             // probe with. So it gets a tenth of the limit, or a thousandth if memory is short for working targets.
-            return self.lanes.parked()
-                < failed_events.div_ceil(if shared.parked >= failed_events { 1000 } else { 10 });
+            let divisor = if shared.parked >= failed_events { 1000 } else { 10 };
+            return self.lanes.parked() < failed_events.div_ceil(divisor);
         }
+        // A target may normally fill a whole window. If the lanes of all targets are crowded, it gets only a little
+        // more than it can send at once.
         let is_crowded = shared.in_lanes.saturating_sub(shared.parked) >= window * SHARED_LANES;
         let limit = if is_crowded { MIN_BUFFERED_EVENTS + self.concurrency.allowed() as usize } else { window };
         self.lanes.len() - self.lanes.parked() < limit
@@ -287,7 +294,8 @@ impl<B: Clone> TargetState<B> {
     /// Each request needs a connection. If each of a thousand targets opened some for every small burst, they could not
     /// all be kept, and the next burst would need new handshakes.
     fn fair_share(&self, shared: &SharedState) -> u32 {
-        let (equal, waiting) = (shared.limits.requests / shared.busy.max(1), self.ahead() + self.lanes.len());
+        let equal = shared.limits.requests / shared.busy.max(1);
+        let waiting = self.ahead() + self.lanes.len();
         equal.max(waiting.div_ceil(EVENTS_PER_EXTRA_REQUEST)).max(1) as u32
     }
 
@@ -323,7 +331,7 @@ impl<B: Clone> TargetState<B> {
     pub(super) fn start_event(&mut self, sequence: Sequence, shared: &SharedState) -> Option<ScheduledRequest<B>> {
         let (at, PermitQueue { class, .. }) = self.next_start(shared)?;
         let can_start = at <= shared.now && self.lanes_of(sequence).can_start(sequence);
-        can_start.then(|| self.begin_request(sequence, class, shared.now))?
+        if can_start { self.begin_request(sequence, class, shared.now) } else { None }
     }
 
     /// Marks an event as being sent, counts it against the rate and the concurrency, and builds its request.
@@ -371,7 +379,8 @@ impl<B: Clone> TargetState<B> {
         if !self.health.is_unhealthy() {
             return self.lanes.pop_ready(ReadyFilter::All, shared.now);
         }
-        (self.in_flight == 0 && shared.now >= self.health.probe_at()).then(|| self.next_probe())?
+        let is_probe_due = self.in_flight == 0 && shared.now >= self.health.probe_at();
+        if is_probe_due { self.next_probe() } else { None }
     }
 
     /// Chooses the event for a half-open probe, round-robin among the keys that have failed.
@@ -438,5 +447,6 @@ impl<B: Clone> TargetState<B> {
 
 /// Returns how many bytes a request uses from the budget for large requests.
 fn large_bytes(bytes: Option<u32>) -> usize {
-    Some(bytes.unwrap_or(UNKNOWN_BYTES) as usize).filter(|bytes| *bytes > SMALL).unwrap_or(0)
+    let bytes = bytes.unwrap_or(UNKNOWN_BYTES) as usize;
+    if bytes > SMALL { bytes } else { 0 }
 }

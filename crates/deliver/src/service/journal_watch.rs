@@ -1,5 +1,7 @@
-//! Tracks the last stream position that the relay's journal (its index of published events in PostgreSQL) covers. Only
-//! up to there do events keep their sequences after a restore.
+//! Tracks the last stream position that the relay's journal (its index of published events in PostgreSQL) covers.
+//!
+//! If the stream loses messages, the relay republishes those in the journal at their old sequences, but later ones may
+//! get other sequences. So the deliverer saves this position, to be able to rewind to it.
 //!
 //! Each save of the deliverer's state reports its *head*, the last position read. A separate task then polls the
 //! journal, so that no save and no event waits for it.
@@ -25,12 +27,15 @@ pub(super) struct JournalWatch {
 }
 
 impl JournalWatch {
+    /// Starts the task. `saved` is the position that the journal is already known to cover.
     pub(super) fn start(database: WebhookDatabase, stream: String, saved: Position) -> Self {
         let (head, mut heads) = watch::channel(saved);
         let (journaled_sender, journaled) = watch::channel(saved);
         let mut task = JoinSet::new();
         task.spawn(async move {
-            let (mut journaled, began) = (Journaled::new(saved), Instant::now());
+            // `Journaled` remembers the reported heads until the journal has reached them.
+            let mut journaled = Journaled::new(saved);
+            let began = Instant::now();
             let mut next_poll = began;
             while heads.changed().await.is_ok() {
                 journaled.reached(*heads.borrow_and_update());

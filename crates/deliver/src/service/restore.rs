@@ -3,6 +3,9 @@
 //! It runs when a deliverer takes the lease. In both cases, the database is behind the [save marker](super::mark), the
 //! copy of the deliverer's progress in NATS. After a restore, it also lacks what the service had committed: events, or
 //! changes to targets (webhook endpoints). Deleted targets and replaced secrets are then back in use.
+//!
+//! The failover is harmless: some webhooks are sent again. A restore is reported as a *gap* (possible data loss). The
+//! *head* is the last stream sequence that the deliverer has read, and a *save* writes it to the database.
 
 use tokio::time::timeout;
 use tracing::warn;
@@ -25,8 +28,8 @@ const MAX_SEARCHED_MESSAGES: usize = 100;
 pub(super) enum Restore {
     /// Changes to targets that the deliverer had applied, and perhaps more.
     Targets,
-    /// The record of the deliveries after sequence `has` (its head now) and up to `had` (the marker's head). The
-    /// database may have lost those events too: it cannot prove that it has them.
+    /// The record of the deliveries after sequence `has` (the database's head) and up to `had` (the marker's head). The
+    /// database cannot prove that it still has the events of those deliveries.
     Deliveries { has: u64, had: u64 },
     /// An event that is in the stream and was not read yet.
     Event(Position),
@@ -61,7 +64,9 @@ impl Restore {
         }
         // Events up to the last position read, or up to the last repair, are accounted for.
         let known_to = saved.head.max(mark.and_then(|mark| mark.repaired_to).unwrap_or(0));
-        Ok(timeout(NATS_TIMEOUT, lost_event(stream, database, known_to)).await.ok().flatten().map(Self::Event))
+        // This last check is best effort: a timeout counts as no evidence.
+        let lost = timeout(NATS_TIMEOUT, lost_event(stream, database, known_to)).await.ok().flatten();
+        Ok(lost.map(Self::Event))
     }
 
     /// Describes the restore as a gap (possible data loss), which an operator has to accept.
@@ -90,6 +95,7 @@ async fn lacks_changes(mark: SaveMarker, saved: SavedProgress, database: &Webhoo
     let Some(applied) = mark.progress.change_beyond(&saved) else { return Ok(false) };
     match mark.last_change.filter(|change| change.number >= applied) {
         Some(change) => Ok(!database.has_change(change).await?),
+        // The marker does not identify the change, so the database cannot prove that it has the row.
         None => Ok(true),
     }
 }

@@ -1,7 +1,9 @@
 //! Saves the scheduler's state to the database periodically, which also renews the deliverer's lease. Between saves, it
 //! polls for changes to targets (webhook endpoints). One statement runs at a time, and is retried until it succeeds.
 //!
-//! It tells the session whether the lease still allows sending, and up to when the changes to targets are known.
+//! The session (the deliverer's event loop) asks it two things. `may_send` says whether the lease is certainly still
+//! held. `knows_changes_until` says up to when all changes to targets have been read: events from the stream wait for
+//! that, so that a change applies to the events that were committed with it or after it.
 
 use std::time::Duration;
 
@@ -34,8 +36,13 @@ enum Statement {
     QuickCheck,
 }
 
-/// When a statement was sent, the statement, and its result. The result is `Ok(None)` if the lease is lost.
-type Exchange = (Instant, Statement, Result<Option<NewChanges>, Fault>);
+/// A statement that has ended.
+struct Exchange {
+    sent: Instant,
+    statement: Statement,
+    /// `Ok(None)` if the lease is lost.
+    result: Result<Option<NewChanges>, Fault>,
+}
 
 /// The result of a save or a poll.
 pub(super) enum SaverReply {
@@ -55,6 +62,7 @@ pub(super) struct Saver {
     /// The number of the last successful save.
     saves: u64,
     progress: SavedProgress,
+    /// Copies the progress to NATS, where it survives a restore of the database.
     marks: SaveMarkerStore,
     /// When the last successful save was sent.
     renewed_at: Option<Instant>,
@@ -104,9 +112,8 @@ impl Saver {
 
     /// Returns when the next save is due; `None` while one is under way.
     pub(super) fn due(&self) -> Option<Instant> {
-        self.under_way
-            .is_none()
-            .then(|| if self.is_urgent { self.save_begun_at } else { self.save_begun_at + SAVE_INTERVAL })
+        let delay = if self.is_urgent { Duration::ZERO } else { SAVE_INTERVAL };
+        self.under_way.is_none().then(|| self.save_begun_at + delay)
     }
 
     /// Returns whether all changes have been read that were committed before a time.
@@ -157,7 +164,7 @@ impl Saver {
                 Statement::Poll(applied) => database.new_changes(applied).await.map(Some),
                 Statement::QuickCheck => database.quick_check_changes().await.map(Some),
             };
-            (sent, statement, result)
+            Exchange { sent, statement, result }
         }));
     }
 
@@ -168,8 +175,9 @@ impl Saver {
     /// Can be cancelled and called again.
     pub(super) async fn next_reply(&mut self) -> SaverReply {
         let Some(under_way) = &mut self.under_way else { return std::future::pending().await };
-        let (sent, statement, result) = under_way.await;
-        (self.under_way, self.fault) = (None, None);
+        let Exchange { sent, statement, result } = under_way.await;
+        self.under_way = None;
+        self.fault = None;
         let NewChanges { changes, is_committing } = match result {
             Ok(Some(new)) => new,
             Ok(None) => return SaverReply::LeaseLost,
@@ -189,7 +197,9 @@ impl Saver {
             }
             return SaverReply::Done { changes, has_failures: false };
         };
-        (self.saves, self.renewed_at, self.progress) = (save.number, Some(sent), save.advance(self.progress));
+        self.saves = save.number;
+        self.renewed_at = Some(sent);
+        self.progress = save.advance(self.progress);
         self.marks.saved(self.progress, sent);
         SaverReply::Done { changes, has_failures: save.changes.events.iter().any(EventRecord::needs_copy) }
     }

@@ -2,6 +2,10 @@
 //!
 //! A *gap* means that events may be missing. The *head* is the last position that a deliverer has read and saved. The
 //! *journal* is the relay's index of published events, from which it restores lost messages at their old sequences.
+//!
+//! A takeover calls three steps in order. `pass_restore` decides whether to continue after a restore of the database,
+//! `return_to_journal` rewinds if the newest messages have changed their sequences, and `find_position` checks that the
+//! stream still continues at the head.
 
 use std::time::Duration;
 
@@ -84,6 +88,8 @@ impl StartupPolicy<'_> {
     }
 
     /// Rewinds to the last position that the relay's journal covered, if the stream differs only after that position.
+    /// The relay has then republished the later events at other sequences, so reading them again misses none.
+    ///
     /// `short_since` remembers, across calls, since when the head could not be checked.
     pub(super) async fn return_to_journal(
         &self,
@@ -93,6 +99,7 @@ impl StartupPolicy<'_> {
         short_since: &mut Option<Instant>,
     ) -> Result<(), Fault> {
         let Some((created, journaled)) = lease.stream_created.zip(lease.journaled()) else { return Ok(()) };
+        // If the stream differs even at that position, rewinding does not help. `find_position` then finds the gap.
         if stream.gap(created.0, journaled).await.map_err(stream_fault)?.is_some() {
             return Ok(());
         }
@@ -142,6 +149,7 @@ impl StartupPolicy<'_> {
             }
         };
         let position = stream.position_at(since.0).await.map_err(stream_fault)?;
+        // At the very first start, warn if the stream no longer reaches back to the creation of the oldest target.
         if let (None, Some(Time(added))) = (lease.stream_created, lease.first_target_at) {
             let at_first_target = stream.position_at(added).await.map_err(stream_fault)?;
             // `position_at` returns the given time itself if the message before that time was removed. Messages from

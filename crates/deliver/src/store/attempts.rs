@@ -36,13 +36,17 @@ impl WebhookDatabase {
 
     /// Writes attempts over the oldest ones in their ring buffers. Attempts of a removed target are skipped.
     pub(crate) async fn keep_attempts(&self, batch: Vec<Logged>) -> Result<(), Fault> {
-        let row = |(number, Logged { target, key, mut attempt })| {
+        let to_row = |(number, Logged { target, key, mut attempt })| {
             attempt.response = attempt.response.map(|text| BASE64_STANDARD.encode(&*text).into());
             AttemptRow { target, number, has_failed: attempt.reason.is_some(), key: key.to_string(), attempt }
         };
-        let rows = json(&batch.into_iter().enumerate().map(row).collect::<Vec<_>>());
+        let rows = json(&batch.into_iter().enumerate().map(to_row).collect::<Vec<_>>());
         let changing = format!("number, key, response, {COLUMNS}");
-        // `ring` finds each buffer's last number. New rows continue from it, and `place` wraps around at `RING`.
+        let new_values = changing.replace(", ", ", excluded.");
+        // - `new` is the batch as rows, in which `number` is still the index in the batch.
+        // - `ring` has the highest stored `number` of each buffer. Its join drops the attempts of removed targets.
+        // - The INSERT continues each buffer's numbering. `place` is the number modulo `RING`, so a conflict on it
+        //   overwrites the oldest attempt. `response` is a `bytea` that still holds Base64 text, and is decoded here.
         let sql = format!(
             "WITH new AS (SELECT * FROM json_populate_recordset(NULL::waljet.target_attempt, {rows})),
             ring AS MATERIALIZED (
@@ -54,8 +58,7 @@ impl WebhookDatabase {
                 decode(encode(response, 'escape'), 'base64'), {COLUMNS}
             FROM new JOIN ring USING (target, has_failed)
             WINDOW own AS (PARTITION BY target, has_failed ORDER BY number)
-            ON CONFLICT (target, has_failed, place) DO UPDATE SET ({changing}) = (excluded.{})",
-            changing.replace(", ", ", excluded.")
+            ON CONFLICT (target, has_failed, place) DO UPDATE SET ({changing}) = (excluded.{new_values})"
         );
         self.run("store the last attempts", &sql).await.map(drop)
     }

@@ -43,12 +43,12 @@ impl WebhookDatabase {
         self.parse(context, self.0.first_column(context, sql).await)
     }
 
-    /// Like [`rows`](Self::rows), for a [repeated](SqlSession::repeated) statement.
+    /// Like [`rows`](Self::rows), but [prepares](SqlSession::repeated) the statement once it is repeated.
     pub(super) async fn repeated<T: DeserializeOwned>(&self, context: &str, statement: &str) -> Result<Vec<T>, Fault> {
         self.parse(context, self.0.repeated(context, "", statement).await)
     }
 
-    /// Like [`rows`](Self::rows), for a [cached](SqlSession::cached) query.
+    /// Like [`rows`](Self::rows), for a [cached](SqlSession::cached) query: an unchanged result is not sent again.
     pub(super) async fn cached<T: DeserializeOwned>(&self, context: &str, query: &str) -> Result<Vec<T>, Fault> {
         self.parse(context, self.0.cached(context, query).await)
     }

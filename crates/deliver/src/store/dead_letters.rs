@@ -1,5 +1,9 @@
 //! The SQL for the dead letters and other waiting events of targets (webhook endpoints): copying their messages into
 //! the database, and reading and editing them. A copy consists of the `head` (id, subject and headers) and the payload.
+//!
+//! Each such event has a row in `waljet.target_event`, which at first only refers to the message in the stream. The
+//! copy lets the event outlive the stream's retention, and lets an operator edit it. The `dead-letters` commands use
+//! the methods of `TargetStore`, and the deliverer uses those of `WebhookDatabase`.
 
 use std::time::Duration;
 
@@ -57,6 +61,7 @@ impl TargetEventRow {
         let without_copy = || self.head_of_columns().to_bytes();
         // The column has one JSON entry per line, which become the items of an array.
         let history = String::from_utf8_lossy(&decoded(&self.history)).trim_end().replace('\n', ",");
+        // For a `state` that is not one of a consumer's: the event waits for its retry, or for an earlier event.
         let fallback_state = if self.reason.is_some() { DeadLetterState::Retry } else { DeadLetterState::Parked };
         WaitingEvent {
             number: self.number,
@@ -64,7 +69,8 @@ impl TargetEventRow {
             sequence: self.sequence.try_into().ok(),
             head: self.head.as_deref().filter(|head| !head.is_empty()).map_or_else(without_copy, decoded),
             payload_bytes: self.payload_bytes,
-            attempts: self.reason.map_or(0, |_| self.attempts),
+            // `store_copy` raises `attempts` to 1, so only `reason` shows whether the event was attempted.
+            attempts: if self.reason.is_some() { self.attempts } else { 0 },
             error: self.reason.map(|reason| reason.explain(self.status)),
             // The row does not have the time of the first attempt, and each attempt updates the row.
             stored_at: Timestamp(self.stored_at.0),
@@ -78,12 +84,14 @@ impl TargetEventRow {
     fn head_of_columns(&self) -> StoredHead {
         let (aggregate_type, aggregate_id) = EventKey::halves(&self.key).unwrap_or_default();
         let full_type = headers::decoded_start(&self.event_type);
+        // The row has the full type, such as `order.paid`. If the aggregate type is known, that prefix is split off.
+        let type_header = if aggregate_type.is_empty() {
+            (headers::WHOLE_TYPE, &*full_type)
+        } else {
+            (headers::AGGREGATE_TYPE, &*aggregate_type)
+        };
         let known = [
-            if aggregate_type.is_empty() {
-                (headers::WHOLE_TYPE, &*full_type)
-            } else {
-                (headers::AGGREGATE_TYPE, &*aggregate_type)
-            },
+            type_header,
             (headers::AGGREGATE_ID, &*aggregate_id),
             (headers::EVENT_TYPE, full_type.strip_prefix(&format!("{aggregate_type}.")).unwrap_or(&full_type)),
         ];
@@ -108,6 +116,7 @@ impl TargetStore {
             Scope::Open => "state <> 'discarded'".to_owned(),
             Scope::All => "true".to_owned(),
         };
+        // Keyset pagination by row number. An event that is being sent for the first time is left out.
         let mut after = 0;
         loop {
             let query = format!(
@@ -159,8 +168,9 @@ impl WebhookDatabase {
         let condition = match which {
             // This fits the index `target_event_failed`.
             CopyCandidates::Failed => "reason IS NOT NULL".to_owned(),
-            // Copy only up to the end of the journal (the relay's index of published events). After a restore, a copy
-            // from beyond it would be sent before all earlier events.
+            // Skip the targets that have used up their quota for copies. Copy only up to the end of the journal (the
+            // relay's index of published events), or up to the last position read if none is stored. After a restore, a
+            // copy from beyond the journal would be sent before all earlier events.
             CopyCandidates::For(time) => format!(
                 "changed_at < now() - interval '{} s' AND target NOT IN ({FULL_TARGETS}) AND sequence BETWEEN 1 AND
                 (SELECT coalesce((to_jsonb(d) #>> '{{journaled,sequence}}')::bigint, d.head) FROM waljet.delivery d)",

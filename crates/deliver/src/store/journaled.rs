@@ -1,8 +1,10 @@
 //! Lets the deliverer rewind to the end of the relay's journal (its index of published events in PostgreSQL), after a
 //! restore has republished the later events at other sequences.
 //!
-//! The deliverer reads those events again. Events that had failed or were discarded keep their rows, which are then
-//! *displaced*: the rows get sequences before all others, and their targets recognize the events by id.
+//! The deliverer reads those events again. Those that had failed or were discarded already have rows in
+//! `waljet.target_event`, under sequences that now belong to other messages. These rows are kept and *displaced*: they
+//! get negative sequences, which sort before all others. When the same event arrives from the stream, its target
+//! recognizes it by its id and skips it.
 
 use serde::{Deserialize, Serialize};
 use waljet_fault::Fault;
@@ -25,6 +27,7 @@ const DISPLACED: Sequence = -(1 << 61);
 pub(super) struct JournaledHead {
     /// The last sequence that the deliverer had read at that save.
     head: u64,
+    /// These three fields are the journaled [`Position`].
     sequence: u64,
     stored_at: i64,
     fingerprint: i64,
@@ -45,8 +48,10 @@ impl JournaledHead {
 
 /// Returns the statements that displace the rows after a position, if `is_mine` (this process has the lease) holds.
 ///
-/// Pending instructions are deleted, because their sequences now belong to other events. A retry or a discard has
-/// already changed its row, and an event to resend is sent again anyway.
+/// - `mine` locks the lease row. It is empty if the lease is lost, and the other two parts then change nothing.
+/// - `outdated` deletes the operators' pending instructions, because their sequences now belong to other events. A
+///   retry or a discard has already changed its row, and an event to resend is sent again anyway.
+/// - The `UPDATE` displaces the rows that have a copy of their message, and those of discarded events.
 pub(super) fn displace_after(position: Position, is_mine: &str) -> String {
     let (after, stored_at) = (position.sequence, Time(position.stored_at));
     format!(

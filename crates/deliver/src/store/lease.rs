@@ -21,7 +21,8 @@ use crate::rules::{Handover, Sequence, Time};
 /// Another process takes over when the owner has not saved for this long.
 pub(crate) const LEASE: Duration = Duration::from_secs(5);
 
-/// The select list for the fields of a [`DeliveryLease`], from the row `d`.
+/// The select list for the fields of a [`DeliveryLease`], from the row `d`. In a `RETURNING` clause, the subquery for
+/// `crashed` still sees the row from before the update, and so the previous owner.
 const COLUMNS: &str = "d.*, clock_timestamp() AS now, (SELECT owner IS NOT NULL FROM waljet.delivery) AS crashed,
     (SELECT min(created_at) FROM waljet.target) AS first_target_at,
     ARRAY[(SELECT oid FROM pg_database WHERE datname = current_database()), d.tableoid]::bigint[] AS object_ids";
@@ -53,7 +54,8 @@ impl SavedProgress {
     }
 }
 
-/// The right to deliver, and where the last owner has stopped.
+/// The right to deliver, and where the last owner has stopped. A *save* is the owner's periodic write of its progress,
+/// which also renews the lease. The tables may have an older version, so a missing column is `None`.
 #[derive(Clone, Debug, Deserialize)]
 pub(crate) struct DeliveryLease {
     pub(crate) installation: String,
@@ -118,6 +120,7 @@ impl DeliveryLease {
 
     /// Sets the fingerprint of the head, which an older binary has not stored. The first save stores it.
     pub(crate) fn identify_head(&mut self, head: Position) {
+        // `None` means that the table lacks the column, and must stay `None`.
         self.head_fingerprint = self.head_fingerprint.map(|_| head.fingerprint);
     }
 
@@ -206,11 +209,7 @@ impl DeliveryLease {
     }
 
     /// Sets the position, at the first start and after a gap. The sequences after the position may now belong to other
-    /// events, so the rows with those sequences cannot keep them.
-    ///
-    /// Rows without a copy of their message are deleted. Rows with a copy get negative sequences, and so come before
-    /// all others. If such a row was never attempted, its target's earlier rows with copies are renumbered too, or it
-    /// would overtake them. Resetting `filter` makes each target count its waiting events again.
+    /// events, so the rows with those sequences cannot keep them: see [`Self::move_to`].
     pub(crate) async fn begin_at(
         &mut self,
         database: &WebhookDatabase,
@@ -231,11 +230,20 @@ impl DeliveryLease {
         database.run("return to the end of the journal", &sql).await.map(drop)
     }
 
-    /// Sets the position in memory, and returns the statement that stores it.
+    /// Sets the position in memory, and returns the statement that stores it. The statement has four parts:
+    ///
+    /// - `mine` stores the position. It is empty if the lease is lost, and the other parts then change nothing.
+    /// - `kept` gives negative sequences to the rows after the position that have a copy of their message, so that they
+    ///   come before all others. If such a row was never attempted, its target's earlier rows with copies are
+    ///   renumbered too, or it would overtake them.
+    /// - `lost` deletes the rows after the position that have no copy, unless they are discarded.
+    /// - The final `UPDATE` resets the hash of each target's filter, which makes it count its waiting events again.
     fn move_to(&mut self, created: Time, position: Position) -> String {
         let (head, stored_at) = (position.sequence.cast_signed(), Time(position.stored_at));
         self.began_after = if self.stream_created.is_some() { self.began_after.min(head) } else { head };
-        (self.stream_created, self.head, self.head_stored_at) = (Some(created), position.sequence, Some(stored_at));
+        self.stream_created = Some(created);
+        self.head = position.sequence;
+        self.head_stored_at = Some(stored_at);
         self.identify_head(position);
         self.journaled = self.journaled.map(|_| JournaledHead::new(position, position));
         format!(

@@ -2,7 +2,8 @@
 //! `waljet status` reports the loss as a problem until an operator accepts it.
 //!
 //! The deliverer does not stop for these losses, because one erased message must not block all targets. The record is a
-//! note in the `given_up` column, like those about gaps, and has a fixed id until it is accepted.
+//! *note*: an object in the JSON array `waljet.delivery.given_up`, whose key `gave_up` is its id. While the loss is not
+//! accepted, the note is *open* and has a fixed id, so that further losses add no further notes.
 
 use waljet_fault::Fault;
 use waljet_postgres::error::PRIVILEGE;
@@ -34,8 +35,12 @@ impl TargetStore {
         Ok(self.0.cached("read which targets have lost events", &sql).await?.pop())
     }
 
-    /// Returns at most `count` targets that the deliverer has paused, each with the number of its events beyond the
-    /// limit for copies. A role that may read only the views gets none.
+    /// Returns at most `count` targets that the deliverer has paused and whose events may expire, each with the number
+    /// of those events. A role that may read only the views gets none.
+    ///
+    /// The waiting events of a paused target are copied into the database, up to a limit. `beyond` counts those without
+    /// a copy: the rows without a payload, plus the events that are only in the stream (`behind`). A target has reached
+    /// the limit if it gets no more rows (`blocked`), or has used up its bytes ([`FULL_TARGETS`]).
     pub async fn overflowing(&self, count: usize) -> Result<Vec<(String, u64)>, Fault> {
         let sql = format!(
             "SELECT json_build_array(name, beyond) FROM waljet.target t JOIN waljet.target_state s ON s.target = t.id,

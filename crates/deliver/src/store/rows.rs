@@ -1,5 +1,8 @@
 //! The rows that the owner (the deliverer with the lease) reads: all targets (webhook endpoints) and unfinished events
 //! at startup, and afterwards the changes to targets.
+//!
+//! `waljet.target_change` is a queue. It gets a row whenever a target is changed, or an operator gives an instruction
+//! such as a retry. The owner polls it, applies each row, and deletes the applied rows with its next write of progress.
 
 use std::sync::Arc;
 
@@ -168,6 +171,8 @@ impl WebhookDatabase {
         let version_3_columns =
             if lease.has_version_3() { "failing_ms, suspect, bytes" } else { "state = 'sending' AS suspect" };
         let version_5_columns = if lease.has_version_5() { ", is_repeat" } else { "" };
+        // The event's id and type stay in the row, and are not loaded. A row without a `reason` was never attempted,
+        // even if copying its message has raised `attempts`.
         let query = format!(
             "SELECT target, sequence, stored_at, state, due, counted, delivered_then, crashes, reason, status,
                 CASE WHEN reason IS NULL THEN 0 ELSE attempts END AS attempts,
@@ -199,8 +204,10 @@ impl WebhookDatabase {
             numbers(applied.iter().copied())
         );
         let results: Vec<bool> = self.rows("look for changes of targets", &sql).await?;
-        let changes = if results.last() == Some(&true) { self.changes(applied).await? } else { Vec::new() };
-        Ok(NewChanges { changes, is_committing: results.first() == Some(&false) })
+        let is_committing = results.first() == Some(&false);
+        let has_changes = results.last() == Some(&true);
+        let changes = if has_changes { self.changes(applied).await? } else { Vec::new() };
+        Ok(NewChanges { changes, is_committing })
     }
 
     /// Reads a page of changes, except those in `applied`, each with its target's current row.
@@ -233,6 +240,8 @@ impl WebhookDatabase {
     /// Gives each target of the configuration a row. From then on, its events wait for it.
     pub(crate) async fn register(&self, options: &DelivererOptions) -> Result<(), Fault> {
         let names = json(&options.targets.iter().map(|target| &target.name).collect::<Vec<_>>());
+        // `added` inserts the missing rows. The result is any name that is already taken by a target which was created
+        // in the database, and not in the configuration.
         let sql = format!(
             "WITH wanted AS (SELECT json_array_elements_text({names}) AS name),
             added AS (

@@ -1,5 +1,9 @@
 //! Collects the scheduler's changes for the next *save* (the periodic write of its state to the database), and restores
 //! that state when this process takes over from the last owner, the deliverer that held the lease.
+//!
+//! A save calls `take_changes`, writes the result, and then calls `saved`. It stores one row for each changed target
+//! (webhook endpoint), and one for each event that a target has started on and not finished. Requests normally do not
+//! wait for a save. Just after a crash they do, so that an event which crashes the process can be identified.
 
 use std::mem::take;
 
@@ -39,8 +43,7 @@ pub(super) struct Saving<B> {
 
 impl<B> Saving<B> {
     pub(super) fn new() -> Self {
-        let (changed, removed, unsaved, being_saved) = Default::default();
-        Self { rows: 0, changed, removed, unsaved, being_saved }
+        Self { rows: 0, changed: Vec::new(), removed: Vec::new(), unsaved: Vec::new(), being_saved: Vec::new() }
     }
 }
 
@@ -48,13 +51,13 @@ impl<B: Clone> Scheduler<B> {
     /// Adds a target as the last owner has saved it.
     pub(crate) fn restore_target(&mut self, policy: Policy, record: &TargetRecord) {
         let (id, head) = (record.target, self.readers.head);
+        // Begin with the saved filter, so that `set_policy` notices a changed one and selects the events again.
         self.insert(id, TargetState::new(id, Policy { filter: record.filter, ..policy }, Some(record)));
         self.update(id, |target, _| target.set_policy(policy, head));
         // `update` has marked the target as changed. Undo that if its row is still accurate, or the first save would
         // write every target.
-        if let Some(slot) =
-            self.targets.get_mut(&id).filter(|_| policy.filter == record.filter && record.health.pause_cause.is_none())
-        {
+        let is_row_accurate = policy.filter == record.filter && record.health.pause_cause.is_none();
+        if is_row_accurate && let Some(slot) = self.targets.get_mut(&id) {
             slot.is_changed = false;
             self.saving.changed.pop();
         }
@@ -99,7 +102,8 @@ impl<B: Clone> Scheduler<B> {
         for id in take(&mut self.saving.changed) {
             let Some(slot) = self.targets.get_mut(&id).filter(|slot| slot.is_changed) else { continue };
             let target = &mut slot.target;
-            // The tail is the events that are spared a row for now. Clearing it gives each of them one.
+            // The tail holds the most recently started events, which get no rows because they will probably finish
+            // soon. Clearing the tail gives each of them a row.
             if needs_all_rows {
                 target.backlog.tail.clear();
             }

@@ -1,8 +1,10 @@
 //! Keeps a long pause of one target (a webhook endpoint) from blocking the relay's cleanup of old events. The target's
 //! position would otherwise keep the events of all other targets in the stream and in the outbox.
 //!
-//! So the target's events are *parked*: each gets a row in the database, and the position moves on with the stream. The
-//! rows then get copies of the messages. The cleanup waits for each row until it has its copy.
+//! So once the oldest waiting event has reached the age `Policy::copy_after`, the pause is *long*, and the target's
+//! events are *parked*. Each moves from the backlog (the events not started yet) to its lane (the queue of its
+//! aggregate), where it gets a row in the database. The position then moves on with the stream. Another task later
+//! copies the messages into these rows, and the cleanup waits for each row until it has its copy.
 
 use super::{SharedState, TargetState};
 use crate::rules::Time;
@@ -11,7 +13,8 @@ impl<B: Clone> TargetState<B> {
     /// Returns the time from which the target's pause counts as long.
     fn long_pause_at(&self) -> Option<Time> {
         let after = self.policy.copy_after.filter(|_| self.is_paused())?;
-        Some(self.lanes.since().or_else(|| self.backlog.position()?.since)? + after)
+        let oldest_stored_at = self.lanes.since().or_else(|| self.backlog.position()?.since)?;
+        Some(oldest_stored_at + after)
     }
 
     fn is_in_long_pause(&self, shared: &SharedState) -> bool {
@@ -24,7 +27,8 @@ impl<B: Clone> TargetState<B> {
     fn can_park(&self, shared: &SharedState) -> bool {
         let limit = shared.limits.failed_events;
         // A target with less than a tenth of the limit may raise the total to one and a half times the limit.
-        shared.parked + 1 < if self.lanes.parked() < limit / 10 { limit + limit / 2 } else { limit }
+        let max_total = if self.lanes.parked() < limit / 10 { limit + limit / 2 } else { limit };
+        shared.parked + 1 < max_total
     }
 
     /// Returns whether the deliverer itself has paused the target for long, and no more of its events can be parked.
@@ -50,6 +54,7 @@ impl<B: Clone> TargetState<B> {
         while self.parks_all(shared)
             && let Some(arrival) = self.backlog.ahead.pop_front()
         {
+            // The saved position moves past this event, so the earlier events without rows (the tail) need rows too.
             self.backlog.tail.clear();
             // A displaced event already has a row, from before a restore changed its sequence.
             if !self.displaced.remove(&arrival.summary.event_id) {

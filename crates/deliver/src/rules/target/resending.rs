@@ -1,5 +1,9 @@
 //! Decides when a target (a webhook endpoint) gets a [repeat](crate::rules::repeats) (a resent event), and handles the
 //! result. Repeats have their own backlog and lanes (per-aggregate queues), so that no new event waits for them.
+//!
+//! A repeat is sent only when the target has no other event to send. Many endpoints reject an id that they already
+//! know, so a failed repeat does not count towards opening the target's circuit breaker, and a single *refusal* (a 4xx
+//! status that is about the event) ends the attempts.
 
 use std::time::Duration;
 
@@ -49,7 +53,7 @@ impl<B: Clone> TargetState<B> {
         lanes.add(arrival);
     }
 
-    /// Returns when a repeat can start, if no other event does.
+    /// Returns the earliest time at which a repeat can start. The caller gives the target's other events priority.
     pub(super) fn next_repeat_at(&self, shared: &SharedState) -> Option<Time> {
         let due = if self.can_admit_repeat(shared) { Time::default() } else { self.repeats.next_due()? };
         Some(due.max(self.repeats.allowed_from(self.concurrency_limit(shared), self.in_flight)?))
@@ -63,7 +67,9 @@ impl<B: Clone> TargetState<B> {
 
     /// Chooses the next repeat to send, and moves repeats from their backlog to the lanes until one is ready.
     pub(super) fn next_repeat(&mut self, shared: &SharedState) -> Option<Sequence> {
-        self.next_repeat_at(shared).filter(|at| *at <= shared.now)?;
+        if self.next_repeat_at(shared)? > shared.now {
+            return None;
+        }
         let among = if self.rate_limiter.is_overloaded() { ReadyFilter::All } else { self.repeats.preferred() };
         loop {
             if let Some(next) = self.repeats.lanes.pop_ready(among, shared.now) {
@@ -89,6 +95,7 @@ impl<B: Clone> TargetState<B> {
             self.pause(PauseCause::Gone, shared);
         }
         if self.attribute_repeat_failure(failure) == FailureAttribution::Final {
+            // The endpoint has processed the request, so the rate and concurrency limits treat it like a success.
             self.on_response(request, shared);
             self.repeats.forget_failures();
         }
@@ -132,7 +139,8 @@ impl<B: Clone> TargetState<B> {
         (failure, cause): (RequestFailure, FailureCause),
         shared: &mut SharedState,
     ) {
-        let (SharedState { now, limits, random, notices, .. }, sequence) = (shared, request.sequence);
+        let SharedState { now, limits, random, notices, .. } = shared;
+        let sequence = request.sequence;
         let attribution = self.attribute_repeat_failure(failure);
         // An operator may have discarded it meanwhile.
         let Some(entry) = self.repeats.lanes.get_mut(sequence) else { return };

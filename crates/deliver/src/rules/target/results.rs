@@ -1,5 +1,9 @@
 //! Handles the result of a request to a target (a webhook endpoint): retries or dead-letters the event, and updates the
 //! target's circuit breaker and limits. A *refusal* is a 4xx status about the event, and a *repeat* is a resent event.
+//!
+//! The main question after a failure is who is at fault. If it is the target (it is down, overloaded or gone), the
+//! event only waits. Otherwise the failure may count towards making the event a dead letter. The event stays in its
+//! *lane*, the FIFO queue of its aggregate, until it is finished.
 
 use std::time::Duration;
 
@@ -81,10 +85,12 @@ impl<B: Clone> TargetState<B> {
         // `timed_out` also lowers the concurrency.
         let is_queued = failure.reason.is_slow() && self.timed_out(request, failure, shared);
         let is_about_target = failure.is_gone() || failure.is_throttled() || is_queued || cause != FailureCause::Other;
-        let attribution = match is_final {
-            _ if is_about_target || self.health.is_unhealthy() => FailureAttribution::Target,
-            true => FailureAttribution::Final,
-            false => FailureAttribution::Event,
+        let attribution = if is_about_target || self.health.is_unhealthy() {
+            FailureAttribution::Target
+        } else if is_final {
+            FailureAttribution::Final
+        } else {
+            FailureAttribution::Event
         };
         let others_arrive = retry_state.others_have_arrived(self.health.delivered);
         let failed = FailedTry { failure, cause, sequence, is_first: retry_state.attempts == 0, others_arrive };
@@ -110,8 +116,8 @@ impl<B: Clone> TargetState<B> {
         if !failure.may_be_overload() || self.health.is_unhealthy() {
             return FailureCause::Other;
         }
-        let (was_overloaded, overtaken) =
-            (self.rate_limiter.is_overloaded(), retry_state.overtaken(self.health.delivered));
+        let was_overloaded = self.rate_limiter.is_overloaded();
+        let overtaken = retry_state.overtaken(self.health.delivered);
         let rejection = Rejection { failure, start: request.start, sequence: request.sequence, overtaken };
         let cause = self.rate_limiter.on_rejected(rejection, shared.now, &shared.limits);
         if cause == FailureCause::Rate && !was_overloaded {
@@ -149,12 +155,10 @@ impl<B: Clone> TargetState<B> {
     ) {
         let SharedState { now, limits, random, notices, .. } = shared;
         let Some(entry) = self.lanes.get_mut(sequence) else { return };
-        let (delivered, up_since) = (self.health.delivered, self.up_since);
-        if entry.retry_state.record_failure(
-            failure,
-            FailureContext { attribution, delivered, up_since, now: *now },
-            limits,
-        ) {
+        let context =
+            FailureContext { attribution, delivered: self.health.delivered, up_since: self.up_since, now: *now };
+        let is_dead = entry.retry_state.record_failure(failure, context, limits);
+        if is_dead {
             self.lanes.make_dead_letter(sequence, limits.after_dead_letter);
             notices.push((self.id, Notice::DeadLetter(sequence, failure)));
         } else {

@@ -18,7 +18,8 @@ use crate::stream::Scans;
 
 /// The maximum number of buffered events, and of their payload bytes. A full buffer applies backpressure to the main
 /// reader.
-const MAX_PENDING: (usize, usize) = (2048, 2 << 20);
+const MAX_PENDING_EVENTS: usize = 2048;
+const MAX_PENDING_BYTES: usize = 2 << 20;
 
 /// The pages of the main reader that wait for the changes to targets, each with its arrival time. One poll serves all
 /// of them.
@@ -38,7 +39,10 @@ impl PendingPages {
 
     /// Removes the first page if it is empty, or if `is_known` says that the changes up to its arrival are known.
     fn pop_if(&mut self, is_known: impl Fn(Instant) -> bool) -> Option<Page> {
-        self.pages.front().filter(|(page, at)| page.events.is_empty() || is_known(*at))?;
+        let (first, arrived) = self.pages.front()?;
+        if !first.events.is_empty() && !is_known(*arrived) {
+            return None;
+        }
         let (page, _) = self.pages.pop_front()?;
         self.events -= page.events.len().max(1);
         self.bytes -= payload_bytes(&page);
@@ -81,8 +85,8 @@ impl Scanner {
 impl OwnerSession {
     /// Returns whether the main reader's next page may be accepted now.
     pub(super) fn takes_page(&self) -> bool {
-        let has_capacity = self.pending.events < MAX_PENDING.0
-            && self.pending.bytes < MAX_PENDING.1
+        let has_capacity = self.pending.events < MAX_PENDING_EVENTS
+            && self.pending.bytes < MAX_PENDING_BYTES
             && !self.scheduler.has_read_enough();
         (has_capacity || self.pending.pages.is_empty()) && self.scheduler.reader_waits_until().is_none()
     }
@@ -97,6 +101,7 @@ impl OwnerSession {
             let messages = matched(&page, &mut self.registry, &self.sender.memory);
             self.scheduler.on_page(messages, page.to.sequence.cast_signed());
             self.head = page.to;
+            // Messages that were removed from the page's range are a loss only if any target exists.
             self.has_loss |= page.removed.is_some() && self.registry.rows().next().is_some();
         }
         if self.poll_at().is_some_and(|at| at <= now) {
@@ -109,7 +114,7 @@ impl OwnerSession {
         self.pending.pages.front().and(self.saver.poll_at())
     }
 
-    /// Begins to read the page that the rules want next.
+    /// Begins to read the page that the scheduler wants next, unless a page is being read.
     pub(super) fn start_scan(&mut self) {
         if self.scanner.under_way.is_none()
             && let Some(after) = self.scheduler.next_scan()
