@@ -1,5 +1,8 @@
 //! Backfills: finds the events in a stream that a consumer has filtered out because their type was not declared yet.
 //!
+//! A consumer gets the events of a type only from that type's *start time*, normally when a worker first declared it. A
+//! *backfill* delivers the earlier events that the stream still has.
+//!
 //! This file counts them for `waljet consumers backfill`, and builds that command for hints. `scan` reads the stream,
 //! `search` selects the events to deliver, and `skipped` detects when a backfill may be needed.
 
@@ -47,8 +50,11 @@ pub async fn count(
         // `recent` drops duplicates: `insert` returns false for an id that it has already seen.
         for event in events.iter().filter(|event| recent.insert(&event.arrived.id)) {
             if event.is_too_old_for(subscription) && wanted.iter().any(|range| range.covers(&event.facts())) {
-                let is_in_doubt = Some(event.time.at) < subscription.recorded_since;
-                *(if is_in_doubt { &mut count.in_doubt } else { &mut count.passed_over }) += 1;
+                if subscription.recorded_since.is_some_and(|since| event.time.at < since) {
+                    count.in_doubt += 1;
+                } else {
+                    count.passed_over += 1;
+                }
             }
         }
         scan.report(&mut *progress);
@@ -72,5 +78,6 @@ pub fn backfill_command(consumer: &str, pattern: &str, flags: &str) -> Hint {
 #[must_use]
 pub fn repair_command(consumer: &str, pattern: &str, skipped: SkippedEvents) -> Hint {
     let since = commit_time(Timestamp(skipped.since)).unwrap_or_default();
-    backfill_command(consumer, pattern, &format!(" --since {since}{}", if skipped.is_in_doubt { "" } else { " --yes" }))
+    let confirmation = if skipped.is_in_doubt { "" } else { " --yes" };
+    backfill_command(consumer, pattern, &format!(" --since {since}{confirmation}"))
 }

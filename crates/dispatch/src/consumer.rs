@@ -2,6 +2,10 @@
 //!
 //! An *engine* is the task that serves the consumer, as its *owner* (the one process that dispatches its events) or as
 //! a standby. Workers send their requests to the consumer's *work subject* in NATS.
+//!
+//! The supervisor polls the database for declarations and passes each to `follow`, which aborts an engine whose
+//! settings are outdated. The supervisor then starts a new one. A consumer without workers needs no engine: a cheap
+//! *listener* waits for the first request instead.
 
 use std::time::Duration;
 
@@ -111,8 +115,9 @@ impl SupervisedConsumer {
             self.former_subjects.retain(|subject| *subject != declared.subject);
             self.former_subjects.truncate(FORMER_SUBJECTS);
         }
-        // The engine reads the accepted gaps (losses of events that an operator has accepted) only at its start.
-        // Skips are in the same list, but the running engine applies them. A new engine would repeat the running calls.
+        // The engine reads the accepted gaps (losses of events that an operator has accepted) only at its start, so a
+        // change needs a restart. The same list also has the runs of `waljet consumers skip`, which `gaps_beside`
+        // leaves out: the running engine applies those, and a restart would repeat its running calls.
         let have_gaps_or_replays_changed = Skip::gaps_beside(&old.accepted_gaps)
             .ne(Skip::gaps_beside(&declared.accepted_gaps))
             || old.replays != declared.replays;

@@ -28,20 +28,15 @@ const CONTESTED_WRITE_INTERVAL: Duration = Duration::from_secs(10);
 /// Returns the query for one row of JSON, for a [`DeclarationSnapshot`]. Times are microseconds since 2000.
 ///
 /// The query runs each second, and describing a thousand consumers is expensive. So it describes them only if their
-/// *version*, which works like an ETag, differs from the known one. The version changes with each row that the
-/// description comes from. An idle owner rereads its declaration only after the version has changed. So the version
-/// also changes if the tables are upgraded, or if the clock is set back to before a declaration.
+/// *version*, which works like an ETag, differs from the known one.
 ///
-/// Workers that are connected to a standby get no reply, so they keep repeating the same declaration, and each
-/// repetition rewrites its row. While the owner has workers of its own, the version therefore uses a hash of that row's
-/// content instead of its `xmin`.
-///
-/// The *incarnation* identifies one run of the database: it changes with each restart, failover and restore. `to_jsonb`
-/// reads the columns that older versions of the tables lack. Those versions also lack `waljet.is_being_restored`, so
-/// the query contains the same test itself.
+/// `owned` lists the consumers whose owner was seen in the last ten seconds. `is_being_restored` tests whether a
+/// primary key is missing, because `pg_restore` adds the keys after the data. It repeats the test of
+/// `waljet.is_being_restored`, which older versions of the tables lack.
 fn snapshot_query(known_version: &str) -> String {
-    let rows = "count(*), sum(xmin::text::bigint)";
     let known_version = quote_literal(known_version);
+    let state = version_query();
+    let consumers = consumers_query();
     format!(
         "
     WITH owned AS MATERIALIZED (
@@ -49,7 +44,36 @@ fn snapshot_query(known_version: &str) -> String {
         FROM waljet.consumer_position p JOIN waljet.consumer c ON c.id = p.consumer
             LEFT JOIN waljet.consumer_dispatch s USING (consumer)
         WHERE p.backend IS NOT NULL AND p.seen_at > now() - interval '10 s'),
-    state AS MATERIALIZED (
+    state AS MATERIALIZED ({state})
+    SELECT json_build_object(
+        'incarnation', incarnation,
+        'version', version,
+        'is_being_restored', (
+            SELECT count(*) < 7 FROM pg_constraint k JOIN pg_class c ON c.oid = k.conrelid
+            WHERE k.contype = 'p' AND c.relnamespace = to_regnamespace('waljet') AND c.relname IN ('consumer',
+                'consumer_position', 'consumer_done', 'consumer_event', 'consumer_declaration', 'consumer_type',
+                'consumer_dispatch')),
+        'has_streams', to_regproc('waljet.check_stream') IS NOT NULL,
+        'owned', (SELECT coalesce(json_object_agg(name, workers ORDER BY name), '{{}}') FROM owned),
+        'consumers', CASE WHEN version <> {known_version} THEN ARRAY({consumers}) END)
+    FROM state"
+    )
+}
+
+/// Returns the subquery for `incarnation` and `version`. The *incarnation* identifies one run of the database: it
+/// changes with each restart, failover and restore.
+///
+/// The version must change with each row that describes a consumer, so it has the row count and the sum of `xmin` of
+/// each table. An idle owner rereads its declaration only after the version has changed. So the version also changes if
+/// the tables are upgraded, or if the clock is set back to before a declaration (`since > now()`).
+///
+/// Workers that are connected to a standby get no reply, so they keep repeating the same declaration, and each
+/// repetition rewrites its row. While the owner has workers of its own, the version therefore uses a hash of that row's
+/// content instead of its `xmin`.
+fn version_query() -> String {
+    let rows = "count(*), sum(xmin::text::bigint)";
+    format!(
+        "
         SELECT incarnation, concat_ws(' ', incarnation, to_regclass('waljet.consumer_type')::oid,
             to_regproc('waljet.check_stream')::oid, {COPIED_AT}, {ORIGINAL_STREAMS},
             (SELECT xmin FROM pg_proc WHERE oid = to_regproc('waljet.consumers_version')),
@@ -61,18 +85,15 @@ fn snapshot_query(known_version: &str) -> String {
             (SELECT ROW({rows}, count(*) FILTER (WHERE since > now()))::text FROM waljet.consumer_type)) AS version
         FROM concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()),
             (SELECT oid FROM pg_database WHERE datname = current_database()),
-            pg_relation_filenode(to_regclass('waljet.consumer_type'))) incarnation)
-    SELECT json_build_object(
-        'incarnation', incarnation,
-        'version', version,
-        'is_being_restored', (
-            SELECT count(*) < 7 FROM pg_constraint k JOIN pg_class c ON c.oid = k.conrelid
-            WHERE k.contype = 'p' AND c.relnamespace = to_regnamespace('waljet') AND c.relname IN ('consumer',
-                'consumer_position', 'consumer_done', 'consumer_event', 'consumer_declaration', 'consumer_type',
-                'consumer_dispatch')),
-        'has_streams', to_regproc('waljet.check_stream') IS NOT NULL,
-        'owned', (SELECT coalesce(json_object_agg(name, workers ORDER BY name), '{{}}') FROM owned),
-        'consumers', CASE WHEN version <> {known_version} THEN ARRAY(
+            pg_relation_filenode(to_regclass('waljet.consumer_type'))) incarnation"
+    )
+}
+
+/// Returns the subquery with one JSON object for each [`ListedConsumer`]. Columns that older versions of the tables
+/// lack are read through `to_jsonb`, which gives NULL instead of an error.
+fn consumers_query() -> String {
+    format!(
+        "
             SELECT json_build_object(
                 'name', name, 'identity', identity, 'subject', waljet.work_subject(identity),
                 'accepted_gaps', accepted_gaps, 'replays', replays, 'revision', concat(d.xmin, ' ', c.epoch),
@@ -91,8 +112,7 @@ fn snapshot_query(known_version: &str) -> String {
                 'named_stream', to_jsonb(d) -> 'stream', 'read_stream', c.stream,
                 'is_in_copy', {COPIED_AT} IS NOT NULL,
                 'reads_original', c.stream_created = ANY (coalesce({ORIGINAL_STREAMS}, '{{}}')) IS TRUE)
-            FROM waljet.consumer_declaration d LEFT JOIN waljet.consumer c USING (name)) END)
-    FROM state"
+            FROM waljet.consumer_declaration d LEFT JOIN waljet.consumer c USING (name)"
     )
 }
 
@@ -212,7 +232,8 @@ impl<'a> Declarations<'a> {
         let mut consumers = self.consumers.clone();
         for listed in &mut consumers {
             let workers = snapshot.owned.get(&listed.declared.name).copied();
-            (listed.has_owner, listed.workers) = (workers.is_some(), workers.unwrap_or_default());
+            listed.has_owner = workers.is_some();
+            listed.workers = workers.unwrap_or_default();
         }
         if snapshot.has_streams {
             self.record_contested(&session, &consumers, own_stream).await?;

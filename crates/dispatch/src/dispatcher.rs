@@ -5,6 +5,10 @@
 //! workers, which can be written in any language. [`transport`] receives the workers' requests from NATS and sends them
 //! tasks. [`rules`] decides which worker gets an event, and what a response means. [`remote`] connects the two with the
 //! clock and the database.
+//!
+//! The *engine* (the crate `waljet-engine`) reads the stream, keeps each aggregate's events in order, and stores the
+//! consumer's position. An owner saves its rate limits and workers in a *handover* for the next one. *Long jobs* are
+//! tasks that keep running after their owner has released the consumer.
 
 #[cfg(test)]
 mod cost;
@@ -30,7 +34,7 @@ use futures_util::future::BoxFuture;
 use serde::Deserialize;
 use tokio::sync::watch;
 use tokio::time::timeout;
-use waljet_engine::database::{Abandoned, JobChanges, OwnerStatus};
+use waljet_engine::database::{Abandoned, Declaration, JobChanges, OwnerStatus};
 use waljet_engine::db_writer::{DbJob, DbReply, DbWriter};
 use waljet_engine::executor::OwnershipEnd;
 use waljet_engine::lifecycle::Halt;
@@ -83,6 +87,7 @@ pub(crate) struct DeclaredConsumer {
 impl DeclaredConsumer {
     /// Returns where a new consumer starts: shortly before the earliest start time of its types.
     fn start(&self) -> StartPosition {
+        // `None` stands for all events and is the minimum, so one such type starts the consumer at the first message.
         let since = self.types.0.values().min().copied().flatten();
         since.map_or(StartPosition::First, |since| StartPosition::At(since.saturating_sub(CLOCK_SKEW)))
     }
@@ -120,6 +125,11 @@ impl DeclaredConsumer {
 pub(crate) struct Types(pub BTreeMap<String, Option<i64>>);
 
 impl Types {
+    fn of(declaration: &Declaration) -> Self {
+        let ranges = declaration.subscription.types.iter().map(|state| &state.range);
+        Self(ranges.map(|range| (range.pattern.clone(), range.since)).collect())
+    }
+
     /// Returns the types in `known` that are missing here, or that start later here.
     #[must_use]
     pub(crate) fn lacking(&self, known: &Self) -> Self {
@@ -253,17 +263,10 @@ impl Dispatcher {
             };
             // The database may have been restored while this process was a standby. If it lacks types that the
             // supervisor last read, give up the ownership, so that the supervisor writes them back first.
-            let declared = &declaration.subscription.types;
-            let types = Types(declared.iter().map(|own| (own.range.pattern.clone(), own.range.since)).collect());
-            if !types.lacking(&latest_declaration.borrow().types).0.is_empty() {
+            if !Types::of(&declaration).lacking(&latest_declaration.borrow().types).0.is_empty() {
                 return Ok(OwnershipEnd::TakenOver);
             }
-            // A type is *unsure* if a restore may have lost an earlier declaration of it. If the previous owner stopped
-            // at such a type, stop again at once. Reading on to the event that caused the stop would take seconds, in
-            // which the consumer would look healthy.
-            let unsure = declared.iter().filter(|own| own.is_unsure);
-            let mut halts = unsure.map(|own| hints::unsure_type(&service.name, &own.range));
-            if let Some(halt) = halts.find(|halt| halt.gap == declaration.gap) {
+            if let Some(halt) = previous_halt_at_unsure_type(&service.name, &declaration) {
                 return Err(halt);
             }
             let DbReply::Handover(handover) = db_writer.clone().perform(DbJob::ReadHandover(owned)).await? else {
@@ -305,10 +308,21 @@ impl Dispatcher {
         let (handover, long_jobs) = drained.unzip();
         let report = DbJob::Report { owned, status: OwnerStatus::default(), gap };
         service.release(handover.into_iter().chain([report, DbJob::Release(owned)])).await;
+        // Dropping this receiver tells the supervisor that the consumer is released.
         drop(stop_reason);
         if let Some((jobs, transport)) = long_jobs {
             Box::pin(former_owner::report_jobs(jobs, transport, db_writer)).await?;
         }
         ended.map(drop).map_err(|halt| halt.fault)
     }
+}
+
+/// Returns the error with which the previous owner stopped, if the cause is a type that is still *unsure*: a restore
+/// may have lost an earlier declaration of it.
+///
+/// The new owner then stops at once. Reading on to the event that caused the stop would take seconds, in which the
+/// consumer would look healthy.
+fn previous_halt_at_unsure_type(consumer: &str, declaration: &Declaration) -> Option<Halt> {
+    let unsure = declaration.subscription.types.iter().filter(|state| state.is_unsure);
+    unsure.map(|state| hints::unsure_type(consumer, &state.range)).find(|halt| halt.gap == declaration.gap)
 }

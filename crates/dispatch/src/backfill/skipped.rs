@@ -2,6 +2,9 @@
 //!
 //! The check scans the hour before each new declaration for events that the consumer filtered out. It then ignores the
 //! types that also have older events: a handler for a long-existing type skips events too, but its author expects that.
+//!
+//! A type's *start time* is the time from which the consumer gets its events. The result lets an operator deliver the
+//! skipped events with `waljet consumers backfill`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,18 +24,13 @@ const MAX_TYPES: usize = 1_000;
 /// event.
 type FirstTimes = BTreeMap<(Arc<str>, usize), i64>;
 
-/// Returns the skipped events, if any, for each type that needs a check.
+/// Returns each declared pattern that has not been checked yet, with its skipped events, if it has any.
 pub(crate) async fn find_skipped(
     stream: &Stream,
     subscription: &Subscription,
 ) -> Result<Vec<(String, Option<SkippedEvents>)>, Fault> {
     let unchecked = || subscription.types.iter().filter(|state| state.needs_check).map(|state| &state.range);
-    // The window that ends at a type's start time, or `None` if that window is empty.
-    let shortly_before = |range: &TypeRange| {
-        let since = subscription.earliest(Some(range.since?.saturating_sub(RECENT_WINDOW_MICROS)));
-        (since < range.since).then(|| TypeRange::new(&range.pattern, since))
-    };
-    let recent: Vec<_> = unchecked().filter_map(shortly_before).collect();
+    let recent: Vec<_> = unchecked().filter_map(|range| recent_window(subscription, range)).collect();
     let mut first_skipped = FirstTimes::new();
     if !recent.is_empty() {
         first_skipped = first_times(stream, subscription, &recent).await?;
@@ -43,11 +41,19 @@ pub(crate) async fn find_skipped(
         remove_old_types(stream, subscription, &recent, &mut first_skipped).await?;
     }
     let skipped_of = |range: &TypeRange| {
-        let own = first_skipped.iter().filter(|((_, index), _)| recent[*index].pattern == range.pattern);
-        let since = own.map(|(_, time)| *time).min();
-        since.map(|since| SkippedEvents { since, is_in_doubt: Some(since) < subscription.recorded_since })
+        let of_pattern = first_skipped.iter().filter(|((_, index), _)| recent[*index].pattern == range.pattern);
+        let since = of_pattern.map(|(_, time)| *time).min()?;
+        // Dropped types are recorded only from `recorded_since`. One of them may have covered an earlier event.
+        let is_in_doubt = subscription.recorded_since.is_some_and(|recorded_since| since < recorded_since);
+        Some(SkippedEvents { since, is_in_doubt })
     };
     Ok(unchecked().map(|range| (range.pattern.clone(), skipped_of(range))).collect())
+}
+
+/// Returns the events of a declared type from shortly before its start time on, or `None` if none can be that early.
+fn recent_window(subscription: &Subscription, declared: &TypeRange) -> Option<TypeRange> {
+    let since = subscription.earliest(Some(declared.since?.saturating_sub(RECENT_WINDOW_MICROS)));
+    (since < declared.since).then(|| TypeRange::new(&declared.pattern, since))
 }
 
 /// Scans the `recent` ranges, and returns when the first filtered-out event of each type was committed.

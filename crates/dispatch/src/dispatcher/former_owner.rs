@@ -24,7 +24,9 @@ pub(super) async fn report_jobs(
         tracing::info!(jobs = jobs.len(), "released the consumer; its long jobs keep running");
     }
     transport.disown_tasks();
-    let (mut ticks, mut last_tick, mut is_report_due) = (ticks(TICK_INTERVAL), Instant::now(), false);
+    let mut ticks = ticks(TICK_INTERVAL);
+    let mut last_tick = Instant::now();
+    let mut is_report_due = false;
     let mut pending_write: Option<BoxFuture<'static, Result<DbReply, Fault>>> = None;
     while !jobs.is_empty() || pending_write.is_some() {
         // One write at a time: after each tick, or as soon as a job has ended.

@@ -1,5 +1,8 @@
 //! The lookahead scan: a second stream reader that runs ahead of the main one, to find events that suffer from
-//! head-of-line blocking. The rules in `lookahead` decide when it runs.
+//! head-of-line blocking. Such an event could start now, but is unread because memory is full of earlier events that
+//! cannot. The scan passes on only each event's sequence, key, type, tenant and time. The rules in
+//! `prefetch::lookahead` decide when it runs, and use its results to decide whether to move the earlier events into the
+//! database.
 
 use std::sync::Arc;
 
@@ -32,7 +35,10 @@ impl LookaheadScan {
     ///
     /// `known` is the position of a message by which the reader verifies that the stream has not been replaced.
     pub(super) fn run_after(&mut self, sequence: Option<u64>, known: Position) {
-        let Some(after) = sequence else { return self.entries = None };
+        let Some(after) = sequence else {
+            self.entries = None;
+            return;
+        };
         if self.entries.is_none() {
             let (sender, entries) = mpsc::channel(READ_AHEAD);
             let stream = self.broker.stream.clone();

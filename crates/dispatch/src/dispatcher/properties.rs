@@ -1,4 +1,8 @@
 //! Property checks that must hold for any sequence of worker requests. The fuzz target `requests` also calls [`check`].
+//!
+//! `check` runs the dispatcher's rules on a small fixed stream, with a set of committed events in place of the
+//! database. It asserts that an event is finished only after its commit, that the events of an aggregate start in
+//! order, and that each task matches a handler of its worker.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -45,7 +49,8 @@ pub fn check(lines: &[u8]) -> u64 {
     for line in lines.split(|byte| *byte == b'\n') {
         if let Some((choice, body)) = line.split_first() {
             let address = WorkerAddress::from((choice % 4).to_string());
-            for task in sent.extract_if(.., |task| choice & 4 != 0 && task.address == address) {
+            let commits_first = choice & 4 != 0;
+            for task in sent.extract_if(.., |task| commits_first && task.address == address) {
                 // Like `waljet.claim`, this takes all events of a task or none.
                 if task.events.iter().all(|work| !committed.contains(&work.location)) {
                     committed.extend(task.events.iter().map(|work| work.location));

@@ -5,7 +5,11 @@
 //! next database operation, and `answered` with its result. `lanes` has the events in memory, one queue per aggregate.
 //!
 //! The *handover* is the state that is saved in the database for the next owner. A *watched* task may crash its worker,
-//! so it is listed in the handover before it is sent. A *ticket* is the fencing token of a task.
+//! so it is listed in the handover before it is sent. A *ticket* is the fencing token of a task. A worker's response is
+//! never trusted: a *commit check* asks the database which events of the ended tasks are done.
+//!
+//! Timeouts are counted in *ticks*. Each second this process sends itself an *echo* through NATS, and only an echo that
+//! comes back is a tick. So no worker times out while NATS is down.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,8 +73,8 @@ pub(super) struct RemoteWorkers {
     consumer: watch::Receiver<DeclaredConsumer>,
     /// Whether `consumer` has changed, so that the declaration has to be read at once.
     is_outdated: bool,
-    /// The number of workers, the unserved types and the report that were last published, to detect a change.
-    last_report: Option<(usize, Vec<String>, OwnerReport)>,
+    /// What was last published, to detect a change.
+    last_report: Option<ComparedStatus>,
     /// The status that still has to be written to the database.
     unwritten_status: Option<OwnerStatus>,
     /// Set at each tick: it is time to terminate the transactions of abandoned tasks.
@@ -83,6 +87,14 @@ pub(super) struct RemoteWorkers {
     /// The index of the kind of job that `other_job` tries first. The kinds take turns.
     next_job_kind: usize,
     stop_reason: watch::Receiver<Stop>,
+}
+
+/// The parts of the status whose change causes a database write.
+#[derive(PartialEq)]
+struct ComparedStatus {
+    workers: usize,
+    unserved_types: Vec<String>,
+    report: OwnerReport,
 }
 
 impl RemoteWorkers {
@@ -155,11 +167,9 @@ impl RemoteWorkers {
                     request.concurrency = 0;
                 }
                 // A worker that mentions a task has received it, so a message of that size gets through.
-                request
-                    .working
-                    .iter()
-                    .filter_map(|task| task.number)
-                    .for_each(|task| self.transport.size_limit.confirmed(task));
+                for task in request.working.iter().filter_map(|task| task.number) {
+                    self.transport.size_limit.confirmed(task);
+                }
                 for WorkerResponse { task, response, .. } in &request.responses {
                     self.transport.size_limit.confirmed(*task);
                     self.results.log_response(*task, response);
@@ -246,14 +256,18 @@ impl RemoteWorkers {
         let mut status = OwnerStatus { attempts: lanes.attempts(), ..self.rules.status() };
         status.report.is_search_stalled = self.earlier.is_stalled();
         status.report.obstacle = self.block_reason();
-        let report = Some((status.workers, status.unserved_types.clone(), status.report.clone()));
+        let report = Some(ComparedStatus {
+            workers: status.workers,
+            unserved_types: status.unserved_types.clone(),
+            report: status.report.clone(),
+        });
         // Add the end of each pause only after taking the copy to compare. Its conversion to a date differs a little
         // on each call, and would look like a change.
         for handler in &mut status.report.handlers {
             handler.paused_until = handler.pause_end.map(|end| self.ownership.date_of(end).0);
         }
         if self.last_report != report {
-            log_breaker_changes(self.last_report.as_ref().map(|(.., before)| before), &status.report);
+            log_breaker_changes(self.last_report.as_ref().map(|before| &before.report), &status.report);
             self.last_report = report;
             self.unwritten_status = Some(status.clone());
         }
@@ -299,9 +313,15 @@ impl RemoteWorkers {
         }
         // Round-robin: with a slow database, the jobs that are due at each tick would otherwise starve the later kinds.
         let kinds = [Self::report_job, Self::sweep_job, Self::series_job, Self::declaration_job, Self::check_job];
-        let mut round_robin =
-            kinds.iter().enumerate().cycle().skip(std::mem::take(&mut self.next_job_kind)).take(kinds.len());
-        round_robin.find_map(|(index, job)| job(self, lanes).inspect(|_| self.next_job_kind = index + 1))
+        let first = std::mem::take(&mut self.next_job_kind);
+        for offset in 0..kinds.len() {
+            let index = (first + offset) % kinds.len();
+            if let Some(job) = kinds[index](self, lanes) {
+                self.next_job_kind = index + 1;
+                return Some(job);
+            }
+        }
+        None
     }
 
     fn report_job(&mut self, _: &KeyedScheduler<Event>) -> Option<DbJob> {
@@ -314,7 +334,10 @@ impl RemoteWorkers {
 
     /// Returns the job that terminates the transactions of tasks that are no longer open, if that is due.
     fn sweep_job(&mut self, lanes: &KeyedScheduler<Event>) -> Option<DbJob> {
-        let open = std::mem::take(&mut self.is_sweep_due).then(|| self.rules.open_tasks(lanes)).flatten()?;
+        if !std::mem::take(&mut self.is_sweep_due) {
+            return None;
+        }
+        let open = self.rules.open_tasks(lanes)?;
         Some(DbJob::EndOthers { issuer: self.transport.issuer, open, last: self.rules.last_task() })
     }
 

@@ -3,6 +3,10 @@
 //! A *lane* is the FIFO queue of one aggregate's events, and a *queue* holds the ready lanes of one event type. The
 //! scheduler picks a lane and a worker, and `open_task` counts the new task against the limits. That repeats until
 //! nothing can start.
+//!
+//! After each round, the *prefetcher* reviews which events belong in memory: it moves events that cannot start into the
+//! database, and loads others back. The *owner* is the dispatcher that serves the consumer. It saves a *handover* for
+//! the next owner, which starts no task until the previous workers have reported theirs (the *roll call*).
 
 use std::collections::BTreeSet;
 
@@ -21,8 +25,8 @@ impl<M> Dispatch<M> {
         self.update_inherited_jobs(lanes);
         self.declared.confirm_skips(lanes);
         lanes.schedule().resume(now);
-        // Record these two limits here and not at each tick. Each start makes room for a moment, so a sample per tick
-        // could miss them.
+        // Check for full memory and for `max_moved_events` here, and not at each tick. Each start frees capacity for a
+        // moment, so a sample per tick could miss that a limit is reached.
         if lanes.is_nearly_full() || !self.wants_message(lanes) {
             self.prefetch.note_backpressure();
         }
@@ -143,14 +147,15 @@ impl<M> Dispatch<M> {
         if permit.is_probe && lanes.first(&key).is_some_and(|first| first.tenant.is_some()) {
             self.split_queues_by_tenant(lanes);
         }
-        if worker.1.has_fixed_attempts() {
+        let (address, offer) = &worker;
+        if offer.has_fixed_attempts() {
             // With a fixed number of attempts, an early retry counts as an attempt like any other.
             lanes.schedule().set_early(&key, false);
         }
         let is_single = matches!(&runs[..], [run] if run.len() == 1);
         let mut task_options = self.task_options(lanes, &key, &worker, permit, is_single);
         task_options.is_watched = self.crashes.note_start(handler_id, task_options.crash_count, self.clock.now);
-        self.workers.note_start(&worker.0, task_options.crash_count, self.clock);
+        self.workers.note_start(address, task_options.crash_count, self.clock);
         self.tasks.open(worker, runs, task_options, self.clock)
     }
 

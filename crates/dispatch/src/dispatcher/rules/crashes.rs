@@ -101,9 +101,11 @@ impl Crashes {
         let mut by_worker = BTreeMap::<u64, Vec<&WorkerTask>>::new();
         watched.for_each(|task| by_worker.entry(stable_hash(&task.address)).or_default().push(task));
         let mut saved = self.inherited.clone();
+        // If a worker crashes, its task with the most earlier crashes is the likely cause. An event is the only suspect
+        // if it is alone in that task, and no other task of the worker is just as likely.
         for (worker, tasks) in by_worker {
             let highest = tasks.iter().map(|task| task.crash_count).max().unwrap_or_default();
-            // A rival is another task that is just as likely to be the cause.
+            // Unwatched tasks have no earlier crashes, so they are rivals only if the watched ones have none either.
             let has_rival = tasks.iter().filter(|task| task.crash_count == highest).count() > 1
                 || (highest == CrashCount::None && self.has_unwatched_task);
             for task in tasks {

@@ -150,18 +150,20 @@ impl<M> DeclarationState<M> {
     ) -> Vec<String> {
         let Declaration { subscription, attempts, moved_keys, .. } = declaration;
         lanes.limits.retries.attempts = attempts;
-        // Events of a dropped type must not wait for a worker any more.
+        // If an operator has dropped a type, wake the events that wait for a handler, so that its events are discarded.
         let is_dropped = |known| subscription.patterns().all(|pattern| pattern != known);
         if self.patterns().ne(subscription.patterns()) && self.patterns().any(is_dropped) {
             lanes.schedule().wake();
         }
         self.shelf.finish(lanes, &moved_keys, clock.tick);
         self.backfills.adopt(moved_keys);
+        // The backfills go first: their barriers tell the type filter which events must wait for earlier ones.
         let barriers = self.backfills.follow(lanes, &self.type_filter, &subscription, clock.tick);
         self.backfills.update_lanes(lanes, clock);
         let late = self.type_filter.apply_subscription(lanes, subscription.clone(), barriers);
         self.skips.follow(lanes, subscription.skips.clone());
         self.skips.confirm(lanes);
+        // `insert` returns false for a pattern that was already reported.
         late.into_iter().filter(|pattern| self.reported_late_types.insert(pattern.clone())).collect()
     }
 

@@ -8,6 +8,10 @@
 //! tenants). With many tenants, their waits would make up most of the handover. They then go into an append-only log,
 //! to which a call adds only the wait that it changed. The log is compacted when half of it is obsolete, so a call
 //! costs the same with any number of tenants.
+//!
+//! The *owner* is the one dispatcher that serves a consumer. It reports each change to [`HandoverWriter`], and calls
+//! `write` when `is_due` says so. A rate is *slow* if its interval is longer than the next owner's initial wait, so
+//! that the next owner must know of every start.
 
 use std::collections::BTreeSet;
 use std::mem::take;
@@ -137,13 +141,18 @@ impl HandoverWriter {
         admissions: &AdmissionController,
         workers: &Workers,
     ) -> HandoverChange {
-        let (now, counters) = (clock.now, admissions.counters());
+        let now = clock.now;
+        let counters = admissions.counters();
         let uses_log = self.has_log && counters > FEW_COUNTERS;
-        // Write all waits, and not only the changed ones, if the log is outdated, unused, empty or half obsolete.
-        let writes_all_waits =
-            take(&mut self.is_log_outdated) || !uses_log || !(1..=2 * counters).contains(&self.logged_waits);
-        // A full write replaces the log. It also clears a log that is no longer used, and resets the count.
-        let clears_log = writes_all_waits && (take(&mut self.logged_waits) > 0 || uses_log);
+        // Only the last entry of each counter is needed, so a log with twice as many entries is half obsolete.
+        let is_log_empty_or_bloated = !(1..=2 * counters).contains(&self.logged_waits);
+        // A full write has all waits, and not only the changed ones.
+        let writes_all_waits = take(&mut self.is_log_outdated) || !uses_log || is_log_empty_or_bloated;
+        // A full write replaces the log. It also clears a log that is no longer used.
+        let clears_log = writes_all_waits && (self.logged_waits > 0 || uses_log);
+        if writes_all_waits {
+            self.logged_waits = 0;
+        }
         let changed = take(&mut self.changed_waits);
         let waits = if writes_all_waits { admissions.all_waits(now) } else { admissions.waits_of(changed, now) };
         let (for_log, for_handover) = if uses_log { (waits, Vec::new()) } else { (Vec::new(), waits) };

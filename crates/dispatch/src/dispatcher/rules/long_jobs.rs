@@ -11,11 +11,16 @@
 //! 3. The next owner marks their events as running, and counts them against `max_running`.
 //! 4. When it learns that a job has ended, it revokes the ticket, and decides the outcome as for its own tasks.
 //!
-//! The ticket (a fencing token) survives further takeovers, but not a rewind, nor a restart, failover, restore or copy
-//! of the database. It is revoked after `max_silence` without a heartbeat, or after 6 s with the built-in NATS server.
-//! The event then runs again, which does not count as an attempt. Neither does a failure that no dispatcher learns of.
+//! A job's *ticket* is the fencing token that its claim needs. It survives further takeovers, but not a rewind, nor a
+//! restart, failover, restore or copy of the database. It is revoked after `max_silence` without a heartbeat, or after
+//! 6 s with the built-in NATS server. The event then runs again, which does not count as an attempt. Neither does a
+//! failure that no dispatcher learns of.
+//!
 //! An owner without support for long jobs (a service that uses `waljet-consumer` directly, or a release before 0.5.0)
 //! stands by while the old dispatcher still reports one.
+//!
+//! This file writes the table of jobs, for steps 1 and 4. A *sync* is one round trip that writes the pending changes
+//! and reads the table back. One is due at each *tick* (about one second) while there are jobs.
 
 mod running;
 

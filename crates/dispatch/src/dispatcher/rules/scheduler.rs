@@ -7,6 +7,9 @@
 //! workers. A handler gets a task only if [admission control](super::admission) allows it. [`search`] finds the
 //! handler's next lane, [`choice`] a worker, and [`batching`] the events that share the transaction.
 //!
+//! A *round* starts tasks until no event can start. A handler or queue in which nothing can start is *closed*, so that
+//! rounds skip it until a wake-up reopens it.
+//!
 //! The cost per event must not grow with the number of types and handlers, so no round iterates over all queues. The
 //! scheduler keeps them sorted in a [`run_queue`], and is notified of each change:
 //!
@@ -42,8 +45,8 @@ use super::request::{TaskResponse, WorkerAddress};
 use super::tasks::WorkerTask;
 use super::workers::{HandlerOffer, PoolId, Route, Workers};
 
-/// The commit check is deferred while at least `READY_LANES_PER_TASK` lanes are ready per ended task, up to
-/// `MAX_UNCHECKED` tasks.
+/// The *commit check* is the query that asks the database which ended tasks have committed. It is deferred while at
+/// least `READY_LANES_PER_TASK` lanes are ready per ended task, up to `MAX_UNCHECKED` tasks.
 const READY_LANES_PER_TASK: usize = 4;
 const MAX_UNCHECKED: usize = 128;
 
@@ -137,10 +140,13 @@ impl Scheduler {
     ) {
         let lanes = schedule.ready_lanes_in(&queue);
         let Some(route) = context.workers.route(&queue.kind) else {
-            return self.unserved.extend((lanes > 0).then_some(queue));
+            if lanes > 0 {
+                self.unserved.insert(queue);
+            }
+            return;
         };
-        if let Some(admission) =
-            context.admissions.get(route.handler_id).filter(|_| !context.admissions.is_paused(&queue.kind))
+        if let Some(admission) = context.admissions.get(route.handler_id)
+            && !context.admissions.is_paused(&queue.kind)
         {
             let entry = (lanes > 0).then(|| QueueSummary { precedence: schedule.precedence(&queue), lanes });
             self.run_queues.entry(route.pools.clone()).or_default().requeue(admission, queue, entry, context.clock.now);

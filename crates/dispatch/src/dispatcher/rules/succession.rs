@@ -3,6 +3,9 @@
 //! The *owner* is the one dispatcher that serves a consumer. It saves its limits and workers in the database as a
 //! *handover* for the next owner, including the *watched* tasks, which may crash their workers. *Long jobs* are tasks
 //! that keep running under the next owner. A shutdown calls `stop`, waits for `is_drained`, and then calls `release`.
+//!
+//! A new owner normally begins with a *roll call*: it starts no task until the previous owner's workers have reported
+//! what they still run. Those calls are *inherited*, and count against the new owner's concurrency limits.
 
 use waljet_engine::database::{HandoverChange, JobChanges, JobTable};
 use waljet_engine::protocol::DEFAULT_SILENCE_TIMEOUT;
@@ -80,8 +83,9 @@ impl<M> Dispatch<M> {
             self.crashes.note_all_watched();
         }
         for (task, rows, options) in self.tasks.long_jobs(&self.workers, self.clock) {
-            // A worker that stops with this process needs no long `max_silence`. While it is merely blocked, this
-            // process keeps reporting its jobs as alive. When those reports end, the worker is gone as well.
+            // `max_silence` is how long the next owner waits for news of the job. If the worker stops with this
+            // process, the default is enough: this process reports the job as alive even while the worker is blocked,
+            // so the end of those reports means that the worker is gone as well.
             let max_silence = if stop == Stop::Alone { options.max_silence } else { DEFAULT_SILENCE_TIMEOUT };
             self.job_writer.record(task.number, rows, &LongJobOptions { max_silence, ..options });
         }

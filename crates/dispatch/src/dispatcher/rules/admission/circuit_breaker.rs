@@ -78,7 +78,7 @@ impl CircuitBreaker {
 
     /// Returns whether the quick probes have failed, too.
     pub(crate) fn is_lasting(&self) -> bool {
-        self.probes > Some(QUICK_PROBES)
+        self.probes.is_some_and(|probes| probes > QUICK_PROBES)
     }
 
     pub(crate) fn next_probe(&self) -> Time {
@@ -120,7 +120,7 @@ impl CircuitBreaker {
     /// may be one that fails at every first attempt, and only a retry would show that it works.
     pub(crate) fn postpone_probe(&mut self, now: Time) {
         self.last_call = now;
-        if self.probes > Some(0) {
+        if self.probes.is_some_and(|probes| probes > 0) {
             self.next_probe = now + MAX_PROBE_INTERVAL;
         }
     }
@@ -128,7 +128,9 @@ impl CircuitBreaker {
     /// Records that a probe for this tenant starts, and doubles the interval until the next one.
     pub(crate) fn begin_probe(&mut self, tenant: &Tenant, now: Time) {
         // A tenant that does not sort after the previous one begins a new round.
-        self.rounds = self.rounds.wrapping_add((!self.is_ahead(tenant)).into());
+        if !self.is_ahead(tenant) {
+            self.rounds = self.rounds.wrapping_add(1);
+        }
         self.last_tenant = Some(tenant.clone());
         self.last_call = now;
         let probes = self.probes.unwrap_or_default().saturating_add(1);

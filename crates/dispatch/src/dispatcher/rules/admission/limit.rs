@@ -3,8 +3,12 @@
 //! The rate limiter stores the earliest time of the next call, and lets a burst run ahead of that time. This is the
 //! generic cell rate algorithm (GCRA), which behaves like a token bucket.
 //!
-//! A *takeover* is when another dispatcher becomes the consumer's owner. It restores the waits of its predecessor, and
-//! counts the calls that are still running by their *labels*, each the XOR of a limit's id and a counter's id.
+//! A limit has one *counter* for all calls, or one per tenant. A counter's *wait* is the time until its rate and its
+//! pause allow the next call.
+//!
+//! A *takeover* is when another dispatcher becomes the consumer's owner. The new owner restores the waits of its
+//! predecessor. It must also count the calls that are still running, so each task's id contains a *label*: the XOR of
+//! the ids of its limit and its counter.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -178,6 +182,7 @@ impl Limit {
 
     /// Returns the remaining wait of a counter, or `None` if it has none.
     pub(super) fn wait(&self, id: CounterId, now: Time) -> Option<Wait> {
+        // Milliseconds from now, rounded up, so that the next owner does not start a call too early.
         let ms = |time: Time| time.saturating_sub(now).as_micros().div_ceil(1000) as u64;
         let Counter { next_start, paused_until, .. } = self.counter(id);
         (next_start.max(paused_until) > now).then(|| (id, ms(next_start), ms(paused_until)))

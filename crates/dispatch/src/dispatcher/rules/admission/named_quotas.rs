@@ -2,6 +2,9 @@
 //!
 //! Handlers that share a limit can run in different processes, and only one of them needs to specify the quota. That
 //! quota stays in force while its process is down, until a release changes the handler or an operator drops its types.
+//!
+//! A handler is recognized by its event type patterns. Names and patterns are kept as hashes, because this state is
+//! saved in the database for the next dispatcher, and the database's encoding might reject their text.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +27,8 @@ struct NamedQuota {
 }
 
 impl NamedQuotas {
-    /// Applies the running handlers. Each replaces the entries of handlers that share a pattern with it.
+    /// Records the quotas of the running handlers. An entry that shares a pattern with a running handler is from that
+    /// handler or an earlier release of it, and is replaced. The entries of handlers that are down stay.
     pub(super) fn follow(&mut self, handlers: &[&HandlerSpec]) {
         let running = hashes(handlers.iter().flat_map(|handler| &handler.types));
         self.0.retain(|known| known.patterns.is_disjoint(&running));

@@ -10,7 +10,11 @@
 //!    after the boundary wait behind a barrier until the backfill ends, which preserves their order.
 //!
 //! The *owner* is the process that dispatches the consumer's events, and its *position* is the sequence up to which all
-//! events are processed or stored in the database.
+//! events are processed or stored in the database. The *type filter* is where events from the stream are filtered out,
+//! and where a *barrier* holds them back. `lanes`, the keyed scheduler, has the events in memory, in one queue per
+//! aggregate key. It *adopts* a key by scheduling that key's newly stored events first. A *tick* is about one second.
+//!
+//! Each read of the declaration calls `follow`. `next_change` then returns the database write for the next step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -112,14 +116,26 @@ impl<M> Backfills<M> {
             self.known_after.insert(added.clone(), type_filter.decided_to(lanes));
         }
         if self.subscription != *new {
-            (self.subscription, self.last_change_tick) = (new.clone(), None);
+            self.subscription = new.clone();
+            self.last_change_tick = None;
             self.unfinished = new.backfills().cloned().collect();
         }
         self.has_blocked_events = type_filter.has_blocked_events();
         self.read_to = lanes.last_read();
         self.to_adopt.extend(self.storing.drain(..));
+        self.update_boundaries(new, type_filter.passed_to(), tick);
 
-        // Keep the boundary of each request that has not started, and set one for each new request.
+        // Stop holding back new events if they block the reader, or if the backfill is slow or large.
+        let blocks_reading = type_filter.is_barrier_blocking_reads(lanes);
+        self.is_urgent = blocks_reading && self.is_barrier_lifted;
+        self.is_barrier_lifted |=
+            blocks_reading || tick >= self.began_at + MAX_BARRIER_TICKS || self.delivered > MAX_BARRIER_EVENTS;
+        self.all().filter_map(|backfill| self.barrier_for(backfill)).collect()
+    }
+
+    /// Keeps the boundary of each request that has not started, and sets one for each new request. `filtered_to` is the
+    /// sequence of the last event that was filtered out.
+    fn update_boundaries(&mut self, subscription: &Subscription, filtered_to: u64, tick: Tick) {
         let old_boundaries = std::mem::take(&mut self.boundaries);
         for backfill in &self.unfinished {
             let pattern = &backfill.wanted.pattern;
@@ -129,20 +145,16 @@ impl<M> Backfills<M> {
                 continue;
             }
             if !old_boundaries.contains_key(pattern) {
-                (self.began_at, self.delivered, self.is_barrier_lifted) = (tick, 0, false);
+                self.began_at = tick;
+                self.delivered = 0;
+                self.is_barrier_lifted = false;
             }
             // Events that `drop-type` removed unprocessed are treated like events that were filtered out.
-            let taken_back =
-                new.former_types.iter().filter_map(|range| range.taken_back.range(..=self.read_to).next_back());
-            let boundary = taken_back.copied().fold(type_filter.passed_to(), u64::max);
+            let dropped_types = subscription.former_types.iter();
+            let last_removed = dropped_types.filter_map(|range| range.taken_back.range(..=self.read_to).next_back());
+            let boundary = last_removed.copied().fold(filtered_to, u64::max);
             self.boundaries.insert(pattern.clone(), old_boundaries.get(pattern).copied().unwrap_or(boundary));
         }
-        // Stop holding back new events if they block the reader, or if the backfill is slow or large.
-        let blocks_reading = type_filter.is_barrier_blocking_reads(lanes);
-        self.is_urgent = blocks_reading && self.is_barrier_lifted;
-        self.is_barrier_lifted |=
-            blocks_reading || tick >= self.began_at + MAX_BARRIER_TICKS || self.delivered > MAX_BARRIER_EVENTS;
-        self.all().filter_map(|backfill| self.barrier_for(backfill)).collect()
     }
 
     /// Records keys whose rows were changed directly in the database, so that the keyed scheduler reloads them.
@@ -239,6 +251,7 @@ impl<M> Backfills<M> {
 
     /// Returns the change that stores the waiting batch, unless backpressure delays it. Drops an outdated batch.
     fn store_batch(&mut self, lanes: &KeyedScheduler<M>) -> Option<CoverageChange<M>> {
+        // A batch is outdated if the backfills have changed since the search found it.
         let is_outdated = self.all().ne(&self.batch.as_ref()?.old);
         // Backpressure counts the aggregates of earlier batches that are still in progress, unless the reader is
         // blocked.

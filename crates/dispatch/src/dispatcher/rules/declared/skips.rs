@@ -3,6 +3,9 @@
 //! The command adds a [`Skip`] to the declaration, and waits until the dispatcher's report acknowledges its id. From
 //! then on, no event that the skip covers is added to the table of waiting events. The command then discards the
 //! covered events that are already in the table, and marks the skip as finished.
+//!
+//! Events that arrive from the stream later are discarded by the type filter. This file handles those that the owner
+//! (the dispatcher that serves the consumer) had already read into `lanes`, its events in memory.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +31,8 @@ impl Skips {
     /// running at the previous call and have failed since.
     pub(super) fn follow<M>(&mut self, lanes: &mut KeyedScheduler<M>, all: Vec<Skip>) {
         for skip in &all {
-            if self.all.iter().all(|known| known.skip_id != skip.skip_id) {
+            let is_new = self.all.iter().all(|known| known.skip_id != skip.skip_id);
+            if is_new {
                 self.late_skip_ids.insert(skip.skip_id);
             }
             if self.late_skip_ids.contains(&skip.skip_id) {
@@ -37,7 +41,8 @@ impl Skips {
                 });
             }
             // The command has just finished deleting rows, so the copies in memory are outdated.
-            if skip.is_finished && !self.all.contains(skip) {
+            let has_just_finished = skip.is_finished && !self.all.contains(skip);
+            if has_just_finished {
                 self.late_skip_ids.remove(&skip.skip_id);
                 lanes.reload(|kind| matches_pattern(&skip.pattern, kind));
             }

@@ -8,7 +8,8 @@
 //! A database that was restored lacks the types that were declared after its backup, until a worker declares them
 //! again. So the dispatcher decides about undecided events only after a worker has contacted it.
 //!
-//! A [backfill](super::backfills) can also block events here, together with the later events of their aggregates.
+//! A [backfill](super::backfills) delivers earlier events of a type. To preserve the order, its *barrier* holds later
+//! events of that type here, together with the later events of their aggregates.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -203,7 +204,9 @@ impl<M> TypeFilter<M> {
             EventDisposition::Skipped(skip) => return lanes.skip(arrived, &skip.history),
             decision => (matches!(decision, EventDisposition::Wanted), self.is_held(&event, decision)),
         };
-        if self.undecided.has_aggregate_of(&arrived) || !(is_wanted || is_held) {
+        // An event that matches no type is not filtered out yet: a worker may just have declared its type.
+        let is_undecided = !is_wanted && !is_held;
+        if self.undecided.has_aggregate_of(&arrived) || is_undecided {
             self.delays_an_event |= is_wanted;
             self.undecided.push(arrived, committed);
         } else if is_held || self.held.has_aggregate_of(&arrived) {
@@ -219,7 +222,7 @@ impl<M> TypeFilter<M> {
             barrier.after < event.sequence && matches_pattern(&barrier.pattern, event.kind)
         };
         self.barriers.iter().filter(applies).any(|barrier| match decision {
-            EventDisposition::Wanted => Some(event.time.at) < barrier.before,
+            EventDisposition::Wanted => barrier.before.is_some_and(|before| event.time.at < before),
             _ => barrier.includes_unwanted,
         })
     }

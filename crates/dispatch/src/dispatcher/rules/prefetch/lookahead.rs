@@ -9,6 +9,10 @@
 //! between tenants) or `per` (per-tenant limits), it is enough that its tenant has nothing else. The same must be true
 //! of its unread [`Predecessors`], the earlier events of its aggregate. While any event is blocked,
 //! [`Prefetch`](super::Prefetch) keeps reading, and moves the events ahead of it into the database.
+//!
+//! `watch_progress` detects a stall and starts the scan, `add_lookahead_entry` notes what the scan finds, and
+//! `find_blocked_event` searches the notes. `lanes` has the events in memory, and `last_read` is the main reader's
+//! position.
 
 use std::collections::BTreeMap;
 use std::mem::{replace, take};
@@ -78,9 +82,16 @@ struct Note {
 struct Notes {
     /// The last events.
     events: Vec<Note>,
-    /// A summary of the events that did not fit into `events` and had no earlier event in memory: each set of
-    /// predecessor types, with the sequence of the last event that had it.
-    summarized: Vec<(Kinds, u64)>,
+    /// The events that did not fit into `events` and had no earlier event in memory. Only the last one is kept for each
+    /// set of predecessor types.
+    summarized: Vec<SummarizedNote>,
+}
+
+/// What is kept of an evicted [`Note`].
+#[derive(Debug)]
+struct SummarizedNote {
+    predecessor_kinds: Kinds,
+    sequence: u64,
 }
 
 impl Notes {
@@ -101,10 +112,11 @@ impl Notes {
             return;
         }
         let oldest = self.events.remove(0);
-        self.summarized.retain(|(others, sequence)| *sequence > lanes.last_read() && *others != kinds(&oldest));
-        self.summarized.insert(0, (kinds(&oldest), oldest.sequence));
-        // The fewer types an event waits for, the more likely it can start.
-        self.summarized.sort_by_key(|(kinds, _)| kinds.count_ones());
+        let predecessor_kinds = kinds(&oldest);
+        self.summarized.retain(|old| old.sequence > lanes.last_read() && old.predecessor_kinds != predecessor_kinds);
+        self.summarized.insert(0, SummarizedNote { predecessor_kinds, sequence: oldest.sequence });
+        // `Kinds` has one bit per type. The fewer types an event waits for, the more likely it can start.
+        self.summarized.sort_by_key(|note| note.predecessor_kinds.count_ones());
         self.summarized.truncate(MAX_SUMMARIZED);
     }
 
@@ -115,9 +127,11 @@ impl Notes {
     /// Returns the unread events that wait for no event in the keyed scheduler, each as the types of its predecessors.
     fn candidates<M>(&self, lanes: &KeyedScheduler<M>) -> impl Iterator<Item = Kinds> {
         let last_read = lanes.last_read();
-        let summarized = self.summarized.iter().filter(move |(_, sequence)| *sequence > last_read);
+        let summarized = self.summarized.iter().filter(move |note| note.sequence > last_read);
         let noted = self.events.iter().filter(move |note| note.sequence > last_read && !lanes.has_events_of(&note.key));
-        summarized.map(|(kinds, _)| *kinds).chain(noted.map(move |note| note.predecessors.unread_kinds(last_read)))
+        summarized
+            .map(|note| note.predecessor_kinds)
+            .chain(noted.map(move |note| note.predecessors.unread_kinds(last_read)))
     }
 }
 
@@ -201,15 +215,17 @@ impl Lookahead {
         let finished = progress.succeeded - replace(&mut self.succeeded, progress.succeeded);
         let capacity: usize = workers.running().map(WorkerState::concurrency).sum();
         let has_free_capacity = workers.running().any(|worker| worker.free_capacity(clock) > 0);
-        let is_slow = finished
-            < if has_free_capacity { MAX_MOVE_RATE } else { SLOW_TOTAL_RATE.min(SLOW_RATE_PER_SLOT * capacity as u64) };
+        let slow_below =
+            if has_free_capacity { MAX_MOVE_RATE } else { SLOW_TOTAL_RATE.min(SLOW_RATE_PER_SLOT * capacity as u64) };
+        let is_slow = finished < slow_below;
         let cannot_read = take(&mut self.could_not_read) || self.has_blocked_event;
         let could_start = capacity > 0 && progress.unavailable_in_a_row < MAX_UNAVAILABLE_IN_A_ROW;
         let is_stalled = cannot_read && could_start && (is_slow || progress.is_fair);
         let is_stall_expected = progress.is_fair || progress.is_throttled;
 
         self.stalled_for = if is_stalled { self.stalled_for + 1 } else { 0 };
-        self.is_needed = self.stalled_for >= if is_stall_expected { 1 } else { STALL_TICKS };
+        let min_stall_ticks = if is_stall_expected { 1 } else { STALL_TICKS };
+        self.is_needed = self.stalled_for >= min_stall_ticks;
         self.has_blocked_event &= self.is_needed;
         if self.is_needed {
             self.scans_until = clock.tick + LINGER_TICKS;

@@ -1,8 +1,13 @@
-//! Finds the handlers whose events are interleaved in the unread backlog. These handlers have a *share* in it.
+//! Avoids moving a backlog into the database when that would not help any handler.
 //!
-//! Handlers are scheduled fairly, so the one with less work soon has no events in memory. But if its events are
-//! interleaved with the others, it gets more as those start. Moving the backlog into the database would then only
-//! change the order in which the same workers do the same work.
+//! If a handler has no events in memory but has some further on in the stream, the dispatcher normally moves the events
+//! ahead of those into the database, so that it can read on. But handlers are scheduled fairly, so the one with less
+//! work always runs out of events in memory first. If its events are interleaved with the others, it gets more as those
+//! start. Moving the backlog would then only change the order in which the same workers do the same work.
+//!
+//! This module measures that interleaving in the events that the *lookahead scan* (a second reader, ahead of the main
+//! one) has seen. A handler whose events are interleaved, and are a fair part of the work, has a *share* in the
+//! backlog.
 //!
 //! Shares do not count with tenant fairness (`fair`) or per-tenant limits (`per`), for a handler whose circuit breaker
 //! is open, or while a moved backlog waits in the database.
@@ -42,7 +47,7 @@ pub(super) struct Mix {
 }
 
 impl Mix {
-    /// Records the next unread event that the consumer wants.
+    /// Records the next unread event that the consumer wants. `last_read` is the position of the main reader.
     pub(super) fn add(&mut self, kind: &Arc<str>, sequence: u64, last_read: u64) {
         // The main reader has caught up with the scan, so all series are obsolete.
         if self.last_sequence <= last_read {

@@ -1,9 +1,12 @@
 //! Tracks, for each event that the lookahead scan (a second reader, ahead of the main one) finds, the earlier events of
 //! the same aggregate that the main reader has not read yet.
 //!
-//! The keyed scheduler does not know these events yet, but the later event cannot start before they are done. Anything
-//! that this bounded cache has evicted counts as absent. That can move events into the database needlessly, but never
-//! blocks one.
+//! The dispatcher moves a backlog into the database only to reach a later event that could start. An event cannot start
+//! before these *predecessors* are done, so it is worth reaching only if their handlers are free too. For that, it is
+//! enough to know their types.
+//!
+//! The cache is bounded, and an evicted predecessor counts as absent. That can move events into the database
+//! needlessly, but never blocks one.
 
 use std::collections::HashMap;
 use std::mem::take;
@@ -51,7 +54,7 @@ pub(super) struct Aggregates {
 }
 
 impl Aggregates {
-    /// Records the next event, and returns its predecessors.
+    /// Records the next event, and returns its predecessors. `last_read` is the position of the main reader.
     pub(super) fn add(&mut self, key: &str, kind: &Arc<str>, sequence: u64, last_read: u64) -> Predecessors {
         let (key, kind) = (stable_hash(key), self.bit_of(kind));
         let predecessors = match self.newer.get(&key).or_else(|| self.older.get(&key)) {

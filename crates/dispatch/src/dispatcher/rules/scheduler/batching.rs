@@ -32,7 +32,9 @@ pub(super) struct Batching<'a> {
 impl Batching<'_> {
     /// Starts the first event of a lane, and the events that join it. Returns them by their lanes.
     pub(super) fn start_runs<M>(&self, schedule: &mut SchedulerView<'_, M>, key: &Arc<str>) -> Vec<Vec<Work<M>>> {
-        let Self { route, worker: (address, offer), context: SchedulerContext { workers, admissions, .. }, .. } = *self;
+        let route = self.route;
+        let (address, offer) = self.worker;
+        let SchedulerContext { workers, admissions, .. } = self.context;
         let admission = admissions.get(route.handler_id);
         let (Some(admission), Some(worker), Some(first)) = (admission, workers.get(address), schedule.first(key))
         else {
@@ -70,18 +72,30 @@ impl Batching<'_> {
                 break;
             }
             search_budget -= 1;
-            let joining: Vec<_> = ready_lanes(schedule, queue, only_tenant)
-                .take(search_budget)
-                .inspect(|_| search_budget -= 1)
-                .filter(|key| schedule.first(key).is_some_and(|first| has_tenant(&first.tenant)))
-                .filter(|key| !self.starts_singly(schedule, key) && !workers.still_run(key, route.handler_id))
-                .filter(|key| !schedule.is_aggregate_busy(key))
-                .take(max_lanes - runs.len())
+            let mut joining = Vec::new();
+            for key in ready_lanes(schedule, queue, only_tenant).take(search_budget) {
+                search_budget -= 1;
+                // A lane cannot join while an event of its aggregate runs, possibly for the previous dispatcher.
+                let can_join = schedule.first(key).is_some_and(|first| has_tenant(&first.tenant))
+                    && !self.starts_singly(schedule, key)
+                    && !workers.still_run(key, route.handler_id)
+                    && !schedule.is_aggregate_busy(key);
+                if !can_join {
+                    continue;
+                }
                 // The events of a slow handler have to be stored in the database before they start.
-                .take_while(|key| !route.must_store || schedule.first(key).is_some_and(Item::is_stored))
-                .map(|key| (key.clone(), capacity.take_events(schedule.events_of(key), belongs)))
-                .take_while(|(_, events)| *events > 0)
-                .collect();
+                if route.must_store && !schedule.first(key).is_some_and(Item::is_stored) {
+                    break;
+                }
+                let events = capacity.take_events(schedule.events_of(key), belongs);
+                if events == 0 {
+                    break;
+                }
+                joining.push((key.clone(), events));
+                if runs.len() + joining.len() >= max_lanes {
+                    break;
+                }
+            }
             runs.extend(joining.iter().map(|(key, events)| schedule.start_run(key, *events)));
         }
         runs

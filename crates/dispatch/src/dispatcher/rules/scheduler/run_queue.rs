@@ -16,8 +16,9 @@ use waljet_engine::rules::{QueueId, Time};
 use super::super::admission::{HandlerAdmission, Rank};
 use super::super::handler::HandlerId;
 
-/// Once this many tenants were rejected, a handler's closed queues stay closed for `DELAY_PER_TENANT` per rejection.
-/// That bounds the time spent on searches that find nothing.
+/// With per-tenant limits, a search may check thousands of tenants and find that admission control rejects them all. To
+/// bound that cost, a handler's closed queues are *deferred* once this many tenants were rejected: they stay closed for
+/// `DELAY_PER_TENANT` per rejection.
 const MANY_TENANTS: u32 = 100;
 const DELAY_PER_TENANT: Duration = Duration::from_micros(5);
 
@@ -88,8 +89,8 @@ impl RunQueue {
         }
         // The handler's next queue is the better of two: its first queue of first attempts, and its first of retries.
         let firsts = handler_queues.open.iter().filter_map(BTreeSet::first);
-        let next =
-            firsts.map(|(precedence, queue)| ((admission.rank(queue), *precedence, admission.id()), queue)).min();
+        let priority_of = |precedence: u64, queue: &QueueId| (admission.rank(queue), precedence, admission.id());
+        let next = firsts.map(|(precedence, queue)| (priority_of(*precedence, queue), queue)).min();
         if let Some((priority, queue)) = next.filter(|_| !handler_queues.is_closed) {
             self.order.insert(priority, queue.clone());
             handler_queues.priority = Some(priority);

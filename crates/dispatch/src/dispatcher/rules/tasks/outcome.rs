@@ -3,7 +3,10 @@
 //! The database has decided which events are done. The worker's [`TaskResponse`] only explains why the others are not.
 //!
 //! The events of one aggregate wait in a *lane* of the [`KeyedScheduler`], and a [`LaneRun`] is a task's events of one
-//! lane. For each lane in the task, the first row of this table that fits applies:
+//! lane. A task with several events is a *batch* (one call of the handler for all of them) or a *group* (one call for
+//! each, in one transaction). An event that starts *singly* gets a task of its own.
+//!
+//! For each lane in the task, the first row of this table that fits applies:
 //!
 //! | what is known | what happens |
 //! | --- | --- |
@@ -121,6 +124,7 @@ impl TaskOutcome {
             } else {
                 applier.fail(key);
             }
+            // Make the index relative to the next run. It becomes `None` once the failed event has been passed.
             failed_index = failed_index.and_then(|index| index.checked_sub(locations.len()));
         }
         applier.failed

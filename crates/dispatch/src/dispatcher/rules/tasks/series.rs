@@ -1,10 +1,14 @@
 //! Garbage collection of the rows that [`Tasks::rows_to_keep`] retains in `waljet.consumer_done`.
 //!
-//! Such a row records that an event is done, so that an old *ticket* (a task's fencing token) cannot commit it again
-//! after the consumer's position has passed it. These rows are few but far apart, so each one keeps a whole index page
-//! in use. They can be deleted once all tickets from their time are invalid. For that purpose,
-//! [tickets are issued in series](waljet_engine::database::Issuer), or generations. Two series are valid at a time, so
-//! that no running task loses its ticket.
+//! A row in that table records that an event is done, and is normally deleted once the consumer's position has passed
+//! the event. But a worker that was given up may still hold a *ticket* (a task's fencing token) for the event, and only
+//! the row keeps it from committing the event again. So these rows are kept. They are few but far apart, and each one
+//! keeps a whole index page in use.
+//!
+//! They can be deleted once all tickets from their time are invalid. For that purpose, the
+//! [`Issuer`](waljet_engine::database::Issuer) creates tickets in *series*, or generations. Two series are valid at a
+//! time, so that no running task loses its ticket. Beginning a new series invalidates the previous one, and deletes the
+//! rows that were kept before the current one began.
 
 use waljet_engine::database::FormerSeries;
 use waljet_engine::rules::EventLocation;
@@ -25,9 +29,10 @@ impl Tasks {
     /// Returns the previous series if it can end and the current series has kept at least `least_rows` rows.
     pub(in super::super) fn series_to_end(&self, least_rows: usize) -> Option<FormerSeries> {
         let last_task = self.kept.last_former_task;
-        // An open task of the previous series still needs its ticket, unless all its events are stored in rows.
+        // An open task of the previous series still needs its ticket, unless none of its events comes from the stream.
         let mut events = self.open.range(..=last_task).flat_map(|(_, task)| task.locations());
-        if self.kept.present.len() < least_rows || events.any(|event| matches!(event, EventLocation::Stream(_))) {
+        let has_enough_rows = self.kept.present.len() >= least_rows;
+        if !has_enough_rows || events.any(|event| matches!(event, EventLocation::Stream(_))) {
             return None;
         }
         Some(FormerSeries { last_task, open: self.open.keys().copied().collect(), kept: self.kept.former.clone() })
