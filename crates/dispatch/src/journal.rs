@@ -1,9 +1,13 @@
-//! Gives stream readers access to the relay's journal, the record in PostgreSQL of which event has which stream
-//! sequence. Readers use it to tell lost messages from deliberately deleted ones, and to follow a *refill*, in which
-//! the relay stores lost events in a new stream at their old sequences.
+//! Gives the dispatcher's stream readers access to the relay's *journal*, the record in PostgreSQL of which event has
+//! which stream sequence. A reader needs the journal to answer two questions:
 //!
-//! A *refill note* says which original stream (`history`, its creation time) a stream continues, and up to which
-//! sequence it is refilled. The journal's `Head` is its summary of a stream.
+//! - Why does a sequence have no message? `absences` tells lost messages from deliberately deleted ones.
+//! - Is my position still valid in a stream that was created again? It is after a *refill*, in which the relay stores
+//!   the lost events in the new stream at their old sequences. `note` returns the *refill note*, which says which
+//!   original stream the new one continues, and up to which sequence it is refilled.
+//!
+//! Streams of the same name are distinguished by their creation times: `created` is that of the current stream, and
+//! `history` that of the original. A `Head` is the journal's summary of one stream.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -77,7 +81,9 @@ impl Journal for OutboxDatabase {
             if self.stream_without_notes.as_deref() != Some(stream) {
                 return None;
             }
-            let (mut cached, is_unused) = (self.cached.lock().await, last == 0);
+            let mut cached = self.cached.lock().await;
+            // `last` is the stream's last sequence.
+            let is_unused = last == 0;
             let earlier = cached.as_ref().filter(|cached| cached.created == created);
             // Use the cached note, unless it has expired or the stream has got its first message since.
             if let Some(earlier) = earlier
@@ -91,6 +97,7 @@ impl Journal for OutboxDatabase {
             let (note, may_change) = match response {
                 // The journal began with another stream, so this one may be a refill.
                 Ok(Some(head)) if head.history != created => (note_of_later_stream(head, created, last), true),
+                // This is the original stream, or it has no journal. It continues no other stream.
                 Ok(_) => (RefillNote::default(), false),
                 // The journal is unreachable, but consumers in other databases have to continue. Use the last note if
                 // the stream already had messages then, and otherwise an empty one. Without a note, a reader recognizes
@@ -133,8 +140,8 @@ impl OutboxDatabase {
 /// Returns the refill note for a stream that was created later than the one with which the journal began. `last` is the
 /// stream's last sequence.
 fn note_of_later_stream(head: Head, created: &str, last: u64) -> RefillNote {
-    // The journal already knows this stream, so its refill has begun.
     if head.created == created {
+        // The journal already knows this stream, so its refill has begun.
         RefillNote { until: head.refilled_to.min(head.end), history: Some(head.history) }
     } else if last == 0 && head.end > 0 {
         // The stream is still empty, so the relay can refill it with all events of the journal.

@@ -1,4 +1,7 @@
-//! The connection to NATS, which all consumers share.
+//! The dispatcher's connection to NATS, which all consumers share for reading their streams and for sending tasks to
+//! workers.
+//!
+//! NATS closes the connection if a message exceeds `max_payload`, so this module also keeps that limit up to date.
 
 use std::time::Duration;
 
@@ -32,7 +35,10 @@ impl NatsConnection {
         tracker: &DispatchStatusTracker,
         tasks: &mut JoinSet<()>,
     ) -> Result<Self, Fault> {
-        let (journal, archive, options) = (options.journal_for_readers(), options.archive.clone(), &options.nats);
+        // The journal explains why a sequence has no message, and the archive supplies events that NATS has evicted.
+        let journal = options.journal_for_readers();
+        let archive = options.archive.clone();
+        let options = &options.nats;
         let client = loop {
             match Box::pin(waljet_jetstream::connect(options)).await {
                 Ok(client) => break client,

@@ -100,8 +100,9 @@ pub enum ConsumerState {
 #[derive(Clone, Debug, Default)]
 pub struct DispatchStatusTracker {
     observations: Arc<Mutex<Observations>>,
-    /// Why the dispatcher stops. Each engine holds a receiver until it has released its consumer, and each supervisor
-    /// until it starts no more engines. So the channel closes when the handover is complete.
+    /// Why the dispatcher stops. The channel also shows when the handover to other processes is complete: each task
+    /// that serves a consumer holds a receiver until it has released that consumer, and each supervisor holds one until
+    /// it starts no more such tasks. So the channel closes when nothing is left to release.
     stop_reason: watch::Sender<Stop>,
 }
 
@@ -111,8 +112,15 @@ struct Observations {
     alive_at: Option<Instant>,
     /// The NATS client, or why connecting has failed. `None` before the first attempt.
     nats: Option<Result<Client, Problem>>,
-    /// By the name of each database: the status of its consumers, and the problem if it cannot be read.
-    databases: BTreeMap<String, (Vec<ConsumerStatus>, Option<Problem>)>,
+    /// The last status of each database, by its name.
+    databases: BTreeMap<String, ObservedDatabase>,
+}
+
+#[derive(Debug)]
+struct ObservedDatabase {
+    consumers: Vec<ConsumerStatus>,
+    /// Why the database cannot be read.
+    problem: Option<Problem>,
 }
 
 impl DispatchStatusTracker {
@@ -134,11 +142,11 @@ impl DispatchStatusTracker {
         };
         let databases = observations.databases.values();
         let problems: Vec<_> =
-            nats.into_iter().chain(databases.clone().filter_map(|(_, problem)| problem.clone())).collect();
-        let consumers: Vec<_> = databases.flat_map(|(consumers, _)| consumers.clone()).collect();
+            nats.into_iter().chain(databases.clone().filter_map(|database| database.problem.clone())).collect();
+        let consumers: Vec<_> = databases.flat_map(|database| database.consumers.clone()).collect();
         let is_stopped = |consumer: &ConsumerStatus| consumer.state == ConsumerState::Stopped;
         let ready = !observations.databases.is_empty() && problems.is_empty() && !consumers.iter().any(is_stopped);
-        let databases = observations.databases.iter().map(|(name, (_, problem))| (name.clone(), problem.is_none()));
+        let databases = observations.databases.iter().map(|(name, status)| (name.clone(), status.problem.is_none()));
         DispatcherStatus { ready, problems, consumers, databases: databases.collect() }
     }
 
@@ -209,7 +217,7 @@ impl DispatchStatusTracker {
 
     /// Replaces the status of a database and its consumers.
     pub(crate) fn observe(&self, database: &str, consumers: Vec<ConsumerStatus>, problem: Option<Problem>) {
-        self.lock().databases.insert(database.to_owned(), (consumers, problem));
+        self.lock().databases.insert(database.to_owned(), ObservedDatabase { consumers, problem });
     }
 
     fn lock(&self) -> MutexGuard<'_, Observations> {

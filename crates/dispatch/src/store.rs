@@ -1,7 +1,12 @@
-//! The queries behind operators' commands: they read and change the consumer tables in a service's database.
+//! The queries behind operators' commands, such as `waljet consumers`: they read and change the consumer tables in a
+//! service's database.
 //!
-//! A consumer's *owner* is the one process that dispatches its events. Commands that move a consumer's position fence
-//! that process off, by incrementing the consumer's *epoch*.
+//! A consumer's *position* (`done_to`) is the stream sequence up to which all events are finished. Events finish out of
+//! order, so `waljet.consumer_done` lists the finished ones after the position. Events that have to wait, for example
+//! for a retry, are copied to `waljet.consumer_event`.
+//!
+//! A consumer's *owner* is the one process that dispatches its events. Commands that move the position fence that
+//! process off by incrementing the consumer's *epoch*: the database rejects writes with an older epoch.
 
 mod backlog;
 mod declarations;
@@ -54,7 +59,8 @@ pub struct ConsumerRow {
     pub position: u64,
     /// When the stream stored the message with that sequence, if this is known.
     pub stored_at: Option<Timestamp>,
-    /// Identifies that message after the relay has refilled a lost stream; 0 if it is not known.
+    /// A fingerprint of that message, which still identifies it after the relay has restored a lost stream; 0 if it is
+    /// not known.
     pub fingerprint: i64,
     /// The host and process id of the current owner.
     pub owner: Option<String>,
@@ -103,7 +109,8 @@ impl ConsumerTables {
         if self.session.version_of(waljet_schema::CONSUMERS).await? == 0 {
             return Ok(Vec::new());
         }
-        let (is_owned, layout) = (is_owned(), Arc::new(self.layout().await?));
+        let is_owned = is_owned();
+        let layout = Arc::new(self.layout().await?);
         let backlog = backlog::query(&layout.readable());
         let fingerprint = layout.column_or("consumer_position", "fingerprint", "NULL::bigint");
         let sql = format!(
@@ -130,8 +137,9 @@ impl ConsumerTables {
         Ok(rows.into_iter().map(i64::cast_unsigned).sum())
     }
 
-    /// Locks out the cleanup of a stream, waiting for a running round to end. Take this lock before choosing a position
-    /// in that stream, and hold it until the position is stored.
+    /// Blocks the relay's periodic cleanup of old events, after waiting for a running round to end. Take this lock
+    /// before choosing a position in the stream, and hold it until the position is stored. Otherwise the cleanup could
+    /// remove the events after that position.
     pub async fn lock_cleanup(&self, stream: &str, reporter: &dyn Reporter) -> Result<CleanUpLock, Fault> {
         let on_wait = || reporter.remark(&format!("waiting for the running cleanup of stream {stream:?}"));
         CleanUpLock::for_consumer(&self.options, stream, &on_wait).await
@@ -155,6 +163,7 @@ impl ConsumerTables {
         let id = consumer.id;
         let stored_at = stored_at.map_or(0, |time| time.0);
         let types = types.statements(consumer, sequence.min(consumer.position));
+        // Clearing `backend`, the process id of the owner's connection, lets any process take over at once.
         let statements = format!(
             "{types}
             UPDATE waljet.consumer SET epoch = epoch + 1 WHERE id = {id};
@@ -222,7 +231,7 @@ impl ConsumerTables {
 }
 
 /// Returns the SQL condition that a consumer has an owner: the owner's connection exists, and its lease has not
-/// expired.
+/// expired. `p` is the consumer's row of `waljet.consumer_position`.
 fn is_owned() -> String {
     format!(
         "p.seen_at >= now() - interval '{} s' AND EXISTS (SELECT FROM pg_stat_activity a WHERE a.pid = p.backend)",
@@ -231,7 +240,7 @@ fn is_owned() -> String {
 }
 
 fn unreadable(cause: serde_json::Error) -> Fault {
-    Fault::new(TABLES, "the tables of consumers have a value that cannot be read").cause(cause)
+    Fault::new(TABLES, "could not parse JSON that was read from the consumer tables in schema waljet").cause(cause)
 }
 
 fn consumer(row: &Row, layout: &Arc<Layout>) -> Result<ConsumerRow, tokio_postgres::Error> {

@@ -1,8 +1,11 @@
-//! Supervises the consumers of one database: runs an *engine*, the task that serves one consumer, for each consumer
-//! that needs one, and restarts it when it ends.
+//! Supervises the consumers of one database. It polls the consumers that workers have declared there, runs an *engine*
+//! (the task that delivers one consumer's events) for each that needs one, and restarts an engine when it ends.
 //!
 //! Each engine uses a database connection. So a consumer without workers gets an engine only if it is among the few
-//! most recently declared. For the others, the supervisor just listens for the first request of a worker.
+//! most recently declared. For each of the others, a *listener* task waits on NATS for the first request of a worker.
+//!
+//! The supervisor stops at the shutdown, or earlier at a *handover*, in which this process releases its consumers to
+//! other dispatchers while its own workers finish their long jobs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -83,6 +86,7 @@ impl<'a> Supervisor<'a> {
         let mut stop_reason = self.tracker.stop_reason();
         tokio::select! {
             biased;
+            // `Stop::Alone` is the initial value. Any other value starts a handover.
             _ = stop_reason.wait_for(|reason| *reason != Stop::Alone) => {}
             () = shutdown.draining() => {}
             () = Box::pin(self.supervise()) => {}
@@ -187,8 +191,10 @@ impl<'a> Supervisor<'a> {
         // Consumers without workers get an engine only if they are among the most recently declared.
         let mut idle_engines = 0;
         for (identity, consumer) in newest_first {
+            // `source` is the stream that this dispatcher reads for the consumer, if it serves the consumer at all.
             idle_engines += usize::from(consumer.source.is_some() && !consumer.has_workers());
-            self.reconcile(identity, consumer, consumer.has_workers() || idle_engines <= MAX_IDLE_ENGINES);
+            let needs_engine = consumer.has_workers() || idle_engines <= MAX_IDLE_ENGINES;
+            self.reconcile(identity, consumer, needs_engine);
         }
         self.consumers = current;
     }
@@ -233,10 +239,12 @@ impl<'a> Supervisor<'a> {
         // The span has the level `error`, so that it is enabled, and names the consumer, at any log level.
         let span = error_span!("dispatch", consumer = consumer.name(), database = self.name);
         let former_subjects = consumer.former_subjects.clone();
-        let (journal, max_moved_events) = (self.options.journal.clone(), self.options.max_moved_events);
+        let journal = self.options.journal.clone();
+        let max_moved_events = self.options.max_moved_events;
         let queued_bytes = self.options.queued_bytes;
         let consumer = consumer.declared.subscribe();
-        let (owners, changes) = (self.owners.clone(), self.changes.subscribe());
+        let owners = self.owners.clone();
+        let changes = self.changes.subscribe();
         let stop_reason = self.tracker.stop_reason();
         let engine = async move {
             let client = requests.client().clone();
@@ -283,6 +291,7 @@ impl<'a> Supervisor<'a> {
                 "not the owner any more: the connection was lost, or the consumer was taken over, rewound or removed"
             );
         };
+        // Errors of NATS and of the stream may end without an operator, so they are retried sooner.
         let restart_delay = if [BROKER, STREAM].contains(&fault.code) { POLL_INTERVAL } else { RESTART_DELAY };
         let problem = Some(Problem::from(&with_hint(fault, self.database)));
         // Restart quickly after a new problem, and wait longer only if it repeats. A gap that was found while reading

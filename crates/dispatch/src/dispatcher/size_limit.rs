@@ -25,9 +25,15 @@ pub(super) struct SizeLimit {
     tick: Tick,
     /// The size of the largest message that is known to have arrived.
     largest_arrived: usize,
-    /// The larger messages still in flight, by their first task: their size, and when they were sent.
-    unconfirmed: BTreeMap<u64, (usize, Tick)>,
+    /// The larger messages that are still in flight, by the number of their first task.
+    unconfirmed: BTreeMap<u64, SentMessage>,
     loss: Option<MessageLoss>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct SentMessage {
+    size: usize,
+    sent_at: Tick,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -59,13 +65,13 @@ impl SizeLimit {
     /// Starts tracking a message, unless its size is known to arrive.
     pub(super) fn sent(&mut self, first_task: u64, size: usize) {
         if size > self.largest_arrived.max(MIN_SIZE_LIMIT) {
-            self.unconfirmed.insert(first_task, (size, self.tick));
+            self.unconfirmed.insert(first_task, SentMessage { size, sent_at: self.tick });
         }
     }
 
     /// Records that a worker has listed or responded to a task, which proves that its message arrived.
     pub(super) fn confirmed(&mut self, task: u64) {
-        let Some((size, _)) = self.unconfirmed.remove(&task) else { return };
+        let Some(SentMessage { size, .. }) = self.unconfirmed.remove(&task) else { return };
         self.largest_arrived = self.largest_arrived.max(size);
         // If a message of the lost size has arrived, the loss had another cause, such as a crashed worker.
         self.loss = self.loss.filter(|loss| loss.size > self.largest_arrived);
@@ -83,8 +89,8 @@ impl SizeLimit {
         let largest_arrived = self.largest_arrived;
         self.loss = self.loss.filter(|loss| tick - loss.last < FORGOTTEN_AFTER_TICKS);
         // When an oversized message closes the connection, later ones are lost too. So only the largest is informative.
-        let is_overdue = |(_, sent): &(usize, Tick)| tick - sent > LOST_AFTER_TICKS;
-        let largest = self.unconfirmed.values().copied().filter(is_overdue).map(|(size, _)| size).max();
+        let is_overdue = |message: &SentMessage| tick - message.sent_at > LOST_AFTER_TICKS;
+        let largest = self.unconfirmed.values().copied().filter(is_overdue).map(|message| message.size).max();
         self.unconfirmed.retain(|_, message| !is_overdue(message));
         let size = largest.filter(|size| *size > largest_arrived)?;
         // Tasks are packed only up to the packing size, so a larger message had a single task that is too large.

@@ -1,8 +1,13 @@
 //! The NATS transport between a consumer's owner (the dispatcher that serves it) and its workers: receives and parses
 //! requests, and sends tasks and replies.
 //!
-//! Workers send requests to the consumer's *work subject*, and get tasks at their reply subjects. The second half of
-//! this file translates between the wire protocol and the types of the dispatch rules.
+//! Workers send requests to the consumer's *work subject*, and get *tasks* (events for one handler) at their reply
+//! subjects. A request lists the tasks that the worker is running, and reports the finished ones. The second half of
+//! this file translates between the wire protocol and the types of the dispatch rules, which do no I/O.
+//!
+//! A task can outlive the owner that sent it. So its id, `PREFIX-NUMBER-LABEL-TOPIC`, contains what the next owner
+//! needs to know: the prefix identifies the sender, the *label* identifies the `max_running` limit that the task counts
+//! against, and the *topic* identifies the aggregate or handler that it works on.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -75,9 +80,10 @@ pub(super) struct WorkerTransport {
     pub(super) issuer: Issuer,
     /// The revision of the protocol that the consumer's tables allow.
     revision: u32,
-    /// Distinguishes this owner's tasks from those of others. The id of a task is `PREFIX-NUMBER-LABEL-TOPIC`, and its
-    /// label can be empty. Versions before 0.4.0 omitted the topic, and an empty label.
+    /// The beginning of the ids of this owner's tasks, including the hyphen. The label in an id can be empty. Versions
+    /// before 0.4.0 omitted the topic, and an empty label.
     task_prefix: String,
+    /// The consumer's current work subject. `requests` also receives on its former ones.
     subject: String,
     requests: SelectAll<Subscriber>,
     known_handlers: KnownHandlers,
@@ -264,7 +270,8 @@ pub(super) fn read_request(
     task_prefix: &str,
     revision: u32,
 ) -> Result<(RequestNames, WorkerRequest), String> {
-    // Fast path: the list of handlers is in the cache, so only the rest has to be parsed.
+    // Fast path: a worker repeats its list of handlers in every request. If that list is in the cache, cut it out of
+    // the body, and parse only the rest.
     if let Some((rest, handlers)) = known.take_out(body)
         && let Ok(request) = parse(&rest, revision)
         && request.handlers.is_empty()
@@ -286,33 +293,40 @@ fn parse(body: &[u8], revision: u32) -> Result<protocol::WorkerRequest<'_>, Stri
     Ok(request)
 }
 
+/// Returns the number in a task's id, if the id begins with this owner's prefix.
+fn own_task_number(task: &str, task_prefix: &str) -> Option<u64> {
+    task.strip_prefix(task_prefix)?.split('-').next()?.parse().ok()
+}
+
+/// Parses the prefix and the number in the id of any owner's task.
+fn parse_task_id(task: &str) -> Option<TaskId> {
+    Some(TaskId { owner: hex_part(task, 0)?.try_into().ok()?, number: task.split('-').nth(1)?.parse().ok()? })
+}
+
+/// Parses one hexadecimal part of a task's id, `PREFIX-NUMBER-LABEL-TOPIC`.
+fn hex_part(task: &str, index: usize) -> Option<u64> {
+    u64::from_str_radix(task.split('-').nth(index)?, 16).ok()
+}
+
+/// Parses the id of a running task. A task of this owner gets a `number`, and that of a former owner an `id`.
+fn parse_listed_task(task: &str, task_prefix: &str) -> ListedTask {
+    let number = own_task_number(task, task_prefix);
+    let id = if number.is_none() { parse_task_id(task) } else { None };
+    ListedTask { number, id, label: hex_part(task, 2), topic: hex_part(task, 3) }
+}
+
 /// Converts a request for the rules, and separates this owner's tasks from those of others.
 fn translate(
     mut request: protocol::WorkerRequest<'_>,
     handlers: Handlers,
     task_prefix: &str,
 ) -> (RequestNames, WorkerRequest) {
-    // These take apart a task's id, `PREFIX-NUMBER-LABEL-TOPIC`. `number` accepts only this owner's prefix.
-    let number = |task: &str| task.strip_prefix(task_prefix)?.split('-').next()?.parse().ok();
-    let hex_part = |task: &str, index| u64::from_str_radix(task.split('-').nth(index)?, 16).ok();
-    let id = |task: &str| {
-        Some(TaskId { owner: hex_part(task, 0)?.try_into().ok()?, number: task.split('-').nth(1)?.parse().ok()? })
-    };
-    let listed = |task: &String| {
-        let number: Option<u64> = number(task);
-        ListedTask {
-            number,
-            id: number.is_none().then(|| id(task)).flatten(),
-            label: hex_part(task, 2),
-            topic: hex_part(task, 3),
-        }
-    };
     let (mut responses, mut former_responses) = (Vec::new(), Vec::new());
     for mut sent in std::mem::take(&mut request.answers) {
         let stack = sent.stack.take();
-        if let Some(task) = number(&sent.task) {
+        if let Some(task) = own_task_number(&sent.task, task_prefix) {
             responses.push(WorkerResponse { task, event: sent.event, stack, response: convert_response(sent) });
-        } else if let Some(id) = id(&sent.task) {
+        } else if let Some(id) = parse_task_id(&sent.task) {
             former_responses.push((id, JobOutcome { stack, response: convert_response(sent) }));
         }
     }
@@ -322,7 +336,7 @@ fn translate(
     let translated = WorkerRequest {
         concurrency: request.concurrency,
         options: WorkerOptions { handlers, max_silence, is_fair, retry_policy },
-        working: request.working.iter().map(listed).collect(),
+        working: request.working.iter().map(|task| parse_listed_task(task, task_prefix)).collect(),
         responses,
         former_responses,
     };
@@ -353,6 +367,7 @@ fn retry_policy(retry_for_ms: Option<u64>, attempts: Option<u32>) -> Option<Retr
         .then(|| RetryPolicy { retry_for, attempts: attempts.unwrap_or(u32::MAX) })
 }
 
+/// Parses a message on the owner's own inbox. The last token of its subject is [`ECHO`] or the number of a task.
 fn parse_signal(message: &Message) -> Option<InboundMessage> {
     match message.subject.rsplit('.').next()? {
         ECHO => Some(InboundMessage::Echo),

@@ -1,5 +1,11 @@
-//! Counts the events of a consumer that wait in its database, and their age. No statement here reads an event's
-//! content.
+//! Counts the events that wait in a consumer's table `waljet.consumer_event`, for status output and metrics.
+//!
+//! An event waits there if it has failed, or if it could not start yet. The events of one aggregate share a `key` and
+//! are processed in order, so a dead letter normally blocks the later ones. If the handler lets them continue instead,
+//! the dead letter is *passed*.
+//!
+//! A monitoring role may have grants for only some columns, and older tables lack some. So the query is assembled from
+//! the readable columns, and never reads an event's content.
 
 use tokio_postgres::Row;
 use waljet_engine::database::Layout;

@@ -1,7 +1,10 @@
-//! Reads and changes the declarations of consumers: their types, pauses and accepted gaps (possible losses of events
-//! that an operator has accepted), and what their *owner* (the dispatcher that serves them) reports about the workers.
+//! Reads and changes the declarations of consumers, for operators' commands. A *declaration* is the row with which
+//! workers register their consumer and its event types. It also holds what operators have decided: pauses, and accepted
+//! *gaps* (possible losses of events, at which a consumer stops).
 //!
-//! Queries substitute defaults for the columns that older tables lack, or that the role may not read.
+//! The queries join four tables: `d` is the declaration, `c` the consumer, `p` its position and lease, and `s` the
+//! status that its *owner* (the dispatcher that serves it) reports. Only `d` exists before a dispatcher has served the
+//! consumer. Defaults replace the columns that older tables lack, or that the role may not read.
 
 use serde::Deserialize;
 use tokio_postgres::Row;
@@ -23,12 +26,14 @@ const PAUSE_COLUMNS: &str = "d.paused_types, d.resumes";
 /// still have its predecessor's report.
 const REPORT_COLUMN: &str = "CASE WHEN s.report -> 'epoch' = to_jsonb(c.epoch) THEN s.report::text END";
 
-/// Selects the columns of `Settings`. A dispatcher with another default stream refreshes `rival_seen_at` every ten
-/// seconds, so after 30 s that dispatcher is gone.
+/// Selects the columns of `Settings`. A *rival* is a dispatcher with another default stream than the one that the
+/// consumer reads. It refreshes `rival_seen_at` every ten seconds, so a rival that was last seen 30 s ago is gone.
 const SETTINGS_COLUMNS: &str = "d.stream, d.bound_role,
     CASE WHEN d.stream IS NULL AND s.rival_seen_at > now() - interval '30 s' THEN s.rival_stream END AS rival_stream";
 
-/// The JSON of the [`LateType`]s. Skipped events are reported for a day, unless a rewind has reached them.
+/// Selects the JSON of the [`LateType`]s: the types that have an unfinished backfill (a delivery of their earlier
+/// events), or whose events were skipped within the last day because they preceded the declaration. Skipped events are
+/// no longer reported once a rewind has moved the type's start time, `since`, back to include them.
 const LATE_TYPES_COLUMN: &str = "to_json(ARRAY(
     SELECT json_build_object('pattern', pattern, 'backfill', backfill - 'except', 'skipped', skipped)
     FROM waljet.consumer_type t WHERE t.name = d.name AND (backfill IS NOT NULL
@@ -126,6 +131,10 @@ impl ConsumerTables {
         let late_types =
             if layout.has("consumer_type", &["since", "backfill", "skipped"]) { LATE_TYPES_COLUMN } else { "'[]'" };
         let (is_owned, lease) = (is_owned(), CONSUMER_LEASE.as_secs());
+        // - `workers` is NULL if the reported number is outdated: there is no owner, or it has stopped at a gap.
+        // - `is_between_owners`: there is no owner now, but there was one recently. If the last owner still reported
+        //   workers, "recently" is the duration of a lease, and otherwise `HANDOVER_SECONDS`.
+        // - `gap` is NULL once an operator has accepted the gap.
         let sql = format!(
             "SELECT d.name, {settings}, ARRAY(SELECT pattern FROM waljet.consumer_type t WHERE t.name = d.name ORDER BY 1) AS types,
                 CASE WHEN {is_owned} AND (s.gap IS NULL OR s.gap = ANY (d.accepted_gaps)) THEN s.workers END AS workers,
@@ -155,7 +164,7 @@ impl ConsumerTables {
         Err(Fault::new(PRIVILEGE, what).hint(watch_hint(&self.options)))
     }
 
-    /// Returns what the role may read, unless a necessary column of the tables of workers is missing.
+    /// Returns the columns that the role may read, or `None` if they lack one that the query for declarations needs.
     async fn readable_declarations(&self) -> Result<Option<Layout>, Fault> {
         let layout = self.layout().await?.readable();
         let is_enough = layout.has("consumer_declaration", &["name", "declared_at", "accepted_gaps"])

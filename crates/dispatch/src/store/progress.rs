@@ -1,5 +1,9 @@
-//! Reads a consumer's progress with individual events. A processed event leaves no row, so success is inferred from the
-//! consumer's position.
+//! Finds out what a consumer has done with particular events, for commands that trace an event by its id.
+//!
+//! An event that has failed or waits has a row in `waljet.consumer_event`, and a discarded one has a row in
+//! `waljet.consumer_discarded`. A processed event leaves no such row. So success is inferred: the event is at or before
+//! the consumer's position (`done_to`), or `waljet.consumer_done` lists it among the finished events after that
+//! position.
 
 use tokio_postgres::Row;
 use waljet_event::{Timestamp, headers, pasted};
@@ -20,7 +24,12 @@ impl ConsumerTables {
     ) -> Result<Vec<EventProgress>, Fault> {
         let is_postponed = consumer.layout.column_or("consumer_event", "is_postponed", "false");
         let reason = shown_reason();
-        // One statement, so that an event which moves from one table to another is not missed.
+        // One statement, so that an event which moves from one table to another is not missed. It returns one row for
+        // each `wanted` event, in the caller's order:
+        // - `e.*` is the event's stored row, or NULLs. If several rows match, it prefers one that is not discarded, and
+        //   then one with the same sequence.
+        // - `passed` says whether the consumer has finished the event's sequence.
+        // - `behind` is the id of the oldest earlier event of the same aggregate (`key`), for which this one waits.
         let sql = format!(
             "WITH stored AS MATERIALIZED (
                 SELECT number, sequence, event_id, key, dead, is_discarded, history, attempts,

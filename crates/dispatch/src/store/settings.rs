@@ -1,4 +1,10 @@
-//! Changes the settings that operators control for a consumer: its stream, its role, and the start times of its types.
+//! Changes the settings that operators control for a consumer: its stream, the database role that may work for it, and
+//! the start times of its event types.
+//!
+//! A declared type applies to the events committed at or after its start time (`since`), and also to all events after
+//! the sequence `counts_after`, if that is set. A type is *unsure* (`unsure_until = since`) if the database may have
+//! been restored, and may so have lost an earlier declaration of the type. An operator then has to decide whether the
+//! type applies to older events.
 
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
@@ -41,7 +47,8 @@ impl ConsumerTables {
         let created = to.created.0;
         let sequence = to.sequence;
         let stored_at = to.stored_at.map_or(0, |time| time.0);
-        // Sequences, gaps and replays mean nothing in another stream.
+        // Store the new position, and clear everything that refers to the old stream: sequences, gaps (possible losses
+        // of events), and accepted runs of `waljet replay`. Clearing `backend` lets any dispatcher take over at once.
         let statements = format!(
             "UPDATE waljet.consumer SET epoch = epoch + 1, stream = {stream}, stream_created = {created} WHERE id = {id};
             UPDATE waljet.consumer_position SET backend = NULL, done_to = {sequence}, stored_at = {stored_at}
@@ -57,7 +64,7 @@ impl ConsumerTables {
         self.execute_exclusively("move", consumer, &statements).await
     }
 
-    /// Lets only a role and its members work for a consumer, or with `None` every role of a worker.
+    /// Lets only a role and its members work for a consumer. `None` removes the restriction.
     pub async fn bind(&self, name: &str, role: Option<&str>) -> Result<(), Fault> {
         let sql = "UPDATE waljet.consumer_declaration SET bound_role = $2 WHERE name = $1";
         self.query("bind the consumer", sql, &[&name, &role], |_| Ok(())).await.map(drop)
@@ -69,8 +76,8 @@ impl ConsumerTables {
         Ok(!self.query("look for the role", sql, &[&role], |_| Ok(())).await?.is_empty())
     }
 
-    /// Resolves the types that may have been declared earlier than the database says. If the database `was_restored`,
-    /// they apply from the consumer's position. Otherwise they are treated as new.
+    /// Records an operator's decision about the unsure types. If the database `was_restored`, they apply to all events
+    /// after the consumer's position. Otherwise they are new, and keep their start times.
     pub async fn decide_unsure_types(&self, name: &str, was_restored: bool) -> Result<(), Fault> {
         let sql = "
             UPDATE waljet.consumer_type t SET unsure_until = NULL,
@@ -95,27 +102,30 @@ pub enum TypesAtRewind {
 }
 
 impl TypesAtRewind {
-    /// Returns the statements for a rewind to a sequence.
+    /// Returns the statements that update the declaration when a consumer is moved back to `sequence`.
     pub(super) fn statements(self, consumer: &ConsumerRow, sequence: u64) -> String {
-        let name = quote_literal(&consumer.name);
-        let set = |changes: &str| format!("UPDATE waljet.consumer_type SET {changes} WHERE name = {name}");
-        let mut statements = String::new();
-        if self != Self::Undeclared {
-            // A rewind also brings back skipped events, so remove the skips that the consumer has already passed.
-            let gaps = without_passed_skips(consumer.position);
-            statements +=
-                &format!("UPDATE waljet.consumer_declaration SET accepted_gaps = {gaps} WHERE name = {name};");
+        if self == Self::Undeclared {
+            return String::new();
         }
-        if self != Self::Undeclared && consumer.layout.has_streams() {
-            // Forget the doubt about whether a restore has lost an earlier declaration. The consumer has already passed
-            // these events once without stopping, so it is too late to ask the operator.
-            statements += &format!("{};", set("unsure_until = NULL"));
+        let name = quote_literal(&consumer.name);
+        // Older tables have neither `unsure_until` nor `counts_after`.
+        let has_newer_columns = consumer.layout.has_streams();
+        // A rewind also brings back the events that an operator has skipped. Skips are stored in `accepted_gaps`, so
+        // remove those that the consumer has already passed.
+        let gaps = without_passed_skips(consumer.position);
+        let mut statements =
+            format!("UPDATE waljet.consumer_declaration SET accepted_gaps = {gaps} WHERE name = {name};");
+        if has_newer_columns {
+            // No type stays unsure. The consumer has already passed these events once without stopping, so it is too
+            // late to ask the operator.
+            statements += &format!("UPDATE waljet.consumer_type SET unsure_until = NULL WHERE name = {name};");
         }
         if let Self::From(time) = self {
             let time = timestamptz(time);
-            let after = consumer.layout.has_streams().then(|| format!(", counts_after = {sequence}"));
-            statements +=
-                &format!("{} AND since > {time};", set(&format!("since = {time}{}", after.unwrap_or_default())));
+            let after = if has_newer_columns { format!(", counts_after = {sequence}") } else { String::new() };
+            statements += &format!(
+                "UPDATE waljet.consumer_type SET since = {time}{after} WHERE name = {name} AND since > {time};"
+            );
         }
         statements
     }

@@ -1,5 +1,12 @@
-//! Reads which events consumers get (their *subscriptions*), and changes their types and backfills. A *backfill*
-//! delivers the earlier events of a type that was declared late.
+//! Reads which events consumers get (their *subscriptions*), and changes their types and backfills, for operators'
+//! commands.
+//!
+//! Each row of `waljet.consumer_type` declares a type or pattern, which applies to the events committed since its start
+//! time (`since`). A *backfill* delivers the earlier events of a type: a command writes the request into the `backfill`
+//! column, and the dispatcher finds the events and copies them to `waljet.consumer_event`.
+//!
+//! A backfill must not deliver an event a second time, even if its type was dropped and declared again. So the
+//! declaration's `former_types` column records which events each dropped type has covered.
 
 use serde_json::json;
 use tokio_postgres::Row;
@@ -53,6 +60,8 @@ impl ConsumerTables {
     /// pattern includes. If that type is narrower than the pattern, it is declared too, with the pattern's start time.
     /// Returns the number of requests that were added: a type that already has a backfill gets no second one.
     pub async fn request_backfills(&self, name: &str, requests: &[(&str, Backfill)]) -> Result<usize, Fault> {
+        // Each `request` is the JSON array `[declared pattern, backfill]`. The new row copies the declared pattern's
+        // row. If the backfill's type already has a row, the conflict clause adds the backfill to that row instead.
         let sql = "
             INSERT INTO waljet.consumer_type AS t
                 (name, pattern, since, original_since, counts_after, oldest_transaction, backfill)
@@ -70,6 +79,8 @@ impl ConsumerTables {
         if subscription.backfills().next().is_none() {
             return Ok(());
         }
+        // `$2` becomes an exception of each unfinished backfill. `$3` is added to the former types, so that later
+        // backfills leave the skipped events out too.
         let sql = "
             WITH noted AS (
                 UPDATE waljet.consumer_declaration SET former_types = former_types || $3::text::jsonb
@@ -95,18 +106,18 @@ impl ConsumerTables {
     ) -> Result<(), Fault> {
         let narrower = subscription.patterns().filter(|other| *other != pattern && matches_pattern(pattern, other));
         let rows = BackfilledRows::of(subscription, &[pattern.to_owned()]);
-        let (name, narrower) =
-            (quote_literal(name), narrower.map(|other| quote_literal(other)).collect::<Vec<_>>().join(", "));
-        let own = format!("waljet.consumer_type WHERE name = {name} AND pattern = {}", quote_literal(pattern));
+        let name = quote_literal(name);
+        let narrower = narrower.map(|other| quote_literal(other)).collect::<Vec<_>>().join(", ");
+        let type_row = format!("waljet.consumer_type WHERE name = {name} AND pattern = {}", quote_literal(pattern));
         let original = if rows.types.is_empty() { "" } else { INHERIT_ORIGINAL_SINCE };
         let mut sql = format!(
-            "WITH dropped AS (DELETE FROM {own} RETURNING *)
+            "WITH dropped AS (DELETE FROM {type_row} RETURNING *)
             UPDATE waljet.consumer_type t SET since = d.since {original} FROM dropped d
             WHERE t.name = {name} AND t.pattern = ANY (ARRAY[{narrower}]::text[])
                 AND (d.since IS NULL OR d.since < t.since)"
         );
         if !rows.types.is_empty() {
-            sql = drop_with_backfilled_events(&name, (&own, &sql), &rows, unread);
+            sql = drop_with_backfilled_events(&name, &type_row, &sql, &rows, unread);
         }
         self.session.execute("drop the type", &sql).await.map_err(|fault| with_hint(fault, self.session.role()))
     }
@@ -115,17 +126,30 @@ impl ConsumerTables {
 /// Makes the events that a narrower type inherits from a backfill still count as backfilled.
 const INHERIT_ORIGINAL_SINCE: &str = ", original_since = least(t.original_since, t.since, d.original_since)";
 
-/// Returns a transaction that removes a type together with the unprocessed events of its backfills. `own` is the table
-/// and condition that select the type's row, and `drop` is the statement that deletes it. A trigger then adds the type
-/// to the former types, and the last statement records there which of its events have not taken effect.
+/// Returns a transaction that removes a type together with the unprocessed events of its backfills. `type_row` is the
+/// table and condition that select the type's row, and `delete_type` is the statement that deletes it.
 ///
-/// A handler also deletes the row of its event, so an event is either processed or removed, never both. The dispatcher
-/// may have the `unread` events in memory. If there are any, it is fenced off, so that its tasks cannot commit.
-fn drop_with_backfilled_events(name: &str, (own, drop): (&str, &str), rows: &BackfilledRows, unread: &[u64]) -> String {
+/// A handler also deletes the row of its event, so an event is either processed or removed, never both.
+fn drop_with_backfilled_events(
+    name: &str,
+    type_row: &str,
+    delete_type: &str,
+    rows: &BackfilledRows,
+    unread: &[u64],
+) -> String {
     let id = format!("(SELECT id FROM waljet.consumer WHERE name = {name})");
-    let (is_backfilled, has_unread) = (rows.condition(), !unread.is_empty());
-    // `cancelled` records the type's unfinished backfill, without its exceptions for types that were dropped earlier.
-    // Those have their own entries, and copying them would double the size of the record with each drop.
+    let is_backfilled = rows.condition();
+    let has_unread = !unread.is_empty();
+    // The steps of the transaction:
+    // 1. The dispatcher may have the `unread` events in memory. If there are any, fence it off by incrementing the
+    //    consumer's epoch, so that its tasks cannot commit.
+    // 2. Save the type's unfinished backfill in the setting `waljet.cancelled`. Its exceptions for types that were
+    //    dropped earlier are left out: those have their own entries, and copies would double the record with each drop.
+    // 3. Delete the type. A trigger appends it to `former_types`.
+    // 4. Delete the backfilled events (`gone`) and their rows in `consumer_done` (`unmarked`), and make the remaining
+    //    events of their aggregates due (`woken`).
+    // 5. Record in the new entry of `former_types` which events have not taken effect: those that the backfill had yet
+    //    to find (`cancelled`), and those that were deleted or are still unread (`taken_back`).
     format!(
         "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = '5s';
         SELECT pg_advisory_xact_lock({LOCK}, {id}) WHERE {has_unread};
@@ -135,8 +159,8 @@ fn drop_with_backfilled_events(name: &str, (own, drop): (&str, &str), rows: &Bac
         SELECT set_config('waljet.cancelled', coalesce((
             SELECT coalesce(jsonb_set(backfill, '{{except}}',
                 jsonb_path_query_array(backfill, '$.except[*] ? (@.dropped_at == null)')), 'null')::text
-            FROM {own} FOR UPDATE), ''), true);
-        {drop};
+            FROM {type_row} FOR UPDATE), ''), true);
+        {delete_type};
         WITH unread (sequence) AS (SELECT unnest(ARRAY{unread:?}::bigint[])),
         gone AS (
             DELETE FROM waljet.consumer_event

@@ -1,8 +1,10 @@
-//! Lists and changes a consumer's dead letters, its events that wait for a retry, and the later events of their
-//! aggregates.
+//! The queries behind `waljet dead-letters --consumer`: they list, retry, edit and discard a consumer's dead letters,
+//! its events that wait for a retry, and the later events of their aggregates.
 //!
-//! Their table, `waljet.consumer_event`, also has events that merely wait to be scheduled. Nothing here lists or
-//! changes those.
+//! These events are rows of `waljet.consumer_event`. The rows of one aggregate share a `key`, and are processed in the
+//! order of their `number`, so a failed one holds up the later ones. The table also has events that merely wait to be
+//! scheduled, which nothing here lists or changes. A discarded event moves to `waljet.consumer_discarded`, without its
+//! payload.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -51,7 +53,9 @@ impl ConsumerTables {
 
     /// Finds the rows of the blocked aggregates, and the discarded rows if the scope includes them.
     async fn numbers(&self, consumer: &ConsumerRow, scope: &Scope) -> Result<Vec<i64>, Fault> {
-        // The subquery for each key uses the index, even if the statistics are from a time when the table was empty.
+        // `held` has the keys of the blocked aggregates. `$2` is NULL, or restricts the result to these row numbers.
+        // Each key's rows are read by a subquery and not by a join, so that the planner uses the index even if the
+        // statistics are from a time when the table was empty.
         let sql = format!(
             "SELECT number FROM (
                 SELECT unnest(ARRAY(SELECT number FROM waljet.consumer_event WHERE consumer = $1 AND key = held.key))
@@ -121,8 +125,8 @@ impl ConsumerTables {
         Ok(!changed.is_empty())
     }
 
-    /// Deletes the events that were discarded more than `keep` ago, and tells the consumers when to delete the others.
-    /// Does nothing for a role that may only watch.
+    /// Deletes the events that were discarded more than `keep` ago. For the others, sets `due` to the time at which the
+    /// consumer deletes them. Does nothing on a standby server, or for a role that may only read.
     pub async fn forget_discarded(&self, keep: Duration) -> Result<(), Fault> {
         let end = format!("changed_at + interval '{} s'", keep.as_secs());
         let sql = format!(
@@ -176,9 +180,11 @@ fn retry(consumer: &ConsumerRow) -> String {
 
 /// Builds the statement that discards an event.
 ///
-/// A handler that is processing the event holds its row lock, so an event is either processed or discarded. The next
-/// event of the aggregate becomes due at `clock_timestamp()`, and not at `now()`. The statement may have waited for
-/// that lock, and a dispatcher does not look again at times that it has already searched.
+/// `gone` deletes the row, and the `INSERT` copies it to the discarded events. A handler that is processing the event
+/// holds its row lock, so an event is either processed or discarded.
+///
+/// `woken` makes the next event of the aggregate due. It uses `clock_timestamp()`, because `now()` is in the past if
+/// the statement has waited for that lock. A dispatcher searches by increasing `due`, and would miss an earlier time.
 fn discard() -> String {
     format!(
         "WITH gone AS (DELETE FROM waljet.consumer_event WHERE consumer = $1 AND number = $2 RETURNING *),

@@ -1,4 +1,8 @@
 //! Routing: finds the worker pools (sets of workers with identical options) that have a handler for an event type.
+//!
+//! Several pools can handle the same type, for example the old and the new version of a service during a deployment. A
+//! [`Route`] lists them all, each with the settings of its own handler, so that the dispatcher can build a task for
+//! whichever worker is free.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -11,15 +15,16 @@ use waljet_event::Rate;
 use super::super::handler::{HandlerId, HandlerSpec, RetryPolicy};
 use super::pool::{Pool, PoolId};
 
-/// An event that a worker may keep for longer than this is first stored in the database. In the stream, it would keep
-/// the consumer's position from advancing.
+/// If a worker may keep an event for longer than this, the event is stored in the database before it starts. The
+/// consumer's position cannot pass an unfinished event that is only in the stream, so a long job would hold it back.
 pub(crate) const LONG_JOB_THRESHOLD: Duration = Duration::from_secs(30);
 
 /// The worker pools that handle one event type.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Route {
-    /// The pools that have a handler for it, busy or not, and what each offers. There is at least one.
+    /// The pools that have a handler for the type, busy or not. There is at least one.
     pub(crate) pools: Arc<[PoolId]>,
+    /// The handler of each pool, in the order of `pools`.
     offers: Vec<HandlerOffer>,
     /// The handler whose limits apply.
     pub(crate) handler_id: HandlerId,
@@ -33,8 +38,9 @@ pub(crate) struct HandlerOffer {
     /// The index of the handler in its worker's list.
     pub(crate) handler: usize,
     pub(crate) timeout: Duration,
-    /// The maximum number of events in a task, and whether the handler is called once per event.
+    /// The maximum number of events in a task.
     pub(crate) batch: usize,
+    /// Whether the handler is called once for each event of a task (a *group*), instead of once with all of them.
     pub(crate) has_groups: bool,
     /// The handler's or the worker's retry policy. If `None`, the declaration's number of attempts applies.
     pub(crate) retry_policy: Option<RetryPolicy>,
@@ -77,7 +83,8 @@ impl Route {
             must_store |= handler.timeout.max(options.max_silence) > LONG_JOB_THRESHOLD;
             handlers.push(handler);
         }
-        // During a deployment, the workers may have different handlers for the type. The strictest one decides.
+        // During a deployment, the pools may have different limits for the type. The strictest handler decides: the one
+        // with the slowest rate, then the one with the lowest `max_running`. The id breaks a tie.
         let strictness = |HandlerSpec { quota, handler_id, .. }: &&HandlerSpec| {
             (quota.rate.map(Rate::interval), quota.max_running.map(Reverse), *handler_id)
         };

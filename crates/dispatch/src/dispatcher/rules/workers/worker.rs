@@ -1,7 +1,11 @@
-//! The state of one worker: its liveness, its health, and how many more tasks it can take.
+//! The dispatcher's view of one worker: its liveness, its health, and how many more tasks it can take.
 //!
-//! Each request of the worker is a heartbeat. Times are in *ticks* of about one second. A *former owner* is a
-//! dispatcher that served the consumer before this one, and whose tasks the worker may still be running.
+//! Each request of a worker is a heartbeat, and lists the tasks that the worker is running. The time without a request
+//! is its *silence*, measured in *ticks* of about one second. As the silence grows, the worker first gets no new tasks,
+//! then counts as *away*, and finally loses its tasks to other workers.
+//!
+//! A *former owner* is a dispatcher that served the consumer before this one. The tasks that it sent and that are still
+//! running are *inherited*. They use the worker's capacity, and the same work must not be started again meanwhile.
 
 use std::time::Duration;
 
@@ -42,11 +46,12 @@ pub(crate) struct WorkerState {
     is_unreachable: bool,
     /// The number of the worker's open tasks.
     tasks: usize,
-    /// The number of open tasks for each [`CrashCount`].
+    /// The number of open tasks for each [`CrashCount`], which says how often a worker has crashed while it had the
+    /// task's events. This keeps possible poison events apart from each other.
     by_crash_count: [usize; 3],
     /// The number of tasks that the worker still runs, but that a former owner sent or this owner has abandoned.
     other_tasks: usize,
-    /// The labels of those other tasks that count against `max_running`.
+    /// For each of the `other_tasks` that counts against a `max_running` limit: the label that identifies the limit.
     inherited_calls: Vec<Label>,
     /// The topics (aggregates or handlers) of the tasks that a former owner sent.
     inherited_topics: Vec<Topic>,
@@ -78,7 +83,7 @@ impl WorkerState {
         self.failures_in_a_row >= UNHEALTHY_AFTER_FAILURES
     }
 
-    /// Returns whether the worker has a task with at least this crash count.
+    /// Returns whether the worker has a possible poison event: a task with at least this crash count.
     pub(crate) fn has_suspect(&self, crash_count: CrashCount) -> bool {
         self.by_crash_count[crash_count as usize..].iter().any(|tasks| *tasks > 0)
     }
@@ -122,7 +127,7 @@ impl WorkerState {
         (is_present && tasks < self.concurrency + extra_tasks).then(|| FULL * tasks / self.concurrency)
     }
 
-    /// Returns how many further tasks it would start at once.
+    /// Returns how many further tasks the worker would start at once.
     pub(in super::super) fn free_capacity(&self, clock: Clock) -> usize {
         self.load(clock).map_or(0, |_| self.concurrency.saturating_sub(self.tasks + self.other_tasks))
     }
@@ -207,13 +212,15 @@ impl WorkerState {
         self.failures_in_a_row = self.failures_in_a_row.saturating_add(1);
     }
 
-    /// Records the tasks that the worker has listed. Returns whether its inherited calls have changed.
+    /// Records that the worker's request lists `listed` tasks, of which `others` are not open tasks of this dispatcher.
+    /// Returns whether `inherited_calls` has changed.
     pub(super) fn note_listed(&mut self, listed: usize, others: &[ListedTask]) -> bool {
         let labels: Vec<_> = others.iter().filter_map(|task| task.label).collect();
         let has_changed = labels != self.inherited_calls;
         self.listed = listed;
         self.other_tasks = others.len();
         self.inherited_calls = labels;
+        // A listed task has a number only if this dispatcher sent it.
         self.inherited_topics =
             others.iter().filter(|task| task.number.is_none()).filter_map(|task| task.topic).collect();
         has_changed
