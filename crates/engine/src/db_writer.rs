@@ -1,9 +1,15 @@
-//! Runs the database jobs of an owner (the one process that runs a consumer) one at a time on a dedicated connection.
+//! Runs the database jobs of an owner (the one process that runs a consumer) one at a time on a dedicated connection. A
+//! [`DbJob`] describes the work, [`DbWriter::perform`] runs its statements, and a [`DbReply`] carries the result back.
 //! While the database is unavailable, a job is retried indefinitely with exponential backoff.
 //!
-//! A job that writes as the owner first checks the owner's fencing token, in the same transaction. The jobs mention the
-//! *journal* (the relay's index of published events), a *refill* (a rebuild of the stream from it), and *tickets*
-//! (fencing tokens for the tasks of workers).
+//! A job that writes as the owner first checks the owner's fencing token, in the same transaction. The jobs use these
+//! terms:
+//!
+//! - A *stored* event waits in the database, for example for a retry. Its *key* identifies its aggregate.
+//! - The *journal* is the relay's index of published events, and a *refill* rebuilds a lost stream from it.
+//! - A *ticket* is the fencing token of a worker's task. Tickets are issued in *series*, which are invalidated as a
+//!   whole.
+//! - The *cleanup* is the relay's periodic removal of old events.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -90,7 +96,8 @@ pub enum DbJob {
     },
     /// Continue at this position, in the stream that was created at this time.
     MoveTo(OwnerToken, i64, Position),
-    /// Read the end of the journal of the stream with this name. The token is `None` before this process is the owner.
+    /// Read how far the journal of the stream with this name extends. The token is `None` before this process is the
+    /// owner.
     JournalEnd(Option<OwnerToken>, String),
     /// Read the journal's floor (its lowest sequence), if this stream is on the built-in NATS server of `waljet serve`.
     StoreFloor(String),
@@ -131,9 +138,9 @@ pub enum DbJob {
     SyncJobs(OwnerToken, JobChanges),
     /// As a former owner, store the workers' updates about their long jobs, so that the current owner sees them.
     ReportJobs(OwnerToken, Vec<JobReport>),
-    /// Find out which of these events are done.
+    /// Find out which of these events a worker has committed.
     Check(OwnerToken, Vec<EventLocation>),
-    /// End the transactions of the tasks up to `last` that are not `open`.
+    /// Terminate the transactions of abandoned tasks: those with numbers up to `last` that are not `open`.
     EndOthers {
         /// The issuer of the tasks' tickets.
         issuer: Issuer,
@@ -195,7 +202,8 @@ pub enum DbReply {
     Declaration(Declaration),
     /// The checked events that are done.
     Committed(HashSet<EventLocation>),
-    /// A lock was not available, so nothing was changed. `DbWriter::perform` returns the job in this, for a retry.
+    /// A lock was not available, so nothing was changed. `DbWriter::perform` puts the job here, so that its caller can
+    /// retry it.
     Locked(Option<Box<DbJob>>),
     /// The job is done, and has no result.
     Done,
@@ -314,6 +322,7 @@ impl DbJob {
     /// event data.
     fn log_dead_letters(&self, consumer: &str) {
         let Self::Command(_, storage_command) = self else { return };
+        // A failed event without a next attempt is a dead letter.
         for (_, dead) in storage_command.retry_updates().into_iter().filter(|(_, tried)| tried.next.is_none()) {
             let hint = command(format!("dead-letters list {}", shell_option("--consumer", consumer)));
             let code = "consumer-handler";

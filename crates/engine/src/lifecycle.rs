@@ -1,9 +1,15 @@
-//! The lifecycle of a consumer process: stand by, take over, verify that the stream continues at the stored position,
-//! and then run a session as the owner.
+//! The lifecycle of a consumer process. Of the processes that run the same consumer, one at a time is its *owner*. The
+//! caller runs these steps in a loop:
 //!
-//! If the stream does not continue there, that is a *gap*: events may be missing, and the consumer stops until an
-//! operator accepts the gap's id. The *journal* is the relay's index of published events. The built-in NATS server of
-//! `waljet serve` *evicts* old events, and can restore them from the journal, down to the journal's *floor*.
+//! - [`stand_by`](ConsumerService::stand_by) creates the consumer if it is new, waits until it has no owner, and takes
+//!   over.
+//! - [`open`](ConsumerService::open) verifies that the stream continues at the stored position. If not, that is a
+//!   *gap*: events may be missing, and the consumer stops until an operator accepts the gap's id.
+//! - [`own`](ConsumerService::own) delivers events until the ownership ends.
+//!
+//! The *journal* is the relay's index of published events. The built-in NATS server of `waljet serve` *evicts* old
+//! events, and can restore them from the journal, down to the journal's *floor*. The *cleanup* is the relay's periodic
+//! removal of old events, in *rounds*. A *mark* is a row that records a finished event after the position.
 
 use std::collections::HashSet;
 use std::future::Future;
@@ -155,6 +161,7 @@ impl ConsumerService {
         };
         // If events were lost, store a position before the loss, so that every owner detects the gap.
         let (created, position) = loss.unwrap_or((stream_state.created, position));
+        // A position beyond the journal's end could refer to another event after the relay has rebuilt a lost stream.
         JournalEnd::wait_for(position.sequence, || self.journal_end()).await?;
         let name = self.name.clone();
         let stream = self.broker.stream.clone();
@@ -181,8 +188,8 @@ impl ConsumerService {
     /// Inspects the stream. If the events after `position` were evicted, waits for `waljet serve` to restore them into
     /// a new store.
     async fn wait_for_evicted(&self, broker: &Broker, position: Position) -> Result<Seen, Fault> {
-        let (inspect, next) =
-            (|| self.retry_until_response(move || broker.inspect_to_begin(position)), position.sequence + 1);
+        let inspect = || self.retry_until_response(move || broker.inspect_to_begin(position));
+        let next = position.sequence + 1;
         let mut stream_state = inspect().await?;
         if stream_state.first > next && self.store_floor().await?.is_some_and(|floor| floor <= next) {
             tracing::info!(target: LOG, consumer = self.name, next, "waiting for waljet serve to store earlier events");
@@ -206,13 +213,15 @@ impl ConsumerService {
     }
 
     /// Returns whether the stream provably still has every message that it stored after the declaration.
-    async fn is_complete_since(&self, DeclarationOrigin { time, mark }: DeclarationOrigin) -> Result<bool, Fault> {
+    async fn is_complete_since(&self, origin: DeclarationOrigin) -> Result<bool, Fault> {
+        let DeclarationOrigin { time, mark: checkpoint } = origin;
+        // A stream removes its oldest messages first. So if an older message remains, the later ones do too.
         if self.last_before(time).await?.is_some() {
             return Ok(true);
         }
-        // The remaining evidence, the stream's `max_age`, cannot rule out a purge. The relay's checkpoint (`mark`) can,
-        // so if there is one, leave the decision to `DeclarationOrigin::loss`, which compares it with the stream.
-        if mark.is_some() {
+        // The remaining evidence, the stream's `max_age`, cannot rule out a purge. The relay's checkpoint can, so if
+        // there is one, leave the decision to `DeclarationOrigin::loss`, which compares it with the stream.
+        if checkpoint.is_some() {
             return Ok(false);
         }
         let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -316,8 +325,9 @@ impl ConsumerService {
         Ok(Some((takeover, KeyedScheduler::new(opened, self.limits))))
     }
 
-    /// Adds the message fingerprints that an older binary or a command has not stored: to the position, and to the
-    /// marks (the finished events after it). `None` if there is another owner.
+    /// Adds the missing fingerprints to the position and to the marks. A *fingerprint* still identifies a message after
+    /// the relay has rebuilt the stream, but older binaries and commands do not store it. `None` if there is another
+    /// owner.
     async fn identify(
         &self,
         takeover: Takeover,
@@ -375,6 +385,7 @@ impl ConsumerService {
 
     /// Returns whether the loss of removed messages up to this sequence was accepted.
     pub(crate) fn accepts_removed(&self, created: i64, sequence: u64) -> bool {
+        // An accepted id counts only if it is the `removed_id` for this stream. Its last number is the end of the loss.
         let end_of = |id: &String| id.rsplit('-').next()?.parse().ok().filter(|end| *id == removed_id(created, *end));
         self.accepted.iter().filter_map(end_of).any(|end: u64| end >= sequence)
     }

@@ -234,7 +234,7 @@ impl WorkerRequest<'_> {
                 return Err(format!("group is {group}, expected 1 to {MAX_COUNT}"));
             }
             if group.is_some() && (*batch > Some(1) || rate.is_some() || max_running.is_some()) {
-                return Err("a handler has group, expected none of batch, rate and max_running beside it".to_owned());
+                return Err("a handler cannot combine group with batch, rate or max_running".to_owned());
             }
         }
         Ok(())
@@ -262,7 +262,7 @@ impl HandlerSpec {
             return Err(format!("burst is {burst}, expected 1 to {LARGEST_BURST}"));
         }
         if self.burst.is_some() && self.rate.is_none() {
-            return Err("a handler has burst, expected rate beside it".to_owned());
+            return Err("a handler specifies burst without rate; add a rate, or remove burst".to_owned());
         }
         if let Some(name) = self.limit.as_ref().filter(|name| !(1..=MAX_LIMIT_NAME_BYTES).contains(&name.len())) {
             return Err(format!("limit has {} bytes, expected a name of 1 to {MAX_LIMIT_NAME_BYTES}", name.len()));

@@ -6,13 +6,15 @@
 //! channel. The database runs one [`DbJob`] at a time. The heartbeat has priority, and the jobs of the scheduler and
 //! the executor alternate.
 //!
-//! A message reaches the scheduler only when no earlier message is missing: see [`holes`].
+//! A *hole* is a jump in the sequences that the reader receives. The messages after it reach the scheduler only when
+//! NATS has confirmed that nothing was lost there: see [`holes`]. Events that have to wait, for example for a retry,
+//! are *stored* in the database, and the loop scans for those that are due.
 //!
 //! The position advances in four steps, so that it never passes a message that the stream has lost, or that a restore
 //! would move to another sequence:
 //!
 //! 1. The scheduler has finished everything up to a position.
-//! 2. An inspection of the stream shows that nothing is missing up to there.
+//! 2. An *inspection*, a request for the state of the stream, shows that nothing is missing up to there.
 //! 3. The relay's journal (its index of published events), if this database has one, has reached the position
 //!    (`journaled`). No event waits for this.
 //! 4. A heartbeat writes it to the database (`last_heartbeat`). The next owner begins there.
@@ -95,6 +97,7 @@ struct BlockedJob {
     job: Box<DbJob>,
 }
 
+/// The state of the event loop. `O` is the executor, which runs the events.
 pub(crate) struct OwnerSession<O> {
     scheduler: KeyedScheduler<Event>,
     executor: O,
@@ -124,6 +127,7 @@ pub(crate) struct OwnerSession<O> {
     pending_inspection: Option<BoxFuture<'static, Result<Seen, Refused>>>,
     failed_inspections: Repeats,
     stopping: bool,
+    /// Whether the log already says that messages from a `waljet replay` are ignored.
     has_logged_copies: bool,
 }
 
@@ -196,6 +200,7 @@ impl<O: Executor> OwnerSession<O> {
     async fn run_event_loop(&mut self, service: &mut ConsumerService) -> Result<OwnershipEnd, Fault> {
         let mut tick = ticks(TICK_INTERVAL);
         loop {
+            // A graceful stop ends when no event is running and nothing is left to write.
             if self.stopping && self.executor.is_drained(&self.scheduler) && self.job.is_none() && !self.has_writes() {
                 return Ok(self.finish(service).await);
             }
@@ -239,6 +244,7 @@ impl<O: Executor> OwnerSession<O> {
                 Some(key) = self.quick_retries.next() => self.scheduler.mark_due(&key),
                 _ = tick.tick() => {
                     self.inspect_stream(service);
+                    // If an inspection is pending, its response sets the flag instead.
                     self.may_ask_journal |= self.pending_inspection.is_none();
                 }
                 () = stopped(&mut service.stop), if !self.stopping => {
@@ -277,7 +283,8 @@ impl<O: Executor> OwnerSession<O> {
             } else {
                 self.pass_to_executor(position, event, service);
             }
-            next = (self.can_read() && !self.holes.is_full()).then(|| self.messages.try_recv().ok()).flatten();
+            let has_capacity = self.can_read() && !self.holes.is_full();
+            next = if has_capacity { self.messages.try_recv().ok() } else { None };
         }
         Ok(())
     }
@@ -372,14 +379,20 @@ impl<O: Executor> OwnerSession<O> {
     }
 
     fn due_scan_job(&mut self) -> Option<DbJob> {
-        let job = self.scheduler.has_stored().then(|| self.due_scan.job(self.ownership.owned)).flatten();
-        job.inspect(|_| self.was_last_job_scan = true)
+        if !self.scheduler.has_stored() {
+            return None;
+        }
+        let job = self.due_scan.job(self.ownership.owned)?;
+        self.was_last_job_scan = true;
+        Some(job)
     }
 
     fn command_job(&mut self) -> Option<DbJob> {
         let mut command = self.scheduler.next_command()?;
+        // The scheduler measures time from the takeover. The command needs that date to store the times of failures.
         command.set_epoch(self.ownership.date_of(Time::ZERO));
         self.quick_retries.note(&command);
+        // These commands make stored events due, so search for them at once.
         if matches!(command, StorageCommand::Wake | StorageCommand::RetryEarly(_)) {
             self.due_scan.hurry();
         }

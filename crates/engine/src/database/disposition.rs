@@ -1,7 +1,12 @@
-//! Decides whether a consumer receives an event. The dispatcher acts on the result, and commands only count or print
-//! it.
+//! Decides whether a consumer receives an event, and if not, why. The dispatcher acts on the result, and commands only
+//! count or print it.
 //!
-//! A declared type applies to the events committed since its declaration. A *backfill* delivers its earlier events.
+//! A consumer declares the event types that it wants. Each type *covers* the matching events that were committed since
+//! its declaration. A *backfill* delivers the type's earlier events: an operator requests it, and the dispatcher starts
+//! it by moving the type's start time back. A type can also be *dropped*, and is then kept among the `former_types`.
+//!
+//! For an event that is still ahead of the consumer's position, the result is a prediction. For an event that the
+//! consumer has passed, it is reconstructed from these declarations, because no record is kept for each event.
 
 use waljet_event::filter::covers;
 use waljet_event::matches_pattern;
@@ -34,7 +39,8 @@ pub enum EventDisposition<'a> {
     OtherType,
     /// The event matches none of the consumer's subjects.
     OtherSubject,
-    /// The message matches a type, but is a marker, or a copy from a replay that the consumer has not accepted.
+    /// The message matches a type, but is a delete marker of NATS, or a copy from a `waljet replay` that the consumer
+    /// has not accepted.
     Ignored,
 }
 
@@ -86,16 +92,18 @@ impl Subscription {
                 .or_else(|| earliest_type().map(EventDisposition::TooOld))
                 .unwrap_or(EventDisposition::OtherType);
         }
-        // The branches after the one for `Ahead` are for events that the consumer has already passed.
         let default_disposition =
             if is_covered { EventDisposition::Wanted } else { EventDisposition::AwaitsBackfill { has_started: false } };
         if event.is_ignored {
             EventDisposition::Ignored
         } else if event.place == RelativePosition::Ahead {
+            // The consumer has yet to reach the event, so only an operator's skip can keep it from a handler.
             self.skips.iter().find(|skip| skip.covers(event)).map_or(default_disposition, EventDisposition::Skipped)
         } else if matching().flat_map(|declared| &declared.backfill).any(|backfill| backfill.will_give(event)) {
+            // The consumer has passed the event, but a running backfill has yet to reach it.
             EventDisposition::AwaitsBackfill { has_started: true }
         } else if matching().any(|declared| declared.range.counts_from(declared.declared_at(), event)) {
+            // The consumer has passed the event, and a type covered it even without a backfill.
             EventDisposition::Wanted
         } else {
             // Only a backfill can deliver this event, and a backfill leaves out the events that a dropped type covered.

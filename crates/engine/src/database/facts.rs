@@ -1,5 +1,10 @@
 //! The attributes of an event from which its [disposition](super::disposition) is computed: whether a consumer receives
 //! it, and if not, why.
+//!
+//! A consumer receives only the events that were committed since it declared their type, so the main attribute is the
+//! commit time. That time is unknown if the relay has published an event from the outbox table instead of the WAL. The
+//! time at which the row was written may be too early, because its transaction may have committed much later. So the
+//! row's transaction id is also compared with the oldest transaction that was running at the declaration.
 
 use waljet_stream::{Event, WrittenRow};
 
@@ -16,7 +21,7 @@ pub struct EventFacts<'a> {
     pub tenant: Option<&'a str>,
     /// When the event was committed.
     pub time: CommitTime,
-    /// Whether the message is a marker, or a copy from a replay that the consumer has not accepted.
+    /// Whether the message is a delete marker of NATS, or a copy from a replay that the consumer has not accepted.
     pub is_ignored: bool,
     /// Whether the consumer has already passed the event.
     pub place: RelativePosition,
@@ -36,8 +41,7 @@ pub enum RelativePosition {
 pub struct CommitTime {
     /// The time of the commit, or else the time at which the outbox row was written, in microseconds since 2000.
     pub at: i64,
-    /// The outbox row, if a catch-up (the repair of a gap) published the event from the table. The commit time is then
-    /// unknown.
+    /// The outbox row, if the relay has published the event from the table. The commit time is then unknown.
     row: Option<WrittenRow>,
 }
 
@@ -54,7 +58,11 @@ impl CommitTime {
     /// from the headers comes from a database clock, as that of a declaration does, so the two can be compared.
     pub fn of(event: &Event, stored_at: i64) -> Self {
         let row = WrittenRow::of(event);
-        Self { at: row.map_or_else(|| event.commit_time().unwrap_or(stored_at), |row| row.at), row }
+        let at = match row {
+            Some(row) => row.at,
+            None => event.commit_time().unwrap_or(stored_at),
+        };
+        Self { at, row }
     }
 
     /// Returns whether the commit was at or after a declaration, or may have been. `oldest_transaction` is what the SQL

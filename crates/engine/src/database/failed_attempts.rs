@@ -64,7 +64,11 @@ pub(super) fn lines(AttemptHistory { entries, stack, epoch }: &AttemptHistory) -
 
 /// Returns an SQL expression that trims a history: it drops the older attempts, and all stack traces but the last.
 ///
-/// The format `escape` leaves line breaks and quotation marks as they are, and works in a database of any encoding.
+/// The subquery splits the history into lines, and numbers the lines of attempts from the newest one, which has
+/// `from_end = 1`. The outer query joins the lines again. It keeps all decisions of operators.
+///
+/// The column has the type `bytea`. The format `escape` converts it to text in a database of any encoding, and leaves
+/// line breaks and quotation marks as they are.
 pub(super) fn shortened(history: &str) -> String {
     format!(
         r#"(SELECT decode(string_agg(CASE WHEN is_try AND from_end > 1

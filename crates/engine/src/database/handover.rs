@@ -1,10 +1,13 @@
-//! The state that an owner (the one process that runs a consumer) hands over to its successor, such as rate limits and
-//! pauses: a snapshot in `waljet.consumer_dispatch.handover`, and an append-only log in `waljet.consumer_wait`.
+//! Stores the state that an owner (the one process that runs a consumer) hands over to its successor, so that a
+//! takeover does not reset rate limits and pauses. The dispatcher builds the JSON, and this module only reads and
+//! writes it.
 //!
-//! No owner reads the log. The `pass_waits_on` trigger merges it into the column at each takeover.
+//! The state is a snapshot in the `handover` column of `waljet.consumer_dispatch`. It includes *waits*: the times until
+//! a rate limit or a pause allows the next call. With many tenants, rewriting all waits after each call would be
+//! expensive, so the owner appends only the changed ones to a log, the table `waljet.consumer_wait`. It replaces the
+//! log when half of it is obsolete, when the workers' options change, and after a `resume`.
 //!
-//! With many tenants or limits, the owner appends each changed wait to the log instead of rewriting the snapshot. The
-//! owner compacts the log when half of it is obsolete, when the workers' options change, and after a `resume`.
+//! No owner reads the log. At each takeover, the `pass_waits_on` trigger merges it into the snapshot.
 
 use std::time::Duration;
 
@@ -23,7 +26,7 @@ pub struct HandoverChange {
     pub handover: Option<String>,
     /// Whether the existing rows of the log are obsolete and must be deleted.
     pub clears_log: bool,
-    /// The number and the JSON of a new row of the log.
+    /// A new row for the log: an increasing number that orders the rows, and the waits as JSON.
     pub waits: Option<(usize, String)>,
 }
 

@@ -1,6 +1,10 @@
-//! The `waljet.consumer_job` table, which lets long-running tasks of workers (*jobs*) outlive their owner, the
-//! dispatcher that runs the consumer. It keeps their tickets (fencing tokens) valid across a takeover. A worker
-//! presents its ticket to `waljet.claim` in order to *claim* its events, which marks them as done.
+//! The `waljet.consumer_job` table, which lets long-running tasks of workers (*jobs*) survive a change of the *owner*,
+//! the dispatcher that runs the consumer.
+//!
+//! Each task has a *ticket*, a fencing token. The worker passes it to `waljet.claim`, which marks the task's events as
+//! done in the handler's transaction. A takeover increments the consumer's *epoch* and normally invalidates all
+//! tickets, so a job that has run for an hour could not commit. To prevent that, the owner lists its jobs in this
+//! table. A takeover moves the rows to the new epoch, and `waljet.claim` keeps accepting their tickets.
 
 use std::sync::Arc;
 
@@ -85,7 +89,8 @@ pub struct JobReport {
 }
 
 impl OwnerToken {
-    /// Changes and reads the jobs. `None` if this owner cannot use the table.
+    /// Deletes the invalid jobs, applies `changes`, and reads the remaining jobs. `None` if this owner cannot use the
+    /// table.
     pub(crate) async fn sync_jobs(
         self,
         tx: &mut dyn Connection,
@@ -95,6 +100,7 @@ impl OwnerToken {
             return Ok(None);
         }
         let Self { consumer, epoch, .. } = self;
+        // The work subject is the NATS subject on which the consumer's workers send their requests.
         let subject = format!(
             "(SELECT waljet.work_subject(d.identity)
             FROM waljet.consumer c JOIN waljet.consumer_declaration d USING (name) WHERE c.id = {consumer})"
@@ -113,6 +119,7 @@ impl OwnerToken {
             end_transactions(tx, &format!("format('%s/%s', classid, objid) = ANY ('{{{labels}}}')")).await?;
         }
         if !changes.added.is_empty() || !changes.revoked.is_empty() {
+            // Mark the revoked jobs ($1), and insert the added ones ($2).
             let statement = format!(
                 "WITH revoked AS (
                     UPDATE waljet.consumer_job SET epoch = NULL WHERE consumer = {consumer} AND (owner_lock, task) IN (
@@ -137,6 +144,7 @@ impl OwnerToken {
             FROM waljet.consumer_job WHERE consumer = {consumer} AND epoch = {epoch}"
         );
         let jobs = tx.rows(&statement, &[]).await?.iter().map(parse_stored_job).collect::<Result<Vec<_>, _>>()?;
+        // Each transaction that has claimed an event holds the consumer's lock in shared mode.
         let lock_holder_query = format!(
             "SELECT EXISTS (SELECT FROM pg_locks
                 WHERE locktype = 'advisory' AND (classid, objid, objsubid) = ({LOCK}, {consumer}, 2)
@@ -149,7 +157,10 @@ impl OwnerToken {
     /// Stores the workers' updates about their jobs. This needs no fencing, because only the current owner acts on
     /// them.
     pub(crate) async fn report_jobs(self, tx: &mut dyn Connection, reports: &[JobReport]) -> Result<(), SqlError> {
-        let row = |JobReport { ticket, outcome }: &JobReport| json!({ "owner_lock": ticket.owner_lock, "task": ticket.task, "outcome": outcome.as_ref().map(base64) });
+        let row = |JobReport { ticket, outcome }: &JobReport| {
+            let outcome = outcome.as_ref().map(base64);
+            json!({ "owner_lock": ticket.owner_lock, "task": ticket.task, "outcome": outcome })
+        };
         // The lock prevents a deadlock with a takeover, which updates the same rows.
         tx.rows(&format!("SELECT pg_advisory_xact_lock_shared({LOCK}, {})", self.consumer), &[]).await?;
         let statement = format!(
@@ -166,6 +177,7 @@ async fn query_bool(tx: &mut dyn Connection, query: &str) -> Result<bool, SqlErr
     tx.rows(query, &[]).await?.pop().ok_or_else(SqlError::unexpected)?.get(0)
 }
 
+/// Parses a row of [`OwnerToken::read_jobs`]: `owner_lock`, `task`, `terms`, `reported_at`, `outcome` and the events.
 fn parse_stored_job(row: &Row) -> Result<StoredJob, SqlError> {
     let events: Vec<(String, i64)> = serde_json::from_str(&row.get::<String>(5)?).map_err(SqlError::of)?;
     Ok(StoredJob {

@@ -1,8 +1,12 @@
 //! The SQL for leader election and fencing: it decides which process owns a consumer, and stores the owner's position.
 //!
 //! A takeover locks the consumer exclusively and increments its *epoch*, which fences off the previous owner. The owner
-//! then renews its lease with heartbeats. Before a handler runs, its transaction *claims* the event, by writing a
-//! *mark* (a row of `waljet.consumer_done`) or deleting the stored event, so that the event takes effect once.
+//! then renews its lease with heartbeats, which also store its *position*: the stream sequence up to which all events
+//! are finished. In the statements, `c` is the row of `waljet.consumer`, and `p` that of `waljet.consumer_position`.
+//!
+//! Before a handler runs, its transaction *claims* the event, so that the event takes effect once. For an event in the
+//! stream, the claim inserts a *mark*, a row of `waljet.consumer_done`, which is needed until the position passes it.
+//! For a *stored* event, which waits in `waljet.consumer_event`, the claim deletes that row.
 //!
 //! [`ownership`](crate::ownership) explains the states, and who writes which column.
 
@@ -94,6 +98,7 @@ pub fn begin_statement(owned: OwnerToken, (location, id): (EventLocation, &str),
         EventLocation::Stored(number) => format!("{number}, NULL"),
     };
     let limit = limit.map_or_else(|| "NULL".to_owned(), |limit| limit.as_millis().to_string());
+    // Newer tables take further arguments, by which the mark still matches its event after the stream was rebuilt.
     let identity = match location {
         EventLocation::Stream(position) if owned.has_id_hashes => {
             format!(", {}, {}", position.fingerprint, IdHash::of(id).0)
@@ -216,25 +221,12 @@ pub(crate) async fn take_over(
             return Err(error);
         }
         tx.rows("ROLLBACK TO unlocked", &[]).await?;
-        if abandoned == Abandoned::All {
-            // Another process may have taken over first, in which case these transactions belong to its workers.
-            let no_owner_query =
-                format!("SELECT '' FROM waljet.consumer_position p WHERE consumer = $1::integer AND {HAS_NO_OWNER}");
-            if !tx.rows(&no_owner_query, &[consumer.to_string(), LEASE.as_secs().to_string()]).await?.is_empty() {
-                end_former(tx, consumer).await?;
-            }
-            return Ok(None);
-        }
-        let ended: u64 = first_row(tx.rows(END_ABANDONED, &[LOCK.to_string(), consumer.to_string()]).await?)?.get(0)?;
-        tracing::info!(
-            target: LOG,
-            ended,
-            "the last owner has open transactions; those that are older than 5 s were ended"
-        );
+        end_abandoned_transactions(tx, consumer, abandoned).await?;
         return Ok(None);
     }
     let layout = Layout::read(tx).await?;
     let fingerprint = layout.column_or("consumer_position", "fingerprint", "NULL");
+    // Check again, now under the lock, that there is no owner. If another process was faster, no row is updated.
     let statement = format!(
         "UPDATE waljet.consumer c SET epoch = c.epoch + 1, owner = $1, subjects = decode($3, 'base64')
         FROM waljet.consumer_position p
@@ -257,6 +249,30 @@ pub(crate) async fn take_over(
     let is_added = |subject: &&String| !former_subjects.split(' ').any(|former| covers(former, subject));
     let added_subjects = subjects.iter().filter(is_added).cloned().collect();
     Ok(Some(Takeover { owned, stream: row.get(1)?, created: row.get(2)?, position, added_subjects }))
+}
+
+/// Terminates the previous owner's transactions, which have kept a takeover from getting the consumer's lock.
+async fn end_abandoned_transactions(
+    tx: &mut dyn Connection,
+    consumer: i32,
+    abandoned: Abandoned,
+) -> Result<(), SqlError> {
+    if abandoned == Abandoned::All {
+        // Another process may have taken over first, in which case these transactions belong to its workers.
+        let no_owner_query =
+            format!("SELECT '' FROM waljet.consumer_position p WHERE consumer = $1::integer AND {HAS_NO_OWNER}");
+        if !tx.rows(&no_owner_query, &[consumer.to_string(), LEASE.as_secs().to_string()]).await?.is_empty() {
+            end_former(tx, consumer).await?;
+        }
+        return Ok(());
+    }
+    let ended: u64 = first_row(tx.rows(END_ABANDONED, &[LOCK.to_string(), consumer.to_string()]).await?)?.get(0)?;
+    tracing::info!(
+        target: LOG,
+        ended,
+        "the last owner has open transactions; those that are older than 5 s were ended"
+    );
+    Ok(())
 }
 
 /// Renews the leases of the owners that still have their epoch and their connection. Returns their indexes in `owners`.
@@ -323,7 +339,7 @@ impl OwnerToken {
         Ok(tx.rows(&statements, &[]).await?.iter().any(|row| row.text(0) == Some("1")))
     }
 
-    /// Reads what is finished after a position, and which keys have stored events.
+    /// Reads the marks after a position, and the keys (aggregates) that have stored events.
     pub(crate) async fn open(self, tx: &mut dyn Connection, position: Position) -> Result<Opened, SqlError> {
         let consumer = self.consumer;
         let fingerprint = if self.has_fingerprints { "coalesce(fingerprint, 0)" } else { "0" };
@@ -352,7 +368,7 @@ impl OwnerToken {
 
     /// Renews the lease, advances the stored position, and deletes discarded events whose retention has expired.
     ///
-    /// The rows of `consumer_done` that the position passes are deleted, except for the sequences in `keep`.
+    /// The marks that the position passes are deleted, except for the sequences in `keep`.
     pub(crate) async fn heartbeat(
         self,
         tx: &mut dyn Connection,
@@ -418,7 +434,8 @@ impl OwnerToken {
         let consumer = self.consumer;
         let sequence = to.sequence;
         if self.has_id_hashes {
-            // An outbox that was created again may reuse ids.
+            // If the stream is a new one, its outbox may be new too, and reuse ids. So marks must not match by id any
+            // more.
             let statement = format!(
                 "UPDATE waljet.consumer_done d SET id_hash = NULL FROM waljet.consumer c
                 WHERE c.id = {consumer} AND d.consumer = c.id AND c.stream_created <> {created}"

@@ -1,5 +1,10 @@
-//! Sets of events: the events that a consumer's declared type covers, and the events that a backfill delivers. The
-//! *owner* is the process that runs the consumer.
+//! Describes sets of events without listing them: the events that a consumer's declared type covers, and the events
+//! that a *backfill* delivers. A type covers only the events committed since its declaration, and a backfill delivers
+//! the earlier ones.
+//!
+//! A backfill must not deliver an event that a handler has already had. So when an operator *drops* a type, its range
+//! is kept as a record of what it covered. The drop takes effect only when the *owner*, the process that runs the
+//! consumer, notices it.
 //!
 //! Times are microseconds since 2000. Other versions read these structures as JSON, so fields may only be added.
 
@@ -17,7 +22,8 @@ pub struct TypeRange {
     pub pattern: String,
     /// Includes the events committed at or after this time; `None` includes all.
     pub since: Option<i64>,
-    /// The cluster in which the type was declared, a space, and the oldest transaction that had not ended then.
+    /// The cluster in which the type was declared, a space, and the oldest transaction that had not ended then. It
+    /// decides about events whose commit time is unknown.
     pub oldest_transaction: Option<String>,
     /// The events after this sequence are included too, whenever they were committed.
     pub counts_after: Option<u64>,
@@ -68,16 +74,21 @@ impl TypeRange {
 
     /// Returns whether the range includes an event.
     pub fn covers(&self, event: &EventFacts<'_>) -> bool {
-        // A dropped type still covers what was committed before the drop, or was read before the drop was noticed.
-        // In the comparisons with an `Option`, `None` sorts before any `Some`.
-        let was_read_before_notice = |(noticed_at, read_to)| event.time.at <= noticed_at && event.sequence <= read_to;
         matches_pattern(&self.pattern, event.kind)
             && self.tenant.as_deref().is_none_or(|only_tenant| Some(only_tenant) == event.tenant)
-            && self.known_after < Some(event.sequence)
+            && self.known_after.is_none_or(|known_after| known_after < event.sequence)
             && self.counts_from(self.since, event)
-            && (self.noticed.is_none_or(was_read_before_notice) || Some(event.time.at) <= self.dropped_at)
+            && self.precedes_drop(event)
             && !self.taken_back.contains(&event.sequence)
             && !self.cancelled.as_ref().is_some_and(|backfill| backfill.will_give(event))
+    }
+
+    /// Returns whether an event was read before the owner noticed the drop of the type, or was committed before the
+    /// drop. This is true for all events until an owner has noticed a drop.
+    fn precedes_drop(&self, event: &EventFacts<'_>) -> bool {
+        let Some((noticed_at, read_to)) = self.noticed else { return true };
+        let was_read_before_notice = event.time.at <= noticed_at && event.sequence <= read_to;
+        was_read_before_notice || self.dropped_at.is_some_and(|dropped_at| event.time.at <= dropped_at)
     }
 
     /// Returns whether an event is new enough for a type that applies from `since`.
@@ -90,13 +101,13 @@ impl TypeRange {
 impl Backfill {
     /// Returns whether the backfill has started, and has a part of the stream left to scan.
     pub fn is_searching(&self) -> bool {
-        Some(self.after) < self.to
+        self.to.is_some_and(|to| self.after < to)
     }
 
     /// Returns whether the backfill has started, and has yet to deliver this event.
     pub(super) fn will_give(&self, event: &EventFacts<'_>) -> bool {
         self.after < event.sequence
-            && Some(event.sequence) <= self.to
+            && self.to.is_some_and(|to| event.sequence <= to)
             && self.wanted.covers(event)
             && !self.except.iter().any(|range| range.covers(event))
     }

@@ -44,7 +44,11 @@ async fn watch(pool: &dyn Pool, OwnerToken { consumer, epoch, .. }: OwnerToken) 
         return Ok(false);
     }
     let lease = LEASE.as_secs();
-    // The loop commits each second, so that it does not hold back vacuum.
+    // Each second, the loop reads the owner's lease. It exits if the owner was replaced or has released the consumer.
+    // If the lease has expired, it switches back to the login role, and terminates that role's sessions which hold the
+    // consumer's advisory lock: these are the open transactions of the owner and its handlers.
+    //
+    // The loop commits in each round, so that it does not hold back vacuum.
     let statement = format!(
         "DO $$ DECLARE is_over boolean; BEGIN LOOP
             PERFORM pg_sleep(1);

@@ -1,5 +1,10 @@
-//! The SQL about a consumer's workers: reads what they have declared (their event types and retry limit), and stores
-//! the status of the owner, the dispatcher that runs the consumer.
+//! The SQL about a consumer's workers. The *owner*, the dispatcher that runs the consumer, uses it to poll the
+//! *declaration* (the event types and the retry limit that workers have registered), and to store its status for
+//! `waljet consumers`.
+//!
+//! A declared type applies to the events committed since its declaration (`since`). A *backfill* delivers its earlier
+//! events, except those that a *former type*, which an operator has dropped, already covered. In the statements, `c` is
+//! the consumer, `d` its declaration, `p` its position, `s` the owner's status, and `t` a type.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +20,8 @@ use crate::sql::{Connection, SqlError};
 /// An SQL condition: the database's clock was set back after type `t` was declared, and this is not yet recorded.
 const IS_DECLARED_IN_FUTURE: &str = "t.name = c.name AND t.since > clock_timestamp() AND t.counts_after IS NULL";
 
-/// An SQL condition: the owner has pending work for which it needs the former types.
+/// An SQL condition: the owner needs the former types, because it has yet to notice a drop, to finish a backfill, or to
+/// check whether a new type has missed events.
 const NEEDS_FORMER_TYPES: &str = r#"d.former_types @> '[{"noticed": null}]'
     OR EXISTS (SELECT FROM waljet.consumer_type WHERE name = d.name AND (backfill IS NOT NULL OR needs_check))"#;
 
@@ -30,7 +36,8 @@ pub struct Declaration {
     pub pauses: OperatorPauses,
     /// The id of the gap (a possible loss of events) at which the last owner has stopped.
     pub gap: Option<String>,
-    /// The keys whose backfilled rows the owner has just shelved (moved to a separate key) or unshelved.
+    /// The ordering keys whose backfilled events the owner has just moved to a separate key, or back. The separate key
+    /// keeps them from blocking their aggregate while they have no handler.
     pub moved_keys: Vec<Arc<str>>,
 }
 
@@ -83,7 +90,8 @@ impl OwnerToken {
     /// Prepares the query of [`OwnerToken::declaration`] on the owner's connection. A consumer that wants only some
     /// events of an aggregate runs the query constantly, and planning would be most of its cost.
     pub(crate) async fn prepare_declaration(self, db: &mut dyn Connection) -> Result<(), SqlError> {
-        let (Self { consumer, epoch, .. }, layout) = (self, Layout::read(db).await?);
+        let Self { consumer, epoch, .. } = self;
+        let layout = Layout::read(db).await?;
         let pauses = if self.has_limits {
             "json_build_object('paused_types', d.paused_types, 'resumes', d.resumes, 'resumed_type', d.resumed_type)"
         } else {
@@ -94,7 +102,8 @@ impl OwnerToken {
         let is_in_future = if layout.has_streams() { IS_DECLARED_IN_FUTURE } else { "false" };
         // The query is built for this layout. It returns no row, which makes the owner restart, if the tables were
         // upgraded since the takeover (the token's flags differ), or are upgraded later (the version differs).
-        let (has_same_features, version) = (self == Self::new(consumer, epoch, &layout), layout.version);
+        let has_same_features = self == Self::new(consumer, epoch, &layout);
+        let version = layout.version;
         let statement = format!(
             "PREPARE declaration AS SELECT {subscription}, d.attempts, {pauses}::text, coalesce(s.gap, ''),
                 EXISTS (SELECT FROM waljet.consumer_type t WHERE {is_in_future})::text
@@ -111,8 +120,9 @@ impl OwnerToken {
     pub(crate) async fn declaration(self, db: &mut dyn Connection) -> Result<Option<Declaration>, SqlError> {
         let consumer = self.consumer;
         let Some(row) = db.rows("EXECUTE declaration", &[]).await?.pop() else { return Ok(None) };
-        // Column 4 says whether the clock was set back.
-        if row.get(4)? {
+        // The columns are: the subscription, `attempts`, the pauses, the gap, and `IS_DECLARED_IN_FUTURE`.
+        let was_clock_set_back: bool = row.get(4)?;
+        if was_clock_set_back {
             // Make the type cover all events after the current position. This must be stored: once the clock reaches
             // the declared time again, nothing else shows that it was set back, and unread events would look too old.
             let statement = format!(

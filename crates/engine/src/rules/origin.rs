@@ -1,9 +1,10 @@
 //! Detects whether the stream has lost events between a consumer's declaration and the start of its first dispatcher.
 //!
-//! Nobody inspects the stream at the time of the declaration, and a stream does not record when it stored the messages
-//! that it has lost. So a loss counts as a gap (the consumer stops, because events may be missing) unless there is
-//! evidence that the messages are older than the declaration: an older message, the stream's `max_age`, or the relay's
-//! checkpoint (its record of how far it had published).
+//! Workers *declare* a consumer in the database, and it must receive all events from that moment on. But nobody
+//! inspects the stream until a dispatcher starts, which may be much later, and a stream does not record when it stored
+//! the messages that it has lost. So any loss counts as a *gap*, at which the consumer stops, unless there is evidence
+//! that the lost messages are older than the declaration: an older message that remains, the stream's `max_age`, or the
+//! relay's checkpoint (its record of how far it had published).
 
 use super::Position;
 use super::gap::Seen;
@@ -29,14 +30,17 @@ impl DeclarationOrigin {
         if is_complete || (1..=self.time).contains(&stream.last.stored_at) {
             return None;
         }
+        // Find the last message that certainly precedes the declaration: its stream's creation time, and its sequence.
         let (created, sequence) = match self.mark {
-            // A refill rebuilds the stream with the same sequences. The checkpoint then has the creation time of the
-            // rebuilt stream, while readers keep that of the original. So a later time still means this stream.
+            // The relay can rebuild a lost stream with the same sequences. The checkpoint then has the creation time of
+            // the rebuilt stream, while `stream.created` stays that of the original. So a later time still means this
+            // stream.
             Some((created, sequence)) if created > stream.created && sequence <= stream.last.sequence => {
                 (stream.created, sequence)
             }
             // The checkpoint applies if it is of this stream, or if the stream was replaced after the declaration.
             Some(mark @ (created, _)) if created == stream.created || stream.created > self.time => mark,
+            // Without a usable checkpoint, every message of the stream may be newer than the declaration.
             _ => (stream.created, 0),
         };
         // Events may be missing if the stream is another one, or begins beyond the next sequence.

@@ -1,7 +1,12 @@
 //! The retry policy: exponential backoff with jitter, and the decision when a failed event becomes a dead letter.
 //!
-//! A *try* is any run of a handler. It counts as an *attempt* unless its failure says nothing about the event, it was
-//! an early retry, or the handler postponed the event.
+//! A failed event is first retried quickly, for about `quick_for`, and then at growing intervals. Meanwhile it waits in
+//! memory, or is *stored* in the database, where its attempts survive a restart and operators can see its error.
+//! `RetryState::on_failure` makes these decisions.
+//!
+//! A *try* is any run of a handler. It counts as an *attempt* unless its failure says nothing about the event, the
+//! handler postponed the event, or it was an *early retry*: one that an operator or the end of an outage brought
+//! forward. An *outage* means that the handler fails for all events, so that its circuit breaker is open.
 //!
 //! `retry_for` is a budget rather than wall-clock time. An event spends it on its failed tries and on the backoff after
 //! each. The budget is not spent while the event waits for a worker, a limit, an operator's pause, or an open circuit
@@ -80,9 +85,10 @@ impl Retries {
         let quick = |attempt| exponential_backoff(INITIAL_BACKOFF, attempt, MAX_QUICK_BACKOFF.min(quick_for));
         // This many doubling backoffs add up to about `quick_for`. Any further quick backoffs have a constant length.
         let doublings = (quick_for.as_millis() / INITIAL_BACKOFF.as_millis()).ilog2();
-        let doubled: Duration = (1..attempts.min(doublings + 1)).map(quick).sum();
+        let doubling_time: Duration = (1..attempts.min(doublings + 1)).map(quick).sum();
+        let constant_time = quick(doublings + 1) * attempts.saturating_sub(doublings + 1);
         // The event is still in its quick phase if its earlier backoffs add up to less than `quick_for`.
-        if doubled + quick(doublings + 1) * attempts.saturating_sub(doublings + 1) < quick_for {
+        if doubling_time + constant_time < quick_for {
             return quick(attempts);
         }
         let max = if self.retry_for.is_some() { MAX_RETRY_FOR_BACKOFF } else { MAX_SLOW_BACKOFF };
@@ -277,8 +283,10 @@ impl RetryState {
         let before = self.record;
         let is_early = take(&mut self.record.is_early);
         self.record.is_postponed = matches!(failure, FailureKind::RetryLater { .. });
+        // A rejection always counts, because it makes a dead letter even in an early retry.
         let is_attempt = failure == FailureKind::Rejected || !(is_early || self.record.is_postponed);
         self.record.attempts += u32::from(is_attempt);
+        // `time_left` is `None` if this try does not spend the budget.
         let retry_for = retries.retry_for.filter(|_| !is_early && !is_outage);
         let time_left = retry_for.map(|limit| limit.saturating_sub(self.record.retried_for + took));
         let was_last_try = if is_attempt {

@@ -1,5 +1,9 @@
 //! The consumer's low watermark: the position up to which every message is finished, although events finish out of
 //! order.
+//!
+//! The scheduler adds each message that it reads to the window, and marks it when it is finished. The watermark,
+//! `done_to`, advances over the finished messages at the front. It is the position from which the consumer resumes
+//! after a restart.
 
 use std::collections::VecDeque;
 
@@ -11,8 +15,14 @@ pub(crate) struct Window {
     done_to: Position,
     /// The sequence of the last message that was read.
     last: u64,
-    /// The messages in stream order, each with whether it is finished.
-    read: VecDeque<(Position, bool)>,
+    /// The messages in stream order.
+    read: VecDeque<ReadMessage>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct ReadMessage {
+    position: Position,
+    is_finished: bool,
 }
 
 impl Window {
@@ -25,17 +35,17 @@ impl Window {
         let is_new = position.sequence > self.last;
         if is_new {
             self.last = position.sequence;
-            self.read.push_back((position, false));
+            self.read.push_back(ReadMessage { position, is_finished: false });
         }
         is_new
     }
 
     /// Marks a message as finished.
     pub(crate) fn finish(&mut self, sequence: u64) {
-        if let Ok(index) = self.read.binary_search_by_key(&sequence, |(position, _)| position.sequence) {
-            self.read[index].1 = true;
+        if let Ok(index) = self.read.binary_search_by_key(&sequence, |message| message.position.sequence) {
+            self.read[index].is_finished = true;
         }
-        while let Some((position, true)) = self.read.front().copied() {
+        while let Some(ReadMessage { position, is_finished: true }) = self.read.front().copied() {
             self.done_to = position;
             self.read.pop_front();
         }
@@ -64,13 +74,13 @@ impl Window {
 
     /// Returns whether a message was read, and still holds back the position.
     pub(crate) fn is_unfinished(&self, sequence: u64) -> bool {
-        let found = self.read.binary_search_by_key(&sequence, |(position, _)| position.sequence);
-        found.is_ok_and(|index| !self.read[index].1)
+        let found = self.read.binary_search_by_key(&sequence, |message| message.position.sequence);
+        found.is_ok_and(|index| !self.read[index].is_finished)
     }
 
     /// Returns the first message that is not finished.
     pub(crate) fn first(&self) -> Option<Position> {
-        self.read.front().map(|(position, _)| *position)
+        self.read.front().map(|message| message.position)
     }
 
     /// Returns the number of messages after [`Window::done_to`], which bounds the rows of `waljet.consumer_done`.

@@ -1,10 +1,11 @@
-//! Advances the stored position one last time during a graceful shutdown: inspects the stream, waits briefly for the
-//! relay's journal (its index of published events), and sends a last heartbeat.
+//! Advances the consumer's stored position one last time during a graceful shutdown. It takes the same steps as the
+//! event loop: it checks that the stream has lost nothing, waits briefly until the relay's *journal* (its index of
+//! published events) has reached the position, and writes the position with a heartbeat.
 //!
-//! The next owner (the process that takes over the consumer) skips finished events by their rows in
-//! `waljet.consumer_done`, but only if the stream still has their messages. If the messages have expired, or their
-//! outbox was dropped, an old position looks like a gap (lost events), and the consumer stops although it has missed
-//! nothing.
+//! An outdated position is usually harmless: the next *owner* (the process that takes over the consumer) reads the
+//! finished events again, and skips them by their rows in `waljet.consumer_done`. But if those messages have expired by
+//! then, or their outbox was dropped, the next owner must assume that events were lost. It then stops, although it has
+//! missed nothing.
 
 use std::time::Duration;
 
@@ -24,7 +25,10 @@ const JOURNAL_POLL_INTERVAL: Duration = Duration::from_millis(25);
 impl<O: Executor> OwnerSession<O> {
     /// Ends the session of an owner whose executor is drained.
     pub(super) async fn finish(&mut self, service: &ConsumerService) -> OwnershipEnd {
-        let (progress, broker, deadline) = (self.progress(), &service.broker, Instant::now() + SHUTDOWN_TIMEOUT);
+        let progress = self.progress();
+        let broker = &service.broker;
+        let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
+        // If NATS does not respond, continue with the position that was verified earlier.
         let response = Box::pin(broker.inspect_ahead(progress.finished, self.read_state.checked(), progress.read));
         if broker.is_connected()
             && let Ok(seen) = timeout_at(deadline, response).await
@@ -41,7 +45,8 @@ impl<O: Executor> OwnerSession<O> {
         {
             sleep(JOURNAL_POLL_INTERVAL).await;
         }
-        let (stored, finished) = (self.last_heartbeat.position.sequence, progress.finished.sequence);
+        let stored = self.last_heartbeat.position.sequence;
+        let finished = progress.finished.sequence;
         if stored < finished {
             let what = "the stored position is before the last finished event; the next owner reads from there";
             tracing::info!(target: LOG, consumer = service.name, stored, finished, "{what}");
@@ -52,8 +57,8 @@ impl<O: Executor> OwnerSession<O> {
     /// Stores the verified position as far as the journal allows. Returns whether the database has accepted it.
     async fn store_position(&mut self, service: &ConsumerService) -> bool {
         if let Some(DbReply::JournalEnd(end)) = perform(service, self.journal_job(service)).await {
-            // With an external NATS server, the journal does not limit the position: messages beyond the journal's end
-            // may expire before the next start.
+            // Hold the position back to the journal's end only with the built-in NATS server of `waljet serve`. On an
+            // external server, the messages after that end may expire before the next start.
             self.journaled.advance(end.filter(|end| end.is_built_in), self.now());
         }
         let Some(DbReply::Heartbeat(position)) = perform(service, self.heartbeat()).await else { return false };

@@ -1,9 +1,12 @@
 //! Fair queueing: the order in which lanes are served, including the lanes that wait in the database. A *lane* is the
 //! FIFO queue of one key (an aggregate). Ready lanes wait in one queue for each event type.
 //!
-//! Each ready lane has a *turn*, its rank in its queue; the lowest is served first. A lane that is spilled to the
-//! database keeps its [`QueuePosition`], so it loses no time, and only its key stays in memory. These keys are the
-//! *backlog*. The dispatcher knows which queues and tenants may start soon. It asks for their next positions, and
+//! Each ready lane has a *turn*, its rank in its queue; the lowest is served first. When memory is short, a lane's
+//! events are *spilled* to the database. The lane keeps its [`QueuePosition`], so it loses no time, and only its key
+//! stays in memory. These keys are the *backlog*. So the scheduler has two sets of queues: `waiting` has all lanes that
+//! could start, and `ready` has those whose events are in memory.
+//!
+//! The dispatcher knows which queues and tenants may start soon. It asks for their next positions, and
 //! [`SchedulerView::load_positions`] prefetches the events. Other loaded events are evicted to free the memory.
 //!
 //! ```text
@@ -45,7 +48,7 @@ impl QueueOrder {
         FIRST_NORMAL_RANK + self.early()
     }
 
-    /// Returns a rank ahead of all lanes that come from the stream.
+    /// Returns a rank below [`FIRST_NORMAL_RANK`], and so ahead of all lanes that come from the stream.
     pub(super) fn early(&mut self) -> u64 {
         self.issued += 1;
         self.issued
@@ -102,6 +105,7 @@ impl<M> KeyedScheduler<M> {
         let Some((queue, mut position)) = self.queue_order.position_of(lane) else { return };
         let is_single = lane.events.front().is_some_and(|first| first.is_single);
         if lane.is_loaded() {
+            // The events came from the database and are still there, so it is enough to forget them.
             let amount = MemoryUsage::of_stored(&lane.events);
             self.loaded -= amount;
             self.events -= amount.events;
@@ -196,16 +200,19 @@ impl<M> SchedulerView<'_, M> {
         queues: usize,
         mut is_open: impl FnMut(&Tenant) -> bool,
     ) -> Vec<QueuePosition> {
-        // Half of the capacity stays free for lanes that continue, or become due.
+        // Estimate how many lanes fit into half of the memory for loaded events. The other half stays free for lanes
+        // that continue, or become due.
         let capacity = self.load_capacity();
         let lanes = capacity.events.min(capacity.bytes / self.loads.usual_size.max(1)) / 2;
-        let share = (lanes / queues.max(2)).max(1);
+        // Divide these lanes evenly among the queues, and then among the tenants that this queue serves next.
+        let lanes_per_queue = (lanes / queues.max(2)).max(1);
         let tenants = self.waiting.tenants_after(queue, self.queue_order.served_tenant(queue));
-        let tenants: Vec<_> = tenants.filter(|tenant_lanes| is_open(tenant_lanes.tenant)).take(share).collect();
-        let for_each = share / tenants.len().max(1);
+        let tenants: Vec<_> =
+            tenants.filter(|tenant_lanes| is_open(tenant_lanes.tenant)).take(lanes_per_queue).collect();
+        let lanes_per_tenant = lanes_per_queue / tenants.len().max(1);
         tenants
             .into_iter()
-            .flat_map(|tenant_lanes| tenant_lanes.lanes().take(for_each))
+            .flat_map(|tenant_lanes| tenant_lanes.lanes().take(lanes_per_tenant))
             .map(|(position, _)| position.clone())
             .collect()
     }
@@ -265,6 +272,7 @@ impl<M> SchedulerView<'_, M> {
     pub fn enable_tenant_fairness(&mut self) {
         let ready = self.lanes.iter().filter(|(_, lane)| lane.state == LaneState::Ready);
         let keys: Vec<_> = ready.map(|(key, _)| key.clone()).collect();
+        // The tenant becomes a part of each position, so take the lanes out of their queues and insert them again.
         keys.iter().for_each(|key| _ = self.scheduler.make_idle(key));
         self.scheduler.queue_order.is_by_tenant = true;
         keys.iter().for_each(|key| self.scheduler.make_ready(key));

@@ -1,8 +1,12 @@
-//! Loads stored events from the database back into memory, in batches that fit the memory limit.
+//! Loads stored events from the database back into memory, in batches that fit the memory limit. The scheduler stores
+//! an event if it has to wait for a retry, or if memory is short.
 //!
-//! A key (an aggregate) is *held* while it has stored events. It is queued for a load, `next_load` builds the command,
-//! and `on_loaded` turns the result into the key's *lane*, its queue in memory. A key in the *backlog* already has a
-//! rank in a run queue, and is loaded only shortly before it is served.
+//! A key (an aggregate) is *held* while it has stored events. A load has three steps: the key is queued in [`Loads`],
+//! `next_load` builds one command for many keys, and `on_loaded` turns each key's result into its *lane*, the queue of
+//! its events in memory.
+//!
+//! A lane waits in a run queue, in which its *rank* decides when it is served. A key in the *backlog* already has a
+//! rank although its events are only in the database. It is loaded only shortly before it is served (a *prefetch*).
 
 use std::collections::VecDeque;
 use std::mem::take;
@@ -95,7 +99,8 @@ impl<M> KeyedScheduler<M> {
         let capacity = total_capacity - self.loaded.events;
         // If more keys wait in the database than events fit into memory, loading many events for each key is wasted:
         // they would be evicted again before they could start.
-        let is_crowded = self.waiting.len() + self.loads.due.len() - self.ready.len() >= total_capacity;
+        let keys_in_database = self.waiting.len() + self.loads.due.len() - self.ready.len();
+        let is_crowded = keys_in_database >= total_capacity;
         let max_depth = if !is_crowded {
             MAX_LOAD_DEPTH
         } else if self.loads.due.is_empty() {
@@ -107,11 +112,11 @@ impl<M> KeyedScheduler<M> {
             1
         };
         let Loads { needed, due, requested, .. } = &mut self.loads;
-        requested.extend(needed.drain(..needed.len().min(MAX_KEYS_PER_LOAD).min(capacity)));
-        requested.extend(
-            due.drain(..due.len().min(MAX_KEYS_PER_LOAD).min(capacity - requested.len()))
-                .map(|key| (key, LoadReason::Due)),
-        );
+        let needed_keys = needed.len().min(MAX_KEYS_PER_LOAD).min(capacity);
+        requested.extend(needed.drain(..needed_keys));
+        let due_keys = due.len().min(MAX_KEYS_PER_LOAD).min(capacity - requested.len());
+        requested.extend(due.drain(..due_keys).map(|key| (key, LoadReason::Due)));
+        // The depth is the number of events that are read for each key.
         let depth = (capacity / requested.len()).min(max_depth);
         Some(StorageCommand::Load { keys: requested.iter().map(|(key, _)| key.clone()).collect(), depth })
     }
@@ -150,11 +155,15 @@ impl<M> KeyedScheduler<M> {
             held.is_in_backlog = false;
             self.waiting.remove(queue, position);
         }
+        // The first event gets a transaction of its own if it needed one before it was stored, or if it is a dead
+        // letter that later events have passed.
         let was_single = take(&mut held.is_single) || passed_aggregate(key).is_some();
         match loaded {
             Loaded::Blocked => {}
             Loaded::Nothing => drop(self.held.remove(key)),
             Loaded::Events(events) => {
+                // A prefetched key keeps its rank. Due events that no handler has had yet go ahead of the events from
+                // the stream, because they are older. All others go to the end of the queue.
                 let mut lane = Lane::new(match reason {
                     LoadReason::Prefetch(_, position) => position.turn,
                     LoadReason::Due if events.iter().all(|event| !event.record.is_retry()) => self.queue_order.early(),

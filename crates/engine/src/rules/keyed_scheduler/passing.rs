@@ -1,8 +1,13 @@
-//! Implements `on_dead = "pass"`: the later events of an aggregate continue past its dead letter.
+//! Implements `on_dead = "pass"`: the later events of an aggregate continue past its dead letter, instead of waiting
+//! for an operator.
 //!
-//! The dead letter is stored under a key of its own. Every statement and every version orders rows by key, so they all
-//! agree that nothing waits for it. If an operator retries the dead letter, it also gets its own lane (per-key queue),
-//! which never runs at the same time as another lane of its aggregate.
+//! Order is kept by key: the scheduler has one *lane* (a FIFO queue) for each key, and in the database an event waits
+//! for the earlier rows with its key. The key normally identifies the aggregate. So a passed dead letter is stored
+//! under a key of its own, the aggregate's key with a suffix. Nothing then waits for it, even in older versions of
+//! waljet.
+//!
+//! If an operator retries the dead letter, that key gets its own lane. `is_aggregate_busy` keeps this lane from running
+//! at the same time as another lane of the aggregate.
 
 use std::sync::Arc;
 
@@ -28,6 +33,7 @@ impl<M> KeyedScheduler<M> {
         // The session polls for due events only while a key is held (known to have stored events). Without this entry,
         // it would miss an operator's retry.
         self.held.entry(own_key.clone()).or_default();
+        // Store the whole lane: the dead letter under its own key, and the later events under the aggregate's key.
         self.spill_lane_with_key(Some(own_key), key, None);
         self.load_next(key);
     }

@@ -1,15 +1,20 @@
-//! Isolates events after a failure in a shared transaction (a batch or a group), by giving them transactions of their
-//! own (`is_single`). A *lane* is the FIFO queue of one key, which is an aggregate.
+//! Isolates events after a failure in a shared transaction.
 //!
-//! This state is only in memory. An event that loses it, through a takeover or by being stored, may share a transaction
-//! again.
+//! For throughput, several events can share one transaction: a *batch* calls the handler once with all of them, and a
+//! *group* calls it once for each. If one event fails, the work for all of them is rolled back. So the events that may
+//! be at fault get the flag `is_single`, and are retried in transactions of their own. The methods here find these
+//! events through the key of their *lane*, the FIFO queue of one aggregate.
+//!
+//! The flag is only in memory. An event that loses it, through a takeover by another process or by being moved to the
+//! database, may share a transaction again.
 
 use super::super::FailedTry;
 use super::super::lane::{Item, Lane, LaneState};
 use super::KeyedScheduler;
 
 /// An event that was rolled back in this many groups gets its own transaction. This bounds the repeated work. It also
-/// finds an event whose handler breaks the transaction without failing, so that the next event always gets the blame.
+/// finds an event whose handler breaks the transaction but returns success. In a group, the failure would always be
+/// attributed to the next event.
 const MAX_ROLLBACKS: u8 = 3;
 
 impl<M> KeyedScheduler<M> {
@@ -35,7 +40,8 @@ impl<M> KeyedScheduler<M> {
         }
     }
 
-    /// Returns the postponement of [`KeyedScheduler::single_out`], once its event is the first of the lane.
+    /// Removes and returns the delay that [`KeyedScheduler::single_out`] has saved for the lane's first event. The
+    /// delay applies only once the earlier events of the lane have finished.
     pub fn take_postponement(&mut self, key: &str) -> Option<FailedTry> {
         self.first_mut(key)?.postponement.take().map(|failed_try| *failed_try)
     }
