@@ -1,4 +1,8 @@
-//! The position of an event in the history of its database.
+//! The position of an event: where its transaction committed in PostgreSQL's write-ahead log.
+//!
+//! The relay sends the position in the `Waljet-Position` header, and compares positions after a restart to find out
+//! which events the stream already has. An event that was not read from the WAL gets a made-up LSN. Real WAL records
+//! begin at multiples of 8, so the remainder of the LSN shows where the event came from.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,7 +10,7 @@ use std::str::FromStr;
 use crate::Lsn;
 use serde::Serialize;
 
-/// The history that a position belongs to.
+/// A PostgreSQL cluster and timeline, to which a position belongs.
 ///
 /// LSNs of two clusters, or of two timelines after their separation, cannot be compared.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize)]

@@ -1,7 +1,12 @@
-//! The commands that hints name, written for this installation.
+//! Formats the waljet commands that error hints recommend, so that the user can paste them.
 //!
-//! A fixed `waljet run` would be wrong for a user of `waljet serve`, and would read another slot than the one that `--slot`
-//! has named. So a [`Hint`](crate::Hint) holds a [`Remedy`], and an [`Invocation`] writes the command for it.
+//! The right command depends on how the user runs waljet. A fixed `waljet run` would be wrong for a user of `waljet
+//! serve`, and would omit a `--slot` flag that selects the installation. So a [`Hint`](crate::Hint) holds only a
+//! [`Remedy`], which says what to do. An [`Invocation`] describes the user's command line, and turns the remedy into a
+//! command.
+//!
+//! waljet has three long-running components: the *relay* publishes events, the *dispatcher* gives them to workers, and
+//! the *deliverer* sends webhooks. A *gap* is a possible loss of events, at which a component stops.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -22,7 +27,7 @@ pub enum Remedy {
     Grant,
     /// Anything else, or nothing. `waljet status` may know more.
     Other,
-    /// Publishing from the table what the stream lacks.
+    /// Publishing the events that the stream lacks from the outbox table.
     CatchUp,
     /// Continuing without the events that cannot be brought back.
     AcceptGap,
@@ -34,7 +39,7 @@ pub enum Remedy {
     StartDispatcher,
     /// Starting the deliverer.
     StartDeliverer,
-    /// Deleting a stream that has holes, and refilling a new one.
+    /// Deleting a stream that has lost messages in its middle, and publishing its events to a new one.
     ReplaceStream,
     /// Confirming that a database which looks like a copy is the original, and catching up in it.
     ConfirmOriginal,
@@ -133,8 +138,9 @@ impl Invocation {
     /// Writes the command for a remedy.
     #[must_use]
     pub fn remedy(&self, remedy: Remedy) -> String {
-        let added = |runner, alone| {
-            format!("{}, or a separate {}", Self { runner, ..self.clone() }.start(), self.command(alone))
+        // Offers two ways to start a missing component: together with the relay, or with its own command.
+        let together_or_alone = |runner, own_command| {
+            format!("{}, or a separate {}", Self { runner, ..self.clone() }.start(), self.command(own_command))
         };
         let repair = || self.command(&format!("repair --yes {}", remedy.repair_flag().unwrap_or_default()));
         match (remedy, self.runner) {
@@ -154,10 +160,10 @@ impl Invocation {
             }
             (Remedy::CatchUp | Remedy::AcceptGap | Remedy::AcceptWebhookGap | Remedy::ConfirmOriginal, _) => repair(),
             (Remedy::StartDispatcher, Runner::Run { dispatch: false, deliver }) => {
-                added(Runner::Run { dispatch: true, deliver }, "dispatch")
+                together_or_alone(Runner::Run { dispatch: true, deliver }, "dispatch")
             }
             (Remedy::StartDeliverer, Runner::Run { dispatch, deliver: false }) => {
-                added(Runner::Run { dispatch, deliver: true }, "deliver")
+                together_or_alone(Runner::Run { dispatch, deliver: true }, "deliver")
             }
             (Remedy::StartRelay | Remedy::StartDispatcher | Remedy::StartDeliverer, _) => self.start(),
         }
@@ -187,6 +193,7 @@ impl Invocation {
             .collect()
     }
 
+    /// Writes the command that starts the relay, with the components that run in the same process.
     fn start(&self) -> String {
         let (name, with, program) = match self.runner {
             Runner::Run { dispatch: false, deliver: false } => ("run", "", ""),
