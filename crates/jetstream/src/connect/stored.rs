@@ -1,7 +1,16 @@
-//! Parses what the relay needs from a stored message: its sequence, and the headers that identify its event.
+//! Parses what the relay needs from a message in the stream: its sequence, and the headers that identify its event.
+//! After a restart or a failure, the relay reads these back to find out which events it must not publish again.
 //!
-//! Besides ordinary events, a stream may hold *copies* (old events that `waljet replay` has published again), retried
-//! dead letters, and messages of other publishers.
+//! A stream can hold four kinds of messages, and each sets different fields of [`StoredHeaders`]:
+//!
+//! | message | identified by |
+//! | --- | --- |
+//! | an ordinary event | `position` (its place in the WAL) and `id` |
+//! | a retried dead letter, which was published out of order | `late` and `id` |
+//! | a *copy*: an old event that `waljet replay` has published again | `copy` |
+//! | a message of another publisher | `id`, if it has one |
+//!
+//! Ids are kept as digests (hashes), to save memory.
 
 use memchr::memmem;
 use waljet_event::{Position, Timestamp, headers, kept_copy_key};
@@ -55,9 +64,13 @@ impl StoredHeaders {
         // A message without a position is from another publisher, which may have put the id into another header.
         let (id, is_id_local) = match position {
             Some(_) => (own_id(), false),
-            None => ForeignId::find(&header).filter(|found| !found.is_ambiguous).map_or((None, false), |found| {
-                (Some(IdDigest::of(&found.id)), found.is_number() && header(headers::MSG_ID) != Some(&found.id))
-            }),
+            None => match ForeignId::find(&header) {
+                Some(found) if !found.is_ambiguous => {
+                    let is_id_local = found.is_number() && header(headers::MSG_ID) != Some(&found.id);
+                    (Some(IdDigest::of(&found.id)), is_id_local)
+                }
+                _ => (None, false),
+            },
         };
         let parsed: Option<Position> = position.and_then(|text| text.parse().ok());
         let commit_time = header(headers::COMMIT_TIME).and_then(headers::parse_commit_time);
@@ -92,7 +105,8 @@ pub(crate) fn is_marker(block: &[u8]) -> bool {
 pub(crate) struct MessageHead {
     pub(crate) seq: u64,
     pub(crate) subject: String,
-    /// When the message was first stored, in RFC 3339 format. A refill preserves this time.
+    /// When the message was first stored, in RFC 3339 format. If the relay has restored a lost message, this is still
+    /// the original time.
     pub(crate) time: String,
     /// The raw header block, in wire format.
     pub(crate) headers: Vec<u8>,

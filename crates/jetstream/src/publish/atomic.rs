@@ -15,11 +15,15 @@
 //! only one unit is in flight at a time. A *token* is the number of a message within its *generation*, a publishing
 //! session that lasts until the first failure.
 //!
-//! The server rejects a batch that contains a known id. That happens if the batch is already stored, but also if
-//! another event has the same id. So the relay reads the stream back before it resends a batch. If the stream does not
-//! contain the events and the server still rejects the batch, the events are sent one by one. Right after a duplicate,
-//! the relay skips that read-back: a stream that has removed the unconfirmed events rejects each of their transactions
-//! in this way.
+//! The server rejects a batch that contains a known message id. That happens if the batch is already stored, but also
+//! if another event has the same id. So the relay first reads the stream back, and resends only what is missing. If the
+//! server still rejects the batch, its events are sent *singly*, one by one.
+//!
+//! Right after a duplicate, the relay skips the read-back and sends singly at once. The stream may have removed the
+//! events that the relay is resending, while it still remembers their ids. It would then reject every one of their
+//! transactions, and no read-back would find them.
+//!
+//! A transaction that is not stored as one unit is *split*, and its messages get the header `Waljet-Atomic: split`.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -50,9 +54,12 @@ const DUPLICATE_ID_ERROR: u64 = 10201;
 /// The error for a batch that is too large.
 const BATCH_TOO_LARGE_ERROR: u64 = 10199;
 
+/// The longest batch id that the server accepts.
+const MAX_BATCH_ID_LEN: usize = 64;
+
 /// The maximum size that the headers of a batch, including the one for a split transaction, add to a message.
 pub(crate) const ADDED: usize = "Nats-Batch-Id: \r\n".len()
-    + 64
+    + MAX_BATCH_ID_LEN
     + "Nats-Batch-Sequence: 1000\r\n".len()
     + "Nats-Batch-Commit: 1\r\n".len()
     + "Waljet-Atomic: split\r\n".len();
@@ -94,6 +101,7 @@ impl AtomicModeState {
         if let Some(max_batch) = units.reported_max_batch {
             self.max_batch = max_batch.clamp(1, MAX_BATCH_LEN);
         }
+        // Count the consecutive rejections of the same batch, which is identified by its first event.
         let Some(position) = units.rejected else { return };
         let before = self.rejected.filter(|(rejected, _)| *rejected == position).map_or(0, |(_, times)| times);
         self.rejected = Some((position, before + 1));
@@ -262,10 +270,10 @@ impl AtomicUnits {
             let follows_single = self.unacked.back().is_some_and(|sent| sent.singly);
             // If the stream's next sequence is unknown, only one unit may be in flight. Otherwise units are pipelined:
             // single messages without limit, and batches up to `MAX_BATCHES_IN_FLIGHT`.
-            let may_send = match (self.options.shared || unit.singly || follows_single, unit.unsent) {
-                (true, _) => self.unacked.is_empty(),
-                (false, 1) => true,
-                (false, _) => batches < MAX_BATCHES_IN_FLIGHT,
+            let may_send = if self.options.shared || unit.singly || follows_single {
+                self.unacked.is_empty()
+            } else {
+                unit.unsent == 1 || batches < MAX_BATCHES_IN_FLIGHT
             };
             if !may_send {
                 break;

@@ -1,7 +1,11 @@
 //! A barrier that holds back messages and acknowledgements until a check shows that the stream was not replaced.
 //!
-//! A stream that was deleted and recreated has the same name and accepts messages, but has lost the earlier events. So
-//! the relay requests `STREAM.INFO` over the connection on which it publishes:
+//! A stream that was deleted and recreated has the same name and accepts messages, but has lost the earlier events. If
+//! the relay did not notice, it would confirm its progress to PostgreSQL although events are missing. So it runs a
+//! *check*: it requests `STREAM.INFO` over the connection on which it publishes, and compares the creation time.
+//!
+//! How often depends on whether the publisher mode uses *fencing*, in which each message or batch carries the expected
+//! last sequence. `chain` mode does, and so do batches on a stream without other publishers.
 //!
 //! ```text
 //! when                                       in which modes
@@ -12,13 +16,10 @@
 //!
 //! A response with the known creation time verifies all acknowledgements that arrived before the request was sent. An
 //! account has only one stream of a given name at a time, and no two have the same creation time. So that same stream
-//! has stored everything that was acknowledged since the generation began.
-//! (A generation is one publishing session, which lasts until the first failure.)
+//! has stored everything that was acknowledged in this *generation*, the publishing session since the last failure.
 //!
-//! With fencing (each message or batch carries the expected last sequence: in `chain` mode, and with batches on a
-//! stream without other publishers), a recreated stream rejects the relay's messages, unless other publishers have
-//! advanced it to exactly the expected sequence. That takes time, so only the first acknowledgement after a pause waits
-//! for a check.
+//! With fencing, a recreated stream rejects the relay's messages, unless other publishers have advanced it to exactly
+//! the expected sequence. That takes time, so only the first acknowledgement after a pause waits for a check.
 //!
 //! Behind a leaf node or in a cluster, the stream's server can lose messages while the relay's connection stays open.
 //! Without fencing, nothing would reject the next message. So if the server had time to restart between two checks, and
@@ -168,8 +169,11 @@ impl StreamCheckBarrier {
         if now.duration_since(self.idle_since) >= IDLE_THRESHOLD {
             // After a pause, the stream may have been replaced. Without fencing, check before sending. With fencing, it
             // is enough to check before the first acknowledgement is returned.
-            (self.holds_messages, self.holds_next_ack) =
-                (self.holds_messages || !fenced, self.holds_next_ack || fenced);
+            if fenced {
+                self.holds_next_ack = true;
+            } else {
+                self.holds_messages = true;
+            }
         }
     }
 
@@ -242,7 +246,9 @@ impl StreamCheckBarrier {
         if now < self.check_at() {
             return Ok(None);
         }
-        let (is_repeated, event) = self.request.as_ref().map_or((false, event), |request| (true, request.event));
+        // If a request is still pending, this one is its retry, and checks the same event.
+        let is_repeated = self.request.is_some();
+        let event = self.request.as_ref().map_or(event, |request| request.event);
         // Time out only if a retry has gone unanswered too. Elapsed time alone proves nothing, because the relay reads
         // no responses while it searches the stream for dead letters.
         if self.request.as_ref().is_some_and(|request| request.is_repeated) {
@@ -306,8 +312,10 @@ impl StreamCheckBarrier {
                     Box::new(self.parse_response(message, "read the state of the stream", parse)?);
                 self.compare_with_known(&info, &request, None)?;
                 self.read_at = now;
-                if let Some(StoredEvent { sequence, .. }) =
-                    request.event.filter(|_| may_have_lost_event && !self.options.copies)
+                // Start the second step, which fetches the last acknowledged event to prove that it still exists.
+                if may_have_lost_event
+                    && !self.options.copies
+                    && let Some(StoredEvent { sequence, .. }) = request.event
                 {
                     self.checks += 1;
                     self.request = Some(PendingCheck { at: now, info: Some(info), ..request });
@@ -371,6 +379,7 @@ impl StreamCheckBarrier {
         };
         let known = mark(created, request.last_sequence, request.event);
         let now = mark(&info.created, info.state.last_seq, None);
+        // `StreamMark::check` fails if the stream's current state does not continue the known one.
         let what = match known.check(&StreamSample { now, found, has_removed: false }) {
             Err(fault) => fault.message,
             // Nothing is lost, but the generation depends on the settings of the old stream.

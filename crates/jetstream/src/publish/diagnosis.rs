@@ -106,6 +106,9 @@ async fn diagnose(api: &JetStreamApi, UnackedMessage { event, stream, space, sil
             format!("stream {stream:?} exists; the relay will check whether the message is stored"),
         )
         .hint("if this persists, check the nats-server log: a full or failed disk stops all acknowledgements"),
-        MissingAck::NoResponders => fault(error::JETSTREAM_UNAVAILABLE, format!("stream {stream:?} exists again")),
+        MissingAck::NoResponders => fault(
+            error::JETSTREAM_UNAVAILABLE,
+            format!("stream {stream:?} is available again, so the relay will retry"),
+        ),
     }
 }

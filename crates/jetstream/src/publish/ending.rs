@@ -1,5 +1,9 @@
-//! Ends a generation (one publishing session) after a failure: determines the cause, records what the next generation
-//! needs to know, and closes the connections if they cannot be reused.
+//! Cleans up after a publishing failure.
+//!
+//! The sink publishes in *generations*: sessions that last until the first failure, and that number their messages with
+//! *tokens*. When one fails, this module determines the cause, and returns it with the token of the affected message.
+//! It records what the next generation needs to know, such as a reason to choose another publisher mode. It also closes
+//! the connections if they cannot be reused.
 
 use std::time::Duration;
 
@@ -42,9 +46,10 @@ impl JetStreamSink {
             (Some((token, fault)), _) => (token, fault),
             (None, Some(GenerationEnd::Known { token, fault, fence })) => {
                 if *fence {
-                    // A fencing failure does not prove that there is another publisher, since leader changes cause it
-                    // too. The next generation finds out from the stream's tail. Turning fencing off here would let the
-                    // messages of a stale batch duplicate events.
+                    // The server has rejected the expected last sequence (a fencing failure). That does not prove that
+                    // there is another publisher, since leader changes cause it too. So only count the failure, and let
+                    // the next generation read the stream's last messages to find out. If fencing were turned off here,
+                    // a delayed batch from this generation could still be stored, and duplicate events.
                     self.modes.note_fencing_failure(generation.stored);
                     self.watch.send_modify(|watch| watch.fence_failures += 1);
                 }
@@ -71,23 +76,25 @@ impl JetStreamSink {
         Some((token, diagnosis.result().await))
     }
 
-    /// Reports the failure to the mode chooser, atomic mode and the path size check. Then discards the generation, and
-    /// closes the connections if `fault` makes them unreliable.
+    /// Records what the next generation can learn from the failure. Then discards the generation, and closes the
+    /// connections if `fault` makes them unreliable.
     pub(crate) fn end_generation(&mut self, fault: &Fault) {
         // After this fault, earlier copies of the next generation's messages may still be on their way into the stream.
         self.doubt = fault.code == error::DUPLICATE_IN_PROCESS;
-        if let Some(generation) = self.generation.as_ref().filter(|generation| generation.mode == PublisherMode::Fast) {
-            // Tokens begin at 0, so the first unacknowledged one is the number of acknowledged messages.
-            self.modes.batches_ended(fault.code, generation.in_flight.first_token(), Instant::now());
-        }
-        if let Some(units) = self.generation.as_ref().and_then(|generation| generation.units.as_ref()) {
-            self.atomic.note_generation_end(units);
-        }
         if let Some(generation) = &self.generation {
-            // If the same messages are lost again and again, a server on the way may drop them for their size.
+            // Tokens begin at 0, so the first unacknowledged one is the number of acknowledged messages.
+            let acknowledged = generation.in_flight.first_token();
+            if generation.mode == PublisherMode::Fast {
+                self.modes.batches_ended(fault.code, acknowledged, Instant::now());
+            }
+            if let Some(units) = &generation.units {
+                self.atomic.note_generation_end(units);
+            }
+            // If the same messages are lost again and again, a server between the relay and the stream may be dropping
+            // them for their size. `path_limit` tracks that.
             match generation.unacknowledged() {
                 Some((first, largest)) => self.path_limit.lost(first, largest),
-                None if generation.in_flight.first_token() > 0 => self.path_limit.was_stored(),
+                None if acknowledged > 0 => self.path_limit.was_stored(),
                 None => {}
             }
         }
@@ -105,9 +112,9 @@ impl JetStreamSink {
         if fault.code != error::MESSAGE_TOO_LARGE {
             return fault;
         }
-        let now = limits::fetch_current(&self.nats, &self.known_servers, &self.stream.stream).await;
-        let now = now.map(|now| now.lowered_to(self.path_limit.limit(Instant::now())));
-        if now.is_none() || now == limits_at_start {
+        let fetched = limits::fetch_current(&self.nats, &self.known_servers, &self.stream.stream).await;
+        let current_limits = fetched.map(|limits| limits.lowered_to(self.path_limit.limit(Instant::now())));
+        if current_limits.is_none() || current_limits == limits_at_start {
             return fault;
         }
         let fault =

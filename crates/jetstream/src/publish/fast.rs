@@ -28,13 +28,16 @@
 //! # When a batch counts as stored
 //!
 //! In a replicated stream, the server also counts a message as received while an earlier copy of it is still in the
-//! Raft log, and that copy can be lost if the leader fails. So only the end of a batch counts as an acknowledgement,
-//! and only if the stream contains the batch's last message as this batch stored it: all its other messages precede
-//! that one in the log. A stream that removes consumed messages may no longer contain the last message, so whenever it
-//! would have to be read, each batch has only one message.
+//! Raft log, and that copy can be lost if the leader fails. So only the end of a batch counts as an acknowledgement. If
+//! the batch ends at an unexpected sequence, the relay also fetches the message at that sequence. If that is the
+//! batch's last message, all the others precede it in the log, and are stored too.
+//!
+//! A stream that removes consumed messages may no longer contain that last message. So whenever the fetch could be
+//! needed on such a stream, each batch has only one message.
 //!
 //! The server does not report duplicates within a batch; they show only in the number of sequences used. Messages from
-//! other publishers can mask that, so on a shared stream the [verifier](super::verifier) reads the stream.
+//! other publishers can mask that, so on a stream that has other publishers (a *shared* stream), the
+//! [verifier](super::verifier) reads the batch back.
 
 use std::time::Duration;
 
@@ -119,7 +122,8 @@ impl FastBatchOptions {
 /// How the relay makes sure that the server has not dropped an event of a batch as a duplicate, on a shared stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verification {
-    /// No verification is needed: in a replay, a duplicate of a copy is that same copy.
+    /// No verification is needed. `waljet replay` publishes copies of old events, and a message with the id of such a
+    /// copy can only be that same copy.
     None,
     /// The relay reads the batch's sequences back from the stream.
     ReadBack,
@@ -181,8 +185,9 @@ struct FastBatch {
     base: u64,
     /// The subject of its last message, to which progress requests are sent.
     subject: Subject,
-    /// The position and id of its last message.
-    last: (Position, IdDigest),
+    /// The position and id of its last message, by which `verify_end` recognizes that message.
+    last_position: Position,
+    last_id: IdDigest,
     /// The time of its start, or of its last progress.
     at: Instant,
     /// When its progress was last requested.
@@ -235,7 +240,8 @@ impl FastBatches {
 
     /// Notes that the stream removes consumed messages. `doubt` says that an earlier attempt may still be stored.
     pub(crate) fn note_removes_consumed(&mut self, doubt: bool) {
-        (self.consumed, self.doubt) = (true, doubt);
+        self.consumed = true;
+        self.doubt = doubt;
     }
 
     /// Returns the current maximum size of a batch. It is 1 if the end of a batch may have to be verified, but
@@ -286,7 +292,9 @@ impl FastBatches {
         if self.unsent() == 0 {
             return;
         }
-        let (mut reply, mut added) = (format!("{}.{}.fail.", self.id(), self.options.ack_frequency()), String::new());
+        // `fail` tells the server to end the batch at the first lost message.
+        let mut reply = format!("{}.{}.fail.", self.id(), self.options.ack_frequency());
+        let mut added = String::new();
         let prefix_len = reply.len();
         let Some(batch) = &mut self.batch else { return };
         // Sending counts as progress: on a slow connection, sending a batch can take longer than the ack timeout.
@@ -332,7 +340,8 @@ impl FastBatches {
             count: 0,
             base,
             subject: last.subject.clone(),
-            last: (last.position, IdDigest::of(&last.id)),
+            last_position: last.position,
+            last_id: IdDigest::of(&last.id),
             at: now,
             requested_at: None,
             verifying: None,
@@ -381,7 +390,8 @@ impl FastBatches {
                 if count <= batch.count {
                     return FastOutcome::Continue;
                 }
-                (batch.count, batch.at) = (count, now);
+                batch.count = count;
+                batch.at = now;
                 if only_end_counts {
                     return FastOutcome::Continue;
                 }
@@ -415,12 +425,14 @@ impl FastBatches {
         let has_expected_end = !self.options.shared && sequence == expected_end;
         if !self.options.shared && sequence > expected_end {
             // More sequences were used than the batch has messages, so someone else publishes. That ends fencing.
-            (self.other_publisher, self.options.shared) = (true, true);
+            self.other_publisher = true;
+            self.options.shared = true;
         }
         // With replicas, an unexpected end may mean that a message counted as a duplicate of a copy that is not safely
         // stored yet. A batch of one message is exempt: it is acknowledged only after it was stored.
         if self.options.replicated && batch.len > 1 && !has_expected_end {
-            (batch.verifying, batch.at) = (Some(sequence), now);
+            batch.verifying = Some(sequence);
+            batch.at = now;
             return if sequence == 0 { self.verify_end(None) } else { FastOutcome::VerifyEnd(sequence) };
         }
         self.complete_batch(sequence, duplicate)
@@ -431,8 +443,7 @@ impl FastBatches {
         let Some((batch, sequence)) = self.batch.as_ref().and_then(|batch| Some((batch, batch.verifying?))) else {
             return FastOutcome::Continue;
         };
-        let (position, id) = batch.last;
-        if found.is_some_and(|found| found.position == Some(position) || found.copy == Some(id)) {
+        if found.is_some_and(|found| found.position == Some(batch.last_position) || found.copy == Some(batch.last_id)) {
             return self.complete_batch(sequence, false);
         }
         let what = "NATS reported duplicates in a batch, but the earlier copies may not be stored yet, so \

@@ -1,9 +1,13 @@
-//! Finds events that an earlier process stored but did not confirm, in case the relay's subjects have changed since.
+//! Prevents duplicates when the relay restarts with other subjects than it had before.
 //!
-//! The checkpoint (the relay's saved progress) does not record the subjects. If the checkpoint's last event is stored
-//! under a subject that the relay no longer uses, the subjects have certainly changed, and the rest of the stream is
-//! read. Otherwise, on a stream with other subjects, some of them may have changed. Then only the messages near the
-//! relay's last event (the tail) are read, because that is where a crash leaves unconfirmed events.
+//! After a crash, PostgreSQL sends again the events that the relay had stored but not yet confirmed. The relay normally
+//! finds them by reading its own subjects in the stream, but that misses those stored under *former* subjects. The
+//! checkpoint (the relay's saved progress) does not record the subjects, so this module infers a change:
+//!
+//! - If the checkpoint's last event is stored under a subject that the relay no longer uses, the subjects have
+//!   certainly changed. The rest of the stream is read.
+//! - Otherwise, if the stream has other subjects or publishers, some subjects may have changed. Only the messages near
+//!   the relay's last event (the *tail*) are read, because that is where a crash leaves unconfirmed events.
 
 use waljet_event::{Position, SubjectSpace};
 use waljet_fault::Fault;
@@ -18,8 +22,8 @@ use crate::read::readback::{MAX_REORDERING, read_any_subject};
 use crate::read::tail::{Tail, search};
 
 impl JetStreamSink {
-    /// Returns the digests of the events at or after `from` that are stored under former subjects. Only the first call
-    /// reads them from the stream. `seen` is the stream's state according to the checkpoint.
+    /// Returns the id digests of the events at or after the WAL position `from` that are stored under former subjects.
+    /// Only the first call reads them from the stream. `seen` is the stream's state according to the checkpoint.
     pub(super) async fn former_events(
         &mut self,
         api: &JetStreamApi,
@@ -50,11 +54,13 @@ async fn read(
         api.head(stream, event.sequence).await.map_err(|error| error.fault("read back the stream", stream))?;
     let subjects = SubjectSpace::from(stored_subjects(space, info.config.subject_transform.as_ref()));
     let last = info.state.last_seq;
-    // Read to the stream's end if the subjects have certainly changed, a limited range if they may have, or nothing.
-    let end = if checkpoint_message.is_some_and(|head| !subjects.covers(&head.subject)) {
+    let have_subjects_changed = checkpoint_message.is_some_and(|head| !subjects.covers(&head.subject));
+    let has_grown_since_checkpoint = last > seen.last_sequence;
+    let end = if have_subjects_changed {
         last
-    } else if last > seen.last_sequence && (tail.other_publisher || has_foreign_subjects(info, space)) {
-        last.min(seen.last_sequence.max(tail.sequence) + search::LIMIT)
+    } else if has_grown_since_checkpoint && (tail.other_publisher || has_foreign_subjects(info, space)) {
+        let last_known_event = seen.last_sequence.max(tail.sequence);
+        last.min(last_known_event + search::LIMIT)
     } else {
         return Ok(Vec::new());
     };

@@ -1,8 +1,13 @@
 //! A *generation* is one publishing session: it begins when the stream is opened, and ends at the first failure.
 //!
-//! It tracks the messages in flight by *token* (their number within the generation), matches responses to them, and
-//! records why it ended. Each generation has its own reply subjects, so late responses to an earlier generation are
-//! never mistaken for acknowledgements.
+//! It tracks the messages in flight by *token* (their number within the generation), matches JetStream's responses to
+//! them, and records why it ended. Each generation has its own reply subjects, so late responses to an earlier
+//! generation are never mistaken for acknowledgements.
+//!
+//! The publisher mode decides who interprets a response: `batches` in `fast` mode, `units` in `atomic` mode, and this
+//! file for single messages. With *fencing*, a message carries the expected last sequence of the stream, so that NATS
+//! rejects it if an earlier one was lost. That is impossible if others publish to the stream too. NATS may then also
+//! drop an event because another publisher has used its id, which the `verifier` detects by reading the stream.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,7 +62,7 @@ pub(crate) struct Generation {
     pub(crate) stored: u64,
     /// The sequence of the last acknowledgement.
     pub(crate) last_sequence: u64,
-    /// The last acknowledged event. The stream check looks for it to detect lost messages.
+    /// The last acknowledged event. The periodic check of the stream fetches it to detect lost messages.
     pub(crate) last_event: Option<StoredEvent>,
     /// Why the generation ended. It is kept here until it is returned, for cancel safety.
     pub(crate) ending: Option<GenerationEnd>,
@@ -171,6 +176,7 @@ impl Generation {
                 );
                 self.ending = Some(GenerationEnd::known(None, Fault::new(error::DUPLICATE_IN_PROCESS, what)));
             }
+            // A new message must get a higher sequence than the stream had when the generation began.
             PublishResponse::Stored { sequence, duplicate: false } if sequence <= self.base => {
                 let what = format!(
                     "stream {stream:?} stored a message at sequence {sequence}, but had already reached {}: it may \
@@ -222,7 +228,8 @@ impl Generation {
                 // On a shared stream, a duplicate among several messages may mean that an event was dropped, because
                 // another publisher has used its id. The response does not say which one, so end the generation then.
                 let may_hide_collision = self.verifier.is_some() && !batches.is_fenced();
-                if !(may_hide_collision && ack.duplicate && ack.token > self.in_flight.first_token()) {
+                let covers_several_messages = ack.token > self.in_flight.first_token();
+                if !(may_hide_collision && ack.duplicate && covers_several_messages) {
                     return self.acknowledged(ack);
                 }
                 self.ending = Some(GenerationEnd::known(None, incomplete_batch(stream)));
@@ -328,8 +335,9 @@ impl Generation {
     fn queue_for_verification(&mut self, ack: Ack) {
         let Some(verifier) = &mut self.verifier else { return };
         let event = |token| self.in_flight.get(token).map(|sent| Arc::clone(&sent.message));
-        let (first, base) =
-            (self.in_flight.first_token(), self.batches.as_ref().and_then(FastBatches::read_back_after));
+        let first = self.in_flight.first_token();
+        // Set if the batch has to be read back: the sequence that precedes its messages.
+        let base = self.batches.as_ref().and_then(FastBatches::read_back_after);
         // A batch of several events may have to be read back. For a single event, only a duplicate is in question.
         let unverified = match base {
             Some(base) if ack.token > first => {
