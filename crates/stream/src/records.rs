@@ -1,9 +1,14 @@
 //! The state machine that reads a stream in order, shared by consumers, webhook targets and CLI commands.
 //!
-//! It reads in rounds: first the evicted messages from the archive (which rebuilds them from PostgreSQL), then as far
-//! as one JetStream consumer gets, and then some messages directly from the leader. NATS skips evicted messages
-//! silently. So with an archive, the reader subscribes to all subjects, and a jump in the sequences shows that it has
-//! fallen behind the store (the messages still in NATS) again.
+//! No single source has every message, so the reader works in *rounds*, and each round tries three sources in turn:
+//!
+//! 1. The *archive*, if there is one. The built-in NATS server of `waljet serve` evicts old messages, and the archive
+//!    rebuilds them from PostgreSQL.
+//! 2. An ephemeral JetStream consumer. This is the fast path, but a consumer can fail or run on a stale replica.
+//! 3. Requests for single messages to the stream's leader. They are slow, but authoritative.
+//!
+//! A consumer silently skips evicted messages. With an archive, the reader therefore subscribes to all subjects and
+//! filters them itself. A jump in the sequences then shows that it has to return to the archive.
 
 use std::collections::VecDeque;
 
@@ -94,6 +99,7 @@ pub(crate) struct ReadPlan {
 /// replaced stream.
 #[derive(Debug)]
 pub(crate) struct OrderedReader {
+    /// The connection to the stream in NATS, and to its archive.
     pub(crate) broker: Broker,
     /// All sequences up to this one were returned, or have nothing for the reader.
     pub(crate) after: u64,
@@ -104,6 +110,7 @@ pub(crate) struct OrderedReader {
     source: ReadSource,
     /// What has come from the archive or the leader, and was not yet returned.
     ready: VecDeque<Record>,
+    /// The JetStream consumer, if one is open.
     cursor: Option<Cursor>,
     /// Whether the leader has a message that the consumer has not sent.
     is_consumer_behind: bool,
@@ -178,7 +185,7 @@ impl OrderedReader {
         let from = self.after + 1;
         if let Some(evicted) = self.broker.evicted_after(self.after).await? {
             let to = evicted.reached().min(self.last());
-            self.ready.extend((from <= to).then_some(Record::Absent(Absent { from, to, reason: Absence::Expired })));
+            self.queue_expired(from, to);
             self.source = ReadSource::Archive(evicted);
             return Ok(ReadStep::Nothing);
         }
@@ -189,7 +196,10 @@ impl OrderedReader {
                     cursor.limit_bytes(BATCH_BYTES);
                 }
                 let is_empty = cursor.pending() == 0;
-                (self.cursor, self.source, self.is_consumer_behind) = (Some(cursor), ReadSource::Consumer, false);
+                self.cursor = Some(cursor);
+                self.source = ReadSource::Consumer;
+                self.is_consumer_behind = false;
+                // An empty consumer may be on a stale replica, so the leader has to confirm that nothing is left.
                 if found_nothing || is_empty && matches!(self.broker.first(from, Part::Headers).await, Ok(None)) {
                     return Ok(ReadStep::CaughtUp);
                 }
@@ -221,9 +231,11 @@ impl OrderedReader {
     async fn read_archive(&mut self, mut evicted: EvictedReader) -> Result<ReadStep, Refused> {
         if self.after < evicted.reached() {
             // Move past the sequences that the archive has covered without returning a record for them.
-            (self.after, self.source) = (evicted.reached(), ReadSource::Archive(evicted));
+            self.after = evicted.reached();
+            self.source = ReadSource::Archive(evicted);
             return Ok(ReadStep::Nothing);
         }
+        // Up to `only_ids_to`, the caller needs only the event ids, which the archive has without reading outbox rows.
         let (detail, up_to) = match self.broker.only_ids_to {
             last if self.after < last => (Detail::Ids, last),
             _ => (self.plan.detail, self.last()),
@@ -231,15 +243,12 @@ impl OrderedReader {
         if let Some(excerpt) = evicted.next(detail, up_to).await? {
             // If the excerpt starts later than requested, the archive may have silently skipped events that expired
             // since the round began. Report those below the stream's current start.
-            let first = excerpt.messages.first().map_or(excerpt.last + 1, |message| message.position.sequence);
-            let (from, first) = (self.after + 1, excerpt.lost.first().map_or(first, |(lost, _)| first.min(*lost)));
-            if from < first {
-                let to = first.min(self.broker.sequences().await?.start).saturating_sub(1);
-                self.ready.extend((from <= to).then_some(Record::Absent(Absent {
-                    from,
-                    to,
-                    reason: Absence::Expired,
-                })));
+            let first_message = excerpt.messages.first().map_or(excerpt.last + 1, |message| message.position.sequence);
+            let excerpt_start = excerpt.lost.first().map_or(first_message, |(lost, _)| first_message.min(*lost));
+            let from = self.after + 1;
+            if from < excerpt_start {
+                let to = excerpt_start.min(self.broker.sequences().await?.start).saturating_sub(1);
+                self.queue_expired(from, to);
             }
             let absent = |(from, to)| Record::Absent(Absent { from, to, reason: Absence::RowsGone });
             self.ready.extend(excerpt.messages.into_iter().map(Record::Message));
@@ -248,6 +257,13 @@ impl OrderedReader {
             self.source = ReadSource::Archive(evicted);
         }
         Ok(ReadStep::Nothing)
+    }
+
+    /// Queues a record that reports the sequences `from..=to` as expired, unless that range is empty.
+    fn queue_expired(&mut self, from: u64, to: u64) {
+        if from <= to {
+            self.ready.push_back(Record::Absent(Absent { from, to, reason: Absence::Expired }));
+        }
     }
 
     /// Takes the next message from the consumer. `Interrupted` or an error means that the leader must be asked.
@@ -263,10 +279,12 @@ impl OrderedReader {
             return Ok(ReadStep::Interrupted);
         }
         if let Some(message) = message {
-            (self.fallback_reads, self.is_consumer_behind) = (1, false);
+            self.fallback_reads = 1;
+            self.is_consumer_behind = false;
             return Ok(self.pass(Record::Message(message)));
         }
-        // The consumer has delivered nothing. When tailing, give it one more wait after the leader has shown a message.
+        // The consumer has delivered nothing. A bounded read gives up on it at once. An unbounded read asks the leader,
+        // and gives up only if the leader has a message and the consumer's next wait is also in vain.
         if self.is_consumer_behind || self.plan.last.is_some() {
             return Err(Refused::failed("the consumer does not deliver messages that the stream's leader has"));
         }
@@ -297,6 +315,7 @@ impl OrderedReader {
         Ok(ReadStep::RoundEnded)
     }
 
+    /// Returns whether NATS has evicted the next message, so that only the archive has it.
     async fn is_next_evicted(&self) -> Result<bool, Refused> {
         Ok(self.broker.evicted_after(self.after).await?.is_some())
     }

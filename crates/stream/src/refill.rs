@@ -1,8 +1,9 @@
-//! The note in a stream's settings that tells readers that the stream can be refilled.
+//! Reads and writes the note that tells a stream's readers that lost messages will be restored.
 //!
-//! In a *refill*, a relay republishes lost messages at their original sequences, from its *journal*: a record in
-//! PostgreSQL of the event at each sequence. `waljet init` notes in the stream's settings that there is such a relay,
-//! so that a reader with any database knows that it can wait for the refill.
+//! A *note* is a named text in the stream's metadata or, on older servers, in its description. In a *refill*, a relay
+//! republishes lost messages at their original sequences. It takes them from its *journal*, a record in PostgreSQL of
+//! the event at each sequence. `waljet init` writes the note if the relay keeps a journal. A reader that finds messages
+//! missing then knows that it can wait for the refill, even if it has no access to the relay's database.
 //!
 //! The note's text is `on`, or `continues <history> <until>` for a stream that replaces a lost one.
 
@@ -27,6 +28,7 @@ impl RefillNote {
     /// Finds the note in the `metadata` and the `description` of a stream.
     #[must_use]
     pub fn find(metadata: &Value, description: &str) -> Option<Self> {
+        // Skip the first word, which is `on` or `continues`.
         let mut words = note::find(NAME, metadata, description)?.split(' ').skip(1);
         let history = words.next().map(str::to_owned);
         Some(Self { history, until: words.next().and_then(|until| until.parse().ok()).unwrap_or(0) })
@@ -42,15 +44,18 @@ impl RefillNote {
     }
 }
 
-/// Returns whether a refill has stored a message.
+/// Returns whether a refill has stored `message`. A filler is the placeholder for an event that could not be restored.
 pub(crate) fn is_refilled(message: &Message) -> bool {
     message.is_filler() || message.headers.get(FIRST_STORED).is_some()
 }
 
-/// Returns whether `message` may be a restored version of one that the stream had before `time`. A refill marks its
-/// messages with a header. But the journal lags by about a second, and the relay publishes those last events again as
-/// ordinary ones, so only their commit time shows that they are old.
+/// Returns whether `message` may be a restored version of a message that the stream had before `time`.
+///
+/// A refill marks its messages with a header. But the journal lags by about a second, so it lacks the last events
+/// before the loss. The relay publishes those events again without the header, and only their commit time shows that
+/// they are old.
 pub(crate) fn may_be_older_than(message: &Message, time: i64) -> bool {
+    // Only a relay's events have a fingerprint. The commit time in any other message is ignored.
     let committed = message.headers.get(COMMIT_TIME).filter(|_| message.position.fingerprint != 0);
     is_refilled(message) || committed.and_then(parse_commit_time).is_some_and(|committed| committed.0 <= time)
 }

@@ -1,6 +1,9 @@
 //! [`Requests`], a minimal client for the JetStream API. It sends JSON requests, and reads single messages from a
-//! stream's leader. It also carries the optional sources in PostgreSQL that its readers use: the journal (the relay's
-//! record of the event at each sequence) and the archive of evicted messages.
+//! stream's leader.
+//!
+//! The readers of this crate are built from a `Requests`, so it also carries their two optional sources in PostgreSQL.
+//! The *journal* is the relay's record of the event at each sequence. The *archive* rebuilds the messages that the
+//! built-in NATS server of `waljet serve` has evicted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -122,8 +125,9 @@ impl<C> Requests<C> {
         try_consumer: bool,
     ) -> Result<Option<Message>, Refused> {
         let mut found = Vec::new();
-        // A message for an earlier filter may arrive while a later filter is queried, so the earlier filters are
-        // queried again.
+        // The filters are queried one after another. After filter A has found nothing, the stream may store a message
+        // for A and then one for B. The query for B would then return the later message. A second pass over all filters
+        // but the last finds the earlier one.
         let second_pass = selection.filters.split_last().map_or(&[][..], |(_, earlier)| earlier);
         for (index, filter) in selection.filters.iter().chain(second_pass).enumerate() {
             // If the first pass found nothing, no earlier message can have been overtaken, so skip the second pass.
