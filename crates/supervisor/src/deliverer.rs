@@ -1,5 +1,8 @@
-//! Runs the deliverer (the webhook sender) for the lifetime of a process: waits for the servers, reloads the
-//! configuration when it changes, and sends webhooks to the targets (the configured endpoints).
+//! Starts and stops the *deliverer*, which sends the stream's events as webhooks to the *targets* (HTTP endpoints).
+//!
+//! The sending itself is in `waljet_deliver`. This module adds what a long-running process needs around it: it waits
+//! for PostgreSQL and NATS at startup, reloads the configuration when its files change, and reports health and metrics.
+//! The supervisor runs it either alone (`waljet deliver`), or on a thread of its own alongside a relay.
 
 mod handle;
 mod master_key;
@@ -116,7 +119,8 @@ impl DelivererService {
     }
 }
 
-/// Connects, and retries after temporary faults. Alongside a relay, it retries after any fault.
+/// Connects, and retries after temporary faults. Alongside a relay, it retries after any fault, because the process
+/// keeps running and nobody would restart the deliverer.
 async fn wait_for_servers(
     config: &Config,
     company: ColocatedComponents,
@@ -141,6 +145,7 @@ async fn wait_for_servers(
 /// Creates the webhook tables if they are missing, registers the configured targets, and opens the stream.
 async fn connect(config: &Config, targets: &TargetStore) -> Result<EventSource, Fault> {
     match targets.overview().await {
+        // The webhook tables are missing.
         Err(fault) if fault.code == TABLES => {
             let done = waljet_postgres::init_deliver(&config.relay.source.connect, &[]).await?;
             info!("created {}", done.what);

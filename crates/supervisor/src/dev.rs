@@ -86,9 +86,11 @@ impl Dev {
     ///
     /// The errors of [`open`](Self::open), or the port is in use.
     pub fn open_with_port(mut inputs: Inputs, nats_port: Option<u16>) -> Result<Self, Failure> {
+        // Start from the user's own configuration, and add the project's variables and the defaults for development.
         let given = settings::given(&inputs);
         let project = Project { nats_port, ..Project::read(&given).map_err(|fault| Failure::usage([fault]))? };
         let (mut settings, nats_port) = settings::complete(&inputs, &given, &project);
+        // Other instances may run in this directory, each with its own database. Do not collide with them.
         let others: Vec<Settings> =
             Settings::running().into_iter().filter(|other| other.command == ProcessCommand::Dev).collect();
         let nats_port = settings::avoid_other_instances(&mut settings, &others).or(nats_port);
@@ -113,7 +115,8 @@ impl Dev {
         self.nats_port.is_some()
     }
 
-    /// Runs until shutdown, until a fault needs the user, or until the command exits. Returns the command's exit code.
+    /// Runs the parts and the user's command `line` (the arguments after `--`, which may be empty). Ends at shutdown,
+    /// at a fault that needs the user, or when the command exits. Returns the command's exit code.
     ///
     /// After a signal, the parts keep running until the command has ended, so that interrupted tests can clean up.
     pub fn run<'a>(&'a self, line: &'a [OsString], signals: Shutdown, host: &'a dyn Host) -> Job<'a, u8> {

@@ -1,6 +1,11 @@
-//! The health and the metrics of the dispatcher, which gives the stream's events to the workers of each consumer.
+//! Derives the health probes and the Prometheus metrics of the dispatcher from its status.
 //!
-//! Several processes can run a dispatcher. The one that holds a consumer's lease is its owner.
+//! The *dispatcher* hands the stream's events to *workers*, which are the user's processes. A *consumer* is a named
+//! group of workers with one position in the stream, and a *task* is a piece of work that was sent to one worker.
+//! Several processes can run a dispatcher. The one that holds a consumer's lease is its *owner*.
+//!
+//! Each table below describes the metrics that share a set of labels, as (name, help text, function that returns the
+//! value).
 
 pub(crate) mod beside_relay;
 

@@ -1,6 +1,9 @@
-//! Manages the NATS server that a process uses: an external one, or a built-in one that the process starts.
+//! Starts, watches and stops the NATS server that a process uses, behind one interface for three cases.
 //!
-//! A server's store is its data directory. A cycle is one pass of the supervisor, from the setup to the stop.
+//! `waljet run` uses an external server. Unless one is configured, `waljet dev` starts a server whose *store* (its
+//! JetStream data directory) is kept, and `waljet serve` starts one with a temporary store. The supervisor calls
+//! `start` at the beginning of each *cycle*: one pass from the setup of the database until the relay and the other
+//! parts stop.
 
 mod failure_detector;
 mod temporary;

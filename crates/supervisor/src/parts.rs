@@ -1,8 +1,12 @@
-//! Starts and stops the parts for one cycle (setup, run and stop) of the supervisor. The parts are the relay, the
-//! dispatcher, which gives events to workers, and the deliverer, which sends webhooks.
+//! Starts and stops the *parts* of a process for one cycle (setup, run and stop) of the supervisor. The parts are the
+//! relay, the dispatcher, which gives events to workers, and the deliverer, which sends webhooks.
 //!
-//! The main part runs on the supervisor's thread. Each part co-located with a relay has its own thread, and never exits
-//! before the relay: after a fault, it reports the fault and keeps retrying.
+//! The *main* part is the one that the process was started for, and runs on the supervisor's thread. A relay can have
+//! the other two as *companions*. Each companion has its own thread, and never exits before the relay: after a fault,
+//! it reports the fault and keeps retrying.
+//!
+//! The supervisor stops the parts in steps. `drain` stops taking new events. `hand_over` waits until another process
+//! can take over, which is possible while workers still finish long jobs. `stop` then also ends the dispatcher.
 
 mod threads;
 
@@ -40,9 +44,10 @@ pub(crate) struct CycleParts<'a> {
     main: Main<'a>,
     /// The status of the dispatcher, whether it is the main part or runs alongside the relay.
     tracker: DispatchStatusTracker,
-    /// Stops the main part: `drain` asks it to finish, and a following `advance` aborts it.
+    /// The sender and the receiver of the signal that stops the main part. `drain` asks the part to finish, and a
+    /// following `advance` aborts it.
     stop_main: (Trigger, Shutdown),
-    /// Fired (drained) when the main part has ended.
+    /// The sender and the receiver of the signal that the main part has ended. `drain` fires it.
     main_ended: (Trigger, Shutdown),
     /// The dispatcher's thread. It can stay longer than the `others`, for jobs that are still running.
     dispatcher: Threads,
@@ -157,7 +162,8 @@ impl<'a> CycleParts<'a> {
 
     /// Starts the threads of the parts that run alongside the relay, and returns their handles.
     fn start_beside_relay(&self, companion_parts: Parts) -> Result<CompanionHandles, Failure> {
-        let (CycleConfig { config, without_workers, .. }, gaps) = (self.prepared, self.gaps);
+        let CycleConfig { config, without_workers, .. } = self.prepared;
+        let gaps = self.gaps;
         let mut handles = CompanionHandles { without_workers: without_workers.clone(), ..CompanionHandles::default() };
         if companion_parts.deliver {
             let deliverer = self.deliverer()?;
@@ -199,7 +205,9 @@ impl<'a> CycleParts<'a> {
     /// Runs the relay, and restarts it after a failure. Meanwhile the probes report why, and the user's command
     /// continues.
     async fn keep_relay_running(&self, relay: &RelayService<'_>, mut shutdown: Shutdown) -> Result<(), Fault> {
-        let (SupervisorPlan { traces, probes, .. }, mut logged_codes) = (self.plan, Vec::new());
+        let SupervisorPlan { traces, probes, .. } = self.plan;
+        // The codes of the previous failure. A fault that repeats at each restart is logged only once.
+        let mut logged_codes = Vec::new();
         while let Err(Failure { mut faults, .. }) = relay.run(shutdown.clone(), *traces, probes.host).await {
             // The next process continues at the relay's saved position, so unconfirmed events are no error.
             faults.retain(|fault| fault.code != NOT_DRAINED);

@@ -1,8 +1,12 @@
-//! The [`SupervisorPlan`] that the supervisor executes. It captures everything that differs between `run`, `dispatch`,
-//! `deliver`, `dev` and `serve`.
+//! The [`SupervisorPlan`] that the supervisor executes. One supervisor serves `waljet run`, `dispatch`, `deliver`,
+//! `dev` and `serve`, and the plan captures everything that differs between those commands.
 //!
-//! The parts are the relay, the dispatcher (which gives events to workers) and the deliverer (which sends webhooks).
-//! They run in cycles: set up the database, stand by, lead, and stop. A gap means that events may be missing.
+//! The *parts* are the relay, the dispatcher (which gives events to workers) and the deliverer (which sends webhooks).
+//! They run in *cycles*: set up the database, stand by until the process gets the lease, lead (run the parts), and
+//! stop. Each command supplies its own steps by implementing [`Installation`] and [`Cycle`].
+//!
+//! A *gap* means that events may be missing from the stream. A part can stop at a gap, accept it, or *catch up* by
+//! publishing the missing events from the outbox table.
 
 use std::cell::OnceCell;
 use std::future::{pending, ready};
@@ -64,6 +68,7 @@ pub(crate) trait Installation {
 /// One cycle of the supervisor on a database that is set up: standing by, leading, and releasing the lease. The value
 /// is dropped when no part uses the database any more.
 pub(crate) trait Cycle {
+    /// Returns the configuration that the setup has produced for the parts.
     fn prepared(&self) -> &CycleConfig;
 
     /// Waits until this process may lead. It may be cancelled.

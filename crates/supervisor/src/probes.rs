@@ -1,7 +1,10 @@
-//! Serves the admin endpoint (status page and health probes), even while the process's parts (relay, dispatcher and
-//! webhook sender) cannot start.
+//! Keeps the admin endpoint (status page and health probes) available, even while the process's parts (relay,
+//! dispatcher and webhook sender) cannot start. It handles two cases.
 //!
-//! While a startup step is being retried, a part that never runs stands in for the real one, and reports the fault.
+//! - A startup step fails, for example because PostgreSQL is down. The endpoint can only show a part, so a placeholder
+//!   part that never runs reports the fault while the step is retried.
+//! - The endpoint's address is in use, usually by the process that this one replaces. If the plan allows it, the
+//!   endpoint is *deferred*: the process continues without it, and `keep_trying` starts it later.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -34,11 +37,12 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Starts the admin endpoint. Each start returns a value that keeps it running until it is dropped.
 pub(crate) struct Probes<'a> {
     pub(crate) host: &'a dyn Host,
-    /// Reserves the port against another process that starts at the same moment.
+    /// A listener that holds the port until the endpoint starts, so that no other process takes it meanwhile.
     reserved: Cell<Option<TcpListener>>,
     /// The relay that the endpoint shows.
     shown_relay: RefCell<Option<RelayHandle>>,
-    /// The endpoint that is waiting for its address, if any.
+    /// The endpoint that is waiting for its address, if any. The caller of `start_if_possible` owns it, and cancels the
+    /// retries by dropping it.
     deferred: RefCell<Weak<DeferredEndpoint>>,
     /// Wakes `keep_trying`.
     retry_deferred: Notify,
@@ -65,6 +69,7 @@ impl<'a> Probes<'a> {
 
     /// Serves the endpoint until the result is dropped.
     fn start(&self, config: &Arc<Config>, main: MainPart, companions: CompanionHandles) -> Result<Box<dyn Any>, Fault> {
+        // Free the reserved port, and stop retrying an earlier deferred endpoint.
         self.reserved.set(None);
         self.deferred.take();
         if let MainPart::Relay(relay) = &main {
@@ -125,8 +130,9 @@ impl<'a> Probes<'a> {
         self.shown_relay.borrow().as_ref().map(|relay| relay.views().snapshot())
     }
 
-    /// Retries a step while it fails with a fault that `should_retry` accepts, and reports that fault as the relay's.
-    /// Also reports what a running step is blocked on.
+    /// Retries a startup step while it fails with a fault that `should_retry` accepts. A placeholder relay shows that
+    /// fault on the admin endpoint, and also what a running step is blocked on. The endpoint starts only when there is
+    /// something to show.
     pub(crate) async fn repeat_as_relay<T>(
         &self,
         planned @ (config, _): (&Arc<Config>, AtFailure),
@@ -134,8 +140,9 @@ impl<'a> Probes<'a> {
         should_retry: impl Fn(&Fault) -> bool,
     ) -> Result<T, Failure> {
         self.shown_relay.replace(None);
-        let (relay, admin) = (RelayService::new(&config.relay, OnGap::AsConfigured)?, RefCell::new(None));
-        let start = || -> Result<(), Fault> {
+        let relay = RelayService::new(&config.relay, OnGap::AsConfigured)?;
+        let admin = RefCell::new(None);
+        let start_endpoint_once = || -> Result<(), Fault> {
             if admin.borrow().is_none() {
                 let main = MainPart::Relay(relay.handle());
                 admin.replace(Some(self.start_as_planned(planned, main, CompanionHandles::default())?));
@@ -145,12 +152,12 @@ impl<'a> Probes<'a> {
         let repeated = relay.idle(async |views| {
             let show = |fault: &Fault| {
                 views.set_start_fault(fault);
-                start()
+                start_endpoint_once()
             };
             let show_wait = |cause: Option<&Fault>| {
                 views.set_idle(cause.unwrap_or(&Fault::new(CONNECTING, "setting up the database")).into());
                 // Ignore a taken address here: it is reported when the parts start.
-                start().ok();
+                start_endpoint_once().ok();
             };
             waits::observe(Box::pin(repeat(step, should_retry, show)), show_wait).await
         });

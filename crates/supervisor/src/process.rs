@@ -1,7 +1,9 @@
-//! The parts that run in this process: their health, status and metrics, and the pause of the relay.
+//! The view that the admin endpoint has of this process. [`RunningProcess`] combines the health, status and metrics of
+//! all its parts, and [`pause`] and [`resume`] control the relay.
 //!
-//! The parts are the relay, the dispatcher (which gives events to workers) and the deliverer (which sends webhooks to
-//! targets). One is the main part, and the others, its companions, can run alongside a relay.
+//! The *parts* are the relay, the dispatcher (which gives events to workers) and the deliverer (which sends webhooks to
+//! targets). The *main* part is the one that the process was started for. If that is the relay, the other two can run
+//! alongside it as its *companions*.
 
 mod companions;
 
@@ -139,10 +141,10 @@ pub struct PauseResult {
 }
 
 impl RunningProcess {
-    /// Starts sampling the status of the other parts. The tasks for this run on the caller's runtime.
+    /// Starts the background tasks that sample the status of consumers and targets, on the caller's runtime.
     ///
-    /// Only an admin endpoint calls this, and it may be off. So these tasks only read. Work that must be done in every
-    /// process belongs to a part.
+    /// Only the admin endpoint calls this, and the endpoint can be turned off. So these tasks must only read. Work that
+    /// has to be done in every process belongs in a part.
     pub fn start(config: Arc<Config>, main: MainPart, companions: CompanionHandles) -> Self {
         let samples = match main {
             MainPart::Relay(_) if companions.dispatcher().is_some() => {
@@ -204,8 +206,8 @@ impl RunningProcess {
                     }
                 }
                 MainPart::Dispatcher(tracker) => {
-                    let (Health { not_ready: reason, code, .. }, dispatch) =
-                        (self.health_of_main_part(), tracker.status());
+                    let Health { not_ready: reason, code, .. } = self.health_of_main_part();
+                    let dispatch = tracker.status();
                     let version = env!("CARGO_PKG_VERSION");
                     MainStatus::Dispatcher { version, ready: reason.is_none(), reason, code, dispatch }
                 }
@@ -226,7 +228,7 @@ impl RunningProcess {
         })
     }
 
-    /// Adds a rejected request to the recent changes. Returns `false` if it only repeats the last one.
+    /// Records a rejected admin request in the status history. Returns `false` if it only repeats the last entry.
     pub fn note_refusal(&self, code: Code, what: &str) -> bool {
         let changes = self.relay().map(|relay| relay.views().process.changes.clone());
         changes.as_ref().unwrap_or(&self.refusals).note(RelayComponent::Relay, Some(code.name()), what)

@@ -1,8 +1,11 @@
-//! `waljet repair`: runs the steps that [`waljet_ops::repair`] has planned, and ends.
+//! `waljet repair`: executes the recovery steps that [`waljet_ops::repair`] has planned after an incident, such as a
+//! lost stream or slot. Some steps run a temporary relay or NATS server, which is why they are in this crate.
 //!
-//! It takes the repair lock, diagnoses, repairs the relay and its stream, and then lets consumers and webhooks
-//! continue. A gap means that events may be missing. A refill restores the messages that NATS has lost, and a catch-up
-//! publishes missing events from the outbox table. The built-in store is the temporary NATS server of `waljet serve`.
+//! The command takes the repair lock, which keeps ordinary relays waiting, and diagnoses the installation. It then
+//! repairs the relay and its stream, and finally lets the *readers* (consumers and webhooks) continue.
+//!
+//! A *gap* means that events may be missing. A *refill* restores the messages that NATS has lost, and a *catch-up*
+//! publishes missing events from the outbox table. The *built-in store* is the temporary NATS server of `waljet serve`.
 
 use waljet_config::{Config, Inputs};
 use waljet_fault::{Action, Fault, Remedy, hint};
@@ -52,6 +55,7 @@ impl RepairCommand<'_> {
         let Self { config, mut request, .. } = *self;
         let lock = if request.effect.is_confirmed() { Some(repair::lock(&config.relay).await?) } else { None };
         let mut plan = repair::diagnose(config, request).await?;
+        // If the plan needs a flag that was not given, only show the plan.
         if !plan.is_allowed_by(request) {
             request.effect = Effect::DryRun;
         }
@@ -59,6 +63,7 @@ impl RepairCommand<'_> {
             if let Some(lock) = lock.as_ref().filter(|_| request.effect.is_confirmed()) {
                 if !plan.steps.is_empty() {
                     let repaired = Box::pin(self.repair_relay(&mut plan, lock)).await;
+                    // `admit_service` runs even if a later step has failed.
                     repaired.and(Box::pin(self.admit_service(&plan)).await)?;
                 }
                 lock.check().await?;
@@ -76,7 +81,9 @@ impl RepairCommand<'_> {
     async fn repair_relay(&self, plan: &mut Repair, lock: &RepairLock) -> Result<(), Failure> {
         let (config, relay) = (self.config, &self.config.relay);
         repair::require_no_relay(config).await?;
+        // No relay runs any more, so the report need not name a process to stop.
         plan.in_the_way = None;
+        // A copier is another stream or a subscriber that receives whatever is published to this stream.
         for copier in &plan.copiers {
             self.reporter.warn(&hint!("the refill may repeat events for {copier}"));
         }
@@ -110,8 +117,8 @@ impl RepairCommand<'_> {
         Ok(())
     }
 
-    /// Lets a `waljet serve` that is waiting at a new address continue. This comes after the steps, because that
-    /// service then replaces the stored location, which the steps use.
+    /// Lets a `waljet serve` continue that has been waiting because the database has moved to a new address. This has
+    /// to come after the steps: they use the location that is stored in the database, and the service replaces it.
     async fn admit_service(&self, plan: &Repair) -> Result<(), Failure> {
         if plan.steps.iter().any(|step| step.kind == StepKind::ConfirmOriginal && step.done) {
             Installation::inspect(&self.config.relay.source).await?.note_confirmation().await?;
@@ -124,6 +131,7 @@ impl RepairCommand<'_> {
     async fn catch_up(&self, relay: &RelayOptions, lock: &RepairLock, losses: &mut Losses) -> Result<(), Failure> {
         let Err(mut failure) = service::repair(relay, OnGap::CatchUp, self.reporter).await else { return Ok(()) };
         let Some(refusal) = failure.faults.last_mut() else { return Err(failure) };
+        // The operator has confirmed that the other cluster is the original, so only the gap is left to decide.
         if refusal.code == OTHER_CLUSTER && self.request.is_original {
             refusal.remedy = Remedy::AcceptGap;
             refusal.set_advice(Some(hint!(

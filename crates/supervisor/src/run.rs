@@ -65,6 +65,8 @@ impl RunCommand {
                 traces,
             };
             supervise(plan, signals).await.map_err(|failure| set_up.with_slot(failure))?;
+            // A relay that was stopped before it reached the database has confirmed nothing, so it cannot report
+            // success.
             if self.has_relay() && set_up.admitted.get().is_none() { Err(stopped_before_connecting()) } else { Ok(()) }
         })
     }
@@ -101,8 +103,8 @@ impl Installation for SetUp<'_> {
 }
 
 impl SetUp<'_> {
-    /// Adds `--slot` to the hints if the relay has found its slot by itself. The commands in them, such as
-    /// `waljet repair`, would not find it.
+    /// Adds `--slot` to the commands in a failure's hints, if no slot was configured and the relay has discovered it.
+    /// Commands such as `waljet repair` do not discover the slot.
     fn with_slot(&self, mut failure: Failure) -> Failure {
         if let Some(Invocation { slot: Some(slot), publication, .. }) = self.admitted.get() {
             for fault in &mut failure.faults {
@@ -112,6 +114,7 @@ impl SetUp<'_> {
         failure
     }
 
+    /// Makes one admission attempt. The supervisor retries it after a temporary fault.
     async fn admit(&self, server_choice: &mut Choice) -> Result<(), Failure> {
         let RunCommand { config, role, .. } = self.run;
         // A dispatcher with its own list of databases does not need the outbox's database.

@@ -1,7 +1,12 @@
-//! The rules of a standby process of `waljet serve`: when to run its checks, and when to take a free lease. The lease
-//! says which process's NATS data (its store) is in use. This is pure logic without I/O.
+//! Decides what a standby process of `waljet serve` does after each poll of the leader's lease. This is pure logic
+//! without I/O.
 //!
-//! All times are relative to the moment at which the process began to stand by.
+//! While another process leads, a standby periodically runs *checks* that tell whether it could take over. It takes a
+//! free lease at once, with two exceptions. After a database outage, it first gives the leader time to renew the lease.
+//! After failed checks, it first gives a healthier standby time to take the lease.
+//!
+//! A *store* is the data of a process's built-in NATS server. The lease says whose store is in use. All times are
+//! relative to the moment at which the process began to stand by.
 
 use std::time::Duration;
 

@@ -1,9 +1,13 @@
-//! Executes a [`SupervisorPlan`]: performs the work of each [`LifecycleState`], and feeds events to the [`Lifecycle`]
-//! state machine.
+//! The main loop of every long-running command. It executes a [`SupervisorPlan`]: it performs the work of each
+//! [`LifecycleState`], and feeds events to the [`Lifecycle`] state machine.
 //!
-//! Each cycle starts NATS if necessary, sets up the database, waits for the lease, and runs the parts (relay,
-//! dispatcher and webhook sender) until they have to stop. The steps are written in sequence: `during` skips or cancels
-//! one as soon as the state machine is in another state.
+//! Each *cycle* starts NATS if necessary, sets up the database, waits for the lease, and runs the *parts* (relay,
+//! dispatcher and webhook sender) until they have to stop. The *user's command* is the program after `--` in `waljet
+//! dev` and `waljet serve`. It starts once, and keeps running across cycles.
+//!
+//! The steps are written as straight-line code, and each is wrapped in `during` or `complete` with the state that it
+//! belongs to. If an event such as a signal moves the state machine elsewhere, the current step is cancelled, and the
+//! steps of the states that it bypasses are skipped.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -71,13 +75,15 @@ impl<'a> Supervisor<'a> {
             self.phases.command_ended.clone().draining().await;
             self.send_event(LifecycleEvent::CommandEnded);
         };
-        let ended = beside(beside(Box::pin(self.run_cycles(server)), requests), self.plan.probes.keep_trying()).await;
+        let cycles = beside(Box::pin(self.run_cycles(server)), requests);
+        let ended = beside(cycles, self.plan.probes.keep_trying()).await;
         // The next start continues at the saved position, so unconfirmed events are not lost. Only `waljet run` reports
         // them in its exit code.
         let is_harmless = |fault: &Fault| fault.code == NOT_DRAINED && self.plan.at_failure != AtFailure::Exit;
         ended.or_else(|failure| if failure.faults.iter().all(is_harmless) { Ok(()) } else { Err(failure) })
     }
 
+    /// Runs one cycle after another, until the process has to end. Each begins by starting the NATS server, if any.
     async fn run_cycles(&self, server: &mut ManagedNats<'_>) -> Result<(), Failure> {
         while self.during(LifecycleState::Starting, self.attempt(async || Ok(server.start().await?))).await?.is_some() {
             let store_monitor = async {
@@ -97,6 +103,7 @@ impl<'a> Supervisor<'a> {
         Ok(())
     }
 
+    /// Sets up the database, stands by, leads, and releases the lease.
     async fn run_cycle(&self) -> Result<(), Failure> {
         let set_up = self.attempt(async || {
             let _steps = Steps::begin();
@@ -130,6 +137,7 @@ impl<'a> Supervisor<'a> {
             self.send_event(LifecycleEvent::PartEnded);
             ended
         };
+        // Renew the lease and watch the database, in all states that need the lease.
         let database = async {
             let Some(relay) = parts.relay() else { return };
             tokio::select! {
@@ -138,10 +146,12 @@ impl<'a> Supervisor<'a> {
                 () = cycle.watch(relay, &parts.companions) => self.send_event(LifecycleEvent::Outdated),
             }
         };
+        // A second signal aborts the parts.
         let abort = async {
             self.phases.stop.clone().aborting().await;
             parts.abort();
         };
+        // While the parts stop, prepare the release of the lease, so that the next leader waits as briefly as possible.
         let prepare = self.until(|state| state != LifecycleState::Leading).then(|()| cycle.prepare_release());
         let stop = Box::pin(beside(self.stop_in_order(cycle, parts), prepare));
         beside(async { tokio::join!(main, database, stop).0 }, abort).await

@@ -41,7 +41,8 @@ impl DelivererHandle {
         Self { config: Arc::clone(config), observer: Arc::clone(observer), targets, source: Arc::default(), settings }
     }
 
-    /// Returns the targets that the service may manage: those of the table, or only those of one tenant.
+    /// Returns the operations with which the user's application manages targets through the admin endpoint. They apply
+    /// only to the targets that are defined in the database and, if `tenant` is given, only to those of that tenant.
     pub fn targets_of_service(&self, tenant: Option<String>) -> waljet_ops::targets::TargetOperations<'_> {
         let connections = (self.targets.clone(), Arc::clone(&self.source));
         waljet_ops::targets::TargetOperations::of_service(
@@ -70,7 +71,7 @@ impl DelivererHandle {
         }
     }
 
-    /// Reads the targets, unless that takes too long.
+    /// Reads the status of the targets from the database. Returns `None` after `SERVER_TIMEOUT`.
     pub(crate) async fn webhooks(&self) -> Option<WebhooksStatus> {
         let read = timeout(SERVER_TIMEOUT, WebhooksStatus::read(&self.targets)).await.ok()?;
         Some(read.unwrap_or_else(|fault| WebhooksStatus::unread(&fault)))

@@ -1,4 +1,8 @@
-//! Hot reload: polls the configuration files, and reloads the settings of webhooks when one changes.
+//! Hot reload of the webhook settings, so that targets (webhook endpoints) and keys can change without a restart.
+//!
+//! A task polls the metadata of the configuration file, and of the files that it refers to. When one of them has
+//! changed, the task loads the configuration again, and sends the new settings to the webhook sender through a `watch`
+//! channel.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -16,7 +20,8 @@ use waljet_config::{DEFAULT_FILE, Deliver, Inputs, load};
 /// A file is reloaded only after it is unchanged for two polls (debouncing), so that a half-written file is not read.
 const FILE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Runs until the future is dropped. An invalid configuration is logged, and the previous one stays in effect.
+/// Runs until the future is dropped. `current` is the `[deliver]` section that the process started with. An invalid
+/// configuration is logged, and the previous one stays in effect.
 pub(crate) async fn follow(inputs: Inputs, mut current: Deliver, settings: watch::Sender<Arc<PreparedSettings>>) {
     let mut loaded = file_fingerprints(&inputs, &current);
     let mut latest = loaded.clone();
@@ -43,6 +48,7 @@ pub(crate) async fn follow(inputs: Inputs, mut current: Deliver, settings: watch
     }
 }
 
+/// Loads the configuration again, and reads the key files that it names.
 fn prepare(inputs: &Inputs, current: &mut Deliver) -> Result<PreparedSettings, Vec<Fault>> {
     // Update `current` even if one of its files is missing, so that the file is watched from now on.
     *current = load(inputs)?.deliver;

@@ -1,7 +1,9 @@
-//! Keeps `waljet dev` out of the database of another installation, and out of an unprepared copy of one.
+//! Keeps `waljet dev` out of a database that another installation of waljet uses, such as production. It also rejects a
+//! copy of such a database until `waljet copy` has prepared it.
 //!
-//! In such a database, it would publish all outbox rows, send them to customers' webhook endpoints, and take leases.
-//! So the database is checked before the parts (relay, dispatcher and webhook sender) start, and while they run.
+//! In such a database, `waljet dev` would publish all outbox rows, send them to customers' webhook endpoints, and take
+//! leases away from the real processes. So `admit` checks the database before the parts (relay, dispatcher and webhook
+//! sender) start, and `until_used_by_another` watches it while they run.
 
 use std::time::Duration;
 
@@ -23,7 +25,8 @@ const ADMISSION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) async fn admit(config: &Config, reporter: &dyn Reporter) -> Result<DatabaseStatus, Fault> {
     let (source, name) = (&config.relay.source, database_name(&config.relay.source.connect));
     let (installation, status) = wait_for_restore(config, reporter).await?;
-    // The tables of another `waljet dev` look like our own, so also look for a running process. That is reported first.
+    // `status` comes from the tables, and another `waljet dev` writes the same tables as this one. So also look for a
+    // running process. If there is one, report it in preference to any other reason.
     match (installation.running_process(Counted::Program).await, refusal(&status, config)) {
         (Ok(Some(process)), _) => return Err(in_use_fault(&name, &process).hint(hint_for_dev())),
         (_, Some(fault)) | (Err(fault), None) => return Err(fault),

@@ -1,8 +1,11 @@
-//! The setup-and-run cycles of `waljet dev`. A new cycle starts whenever the database is recreated or reset.
+//! Lets `waljet dev` carry on when the developer drops, migrates or resets the database.
 //!
-//! A cycle sets up the database, and shows the events while the parts (relay, dispatcher and webhook sender) run. At a
-//! gap (events that may be missing), the relay first tries a catch-up from the outbox table. If that fails, the next
-//! cycle accepts the gap.
+//! The supervisor runs the parts (relay, dispatcher and webhook sender) in *cycles*, and calls this module at three
+//! points. `set_up` prepares the database and the stream. `watch` shows the events while the parts run, and ends the
+//! cycle when the database has changed or `waljet reset` asks for it. `recover` waits until the next cycle can begin.
+//!
+//! A *gap* means that events may be missing from the stream. The relay first tries to close it with a *catch-up*, which
+//! publishes those events from the outbox table. If that fails, the next cycle accepts the gap.
 
 use std::cell::OnceCell;
 use std::cell::{Cell, RefCell};
@@ -55,6 +58,7 @@ enum CycleCause {
     Gap,
 }
 
+/// One cycle, from the end of its setup until its parts have stopped.
 struct DevCycle<'a> {
     cycles: &'a DevCycles<'a>,
     prepared: CycleConfig,
@@ -123,7 +127,8 @@ impl<'a> DevCycles<'a> {
     pub(super) async fn connect(dev: &'a Dev, host: &'a dyn Host) -> Result<Self, Fault> {
         let database = DevDatabase::connect(&dev.config).await?;
         let known_identity = database.identity().await?;
-        let (migrations_create_outbox, cause) = (known_identity.has_outbox(), Cell::new(CycleCause::NewDatabase));
+        let migrations_create_outbox = known_identity.has_outbox();
+        let cause = Cell::new(CycleCause::NewDatabase);
         Ok(Self { dev, host, database, known_identity: RefCell::new(known_identity), migrations_create_outbox, cause })
     }
 
@@ -146,6 +151,7 @@ impl<'a> DevCycles<'a> {
             sleep(LOCK_POLL_INTERVAL).await;
         };
         let prepared = Box::pin(database.prepare(status, dev.starts_nats(), no_shutdown(), host)).await?;
+        // These two locks are signals to `waljet reset`: it must not delete the stream, and the setup has finished.
         if !prepared.is_stream_own {
             locks.take(Lock::ForeignStream).await?;
         }
@@ -177,8 +183,8 @@ impl Cycle for DevCycle<'_> {
 
     fn watch<'a>(&'a self, _: &'a RelayService<'a>, _: &'a OnceCell<CompanionHandles>) -> LocalBoxFuture<'a, ()> {
         Box::pin(async move {
-            let (DevCycles { dev, host, database, cause, .. }, known_identity) =
-                (self.cycles, self.cycles.known_identity.borrow().clone());
+            let DevCycles { dev, host, database, cause, .. } = self.cycles;
+            let known_identity = self.cycles.known_identity.borrow().clone();
             let reason = tokio::select! {
                 () = database.reset_wanted() => return cause.set(CycleCause::Reset),
                 () = database.changed(&known_identity) => "the database is unreachable, or its tables were dropped",
@@ -191,10 +197,12 @@ impl Cycle for DevCycle<'_> {
 }
 
 impl DevCycle<'_> {
-    /// Shows each event, the reason if it has had no effect, and what remains in waljet's tables after the outbox was
-    /// truncated.
+    /// Runs three tasks: one prints each event, one explains events that have had no effect, and one reports the dead
+    /// letters and timers that remain after the outbox table was truncated.
     async fn show_events(&self) -> Infallible {
-        let (DevCycles { host, database, .. }, config, watch) = (self.cycles, &self.prepared.config, Watch::default());
+        let DevCycles { host, database, .. } = self.cycles;
+        let config = &self.prepared.config;
+        let watch = Watch::default();
         let (begin, redaction) = (self.begin, Some(Redaction::of(config)));
         let request = TailRequest { begin, subject: None, aggregate: None, event_type: None, count: None, redaction };
         let mut show = |event: &TailedEvent| {

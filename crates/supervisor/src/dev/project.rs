@@ -1,5 +1,8 @@
-//! Reads a project's `DATABASE_URL` and `NATS_URL` for `waljet dev`, from the environment or from `.env` and
-//! `.env.local`.
+//! Finds the servers that `waljet dev` uses, from the variables that a developer's project already has.
+//!
+//! `DATABASE_URL` and `NATS_URL` are read from the environment, or from the dotenv files `.env` and `.env.local`. They
+//! compete with waljet's own configuration, so this module applies the order of precedence, and tells the developer
+//! where a value came from and which one was ignored.
 
 use waljet_config::database_url::{DATABASE_URL, DatabaseUrl, exported};
 use waljet_config::error::CONFIG_MISSING;
@@ -25,13 +28,15 @@ pub(super) struct Project {
 }
 
 impl Project {
-    /// Reads the variables. An exported one and waljet's own configuration have priority over the file.
+    /// Reads the variables. `given` is waljet's own configuration, as the user has written it. Both that configuration
+    /// and exported variables have priority over the dotenv files.
     pub(super) fn read(given: &Effective) -> Result<Self, Fault> {
         let mut project = Self { database_origin: given.database_origin(), ..Self::default() };
         let has_host = given.is_given("postgres.host");
         let has_database = has_host || given.is_given("postgres.url");
         let file = match EnvFile::read() {
             Ok(file) => file,
+            // The database is known without the dotenv files, so a broken file is only a warning.
             Err(fault) if has_database || exported(DATABASE_URL).is_some() => {
                 project.remarks.push(format!("warning: {}", fault.summary()));
                 EnvFile::default()
@@ -68,10 +73,11 @@ impl Project {
                 project.read_variable(DATABASE_URL, &file)?.map(|url| project.translate(&url, given)).transpose()?
             }
         };
+        // Nothing else names a database, so the URL has come from a dotenv file.
         if project.database_url.is_some() && !has_database && exported(DATABASE_URL).is_none() {
             project.database_origin = file.file_of(DATABASE_URL).to_owned();
         }
-        // The variable PGHOST can name the database, too.
+        // Unlike `is_given`, `is_set` also counts a host from the variable `PGHOST`.
         if project.database_url.is_none() && !has_database && !given.is_set("postgres.host") {
             let hint = format!("export {DATABASE_URL}=postgres://USER:PASSWORD@localhost/DATABASE");
             let what =

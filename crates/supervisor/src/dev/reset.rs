@@ -2,7 +2,11 @@
 //!
 //! The command itself changes only the outbox's database. A running `waljet dev` stops its parts (relay, dispatcher and
 //! webhook sender) during the reset, and then replaces the stream. If it is not running, it replaces the stream at its
-//! next start. The two processes coordinate through advisory locks.
+//! next start.
+//!
+//! The two processes coordinate through PostgreSQL advisory locks. `waljet dev` holds `Work` while it uses the tables,
+//! and `Ready` once its setup has finished. This command holds `Reset` to exclude a second reset, and `Stop` to ask for
+//! `Work`.
 
 use std::time::Duration;
 
@@ -51,6 +55,8 @@ pub struct Reset {
 ///
 /// The configuration is wrong, or several processes run and the command names no database.
 pub fn config_of_dev(inputs: &Inputs) -> Result<Config, Failure> {
+    // `load` applies the settings of a running `waljet dev`, which can be recognized by its slot name, `CHECKPOINT`. If
+    // `load` has found several instances, it is unclear which one is meant.
     if let Some(config) = waljet_config::load(inputs).ok().filter(|config| config.relay.source.slot == CHECKPOINT) {
         let [first, second, ..] = config.servers.found.as_slice() else { return Ok(config) };
         let what =

@@ -1,5 +1,10 @@
-//! Runs the dispatcher (which gives events to workers) inside a relay's process. It is restarted here, since no process
-//! manager would do that. With the relay's `--accept-gap`, consumers that have missed events at the start continue.
+//! Runs the dispatcher (which gives events to workers) inside a relay's process.
+//!
+//! A standalone dispatcher exits after a fault, and a process manager restarts it. Here the relay must keep running, so
+//! this module restarts the dispatcher itself.
+//!
+//! A consumer stops at a *gap*: when events have left the stream before it read them. If the relay was started with
+//! `--accept-gap`, this module also accepts the gaps that the consumers have at startup.
 
 use std::time::Duration;
 

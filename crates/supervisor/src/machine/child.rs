@@ -1,5 +1,8 @@
-//! Child processes that terminate with this process, even if it is killed. A watchdog shell in each child's process
-//! group sees to that.
+//! Starts child processes that terminate with this process, even if it is killed with SIGKILL.
+//!
+//! waljet has two kinds of children: nats-server, and the user's command after `--`. Each gets its own process group,
+//! which also contains a `Watchdog`: a small shell that reads a pipe from this process, and signals the whole group
+//! when that pipe closes.
 
 use std::convert::Infallible;
 use std::ffi::OsStr;
@@ -19,7 +22,7 @@ use super::watchdog::Watchdog;
 /// How often orphaned zombies are reaped.
 const REAP_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The processes whose exit status a [`Child`] waits for.
+/// The processes whose exit status a [`Child`] waits for. `reap_orphans` must leave them alone.
 static CHILDREN: Mutex<Vec<Pid>> = Mutex::new(Vec::new());
 
 /// How a child is terminated if this process is killed.
@@ -54,7 +57,8 @@ impl Child {
         // `app.mode`.
         let mut command = Command::new(program);
         prepare(&mut command);
-        // Open stdin for writing too. A shell gives background jobs a read-only one, so this tells them apart later.
+        // Open stdin for writing too. A shell gives its background jobs a read-only stdin, so during shutdown, the mode
+        // of a descendant's stdin shows whether it runs in the foreground.
         let input = File::options().read(true).write(true).open("/dev/null")?;
         let process = command.process_group(0).stdin(input).spawn()?;
         let id = process.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)).ok_or(io::ErrorKind::NotFound)?;

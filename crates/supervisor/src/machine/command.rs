@@ -1,7 +1,9 @@
 //! Runs the user's command after `--`, such as a worker or the tests, alongside the parts (relay, dispatcher and
 //! webhook sender). When either side ends, the other one is stopped.
 //!
-//! A `Trigger` and its `Shutdown` serve as a signal with two stages: `drain` begins it, and `advance` then aborts.
+//! The two sides notify each other through pairs of a `Trigger` (the sender) and a `Shutdown` (the receiver), also for
+//! events that are no shutdown. `drain()` fires a notification, and `draining()` waits for it. A following `advance()`
+//! escalates it, and `aborting()` waits for that.
 
 use std::convert::Infallible;
 use std::ffi::{OsStr, OsString};
@@ -35,7 +37,7 @@ pub(crate) struct UserCommand<'a> {
 
 /// The signals that coordinate the user's command with waljet's parts.
 pub(crate) struct Phases {
-    /// Fired (drained) by the supervisor when the command may start.
+    /// Fired by the supervisor when the database is set up, so that the command may start.
     pub(crate) tables_exist: Trigger,
     /// Begins at a signal, or when the command has ended.
     pub(crate) stop: Shutdown,
@@ -50,7 +52,9 @@ impl UserCommand<'_> {
         parts: impl AsyncFnOnce(Phases) -> Result<(), Failure>,
         signals: Shutdown,
     ) -> Result<u8, Failure> {
-        let [(stopping, stop), (ending, command_ended), (setting_up, tables_exist)] = [(); 3].map(|()| Trigger::new());
+        let (stopping, stop) = Trigger::new();
+        let (ending, command_ended) = Trigger::new();
+        let (setting_up, tables_exist) = Trigger::new();
         let phases = Phases { tables_exist: setting_up, stop: stop.clone(), command_ended };
         let parts = async {
             let ended = Box::pin(parts(phases)).await;

@@ -1,7 +1,10 @@
-//! Decides when a shutdown stops waiting for processes that a worker has left behind. This is pure logic without I/O.
+//! Decides when a shutdown stops waiting for *leftovers*: processes that the user's worker has started and left behind.
+//! This is pure logic without I/O.
 //!
-//! In the process table, a leftover that catches SIGTERM and stays looks like a worker that finishes a long job after
-//! its wrapper has ended. But a worker has sockets.
+//! At shutdown, `waljet serve` waits for the user's command and all its descendants, because the command may be only a
+//! wrapper that exits while the real worker finishes a long job. But a leftover that catches SIGTERM and keeps running
+//! would block the shutdown forever. A worker needs a socket to reach NATS, so a process that was never seen with a
+//! socket is taken for a leftover, and gets only a grace period.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

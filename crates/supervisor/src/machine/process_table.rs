@@ -1,4 +1,8 @@
 //! Lists the machine's live processes, from `/proc` or else from `ps`.
+//!
+//! At shutdown, `waljet serve` has to find the real worker behind wrappers such as shell scripts, and send it SIGTERM.
+//! This module collects the facts for that decision: the parent and group of each process, whether it is a shell, how
+//! it handles SIGTERM, and what its standard input is.
 
 use std::fs;
 use std::io;
@@ -85,7 +89,8 @@ fn from_stat(id: RawPid, line: &str) -> Option<ProcessInfo> {
         (_, true) => Disposition::Catches,
         _ => Disposition::Ends,
     };
-    let (parent, group) = (field(4)?.parse().ok()?, field(5)?.parse().ok()?);
+    let parent = field(4)?.parse().ok()?;
+    let group = field(5)?.parse().ok()?;
     is_alive(field(3)?).then(|| ProcessInfo {
         id,
         parent,
@@ -96,10 +101,11 @@ fn from_stat(id: RawPid, line: &str) -> Option<ProcessInfo> {
     })
 }
 
+/// Classifies a standard input by its link in `/proc/PID/fd`.
 fn input(link: &Path) -> Input {
     if fs::read_link(link).is_ok_and(|target| target.to_string_lossy().starts_with("pipe:")) {
         Input::Pipe
-    // The permissions of the link say how the file was opened.
+    // The permissions of the link say how the file was opened: 0o700 means for both reading and writing.
     } else if fs::symlink_metadata(link).is_ok_and(|link| link.permissions().mode() & 0o777 == 0o700) {
         Input::Inherited
     } else {

@@ -1,8 +1,11 @@
-//! Decides which processes in the tree of the user's command get SIGTERM, and when. This is pure logic without I/O.
+//! Decides which descendants of the user's command get SIGTERM when `waljet serve` shuts down, and when. This is pure
+//! logic without I/O: the caller polls the process table, passes it to `update`, and signals what `take_due` returns.
 //!
-//! The worker may run behind wrappers, some of which forward the signal while others just exit. Signalling the whole
-//! group would also kill the subprocesses of running handlers, and a second signal aborts client libraries before
-//! 0.5.0. So each process gets at most one signal from us, and only when its parent can no longer forward one.
+//! The command is often a *wrapper*, such as a shell script or `npm start`, and the real *worker* is one of its
+//! descendants. Some wrappers forward the signal, while others just exit. Signalling the whole process group would also
+//! kill the subprocesses of running handlers, and a second signal aborts waljet's client libraries before 0.5.0. So the
+//! tree is signalled from the top down: each process gets at most one signal from us, and only when its parent can no
+//! longer forward one.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -47,6 +50,7 @@ impl ProcessTree {
 
     /// Updates the tree from the machine's current process table.
     pub(super) fn update(&mut self, mut table: Vec<ProcessInfo>, now: Instant) {
+        // Refresh the known members, and forget those that have exited.
         self.members.retain(|id, member| {
             let Some(index) = table.iter().position(|process| process.id == *id) else { return false };
             member.process = table.swap_remove(index);
@@ -57,6 +61,7 @@ impl ProcessTree {
             }
             true
         });
+        // Add the new members one at a time, because each can make its own children eligible.
         while let Some(index) = table.iter().position(|process| self.admits(process)) {
             let process = table.swap_remove(index);
             let has_parent = self.members.contains_key(&process.parent)
@@ -78,7 +83,8 @@ impl ProcessTree {
         self.members.values_mut().for_each(|member| member.note_signal(now));
     }
 
-    /// Returns the processes that are to get SIGTERM now.
+    /// Returns the processes that are to get SIGTERM now, and records them as signalled. A process is returned only
+    /// `SIGNAL_DELAY` after it first qualified, in case somebody else signals it meanwhile.
     pub(super) fn take_due(&mut self, now: Instant) -> Vec<RawPid> {
         // Strays and processes that read a pipe (such as `tee` for the worker's log) may still be needed by the worker.
         // So they are signalled only when no other process is left to signal.
@@ -106,9 +112,10 @@ impl ProcessTree {
         self.members.values().filter(|member| self.is_awaited(member)).map(|member| &member.process)
     }
 
-    /// Returns whether a process belongs to the tree: it is in the command's group, or is the child of a member. A
-    /// child in a new group counts if a wrapper such as `setsid` has started it. If a worker has, it is meant to
-    /// outlive it.
+    /// Returns whether a process belongs to the tree: it is in the command's group, or is the child of a member.
+    ///
+    /// A child in a new process group belongs to the tree only if its parent is a wrapper, such as a shell or `setsid`.
+    /// A worker (a process that catches SIGTERM) starts a new group only for a child that is meant to outlive it.
     fn admits(&self, process: &ProcessInfo) -> bool {
         let is_inherited = |parent: &Member| {
             process.group == parent.process.group
@@ -127,6 +134,7 @@ impl ProcessTree {
     /// Returns whether no parent will pass the signal on.
     fn needs_direct_signal(&self, member: &Member) -> bool {
         let Some(parent) = self.members.get(&member.process.parent) else { return true };
+        // A parent that ignores SIGTERM forwards nothing, so the child takes its place.
         if !self.is_awaited(parent) {
             return self.needs_direct_signal(parent);
         }

@@ -1,4 +1,8 @@
-//! The file from which other commands and workers learn the settings of this process.
+//! The JSON file in which `waljet dev` and `waljet serve` publish the settings that they chose at startup, such as the
+//! URL of the NATS server that they started.
+//!
+//! Other commands and workers on the same machine read the file, so that they need no configuration of their own. The
+//! writer holds a file lock for as long as it runs, which lets readers ignore the stale file of a killed process.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};

@@ -1,4 +1,9 @@
-//! The graceful shutdown of the command of `waljet serve`, by the rules of [`ProcessTree`].
+//! The graceful shutdown of the user's command (the program after `--`) under `waljet serve`.
+//!
+//! The command may be only a wrapper around the real worker, so it is not enough to signal the direct child and wait
+//! for it. This module polls the process table, and sends SIGTERM to the descendants that [`ProcessTree`] selects. It
+//! waits until they have exited, or until only *leftovers* remain, which are not workers and have had their grace
+//! period. It then kills whatever is left. A second shutdown signal skips the wait.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -82,6 +87,7 @@ fn names(process_tree: &ProcessTree) -> String {
     process_tree.awaited().map(|process| format!("{} ({})", process.name, process.id)).collect::<Vec<_>>().join(", ")
 }
 
+/// Records that somebody else, such as systemd, has sent SIGTERM to every process, so that none gets a second one.
 fn note_signal_to_all(child: &Child, process_tree: &mut ProcessTree) {
     let now = Instant::now();
     process_tree.update(child.process_table(), now);

@@ -1,5 +1,8 @@
-//! A shell in the process group of a child. It ends that group if this process is killed, and it notices a SIGTERM that
-//! is sent to all processes.
+//! A small shell that runs in the process group of each child process, such as nats-server or the user's command.
+//!
+//! It has two jobs. If waljet is killed and cannot stop the child itself, the shell's input pipe closes, and the shell
+//! signals the whole group. The shell also tells waljet when a platform such as systemd has sent SIGTERM to all
+//! processes, so that waljet does not send the user's worker a second one.
 
 use std::io;
 use std::process::Stdio;
@@ -11,10 +14,12 @@ use tokio::process::{Child, Command};
 use super::process_table::ProcessInfo;
 
 pub(super) const SHELL: &str = "/bin/sh";
-/// Sends the signal `$1` to its group when its input is closed, and writes a line whenever SIGTERM ends its subshell.
+/// The script. A subshell blocks in `read`. If SIGTERM kills the subshell, the loop writes a line and starts another.
+/// At the end of the input, the subshell succeeds, and the script sends the signal `$1` to its process group.
 ///
-/// A signal sent only to our direct children does not reach that subshell, just as it does not reach a worker behind a
-/// wrapper. For the same reason, the command line does not contain "waljet", so a signal sent by name misses it.
+/// The subshell stands in for a worker behind a wrapper, so it must get only the signals that such a worker would get.
+/// As a grandchild, it misses a signal that is sent only to waljet's direct children. Its command line does not contain
+/// "waljet", so it also misses a signal that is sent by process name.
 const SCRIPT: &str =
     r#"trap '' HUP INT PIPE QUIT; trap : TERM; until (read -r _; true); do echo; done; kill -s "$1" 0"#;
 
@@ -27,7 +32,7 @@ impl Watchdog {
         shell.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().map(Self)
     }
 
-    /// Waits until it gets SIGTERM. Cancel safe.
+    /// Waits until the subshell has got SIGTERM. Cancel safe.
     pub(super) async fn signalled(&mut self) {
         if let Some(output) = &mut self.0.stdout
             && output.read_u8().await.is_ok()

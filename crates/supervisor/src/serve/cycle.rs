@@ -1,9 +1,16 @@
-//! Lease-based leader election for `waljet serve`: how a process acquires, renews and releases the lease for its store
-//! during one cycle. While it waits, it keeps its store filled as a warm standby.
+//! Lease-based leader election for `waljet serve`, during one cycle (setup, standby, leading and stop) of a process.
 //!
-//! A store is the temporary data of a process's built-in NATS server. It is filled from the outbox rows and the journal
-//! (PostgreSQL's index of published events). Only the leader runs the parts: relay, dispatcher and webhook sender. The
-//! fence stops them from connecting to a database that was restarted or restored since the store was filled.
+//! By default, each process has a built-in NATS server, whose temporary data is its *store*. Only one store may be in
+//! use, so the processes compete for a lease in PostgreSQL. The holder leads, and runs the *parts*: relay, dispatcher
+//! and webhook sender. The supervisor calls three methods in turn:
+//!
+//! 1. `stand_by` polls the lease. Meanwhile it keeps the store filled as a warm standby, from the outbox rows and the
+//!    *journal* (PostgreSQL's index of published events).
+//! 2. `watch` renews the lease while the process leads, and returns when the parts have to stop.
+//! 3. `release` writes the store's last events to the journal, and gives up the lease.
+//!
+//! After a restart, restore or failover of the database, a store may contain events that the database has lost. The
+//! *fence* is a check that then rejects the parts' connections, and the process starts over with an empty store.
 
 use std::cell::{Cell, OnceCell};
 use std::path::Path;
@@ -61,7 +68,9 @@ struct StandbyState<'a> {
     standby_stream: Option<StandbyStream<'a>>,
     /// When the process began to stand by.
     since: Instant,
+    /// Decides when to run the checks, and when to take a free lease.
     rules: Standby,
+    /// Tests whether this process would be able to lead.
     checks: StandbyChecks,
     /// The leader's progress as read before the last fill. While it stays the same, there is nothing new to fill in.
     /// `None` if the last poll found no leader or filled no store, and an empty string if the progress was not read.
@@ -136,7 +145,8 @@ impl<'a> ServeCycle<'a> {
 
     /// Keeps the store filled until the process acquires the lease, or has to start over.
     async fn wait_for_lease(&self, views: &StatusViews) -> Waited {
-        let (Context { base, database, .. }, relay) = (self.context, &self.prepared.config.relay);
+        let Context { base, database, .. } = self.context;
+        let relay = &self.prepared.config.relay;
         // Fill the store over a connection of its own if possible. On the one that the process's tasks share, the admin
         // endpoint's first queries would slow it down. This connection has no fence, so it could fill the store from a
         // changed database. That is harmless: the parts' connections are fenced, so they could not use such a store.
@@ -187,13 +197,14 @@ impl<'a> ServeCycle<'a> {
     /// Polls the lease once, and fills the store. Returns `None` if the process remains a standby.
     async fn poll_lease(&self, standby_state: &mut StandbyState<'_>) -> Result<Option<Waited>, Fault> {
         let Context { base, database, .. } = self.context;
-        let (relay, last_progress) = (&self.prepared.config.relay, standby_state.last_progress.take());
+        let relay = &self.prepared.config.relay;
+        let last_progress = standby_state.last_progress.take();
         let database = database.sharing(&relay.source.connect);
         let progress = match last_progress {
             Some(_) => database.leader_progress(base.store(), &self.location).await?,
             None => None,
         };
-        // While the leader is idle, a poll costs only that one query.
+        // If the leader has published nothing since the last fill, skip the fill. The poll then costs only one query.
         let is_unchanged = progress.is_some() && progress == last_progress;
         let mut has_leader = true;
         if !is_unchanged {
@@ -214,7 +225,9 @@ impl<'a> ServeCycle<'a> {
         // A `waljet run` takes no store lease, but publishes to another NATS server, so it also counts as a leader.
         let is_taken = has_leader || base.own_nats.is_some() && RepairLock::reader(&relay.source).await?.is_some();
         let now = standby_state.since.elapsed();
-        match if is_taken { standby_state.rules.lease_is_taken(now) } else { standby_state.rules.lease_is_free(now) } {
+        let rules = &mut standby_state.rules;
+        let action = if is_taken { rules.lease_is_taken(now) } else { rules.lease_is_free(now) };
+        match action {
             StandbyAction::Wait => {}
             StandbyAction::Check => self.check(standby_state).await,
             StandbyAction::WarnOfLongWait => {
@@ -233,7 +246,9 @@ impl<'a> ServeCycle<'a> {
         StandbyState { views, standby_stream, last_check, .. }: &mut StandbyState<'_>,
     ) -> Result<Filled, Fault> {
         let Some(standby_stream) = standby_stream else { return Ok(Filled::UpToDate) };
-        let (host, is_first, mut progress_bar) = (self.context.host, last_check.is_none(), None);
+        let host = self.context.host;
+        let is_first = last_check.is_none();
+        let mut progress_bar = None;
         let mut show = |progress: RefillProgress| {
             if is_first {
                 views.set_idle(Idle::Filling(progress));
@@ -323,8 +338,8 @@ impl<'a> ServeCycle<'a> {
         warn!(code = %JOURNAL, error, "the journal may lack the last events of the store");
     }
 
-    /// Renews the lease, and completes when it is lost. An unresponsive database does not end it, since no part can do
-    /// anything during that time anyway.
+    /// Renews the lease, and completes when it is lost. Each renewal also stores the process's status, if that has
+    /// changed. If the database does not respond, the process keeps trying: no part can do any work meanwhile anyway.
     async fn keep_lease(&self, mut state: StatusPublisher<'_>) {
         let database = self.context.database.beside_parts(&self.prepared.config.relay.source.connect).await;
         let mut next_renewal = Instant::now() + RENEW_INTERVAL;
@@ -368,8 +383,9 @@ impl<'a> ServeCycle<'a> {
     async fn keep_stream(&self, relay: &RelayService<'_>) {
         loop {
             sleep(2 * RENEW_INTERVAL).await;
-            // Replace the store only once for the same shortfall. If the new store lacks the same events, so would
-            // every further one.
+            // A shortfall is a range of events that the store has evicted, although a consumer can read them only from
+            // there. Replace the store only once for the same shortfall. If the new store lacks the same events, so
+            // would every further one.
             if let Some(shortfall) = relay.handle().views().shortfall()
                 && self.context.base.last_shortfall.replace(Some(shortfall.clone())).as_ref() != Some(&shortfall)
             {

@@ -1,6 +1,8 @@
-//! Gives `waljet repair` a built-in NATS server, like that of `waljet serve`. Its store (its data) is temporary, but
-//! what the repair publishes stays in the journal, PostgreSQL's index of published events, from which the next store is
-//! filled.
+//! Lets `waljet repair` publish events for an installation of `waljet serve` that has no external NATS server.
+//!
+//! The repair starts a built-in server as `waljet serve` would, and holds the lease, so that no other process leads
+//! meanwhile. The server's *store* (its data) is discarded afterwards. But the relay also records what it publishes in
+//! the *journal*, an index in PostgreSQL, and the next `waljet serve` fills its own store from there.
 
 use tokio::time::sleep;
 use waljet_fault::Fault;

@@ -59,9 +59,11 @@ impl SetUp<'_> {
     /// again in the same transaction. Returns `None` if the full setup is needed.
     async fn resume(&self) -> Result<Option<CycleConfig>, Failure> {
         let Context { base, database, host, .. } = self.context;
+        // If an earlier attempt of this process has begun to create the installation, the full setup has to finish it.
         let last = database.last_start(&base.location()).await?.filter(|_| !base.is_creating.get());
         let Some(LastStart { polls, created_at, fence }) = last else { return Ok(None) };
         let fence = base.own_nats.is_some().then_some(fence);
+        // Check the relay's objects over the session that is already open, to save a login.
         let mut config = Config::clone(&base.complete(Installed { polls, ..Installed::default() })?.config);
         config.relay.source.connect = database.options(fence.clone());
         if polls != config.relay.polls() || !init::is_relay_complete(&config.relay).await? {
@@ -103,6 +105,8 @@ impl SetUp<'_> {
             }
             return Err(refusal.into());
         }
+        // Deal with what an earlier `waljet dev` or `waljet reset` has left, and then choose the source: slot or
+        // polling.
         Box::pin(after_dev::take_over(base, database)).await?;
         let slot_config = base.complete(Installed::default())?.config;
         Box::pin(first_start::clear_after_reset(&slot_config.relay, &ChangesOnlyReporter(*host))).await?;
@@ -123,6 +127,7 @@ impl SetUp<'_> {
             Box::pin(check_journal(&config.relay)).await?;
         }
 
+        // Create the missing objects. If `dispatch.databases` is set, `add_tables_of_readers` creates the dispatcher's.
         let with = Parts { dispatch: !config.dispatch.names_databases, deliver: false };
         // Whether the first start publishes the rows that are already in the outbox.
         let backfill = is_new && Box::pin(first_start::is_due(&config.relay)).await?;
@@ -141,6 +146,7 @@ impl SetUp<'_> {
             stored.or_else(|fault| if fault.action == Action::Retry { Err(fault) } else { Ok(()) })?;
         }
         self.add_tables_of_readers(&config).await?;
+        // Record the installation. A backfill that is due although a record exists resumes an interrupted first start.
         let is_resumed = backfill && database.record().await?.is_some();
         database.store_location(&base.location(), base.is_creating.get() && !is_resumed).await.map_err(|fault| {
             match fault.action {
