@@ -99,7 +99,9 @@ impl FailureExplainer {
             ),
             _ => (
                 format!("the certificate of {host} could not be verified"),
-                format!("compare it with {setting}: openssl s_client -showcerts prints it"),
+                format!(
+                    "print the server's certificate with openssl s_client -showcerts, and compare it with {setting}"
+                ),
             ),
         }
     }

@@ -42,19 +42,26 @@ pub(crate) fn verify_possession(
 
 /// Returns the identifier of the algorithm, and the key.
 fn public_key(certificate: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (_, certificate, _) = element(certificate).filter(|(tag, ..)| *tag == SEQUENCE)?;
-    let (_, mut rest, _) = element(certificate).filter(|(tag, ..)| *tag == SEQUENCE)?;
+    let (certificate, _) = tagged(SEQUENCE, certificate)?;
+    // Enter `tbsCertificate`, and skip the elements before `subjectPublicKeyInfo`.
+    let (mut rest, _) = tagged(SEQUENCE, certificate)?;
     if let (VERSION, _, after) = element(rest)? {
         rest = after;
     }
     for _ in 0..BEFORE_KEY {
         (_, _, rest) = element(rest)?;
     }
-    let (_, info, _) = element(rest).filter(|(tag, ..)| *tag == SEQUENCE)?;
-    let (_, algorithm, rest) = element(info).filter(|(tag, ..)| *tag == SEQUENCE)?;
-    let (_, key, _) = element(rest).filter(|(tag, ..)| *tag == BIT_STRING)?;
+    let (key_info, _) = tagged(SEQUENCE, rest)?;
+    let (algorithm, rest) = tagged(SEQUENCE, key_info)?;
+    let (key, _) = tagged(BIT_STRING, rest)?;
     // The first byte is the number of unused bits in the last one; keys consist of whole bytes.
     key.split_first().filter(|(unused, _)| **unused == 0).map(|(_, key)| (algorithm, key))
+}
+
+/// Splits off the first element if it has the `expected` tag: returns its content, and the rest.
+fn tagged(expected: u8, bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (tag, content, rest) = element(bytes)?;
+    (tag == expected).then_some((content, rest))
 }
 
 /// Splits off the first element: returns its tag, its content, and the rest.
