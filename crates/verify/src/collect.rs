@@ -1,5 +1,9 @@
 //! The first step of `waljet verify`: converts outbox rows and stream messages into compact entries, which are then
 //! sorted by event id and compared. An entry has digests instead of the payload, the subject and the headers.
+//!
+//! A row is first turned into the message that waljet would publish for it, so that both sides are digested alike. The
+//! messages may also come from *another relay*, such as Debezium or a poller that waljet is to replace. Only waljet's
+//! own messages have a *position*: a header with the WAL position of the event's commit.
 
 use std::borrow::Cow;
 
@@ -71,6 +75,7 @@ impl Collector {
             ),
             _ => return Ok(()),
         };
+        // A row that is not selected, such as one outside the time span, only explains why its message exists.
         let kind = if row.selected { kind } else { EntryKind::OtherRow };
         self.push(&SortEntry {
             kind: kind.into(),
@@ -110,9 +115,10 @@ impl Collector {
         }
     }
 
-    /// Adds a message.
+    /// Adds a message. One without an event id is only counted.
     pub(super) fn message(&mut self, message: &StreamMessage<'_>) -> Result<(), Fault> {
-        let (subject, stored_at) = (message.subject.filter(|_| self.has_subjects), message.stored_at);
+        let subject = message.subject.filter(|_| self.has_subjects);
+        let stored_at = message.stored_at;
         let block =
             std::str::from_utf8(message.headers).map_or_else(|_| String::from_utf8_lossy(message.headers), Into::into);
         let (mut event, mut digest) = (EventHeaders::default(), HeaderDigest::default());
@@ -126,6 +132,7 @@ impl Collector {
                 headers::DEAD_LETTER => event.retried = value == "retry",
                 headers::AGGREGATE_TYPE => event.aggregate_type = Some(value),
                 headers::EVENT_TYPE => event.event_type = Some(value),
+                // This header has the complete type in one value, without a separate aggregate type.
                 headers::WHOLE_TYPE => (event.aggregate_type, event.event_type) = (Some(""), Some(value)),
                 headers::SCHEMA_VERSION => event.version = Some(value),
                 _ => {}
@@ -158,6 +165,7 @@ impl Collector {
             ordinal: position.ordinal,
             from_table: position.is_from_table(),
         });
+        // Whether another relay has published the message.
         let is_foreign = kind != EntryKind::Copy && (self.other_relay || position.is_none());
         // A message without `Nats-Msg-Id` is from a previous relay, which formats JSON differently. Its content can be
         // compared only if payloads are compared as JSON documents.

@@ -1,5 +1,9 @@
-//! The merge step of `waljet verify`, a sort-merge join: groups the sorted entries by event id, and compares each
-//! group's rows with its messages. A row without a message is missing, unless another entry or a limit explains it.
+//! The merge step of `waljet verify`, a sort-merge join of the outbox rows with the stream's messages.
+//!
+//! The input is sorted by event id, and has one *entry* for each row, each message, and each *explanation*: a fact that
+//! excuses an absent or different message, such as a dead letter or an event that is still in the slot. For each id,
+//! the rows are paired with the messages and their digests are compared. A row without a message is reported as
+//! missing, unless an explanation or one of the [`ComparisonLimits`] accounts for it.
 
 use std::ops::Range;
 
@@ -224,6 +228,7 @@ impl GroupComparison<'_> {
             return;
         }
         let is_cleaned = self.limits.cleaned.is_some_and(|limit| message.time.is_none_or(|stored| stored < limit));
+        // If `rows_up_to` is `None`, no sequence is below it, because `None` sorts before any `Some`.
         if message.sequence <= self.limits.rows_up_to && !is_cleaned {
             self.report
                 .add(Difference::Unexpected, &message.id, message.sequence, || "has no committed row".to_owned());

@@ -100,9 +100,11 @@ pub(super) struct Content {
 }
 
 impl Content {
-    /// Returns the first part that differs. A subject or a header that only one side has is not compared.
+    /// Describes the first part that differs, or returns `None`. A subject or a header that only one side has is not
+    /// compared.
     pub(super) fn difference(&self, other: &Self) -> Option<&'static str> {
         let differ = |one: Option<u32>, other| one.zip(other).is_some_and(|(one, other)| one != other);
+        // Extracts the 16-bit digest of one optional header, or `None` if that header is absent.
         let optional = |content: &Self, shift: u32| {
             Some((content.optional_headers >> shift) as u32 & 0xffff).filter(|bits| *bits != 0)
         };

@@ -1,4 +1,8 @@
-//! Compares the subject and headers of another relay's message with those that waljet would send for the same row.
+//! Shows what would change for consumers if waljet replaced another relay, such as Debezium or a poller.
+//!
+//! `waljet verify --against stream:NAME` pairs each message of the other relay with its outbox row. This module
+//! compares the message's subject and headers (`found`) with those that waljet would send for the row (`expected`), and
+//! sums up the differences as notes for the report.
 
 use std::collections::BTreeSet;
 

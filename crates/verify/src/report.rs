@@ -1,4 +1,8 @@
 //! The result of `waljet verify`, which compares the outbox rows with the messages of a stream, as text and as JSON.
+//!
+//! A report has three kinds of findings. A *difference*, such as a missing or duplicated event, makes the command fail.
+//! So does a *doubt*: a reason why the comparison is inconclusive. A *note* only says what was not checked. With
+//! `--against`, the messages come from *another relay*, such as one that waljet is to replace.
 
 use serde::Serialize;
 use serde_json::{Value, json};

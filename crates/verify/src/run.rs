@@ -1,11 +1,12 @@
-//! Runs the comparison of `waljet verify`: reads the outbox tables, the pending events and the stream (or a file), then
-//! compares them.
+//! Runs `waljet verify`: reads the outbox tables, the pending events and the stream (or a file) into a `Collector`,
+//! which sorts them by event id, and then compares the rows with the messages.
 //!
-//! An event moves from its row to the slot, from there perhaps to the dead letters, and then to the stream. They are
-//! read in this order, so an event that moves meanwhile is found at least once.
+//! The relay keeps running meanwhile. An event moves from its row to the slot, from there perhaps to the dead letters,
+//! and then to the stream. These places are read in the same order, so an event that moves is found at least once.
 //!
-//! The built-in store is the size-limited NATS storage of `waljet serve`. The events that it has evicted are read from
-//! PostgreSQL instead.
+//! The messages come either from waljet's *own* stream, or from *another relay* that waljet is to replace. The
+//! *built-in store* is the size-limited NATS storage of `waljet serve`. The events that it has evicted are read from
+//! PostgreSQL instead. In the report, a *note* says what was not checked, and a *doubt* makes the result inconclusive.
 
 use std::time::Duration;
 
@@ -96,7 +97,9 @@ async fn read_and_compare(
     let mut report = VerifyReport::default();
     report.tables = config.tables().map(|(_, name)| name.to_string()).collect();
     report.schemas = schemas.as_ref().map(|_| SchemaCounts::default());
-    (report.since, report.until, report.limit) = (options.since, options.until.unwrap_or(began), options.limit);
+    report.since = options.since;
+    report.until = options.until.unwrap_or(began);
+    report.limit = options.limit;
     report.other_relay = !matches!(against, Against::Own);
     let structured =
         config.headers.cloud_events.as_ref().is_some_and(|events| events.mode == CloudEventMode::Structured);
@@ -227,7 +230,8 @@ impl VerifyRun<'_> {
 
     /// Finds the LSN at which the database diverged from each earlier timeline that the stream has events from.
     async fn find_lost_commits(&mut self) -> Result<(), Fault> {
-        let (connect, earlier) = (&self.config.source.connect, &mut self.collector.histories);
+        let connect = &self.config.source.connect;
+        let earlier = &mut self.collector.histories;
         let (now, _) = last_position(connect).await?;
         earlier.retain(|history| history.system_id == now.system_id && history.timeline < now.timeline);
         let ancestors = if earlier.is_empty() { Vec::new() } else { switch_points(connect, now.timeline).await? };
@@ -356,10 +360,13 @@ impl VerifyRun<'_> {
         self.read_before(last + 1, reader).await
     }
 
-    /// Reads with the bulk reader for as long as it works. The caller reads the rest with the normal reader.
+    /// Reads with the bulk reader, which is faster but cannot read evicted events, for as long as it works. The caller
+    /// reads the rest with the normal reader.
     async fn read_fast(&mut self, last: u64, reader: &mut StreamCursor) -> Result<(), Fault> {
         let StreamCursor { client, stream, filter: Some(filter), next } = reader else { return Ok(()) };
-        let (config, first, mut result) = (self.config, *next, Ok(()));
+        let config = self.config;
+        let first = *next;
+        let mut result = Ok(());
         // The bulk reader would wait for seconds if there is no message.
         if first > last || !matches!(stream.next_id(first).await, Ok(Some(_))) {
             return Ok(());

@@ -34,7 +34,7 @@ pub(super) const BEYOND_LIMITS: &str = "beyond limits";
 pub struct Schemas {
     /// By aggregate type, event type and version.
     index: HashMap<String, HashMap<String, BTreeMap<String, Schema>>>,
-    /// The first schema that could not decide about a payload, and why.
+    /// The first schema that could not decide about a payload because a pattern exceeded its step limit, and why.
     undecided: OnceLock<String>,
 }
 
@@ -55,15 +55,17 @@ impl Schemas {
         for path in &files {
             let name = path.strip_prefix(&directory).unwrap_or(path).with_extension("");
             let parts: Vec<String> = name.iter().map(|part| part.to_string_lossy().into_owned()).collect();
+            // A file at any other depth is not the schema of an event, although schemas can refer to it.
             let Ok([aggregate_type, event_type, version]) = <[String; 3]>::try_from(parts) else { continue };
             let url = format!("file://{}", utf8_percent_encode(&path.to_string_lossy(), IN_URL));
-            let compiled = read_json(path).map_err(|error| error as Box<dyn Error>);
-            let compiled =
-                compiled.and_then(|schema| Schema::compile(&url, &schema, local.clone())).map_err(|error| {
-                    halt(VERIFY, format!("schema {path:?} cannot be used")).cause(error.to_string()).hint(
+            let unusable = |cause: String| {
+                halt(VERIFY, format!("schema {path:?} cannot be used")).cause(cause).hint(
                     "correct the schema; each schema that it refers to must be a file, found by its path or its $id",
                 )
-                })?;
+            };
+            let schema = read_json(path).map_err(|error| unusable(error.to_string()))?;
+            let compiled =
+                Schema::compile(&url, &schema, local.clone()).map_err(|error| unusable(error.to_string()))?;
             schemas.index.entry(aggregate_type).or_default().entry(event_type).or_default().insert(version, compiled);
         }
         if schemas.index.is_empty() {

@@ -1,8 +1,10 @@
-//! Decides which missing events were removed by the stream's per-subject limit (`max_msgs_per_subject`). That is the
-//! case if the subject is full and all of its messages are newer than the event.
+//! Decides, for `waljet verify`, which absent events were removed by the stream's per-subject limit
+//! (`max_msgs_per_subject`), and are therefore expired instead of missing. That is the case if the subject is full and
+//! all of its messages are newer than the event's outbox row.
 //!
-//! `waljet verify` sorts the messages and the rows without a message by one key. Its high half is the subject's digest,
-//! and its low half the stream sequence.
+//! There can be too many subjects to keep in memory. So all messages, and the rows without a message, go through an
+//! external sort. The high half of the key is the subject's digest, and the low half is the stream sequence. One pass
+//! then sees each subject's messages, oldest first, followed by its rows.
 
 use waljet_fault::Fault;
 use waljet_job::Silent;
@@ -45,7 +47,8 @@ impl Subjects {
             if current_subject.replace(key >> 64) != Some(key >> 64) {
                 (count, oldest) = (0, entry.time);
             }
-            if key as u64 != AFTER_MESSAGES {
+            let is_message = key as u64 != AFTER_MESSAGES;
+            if is_message {
                 count += 1;
             } else if count >= max_per_subject && entry.time <= oldest.map(|time: i64| time.saturating_add(margin)) {
                 // The subject is full, and even its oldest message is newer than this row.

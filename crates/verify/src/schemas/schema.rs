@@ -1,4 +1,9 @@
-//! Compiles one JSON Schema, and validates payloads against it with bounded time and memory.
+//! Compiles one JSON Schema for `waljet verify --schemas`, and validates payloads against it with bounded time and
+//! memory.
+//!
+//! The `jsonschema` crate does the validation, but some schemas would make it hang or exhaust memory. So this module
+//! also builds a graph of the subschemas. It uses the graph to reject endless cycles of references, and to estimate the
+//! cost of locating a violation before it asks the validator to do so.
 
 use std::error::Error;
 
@@ -71,7 +76,8 @@ impl Schema {
         let cycles = graph.components_by(|edge| edge.position == Position::Instance);
         if let Some(node) = graph.nodes().find(|node| cycles.is_cyclic(cycles.of(*node))) {
             let (file, location) = (graph.node(node).resource(), graph.node(node).pointer());
-            return Err(format!("{file}#{location} refers to itself for the same value, which has no end").into());
+            let what = format!("{file}#{location} refers to itself for the same value, so validation would never end");
+            return Err(what.into());
         }
         let part = |position| match position {
             Position::Instance => ValuePart::Whole,
@@ -91,13 +97,13 @@ impl Schema {
         }
         if !self.can_locate_within(payload, MAX_SEARCH_STEPS + size) {
             return ValidationResult::Invalid(
-                "payload: is not allowed; too many alternatives apply to say where".to_owned(),
+                "payload: is not allowed; the schema has too many alternatives to locate the violation".to_owned(),
             );
         }
         let Err(error) = self.validator.validate(payload) else { return ValidationResult::Valid };
         match endless_pattern(&error) {
             Some(location) => ValidationResult::Undecided(format!(
-                "the pattern at {location} needs more than {MAX_PATTERN_STEPS} steps for a text of a payload"
+                "the pattern at {location} needs more than {MAX_PATTERN_STEPS} steps for a string in a payload"
             )),
             None => ValidationResult::Invalid(describe(&error)),
         }
