@@ -548,10 +548,9 @@ fn runtime() -> Result<Runtime, Fault> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
 mod tests {
+    use clap::CommandFactory;
     use waljet_event::Timestamp;
     use waljet_job::now;
-
-    use clap::CommandFactory;
 
     use super::*;
 

@@ -1,4 +1,8 @@
 //! Shows the progress of long work on standard error: a bar on a terminal, otherwise a line at intervals.
+//!
+//! Operations report their progress through the `Reporter` trait, without knowing who reads it. This module has one
+//! implementation for interactive commands, one for commands whose standard output is reserved for a report, and one
+//! for the log of a long-running process.
 
 use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant};

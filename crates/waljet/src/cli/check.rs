@@ -41,7 +41,8 @@ fn text(results: &[CheckResult], style: Style) -> String {
         vec![word.to_owned(), (*end).to_owned(), check.clone(), message]
     };
     let mut text = String::new();
-    for (result, line) in results.iter().zip(table(&results.iter().map(row).collect::<Vec<_>>()).lines()) {
+    let aligned = table(&results.iter().map(row).collect::<Vec<_>>());
+    for (result, line) in results.iter().zip(aligned.lines()) {
         // The first word is coloured only after the table is aligned, because `table` escapes colour codes.
         let (word, rest) = line.split_once(' ').unwrap_or_default();
         let (word, causes, hint) = match &result.verdict {
@@ -50,11 +51,12 @@ fn text(results: &[CheckResult], style: Style) -> String {
             CheckOutcome::Fault { causes, hint, .. } => (style.red(word), &causes[..], hint.as_ref()),
         };
         text.push_str(&format!("{word} {rest}\n"));
-        for (label, remark) in
-            causes.iter().map(|cause| ("cause:", cause.clone())).chain(hint.map(|hint| ("hint:", printed(hint))))
-        {
+        let cause_lines = causes.iter().map(|cause| ("cause:", cause.clone()));
+        let hint_line = hint.map(|hint| ("hint:", printed(hint)));
+        for (label, remark) in cause_lines.chain(hint_line) {
             text.push_str(&format!("       {} {}\n", style.bold(label), plain_text(&remark)));
         }
+        // A check can propose a section for the configuration file.
         if let Some(section) = &result.proposal {
             let lines: Vec<String> = section.lines().map(plain_text).collect();
             text.push_str(&format!("\n{}\n\n", lines.join("\n")));

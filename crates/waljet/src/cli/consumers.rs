@@ -286,7 +286,7 @@ pub(super) fn load(global: &Global, url: Option<&str>) -> Result<(Config, consum
     let mut database = url.map(typed_database).transpose().map_err(|fault| Failure::usage([fault]))?;
     database.iter_mut().filter(|_| global.only_reads).for_each(|database| database.use_for_reading());
     let mut inputs = global.inputs();
-    // The configuration may be invalid only because it has no database. So retry with `--database` as that.
+    // The configuration may be invalid only because it has no database. So retry with `--database` as `postgres.url`.
     let choice = read_quietly(inputs.clone()).or_else(|failure| {
         inputs.flags.push(("postgres.url", "--database", url.ok_or(failure)?.to_owned()));
         read_quietly(inputs)

@@ -1,6 +1,8 @@
-//! `waljet copy`: marks a database as a copy, such as staging, and detaches it from the original's stream and work.
+//! `waljet copy`: prepares a copy of a database, such as staging, so that it cannot repeat the original's work.
 //!
-//! The configuration depends on what runs the copy: `waljet dev`, `waljet serve`, or the plain relay.
+//! A copy contains the original's positions, timers and webhook targets, and would send webhooks to real customers. The
+//! operation in `waljet_ops::copy` pauses or removes them. This file chooses the configuration, which depends on
+//! whether `waljet dev`, `waljet serve` or the plain relay will run the copy, and formats the report (a `Separation`).
 
 use clap::Args;
 use waljet_config::{Inputs, typed_database};

@@ -139,6 +139,7 @@ fn effect(code: Code) -> Option<String> {
     // The code's own action is a retry, but only the process that started the catch-up (publishing missing events from
     // the table) retries it. The next process treats an unfinished catch-up as a gap, so the page describes that.
     let action = if code == CATCH_UP { Action::Gap } else { code.action() };
+    // `codes` returns the sections of the page. The first and the last two contain no errors of the relay.
     let [(_, command_codes), .., (_, worker_codes), (_, webhook_codes)] = codes();
     if code == NOT_DRAINED || [command_codes, worker_codes, webhook_codes].concat().iter().any(|(own, _)| *own == code)
     {

@@ -84,8 +84,8 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
     let Init { partitioned, failover, backfill, .. } = *args;
     // The first start of `waljet serve` may have left existing rows unpublished. A backfill without `--where` then
     // publishes only those, and nothing else needs to be set up.
-    if backfill && args.condition.is_none() && block_on(first_start::publish_unsent(&config.relay, &global.terminal()))?
-    {
+    let backfills_all = backfill && args.condition.is_none();
+    if backfills_all && block_on(first_start::publish_unsent(&config.relay, &global.terminal()))? {
         return Ok(Exit::Done);
     }
     let with = CompanionPart::all(&args.with);
@@ -104,6 +104,7 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
         ..InitRequest::default()
     };
     let terminal = &global.terminal();
+    // Set up either the webhook tables alone (`--deliver`) or the relay. With `--print`, only print the SQL.
     match (args.deliver, args.print) {
         (true, true) => print_verbatim(&init::webhooks_sql(&config, &request.roles))?,
         (false, true) => print_verbatim(&init::sql(&config, &request)?)?,

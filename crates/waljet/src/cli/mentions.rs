@@ -1,4 +1,8 @@
 //! Tests that every command, flag and configuration key mentioned in a message or a documentation page exists.
+//!
+//! The tests extract the string literals from the product's sources, and the code spans from the Markdown pages. They
+//! check the words after "waljet" against the clap definitions, and dotted names against the table of keys. This
+//! catches a hint that still names a renamed flag.
 
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;

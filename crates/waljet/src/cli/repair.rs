@@ -60,6 +60,7 @@ pub(crate) fn run(global: &Global, args: &Arguments) -> Result<Exit, Failure> {
     global.print(until_stopped(async |signals| run.run(signals).await)?, args.json, text)
 }
 
+/// Formats the report: what was found, the steps, what they publish and restore, and what they cannot recover.
 fn text(repair: &Repair) -> String {
     let mut rows = Vec::new();
     rows.extend(repair.found.iter().map(|fault| ("found", format!("{} [{}]", fault.summary(), fault.code))));
@@ -82,6 +83,7 @@ fn text(repair: &Repair) -> String {
     }
     for consumer in &repair.durable_consumers {
         let what = format!("durable consumer {:?}, acknowledged up to sequence {}", consumer.name, consumer.ack_floor);
+        // A durable consumer that the repair cannot restore has a reason, and an action for the operator.
         match consumer.obstacle.as_ref().zip(consumer.action.as_ref()) {
             None => rows.push((if repair.awaits_refill { "to restore" } else { "restored" }, what)),
             Some((reason, action)) => rows.extend([

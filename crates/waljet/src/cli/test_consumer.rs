@@ -96,8 +96,8 @@ pub(crate) fn run(global: &Global, args: &TestConsumer) -> Result<Exit, Failure>
 fn text(report: &Report) -> String {
     let Report { events, keys, faults, seed, differences, .. } = report;
     let ids = |ids: &[String]| {
-        let (shown, more) =
-            (ids[..ids.len().min(MAX_LISTED_IDS)].join(", "), if ids.len() > MAX_LISTED_IDS { ", …" } else { "" });
+        let shown = ids[..ids.len().min(MAX_LISTED_IDS)].join(", ");
+        let more = if ids.len() > MAX_LISTED_IDS { ", …" } else { "" };
         if ids.is_empty() { "0".to_owned() } else { format!("{}: {shown}{more}", ids.len()) }
     };
     let workers_text = report.replicas.map(|replicas| format!(" to {replicas} workers")).unwrap_or_default();

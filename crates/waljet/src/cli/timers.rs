@@ -66,7 +66,7 @@ pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
 
 fn listing(TimerListing { timers, .. }: &TimerListing) -> String {
     if timers.is_empty() {
-        return "no such timer waits\n".to_owned();
+        return "no pending timers were found\n".to_owned();
     }
     let head = ["DUE", "TYPE", "AGGREGATE", "KEY", "TENANT", "EVERY", "STATE", "ID"];
     table_of(head, timers, |TimerEntry { id, event_type, aggregate_id, tenant_id, timer }| {

@@ -1,4 +1,8 @@
 //! Formats the `hint` field of log lines, which says how to fix a problem and often contains a command.
+//!
+//! A suggested command has to repeat the global flags of this process, or it would address another installation. A hint
+//! takes those flags from the `Invocation` that is current while it is formatted. The two wrappers here plug into
+//! `tracing_subscriber`: one sets the invocation for each log line, and the other quotes the field.
 
 use std::fmt;
 

@@ -1,7 +1,8 @@
 //! Formats the report of `waljet status` as text, with one labelled line for each item.
 //!
 //! Problems come first. The rest is the status of a running relay or, if none responds, what PostgreSQL and NATS show.
-//! The checkpoint is the relay's saved position, and a gap means that events may be missing.
+//! A relay has two ends: its *source* reads from PostgreSQL, through a slot or by polling, and its *sink* publishes to
+//! NATS. The *checkpoint* is the relay's saved position, and a *gap* means that events may be missing.
 
 use waljet_fault::Hint;
 use waljet_job::units::human_bytes;
@@ -22,18 +23,7 @@ const UNREADABLE: &str = "does not exist, or cannot be read";
 
 /// Formats the whole report.
 pub(super) fn text(status: &StatusReport, style: Style) -> String {
-    let problem = |problem: &Problem| {
-        let title = if problem.condition == Condition::Stuck { "STUCK" } else { "attention" };
-        let errors = status
-            .failures
-            .iter()
-            .filter(|failures| failures.belong_to(problem))
-            .flat_map(|failures| failures.failed.lines());
-        [(title, printed(&problem.line()))]
-            .into_iter()
-            .chain(errors.map(|line| ("", line)))
-            .collect::<Vec<StatusLine>>()
-    };
+    let problem = |problem: &Problem| problem_lines(status, problem);
     // A gap at the relay causes most other problems and must be repaired first, so the relay's problems come first.
     let (of_relay, others): (Vec<_>, Vec<_>) =
         status.problems.iter().partition(|problem| problem.part == SystemPart::Relay);
@@ -52,6 +42,7 @@ pub(super) fn text(status: &StatusReport, style: Style) -> String {
             rows.extend(relay.details.consumers.iter().map(consumer));
             rows.extend(details(&relay.details));
         }
+        // No relay has responded, and the installation polls the outbox.
         StatusResponse::Polled { checkpoint: polled, stream: state, .. } => {
             let who = polled.as_ref().map(|polled| if polled.owned { "a" } else { "no" });
             let lease = who.map(|who| format!(", {who} relay has the lease")).unwrap_or_default();
@@ -62,6 +53,7 @@ pub(super) fn text(status: &StatusReport, style: Style) -> String {
             rows.extend(polled.as_ref().and_then(|polled| polled.gap.clone()).map(|gap| ("gap", gap)));
             rows.extend(stream(state.as_ref()));
         }
+        // No relay has responded, and the installation uses a slot.
         StatusResponse::Replicated { slot: state, stream: stream_state } => {
             // Convert the state through JSON into the type that a running relay reports, to share its formatter.
             rows.push(slot(serde_json::from_value(serde_json::json!(state)).ok().as_ref()));
@@ -81,6 +73,14 @@ pub(super) fn text(status: &StatusReport, style: Style) -> String {
     labelled_lines(rows).lines().map(paint).collect()
 }
 
+/// Formats a problem, followed by the errors of the failed events that belong to it.
+fn problem_lines(status: &StatusReport, problem: &Problem) -> Vec<StatusLine> {
+    let title = if problem.condition == Condition::Stuck { "STUCK" } else { "attention" };
+    let failures = status.failures.iter().filter(|failures| failures.belong_to(problem));
+    let errors = failures.flat_map(|failures| failures.failed.lines());
+    [(title, printed(&problem.line()))].into_iter().chain(errors.map(|line| ("", line))).collect()
+}
+
 /// Formats whether the relay is ready. Users see the source as "reading" and the sink as "publishing".
 fn readiness(RunningRelay { ready, details, .. }: &RunningRelay) -> Vec<StatusLine> {
     let reason = value_text(&details.reason);
@@ -97,6 +97,7 @@ fn readiness(RunningRelay { ready, details, .. }: &RunningRelay) -> Vec<StatusLi
         let Some(Retries { code, attempts: attempts @ 1.., seconds, next_attempt_seconds, .. }) = fault else {
             continue;
         };
+        // Another relay has the slot, so these are not failures: this relay is a standby.
         if code == SLOT_ACTIVE.name() {
             rows.push(("standby", format!("has waited {seconds:.0} s to take over")));
         } else {
@@ -110,8 +111,8 @@ fn readiness(RunningRelay { ready, details, .. }: &RunningRelay) -> Vec<StatusLi
 /// Formats the connections, positions and counts of a running relay.
 fn details(relay: &RelayDetails) -> Vec<StatusLine> {
     let RelayDetails { source, sink, window, events, postgres, nats, .. } = relay;
-    let (lag, lag_seconds_text) =
-        (value_text(&relay.lag_bytes.map(human_bytes)), value_text(&relay.lag_seconds.map(|lag| format!("{lag:.1}"))));
+    let lag = value_text(&relay.lag_bytes.map(human_bytes));
+    let lag_seconds_text = value_text(&relay.lag_seconds.map(|lag| format!("{lag:.1}")));
     let (bytes, max_bytes) = (human_bytes(window.bytes), human_bytes(window.max_bytes));
     let mut rows = vec![
         ("version", relay.version.clone()),

@@ -1,5 +1,9 @@
 //! Formats the results of `waljet trace` as human-readable text: how far an event has come on its way from the outbox,
 //! through the stream, to the consumers and the targets (webhook endpoints).
+//!
+//! The search itself is in `waljet_ops::trace`. Each function here turns one piece of its result into labelled lines.
+//! An event's *effects* are its states at the consumers and targets. One of them has *passed over* the event if the
+//! event is not meant for it, and the event is *unwanted* if all of them have.
 
 use waljet_fault::shell_option;
 use waljet_ops::HOW_TO_ASK;
