@@ -411,7 +411,7 @@ pub const CODES: &[(Code, &str)] = &[
     (
         TABLE_KIND,
         "PostgreSQL does not send the outbox's rows to the slot. Either the configured outbox is a view, a foreign \
-         table, an unlogged table or a temporary table, or inserts go to [child tables](limits.md#child-tables). Use \
+         table, an unlogged table or a temporary table, or inserts go to [child tables](messages.md#child-tables). Use \
          an ordinary or a partitioned table.",
     ),
     (
