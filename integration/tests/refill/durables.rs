@@ -2,12 +2,13 @@
 
 use anyhow::{Context, Result, anyhow, ensure};
 use async_nats::jetstream::consumer::{Config, DeliverPolicy, PullConsumer};
-use async_nats::jetstream::stream::RetentionPolicy;
+use async_nats::jetstream::stream::{self, RetentionPolicy};
 use futures_util::StreamExt;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 use waljet_integration::{
-    LIMIT, broker, edit_stream, found, newest, not_ready, oldest, repair, run_cli, slot_free, sql_on, until_true,
+    LIMIT, broker, edit_stream, found, newest, not_ready, oldest, repair, run_cli, slot_free, sql_on, stream_config,
+    until_true,
 };
 use waljet_testbed::{Pair, Rig, STREAM, wait_for};
 
@@ -369,5 +370,25 @@ async fn the_usual_setup_call_works_after_a_seek_or_the_seek_warns() -> Result<(
     set_up(&rig, usual("late", DeliverPolicy::All)).await?;
     commit_ten(&rig).await?;
     assert_eq!(receive(&rig, "late", 1, None).await?, [11]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_refill_of_a_shared_stream_says_that_the_messages_of_an_earlier_relay_are_lost() -> Result<()> {
+    let mut rig = newest().await?;
+    let jetstream = broker(&rig).await?;
+    jetstream.create_stream(stream::Config { allow_batch_publish: true, ..stream_config("outbox.>") }).await?;
+    jetstream.publish("outbox.order.created", "from the poller".into()).await?.await?;
+    rig.set_raw("publisher.shared", "true")?;
+    rig.up().await?;
+    commit_ten(&rig).await?;
+    until_journaled(&rig, 11).await?;
+    stop(&mut rig).await?;
+    lose_disk(&rig.nats).await?;
+
+    let repaired = run_cli(&rig, &["repair", "--yes"]).await?;
+    assert_eq!((repaired.code, rig.stored().await?), (0, 10), "{}", repaired.err);
+    ensure!(repaired.out.contains("a relay that you used before"), "{}", repaired.out);
+    ensure!(!repaired.out.contains("new sequences"), "expected a refill:\n{}", repaired.out);
     Ok(())
 }

@@ -40,6 +40,10 @@ use crate::problem::{counted, explain_read_failure};
 use crate::streams::Streams;
 use crate::{copy, served};
 
+/// The journal lists only this relay's events, so no repair restores anything else.
+const FOREIGN_MESSAGES: &str =
+    "any lost messages of other publishers, including those of a relay that you used before this one";
+
 /// A caveat for a catch-up. The journal is written together with the checkpoint, so after a crash only the stream shows
 /// which later events were published.
 const REPEATS_AFTER_CRASH: &str = "if the relay had crashed, the events since its last checkpoint are published again, \
@@ -250,6 +254,7 @@ impl Repair {
         // sequence that needs no restoring.
         let mut intact_to = if needs_new_stream { 0 } else { Streams::new(config).end(name).await? };
         match journal::how_to_restore(relay).await? {
+            Restore::Refill if relay.lane.shared => self.losses.all.push(FOREIGN_MESSAGES.into()),
             Restore::Refill => {}
             Restore::Republish { after } => {
                 // Other publishers may have used the sequences of the lost events.
@@ -282,7 +287,7 @@ impl Repair {
     /// Reports the readers that are affected if the lost events get new sequences.
     async fn report_affected_readers(&mut self, config: &Config, is_stream_new: bool) {
         self.uses_new_sequences = true;
-        self.losses.all.push("any lost messages of other publishers".into());
+        self.losses.all.push(FOREIGN_MESSAGES.into());
         self.repeats.push(
             "the lost events keep their ids, but get new sequences: a reader that has received them gets them again, \
              and a worker's effects happen only once if it has the inbox option"
