@@ -337,7 +337,10 @@ mod tests {
         assert_eq!(with(r#", "group": 1000, "batch": 1, "per": "tenant""#), Ok(()));
         assert!(with(r#", "group": 1001"#).unwrap_err().contains("group is 1001"));
         for other in [r#""batch": 2"#, r#""rate": "1/s""#, r#""max_running": 1"#] {
-            assert!(with(&format!(r#", "group": 2, {other}"#)).unwrap_err().contains("has group"), "{other}");
+            assert!(
+                with(&format!(r#", "group": 2, {other}"#)).unwrap_err().contains("cannot combine group"),
+                "{other}"
+            );
         }
         assert_eq!(with(r#", "rate": "500/d", "burst": 50, "limit": "mailer", "attempts": 3"#), Ok(()));
         assert_eq!(with(r#", "backoff_ms": 2592000000, "on_dead": "pass""#), Ok(()));

@@ -56,7 +56,7 @@ impl Holes {
         let (stream, is_in_shared_stream) = (state.name.clone(), state.is_shared);
         let hint = if is_in_shared_stream {
             hint!(
-                "run {} to see whether waljet can restore the events; if it cannot and consumers need them, publish \
+                "run {} to see whether the events can be restored; if they cannot and consumers need them, publish \
                  copies with {}; then continue with {}",
                 command("repair"),
                 command("replay --since TIME --yes"),
