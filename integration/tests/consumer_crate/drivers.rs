@@ -76,7 +76,7 @@ async fn ignored_errors_endless_statements_and_conflicts_lose_no_event_with_toki
         }
         anyhow::Ok(())
     });
-    beside(consuming, world.all_effects()).await?;
+    Box::pin(beside(consuming, world.all_effects())).await?;
     world.check().await
 }
 
@@ -93,7 +93,7 @@ async fn ignored_errors_endless_statements_and_conflicts_lose_no_event_with_sqlx
         }
         anyhow::Ok(())
     });
-    beside(consuming, world.all_effects()).await?;
+    Box::pin(beside(consuming, world.all_effects())).await?;
     world.check().await
 }
 
