@@ -161,18 +161,25 @@ impl AdaptiveRateLimiter {
     }
 
     /// Handles a 429 or 503, and returns its likely cause. If that is the rate, begins or continues an overload.
+    ///
+    /// This only counts the rounds in `overload`, and sets `next_at` for the backoff. The learned `interval` stays the
+    /// same until `on_accepted` ends the overload and calls `slow_down`.
     pub(super) fn on_rejected(&mut self, rejection: Rejection, now: Time, limits: &DeliveryLimits) -> FailureCause {
         let Rejection { failure, start, sequence, overtaken } = rejection;
         let is_429 = failure.is_throttled();
-        let is_limited = !self.interval.is_zero();
+        let has_learned_limit = !self.interval.is_zero();
         let previous_rejection = self.last_rejected.replace((sequence, now));
         let has_other_rejection =
             previous_rejection.is_some_and(|(other, at)| other != sequence && now.since(at) < REJECTION_WINDOW);
-        let may_be_rate = (has_other_rejection || is_limited || self.is_overloaded()) && now >= self.ignores_503_until;
+        // A 429 states that the rate is the cause. A 503 needs more evidence: a recent rejection of another event, a
+        // learned limit, or an overload in progress. Even that does not count while 503 is ignored, which `on_accepted`
+        // decides when `credit` runs out or there are too many `futile_slowdowns`.
+        let may_be_rate =
+            (has_other_rejection || has_learned_limit || self.is_overloaded()) && now >= self.ignores_503_until;
         let is_isolated_503 = !is_429 && !may_be_rate;
         // An event that is rejected while others are delivered is probably at fault itself. More evidence is needed if
         // a 429 or a learned limit shows that the target does limit its rate.
-        let max_overtaken = if is_429 || is_limited { MAX_OVERTAKEN } else { 1 };
+        let max_overtaken = if is_429 || has_learned_limit { MAX_OVERTAKEN } else { 1 };
         if is_isolated_503 || overtaken >= max_overtaken {
             return FailureCause::Other;
         }
@@ -188,6 +195,8 @@ impl AdaptiveRateLimiter {
         if overload.rounds >= MIN_OUTAGE_ROUNDS && now.since(overload.since) >= max_backoff {
             return FailureCause::Outage;
         }
+        // Count a new round. It includes all requests started so far, so only a later request can begin the next round
+        // or end the overload.
         overload.rounds += 1;
         overload.counted_to = self.last_start.number;
         // The backoff doubles every second round, since rounds alternate between a rejected and an untried event.
@@ -225,6 +234,13 @@ impl AdaptiveRateLimiter {
     }
 
     /// Lengthens the interval after an overload that lasted from `began` to `ended`.
+    ///
+    /// It reads and restarts the measurements since the previous slowdown (`accepted` and `previous`). It also sets
+    /// `hold_rate_for` and `futile_slowdowns`, which tell `on_accepted` when to raise the rate again and when to give
+    /// up limiting it.
+    ///
+    /// An unlimited rate is a zero interval, which multiplying does not change. So a limit begins only with a second
+    /// overload within `REJECTION_WINDOW` of the first.
     fn slow_down(&mut self, began: Time, ended: Time) {
         let accepted = std::mem::take(&mut self.accepted);
         let waited = ended.since(began);
@@ -237,15 +253,15 @@ impl AdaptiveRateLimiter {
         let is_repeated = previous.is_some_and(|(at, _)| began.since(at) < REJECTION_WINDOW);
         // Spread the time lost in the overload over the requests accepted before it. Adding 4 keeps a small sample from
         // lengthening the interval too much.
-        let share = waited / accepted.saturating_add(4);
+        let wait_per_request = waited / accepted.saturating_add(4);
         self.hold_rate_for = 0;
         if is_repeated && waited >= self.interval.saturating_mul(accepted) {
             // The overload took at least as long as sending those requests, so the rate was far too high.
-            self.interval += share;
+            self.interval += wait_per_request;
         } else if !self.interval.is_zero() {
             // The rate was nearly right, so lower it only a little. Then hold it for ten times the overload's duration
             // (at most 200 requests), so that overloads cost about a tenth of the time.
-            self.interval += share.min(self.interval / 4);
+            self.interval += wait_per_request.min(self.interval / 4);
             self.hold_rate_for = (10.0 * waited.div_duration_f64(self.interval)).min(200.0) as u32;
         }
         self.interval = self.interval.mul_f64(SLOWDOWN_FACTOR).min(MAX_INTERVAL);

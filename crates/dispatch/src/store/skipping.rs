@@ -1,7 +1,14 @@
 //! The queries behind `waljet consumers skip`, which discards the unprocessed events of a type.
 //!
-//! A skip is stored as a JSON entry in the declaration's `accepted_gaps`, where the dispatcher finds it and applies it
-//! to the stream. The events that already wait in the database are discarded here, page by page.
+//! A consumer's *declaration* is its row in `waljet.consumer_declaration`. The row's `accepted_gaps` array lists the
+//! ids of the gaps (possible losses of events) that an operator has accepted. Skips are stored in the same array, as
+//! JSON. This needs no column of its own, and older binaries ignore the entries, because they only look for gap ids.
+//!
+//! The command takes three steps:
+//!
+//! 1. It writes the skip, and waits until the running dispatcher applies it to the events in the stream.
+//! 2. It discards the events that already wait in the database, page by page.
+//! 3. It writes the skip again, now marked as *finished*.
 
 use waljet_engine::database::Skip;
 use waljet_fault::Fault;
@@ -21,7 +28,8 @@ const IF_SKIP: &str = r#"CASE WHEN entry LIKE '{%"skip_id":%' THEN"#;
 /// Selects waiting events by their sequence and their metadata.
 type EventFilter<'a> = &'a (dyn Fn(u64, &Event) -> bool + Sync);
 
-/// Returns an expression for the accepted gaps, without the skips that a consumer at this position has left behind.
+/// Returns an SQL expression for `accepted_gaps` without the skips that are no longer needed: those that are finished,
+/// and whose last sequence (`to`) a consumer at this position has reached.
 pub(super) fn without_passed_skips(position: u64) -> String {
     format!(
         "ARRAY(SELECT entry FROM unnest(accepted_gaps) entry
@@ -33,6 +41,8 @@ pub(super) fn without_passed_skips(position: u64) -> String {
 impl ConsumerTables {
     /// Adds a skip to the declaration, or replaces it there.
     pub async fn write_skip(&self, consumer: &ConsumerRow, skip: &Skip) -> Result<(), Fault> {
+        // A backfill delivers the events from before the consumer declared their type, so it must leave out the skipped
+        // events too. This is recorded only when the skip is first written.
         if !skip.is_finished {
             self.skip_in_backfills(consumer, skip).await?;
         }
@@ -85,6 +95,9 @@ impl ConsumerTables {
     pub async fn discard_skipped(&self, consumer: &ConsumerRow, skip: &Skip) -> Result<u64, Fault> {
         // `$2` has the row numbers of one page. `gone` deletes those rows, `woken` makes the first remaining row of
         // each key due, and the INSERT records the deleted events as discarded, without their payloads.
+        //
+        // `key BETWEEN gone.key AND gone.key` means `key = gone.key`. With `=`, the planner could drop `key` from the
+        // ORDER BY, use the index on `number`, and scan the rows of all keys.
         let sql = format!(
             "WITH gone AS (
                 DELETE FROM waljet.consumer_event WHERE number = ANY (ARRAY(SELECT number FROM waljet.consumer_event

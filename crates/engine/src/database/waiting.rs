@@ -1,5 +1,12 @@
 //! The SQL for stored events: events that wait in `waljet.consumer_event` for a retry, a worker or an earlier event,
 //! and dead letters. The events of one *key* (an aggregate) are processed in the order of their row numbers.
+//!
+//! The statements are methods of [`OwnerToken`], which a process gets when it takes over a consumer. They use the token
+//! for the consumer's id, and for its flags that say which columns the installed tables have:
+//!
+//! - `has_limits`: the columns of version 6, which added limits, pauses and `retry_for`. Here these are `event_type`,
+//!   `published_at` and `RECORD_COLUMNS`.
+//! - `has_fingerprints` and `has_id_hashes`: the `fingerprint` and `id_hash` columns of `waljet.consumer_done`.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -37,9 +44,13 @@ const DEFAULT_RECORD_COLUMNS: &str =
 #[derive(Serialize)]
 struct RetryStateJson {
     attempts: u32,
+    /// How many seconds of `retry_for` the event has used.
     retried_for: f64,
+    /// Whether the handler has chosen the time of the next try. `retry_early` leaves such an event alone.
     is_postponed: bool,
+    /// Whether the next try was brought forward, and so uses neither an attempt nor `retry_for`.
     is_early: bool,
+    /// Whether the event has had an early retry because its handler's circuit breaker closed. Each event gets only one.
     was_early_after_outage: bool,
     /// The seconds until the next try.
     pause: Option<f64>,
@@ -83,6 +94,8 @@ impl RetryStateJson {
 struct EventJson<'a> {
     sequence: u64,
     stored_at: i64,
+    /// A hash of the event's sequence, id and WAL position, or 0 if it is unknown. It identifies the event even after
+    /// the relay has rebuilt the stream.
     fingerprint: i64,
     id_hash: i64,
     key: &'a str,
@@ -189,7 +202,7 @@ impl OwnerToken {
         tx.rows(&statement, &[]).await.map(drop)
     }
 
-    /// Records that a stored event failed again.
+    /// Records that a stored event failed again. This applies to any failure, not only to one that sets `is_postponed`.
     pub(crate) async fn postpone(
         self,
         tx: &mut dyn Connection,
@@ -240,6 +253,9 @@ impl OwnerToken {
         let [is_selected, is_excepted] = ["$1", "$2"].map(|list| {
             format!("event_type LIKE ANY (ARRAY(SELECT decode(one, 'base64') FROM json_array_elements_text({list}::json) one))")
         });
+        // `WAITS_AFTER_FAILURE` excludes postponed events. `was_early_after_outage` excludes an event only from a
+        // second early retry after an outage, not from other early retries.
+        //
         // A row that an older binary stored has no `event_type`. It is retried whichever types are selected.
         let statement = format!(
             "UPDATE waljet.consumer_event

@@ -32,6 +32,7 @@ pub(super) struct Subjects<'a> {
 /// Compares the values of the tables with the subjects of the streams.
 pub(super) fn decide<'a>(tables: &'a [TableSample], streams: &'a [ExistingStream]) -> Subjects<'a> {
     let mut columns: Vec<_> = tables.iter().map(|table| subject_column(table, streams)).collect();
+    // The literal subjects that the sampled rows of all tables have in their subject columns, such as `orders.created`.
     let row_subjects: Vec<&str> = columns.iter().flatten().flat_map(|column| texts(column)).collect();
     let has_empty_table = columns.iter().flatten().any(|column| column.values.is_empty());
     let stream = match streams {
@@ -39,18 +40,22 @@ pub(super) fn decide<'a>(tables: &'a [TableSample], streams: &'a [ExistingStream
         [only] if has_empty_table && row_subjects.is_empty() && only.subjects != [DEFAULT_SUBJECTS] => Some(only),
         _ => stream_with_most(&row_subjects, streams),
     };
+    // The filters that the chosen stream is configured with, such as `orders.>`. They may include those of other
+    // publishers.
     let stream_filters = stream.map(|stream| stream.subjects.as_slice()).unwrap_or_default();
 
-    // Allow the subjects of the sampled rows. An empty table may use any subject of the stream.
+    // Build `route_filters`, the value of `route.subjects`. Each row subject contributes the stream's filter that
+    // matches it or, without a stream, a filter derived from the subject. An empty table may use any subject of the
+    // stream, so it contributes all the stream's filters that are valid for the relay.
     let filter_for = |subject: &&str| match stream {
         Some(stream) => filter_in(stream, subject),
         None => filter_for_new_stream(subject),
     };
-    let mut filters: BTreeSet<String> = row_subjects.iter().filter_map(filter_for).collect();
+    let mut route_filters: BTreeSet<String> = row_subjects.iter().filter_map(filter_for).collect();
     if has_empty_table {
-        filters.extend(stream_filters.iter().filter(|filter| check_subject_filter(filter).is_ok()).cloned());
+        route_filters.extend(stream_filters.iter().filter(|filter| check_subject_filter(filter).is_ok()).cloned());
     }
-    if filters.is_empty() {
+    if route_filters.is_empty() {
         // The columns have no usable subjects, so all tables get the default ones.
         columns.fill(None);
         let stream =
@@ -60,11 +65,11 @@ pub(super) fn decide<'a>(tables: &'a [TableSample], streams: &'a [ExistingStream
     // A table without a subject column gets its subjects from the `route.subject` template.
     let has_template = columns.iter().any(Option::is_none);
     if has_template {
-        filters.retain(|filter| !covers(DEFAULT_SUBJECTS, filter));
-        filters.insert(DEFAULT_SUBJECTS.to_owned());
+        route_filters.retain(|filter| !covers(DEFAULT_SUBJECTS, filter));
+        route_filters.insert(DEFAULT_SUBJECTS.to_owned());
     }
-    let unused: Vec<_> = stream_filters.iter().filter(|filter| !filters.contains(*filter)).collect();
-    let setting = Setting::new("route.subjects", Vec::from_iter(filters))
+    let unused: Vec<_> = stream_filters.iter().filter(|filter| !route_filters.contains(*filter)).collect();
+    let setting = Setting::new("route.subjects", Vec::from_iter(route_filters))
         .doubt_if(has_template, "One of these has to include route.subject, and the stream has to store all of them.")
         .doubt_if(has_empty_table, "A table has no row that shows its subjects. Remove those of other publishers.")
         .doubt_if(stream.is_none(), "These are the subjects of the sample. A row with another subject becomes a \
@@ -87,8 +92,12 @@ fn stream_with_most<'a>(subjects: &[&str], streams: &'a [ExistingStream]) -> Opt
     streams.iter().filter(|stream| count_stored(stream) > 0).max_by_key(|stream| count_stored(stream))
 }
 
-/// Returns `route.subjects` for events that are known to go to `stream`. `template_filters` has a filter for each
-/// subject template that begins with fixed tokens. `subjects` lists the subjects of the other tables one by one.
+/// Computes `route.subjects` again, after subject templates have been learned from the messages in `stream`. The result
+/// replaces that of [`decide`], which knows only the subject columns. It has the parts of the stream's filters that the
+/// tables use, and the default subjects if `uses_default` is set. Returns `None` if that leaves no filter.
+///
+/// `template_filters` has a filter for each subject template that begins with fixed tokens. `subjects` lists the
+/// subjects of the other tables one by one.
 pub(super) fn filters_within(
     stream: &ExistingStream,
     template_filters: &[String],

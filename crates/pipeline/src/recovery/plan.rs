@@ -22,7 +22,12 @@ use crate::error::{
 use crate::stream_mark::stream_went_back;
 use crate::{Checkpoint, Confirmed, Identity, LastCommit, StreamMark, gap, gap_text};
 
-/// The gaps after which the relay continues with the existing slot.
+/// The gaps after which the relay continues with the existing slot, because the slot itself is not at fault:
+///
+/// - `PUBLICATION_CHANGED`, `PUBLICATION_MISSING`: the publication was altered, or did not exist.
+/// - `CATCH_UP`: an earlier recovery from the tables was not finished.
+/// - `STREAM_WENT_BACK`: the stream has lost messages that it had acknowledged.
+/// - `DATABASE_CHANGED`, `WAL_BEHIND`: the database has lost transactions.
 const GAPS_THAT_KEEP_THE_SLOT: [Code; 6] =
     [PUBLICATION_CHANGED, PUBLICATION_MISSING, CATCH_UP, STREAM_WENT_BACK, DATABASE_CHANGED, WAL_BEHIND];
 
@@ -84,6 +89,19 @@ pub(super) enum DatabaseHistory {
 /// Decides what the recovery must do. `stream` is the stream's current state, or `None` if NATS does not respond.
 /// `stream_lost` says that it has lost messages since the checkpoint.
 ///
+/// `policy` is what the operator allows. [`Policy::Any`] permits closing every gap that a recovery can close, and
+/// [`Policy::Publication`] only a gap that a changed publication has caused.
+///
+/// The steps are:
+///
+/// 1. Reject a stream or a checkpoint from another cluster. Without a checkpoint, publish from the tables.
+/// 2. Find out whether the database or the stream has lost anything, and fail if that cannot be repaired now.
+/// 3. Reduce the slot and the checkpoint to what is still valid after those losses.
+/// 4. Return early if the tables are not needed: either the slot has the missing events, or none are missing.
+/// 5. Otherwise publish from the tables, and decide whether to keep the slot.
+/// 6. Decide whether checking the rows may still show that nothing is missing.
+/// 7. Classify the database's history as whole, lost or unknown.
+///
 /// # Errors
 ///
 /// The server or the stream belongs to another cluster, so that it is unknown what is missing.
@@ -95,6 +113,7 @@ pub(super) fn plan(
     policy: Policy,
 ) -> Result<RecoveryPlan, Fault> {
     let server = &server_state.server;
+    // Step 1: check that the stream and the checkpoint belong to this cluster.
     let tail = stream.and_then(|stream| stream.event).map(|event| event.position);
     if let Some(tail) = tail.filter(|tail| tail.history.system_id != server.history.system_id) {
         return Err(stream_of_another_cluster(stream.map_or("", |stream| &stream.stream), tail, server));
@@ -103,10 +122,11 @@ pub(super) fn plan(
         let history = if tail.is_some() { DatabaseHistory::Unknown } else { DatabaseHistory::Whole };
         return Ok(RecoveryPlan::Tables { still_valid: None, kept: None, may_be_nothing: false, history });
     };
-    let before = checkpoint.confirmed.history.system_id;
-    if before != server.history.system_id {
-        return Err(gap::other_cluster(before, server.history.system_id));
+    let checkpoint_system_id = checkpoint.confirmed.history.system_id;
+    if checkpoint_system_id != server.history.system_id {
+        return Err(gap::other_cluster(checkpoint_system_id, server.history.system_id));
     }
+    // Step 2: find the losses, including those that an earlier run has recorded as a gap.
     let history_lost = has_lost_transactions(server_state, checkpoint, tail);
     let stream_lost = stream_lost || checkpoint.has_gap(STREAM_WENT_BACK);
     if (history_lost || stream_lost) && stream.is_none() {
@@ -118,8 +138,9 @@ pub(super) fn plan(
     if let Some(StreamMark { stream, .. }) = stream.filter(|_| stream_lost && policy == Policy::Publication) {
         return Err(stream_went_back(format!("stream {stream:?} was recreated, or has lost messages")));
     }
-    // Reduce the slot and the checkpoint to what is still valid. A checkpoint that was restored together with the
-    // database, and whose position the server has, still describes that database correctly.
+    // Step 3: reduce the slot and the checkpoint to what is still valid. A checkpoint that was restored together with
+    // the database, and whose position is in the server's history (`includes`), still describes that database
+    // correctly.
     let mut slot = server_state.slot.filter(|slot| slot.usable).map(|slot| slot.confirmed);
     let mut still_valid = checkpoint.clone();
     if history_lost && !(in_database && server.includes(checkpoint.confirmed)) {
@@ -133,11 +154,14 @@ pub(super) fn plan(
     if stream_lost {
         still_valid.visible = None;
     }
-    // If slot, publication and stream are intact, the tables are not needed.
+    // Step 4: if the slot, the publication and the stream are intact, and no earlier recovery is unfinished, the tables
+    // are not needed.
     let unmoved_slot = slot.filter(|position| is_unmoved(*position, &still_valid, server, own_wal));
     let same_publication = still_valid.publication.is_none() || still_valid.publication == server.publication;
     let is_unfinished = checkpoint.gap.as_deref().is_some_and(gap_text::is_unfinished_catch_up);
     if let Some(position) = unmoved_slot.filter(|_| same_publication && !stream_lost && !is_unfinished) {
+        // Only the database has lost transactions. Restart from the slot's position in the server's present history,
+        // and forget the last commit, which may be among the lost ones.
         if history_lost && policy == Policy::Any {
             let confirmed = Confirmed { history: server.history, lsn: position };
             let (stream, publication) = (stream.cloned(), server.publication.clone());
@@ -154,24 +178,26 @@ pub(super) fn plan(
             return Ok(RecoveryPlan::Nothing);
         }
     }
-    // Otherwise publish from the tables, and keep the slot if its gap allows that.
+    // Step 5: publish from the tables. Keep an unmoved slot, unless the recorded gap requires a new one.
     let can_keep_slot =
         still_valid.gap.is_none() || GAPS_THAT_KEEP_THE_SLOT.iter().any(|code| still_valid.has_gap(*code));
     let kept = unmoved_slot.filter(|_| can_keep_slot).map(|position| KeptSlot {
         from: position.max(still_valid.confirmed.lsn),
         other_tables: !same_tables,
+        // Whether the slot may be moved past WAL that cannot be decoded, because the publication did not exist there.
+        // That loses the events whose rows were deleted, so it requires `Policy::Any`.
         goes_past: policy == Policy::Any,
     });
-    // A changed publication need not have omitted any row. Checking that takes the slot, a valid snapshot, rows that
-    // record their transaction id, and a primary, because only a primary knows which transactions are still open.
+    // Step 6: a changed publication need not have omitted any row. Checking that takes the slot, a valid snapshot, rows
+    // that record their transaction id, and a primary, because only a primary knows which transactions are still open.
     let may_be_nothing = kept.is_some()
         && !history_lost
         && still_valid.visible.is_some()
         && server_state.rows_have_xid
         && !server_state.standby
         && still_valid.gap.as_deref().is_none_or(may_be_nothing);
-    // A checkpoint in the database is restored together with it. So if the stream has no event past that checkpoint,
-    // the database has lost nothing that was published.
+    // Step 7: classify the history. A checkpoint in the database is restored together with it. So if the stream has no
+    // event past that checkpoint, the database has lost nothing that was published.
     let is_history_proven =
         in_database && stream.is_some() && tail.is_none_or(|tail| tail.commit_lsn < checkpoint.confirmed.lsn);
     let history = if history_lost || still_valid.gap.as_deref().is_some_and(gap_text::follows_loss) {
@@ -196,9 +222,16 @@ fn stream_of_another_cluster(stream: &str, tail: Position, server: &Identity) ->
 /// Returns whether the database seems to lack transactions that the checkpoint or the stream has, as after a restore.
 fn has_lost_transactions(server_state: &ServerState, checkpoint: &Checkpoint, tail: Option<Position>) -> bool {
     let server = &server_state.server;
-    // A slot before the last known transaction suggests a restore: the server may no longer have that transaction.
+    // A restore rewinds the slot together with the database. So a slot past the last known commit shows that the server
+    // still has that transaction, which is what `is_verified_by` tests. Any other slot suggests a restore.
     let is_last_commit_unverified =
         checkpoint.last_commit.zip(server_state.slot).is_some_and(|(last, slot)| !last.is_verified_by(slot.confirmed));
+    // `includes` and `covers` both test whether a position is in the server's history. `includes` takes a confirmed
+    // position, which stands for the WAL before it, and so may be exactly where its timeline ended. `covers` takes an
+    // event's position, where its commit record starts, which must be before the end of an earlier timeline.
+    //
+    // The two gaps are what an earlier run has found: the server's history lacked published events
+    // (`DATABASE_CHANGED`), or its WAL ended before the confirmed position (`WAL_BEHIND`).
     is_last_commit_unverified
         || !server.includes(checkpoint.confirmed)
         || tail.is_some_and(|tail| !server.covers(&tail))
@@ -210,6 +243,8 @@ fn has_lost_transactions(server_state: &ServerState, checkpoint: &Checkpoint, ta
 /// slot was created or moved by somebody else.
 fn may_have_confirmed(position: Lsn, stored: &Checkpoint, server: &Identity, own_wal: u64) -> bool {
     let Confirmed { history, lsn } = stored.confirmed;
+    // The slot must not be past the checkpoint by more than `own_wal`, and must be in the part of the checkpoint's
+    // history that the server has. Also, no earlier run may have found the slot missing, invalidated or moved.
     position.bytes_since(lsn) <= own_wal
         && server.includes(Confirmed { history, lsn: position })
         && ![SLOT_MISSING, SLOT_INVALIDATED, SLOT_MOVED].iter().any(|code| stored.has_gap(*code))

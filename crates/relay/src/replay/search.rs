@@ -28,6 +28,7 @@ pub(super) struct SourceSearch<'a> {
     /// With the replay's own route and stream.
     pub(super) config: &'a RelayOptions,
     pub(super) request: &'a ReplayRequest,
+    /// Whether the copies get new message ids, or keep those of the original events (`CopyIds::Original`).
     pub(super) ids: CopyIds,
     pub(super) reporter: &'a dyn Reporter,
 }
@@ -100,9 +101,14 @@ impl SourceSearch<'_> {
             ..request.clone()
         };
         Ok(Found {
+            // `gone` counts the journal's events whose rows were deleted from the table. It is `None` if the rows were
+            // not read, and then the size of the payloads is unknown too.
             has_size: count.gone.is_some(),
+            // The same count for the report, which mentions deleted rows only if some were found.
             removed: count.gone.filter(|gone| *gone > 0).map(|gone| Removed { events: Some(gone) }),
+            // What the replay leaves out for other reasons, such as expired messages, accepted gaps and dead letters.
             omitted: count.omitted,
+            // Whether the request begins before the first event that the stream has ever had.
             precedes_stream: range.precedes_stream,
             ..Found::new(request, Events::Journal(Box::new(range)), count.survey)
         })
@@ -138,6 +144,9 @@ impl SourceSearch<'_> {
 
     async fn in_table(self) -> Result<Found, Fault> {
         let (config, mut request) = (self.config, ReplayRequest { from: From::Table, ..self.request.clone() });
+        // A copy may keep its original id only if the relay is known to have published the event. So in that case, read
+        // the selected events in advance: `published::restrict` later drops the unpublished ones from these
+        // `candidates`. `refused` counts the rows that can never be published.
         let (candidates, refused) =
             if self.ids == CopyIds::Original { self.read_table().await? } else { (Vec::new(), 0) };
         let rows = self.rows()?;

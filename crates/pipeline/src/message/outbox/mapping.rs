@@ -1,5 +1,17 @@
 //! Maps the columns of an outbox table to the fields of an event. A `Mapping` is built once for each table layout, by
 //! column name, and then extracts the fields from each row.
+//!
+//! A column can be used in three ways, and in several of them at once:
+//!
+//! - A *field* is a fixed part of an event, such as its id, type or payload. `[outbox.columns]` names its column.
+//! - A *further* column is an additional one that a subject or a header uses as plain text. Its value goes into the
+//!   event's *context*, a JSON object that a dead letter keeps. If there are several origins, the context also names
+//!   the event's origin.
+//! - A *template column* is one that a body or header template uses. Its SQL type is recorded along with its value.
+//!
+//! The *origin* ([`EventOrigin`]) is the outbox table as it is configured, with the column names to look for. The
+//! *layout* ([`TableLayout`]) has the columns that the rows really have. The two can differ, because the rows may have
+//! been written before the table was altered.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -102,6 +114,10 @@ impl ColumnFinder<'_> {
     }
 
     /// Returns whether the rows lack this column of the table, but may have it under a name that is not configured.
+    ///
+    /// `layout.unclear` lists the table's current columns that the rows lack, where the rows have an unidentified
+    /// column of the same type. Treating such a column as NULL could silently drop its values, so callers report an
+    /// error. A configured earlier name settles the question.
     fn may_be_renamed(&self, name: &str) -> bool {
         self.layout.unclear.iter().any(|unclear| unclear == name) && self.earlier_names(name).is_empty()
     }
@@ -150,10 +166,16 @@ impl Mapping {
         let names = &origin.columns;
         let finder = ColumnFinder { origin, layout };
         let (mut template_columns, mut template_sources) = (Vec::new(), Vec::new());
-        let (fields, others): (Vec<_>, Vec<_>) = names.template_columns().partition(|name| names.is_field(name));
-        for name in others.into_iter().chain(fields) {
+        // Find the type and the source of each template column. One that is also a field needs no source, because
+        // templates read its value from the event. The fields come last, so that `template_sources[i]` belongs to
+        // `template_columns[i]`.
+        let (field_names, other_names): (Vec<_>, Vec<_>) =
+            names.template_columns().partition(|name| names.is_field(name));
+        for name in other_names.into_iter().chain(field_names) {
             let source = finder.column(name);
             let is_field = names.is_field(name);
+            // The rows may lack a template column if it is optional (not in `in_templates`), or if the configuration
+            // says that it was added after they were written.
             let was_added_later = finder.earlier_names(name).iter().any(|earlier| earlier.is_empty());
             let is_required = names.in_templates.contains(name) && !was_added_later;
             let column_type = match source {
@@ -164,6 +186,7 @@ impl Mapping {
                 _ if !is_field && (is_required || finder.may_be_renamed(name)) => {
                     return Err(finder.missing(None, name));
                 }
+                // The rows lack the column, so there is no type to look up.
                 _ => ColumnType::Text,
             };
             template_columns.push(TemplateColumn { name: name.clone(), column_type, is_field });
