@@ -51,6 +51,7 @@ PLACEHOLDERS = {"{}", "FILTER", "FOLDER", "N", "SEQUENCE", "SIZE", "STREAM", "SU
 
 # The settings of the stream for which a flag is advised, unless they are those of a new stream.
 CAUSES: dict[str, dict[str, object]] = {
+    "--allow-fast": {"allow_batched": False},
     "--ack": {"no_ack": True},
     "--discard=new": {"discard": "old"},
     "--dupe-window=2m": {"duplicate_window": 10**9},
