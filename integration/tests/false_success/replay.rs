@@ -110,7 +110,10 @@ async fn until_none_is_dropped(rig: &Rig, arguments: &str) -> Result<()> {
     wait_for("a replay without duplicates", LIMIT, replay).await.map(drop)
 }
 
-async fn set_duplicate_window(rig: &Rig, window: Duration) -> Result<()> {
+/// nats-server 2.15 starts its purge of old ids just before it stores the new window. If the purge wins that race, it
+/// sleeps for the old window. A second change starts another purge, which sees one of the two short windows.
+async fn shorten_duplicate_window(rig: &Rig, window: Duration) -> Result<()> {
+    edit_stream(&rig.nats.url(), |config| config.duplicate_window = window * 2).await?;
     edit_stream(&rig.nats.url(), |config| config.duplicate_window = window).await
 }
 
@@ -135,7 +138,7 @@ async fn only_published_events_are_copied_under_their_ids_and_dropped_copies_are
         advice = reports(&rig, &format!("--since 1h --from {source} --keep-ids --run late --yes"), 3, dropped).await?;
         ensure!(advice.contains("NATS dropped 3 of the copies"), "{advice}");
     }
-    set_duplicate_window(&rig, Duration::from_millis(100)).await?;
+    shorten_duplicate_window(&rig, Duration::from_millis(100)).await?;
     let (_, printed) = advice.split_once("publish them: waljet replay ").context("no command")?;
     until_none_is_dropped(&rig, printed.lines().next().unwrap_or_default()).await?;
     ensure!(kept_ids(&rig, "late").await? == published);
