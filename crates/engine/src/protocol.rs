@@ -346,7 +346,7 @@ mod tests {
         assert_eq!(with(r#", "backoff_ms": 2592000000, "on_dead": "pass""#), Ok(()));
         assert!(with(r#", "backoff_ms": 0"#).unwrap_err().contains("backoff_ms is 0"));
         assert!(with(r#", "on_dead": "skip""#).unwrap_err().contains("expected `park` or `pass`"));
-        assert!(with(r#", "burst": 50"#).unwrap_err().contains("expected rate"));
+        assert!(with(r#", "burst": 50"#).unwrap_err().contains("burst without rate"));
         assert!(with(r#", "limit": """#).unwrap_err().contains("limit has 0 bytes"));
         assert!(with(r#", "attempts": 0"#).unwrap_err().contains("attempts is 0"));
         assert!(with(r#", "rate": "0/s""#).unwrap_err().contains("expected a rate such as"));
