@@ -298,7 +298,11 @@ async fn refused(api: &JetStreamApi, options: &StreamOptions, err_code: u64, des
         }
         _ => (
             error::STREAM_CREATE,
-            hint!("{} shows the settings; correct the one that the NATS error names", command("init --print")),
+            hint!(
+                "{} shows the settings; correct the one that the NATS error names, or if it names a limit, raise that \
+                 JetStream limit of the NATS account, which can depend on nats.replicas",
+                command("init --print")
+            ),
         ),
     };
     Fault::acting(code, Action::Halt, message).hint(hint)
