@@ -47,7 +47,7 @@ VALUES = {
     "--subjects": "other.>,more.>",
 }
 OPERANDS = {"stream": ["OUTBOX", "1"], "consumer": ["OUTBOX", "billing"], "kv": ["waljet", "OUTBOX.waljet"]}
-PLACEHOLDERS = {"{}", "FILTER", "FOLDER", "N", "SEQUENCE", "SIZE", "STREAM", "SUBJECT", "TIME"}
+PLACEHOLDERS = {"{}", "DIRECTORY", "FILTER", "N", "SEQUENCE", "SIZE", "STREAM", "SUBJECT", "TIME"}
 
 # The settings of the stream for which a flag is advised, unless they are those of a new stream.
 CAUSES: dict[str, dict[str, object]] = {
@@ -152,7 +152,7 @@ def as_typed(command: str, url: str) -> str:
             words[place] = flag + equals + (VALUES[owner] if owner.startswith("--") else OPERANDS[group][place - 3])
     if group == "stream" and verb not in ("ls", "report") and all(word.startswith("--") for word in words[3:]):
         words.insert(3, "OUTBOX")
-    if verb in ("del", "edit", "purge", "rm", "rmm"):
+    if verb in ("del", "edit", "purge", "rm", "rmm") and "--force" not in words:
         words.append("--force")
     if group in ("sub", "subscribe"):
         words.append("--count=3")

@@ -28,7 +28,7 @@ impl Dump {
     pub fn open(path: &Path) -> Result<Self, Fault> {
         if path.is_dir() {
             return Err(halt(VERIFY, format!("{path:?} is a directory, expected a file with JSON Lines")).hint(
-                "join the files of `nats sub --stream STREAM --all --dump FOLDER` in their order: \
+                "join the files of `nats sub --stream STREAM --all --dump DIRECTORY` in their order: \
                  ls -v *.json | xargs jq -c . > ../dump.jsonl",
             ));
         }
