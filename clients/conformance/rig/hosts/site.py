@@ -95,7 +95,16 @@ class HostedSite(Site):
                 service.start()
 
     def leader(self) -> Host:
-        return wait_for("a relay to lead", lambda: self.host_of(READER_OF_SLOT if self.has_slot else OWNER_OF_LEASE))
+        return wait_for(
+            "a relay to lead", lambda: self.host_of(READER_OF_SLOT) if self.has_slot else self._lease_owner()
+        )
+
+    def _lease_owner(self) -> Host | None:
+        # After an outage, a delayed renewal can arrive on the owner's old connection. That looks like a pooler, so the
+        # lease no longer names a session. Its owner is then the instance that is ready.
+        if self.sql("SELECT 1 FROM waljet.checkpoint WHERE owner IS NOT NULL AND owner_pid IS NULL"):
+            return next((host for host in self.instances if host.is_up and self.is_ready(host)), None)
+        return self.host_of(OWNER_OF_LEASE)
 
     def host_of(self, pids: str) -> Host | None:
         """Returns the host of the first session whose pid a query returns."""
