@@ -1,4 +1,4 @@
-"""One, two and four shards on a cluster of three NATS servers, set up as in docs/reference/limits.md#memory-of-the-relay.
+"""One, two and four shards on a cluster of three NATS servers, as in docs/reference/limits.md#shards.
 
 Each shard gets the same load, whatever their number. All share the cores of one machine, so the result is the CPU time
 for an event, and not a rate.

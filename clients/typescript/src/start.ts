@@ -156,7 +156,8 @@ async function trySharing(tx: unknown, beforeCommit: unknown): Promise<"shared" 
 
 /** Returns what to do about an error of the declaration, unless waiting may help. */
 function setupHint(error: unknown, { stream, firstTypes }: Declaration): string | undefined {
-  if (findCause(error, "UnusableClient")) return "give database() a client as docs/workers/frameworks/prisma.md describes it";
+  if (findCause(error, "UnusableClient"))
+    return "give database() a client as docs/workers/frameworks/prisma.md describes it";
   const code = sqlstate(error);
   // Older tables have the function, but not its parameters for these options.
   if (code === SQLSTATE.noFunction && firstTypes.length > 0)
