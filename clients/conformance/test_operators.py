@@ -3,6 +3,7 @@
 import json
 from contextlib import closing
 
+import pytest
 from rig.consumer import Consumer, Event
 from rig.process import wait_for
 from rig.programs import registered
@@ -83,6 +84,28 @@ def test_what_a_worker_needs_is_not_removed_right_after_a_rewind(consumer: Consu
         service.waljet("consumers", "rewind", name, "--since", "1s", "--yes")
         service.waljet("consumers", *command, "--yes", code=1)
     assert consumer.types() == {f"{name}.plain"}
+
+
+@pytest.mark.parametrize("inbox", [False, True])
+def test_a_rewind_warns_if_an_inbox_will_skip_its_events(consumer: Consumer, inbox: bool) -> None:
+    service, event, later = consumer.service, Event("1"), Event("1")
+
+    def warns(since: str) -> bool:
+        rewind = "consumers", "rewind", consumer.name, "--since", since, "--yes"
+        return "workers with the inbox option skip" in service.waljet(*rewind, with_stderr=True)
+
+    consumer.start(registered()[PROGRAM], kinds=["plain"], inbox=inbox)
+    [(before,)] = service.sql("SELECT now()")
+    consumer.publish(event)
+    consumer.wait_for_effects(event)
+    [(after,)] = service.sql("SELECT now()")
+    assert not warns(after.isoformat())
+    assert warns(before.isoformat()) == inbox
+
+    # This event has the same aggregate, so the first one has been delivered again by the time it takes effect.
+    consumer.publish(later)
+    consumer.wait_for_effects(later)
+    assert len(consumer.effects(event)) == (1 if inbox else 2)
 
 
 def test_wait_and_dry_runs_know_which_events_of_the_stream_are_for_a_stopped_part() -> None:

@@ -80,7 +80,7 @@ class Service:
         cursor = self.connection.execute(statement.encode(), values)
         return cursor.fetchall() if cursor.description else []
 
-    def waljet(self, *arguments: str, code: int = 0, **variables: str) -> str:
+    def waljet(self, *arguments: str, code: int = 0, with_stderr: bool = False, **variables: str) -> str:
         """Runs a command that has to end with `code`, and returns its output."""
         run = functools.partial(
             subprocess.run,
@@ -93,7 +93,7 @@ class Service:
         )
         result = run_patiently(arguments, run)
         assert result.returncode == code, f"waljet {' '.join(arguments)}:\n{result.stdout}{result.stderr}"
-        return result.stdout
+        return result.stdout + result.stderr if with_stderr else result.stdout
 
     def crash_database(self) -> None:
         self.connection.close()

@@ -10,6 +10,7 @@
 
 mod backlog;
 mod declarations;
+mod inbox;
 mod names;
 mod progress;
 mod settings;

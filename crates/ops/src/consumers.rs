@@ -234,6 +234,12 @@ impl Consumers {
                     command("replay")
                 )
             });
+            // A role that may rewind a consumer need not be allowed to read the inbox, so ignore an error here.
+            let inbox_remark = tables.has_inbox_ids_since(name, since).await.unwrap_or(false).then_some(
+                "workers with the inbox option skip the events that they have already processed, as long as their ids \
+                 are in waljet.inbox, and that table has ids from this period; to process those events again, follow \
+                 \"Rebuild a read model\" in docs/workers/operations.md",
+            );
             // If `since` is in the future, there is nothing to reprocess. Skip the rewind, which would interrupt the
             // running handlers.
             let future_time_remark = beyond_the_stream(since, after >= stream.bounds.last);
@@ -258,6 +264,7 @@ impl Consumers {
             Ok(OperationOutcome::of(report)
                 .remarks(future_time_remark)
                 .remarks(expiry_remark)
+                .remarks(inbox_remark)
                 .remarks(skipped)
                 .and(effect.confirm(&what)))
         })

@@ -8,7 +8,7 @@ use waljet_schema::{CONSUMERS, INBOX};
 use super::{ConsumerTables, with_hint};
 
 /// The schema versions of the consumer tables and of the inbox that introduced aliases.
-const CONSUMERS_WITH_ALIASES: usize = 15;
+pub(super) const CONSUMERS_WITH_ALIASES: usize = 15;
 const INBOX_WITH_ALIASES: usize = 4;
 
 /// A backfill locks a type and then its consumer, and a rename locks in the opposite order, so they can deadlock.
@@ -22,16 +22,6 @@ impl ConsumerTables {
         }
         let sql = "SELECT waljet.present_name($1)";
         Ok(self.query("look for a rename", sql, &[&name], |row| row.try_get::<_, String>(0)).await?.concat())
-    }
-
-    /// Returns whether a consumer's workers have stored an id in its inbox (the table of processed event ids) within
-    /// the last day.
-    pub async fn uses_inbox(&self, name: &str) -> Result<bool, Fault> {
-        let has_aliases = self.session.version_of(CONSUMERS).await? >= CONSUMERS_WITH_ALIASES;
-        let consumer = if has_aliases { "waljet.inbox_name($1)" } else { "$1" };
-        let sql =
-            format!("SELECT FROM waljet.inbox WHERE consumer = {consumer} AND at > now() - interval '1 day' LIMIT 1");
-        Ok(!self.query("read the inbox", &sql, &[&name], |_| Ok(())).await?.is_empty())
     }
 
     /// Returns whether all functions that workers call would follow a rename.
