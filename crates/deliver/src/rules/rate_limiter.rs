@@ -187,6 +187,7 @@ impl AdaptiveRateLimiter {
         let rounding = failure.retry_after.unwrap_or_default().min(Duration::from_secs(1)) / 2;
         let overload =
             self.overload.get_or_insert(Overload { since: start.at, rounds: 0, counted_to: 0, is_429, rounding });
+        overload.is_429 |= is_429;
         // This request was in flight during a round that is already counted.
         if start.number <= overload.counted_to {
             return FailureCause::Rate;
@@ -265,5 +266,35 @@ impl AdaptiveRateLimiter {
             self.hold_rate_for = (10.0 * waited.div_duration_f64(self.interval)).min(200.0) as u32;
         }
         self.interval = self.interval.mul_f64(SLOWDOWN_FACTOR).min(MAX_INTERVAL);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rules::outcome::FailureReason;
+
+    /// Runs an overload in which each status rejects another event, and which an untried event ends.
+    fn overload(limiter: &mut AdaptiveRateLimiter, mut now: Time, statuses: &[u16]) {
+        for (sequence, &status) in (1..).zip(statuses) {
+            let failure = RequestFailure { reason: FailureReason::Status, status: Some(status), retry_after: None };
+            let rejection = Rejection { failure, start: limiter.start(now), sequence, overtaken: 0 };
+            limiter.on_rejected(rejection, now, &DeliveryLimits::default());
+            now = now + Duration::from_millis(100);
+        }
+        let start = limiter.start(now);
+        limiter.on_accepted(start, false, now);
+    }
+
+    #[test]
+    fn a_429_lowers_the_rate_even_if_the_overload_began_with_503() {
+        for (statuses, is_limited) in [([429, 503, 503], true), ([503, 503, 429], true), ([503, 503, 503], false)] {
+            let mut limiter = AdaptiveRateLimiter::new();
+            // Only the second overload sets a limit.
+            for second in [1, 2] {
+                overload(&mut limiter, Time::default() + Duration::from_secs(second), &statuses);
+            }
+            assert_eq!(!limiter.interval.is_zero(), is_limited, "{statuses:?}");
+        }
     }
 }
