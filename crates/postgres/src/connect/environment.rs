@@ -20,6 +20,10 @@ impl ConnectOptions {
         if let Some(path) = &self.ssl_root_cert {
             variables.push(("PGSSLROOTCERT", path.display().to_string()));
         }
+        if let Some((certificate, key)) = &self.ssl_identity {
+            variables.push(("PGSSLCERT", certificate.display().to_string()));
+            variables.push(("PGSSLKEY", key.display().to_string()));
+        }
         let Some(endpoint) = self.endpoints().first() else { return Ok(variables) };
         variables.extend([("PGHOST", endpoint.host()), ("PGPORT", endpoint.port().to_string())]);
         let login = Login::at(endpoint, self)?;
@@ -54,6 +58,14 @@ mod tests {
         let found = of("host=/run/postgresql user=billing");
         assert!(found.contains(&("PGHOST", "/run/postgresql".to_owned())));
         assert!(found.contains(&("PGDATABASE", "billing".to_owned())));
+    }
+
+    #[test]
+    fn the_variables_include_the_client_certificate() {
+        let options = ConnectOptions::parse("host=db user=billing sslcert=/tls/billing.crt sslkey=/tls/billing.key");
+        let found = options.unwrap().environment().unwrap();
+        assert!(found.contains(&("PGSSLCERT", "/tls/billing.crt".to_owned())), "{found:?}");
+        assert!(found.contains(&("PGSSLKEY", "/tls/billing.key".to_owned())), "{found:?}");
     }
 
     #[test]
