@@ -51,18 +51,14 @@ PLACEHOLDERS = {"{}", "DIRECTORY", "FILTER", "N", "SEQUENCE", "SIZE", "STREAM", 
 
 # The settings of the stream for which a flag is advised, unless they are those of a new stream.
 CAUSES: dict[str, dict[str, object]] = {
+    "--allow-batch": {"allow_atomic": False},
     "--allow-fast": {"allow_batched": False},
     "--ack": {"no_ack": True},
     "--discard=new": {"discard": "old"},
     "--dupe-window=2m": {"duplicate_window": 10**9},
     "--max-msgs-per-subject=-1": {"max_msgs_per_subject": 5},
     "--no-allow-rollup": {"allow_rollup_hdrs": True},
-    "--interactive": {"allow_batched": False, "allow_atomic": False},
 }
-EDITOR = """#!/bin/sh
-sed -i -E '/^allow_(batched|atomic):/d' "$1"
-printf 'allow_batched: true\\nallow_atomic: true\\n' >>"$1"
-"""
 IN_TERMINAL = (sys.executable, "-c", "import pty, sys; sys.exit(pty.spawn(sys.argv[1:]) != 0)")
 
 # Each of these needs a file, and has a test of its own.
@@ -80,7 +76,7 @@ class Operator:
     def shell(self, commands: str) -> str:
         # With this home, no context of the developer can name another server.
         home = str(self.shop.folder)
-        variables = {"NATS_URL": self.url, "HOME": home, "XDG_CONFIG_HOME": home, "EDITOR": f"{home}/editor"}
+        variables = {"NATS_URL": self.url, "HOME": home, "XDG_CONFIG_HOME": home}
         variables["PATH"] = f"{self.client.parent}:{environment()['PATH']}"
         result = subprocess.run(
             ["sh", "-ec", commands], cwd=home, env=variables, input="", capture_output=True, text=True, timeout=PATIENCE
@@ -121,8 +117,6 @@ def operator() -> Iterator[Operator]:
     client = built()
     with installed(has_slot=True) as shop:
         (shop.folder / "nats.conf").write_text(USERS)
-        (shop.folder / "editor").write_text(EDITOR)
-        (shop.folder / "editor").chmod(0o755)
         servers = Nats(shop.folder, program("WALJET_NATS_SERVER"), 3, shop.folder / "nats.conf")
         try:
             operator = Operator(shop, servers.url.split(",")[0], client)

@@ -423,8 +423,8 @@ pub(crate) fn remedy(code: Code, stream: &str) -> Option<String> {
         }
         HEADERS_TOO_LARGE => "write fewer or shorter headers".to_owned(),
         SUBJECT_TOO_LONG => "shorten route.subject or nats.inbox_prefix".to_owned(),
-        STREAM_NO_BATCHES => format!("nats stream edit {stream} --interactive, and set allow_batched: true"),
-        STREAM_NOT_ATOMIC => format!("nats stream edit {stream} --interactive, and set allow_atomic: true"),
+        STREAM_NO_BATCHES => format!("nats stream edit {stream} --allow-fast"),
+        STREAM_NOT_ATOMIC => format!("nats stream edit {stream} --allow-batch"),
         _ => return None,
     })
 }

@@ -74,7 +74,7 @@ pub(crate) fn unsupported(server: &str, info: &StreamInfo, stream: &str) -> Opti
     }
     if !info.config.allow_batched {
         let why = format!("stream {stream:?} does not allow batches (allow_batched)");
-        let hint = format!("nats stream edit {} --interactive, and set allow_batched: true", shell_word(stream));
+        let hint = format!("nats stream edit {} --allow-fast", shell_word(stream));
         return Some((why, hint));
     }
     let config = &info.config;
