@@ -123,7 +123,7 @@ async fn what_is_asked_of_a_dead_letter_in_another_state_is_answered_with_that_s
     let vain = run_cli(&rig, &["dead-letters", "retry", "1", "--wait", "90s"]).await?;
     ensure!(vain.code == 1 && vain.out.contains("was rejected again"), "{}{}", vain.out, vain.err);
     let all = run_cli(&rig, &["dead-letters", "discard", "--all", "--reason", "a test"]).await?;
-    ensure!(all.code == 2 && all.err.contains("1 dead letters would be discarded"), "{}", all.err);
+    ensure!(all.code == 2 && all.err.contains("1 dead letter would be discarded"), "{}", all.err);
     let mute = run_cli(&rig, &["dead-letters", "discard", "1"]).await?;
     ensure!(mute.code == 2 && mute.err.contains("--reason"), "{}", mute.err);
     does(&rig, &["discard", "1", "--reason", "a test"]).await?;

@@ -90,7 +90,7 @@ async fn events_that_only_wait_for_their_turn_are_neither_listed_nor_changed() -
 
         fails(&shop.rig, &dead_letters("discard 7 --reason test"), 2, "dead-letter").await?;
         let asked = run_cli(&shop.rig, &dead_letters("discard --all --reason test")).await?.err;
-        ensure!(asked.contains("1 dead letters and 3 events that wait for their next attempt"), "{asked}");
+        ensure!(asked.contains("1 dead letter and 3 events that wait for their next attempt"), "{asked}");
         shop.run(&dead_letters("discard --all --yes --reason test")).await?;
         shop.until("ARRAY(SELECT number FROM waljet.consumer_event ORDER BY 1) = '{5,6,7,8,9,10}'").await?;
         // The dispatcher looks only at times that it has not passed yet.

@@ -147,7 +147,10 @@ async fn wait_for_confirmation(
     let (name, pattern) = (name.to_owned(), request.pattern().to_owned());
     let outcome = OperationOutcome::of(PauseChange { name, pattern, paused_types: pauses.types, confirmed });
     Ok(match crew {
-        None => outcome.remark("no dispatcher serves the consumer now; the next one will apply the change"),
+        None => outcome.remark(
+            "no dispatcher serves the consumer at the moment, which is normal just after a rewind or a restart; the \
+             next one will apply the change",
+        ),
         Some(_) if confirmed => outcome,
         Some(crew) => outcome.missing(vec![not_confirmed(request, report_of(&crew).is_some())]),
     })

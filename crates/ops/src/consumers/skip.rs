@@ -27,7 +27,7 @@ use super::reader::report_of;
 use super::workers::with_first_report;
 use crate::error::{CONSUMER, NOT_CONFIRMED};
 use crate::history::{SKIP, history_entry};
-use crate::{Caller, Effect, Operation, OperationOutcome};
+use crate::{Caller, Effect, Operation, OperationOutcome, counted};
 
 /// How long to wait for the dispatcher's confirmation.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -156,7 +156,7 @@ impl Consumers {
                     command(format!("timers list --type {}", shell_operand(pattern)))
                 )
             });
-            let what = format!("consumer {name:?} would never process {events} events of {pattern:?}");
+            let what = format!("consumer {name:?} would never process {} of {pattern:?}", counted(events, "event"));
             Ok(OperationOutcome::of(report(name, events, timers, is_confirmed))
                 .remarks(backfill_remark)
                 .remarks(timers_remark)

@@ -18,7 +18,7 @@ use super::{DeadLetterBackend, DeadLetters, Filter};
 use crate::error::DEAD_LETTER;
 use crate::history::history_entry;
 use crate::type_filter::{HOW_TO_ASK, check_type};
-use crate::{Caller, Effect, Operation, OperationOutcome};
+use crate::{Caller, Effect, Operation, OperationOutcome, counted};
 
 /// How often [`DeadLetters::wait`] reads the state of the dead letters.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -248,8 +248,9 @@ impl DeadLetters<'_> {
                     return Ok(OperationOutcome { exit, ..OperationOutcome::of(results) });
                 }
                 if Instant::now() >= deadline {
-                    let what =
-                        format!("{} dead letters were not {success_verb} within {} s", pending.len(), limit.as_secs());
+                    let (count, seconds) = (pending.len(), limit.as_secs());
+                    let letters = if count == 1 { "dead letter was" } else { "dead letters were" };
+                    let what = format!("{count} {letters} not {success_verb} within {seconds} s");
                     return Ok(OperationOutcome::of(results).missing(vec![halt(DEAD_LETTER, what).hint(hint)]));
                 }
                 sleep(POLL_INTERVAL).await;
@@ -275,10 +276,11 @@ fn check_one_aggregate(filter: &Filter, found: &[SelectedLetter]) -> Result<(), 
 /// Describes how many of the selected entries are dead letters, and how many are other events.
 fn describe_counts(selected: &[SelectedLetter]) -> String {
     let others = count_not_dead(selected);
-    let dead = selected.len() - others;
+    let dead = counted((selected.len() - others) as u64, "dead letter");
     match others {
-        0 => format!("{dead} dead letters"),
-        _ => format!("{dead} dead letters and {others} events that wait for their next attempt"),
+        0 => dead,
+        1 => format!("{dead} and 1 event that waits for its next attempt"),
+        _ => format!("{dead} and {others} events that wait for their next attempt"),
     }
 }
 

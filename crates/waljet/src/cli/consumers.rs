@@ -9,12 +9,12 @@ use clap::{Args, Subcommand};
 use waljet_config::{Config, typed_database};
 use waljet_event::Timestamp;
 use waljet_job::{Exit, Failure};
-use waljet_ops::Caller;
 use waljet_ops::consumers::{
     self, BackfillRequest, ConsumerState, GapDecision, HandlerSummary, MoveRequest, PauseChange, PauseRequest,
     RewindRequest, SkipRequest,
 };
 use waljet_ops::servers::ServerAccess;
+use waljet_ops::{Caller, counted};
 
 use super::{Global, block_on, caller, effect, read_quietly, time};
 use crate::render::{labelled_lines, list_of, value_text};
@@ -261,7 +261,7 @@ pub(crate) fn run(global: &Global, args: &Consumers) -> Result<Exit, Failure> {
             let caller = Caller { reason: reason.clone(), ..caller() };
             let request = SkipRequest { name, pattern, tenant: tenant.as_deref(), caller };
             global.print(block_on(consumers.skip(request, effect(*yes)))?, args.json, |skip| {
-                let events = (if skip.skipped { "skipped" } else { "waiting" }, format!("{} events", skip.events));
+                let events = (if skip.skipped { "skipped" } else { "waiting" }, counted(skip.events, "event"));
                 let rows = [("consumer", skip.name.clone()), ("type", skip.pattern.clone())].into_iter();
                 labelled_lines(
                     rows.chain(skip.tenant.clone().map(|id| ("tenant", id)))
@@ -274,7 +274,7 @@ pub(crate) fn run(global: &Global, args: &Consumers) -> Result<Exit, Failure> {
             global.print(block_on(consumers.drop_type(name, pattern, effect(*yes)))?, args.json, |type_drop| {
                 let dropped = (if type_drop.dropped { "dropped" } else { "type" }, type_drop.pattern.clone());
                 let rows = [("consumer", type_drop.name.clone()), dropped, ("other types", type_drop.types.join(", "))];
-                let waiting = type_drop.events.map(|events| ("waiting", format!("{events} events")));
+                let waiting = type_drop.events.map(|events| ("waiting", counted(events, "event")));
                 labelled_lines(rows.into_iter().chain(waiting).chain(timers_line(type_drop.timers)))
             })
         }
@@ -354,8 +354,8 @@ fn pause_text(PauseChange { name, paused_types, .. }: &PauseChange) -> String {
 }
 
 fn format_backfill(report: &consumers::Backfilled) -> String {
-    let events = (if report.requested { "requested" } else { "passed over" }, format!("{} events", report.events));
-    let in_doubt = (report.in_doubt > 0).then(|| ("in doubt", format!("{} events", report.in_doubt)));
+    let events = (if report.requested { "requested" } else { "passed over" }, counted(report.events, "event"));
+    let in_doubt = (report.in_doubt > 0).then(|| ("in doubt", counted(report.in_doubt, "event")));
     labelled_lines(
         [("consumer", report.name.clone()), ("type", report.pattern.clone()), events].into_iter().chain(in_doubt),
     )
