@@ -341,18 +341,33 @@ mod long {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_relay_that_is_killed_while_it_catches_up_begins_again_and_duplicates_nothing() -> Result<()> {
-        let (mut rig, workload) = killed(newest().await?, "postgres").await?;
+        kill_during_a_catch_up("false", &[BEGUN]).await
+    }
+
+    /// The journal lists events before NATS has stored them. A relay publishes those first when it starts, so it does
+    /// not get as far as the catch-up once the stream is full.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_relay_that_is_killed_while_it_catches_up_with_a_journal_duplicates_nothing() -> Result<()> {
+        kill_during_a_catch_up("true", &[BEGUN, "refilling it from the journal"]).await
+    }
+
+    /// Kills the relay repeatedly, each time shortly after it has logged one of the `awaited` messages.
+    async fn kill_during_a_catch_up(has_journal: &str, awaited: &[&str]) -> Result<()> {
+        let mut rig = newest().await?;
+        rig.set_raw("checkpoint.journal", has_journal)?;
+        let (mut rig, workload) = killed(rig, "postgres").await?;
         sql_on(&rig, DROP_SLOT).await?;
         large_transaction(&rig.postgres.url(), UNSTORED * 5, 10).await?;
         let mut random = fastrand::Rng::new();
         // The stream has no room for all events, so each kill interrupts the catch-up.
         room_for(&rig, Some(u64::from(UNSTORED * 3))).await?;
+        let starts = |rig: &Rig| awaited.iter().map(|message| rig.log().matches(message).count()).sum::<usize>();
         for _ in 0..6 {
-            let before = rig.log().matches(BEGUN).count();
+            let before = starts(&rig);
             workload.allow(PHASE);
             rig.start_relay()?;
-            let begun = async || Ok::<_, anyhow::Error>(rig.log().matches(BEGUN).count() > before);
-            wait_for("the catch-up to begin", LIMIT, begun).await?;
+            let begun = async || Ok::<_, anyhow::Error>(starts(&rig) > before);
+            wait_for("the recovery to begin", LIMIT, begun).await?;
             pause(&mut random, 500).await;
             rig.relay()?.kill()?;
         }
