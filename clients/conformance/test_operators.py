@@ -92,7 +92,7 @@ def test_a_rewind_warns_if_an_inbox_will_skip_its_events(consumer: Consumer, inb
 
     def warns(since: str) -> bool:
         rewind = "consumers", "rewind", consumer.name, "--since", since, "--yes"
-        return "workers with the inbox option skip" in service.waljet(*rewind, with_stderr=True)
+        return "workers with the inbox option skip" in service.run_waljet(*rewind).stderr
 
     consumer.start(registered()[PROGRAM], kinds=["plain"], inbox=inbox)
     [(before,)] = service.sql("SELECT now()")

@@ -80,8 +80,12 @@ class Service:
         cursor = self.connection.execute(statement.encode(), values)
         return cursor.fetchall() if cursor.description else []
 
-    def waljet(self, *arguments: str, code: int = 0, with_stderr: bool = False, **variables: str) -> str:
+    def waljet(self, *arguments: str, code: int = 0, **variables: str) -> str:
         """Runs a command that has to end with `code`, and returns its output."""
+        return self.run_waljet(*arguments, code=code, **variables).stdout
+
+    def run_waljet(self, *arguments: str, code: int = 0, **variables: str) -> subprocess.CompletedProcess[str]:
+        """Like `waljet`, but the result also has the standard error output."""
         run = functools.partial(
             subprocess.run,
             [program("WALJET_PROGRAM"), *arguments],
@@ -93,7 +97,7 @@ class Service:
         )
         result = run_patiently(arguments, run)
         assert result.returncode == code, f"waljet {' '.join(arguments)}:\n{result.stdout}{result.stderr}"
-        return result.stdout + result.stderr if with_stderr else result.stdout
+        return result
 
     def crash_database(self) -> None:
         self.connection.close()
