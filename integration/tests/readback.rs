@@ -9,12 +9,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use async_nats::HeaderMap;
 use async_nats::jetstream::consumer::{AckPolicy, pull};
-use async_nats::jetstream::stream::{Config, ConsumerLimits, RetentionPolicy, SubjectTransform};
+use async_nats::jetstream::stream::{Config, ConsumerLimits, DiscardPolicy, RetentionPolicy, SubjectTransform};
 use futures_util::{StreamExt, future};
 use serde_json::Value;
 use tokio_postgres::Client;
 use waljet_integration::{
-    LIMIT, broker, commit_singly, confirmed, jetstream_at, not_ready_for, options, save_no_slot, status,
+    LIMIT, broker, commit_singly, confirmed, edit_stream, jetstream_at, not_ready_for, options, position, save_no_slot,
+    status,
 };
 use waljet_testbed::{
     Direction, Mode, Nats, NatsCluster, NatsOptions, Pair, Program, Proxy, Rig, STREAM, connect, http_get, wait_for,
@@ -192,6 +193,44 @@ async fn events_of_a_slot_that_went_back_in_a_crash_are_skipped_beyond_the_dupli
     ensure!(log.contains(SKIPPED) && !log.contains(WARNING), "{log}");
     ensure!(status["events"]["skipped"].as_u64().is_some_and(|skipped| skipped > 0), "{status:#}");
     rig.compare().await?.check()
+}
+
+/// In `lanes` mode, the stream can end with a confirmed event although a later, unconfirmed one is stored before it.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_event_that_has_overtaken_the_last_confirmed_one_is_skipped_beyond_the_duplicate_window() -> Result<()> {
+    let has_room_for_one_more = |config: &mut Config| {
+        (config.max_messages, config.discard) = (i64::from(EVENTS) + 1, DiscardPolicy::New);
+    };
+    let (mut rig, _proxy) = rig(&Pair::newest()?, has_room_for_one_more).await?;
+    rig.set("publisher.mode", "lanes")?;
+    let client = connect(&rig.postgres.url()).await?;
+    let commit = async |aggregate: &str, first: u32, last: u32| {
+        let insert = format!(
+            "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
+             SELECT 'order', '{aggregate}', 'changed', jsonb_build_object('version', n) FROM generate_series({first}, {last}) n"
+        );
+        client.batch_execute(&insert).await
+    };
+    commit("busy", 1, EVENTS).await?;
+    let end_of_first = position(&rig, "pg_current_wal_insert_lsn()").await?;
+    // The stream has no room for the first of these events, because the second one overtakes it.
+    commit("busy", EVENTS + 1, EVENTS + 1).await?;
+    commit("quiet", 1, 1).await?;
+    rig.start_relay()?;
+    wait_for("the first transaction to be confirmed", LIMIT, async || {
+        Ok::<_, anyhow::Error>(confirmed(&client).await? >= end_of_first)
+    })
+    .await?;
+    rig.relay()?.kill()?;
+    let stream = broker(&rig).await?.get_stream(STREAM).await?;
+    let last = stream.get_raw_message(u64::from(EVENTS) + 1).await?;
+    assert_eq!(serde_json::from_slice::<Value>(&last.payload)?["version"], EVENTS);
+
+    edit_stream(&rig.nats.url(), |config| config.max_messages = -1).await?;
+    tokio::time::sleep(WINDOW * 2).await;
+    let status = restart_and_settle(&mut rig).await?;
+    rig.compare().await?.check_by_key()?;
+    skipped(&rig, &status, 1)
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,8 +2,8 @@
 //!
 //! 1. Connect, and subscribe to the generation's reply subjects.
 //! 2. Read the stream's state and its *tail* (the relay's last event), and check that it has lost no messages.
-//! 3. *Read back* which of the unconfirmed events are already stored, so that the relay skips them.
-//! 4. Choose the publisher mode.
+//! 3. Choose the publisher mode.
+//! 4. *Read back* which of the unconfirmed events are already stored, so that the relay skips them.
 //!
 //! A replay (`waljet replay`) uses the same steps to publish *copies* of old events.
 
@@ -69,8 +69,11 @@ impl JetStreamSink {
         if tail.copies {
             self.modes.note_replay_copies(Instant::now());
         }
-        let StreamOptions { stream, subject_space, .. } = &self.stream;
         let started_at = *self.first_sequence.get_or_insert(info.state.last_seq);
+        let shared = is_replay || self.publisher.shared || has_foreign_subjects(&info, &self.stream.subject_space);
+        let mode = self.choose_mode(&info, shared)?;
+        self.has_used_lanes |= mode == PublisherMode::Lanes;
+        let StreamOptions { stream, subject_space, .. } = &self.stream;
         let seen = seen.filter(|seen| seen.stream == *stream);
         let scope = ReadBackScope {
             known: seen.and_then(|seen| seen.event),
@@ -78,6 +81,7 @@ impl JetStreamSink {
             // lost messages, and has reused their sequences for later events.
             first: if tail.sequence >= self.history_end { self.history_end } else { 0 },
             compares_subjects: self.publisher.shared && info.config.subject_transform.is_none(),
+            may_be_reordered: self.has_used_lanes,
         };
         // Later read-backs need not search the messages that predate the relay's takeover of the stream.
         self.history_end = tail.history.as_ref().map_or(scope.first, |history| history.first);
@@ -89,7 +93,6 @@ impl JetStreamSink {
             Matching::Copies => read_copies(&api, stream, subject_space, &info, started_at).await?,
             Matching::AllCopies => read_copies(&api, stream, subject_space, &info, 0).await?,
         };
-        let shared = is_replay || self.publisher.shared || has_foreign_subjects(&info, subject_space);
         let shared_stream = SharedStream {
             api: api.clone(),
             name: stream.clone(),
@@ -114,7 +117,6 @@ impl JetStreamSink {
         // Events that the verifier has found in the stream count as stored too, until they are confirmed.
         self.recognized.retain(|(_, position)| from.at_or_before(position));
         stored.ids.extend(self.recognized.iter().map(|(id, _)| *id));
-        let mode = self.choose_mode(&info, shared)?;
         // The random part of the inbox makes the batch ids unique among all clients.
         let id = inbox.rsplit('.').next().unwrap_or_default();
         let may_have_other_publishers = shared || tail.copies || self.watch.borrow().foreign_publisher;

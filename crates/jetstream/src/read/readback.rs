@@ -12,7 +12,7 @@
 //!
 //! In `lanes` mode, only the events of each key are in order, so up to a full window of later events may be stored
 //! before an event. The read therefore starts one full window of the relay's events earlier, no matter how many
-//! messages from other publishers are among them.
+//! messages from other publishers are among them. For the same reason, it is needed even if the tail is before `from`.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BinaryHeap, HashMap, HashSet, VecDeque};
@@ -47,6 +47,8 @@ pub(crate) struct ReadBackScope {
     pub(crate) first: u64,
     /// Whether a message without a position is an event only if it has the event's subject.
     pub(crate) compares_subjects: bool,
+    /// Whether later events may have overtaken the tail, as they can in `lanes` mode.
+    pub(crate) may_be_reordered: bool,
 }
 
 /// Reads which events at or after `from` are stored, up to the tail, and reports whether any may have been removed.
@@ -76,34 +78,12 @@ pub(crate) async fn read_back_within(
 ) -> Result<(StoredIds, ReadBack), Fault> {
     let began = Instant::now();
     let mut scan = HeaderScan::new(api, stream, space, info);
-    let empty = || IdCollector { matching, ..IdCollector::new(*from) };
     let first = info.state.first_seq.max(scope.first).max(1);
+    let empty = || IdCollector { matching, ..IdCollector::new(*from) };
     let mut collected = empty();
-    let mut start = (tail.sequence + 1).max(first);
     // Positions from another cluster or timeline are not comparable. In that case, the pipeline checks the tail first.
     if tail.position.is_some_and(|position| from.at_or_before(&position)) {
-        // A message from another publisher has no position to guide the search. Normally it counts as before `from`; if
-        // that makes the read start too late, the loop below corrects it. A catch-up, which matches events by id,
-        // usually needs all events, so there it counts as after `from`.
-        let by_position = matching == Matching::Position;
-        let before =
-            |message: &stored::StoredHeaders| message.position.map_or(by_position, |found| !from.at_or_before(&found));
-        let low = scan.find_lower_bound(first..=tail.sequence.max(first), before).await?;
-        let mut lookback = MAX_REORDERING as u64;
-        // Widen the range until it includes a full window of earlier events, or no events can precede it.
-        loop {
-            start = low.saturating_sub(lookback).max(first);
-            collected.collect_range(&mut scan, start..=tail.marked, scope).await?;
-            // A long run of foreign messages before the relay's first one predates waljet's takeover of the stream.
-            let predates_relay = by_position
-                && collected.leading_foreign >= search::LIMIT
-                && scope.known.is_none_or(|known| start < known.sequence);
-            if start == first || collected.earlier >= MAX_REORDERING || predates_relay {
-                break;
-            }
-            collected = empty();
-            lookback = lookback.saturating_mul(4);
-        }
+        collected = search_and_collect(&mut scan, (first, tail), empty, scope).await?;
     } else if let Some(history) = &tail.history {
         // The relay has no event in the stream yet, but a former publisher may have sent the same ids.
         for (id, id_with_subject) in &history.ids {
@@ -111,11 +91,15 @@ pub(crate) async fn read_back_within(
             collected.without_position.push_back((digest, false));
         }
     } else {
-        // The tail is before `from`, so none of the events to publish is stored with a readable position.
+        // The tail is before `from`, so an event to publish can be stored before it only by having overtaken it. A
+        // catch-up, which matches events by id, does not know in which mode the relay has published.
+        if tail.position.is_some() && (scope.may_be_reordered || matching == Matching::Id) {
+            collected.ids = search_and_collect(&mut scan, (first, tail), empty, scope).await?.ids;
+        }
         collected.before = tail.position.map(|_| tail.sequence);
         // A message with an id and an unreadable position may be an event of another version of the relay.
         if tail.marked > tail.sequence {
-            collected.collect_range(&mut scan, start..=tail.marked, scope).await?;
+            collected.collect_range(&mut scan, (tail.sequence + 1).max(first)..=tail.marked, scope).await?;
         }
     }
     let missing = collected.missing(api, stream, info).await?;
@@ -134,8 +118,41 @@ pub(crate) async fn read_back_within(
         complete_since,
         ..ReadBack::default()
     };
-    tracing::debug!(%stream, from = start, to = tail.marked, complete = stored.through.is_none(), "stream read back");
+    tracing::debug!(%stream, to = tail.marked, complete = stored.through.is_none(), "stream read back");
     Ok((stored, read_back))
+}
+
+/// Searches for the events at or after the resume position, and collects their ids. `first` is the lowest sequence to
+/// read, and `empty` returns a new collector for that position.
+async fn search_and_collect(
+    scan: &mut HeaderScan<'_>,
+    (first, tail): (u64, &Tail),
+    empty: impl Fn() -> IdCollector,
+    scope: ReadBackScope,
+) -> Result<IdCollector, Fault> {
+    let mut collected = empty();
+    // A message from another publisher has no position to guide the search. Normally it counts as before `from`; if
+    // that makes the read start too late, the loop below corrects it. A catch-up, which matches events by id, usually
+    // needs all events, so there it counts as after `from`.
+    let (from, by_position) = (collected.from, collected.matching == Matching::Position);
+    let before =
+        |message: &stored::StoredHeaders| message.position.map_or(by_position, |found| !from.at_or_before(&found));
+    let low = scan.find_lower_bound(first..=tail.sequence.max(first), before).await?;
+    let mut lookback = MAX_REORDERING as u64;
+    // Widen the range until it includes a full window of earlier events, or no events can precede it.
+    loop {
+        let start = low.saturating_sub(lookback).max(first);
+        collected.collect_range(scan, start..=tail.marked, scope).await?;
+        // A long run of foreign messages before the relay's first one predates waljet's takeover of the stream.
+        let predates_relay = by_position
+            && collected.leading_foreign >= search::LIMIT
+            && scope.known.is_none_or(|known| start < known.sequence);
+        if start == first || collected.earlier >= MAX_REORDERING || predates_relay {
+            return Ok(collected);
+        }
+        collected = empty();
+        lookback = lookback.saturating_mul(4);
+    }
 }
 
 /// Returns when the stream stored its first message, if it has removed no later one.

@@ -115,6 +115,13 @@ async fn a_read_back_finds_later_events_and_dead_letters_and_no_copies() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
+async fn a_catch_up_finds_an_event_that_has_overtaken_the_tail() {
+    let server = ServerFixture::with([1, 4, 2]).await;
+    assert_eq!(server.read_back(3, Matching::Id).await, ([id(4)].into(), None));
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
 async fn a_removed_message_matters_unless_an_event_before_the_position_follows_it() {
     let server = ServerFixture::with(1..=6).await;
     let missing = async |from| server.read_back(from, Matching::Position).await.1;
