@@ -126,6 +126,13 @@ fn each_event_has_its_effect_once_whether_its_publisher_or_its_handler_is_deploy
     assert!(!ran_all_seeds || !total.contains(&0));
 }
 
+/// With this seed, an event arrives between the declarations of `order.paid` and `order.*`, and both lose their
+/// handlers.
+#[test]
+fn the_backfill_of_a_wider_pattern_does_not_let_later_events_overtake_those_of_an_earlier_type() {
+    assert_eq!(SimWorld::new(16).with_workers().with_releases().run(), Ok(()));
+}
+
 /// Most handlers have `on_dead="pass"`, so later events may overtake a dead letter, but no other event.
 #[test]
 fn each_event_has_its_effect_once_and_only_a_stored_dead_letter_is_passed() {

@@ -131,6 +131,50 @@ async fn a_withdrawn_backfill_holds_nothing_back_until_its_handler_returns() -> 
     gets(&mut new_release(&shop).await?, [2, 3, 5]).await
 }
 
+/// Waits until the dispatcher has shelved backfilled events, and returns their types.
+async fn shelved_types(shop: &Shop, worker: &mut Puppet) -> Result<Vec<String>> {
+    const SHELVED: &str = r"waljet.consumer_event WHERE key LIKE E'%\tbackfill'";
+    worker.asking(shop.until(&format!("EXISTS (SELECT FROM {SHELVED}) AND {NO_BACKFILL}"))).await?;
+    let query = format!("SELECT array_agg(convert_from(event_type, 'UTF8') ORDER BY number) FROM {SHELVED}");
+    Ok(connect(&shop.rig.postgres.url()).await?.query_one(&query, &[]).await?.try_get(0)?)
+}
+
+/// Neither `order.paid` nor the later `order.*` has a handler. The payment predates `order.*`, but was not backfilled.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_withdrawn_backfill_of_a_wider_pattern_keeps_the_order_of_an_earlier_type() -> Result<()> {
+    let shop = Shop::open(newest().await?).await?;
+    let mut old = old_release(&shop).await?;
+    shop.publish("sent", ONE, 1).await?;
+    old.asking(until_position(&shop, 1)).await?;
+    sql_on(&shop.rig, DECLARE).await?;
+    shop.publish("paid", ONE, 1).await?;
+    shop.publish("created", ONE, 1).await?;
+    old.asking(until_position(&shop, 3)).await?;
+
+    sql_on(&shop.rig, &DECLARE_FIRST.replace("order.paid", "order.*")).await?;
+    assert_eq!(shelved_types(&shop, &mut old).await?, ["order.sent"]);
+    old.stop().await?;
+    gets(&mut new_release(&shop).await?, [2, 3]).await
+}
+
+/// `order.*` replaces `order.sent` while an event of that type is waiting. Only `order.paid` has a backfill.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_withdrawn_backfill_does_not_shelve_the_earlier_events_of_a_wider_pattern() -> Result<()> {
+    let shop = Shop::open(newest().await?).await?;
+    let mut old = old_release(&shop).await?;
+    shop.publish("paid", ONE, 1).await?;
+    old.asking(until_position(&shop, 1)).await?;
+    sql_on(&shop.rig, &DECLARE.replace("order.paid", "order.sent")).await?;
+    shop.publish("sent", ONE, 1).await?;
+    old.asking(until_position(&shop, 2)).await?;
+    sql_on(&shop.rig, &DECLARE.replace("order.paid", "order.*")).await?;
+    old.asking(run(&shop, &DROP.replace("order.paid", "order.sent"))).await?;
+
+    sql_on(&shop.rig, DECLARE_FIRST).await?;
+    assert_eq!(shelved_types(&shop, &mut old).await?, ["order.paid"]);
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn the_steps_of_an_erasure_reach_the_rows_of_a_withdrawn_backfill() -> Result<()> {
     let (shop, mut old) = after_a_withdrawal().await?;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use waljet_event::patterns_overlap;
 
 use super::ownership::OwnerToken;
-use super::subscription::Subscription;
+use super::subscription::{Subscription, TypeState};
 use crate::sql::{Connection, SqlError, base64, like_pattern};
 
 /// **Stored data**: the suffix of a shelved row's key. All versions order rows by key, so the other events of the
@@ -19,8 +19,11 @@ const ROWS_AT_ONCE: usize = 10_000;
 /// The rows of `waljet.consumer_event` that a consumer has only because of the backfills of some types.
 #[derive(Debug)]
 pub struct BackfilledRows {
-    /// The backfilled types, each with the time of its declaration.
-    pub types: Vec<(String, i64)>,
+    /// The selected types that have had a backfill.
+    pub types: Vec<String>,
+    /// The selected types that overlap those, including themselves, each with the time of its declaration. A later
+    /// event of such a type is not backfilled, so it keeps its place in the order.
+    pub declared: Vec<(String, i64)>,
     /// Other declared types that match some of the same events. Events of those types are excluded.
     pub except: Vec<String>,
 }
@@ -28,35 +31,44 @@ pub struct BackfilledRows {
 impl BackfilledRows {
     /// Selects the backfilled rows of the declared `patterns`.
     pub fn of(subscription: &Subscription, patterns: &[String]) -> Self {
+        let is_selected = |state: &TypeState| patterns.contains(&state.range.pattern);
         let types: Vec<_> = subscription
             .types
             .iter()
-            .filter(|declared| patterns.contains(&declared.range.pattern))
-            .filter_map(|declared| Some((declared.range.pattern.clone(), declared.backfilled_until()?)))
+            .filter(|state| is_selected(state) && state.backfilled_until().is_some())
+            .map(|state| state.range.pattern.clone())
             .collect();
-        let mut except = Vec::new();
-        for other in subscription.patterns().filter(|other| !patterns.contains(other)) {
-            if types.iter().any(|(backfilled, _)| patterns_overlap(backfilled, other)) {
-                except.push(other.clone());
+        let (mut declared, mut except) = (Vec::new(), Vec::new());
+        for state in &subscription.types {
+            let pattern = &state.range.pattern;
+            if types.iter().any(|backfilled| patterns_overlap(backfilled, pattern)) {
+                match state.declared_at().filter(|_| is_selected(state)) {
+                    Some(declared_at) => declared.push((pattern.clone(), declared_at)),
+                    None => except.push(pattern.clone()),
+                }
             }
         }
-        Self { types, except }
+        Self { types, declared, except }
     }
 
     /// Returns the SQL condition that matches the selected rows.
     ///
     /// A row counts as backfilled if its `published_at` equals its `stored_at`, because a backfill sets both to the
-    /// current time. It also counts if its message was published before the type was declared.
+    /// current time. It also counts if its message was published before all of its types were declared.
     pub fn condition(&self) -> String {
         let has_type = |pattern| format!("event_type LIKE decode('{}', 'base64')", base64(like_pattern(pattern)));
-        let mut is_selected = "false".to_owned();
-        for (pattern, declared_at) in &self.types {
-            let declared_at = format!("timestamptz '2000-01-01 00:00+00' + {declared_at} * interval '1 us'");
-            is_selected +=
-                &format!(" OR {} AND (published_at = stored_at OR published_at < {declared_at})", has_type(pattern));
+        let mut has_backfilled_type = "false".to_owned();
+        for pattern in &self.types {
+            has_backfilled_type += &format!(" OR {}", has_type(pattern));
         }
+        let mut was_declared = "false".to_owned();
+        for (pattern, declared_at) in &self.declared {
+            let declared_at = format!("timestamptz '2000-01-01 00:00+00' + {declared_at} * interval '1 us'");
+            was_declared += &format!(" OR {} AND published_at >= {declared_at}", has_type(pattern));
+        }
+        let is_backfilled = format!("({has_backfilled_type}) AND (published_at = stored_at OR NOT ({was_declared}))");
         let others: Vec<_> = self.except.iter().map(|other| format!(" AND NOT {}", has_type(other))).collect();
-        format!("((({is_selected}){}) IS TRUE)", others.concat())
+        format!("(({is_backfilled}{}) IS TRUE)", others.concat())
     }
 }
 

@@ -161,7 +161,9 @@ impl SimDatabase {
 
 /// Returns whether a message is one of the backfilled events that `rows` selects.
 fn is_among(rows: &BackfilledRows, SimMessage { kind, position, .. }: &SimMessage) -> bool {
-    rows.types.iter().any(|(pattern, declared_at)| matches_pattern(pattern, kind) && position.stored_at < *declared_at)
+    let was_declared = |(pattern, at): &(String, i64)| matches_pattern(pattern, kind) && position.stored_at >= *at;
+    rows.types.iter().any(|pattern| matches_pattern(pattern, kind))
+        && !rows.declared.iter().any(was_declared)
         && !rows.except.iter().any(|pattern| matches_pattern(pattern, kind))
 }
 
