@@ -111,9 +111,8 @@ impl Recorder {
                 notes.status = JournalStatus::On;
                 notes.planned_to = head.reach();
                 // The messages after the journal's end are normally read back before the next checkpoint. Leave them to
-                // the background upkeep if they are so many that the checkpoint would be delayed, or if this journal
-                // replaces a record-only one, since no checkpoint may be due for a long time.
-                let is_left_to_upkeep = was_record_only || state.last > head.end + READ_AT_START;
+                // the background upkeep if they are so many that the checkpoint would be delayed.
+                let is_left_to_upkeep = state.last > head.end + READ_AT_START;
                 let up_to = if is_left_to_upkeep { state.last } else { head.end };
                 (head, up_to)
             };

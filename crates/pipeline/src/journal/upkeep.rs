@@ -99,6 +99,9 @@ impl Recorder {
             Some(head) => head,
             None => {
                 let Some(head) = removals::head_of(&*self.journal, &state).await? else { return Ok(()) };
+                // A new journal can end before the stored checkpoint. Do not leave that to the next checkpoint, which an
+                // idle relay may not save for a long time.
+                self.write_up_to(self.recorded_to().await.min(state.last)).await?;
                 self.build_missing_pages(&head).await?;
                 known.head.insert(head)
             }

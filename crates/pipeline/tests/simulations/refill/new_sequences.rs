@@ -48,3 +48,11 @@ fn without_a_refill_each_lost_event_is_published_again_once_and_in_the_order_of_
     let failures: Vec<_> = seeds(60).filter_map(failed).collect();
     assert!(failures.is_empty(), "{} failures:\n{}", failures.len(), failures.join("\n"));
 }
+
+/// With these seeds, the relay is killed before it has built a new journal from the stream, and no event follows.
+#[test]
+fn an_idle_relay_completes_a_journal_that_ends_before_the_checkpoint() {
+    for seed in [159, 249, 261] {
+        assert_eq!(with_paused_clock(|| simulate(seed)), Ok(()), "seed {seed}");
+    }
+}
