@@ -99,7 +99,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         let opened = self.sink.open(&Position::default(), Some(&beginning)).await?;
         // An interrupted repair has stored where the loss began. Take the earlier of the two starts, since the stream
         // may have lost even older events since.
-        let found_now = first_lost(self.journal, &head, &state, &opened, now).await?;
+        let found_now = first_lost(self.journal, (&head, &state), &opened, checkpoint, now).await?;
         let Some(first) = found_now.into_iter().chain(head.lost_from).min() else { return Ok(Err(block_reason)) };
         if let Some(missing) = self.journal.last_missing(head.end).await?.filter(|missing| *missing.end() >= first) {
             return Ok(Err(RefillBlockReason::NotCovered(*missing.end())));
@@ -247,13 +247,13 @@ fn explain_rejection(entry: &JournalEntry, fault: Fault) -> Fault {
         .cause(fault)
 }
 
-/// Returns the first entry whose event may be lost. `None` if the stream ends with an event that the journal should
-/// have and does not, so that the two cannot be compared.
+/// Returns the first entry whose event may be lost. `None` if the stream cannot be compared with the journal: it ends
+/// with an event that the journal should have and does not, or nothing shows which events it has removed on purpose.
 async fn first_lost(
     journal: &dyn Journal,
-    head: &Head,
-    state: &StreamState,
+    (head, state): (&Head, &StreamState),
     opened: &Opened,
+    Checkpoint { confirmed, .. }: &Checkpoint,
     now: Timestamp,
 ) -> Result<Option<u64>, Fault> {
     let first_unexpired = match state.max_age {
@@ -262,21 +262,30 @@ async fn first_lost(
     };
     let Some(tail) = opened.tail else { return Ok(Some(first_unexpired)) };
     let search = find_tail_in_journal(journal, head, tail, &opened.stored.ids).await?;
-    let Some(tail_entry) = search.tail_entry else {
-        let predates_journal = tail.sequence < head.floor;
-        return Ok(predates_journal.then_some(first_unexpired));
-    };
+    if search.tail_entry.is_none() {
+        if tail.sequence < head.floor {
+            // The tail is older than the journal.
+            return Ok(Some(first_unexpired));
+        }
+        // In `lanes` mode, the tail may have overtaken earlier events. It is recorded and confirmed only after those
+        // events.
+        let is_unconfirmed = tail.position.history == confirmed.history && tail.position.commit_lsn >= confirmed.lsn;
+        if !(head.is_record_only && is_unconfirmed) {
+            return Ok(None);
+        }
+    }
     // Skip the events that the stream has removed by its own limits or settings. They must not be published again.
     let first_not_removed = if state.unsuitable.is_some() {
         // The stream removes messages from its middle, so only the events after the tail are known to be lost.
-        tail_entry + 1
+        search.tail_entry.map(|tail_entry| tail_entry + 1)
     } else if state.first > 1 {
         // The stream has removed its oldest messages.
-        search.oldest_present.unwrap_or(tail_entry)
+        search.oldest_present.or(search.tail_entry)
     } else {
-        1
+        Some(1)
     };
-    Ok(search.page_start.map(|start| start.max(first_unexpired).max(first_not_removed)))
+    let (Some(page_start), Some(first_not_removed)) = (search.page_start, first_not_removed) else { return Ok(None) };
+    Ok(Some(page_start.max(first_unexpired).max(first_not_removed)))
 }
 
 /// Where the stream's remaining events are in the journal. All fields are entry numbers.
