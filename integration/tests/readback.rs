@@ -14,8 +14,8 @@ use futures_util::{StreamExt, future};
 use serde_json::Value;
 use tokio_postgres::Client;
 use waljet_integration::{
-    LIMIT, broker, commit_singly, confirmed, edit_stream, jetstream_at, not_ready_for, options, position, save_no_slot,
-    status,
+    LIMIT, broker, commit_singly, confirmed, edit_stream, jetstream_at, not_ready_for, options, position, repair,
+    save_no_slot, slot_free, sql_on, status,
 };
 use waljet_testbed::{
     Direction, Mode, Nats, NatsCluster, NatsOptions, Pair, Program, Proxy, Rig, STREAM, connect, http_get, wait_for,
@@ -195,13 +195,13 @@ async fn events_of_a_slot_that_went_back_in_a_crash_are_skipped_beyond_the_dupli
     rig.compare().await?.check()
 }
 
-/// In `lanes` mode, the stream can end with a confirmed event although a later, unconfirmed one is stored before it.
-#[tokio::test(flavor = "multi_thread")]
-async fn an_event_that_has_overtaken_the_last_confirmed_one_is_skipped_beyond_the_duplicate_window() -> Result<()> {
+/// Kills a relay in `lanes` mode when the stream ends with a confirmed event, although a later, unconfirmed one is
+/// stored before it. Returns once the duplicate window has passed.
+async fn after_an_overtaking() -> Result<(Rig, Proxy)> {
     let has_room_for_one_more = |config: &mut Config| {
         (config.max_messages, config.discard) = (i64::from(EVENTS) + 1, DiscardPolicy::New);
     };
-    let (mut rig, _proxy) = rig(&Pair::newest()?, has_room_for_one_more).await?;
+    let (mut rig, proxy) = rig(&Pair::newest()?, has_room_for_one_more).await?;
     rig.set("publisher.mode", "lanes")?;
     let client = connect(&rig.postgres.url()).await?;
     let commit = async |aggregate: &str, first: u32, last: u32| {
@@ -228,9 +228,24 @@ async fn an_event_that_has_overtaken_the_last_confirmed_one_is_skipped_beyond_th
 
     edit_stream(&rig.nats.url(), |config| config.max_messages = -1).await?;
     tokio::time::sleep(WINDOW * 2).await;
+    Ok((rig, proxy))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_event_that_has_overtaken_the_last_confirmed_one_is_skipped_beyond_the_duplicate_window() -> Result<()> {
+    let (mut rig, _proxy) = after_an_overtaking().await?;
     let status = restart_and_settle(&mut rig).await?;
     rig.compare().await?.check_by_key()?;
     skipped(&rig, &status, 1)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_event_that_has_overtaken_the_last_confirmed_one_is_skipped_after_a_lost_slot() -> Result<()> {
+    let (rig, _proxy) = after_an_overtaking().await?;
+    slot_free(&rig).await?;
+    sql_on(&rig, "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots").await?;
+    repair(&rig, &[]).await?;
+    rig.compare().await?.check_by_key()
 }
 
 #[tokio::test(flavor = "multi_thread")]

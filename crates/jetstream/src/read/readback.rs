@@ -12,14 +12,15 @@
 //!
 //! In `lanes` mode, only the events of each key are in order, so up to a full window of later events may be stored
 //! before an event. The read therefore starts one full window of the relay's events earlier, no matter how many
-//! messages from other publishers are among them. For the same reason, it is needed even if the tail is before `from`.
+//! messages from other publishers are among them. In that mode, the read is needed even if the tail is before
+//! `from`.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BinaryHeap, HashMap, HashSet, VecDeque};
 use std::ops::{ControlFlow, RangeInclusive};
 
 use tokio::time::Instant;
-use waljet_event::{Position, SubjectSpace, Timestamp};
+use waljet_event::{History, Position, SubjectSpace, Timestamp};
 use waljet_fault::Fault;
 use waljet_pipeline::dead_letter::LetterSearch;
 use waljet_pipeline::{IdDigest, Missing, ReadBack, StoredEvent, StoredIds};
@@ -91,9 +92,10 @@ pub(crate) async fn read_back_within(
             collected.without_position.push_back((digest, false));
         }
     } else {
-        // The tail is before `from`, so an event to publish can be stored before it only by having overtaken it. A
-        // catch-up, which matches events by id, does not know in which mode the relay has published.
-        if tail.position.is_some() && (scope.may_be_reordered || matching == Matching::Id) {
+        // The tail is before `from`, so an event to publish is in the stream only if it has overtaken the tail. A higher
+        // position on another timeline is that of an event which a restore has lost, and its id may have been reused.
+        if let Some(Position { history, .. }) = tail.position.filter(|_| scope.may_be_reordered) {
+            let empty = || IdCollector { only_history: Some(history), ..empty() };
             collected.ids = search_and_collect(&mut scan, (first, tail), empty, scope).await?.ids;
         }
         collected.before = tail.position.map(|_| tail.sequence);
@@ -276,6 +278,8 @@ pub(crate) async fn read_any_subject(
 pub(crate) struct IdCollector {
     pub(crate) from: Position,
     matching: Matching,
+    /// If set, the events of other clusters and timelines count as before `from`.
+    only_history: Option<History>,
     max_ids: usize,
     max_reordering: usize,
     ids: HashSet<IdDigest>,
@@ -319,6 +323,7 @@ impl IdCollector {
         Self {
             from,
             matching: Matching::Position,
+            only_history: None,
             max_ids: MAX_IDS,
             max_reordering: MAX_REORDERING,
             ids: HashSet::new(),
@@ -373,7 +378,7 @@ impl IdCollector {
         } else {
             self.first.get_or_insert(position);
         }
-        if self.from.at_or_before(&position) {
+        if self.from.at_or_before(&position) && self.only_history.is_none_or(|history| history == position.history) {
             self.ids.extend(message.id.map(|id| match self.matching {
                 // An event that a catch-up published from the table is matched by its id alone: if the slot sends it
                 // again, it has another position.

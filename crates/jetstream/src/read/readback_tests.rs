@@ -12,7 +12,8 @@ use waljet_pipeline::{IdDigest, Missing};
 use waljet_testbed::{Nats, NatsOptions as ServerOptions, Pair};
 
 use super::readback::{
-    IdCollector, MAX_REORDERING, find_after, find_dead_letters, find_recent, read_back, read_copies,
+    IdCollector, MAX_REORDERING, ReadBackScope, find_after, find_dead_letters, find_recent, read_back,
+    read_back_within, read_copies,
 };
 use super::removed::read_retained_range;
 use super::tail::info_and_tail;
@@ -115,9 +116,20 @@ async fn a_read_back_finds_later_events_and_dead_letters_and_no_copies() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn a_catch_up_finds_an_event_that_has_overtaken_the_tail() {
-    let server = ServerFixture::with([1, 4, 2]).await;
-    assert_eq!(server.read_back(3, Matching::Id).await, ([id(4)].into(), None));
+async fn only_an_event_on_the_same_timeline_can_have_overtaken_the_tail() {
+    let server = ServerFixture::with([]).await;
+    let lost_in_a_restore = Position { history: History { system_id: 7, timeline: 2 }, ..position(5) };
+    let mut all = HeaderMap::new();
+    all.insert(headers::MSG_ID, "5");
+    all.insert(headers::POSITION, lost_in_a_restore.to_string());
+    server.client.request_with_headers("outbox.a", all, "".into()).await.unwrap();
+    server.publish([1, 4, 2], None).await;
+
+    let (space, scope) = (SPACE.into(), ReadBackScope { may_be_reordered: true, ..ReadBackScope::default() });
+    let (info, tail) = info_and_tail(&server.api, STREAM, &space).await.unwrap();
+    let from = (&position(3), Matching::Id);
+    let (stored, _) = read_back_within(&server.api, (STREAM, &space), (&info, &tail), from, scope).await.unwrap();
+    assert_eq!(stored.ids, [id(4)].into());
 }
 
 #[tokio::test]
