@@ -133,6 +133,14 @@ fn the_backfill_of_a_wider_pattern_does_not_let_later_events_overtake_those_of_a
     assert_eq!(SimWorld::new(16).with_workers().with_releases().run(), Ok(()));
 }
 
+/// With these seeds, an operator deletes shelved rows that the owner has no other reason to load.
+#[test]
+fn the_owner_forgets_shelved_keys_whose_rows_were_deleted() {
+    for seed in [1137, 1531] {
+        assert_eq!(SimWorld::new(seed).with_workers().with_releases().run(), Ok(()), "seed {seed}");
+    }
+}
+
 /// Most handlers have `on_dead="pass"`, so later events may overtake a dead letter, but no other event.
 #[test]
 fn each_event_has_its_effect_once_and_only_a_stored_dead_letter_is_passed() {

@@ -89,6 +89,12 @@ impl Shelf {
         if moved_keys.is_empty() {
             self.shelved = being_shelved;
             self.next_sweep = tick + SWEEP_INTERVAL_TICKS;
+            // Nothing is shelved any more, but the scheduler may still have keys whose rows `drop-type` or `skip` has
+            // deleted. A shelved key gets no new event, so only a reload can remove it.
+            if self.shelved.is_empty() {
+                let stale: Vec<_> = lanes.stored_keys().filter(|key| key.ends_with(SHELVED)).cloned().collect();
+                stale.iter().for_each(|key| lanes.mark_due(key));
+            }
         } else {
             self.next_sweep = tick;
             lanes.reload(|kind| self.shelved.iter().any(|pattern| waljet_event::matches_pattern(pattern, kind)));
