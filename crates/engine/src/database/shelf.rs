@@ -21,8 +21,8 @@ const ROWS_AT_ONCE: usize = 10_000;
 pub struct BackfilledRows {
     /// The selected types that have had a backfill.
     pub types: Vec<String>,
-    /// The selected types that overlap those, including themselves, each with the time of its declaration. A later
-    /// event of such a type is not backfilled, so it keeps its place in the order.
+    /// The selected types that overlap a backfilled type, each with the time of its declaration. A later event of such
+    /// a type is not backfilled, so it keeps its place in the order.
     pub declared: Vec<(String, i64)>,
     /// Other declared types that match some of the same events. Events of those types are excluded.
     pub except: Vec<String>,
@@ -54,7 +54,7 @@ impl BackfilledRows {
     /// Returns the SQL condition that matches the selected rows.
     ///
     /// A row counts as backfilled if its `published_at` equals its `stored_at`, because a backfill sets both to the
-    /// current time. It also counts if its message was published before all of its types were declared.
+    /// current time. It also counts if its message was published before any of its types was declared.
     pub fn condition(&self) -> String {
         let has_type = |pattern| format!("event_type LIKE decode('{}', 'base64')", base64(like_pattern(pattern)));
         let mut has_backfilled_type = "false".to_owned();
