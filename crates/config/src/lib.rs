@@ -11,7 +11,6 @@
 mod address;
 mod build;
 mod check;
-mod compat;
 pub mod database_url;
 mod deliver;
 pub mod detected;
@@ -71,8 +70,6 @@ pub use token::Token;
 use value::RawValue;
 pub use values::Listen;
 
-#[doc(hidden)]
-pub use crate::compat::root::*;
 use crate::error::CONFIG_FILE;
 
 /// The configuration file that is read if `--config` is not specified.

@@ -15,7 +15,6 @@
 #![forbid(unsafe_code)]
 
 mod attempts;
-mod compat;
 mod credentials;
 mod endpoint;
 pub mod error;
@@ -35,8 +34,6 @@ pub use attempts::{
     ATTEMPTS_AGE, ATTEMPTS_PREFIX, ATTEMPTS_STREAM, Attempt, AttemptLog, AttemptPage, AttemptQuery, Cursor,
     KEPT_ATTEMPTS,
 };
-#[doc(hidden)]
-pub use compat::root::*;
 pub use credentials::{CredentialStatus, NewCredentials};
 pub use endpoint::Endpoint;
 pub use ipnet::IpNet;

@@ -19,7 +19,6 @@
 #![forbid(unsafe_code)]
 
 pub mod backfill;
-mod compat;
 mod consumer;
 mod database;
 mod dispatcher;
@@ -58,8 +57,6 @@ use self::nats::NatsConnection;
 pub use self::status::{ConsumerState, ConsumerStatus, DispatchStatusTracker, DispatcherStatus, Problem};
 pub use self::streams::{not_served, not_served_hint, original_stream_hint};
 use self::supervisor::Supervisor;
-#[doc(hidden)]
-pub use crate::compat::root::*;
 
 /// The settings of a dispatcher.
 #[derive(Clone, Debug)]

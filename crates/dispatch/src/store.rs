@@ -38,8 +38,6 @@ pub use self::backlog::Backlog;
 pub use self::declarations::{DeclarationRow, LateType, Pauses, Settings, WorkerSet};
 pub use self::settings::{NewPosition, TypesAtRewind};
 pub use self::unfinished::Unfinished;
-#[doc(hidden)]
-pub use crate::compat::store::*;
 use crate::error::TABLES;
 
 /// A consumer as its database knows it.

@@ -44,8 +44,6 @@ pub use self::subscription::{SkippedEvents, Subscription, TypeState};
 pub use self::tickets::{FormerSeries, Issuer};
 pub use self::type_range::{Backfill, TypeRange};
 pub use self::workers::{Declaration, OperatorPauses, OwnerStatus};
-#[doc(hidden)]
-pub use crate::compat::database::*;
 
 /// Planner settings for all transactions of an owner. While another session has an old snapshot, the tables can have a
 /// million dead rows and only a few live ones. The planner would then scan a whole table to find one row.

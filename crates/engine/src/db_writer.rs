@@ -23,8 +23,6 @@ use waljet_fault::{Fault, LOCK_NOT_AVAILABLE, QUERY_CANCELED, Repeats, shell_opt
 use waljet_stream::{Event, JournalEnd};
 
 use crate::LOG;
-#[doc(hidden)]
-pub use crate::compat::db_writer::*;
 use crate::database::{
     Abandoned, ConsumerListing, CoverageChange, Declaration, DueCursor, DuePage, FormerSeries, HandoverChange,
     InventoryPage, Issuer, JobChanges, JobReport, JobTable, OwnerStatus, OwnerToken, Takeover, add_consumer,

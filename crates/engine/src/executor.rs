@@ -3,8 +3,6 @@
 
 use waljet_stream::Event;
 
-#[doc(hidden)]
-pub use crate::compat::executor::*;
 use crate::database::TypeRange;
 use crate::db_writer::{DbJob, DbReply};
 use crate::rules::gap::Gap;

@@ -20,7 +20,6 @@
 
 #![forbid(unsafe_code)]
 
-mod compat;
 pub mod database;
 pub mod db_writer;
 pub mod error;
@@ -36,8 +35,6 @@ mod session;
 pub mod sql;
 mod ticks;
 
-#[doc(hidden)]
-pub use compat::root::*;
 pub use session::ready;
 pub use ticks::ticks;
 

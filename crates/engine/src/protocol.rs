@@ -13,8 +13,6 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use waljet_event::Rate;
 
-#[doc(hidden)]
-pub use crate::compat::protocol::*;
 use crate::rules::OnDead;
 
 /// The upper limit for a worker's concurrency, for its number of types, and for the events in one task.

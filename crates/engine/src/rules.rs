@@ -35,8 +35,6 @@ mod window;
 
 use std::time::Duration;
 
-#[doc(hidden)]
-pub use crate::compat::rules::*;
 pub use attempt_history::{AttemptCounts, AttemptHistory, KEPT_ATTEMPTS, MAX_REASON_CHARS, MAX_STACK_CHARS};
 pub use keyed_scheduler::{
     EarlyRetry, KeyedScheduler, Opened, Read, SchedulerLimits, SchedulerView, StorageCommand, Work,

@@ -7,8 +7,6 @@ use tokio::sync::watch;
 use waljet_fault::Hint;
 use waljet_stream::Broker;
 
-#[doc(hidden)]
-pub use crate::compat::service::*;
 use crate::database::Abandoned;
 use crate::db_writer::DbWriter;
 use crate::hints::{Hints, Situation};

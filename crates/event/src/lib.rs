@@ -7,7 +7,6 @@
 
 #![forbid(unsafe_code)]
 
-mod compat;
 pub mod filter;
 pub mod headers;
 mod lsn;

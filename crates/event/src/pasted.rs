@@ -1,8 +1,5 @@
 //! Matches the event ids and aggregates that people paste into commands and into the status page.
 
-#[doc(hidden)]
-pub use crate::compat::pasted::*;
-
 /// Ids of at least this length, such as UUIDs and ULIDs, are compared case-insensitively. Shorter ids such as `a1` and
 /// `A1` may belong to different events.
 const MIN_CASE_INSENSITIVE_LEN: usize = 16;

@@ -7,9 +7,6 @@ use waljet_fault::hint::command;
 use waljet_fault::{Code, Fault, Hint, Remedy, hint, shell_word};
 pub use waljet_pipeline::error::{MODE_CHANGE, STREAM_WENT_BACK};
 
-#[doc(hidden)]
-pub use crate::compat::error::*;
-
 /// The server could not be reached.
 pub const UNREACHABLE: Code = Code::retry("nats-unreachable");
 /// The server rejected the credentials.

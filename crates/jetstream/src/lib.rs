@@ -19,7 +19,6 @@
 
 #![forbid(unsafe_code)]
 
-mod compat;
 mod connect;
 mod durables;
 pub mod error;
@@ -67,6 +66,3 @@ pub use store::checkpoint::{CHECKPOINT_BUCKET, CheckpointBucket};
 pub use store::dead_letter::{DEAD_LETTER_BUCKET, DeadLetterBucket};
 pub use waljet_stream::RefillNote;
 pub use waljet_stream::gap::Gap;
-
-#[doc(hidden)]
-pub use crate::compat::root::*;

@@ -10,9 +10,6 @@ use waljet_pipeline::PublisherMode;
 
 use crate::error;
 
-#[doc(hidden)]
-pub use crate::compat::options::*;
-
 /// The servers, and how to connect to them.
 #[derive(Clone, PartialEq, Eq)]
 pub struct NatsOptions {

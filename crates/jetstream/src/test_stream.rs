@@ -18,9 +18,6 @@ use crate::error;
 use crate::options::NatsOptions;
 use crate::read::durable::ConsumerInfo;
 
-#[doc(hidden)]
-pub use crate::compat::test_stream::*;
-
 /// How many messages may be unacknowledged at once while the events are published.
 const MAX_UNACKED: usize = 500;
 /// The first version with subject transforms.

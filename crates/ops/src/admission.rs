@@ -21,9 +21,6 @@ use crate::consumers::database_name;
 use crate::error::{DATABASE_IN_USE, MAY_BE_COPY, OTHER_INSTALLATION};
 use crate::servers::{Choice, OtherSlots, UnnamedSlot, follow_slot};
 
-#[doc(hidden)]
-pub use crate::compat::admission::*;
-
 /// Returns the status of the configured database, or fails if `applicant` must not use it.
 ///
 /// # Errors

@@ -29,9 +29,6 @@ use crate::overview::{self, durable_consumers};
 use crate::servers::OtherTables;
 use crate::{Operation, OperationOutcome, admission, copy, durable, proposed_columns, running_relay, served, timers};
 
-#[doc(hidden)]
-pub use crate::compat::check::*;
-
 /// The result of the NATS check when the built-in server of `waljet serve` cannot be reached from here.
 const BUILT_IN: &str = "built in; to check its stream, run this command in the directory of the running process";
 

@@ -70,9 +70,6 @@ use crate::problem::explain_read_failure;
 use crate::streams::Streams;
 use crate::{Effect, Operation, OperationOutcome, earlier};
 
-#[doc(hidden)]
-pub use crate::compat::consumers::*;
-
 /// The operations on the consumers in a set of databases.
 #[derive(Debug)]
 pub struct Consumers {

@@ -30,9 +30,6 @@ use crate::consumers::{Consumers, location};
 use crate::type_filter::{HOW_TO_ASK, check_type};
 use crate::{Operation, OperationOutcome, Redaction};
 
-#[doc(hidden)]
-pub use crate::compat::dead_letters::*;
-
 /// Selects a dead-letter queue by its owner.
 #[derive(Clone, Copy, Debug)]
 pub enum DeadLetterOwner<'a> {

@@ -54,9 +54,6 @@ use self::summary::Evidence;
 use crate::servers::Choice;
 use crate::{OperationOutcome, Redaction};
 
-#[doc(hidden)]
-pub use crate::compat::detect::*;
-
 /// A detected configuration, with a preview of its effects.
 #[derive(Debug, Serialize)]
 pub struct Detected {

@@ -16,9 +16,6 @@ use tokio::time::sleep;
 use waljet_fault::Fault;
 use waljet_postgres::{ConnectOptions, SqlSession};
 
-#[doc(hidden)]
-pub use crate::compat::dev_locks::*;
-
 /// The first of the two keys of each advisory lock (`classid` in `pg_locks`): WDEV in ASCII.
 const CLASS: u32 = 0x5744_4556;
 

@@ -50,9 +50,6 @@ pub use self::warnings::warn_of_subscribers;
 use crate::problem::counted;
 use crate::proposed_columns::{self, Proposal};
 
-#[doc(hidden)]
-pub use crate::compat::init::*;
-
 /// How the outbox is set up.
 #[derive(Debug, Default)]
 pub struct InitRequest {

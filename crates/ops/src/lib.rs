@@ -10,7 +10,6 @@
 pub mod admission;
 mod cache;
 pub mod check;
-mod compat;
 pub mod consumers;
 pub mod copy;
 pub mod dead_letters;
@@ -61,9 +60,6 @@ pub use part_status::PartStatus;
 pub use problem::counted;
 pub use redaction::Redaction;
 pub use type_filter::HOW_TO_ASK;
-
-#[doc(hidden)]
-pub use crate::compat::root::*;
 
 /// The log target under which the dispatcher and the deliverer report each result at debug level, for `waljet dev`.
 pub const RESULTS: &str = "waljet_results";

@@ -30,9 +30,6 @@ pub use crate::problem::{Condition, Problem, SystemPart};
 use crate::targets::status_tracker::Webhooks;
 use crate::{Operation, OperationOutcome};
 
-#[doc(hidden)]
-pub use crate::compat::overview::*;
-
 /// All parts at one moment. Scripts rely on the member names.
 #[derive(Debug, Default, Serialize)]
 pub struct Overview {

@@ -24,9 +24,6 @@ pub use self::readers::repair_readers;
 pub use self::servers::{create_stream, delete_stream, lock, replace_lost_slot, require_no_relay};
 use crate::{Effect, OperationOutcome};
 
-#[doc(hidden)]
-pub use crate::compat::repair::*;
-
 /// The note for an operator who confirms that a restored database is the original.
 pub const AFTER_RESTORE: &str = "after a restore, check what the backup lacks: repeat each later rename of a consumer \
     before its workers start, or they process the retained events again; a later consumer with start=\"new\" skips \

@@ -27,9 +27,6 @@ use waljet_relay::replay::{self, CopyIds, From, Omitted, PreparedReplay, Publish
 use crate::problem::counted;
 use crate::{HOW_TO_ASK, OperationOutcome};
 
-#[doc(hidden)]
-pub use crate::compat::replay::*;
-
 /// What a replay publishes, and where.
 #[derive(Debug, Serialize)]
 pub struct ReplayPlan {

@@ -11,9 +11,6 @@ use waljet_relay::replay::replay_tables;
 
 use crate::OperationOutcome;
 
-#[doc(hidden)]
-pub use crate::compat::route::*;
-
 /// What would happen to one event.
 #[derive(Debug, Default, Serialize)]
 pub struct RoutedEvent {

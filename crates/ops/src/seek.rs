@@ -12,9 +12,6 @@ use waljet_relay::journal::kept_events;
 
 use crate::{Effect, Operation, OperationOutcome};
 
-#[doc(hidden)]
-pub use crate::compat::seek::*;
-
 /// Identifies a position in the stream.
 #[derive(Debug)]
 pub enum Landmark {

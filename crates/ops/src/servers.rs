@@ -26,9 +26,6 @@ pub(crate) use self::slot::{OtherSlots, follow as follow_slot};
 pub(crate) use self::table::OtherTables;
 use crate::error::TWO_SERVERS;
 
-#[doc(hidden)]
-pub use crate::compat::servers::*;
-
 /// Reads the configuration of a command.
 pub type Load<'a> = &'a dyn Fn(&Inputs) -> Result<Config, Failure>;
 

@@ -37,9 +37,6 @@ use crate::running_relay::{self, RunningRelay};
 use crate::streams::Streams;
 use crate::{Operation, OperationOutcome, admission, served};
 
-#[doc(hidden)]
-pub use crate::compat::status::*;
-
 /// The `/readyz` query parameter that makes a standby count as ready. Without it, a rolling update would wait forever
 /// for the new process.
 pub const STANDBY_TOO: &str = "standby=ok";

@@ -28,9 +28,6 @@ pub(crate) use self::fields::Templates;
 use crate::Redaction;
 use crate::type_filter::{check_type, names_type};
 
-#[doc(hidden)]
-pub use crate::compat::tail::*;
-
 /// The delay before reconnecting after a lost connection.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 

@@ -36,9 +36,6 @@ use crate::streams::Streams;
 use crate::webhooks::{attempts, prepared};
 use crate::{Effect, Operation, OperationOutcome, Redaction};
 
-#[doc(hidden)]
-pub use crate::compat::targets::*;
-
 /// How long a resend may spend counting the messages that the stream still has.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(10);
 

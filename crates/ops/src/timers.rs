@@ -24,9 +24,6 @@ use crate::cache::{Cache, RefreshSchedule, SampleReader};
 use crate::metrics::{Families, Metric};
 use crate::problem::{Condition, Problem, SystemPart};
 
-#[doc(hidden)]
-pub use crate::compat::timers::*;
-
 /// How many seconds after its due time a timer counts as overdue, and as stuck.
 const OVERDUE_SECONDS: f64 = 5.0;
 const STUCK_SECONDS: f64 = 60.0;

@@ -44,9 +44,6 @@ use crate::consumers::given_up;
 use crate::problem::explain_read_failure;
 use crate::{Operation, OperationOutcome, Redaction};
 
-#[doc(hidden)]
-pub use crate::compat::trace::*;
-
 /// What a search for a text has found.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]

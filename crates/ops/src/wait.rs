@@ -35,9 +35,6 @@ use crate::overview::SystemPart;
 use crate::streams::Streams;
 use crate::{OperationOutcome, served};
 
-#[doc(hidden)]
-pub use crate::compat::wait::*;
-
 /// The polling interval is the elapsed time divided by this number, clamped to the limits below.
 const BACKOFF_DIVISOR: u32 = 40;
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -16,7 +16,6 @@
 
 #![forbid(unsafe_code)]
 
-mod compat;
 pub mod decode;
 pub mod encode;
 pub mod error;
@@ -36,6 +35,3 @@ pub use message::{
 pub use replication::{PrimaryKeepalive, ReplicationMessage, StandbyStatusUpdate, XLogData};
 pub use streamed::{BlockMessage, StreamMessage};
 pub use tuple::{ColumnValue, Tuple};
-
-#[doc(hidden)]
-pub use crate::compat::root::*;

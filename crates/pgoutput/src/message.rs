@@ -10,9 +10,6 @@ use waljet_event::{Lsn, Timestamp};
 
 use crate::{MessageKind, Tuple};
 
-#[doc(hidden)]
-pub use crate::compat::message::*;
-
 /// Bit 0 of a column's flags.
 pub(crate) const COLUMN_KEY: u8 = 1;
 /// Bit 0 of the flags of [`LogicalMessage`].

@@ -5,9 +5,6 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-#[doc(hidden)]
-pub use crate::compat::tuple::*;
-
 /// The values of one row, in the column order of the last [`Relation`](crate::Relation) message.
 ///
 /// It consists of the received bytes and the range of each value in them. No value is copied.

@@ -6,9 +6,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use serde::Serialize;
 use waljet_event::Timestamp;
 
-#[doc(hidden)]
-pub use crate::compat::changes::*;
-
 /// How many changes are remembered.
 const MAX_CHANGES: usize = 50;
 

@@ -38,9 +38,6 @@ pub(crate) use worker::{DeadLetterWorker, StoreRequest, StoreResponse};
 
 use crate::{IdDigest, RawEvent, StreamMark};
 
-#[doc(hidden)]
-pub use crate::compat::dead_letter::*;
-
 /// What happens to later events with the ordering key of a dead letter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]

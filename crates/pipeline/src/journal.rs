@@ -72,8 +72,5 @@ pub use self::servers::{
 pub use self::sweep::Sweep;
 pub use self::trimming::trim;
 
-#[doc(hidden)]
-pub use crate::compat::journal::*;
-
 #[cfg(test)]
 pub(crate) mod tests;

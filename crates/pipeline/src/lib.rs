@@ -40,7 +40,6 @@ mod broker_view;
 pub mod changes;
 pub mod checkpoint;
 pub mod clean_up;
-mod compat;
 pub mod dead_letter;
 mod delivery;
 pub mod error;
@@ -117,6 +116,3 @@ pub use status::{ConnectionState, EventCounts, PipelineStatus, StatusTracker, St
 pub use store_check::{dead_letter_store_check, store_check};
 pub use stream_mark::{StoredEvent, StreamMark, StreamSample};
 pub use tick::{aligned_interval, next_aligned_tick};
-
-#[doc(hidden)]
-pub use crate::compat::root::*;

@@ -19,9 +19,6 @@ use waljet_fault::Fault;
 
 use crate::error::POSITION_UNCLEAR;
 
-#[doc(hidden)]
-pub use crate::compat::locate::*;
-
 /// How many microseconds commit times can be out of LSN order: a commit reads the clock before it gets its LSN.
 const COMMIT_SKEW: i64 = 100_000;
 

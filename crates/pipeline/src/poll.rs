@@ -29,6 +29,3 @@ pub use servers::{
 };
 pub use source::{PollCheckpoints, PollSource};
 pub use start::{compare_checkpoint, never_started};
-
-#[doc(hidden)]
-pub use crate::compat::poll::*;

@@ -52,9 +52,6 @@ use crate::{
     BrokerView, Checkpoint, Checkpoints, Confirmed, DeadLetters, Identity, KnownRows, LastCommit, Replace, Visible,
 };
 
-#[doc(hidden)]
-pub use crate::compat::recovery::*;
-
 /// What a recovery finds at its start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerState {

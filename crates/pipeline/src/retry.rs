@@ -7,9 +7,6 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-#[doc(hidden)]
-pub use crate::compat::retry::*;
-
 /// The limit of the first pause after a failure. It is between the duration of a conflict with another publisher and
 /// that of a leader election.
 pub const DEFAULT_MIN_BACKOFF: Duration = Duration::from_millis(50);

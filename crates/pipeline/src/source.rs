@@ -14,9 +14,6 @@ use waljet_pgoutput::{Oid, Tuple, Xid};
 
 use crate::{Confirmed, Identity, OutboundMessage, Resume};
 
-#[doc(hidden)]
-pub use crate::compat::source::*;
-
 /// A source of committed changes.
 ///
 /// # Contract

@@ -22,9 +22,6 @@ use crate::{
     WindowOptions, as_text,
 };
 
-#[doc(hidden)]
-pub use crate::compat::status::*;
-
 /// The relay is not ready if events are waiting and none was acknowledged for this long. A stall must be reported
 /// within 10 s.
 const STALL_TIMEOUT: Duration = Duration::from_secs(9);

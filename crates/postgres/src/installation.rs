@@ -37,8 +37,6 @@ pub use self::mark::remove_mark;
 pub use self::processes::Counted;
 pub use self::relays::{RelayRecord, Relays};
 pub use self::reset::Pending;
-#[doc(hidden)]
-pub use crate::compat::installation::*;
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::{flag, optional, text};

@@ -14,7 +14,6 @@
 //! [`installation`] looks at all components together, for copies of a database. [`error`] lists all faults.
 
 mod accepted_gaps;
-mod compat;
 mod connect;
 pub mod consumers;
 mod domains;
@@ -94,6 +93,3 @@ pub use store::checkpoint::{CHECKPOINT_TABLE, CheckpointTable};
 pub use store::dead_letter::{DEAD_LETTER_TABLE, DeadLetterTable};
 pub use store::journal::{JournalTable, SharedConnection};
 pub use waljet_tls::read_text;
-
-#[doc(hidden)]
-pub use crate::compat::root::*;

@@ -27,8 +27,6 @@ pub use self::list::{Filter, Timer};
 pub(crate) use self::pause::pause_all;
 pub use self::plan::TimerPlan;
 pub use self::statement::MoveStatement;
-#[doc(hidden)]
-pub use crate::compat::timers::*;
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::lazy_connection::{ConnectionGuard, LazyConnection};
 use crate::connect::options::ConnectOptions;

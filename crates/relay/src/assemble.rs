@@ -27,8 +27,6 @@ pub(crate) use self::reasons::Refilling;
 pub use self::reasons::{CatchingUp, FaultSummary, Idle};
 pub use self::views::{RelayStatus, StatusViews};
 use crate::checkpoint::RelayCheckpointStore;
-#[doc(hidden)]
-pub use crate::compat::assemble::*;
 use crate::dead_letters::RelayDeadLetters;
 use crate::metrics::RelayMetrics;
 use crate::process_state::ProcessState;

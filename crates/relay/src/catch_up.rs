@@ -32,8 +32,6 @@ use self::owner::RecoveryLock;
 use self::passes::{OnPass, PassPublisher};
 use crate::assemble::{AssembledRelay, CatchingUp, RunMode, StatusViews, assemble_finite};
 use crate::checkpoint::RelayCheckpointStore;
-#[doc(hidden)]
-pub use crate::compat::catch_up::*;
 use crate::drive::{OnConfigurationError, RunOutcome};
 use crate::process_state::ProcessState;
 use crate::source::FiniteSource;

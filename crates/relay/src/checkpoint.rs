@@ -10,8 +10,6 @@ use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, NoCheckpoints, Replace
 use waljet_postgres::{CheckpointTable, PolledDatabase, SharedControlConnection};
 
 use self::bucket::NatsStore;
-#[doc(hidden)]
-pub use crate::compat::checkpoint::*;
 use crate::{Call, CheckpointStore, RelayOptions, boxed};
 
 /// The configured checkpoint store.

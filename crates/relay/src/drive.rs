@@ -12,8 +12,6 @@ use waljet_pipeline::error::{DEAD_LETTERS_FULL, DEAD_LETTERS_MISSING};
 use waljet_pipeline::{ConnectionState, PipelineStatus};
 
 use crate::assemble::{AssembledRelay, StatusViews};
-#[doc(hidden)]
-pub use crate::compat::drive::*;
 use crate::source::FiniteSource;
 use waljet_job::error::ABORTED;
 

@@ -14,8 +14,6 @@ use waljet_postgres::error::PUBLICATION_MISSING;
 use waljet_postgres::existing_slot::{Configured, ExistingSlot, inspect};
 use waljet_postgres::{SourceOptions, unread_events};
 
-#[doc(hidden)]
-pub use crate::compat::existing_slot::*;
 use crate::{Call, CheckpointStore, RelayOptions, checkpoint, gap};
 
 /// Returns the hint for a slot that cannot send its events: recreate it, and backfill from the table.

@@ -37,8 +37,6 @@ pub(crate) use self::loss::{count_lost_events, detect_lost_tail};
 pub(crate) use self::originals::OriginalMessages;
 pub(crate) use self::rows::Tables;
 pub use self::spare::{Filled, StandbyStream};
-#[doc(hidden)]
-pub use crate::compat::journal::*;
 use crate::{Call, RelayOptions, RetentionMode, checkpoint};
 
 /// How long a transaction may take from a row's insert to its commit. Up to this, the row is sure to be kept as long as

@@ -20,7 +20,6 @@ mod boundary;
 mod broker;
 pub mod catch_up;
 pub mod checkpoint;
-mod compat;
 pub mod dead_letters;
 pub mod drive;
 pub mod durables;
@@ -45,8 +44,6 @@ mod standby;
 pub mod takeover;
 mod timers;
 
-#[doc(hidden)]
-pub use crate::compat::root::*;
 pub use options::{
     CheckpointOptions, CheckpointStore, DeadLetterStore, RelayOptions, Retention, RetentionMode, TimerMode,
     TracingOptions,

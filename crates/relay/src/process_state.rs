@@ -13,8 +13,6 @@ use waljet_event::Timestamp;
 use waljet_job::now;
 use waljet_pipeline::{Pause, Paused, RelayComponent, StatusChange, StatusHistory};
 
-#[doc(hidden)]
-pub use crate::compat::process_state::*;
 use crate::readiness::StandbyReadiness;
 
 /// The time between two samples.

@@ -11,8 +11,6 @@ use waljet_pipeline::Checkpoint;
 use waljet_pipeline::journal::ReaderPosition;
 use waljet_postgres::{CleanUpLock, JournalTable, NAMED_READERS, ReadTargets, reader_positions};
 
-#[doc(hidden)]
-pub use crate::compat::readers::*;
 use crate::{Call, RelayOptions, journal};
 
 /// A reader that blocks the cleanup. Scripts rely on the member names.

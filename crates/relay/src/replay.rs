@@ -47,8 +47,6 @@ use self::search::SourceSearch;
 use self::wal::SlotCoverage;
 use crate::assemble::{RunMode, StatusViews, assemble_finite};
 use crate::checkpoint::RelayCheckpointStore;
-#[doc(hidden)]
-pub use crate::compat::replay::*;
 use crate::drive::{OnConfigurationError, RunOutcome, drive};
 use crate::error::REPLAY;
 use crate::process_state::ProcessState;

@@ -17,8 +17,6 @@ use waljet_pipeline::{PublisherMode, aligned_interval};
 use waljet_postgres::{HeldReplayLock, ReplayLock, SharedConnection, SourceOptions};
 
 use crate::RelayOptions;
-#[doc(hidden)]
-pub use crate::compat::replay_handshake::*;
 
 /// How often a relay in `chain` or `serial` mode polls for a replay request.
 const REQUEST_POLL_INTERVAL: Duration = Duration::from_secs(1);

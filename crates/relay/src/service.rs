@@ -26,8 +26,6 @@ use self::refilling::RefillOutcome;
 use self::repairing::RepairTarget;
 pub use self::repairing::repair;
 use crate::assemble::{Gap, StatusViews, assemble};
-#[doc(hidden)]
-pub use crate::compat::service::*;
 use crate::drive::RunOutcome;
 use crate::process_state::{self, ProcessState};
 use crate::spans::Traces;

@@ -19,8 +19,6 @@ use waljet_postgres::{
 
 use self::events::EventSource;
 use crate::checkpoint::RelayCheckpointStore;
-#[doc(hidden)]
-pub use crate::compat::source::*;
 use crate::replay_handshake::ReplayHandshake;
 use crate::{Call, RelayOptions};
 

@@ -29,8 +29,6 @@ pub use self::headers::parse_headers;
 use self::record::{EventSpanData, Queued, Requests};
 pub use self::request::WebhookRequest;
 use crate::assemble::AssembledRelay;
-#[doc(hidden)]
-pub use crate::compat::spans::*;
 use crate::{RelayOptions, TracingOptions};
 use waljet_job::error::START;
 

@@ -5,9 +5,6 @@
 
 use crate::StreamPosition as Position;
 
-#[doc(hidden)]
-pub use crate::compat::gap::*;
-
 /// A snapshot of the stream's state, against which a reader's position is checked.
 #[derive(Clone, Debug, Default)]
 pub struct Seen {

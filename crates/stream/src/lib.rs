@@ -24,7 +24,6 @@
 mod absences;
 mod archive;
 mod broker;
-mod compat;
 mod connection;
 mod copies;
 mod cursor;
@@ -61,6 +60,3 @@ pub use refused::{BROKER, Refused, Silence};
 pub use requests::{Requests, STREAM};
 pub use selection::{Part, Selection};
 pub use transform::stored_subjects;
-
-#[doc(hidden)]
-pub use crate::compat::root::*;

@@ -7,9 +7,6 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-#[doc(hidden)]
-pub use crate::compat::response::*;
-
 /// JetStream's error code for a stream that does not exist.
 pub const NO_STREAM: u64 = 10059;
 /// JetStream's error codes for a message that does not exist.

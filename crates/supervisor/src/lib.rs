@@ -10,7 +10,6 @@
 
 #![forbid(unsafe_code)]
 
-mod compat;
 pub mod deliverer;
 pub mod dev;
 mod dispatcher;

@@ -29,8 +29,6 @@ use waljet_relay::service::RelayHandle;
 
 pub use self::companions::CompanionHandles;
 use self::companions::CompanionsStatus;
-#[doc(hidden)]
-pub use crate::compat::process::*;
 use crate::deliverer::DelivererHandle;
 use crate::dispatcher;
 pub use crate::health::{Health, Readiness};

@@ -19,8 +19,6 @@ use waljet_postgres::installation::Installation;
 use waljet_relay::service::{self, OnGap};
 use waljet_relay::{RelayOptions, journal};
 
-#[doc(hidden)]
-pub use crate::compat::repair::*;
 use crate::serve::Serve;
 
 /// One invocation of `waljet repair`.

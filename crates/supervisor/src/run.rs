@@ -19,8 +19,6 @@ use waljet_postgres::error::UNREACHABLE;
 use waljet_relay::service::{OnGap, stopped_before_connecting};
 use waljet_relay::spans::Traces;
 
-#[doc(hidden)]
-pub use crate::compat::run::*;
 use crate::nats::NatsMode;
 use crate::plan::{AtGap, Cycle, CycleConfig, Installation, SupervisorPlan};
 use crate::probes::Probes;

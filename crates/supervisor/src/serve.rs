@@ -25,8 +25,6 @@ use waljet_relay::spans::Traces;
 use self::cycle::ServeCycle;
 use self::set_up::SetUp;
 use self::settings::BaseSettings;
-#[doc(hidden)]
-pub use crate::compat::serve::*;
 use crate::machine::command::UserCommand;
 use crate::nats::NatsMode;
 use crate::plan::{AtGap, Cycle, Installation, SupervisorPlan};

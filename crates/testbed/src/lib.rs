@@ -39,7 +39,6 @@
 mod authority;
 mod binaries;
 mod comparison;
-mod compat;
 mod evidence;
 mod folder;
 mod http;
@@ -61,8 +60,6 @@ mod workload;
 pub use authority::{Authority, Validity};
 pub use binaries::Pair;
 pub use comparison::{Comparison, Copied, committed_ids, copies, stored_ids};
-#[doc(hidden)]
-pub use compat::root::*;
 pub use http::{HttpResponse, http_get, http_send};
 pub use nats::{JetStream, Nats, NatsCluster, NatsOptions, NatsUser, Operator, addresses};
 pub use pooler::Pooler;

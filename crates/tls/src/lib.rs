@@ -9,7 +9,6 @@
 #![forbid(unsafe_code)]
 
 mod ciphers;
-mod compat;
 mod explain;
 mod public_key;
 mod reloading;
@@ -31,9 +30,6 @@ pub use text::{MAX_FILE_BYTES, as_text, read_bytes, read_limited, read_lines, re
 pub use verify::Verify;
 use waljet_fault::{Code, Fault};
 pub use weakness::Weakness;
-
-#[doc(hidden)]
-pub use crate::compat::root::*;
 
 /// The TLS settings of a connection. The files are read again for each connection, so renewed certificates take effect
 /// without a restart.

@@ -14,7 +14,6 @@
 
 mod collect;
 mod compare;
-mod compat;
 mod digest;
 pub mod dump;
 mod entry;

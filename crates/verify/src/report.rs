@@ -13,8 +13,6 @@ use waljet_fault::{Hint, hint};
 use super::entry::SortEntry;
 use super::metadata::MetadataChanges;
 use super::schemas::MAX_LEVELS;
-#[doc(hidden)]
-pub use crate::compat::report::*;
 
 /// A kind of difference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

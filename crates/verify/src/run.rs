@@ -33,8 +33,6 @@ use super::report::{SchemaCounts, VerifyReport, time_text};
 use super::schemas::Schemas;
 use super::subjects::Subjects;
 use super::{digest, pending};
-#[doc(hidden)]
-pub use crate::compat::run::*;
 use crate::error::VERIFY;
 
 /// How far the NATS server's clock may be behind the time in a row.

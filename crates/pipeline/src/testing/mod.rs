@@ -22,6 +22,3 @@ pub use list_source::ListSource;
 pub use message::{letter_search, message};
 pub use options::{options, status_tracker};
 pub use recovery::{Flaw, Repair};
-
-#[doc(hidden)]
-pub use crate::compat::testing::*;

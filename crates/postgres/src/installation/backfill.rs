@@ -11,8 +11,6 @@ use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint, shell_option};
 use waljet_pipeline::error::GAP_PENDING;
 
-#[doc(hidden)]
-pub use crate::compat::backfill::*;
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{parsed, text};
 use crate::connect::shared_connection::SharedControlConnection;

@@ -24,8 +24,6 @@ use waljet_pipeline::poll::POLLED;
 
 use super::location::{CONFIRMED, OBJECT_IDS, RUN};
 use super::{LACKS_KEYS, earlier_rows};
-#[doc(hidden)]
-pub use crate::compat::served::*;
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::fence::{Fence, INCARNATION};
 use crate::connect::identify::{SYSTEM_ID, TIMELINE};

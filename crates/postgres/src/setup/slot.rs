@@ -18,8 +18,6 @@ use self::creation::Creation;
 pub use self::creation::{DEFAULT_CREATE_TIMEOUT, LONG_CREATE_TIMEOUT};
 pub use self::state::SlotState;
 pub(crate) use self::state::{named, packed, select};
-#[doc(hidden)]
-pub use crate::compat::slot::*;
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::keepalives::CANCEL_WITHOUT_CLIENT;
 use crate::connect::lazy_connection::LazyConnection;

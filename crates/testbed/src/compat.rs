@@ -1,6 +1,0 @@
-//! Earlier names of public items, so that programs that use them still compile. New code uses the current names.
-
-/// Re-exported by the crate root.
-pub(crate) mod root {
-    pub use crate::ProbeResult as Answer;
-}
