@@ -190,9 +190,8 @@
 //! - Logs are written with [`tracing`]. They include the errors of your handler, which may quote values of an event.
 
 #![forbid(unsafe_code)]
-#![cfg_attr(not(any(feature = "sqlx", feature = "tokio-postgres")), allow(unused, reason = "only the reader is used"))]
 
-#[cfg(not(any(feature = "sqlx", feature = "tokio-postgres", feature = "reader")))]
+#[cfg(not(any(feature = "sqlx", feature = "tokio-postgres")))]
 compile_error!("waljet-consumer needs the feature of a database driver: `sqlx` or `tokio-postgres`");
 
 // `library` has the settings, the handlers, and the two database drivers. The crate `waljet-engine` reads the stream,
@@ -215,26 +214,3 @@ pub use waljet_engine::database::SCHEMA;
 pub use waljet_engine::rules::OnDead;
 pub use waljet_engine::sql::{Pool, Transaction};
 pub use waljet_stream::Event;
-
-/// Other names for parts of `waljet-stream`. Use that crate instead.
-#[doc(hidden)]
-pub mod reader {
-    pub use waljet_stream::reader::{Gap, Page, Pages, Position, Requests, Stream};
-    use waljet_stream::{Event, EventKey, StoredHead};
-
-    pub fn key(event: &Event) -> std::sync::Arc<str> {
-        EventKey::of(event).full
-    }
-
-    pub fn tenant_of(event: &Event) -> Option<std::borrow::Cow<'_, str>> {
-        event.tenant_id()
-    }
-
-    pub fn head(event: &Event) -> Vec<u8> {
-        StoredHead::column_of(event)
-    }
-
-    pub fn stored(head: &[u8], payload: Vec<u8>) -> Result<Event, serde_json::Error> {
-        StoredHead::parse_event(head, payload)
-    }
-}

@@ -38,7 +38,7 @@ const MAX_SKIPPED_MESSAGES: u64 = 1000;
 #[derive(Clone, Debug)]
 pub struct EventSource {
     pub(crate) context: Context,
-    requests: Requests<async_nats::Client>,
+    requests: Requests,
     pub(crate) stream: String,
     subjects: SubjectSpace,
 }

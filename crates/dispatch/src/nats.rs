@@ -22,7 +22,7 @@ const MAX_PAYLOAD_TTL: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Debug)]
 pub(crate) struct NatsConnection {
-    pub(crate) requests: Requests<async_nats::Client>,
+    pub(crate) requests: Requests,
     /// The largest message that the server accepts from this user. An account's limit can be below the server's, and
     /// the async-nats client knows only the server's.
     pub(crate) max_payload: watch::Receiver<usize>,

@@ -37,7 +37,7 @@ pub fn open_stream<'a>(
     after: u64,
 ) -> BoxFuture<'a, Result<Stream, Fault>> {
     let requests = Requests::new(client.clone(), &nats.js_prefix()).with_archive(archive);
-    Stream::observe_with(Access::Nats(requests, stream), space, after, read_fault)
+    Stream::observe(Access::Nats(requests, stream), space, after, read_fault)
 }
 
 /// Converts an error of the `waljet-stream` reader into a fault with this crate's error codes. An error of the archive

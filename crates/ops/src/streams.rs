@@ -83,7 +83,7 @@ impl Streams {
             Some(client) => Access::Nats(self.requests(client), name),
             None => Access::Archive(self.only_archive(name)?, &self.space),
         };
-        Stream::observe_with(access, space, after, waljet_jetstream::read_fault).await
+        Stream::observe(access, space, after, waljet_jetstream::read_fault).await
     }
 
     /// Opens a stream with the same view that the owner of a consumer with these subjects has.
@@ -112,7 +112,7 @@ impl Streams {
         Ok(DurableConsumers { last_sequence: times.bounds.last, consumers, times })
     }
 
-    fn requests(&self, client: &Client) -> Requests<Client> {
+    fn requests(&self, client: &Client) -> Requests {
         let requests = Requests::new(client.clone(), &self.nats.js_prefix());
         requests.with_journal(self.journal.clone()).with_archive(self.archive.clone())
     }

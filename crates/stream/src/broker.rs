@@ -198,8 +198,7 @@ impl Broker {
     /// # Errors
     ///
     /// There is no such stream, or its settings do not allow reading by position.
-    pub async fn find<C>(requests: Requests<C>, stream: Option<String>, subjects: Vec<String>) -> Result<Self, Fault> {
-        let requests = requests.erased();
+    pub async fn find(requests: Requests, stream: Option<String>, subjects: Vec<String>) -> Result<Self, Fault> {
         let mut broker = Self::new(Arc::new(requests.clone()), stream.unwrap_or_default(), subjects);
         broker.journal.clone_from(&requests.journal);
         if broker.stream.is_empty() {

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 use waljet_event::filter::covers;
 
-use crate::connection::{Inbox, PullResponse};
+use crate::inbox::{Inbox, PullResponse};
 use crate::{DeliveryMetadata, Message, Refused, Requests, Selection};
 
 /// The expiry of a pull request, and the grace period for its response after that.
@@ -60,7 +60,7 @@ impl Error for ConnectionLost {}
 /// Reads messages in order and without omitting one, or fails. It may run on a replica that is behind.
 #[derive(Debug)]
 pub struct Cursor {
-    requests: Requests<()>,
+    requests: Requests,
     /// `<stream>.<consumer>`, as it appears in the subjects of API requests.
     name: String,
     filters: Vec<String>,
@@ -85,9 +85,9 @@ impl Cursor {
     /// # Errors
     ///
     /// [`Refused::Answered`] if the stream or the account allows no such consumer, or a request failed.
-    pub async fn open<C>(requests: &Requests<C>, selection: Selection<'_>, batch: u64) -> Result<Self, Refused> {
-        let requests = requests.erased();
-        let (stream, connects) = (selection.stream, requests.connection.connects());
+    pub async fn open(requests: &Requests, selection: Selection<'_>, batch: u64) -> Result<Self, Refused> {
+        let requests = requests.clone();
+        let (stream, connects) = (selection.stream, requests.connects());
         let subject = format!("CONSUMER.CREATE.{stream}");
         let mut body = json!({ "stream_name": stream, "config": selection.consumer() });
         let mut created = requests.send::<CreatedConsumer>(&subject, &body).await;
@@ -98,7 +98,7 @@ impl Cursor {
             created = requests.send(&subject, &body).await;
         }
         let CreatedConsumer { name, num_pending, config } = created?;
-        let inbox = requests.connection.open_inbox().await?;
+        let inbox = Inbox::open(requests.client()).await?;
         Ok(Self {
             requests,
             name: format!("{stream}.{name}"),
@@ -155,7 +155,7 @@ impl Cursor {
                 let subject = format!("{}.CONSUMER.MSG.NEXT.{}", self.requests.prefix, self.name);
                 let expires = PULL_TIMEOUT.as_nanos() as u64;
                 let body = json!({ "batch": self.batch, "max_bytes": self.max_bytes, "expires": expires }).to_string();
-                self.requests.connection.pull(subject, &self.inbox, body.into()).await?;
+                self.inbox.pull(self.requests.client(), subject, body.into()).await?;
                 self.left = self.batch;
             }
             match self.response().await? {
@@ -193,14 +193,14 @@ impl Cursor {
 
     /// Waits for the next response to the pull request. Fails after a reconnect or a timeout.
     async fn response(&mut self) -> Result<PullResponse, Refused> {
-        if let Some(Some(response)) = self.inbox.responses.next().now_or_never() {
+        if let Some(Some(response)) = self.inbox.next().now_or_never() {
             return Ok(response);
         }
         let began = Instant::now();
         loop {
-            match timeout(RECONNECT_CHECK_INTERVAL, self.inbox.responses.next()).await {
+            match timeout(RECONNECT_CHECK_INTERVAL, self.inbox.next()).await {
                 Ok(response) => return response.ok_or_else(|| Refused::failed("the connection was closed")),
-                Err(_) if self.requests.connection.connects() != self.connects => {
+                Err(_) if self.requests.connects() != self.connects => {
                     return Err(Refused::failed(ConnectionLost));
                 }
                 Err(_) if began.elapsed() > PULL_TIMEOUT + RESPONSE_GRACE_PERIOD => {
@@ -234,7 +234,7 @@ fn check(metadata: DeliveryMetadata, number: u64, from: u64) -> Result<(), Refus
     Ok(())
 }
 
-impl<C> Requests<C> {
+impl Requests {
     /// Reads the first message of a selection through a consumer. `None` is inconclusive: the caller must ask the
     /// leader.
     pub async fn peek(&self, selection: Selection<'_>) -> Result<Option<Message>, Refused> {

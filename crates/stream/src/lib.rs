@@ -24,13 +24,13 @@
 mod absences;
 mod archive;
 mod broker;
-mod connection;
 mod copies;
 mod cursor;
 mod event;
 mod follow;
 pub mod gap;
 pub mod headers;
+mod inbox;
 mod journaled;
 mod message;
 mod note;

@@ -68,7 +68,7 @@ impl Stream {
     /// # Errors
     ///
     /// The stream does not exist, or its settings do not allow reading by position.
-    pub async fn open<C>(requests: Requests<C>, name: &str, subjects: impl Into<SubjectSpace>) -> Result<Self, Fault> {
+    pub async fn open(requests: Requests, name: &str, subjects: impl Into<SubjectSpace>) -> Result<Self, Fault> {
         Self::inspecting(Broker::find(requests, Some(name.to_owned()), subjects.into().filters().to_vec()).await?).await
     }
 

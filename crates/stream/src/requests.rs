@@ -6,8 +6,10 @@
 //! built-in NATS server of `waljet serve` has evicted.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use async_nats::{Client, RequestErrorKind};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -16,7 +18,6 @@ use waljet_event::headers::parse_commit_time;
 use waljet_fault::Code;
 
 use crate::archive::SharedArchive;
-use crate::connection::{Connection, DefaultClient};
 use crate::response;
 use crate::{Archive, Journal, Message, PackedHeaders, Refused, Selection, Silence, StreamPosition, headers};
 
@@ -32,35 +33,19 @@ pub(crate) fn micros(time: &str) -> i64 {
 }
 
 /// The JetStream API of one account.
-///
-/// `C` is the `Client` of async-nats 0.53 or 0.51. Prefer 0.53: version 0.51 panics if a message has a carriage return
-/// in a header.
 #[derive(Clone, Debug)]
-pub struct Requests<C = DefaultClient> {
-    client: C,
-    /// A type-erased handle to `client`.
-    pub(crate) connection: Arc<dyn Connection>,
+pub struct Requests {
+    client: Client,
     pub(crate) prefix: String,
     pub(crate) journal: Option<Arc<dyn Journal>>,
     pub(crate) archive: Option<Arc<SharedArchive>>,
 }
 
-impl<C> Requests<C> {
+impl Requests {
     /// Wraps a connected client. The API prefix is usually `$JS.API`.
     #[must_use]
-    pub fn new(client: C, prefix: &str) -> Self
-    where
-        C: Connection + Clone,
-    {
-        let (connection, prefix) = (Arc::new(client.clone()), prefix.trim_end_matches('.').to_owned());
-        Self { client, connection, prefix, journal: None, archive: None }
-    }
-
-    /// Returns the same API without the type of its client, so that the readers need not be generic.
-    pub(crate) fn erased(&self) -> Requests<()> {
-        let Self { connection, prefix, journal, archive, .. } = self;
-        let (connection, prefix) = (Arc::clone(connection), prefix.clone());
-        Requests { client: (), connection, prefix, journal: journal.clone(), archive: archive.clone() }
+    pub fn new(client: Client, prefix: &str) -> Self {
+        Self { client, prefix: prefix.trim_end_matches('.').to_owned(), journal: None, archive: None }
     }
 
     /// Lets its readers ask a journal why a sequence is empty.
@@ -77,18 +62,23 @@ impl<C> Requests<C> {
 
     /// Returns the connection.
     #[must_use]
-    pub fn client(&self) -> &C {
+    pub fn client(&self) -> &Client {
         &self.client
+    }
+
+    /// Returns how often the client has connected.
+    pub(crate) fn connects(&self) -> u64 {
+        self.client.statistics().connects.load(Ordering::Relaxed)
     }
 
     /// Returns whether responses may travel over a leaf node connection. A response larger than `max_payload` closes
     /// that connection for all services that share it.
     #[must_use]
     pub fn is_remote(&self) -> bool {
-        let server = self.connection.server();
+        let server = self.client.server_info();
         let is_own_domain = server.domain.is_some_and(|domain| self.prefix == format!("$JS.{domain}.API"));
         // JetStream is elsewhere if this server has none, or if the prefix names another domain or account.
-        !server.has_jetstream || (self.prefix != "$JS.API" && !is_own_domain)
+        !server.jetstream || (self.prefix != "$JS.API" && !is_own_domain)
     }
 
     pub(crate) async fn send<T: DeserializeOwned>(&self, request: &str, body: &Value) -> Result<T, Refused> {
@@ -98,8 +88,12 @@ impl<C> Requests<C> {
     async fn send_raw(&self, request: &str, body: &Value) -> Result<Bytes, Refused> {
         let subject = format!("{}.{request}", self.prefix);
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        let response = timeout(TIMEOUT, self.connection.call(&subject, body.into())).await;
-        response.unwrap_or_else(|_| Err(Refused::failed(Silence(subject))))
+        match timeout(TIMEOUT, self.client.request(subject.clone(), body.into())).await {
+            Ok(Ok(response)) => Ok(response.payload),
+            // The client may have a timeout of its own.
+            Ok(Err(error)) if error.kind() != RequestErrorKind::TimedOut => Err(Refused::failed(error)),
+            _ => Err(Refused::failed(Silence(subject))),
+        }
     }
 
     /// Asks the stream's leader for the first message of a filter, at or after a sequence.

@@ -2,7 +2,6 @@
 //! Also installs a panic hook that ends the process.
 
 mod hints;
-mod targets;
 
 use std::io::{self, IsTerminal, Write};
 use std::panic::PanicHookInfo;
@@ -114,7 +113,7 @@ fn filter(log: &LogConfig, variable: Option<String>) -> Result<EnvFilter, Fault>
     let (name, text) = variable.as_ref().map_or(("log.level", &log.level), |text| ("RUST_LOG", text));
     let is_verbose_level = matches!(text.parse(), Ok(LevelFilter::INFO | LevelFilter::DEBUG | LevelFilter::TRACE));
     let full_filter = if is_verbose_level { format!("{text},{QUIET_NATS_CLIENT}") } else { text.clone() };
-    EnvFilter::try_new(targets::with_current_paths(&full_filter)).map_err(|error| {
+    EnvFilter::try_new(full_filter).map_err(|error| {
         halt(CONFIG_VALUE, format!("{name}: expected a level or a filter, found {text:?}"))
             .cause(error)
             .hint("write a level such as info, or a filter such as info,waljet_postgres=debug")

@@ -53,7 +53,7 @@ async fn several_filters_are_applied_in_the_client_and_other_subjects_delay_noth
         let filters = vec!["orders.*".to_owned(), "orders.item.*".to_owned()];
         let selection = Selection { stream: "S", filters: &filters, from: 4, part: Part::Headers };
         assert_eq!(requests.peek(selection).await.unwrap().context("no message")?.position.sequence, 1504);
-        let stream = Stream::observe_with(Access::Nats(requests, "S"), filters, 0, Refused::fault).await?;
+        let stream = Stream::observe(Access::Nats(requests, "S"), filters, 0, Refused::fault).await?;
         let mut read = Vec::new();
         stream.read(stream.bounds.sequences(), &mut |message| read.push(message.position.sequence)).await?;
         assert_eq!(read, wanted);

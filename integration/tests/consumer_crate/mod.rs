@@ -3,7 +3,6 @@
 mod cleanup;
 mod commands;
 mod drivers;
-mod earlier_client;
 mod failures;
 mod filters;
 mod gaps;

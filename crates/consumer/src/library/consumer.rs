@@ -61,7 +61,7 @@ pub async fn connect<P: Pool + Clone>(nats: impl Into<Nats>, pool: P) -> Result<
 /// [`call`](Self::call) or [`events`](Self::events).
 #[must_use = "it begins with `run`, `run_batches`, `call` or `events`"]
 pub struct Consumer<P> {
-    requests: Requests<Client>,
+    requests: Requests,
     pool: P,
     timeout: Duration,
     name: String,
@@ -100,7 +100,7 @@ impl<P> fmt::Debug for Consumer<P> {
 }
 
 impl<P: Pool + Clone> Consumer<P> {
-    fn new(requests: Requests<Client>, pool: P) -> Self {
+    fn new(requests: Requests, pool: P) -> Self {
         let retries = Retries::default();
         Self {
             requests,

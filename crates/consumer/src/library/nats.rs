@@ -109,7 +109,7 @@ impl Nats {
     }
 
     /// Connects and logs in.
-    pub(crate) async fn connect(self) -> Result<Requests<Client>, Fault> {
+    pub(crate) async fn connect(self) -> Result<Requests, Fault> {
         let failed = |cause: Box<dyn StdError + Send + Sync>| {
             Fault::new(BROKER, "could not connect to the NATS server")
                 .hint("check its URL and the credentials")

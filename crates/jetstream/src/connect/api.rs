@@ -164,14 +164,14 @@ impl JetStreamApi {
     }
 
     /// Returns a handle with which the readers of `waljet-stream` use this connection.
-    pub(crate) fn requests(&self) -> Requests<Client> {
+    pub(crate) fn requests(&self) -> Requests {
         Requests::new(self.client.clone(), &self.prefix)
     }
 
     /// Like [`requests`](Self::requests), but on a new connection if the server allows one. Use it to read through a
     /// consumer: async-nats disconnects when it receives a header that is not UTF-8, and the sink must not lose its
     /// connection that way.
-    pub(crate) async fn requests_on_new_connection(&self) -> Requests<Client> {
+    pub(crate) async fn requests_on_new_connection(&self) -> Requests {
         self.on_new_connection().await.requests()
     }
 

@@ -48,7 +48,7 @@ impl Bounds {
 impl Broker {
     /// Opens a stream in NATS for a command, without affecting it, and reads its bounds as `measure` does.
     pub(crate) async fn observe(
-        requests: &Requests<()>,
+        requests: &Requests,
         name: &str,
         space: &SubjectSpace,
         after: u64,

@@ -42,7 +42,7 @@ pub(super) trait StreamStore: Debug + Send + Sync {
     }
 }
 
-impl StreamStore for Requests<()> {
+impl StreamStore for Requests {
     fn info<'a>(&'a self, stream: &'a str, options: Value) -> StoreFuture<'a, Info> {
         Box::pin(async move { self.send(&format!("STREAM.INFO.{stream}"), &options).await })
     }
@@ -56,14 +56,14 @@ impl StreamStore for Requests<()> {
     }
 
     fn is_connected(&self) -> bool {
-        self.connection.is_connected()
+        self.client().connection_state() == async_nats::connection::State::Connected
     }
 }
 
 /// The store for CLI commands, which must be able to read any stream without affecting it.
 #[derive(Debug)]
 pub(super) struct ReadOnlyStore {
-    requests: Requests<()>,
+    requests: Requests,
     /// Whether the stream removes consumed messages. Such a stream would reject a temporary consumer, or retain
     /// messages for it.
     removes_consumed: bool,
@@ -73,10 +73,10 @@ pub(super) struct ReadOnlyStore {
 }
 
 impl ReadOnlyStore {
-    pub(super) async fn open(requests: Requests<()>, stream: &str) -> Result<(Self, Info), Refused> {
+    pub(super) async fn open(requests: Requests, stream: &str) -> Result<(Self, Info), Refused> {
         let info = requests.info(stream, Value::Null).await?;
         let removes_consumed = !matches!(info.config.retention.as_str(), "" | "limits");
-        let was_small = info.state.bytes < requests.connection.server().max_payload as u64 / 2;
+        let was_small = info.state.bytes < requests.client().server_info().max_payload as u64 / 2;
         Ok((Self { requests, removes_consumed, was_small }, info))
     }
 }

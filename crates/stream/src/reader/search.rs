@@ -13,7 +13,6 @@ use waljet_fault::Fault;
 
 use super::{Explain, Stream};
 use crate::broker::Bounds;
-use crate::connection::DefaultClient;
 use crate::gap::{Gap, Seen, can_begin};
 use crate::selection::Detail;
 use crate::{Archive, Broker, Message, Refused, Requests, StreamPosition};
@@ -22,9 +21,9 @@ type LookupFuture<'a, T> = BoxFuture<'a, Result<T, Fault>>;
 
 /// Where a command reads a stream.
 #[derive(Debug)]
-pub enum Access<'a, C = DefaultClient> {
+pub enum Access<'a> {
     /// The named stream in NATS, plus the archive that the [`Requests`] were configured with.
-    Nats(Requests<C>, &'a str),
+    Nats(Requests, &'a str),
     /// Without NATS, in an archive whose messages have these subjects.
     Archive(Arc<dyn Archive>, &'a SubjectSpace),
 }
@@ -43,21 +42,7 @@ impl Stream {
         after: u64,
         explain: Explain,
     ) -> LookupFuture<'_, Self> {
-        Self::observe_with(access, space, after, explain)
-    }
-
-    /// Like [`observe`](Self::observe), for any type of client.
-    pub fn observe_with<C>(
-        access: Access<'_, C>,
-        space: impl Into<SubjectSpace>,
-        after: u64,
-        explain: Explain,
-    ) -> LookupFuture<'_, Self> {
         let space = space.into();
-        let access = match access {
-            Access::Nats(requests, name) => Access::Nats(requests.erased(), name),
-            Access::Archive(archive, all) => Access::Archive(archive, all),
-        };
         Box::pin(async move {
             let (name, opened) = match &access {
                 Access::Nats(requests, name) => (*name, Broker::observe(requests, name, &space, after).await),
