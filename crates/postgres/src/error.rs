@@ -13,7 +13,7 @@ pub use waljet_pipeline::error::{
 };
 pub use waljet_pipeline::gap::{other_cluster, slot_moved};
 use waljet_pipeline::{Confirmed, Identity};
-pub use waljet_schema::SCHEMA_NEWER;
+pub use waljet_schema::{SCHEMA_NEWER, SCHEMA_OLDER};
 
 use crate::sql::quote_ident;
 
@@ -186,6 +186,13 @@ pub const CODES: &[(Code, &str)] = &[
         "This binary is too old for the database schema `waljet`. A newer version of waljet has upgraded a part of \
          the schema, or the database uses a feature of the schema that this binary does not know. Run the version \
          that the message names, or a later version.",
+    ),
+    (
+        SCHEMA_OLDER,
+        "A part of the database schema `waljet` is older than this binary. Run `waljet init` from this release, as the \
+         role that owns the part. Add `--consumer --database URL` for a consumer's separate database. A command fails \
+         with this error. A long-running process waits without taking over, is not ready, and continues by itself \
+         after the upgrade.",
     ),
     (
         DATABASE_MISSING,

@@ -30,7 +30,7 @@ use std::time::Duration;
 pub use confined::{confined, dollar_quoted};
 pub use part::{CONSUMERS, CONSUMERS_SCRIPT, INBOX, PARTS, Part, RELAY, TIMERS, WEBHOOKS};
 pub use private::{OWN_RELATIONS, private_block, private_statement, relations_of};
-pub use state::{SCHEMA_NEWER, State};
+pub use state::{SCHEMA_NEWER, SCHEMA_OLDER, State};
 
 /// The first half of the advisory locks of consumers, WALJ in ASCII. The second half is a consumer's id, or 0 while the
 /// schema is changed.

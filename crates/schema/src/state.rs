@@ -1,12 +1,16 @@
 //! The installed version and the owner of a part of schema `waljet` (a group of objects with one version), and the
 //! scripts that install or upgrade it.
 
-use waljet_fault::{Code, Fault};
+use waljet_fault::Remedy::Init;
+use waljet_fault::{Code, Fault, hint};
 
 use crate::{OWN_RELATIONS, Part, confined, dollar_quoted, private_statement};
 
 /// The schema was upgraded to a version that needs a newer program.
 pub const SCHEMA_NEWER: Code = Code::halt("schema-newer");
+
+/// A part of the schema is older than this program, and `waljet init` has to upgrade it first.
+pub const SCHEMA_OLDER: Code = Code::halt("schema-older");
 
 /// The version of this program.
 const PROGRAM: &str = env!("CARGO_PKG_VERSION");
@@ -123,10 +127,32 @@ impl State {
         Some(Self { part, version, oldest_program, feature, owner })
     }
 
-    /// Returns why this program must not use the part. A newer version is no reason, unless it names a newer program,
-    /// or the database uses a feature of a newer program.
+    /// Returns why this program must not use the part: it is [too new](Self::too_new), or [too old](Self::too_old).
+    /// A part that is not installed is no reason, since most parts are optional.
     #[must_use]
     pub fn refusal(&self) -> Option<Fault> {
+        self.too_new().or_else(|| self.too_old())
+    }
+
+    /// Returns a fault if the part lacks a migration of this program, and with it the fixes of that migration.
+    #[must_use]
+    pub fn too_old(&self) -> Option<Fault> {
+        self.is_older().then(|| {
+            let Self { part, version, .. } = self;
+            let what = format!(
+                "part {} of schema waljet has version {version}, but waljet {PROGRAM} needs version {}",
+                part.name,
+                part.latest()
+            );
+            let owner = self.owner().unwrap_or_default();
+            Fault::new(SCHEMA_OLDER, what).hint(hint!("to upgrade the schema, run as role {owner}: {}", Init))
+        })
+    }
+
+    /// Returns a fault if the part names a newer program, or if the database uses a feature of a newer program. A newer
+    /// version alone is no fault, because the previous release keeps running during an upgrade.
+    #[must_use]
+    pub fn too_new(&self) -> Option<Fault> {
         let Self { part, version, oldest_program, .. } = self;
         if let Some((feature, release)) =
             self.feature.as_ref().filter(|(_, release)| numbers(release) > numbers(PROGRAM))
@@ -239,6 +265,13 @@ mod tests {
         assert!(state("uses known 0.1.0 99 0.1.0 true true true postgres").refusal().is_none());
         assert_eq!(state("uses new 100.0.0 99 0.1.0 true true true postgres").refusal().unwrap().code, SCHEMA_NEWER);
         assert!(numbers("0.10.0") > numbers("0.9.1") && numbers("1.0.0-rc.1") == numbers("1.0"));
+    }
+
+    #[test]
+    fn an_installed_part_needs_the_version_of_this_program() {
+        let code = |version: usize| state(&format!("{version} 0.1.0 true true true app")).refusal().map(|f| f.code);
+        assert_eq!([code(0), code(INBOX.latest())], [None, None]);
+        assert!((1..INBOX.latest()).all(|version| code(version) == Some(SCHEMA_OLDER)));
     }
 
     #[test]

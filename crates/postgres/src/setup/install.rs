@@ -76,6 +76,12 @@ fn read_state(part: Part, rows: &[SimpleQueryRow]) -> Result<State, Fault> {
 }
 
 /// Like [`state`], and fails if the part needs a newer binary.
+pub(crate) async fn upgradable(control: &ControlConnection, part: Part) -> Result<State, Fault> {
+    let state = state(control, part).await?;
+    state.too_new().map_or(Ok(state), Err)
+}
+
+/// Like [`state`], and fails if the part needs a newer binary or an upgrade.
 pub(crate) async fn usable(control: &ControlConnection, part: Part) -> Result<State, Fault> {
     let state = state(control, part).await?;
     state.refusal().map_or(Ok(state), Err)
@@ -131,7 +137,7 @@ async fn migrate(control: &ControlConnection, part: Part, what: &str) -> Result<
     // A consumer changes the schema, too, when it starts.
     let lock = format!("{SHORT_LOCK_TIMEOUT} SELECT pg_advisory_xact_lock({LOCK}, 0)");
     control.rows("wait for other changes of schema waljet", &lock).await?;
-    let state = usable(control, part).await?;
+    let state = upgradable(control, part).await?;
     if state.version >= part.latest() {
         return Ok(StepResult { what: what.to_owned(), outcome: StepOutcome::Existed, table: None });
     }
@@ -174,7 +180,7 @@ fn not_the_owner(what: &str, owner: &str) -> Fault {
 /// Creates optional objects of the relay's part, such as the tables for polling. `sql` creates them as they were in
 /// version 1, and the later migrations then bring them up to date.
 pub(super) async fn create_for_relay(control: &ControlConnection, what: &str, sql: &str) -> Result<(), Fault> {
-    let state = usable(control, RELAY).await?;
+    let state = upgradable(control, RELAY).await?;
     // Append the later migrations only if the part is new, or has exactly this binary's version. Otherwise they would
     // upgrade an older part as a side effect, or overwrite the objects of a newer one.
     let later = if state.version == 0 || state.version == RELAY.latest() { RELAY.since(1) } else { String::new() };

@@ -9,7 +9,7 @@ use crate::error::PRIVILEGE;
 use crate::setup::check::before_init::Grantee;
 use crate::setup::grant::{attributes, may_grant};
 use crate::setup::init_lock::begin_with_init_lock;
-use crate::setup::install::{StepOutcome, StepResult, install, usable};
+use crate::setup::install::{StepOutcome, StepResult, install, upgradable};
 use crate::setup::slot::DEFAULT_CREATE_TIMEOUT;
 
 /// Who may install a part. If a superuser has created the schema, the owner of the database may not.
@@ -24,7 +24,7 @@ pub(super) async fn init_part(
 ) -> Result<StepResult, Fault> {
     let control = connect.acquire().await?;
     // A part that is up to date does not need the lock.
-    if grantees.is_empty() && usable(&control, part).await?.version >= part.latest() {
+    if grantees.is_empty() && upgradable(&control, part).await?.version >= part.latest() {
         control.keep_open();
         return Ok(StepResult { what: what.to_owned(), outcome: StepOutcome::Existed, table: None });
     }

@@ -248,7 +248,7 @@ async fn run_steps(options: &ProvisionOptions, mut each: impl FnMut(&StepResult)
     if !control.rows("check the default tablespace", tablespace).await?.is_empty() {
         control.set(&[("default_tablespace", "")]).await?;
     }
-    install::usable(&control, RELAY).await?;
+    install::upgradable(&control, RELAY).await?;
     let created_if = |created| if created { StepOutcome::Created } else { StepOutcome::Existed };
     let mut upgraded = false;
     for step in plan(options) {
