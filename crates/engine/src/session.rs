@@ -42,7 +42,7 @@ use crate::db_writer::{DbJob, DbReply};
 use crate::executor::{Executor, OwnershipEnd};
 use crate::hints::Situation;
 use crate::ownership::Ownership;
-use crate::rules::gap::{Gap, Reading, Seen, same_stream};
+use crate::rules::gap::{Gap, GapDetector, Seen, same_stream};
 use crate::rules::{Arrived, KeyedScheduler, Position, REMEMBERED, Read, StorageCommand, Time};
 use crate::service::{ConsumerService, stopped};
 use crate::ticks;
@@ -102,7 +102,7 @@ pub(crate) struct OwnerSession<O> {
     scheduler: KeyedScheduler<Event>,
     executor: O,
     /// How far the stream was read, and up to where it was checked for missing messages.
-    read_state: Reading,
+    read_state: GapDetector,
     /// The messages that wait for that check.
     holes: Holes,
     ownership: Arc<Ownership>,
@@ -158,7 +158,7 @@ impl<O: Executor> OwnerSession<O> {
         Self {
             scheduler,
             executor,
-            read_state: Reading::new(takeover.position),
+            read_state: GapDetector::new(takeover.position),
             holes: Holes::new(),
             ownership,
             messages,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use waljet_engine::rules::gap::{Reading, Seen, same_stream};
+use waljet_engine::rules::gap::{GapDetector, Seen, same_stream};
 use waljet_engine::rules::{
     EventLocation, FailedTry, FailureKind, KeyedScheduler, Opened, Position, Read, Retries, SchedulerLimits,
     StorageCommand, Time,
@@ -46,7 +46,7 @@ pub(super) struct SimProcess {
     pub(super) epoch: u64,
     created: i64,
     lanes: KeyedScheduler<SimMessage>,
-    read_state: Reading,
+    read_state: GapDetector,
     journaled: Journaled,
     /// The sequence after which the reader continues. It moves back when the reader starts again.
     cursor: u64,
@@ -74,7 +74,7 @@ impl SimProcess {
             last: position,
             restarts: stream.restarts,
             lanes: KeyedScheduler::new(opened, LIMITS),
-            read_state: Reading::new(position),
+            read_state: GapDetector::new(position),
             journaled: Journaled::new(position),
             // Start before the position, to fill the window that detects duplicates.
             cursor: position.sequence.saturating_sub(waljet_engine::rules::REMEMBERED),

@@ -14,7 +14,7 @@ use waljet_stream::{Broker, Event, Refused};
 
 use super::ready;
 use crate::rules::Position;
-use crate::rules::gap::{Reading, Seen};
+use crate::rules::gap::{GapDetector, Seen};
 
 /// The maximum number of buffered messages, and of their bytes.
 const MAX_MESSAGES: usize = 2_000;
@@ -58,7 +58,7 @@ impl Holes {
     }
 
     /// Returns whether a message waits, and no hole before it still has to be checked.
-    pub(super) fn can_pop(&self, read_state: &Reading) -> bool {
+    pub(super) fn can_pop(&self, read_state: &GapDetector) -> bool {
         self.waiting.front().is_some_and(|(position, _)| position.sequence <= read_state.checked())
     }
 
@@ -67,7 +67,7 @@ impl Holes {
     }
 
     /// Asks the stream about the holes, if there are any and no request is under way.
-    pub(super) fn begin_check(&mut self, read_state: &Reading, broker: &Broker) {
+    pub(super) fn begin_check(&mut self, read_state: &GapDetector, broker: &Broker) {
         let checked = read_state.checked();
         let read = read_state.read();
         if checked == read || self.check.is_some() {
@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn a_message_waits_until_the_hole_before_it_is_checked() {
-        let (mut holes, mut read_state) = (Holes::new(), Reading::new(Position::new(1, 0)));
+        let (mut holes, mut read_state) = (Holes::new(), GapDetector::new(Position::new(1, 0)));
         read_state.received(3);
         holes.push(Position::new(3, 0), event(0));
         assert!(holes.has_buffered_messages() && !holes.can_pop(&read_state));
@@ -165,7 +165,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_stream_is_asked_only_about_holes_one_request_at_a_time_and_after_the_pause() {
-        let (mut holes, mut read_state) = (Holes::new(), Reading::new(Position::new(1, 0)));
+        let (mut holes, mut read_state) = (Holes::new(), GapDetector::new(Position::new(1, 0)));
         let (broker, pause_ends) =
             (Broker::archived(Arc::new(Unknown), vec![">".into()]), Instant::now() + RETRY_DELAY / 10);
         holes.next_check = pause_ends;
