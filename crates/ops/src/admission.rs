@@ -169,8 +169,15 @@ async fn admit_to_installation(
     config: &Config,
     applicant: Applicant,
 ) -> Result<DatabaseStatus, Fault> {
-    let database_status = database_status(installation, config, applicant).await?;
-    refusal(&database_status, config).map_or(Ok(database_status), Err)
+    let database_status = database_status(installation, config, applicant).await;
+    if let Some(refusal) = database_status.as_ref().ok().and_then(|status| refusal(status, config)) {
+        return Err(refusal);
+    }
+    // `waljet serve` and `waljet dev` upgrade the schema themselves. Other processes wait for `waljet init`.
+    if applicant == Applicant::Other {
+        installation.require_schema().map_err(|fault| Fault { action: Action::Retry, ..fault })?;
+    }
+    database_status
 }
 
 async fn read_status(config: &Config, applicant: Applicant) -> Result<DatabaseStatus, Fault> {

@@ -94,6 +94,11 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
     Box::pin(async move {
         let duties = Box::pin(roles::Duties::of(config, with)).await;
         let mut preflight = Preflight::make(&config.relay, &SharedControlConnection::default()).await;
+        if preflight.needs_upgrade() {
+            let results = preflight.checks().map(|(end, check)| CheckResult::new(end, check)).collect();
+            let summary = preflight.summary(false, |name| with.command(name));
+            return Ok(OperationOutcome::of(Checks { results, summary }).shows_fault(true));
+        }
         preflight.compare_checkpoint(&config.relay).await;
         // The built-in NATS server of a `waljet serve` that runs elsewhere cannot be checked from here.
         let mut is_running = false;

@@ -19,6 +19,7 @@ pub(crate) mod relay_alone;
 mod roles;
 mod slot;
 mod timers;
+mod upgrade;
 mod warnings;
 
 use std::fmt;
@@ -26,7 +27,7 @@ use std::time::Duration;
 
 use waljet_config::error::CONFIG_CONFLICT;
 use waljet_config::{Config, has_pghost_beside_url};
-use waljet_fault::{Action, Fault, Hint, hint, shell_option};
+use waljet_fault::{Action, Fault, hint, shell_option};
 use waljet_job::{Failure, Job, Reporter, halt};
 use waljet_pipeline::{Columns, OutboxTable};
 use waljet_postgres::error::{PUBLICATION_MISSING, TABLE_MISSING};
@@ -46,6 +47,7 @@ pub use self::changes::{ChangesOnlyReporter, Warnings};
 pub use self::outbox::{create_stream, is_stream_built_in};
 pub use self::parts::{Parts, consumer, consumer_sql, webhook_tables, webhooks, webhooks_sql};
 pub use self::roles::Roles;
+pub use self::upgrade::{unless_outdated, upgrade, upgrade_own_database};
 pub use self::warnings::warn_of_subscribers;
 use crate::problem::counted;
 use crate::proposed_columns::{self, Proposal};
@@ -90,8 +92,6 @@ pub enum InitStep<'a> {
     Created(&'a str),
     /// The object already exists.
     Exists(&'a str),
-    /// The object exists in an older version, which this role may not replace.
-    Outdated(&'a str, &'a Hint),
     /// The object was from an earlier release, and has been replaced.
     Replaced(&'a str),
     /// A privilege was granted to a role.
@@ -105,7 +105,6 @@ impl<'a> From<&'a StepResult> for InitStep<'a> {
         match &done.outcome {
             StepOutcome::Created => Self::Created(&done.what),
             StepOutcome::Existed => Self::Exists(&done.what),
-            StepOutcome::Outdated(hint) => Self::Outdated(&done.what, hint),
             StepOutcome::Replaced => Self::Replaced(&done.what),
         }
     }
@@ -116,7 +115,6 @@ impl fmt::Display for InitStep<'_> {
         match self {
             Self::Created(what) => write!(f, "created  {what}"),
             Self::Exists(what) => write!(f, "exists   {what}"),
-            Self::Outdated(what, hint) => write!(f, "exists   {what}, {}", hint.printed()),
             Self::Replaced(what) => write!(f, "replaced  {what}"),
             Self::Granted(what) => write!(f, "granted  {what}"),
             Self::Revoked(what) => write!(f, "revoked  {what}"),
@@ -124,7 +122,8 @@ impl fmt::Display for InitStep<'_> {
     }
 }
 
-/// Creates the tables, publication, slot and stream, and the objects for any other requested or configured parts.
+/// Creates the tables, publication, slot and stream, and the objects for any other requested or configured parts. An
+/// existing installation needs its [`upgrade`] first.
 pub fn init<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn StepReporter) -> Job<'a, ()> {
     Box::pin(async move {
         let SetupResult { is_new_slot, mut unsent } = Box::pin(check_and_create(config, request, reporter)).await?;
@@ -219,7 +218,7 @@ async fn check_and_create(
         (slot_check, outbox_check) => outbox_check.and_then(|unsent| Ok((slot_check?, unsent))),
     };
     let (slot_check, unsent) = check_result.inspect_err(|_: &Failure| {
-        reporter.remark("nothing was created or changed; fix this first, then repeat the command:");
+        reporter.remark("nothing was created; fix this first, then repeat the command:");
     })?;
 
     warn_of_subscribers(&options.connect, Some(&relay.source), reporter).await?;
@@ -306,12 +305,13 @@ async fn create_parts(config: &Config, request: &InitRequest, reporter: &dyn Ste
     if !request.backfill {
         remove_mark(database).await?;
     }
-    timers::create(&config.relay, roles, reporter).await?;
+    let checked = |result| if request.is_command { result } else { unless_outdated(result) };
+    checked(timers::create(&config.relay, roles, reporter).await.map_err(Failure::from))?;
     if request.with.dispatch {
-        consumer(database, &roles.of_workers(), reporter).await?;
+        checked(consumer(database, &roles.of_workers(), reporter).await)?;
     }
     if request.with.deliver || config.deliver.is_used() {
-        webhooks(config, roles, reporter).await?;
+        checked(webhooks(config, roles, reporter).await)?;
     }
     Ok(record_server_choice(config).await?)
 }

@@ -31,25 +31,25 @@ const INBOX: PartFiles = PartFiles {
     part: &waljet_schema::INBOX,
     definitions: include_str!("../../../schema/inbox.sql"),
     upgrades: include_str!("../../../schema/upgrades/inbox.sql"),
-    sufficient: 3,
+    is_optional: false,
 };
 const CONSUMERS: PartFiles = PartFiles {
     part: &waljet_schema::CONSUMERS,
     definitions: include_str!("../../../schema/consumers.sql"),
     upgrades: include_str!("../../../schema/upgrades/consumers.sql"),
-    sufficient: 4,
+    is_optional: false,
 };
 const WEBHOOKS: PartFiles = PartFiles {
     part: &waljet_schema::WEBHOOKS,
     definitions: include_str!("../../../schema/webhooks.sql"),
     upgrades: include_str!("../../../schema/upgrades/webhooks.sql"),
-    sufficient: 4,
+    is_optional: false,
 };
 const TIMERS: PartFiles = PartFiles {
     part: &waljet_schema::TIMERS,
     definitions: include_str!("../../../schema/timers.sql"),
     upgrades: include_str!("../../../schema/upgrades/timers.sql"),
-    sufficient: 0,
+    is_optional: true,
 };
 
 /// Whether the role may add objects to schema `waljet`, or may create that schema.
@@ -98,18 +98,17 @@ struct PartFiles {
     part: &'static Part,
     definitions: &'static str,
     upgrades: &'static str,
-    /// The oldest version that is good enough for a service that uses no newer option; 0 if the part is optional. If
-    /// this version is installed, a role that does not own the part skips the upgrade with a warning. Otherwise the
-    /// service's migrations would fail once an operator had installed the part with `waljet init`.
-    sufficient: usize,
+    /// Whether a role that may not install the part leaves it out.
+    is_optional: bool,
 }
 
 impl PartFiles {
-    /// Writes the PL/pgSQL statements that leave the part's [`block`] early, in three cases: the part is up to date; it
-    /// is optional, and the role may not create it; or its version is sufficient, and the role does not own it.
-    fn return_if_sufficient(self) -> String {
+    /// Writes the PL/pgSQL statements that decide whether the rest of the part's [`block`] runs. They return if the
+    /// part is up to date, or if it is optional and the role may not create it. They fail if the part needs an upgrade,
+    /// and the role does not own it.
+    fn guard(self) -> String {
         let mut text = format!("IF installed >= {} THEN RETURN; END IF;", self.part.latest());
-        if self.sufficient == 0 {
+        if self.is_optional {
             let _ = write!(
                 text,
                 "\nIF installed = 0 AND NOT {MAY_CREATE} THEN RAISE WARNING 'part {} of schema waljet is left out; to \
@@ -117,12 +116,13 @@ impl PartFiles {
                 self.part.name
             );
         }
-        let version = self.sufficient.max(1);
         let _ = write!(
             text,
-            "\nIF installed >= {version} AND NOT is_owner THEN RAISE WARNING 'part {} of schema waljet has version \
-             %, which still works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;",
-            self.part.name
+            "\nIF installed > 0 AND NOT is_owner THEN RAISE insufficient_privilege USING MESSAGE = format('part {} of \
+             schema waljet has version %s, but needs version {}, and this role does not own it; run waljet init as its \
+             owner, and then repeat this migration', installed); END IF;",
+            self.part.name,
+            self.part.latest()
         );
         text
     }
@@ -224,7 +224,7 @@ fn install_or_upgrade(files: PartFiles) -> String {
     }
     let steps = without_first_paragraph(upgrades);
     let _ = write!(body, "\nIF installed > 0 THEN\n{HEADING}Only for an older database ====\n\n{steps}END IF;\n\n");
-    block(part, &files.return_if_sufficient(), &body)
+    block(part, &files.guard(), &body)
 }
 
 /// Writes one statement that applies the migrations of a part after version `known`.
@@ -234,10 +234,12 @@ fn migrations_after(files: PartFiles, known: usize) -> String {
     let steps: String = later.map(|(version, sql)| only_if(&format!("installed < {version}"), sql)).collect();
     // A service that has never used the part has nothing to upgrade.
     let early_return = format!(
-        "IF installed < {known} THEN RAISE WARNING 'part {} of schema waljet is not installed; to add it, run waljet \
-         schema without --since'; RETURN; END IF;\n{}",
-        part.name,
-        files.return_if_sufficient()
+        "IF installed = 0 THEN RAISE WARNING 'part {name} of schema waljet is not installed; to add it, run waljet \
+         schema without --since'; RETURN; END IF;\n\
+         IF installed < {known} THEN RAISE EXCEPTION 'part {name} of schema waljet has version %, which is older than \
+         the release in --since; run waljet schema without --since', installed; END IF;\n{}",
+        files.guard(),
+        name = part.name
     );
     block(part, &early_return, &steps)
 }

@@ -12,7 +12,7 @@ use waljet_config::Config;
 use waljet_fault::hint::command;
 use waljet_fault::{Check, Fault, Finding, Hint, hint};
 use waljet_job::units::format_duration;
-use waljet_postgres::error::PRIVILEGE;
+use waljet_postgres::error::{PRIVILEGE, SCHEMA_OLDER};
 pub use waljet_postgres::timers::{Filter, Timer};
 use waljet_postgres::timers::{Late, MAX_COUNTED, TimerOptions, TimerPlan, Timers};
 use waljet_relay::{RelayOptions, TimerMode};
@@ -51,6 +51,8 @@ struct TimerSample {
     late: Option<Late>,
     /// Why the role cannot move due timers into the outbox, with a hint. Checked only if something is wrong.
     block_reason: Option<(String, Hint)>,
+    /// Whether no role can move timers until the schema is upgraded.
+    is_outdated: bool,
 }
 
 struct TimerReader {
@@ -89,7 +91,7 @@ impl SampleReader for TimerReader {
     type Value = TimerSample;
 
     async fn read(&mut self) -> Result<TimerSample, Fault> {
-        let none = TimerSample { late: Some(Late::default()), block_reason: None };
+        let none = TimerSample { late: Some(Late::default()), ..TimerSample::default() };
         let Some(options) = &self.options else { return Ok(none) };
         let timers = match self.session.take() {
             Some(timers) => timers,
@@ -107,9 +109,13 @@ async fn read(timers: &Timers) -> Result<TimerSample, Fault> {
     let late = match timers.late().await {
         // If the relay's own role lacks the privilege, continue: the check below explains which grant is missing.
         Err(fault) if fault.code == PRIVILEGE && timers.has_role_of_relay().await? => None,
+        Err(fault) if fault.code == SCHEMA_OLDER => {
+            let block_reason = Some((fault.message, fault.advice.unwrap_or_default()));
+            return Ok(TimerSample { late: None, block_reason, is_outdated: true });
+        }
         late => Some(late?),
     };
-    let mut sample = TimerSample { late, block_reason: None };
+    let mut sample = TimerSample { late, ..TimerSample::default() };
     if sample.late.as_ref().is_none_or(|late| late.overdue_seconds >= OVERDUE_SECONDS)
         && let TimerPlan::Blocked(fault) = timers.plan().await?
         && (fault.code != PRIVILEGE || timers.has_role_of_relay().await?)
@@ -120,10 +126,11 @@ async fn read(timers: &Timers) -> Result<TimerSample, Fault> {
 }
 
 /// Derives the problems. The error of a rejected insert may quote event data, so only `waljet trace` shows it.
-fn problems_of(TimerSample { late, block_reason }: TimerSample) -> Vec<Problem> {
+fn problems_of(TimerSample { late, block_reason, is_outdated }: TimerSample) -> Vec<Problem> {
     let problem = |condition, state, what: String| Problem::new(SystemPart::Timers, "", condition, state, what);
     let Some(Late { overdue, overdue_seconds, refused, refused_id, paused }) = late else {
         return vec![match block_reason {
+            Some((why, hint)) if is_outdated => problem(Condition::Stuck, "outdated", why).hint(hint),
             Some((why, hint)) => unread(why).hint(hint!("if the relay has this role, {}", hint)),
             None => unread("the role may not read waljet.timer"),
         }];
@@ -223,7 +230,10 @@ mod tests {
         let conditions = |overdue_seconds, block_reason: Option<&str>| {
             let late = Some(Late { overdue: 1, overdue_seconds, ..Late::default() });
             let block_reason = block_reason.map(|why| (why.to_owned(), Hint::default()));
-            problems_of(TimerSample { late, block_reason }).iter().map(|problem| problem.condition).collect::<Vec<_>>()
+            problems_of(TimerSample { late, block_reason, is_outdated: false })
+                .iter()
+                .map(|problem| problem.condition)
+                .collect::<Vec<_>>()
         };
         assert_eq!(conditions(0.2, None), []);
         assert_eq!(conditions(OVERDUE_SECONDS, None), [Condition::Attention]);

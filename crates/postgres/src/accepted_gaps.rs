@@ -53,7 +53,7 @@ pub fn add_given_up(gap: &str, events: Option<u64>, since: &str) -> String {
     )
 }
 
-/// Returns the notes of [`add_given_up`] in a table of schema `waljet`, the oldest first. There are none if the column
+/// Returns the notes of [`add_given_up`] in a table of schema `waljet`, the oldest first. There are none if the table
 /// does not exist. The role needs a privilege only if the table has had rows.
 pub fn notes_of_given_up<'a>(
     database: &'a ConnectOptions,
@@ -62,11 +62,7 @@ pub fn notes_of_given_up<'a>(
     Box::pin(async move {
         let (context, table) = ("read which events were given up", TableName::new("waljet", table));
         // Skip a table that has never had rows, so that a role needs no privilege on it. The role is for the hint.
-        let role_if_used = format!(
-            "SELECT current_user AS role FROM pg_attribute \
-             WHERE attrelid = {0} AND attname = 'given_up' AND pg_relation_size({0}) > 0",
-            table.oid()
-        );
+        let role_if_used = format!("SELECT current_user AS role WHERE pg_relation_size({}) > 0", table.oid());
         let Some(role_row) = database.rows(context, &role_if_used).await?.pop() else { return Ok(Vec::new()) };
         let sql = format!("SELECT jsonb_array_elements(given_up) AS note FROM {}", table.quoted());
         match database.rows(context, &sql).await {

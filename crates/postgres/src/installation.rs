@@ -4,7 +4,7 @@
 //! A copy of a database inherits all of that state: positions in the original's stream, waiting events, and the
 //! customers' webhook targets. `waljet dev` checks whether another installation [uses](Installation::running_process) a
 //! database or [has used](Installation::trace_of_another) it. `waljet copy` [separates](Installation::separate) a copy
-//! from its original. Both must work with the tables of every release, even if only some components have theirs.
+//! from its original. Both decide before the schema is upgraded, and must work if only some components have tables.
 //! `waljet reset` [removes](Installation::reset) the events of `waljet dev`.
 
 pub mod backfill;
@@ -26,6 +26,7 @@ mod traces;
 
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
+use waljet_schema::{RELAY, State};
 
 pub use self::catalog::catalog_version;
 pub use self::complete::is_complete;
@@ -69,6 +70,8 @@ pub struct Installation {
     tables: Vec<String>,
     /// Whether a publication with the default or the configured name exists.
     has_publication: bool,
+    /// The version of the relay's part of the schema.
+    relay: Option<State>,
     /// Whether `waljet copy` was run in this database, or in the one that it was copied from.
     pub is_copy: bool,
     /// Whether a dump is being restored, so that tables may still be empty.
@@ -80,8 +83,9 @@ impl Installation {
     pub async fn open(database: &ConnectOptions, source: &SourceOptions) -> Result<Self, Fault> {
         let control = ControlConnection::connect(database).await?;
         let sql = format!(
-            "SELECT {COPIED_AT} IS NOT NULL AS is_copy, {LACKS_KEYS} AS lacks_keys,
+            "SELECT {COPIED_AT} IS NOT NULL AS is_copy, {LACKS_KEYS} AS lacks_keys, ({}) AS relay,
                 EXISTS (SELECT FROM pg_publication WHERE pubname IN ('waljet', {})) AS has_publication",
+            RELAY.query(),
             quote_literal(&source.publication)
         );
         let found = control.row("look for an installation", &sql).await?;
@@ -90,6 +94,7 @@ impl Installation {
             slot: source.slot.clone(),
             tables: Vec::new(),
             has_publication: flag(&found, "has_publication"),
+            relay: State::read(RELAY, text(&found, "relay")),
             is_copy: flag(&found, "is_copy"),
             is_being_restored: flag(&found, "lacks_keys"),
         };
@@ -104,6 +109,12 @@ impl Installation {
         let mut database = source.connect.named("waljet check");
         (database.pooled, database.takes_any_session) = (true, true);
         Box::pin(Self::open(&database, source)).await
+    }
+
+    /// Fails if `waljet init` has to upgrade the relay's tables, which every component reads. While a dump is being
+    /// restored, their version is not known.
+    pub fn require_schema(&self) -> Result<(), Fault> {
+        self.relay.as_ref().filter(|_| !self.is_being_restored).and_then(State::too_old).map_or(Ok(()), Err)
     }
 
     /// Returns whether the server is a standby.

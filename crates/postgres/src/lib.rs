@@ -70,7 +70,9 @@ pub use setup::grant::{
     producer_grants, relay_grants, signal_grant, target_grants, timer_grants, wait_log_grant, watcher_grants,
 };
 pub use setup::held_back::WalHolder;
-pub use setup::install::{StepOutcome, StepResult, owner_below_superuser, ownership_warning};
+pub use setup::install::{
+    SCHEMA_CHECK, StepOutcome, StepResult, outdated_parts, owner_below_superuser, ownership_warning, upgrade_part,
+};
 pub use setup::message_limit::note_message_limit;
 pub use setup::polling::{give_up_deleting, polling_faults, polling_gap};
 pub use setup::provision::{ProvisionOptions, ProvisionTable, Statement, init, plan};

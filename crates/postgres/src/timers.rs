@@ -7,10 +7,10 @@
 //! *floor*: a time before which no timer is expected (see `floor.rs`).
 
 mod floor;
-mod layout;
 mod list;
 mod pause;
 mod plan;
+mod queues;
 mod statement;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,10 +22,10 @@ use waljet_fault::Fault;
 use waljet_pipeline::Columns;
 
 use self::floor::{FLOOR, Floor, PollResult, SLOW_POLL_THRESHOLD};
-use self::layout::{Layout, PAUSED};
 pub use self::list::{Filter, Timer};
 pub(crate) use self::pause::pause_all;
 pub use self::plan::TimerPlan;
+use self::queues::PAUSED;
 pub use self::statement::MoveStatement;
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::lazy_connection::{ConnectionGuard, LazyConnection};
@@ -123,10 +123,10 @@ impl Timers {
     }
 
     /// Returns the time until the next timer is due by the database's clock, or `limit` if that is shorter.
-    pub async fn next_due(&self, statement: &MoveStatement, limit: Duration) -> Result<Duration, Fault> {
-        let (layout, floor) = (statement.layout, self.floor().at(Instant::now()));
+    pub async fn next_due(&self, limit: Duration) -> Result<Duration, Fault> {
+        let floor = self.floor().at(Instant::now());
         // While no timer is near and searches are fast, a yes-or-no query replaces the full one below.
-        if floor.is_none() && self.is_idle.load(Ordering::Relaxed) && !self.needs_poll(layout, limit).await? {
+        if floor.is_none() && self.is_idle.load(Ordering::Relaxed) && !self.needs_poll(limit).await? {
             return Ok(limit);
         }
         // Read the time of the next timer, the server's clock, and how long the search took, all in seconds.
@@ -134,7 +134,7 @@ impl Timers {
             "SELECT next_try, date_part('epoch', clock_timestamp()) AS now,
                 date_part('epoch', clock_timestamp() - statement_timestamp()) AS took
             FROM date_part('epoch', {}) next_try",
-            layout.next_try()
+            queues::next_try()
         );
         let control = self.acquire().await?;
         let rows = control.repeated("look for due timers", &(floor::statement(floor) + BY_INDEX), &[&query]).await?;
@@ -149,11 +149,11 @@ impl Timers {
 
     /// Returns whether a timer is due within `limit`, or the search has become slow. This causes less traffic than a
     /// full poll.
-    async fn needs_poll(&self, layout: Layout, limit: Duration) -> Result<bool, Fault> {
+    async fn needs_poll(&self, limit: Duration) -> Result<bool, Fault> {
         let condition = format!(
             "CASE WHEN {} < clock_timestamp() + interval '{} ms' THEN true
                 ELSE clock_timestamp() - statement_timestamp() > interval '{} ms' END",
-            layout.next_try().replace(FLOOR, "'-infinity'"),
+            queues::next_try().replace(FLOOR, "'-infinity'"),
             limit.as_millis(),
             SLOW_POLL_THRESHOLD.as_millis()
         );
@@ -181,12 +181,12 @@ impl Timers {
     /// Counts the timers that should have fired. A timer that was set for a time in the past is only late from the
     /// moment when it was set.
     pub async fn late(&self) -> Result<Late, Fault> {
-        let layout = self.layout().await?;
+        self.require_schema().await?;
         let max_count = MAX_COUNTED.to_string();
         let without_floor = floor::statement(None);
         let (any_timer, any_time, no_lock) = ("true", "'infinity'", "");
-        let untried = layout.untried(any_timer, &max_count, no_lock);
-        let refused = layout.refused(any_time, &max_count, no_lock);
+        let untried = queues::untried(any_timer, &max_count, no_lock);
+        let refused = queues::refused(any_time, &max_count, no_lock);
         let sql = format!(
             "{without_floor} WITH overdue AS (SELECT greatest(due_at, set_at) AS since FROM ({untried}) due ORDER BY due_at LIMIT {max_count}),
                 refused AS ({refused} LIMIT {max_count}),
@@ -224,11 +224,12 @@ impl Timers {
         self.floor.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads whether the table has the columns for repeating timers.
-    async fn layout(&self) -> Result<Layout, Fault> {
-        let sql = format!("SELECT FROM pg_attribute WHERE attrelid = {} AND attname = 'repeat_at'", table().oid());
-        let is_older = self.rows("read the columns of waljet.timer", &sql).await?.is_empty();
-        Ok(if is_older { Layout::Single } else { Layout::Repeating })
+    /// Fails if the table has an older version, whose columns the queries would not fit.
+    async fn require_schema(&self) -> Result<(), Fault> {
+        let control = self.acquire().await?;
+        let state = crate::setup::install::cached_state(&control, waljet_schema::TIMERS).await?;
+        control.keep_open();
+        state.too_old().map_or(Ok(()), Err)
     }
 }
 

@@ -7,8 +7,8 @@
 use waljet_fault::{Action, Check, Code, Fault, Finding, Hint, Remedy, hint};
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_pipeline::error::{CHECKPOINT_MISSING, DEAD_LETTERS_MISSING, SAME_ID};
-use waljet_postgres::error::{PRIVILEGE, PUBLICATION_MISSING, SLOT_MISSING, TABLE_MISSING};
-use waljet_postgres::{CLEAN_UP, SharedConnection, SharedControlConnection, TableName, check_clean_up};
+use waljet_postgres::error::{PRIVILEGE, PUBLICATION_MISSING, SCHEMA_OLDER, SLOT_MISSING, TABLE_MISSING};
+use waljet_postgres::{CLEAN_UP, SCHEMA_CHECK, SharedConnection, SharedControlConnection, TableName, check_clean_up};
 
 use crate::checkpoint::RelayCheckpointStore;
 use crate::dead_letters::RelayDeadLetters;
@@ -16,9 +16,16 @@ use crate::retention::cleans_up;
 use crate::{Call, CheckpointStore, DeadLetterStore, RelayOptions};
 use crate::{existing_slot, gap, journal};
 
-/// The codes for missing objects that `waljet init` creates.
-const MADE_BY_INIT: [Code; 6] =
-    [SLOT_MISSING, TABLE_MISSING, PUBLICATION_MISSING, STREAM_MISSING, CHECKPOINT_MISSING, DEAD_LETTERS_MISSING];
+/// The codes for objects that `waljet init` creates or upgrades.
+const MADE_BY_INIT: [Code; 7] = [
+    SCHEMA_OLDER,
+    SLOT_MISSING,
+    TABLE_MISSING,
+    PUBLICATION_MISSING,
+    STREAM_MISSING,
+    CHECKPOINT_MISSING,
+    DEAD_LETTERS_MISSING,
+];
 
 /// What the checks of both servers found.
 #[derive(Debug)]
@@ -47,6 +54,11 @@ impl Preflight {
             let clean_up = check_clean_up(&config.source.connect, None, &tables, cleans_up(config));
             let (mut postgres, mut nats, in_broker, clean_up) =
                 tokio::join!(Box::pin(postgres), nats, Box::pin(in_broker), clean_up);
+            // The other checks of the database expect the current tables, so their results would mislead.
+            if postgres.iter().any(is_outdated_relay) {
+                postgres.retain(is_outdated);
+                return Self { postgres, nats, deliver: Vec::new(), strict: Vec::new() };
+            }
             // If a server does not respond, its only check is the one that says so. Further checks would repeat that.
             let was_reached = |checks: &[Check]| checks.len() > 1;
             if was_reached(&nats) {
@@ -92,6 +104,11 @@ impl Preflight {
     /// Returns whether any check found a fault.
     pub fn has_fault(&self) -> bool {
         self.checks().any(|(_, check)| matches!(check.finding, Finding::Fault(_)))
+    }
+
+    /// Returns whether the relay's tables need an upgrade, before which nothing else in the database can be checked.
+    pub fn needs_upgrade(&self) -> bool {
+        self.postgres.iter().any(is_outdated_relay)
     }
 
     /// Returns whether an outbox table does not exist.
@@ -141,6 +158,14 @@ impl Preflight {
         };
         hint!("\n{}, {}; next: {}\n", count(faults, "fault"), count(warnings, "warning"), next)
     }
+}
+
+fn is_outdated(check: &Check) -> bool {
+    matches!(&check.finding, Finding::Fault(fault) if fault.code == SCHEMA_OLDER)
+}
+
+fn is_outdated_relay(check: &Check) -> bool {
+    check.name == SCHEMA_CHECK && is_outdated(check)
 }
 
 /// Checks the stores that are in the database, over the `shared` connection.
@@ -196,12 +221,13 @@ fn hint_at_init(checks: &mut [Check]) {
 }
 
 /// Changes faults that do not prevent publishing into warnings, and returns the original faults. Ids can be unique
-/// without a unique index, and a relay that may not clean up can still publish.
+/// without a unique index, a relay that may not clean up can still publish, and the outdated tables of another
+/// component hold up only that component.
 fn downgrade_to_warnings(checks: &mut [Check]) -> Vec<Check> {
     let mut strict = Vec::new();
     for check in checks {
         if let Finding::Fault(fault) = &check.finding
-            && (fault.code == SAME_ID || check.name == CLEAN_UP && fault.code == PRIVILEGE)
+            && ([SAME_ID, SCHEMA_OLDER].contains(&fault.code) || check.name == CLEAN_UP && fault.code == PRIVILEGE)
         {
             let hint = fault.advice.clone().unwrap_or_default();
             let warning = Check::warning(check.name.clone(), fault.message.clone(), hint);

@@ -116,14 +116,8 @@ impl Mover<'_> {
     /// Moves timers as they come due, until the statement may be outdated.
     async fn move_as_due(&mut self, timers: &Timers, statement: &MoveStatement) -> Result<(), Fault> {
         let planned_at = Instant::now();
-        // A statement for the old schema would miss repeating timers after an upgrade, so it is renewed sooner.
-        let plan_lifetime = if statement.awaits_upgrade() { BLOCKED_RETRY_DELAY } else { REPLAN_INTERVAL };
-        while self.views.is_reading() && planned_at.elapsed() < plan_lifetime {
-            let pause = if self.may_move() {
-                timers.next_due(statement, TIMER_POLL_INTERVAL).await?
-            } else {
-                TIMER_POLL_INTERVAL
-            };
+        while self.views.is_reading() && planned_at.elapsed() < REPLAN_INTERVAL {
+            let pause = if self.may_move() { timers.next_due(TIMER_POLL_INTERVAL).await? } else { TIMER_POLL_INTERVAL };
             sleep(pause).await;
             // `next_due` returns its limit if no timer is due before that.
             if pause == TIMER_POLL_INTERVAL {
@@ -174,7 +168,7 @@ impl Mover<'_> {
             }
             // The result is not needed. As a side effect, this query lets the next batch start after the timers just
             // moved, instead of skipping over their dead rows again.
-            timers.next_due(statement, TIMER_POLL_INTERVAL).await?;
+            timers.next_due(TIMER_POLL_INTERVAL).await?;
             // Backpressure: wait while too many of the moved timers are not yet stored in the stream.
             let began = Instant::now();
             while self.views.settled() + MAX_UNPUBLISHED_TIMERS < stored_at_start + totals.moved

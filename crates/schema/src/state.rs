@@ -4,7 +4,7 @@
 use waljet_fault::Remedy::Init;
 use waljet_fault::{Code, Fault, hint};
 
-use crate::{OWN_RELATIONS, Part, confined, dollar_quoted, private_statement};
+use crate::{OWN_RELATIONS, Part, RELAY, confined, dollar_quoted, private_statement};
 
 /// The schema was upgraded to a version that needs a newer program.
 pub const SCHEMA_NEWER: Code = Code::halt("schema-newer");
@@ -20,6 +20,13 @@ const USES: &str = "uses ";
 
 /// The first statement of a part. It needs a privilege even if the schema exists.
 const CREATE_SCHEMA: &str = "CREATE SCHEMA IF NOT EXISTS waljet;";
+
+/// Completes version 1 of the relay's part: the checkpoint of format 1 lacks a column that no later migration adds.
+const COMPLETE_FIRST_RELAY: &str = concat!(
+    "DO $complete$ BEGIN IF to_regclass('waljet.checkpoint') IS NOT NULL THEN\n",
+    migration!("0006_checkpoint_event.up.sql"),
+    "END IF; END $complete$;"
+);
 
 /// The installed state of a part in one database.
 #[derive(Clone, Debug)]
@@ -145,7 +152,7 @@ impl State {
                 part.latest()
             );
             let owner = self.owner().unwrap_or_default();
-            Fault::new(SCHEMA_OLDER, what).hint(hint!("to upgrade the schema, run as role {owner}: {}", Init))
+            Fault::new(SCHEMA_OLDER, what).hint(hint!("as role {owner} or as a superuser: {}", Init))
         })
     }
 
@@ -206,20 +213,20 @@ impl State {
             return Some(format!("{path} SET LOCAL ROLE {};\n{sql}", owner.name));
         }
         // The relay's only `SECURITY DEFINER` function checks the owners itself.
-        let lends_privileges = sql.contains("SECURITY DEFINER") && self.part.name != "relay";
+        let lends_privileges = sql.contains("SECURITY DEFINER") && self.part.name != RELAY.name;
         (owner.is_superuser || !lends_privileges).then(|| format!("{path}\n{sql}"))
     }
 
     /// Returns the script that leads to the latest version. `None` if only the owner may run it.
     #[must_use]
     pub fn upgrade(&self) -> Option<String> {
-        self.migration_script(&(self.locks().unwrap_or_default() + &self.part.since(self.version)))
+        self.migration_script(&(self.preparation().unwrap_or_default() + &self.part.since(self.version)))
     }
 
     /// Returns the script that has to run before the first [`next_migration`](Self::next_migration), if there is one.
     #[must_use]
     pub fn before_migrations(&self) -> Option<String> {
-        self.migration_script(&self.locks()?)
+        self.migration_script(&self.preparation()?)
     }
 
     /// Like [`upgrade`](Self::upgrade), but only up to the next version. A migration may give the objects to another
@@ -229,8 +236,11 @@ impl State {
         self.migration_script(self.part.migration_after(self.version)?)
     }
 
-    /// Returns the statements that lock tables before an upgrade from the installed version, if it needs any.
-    fn locks(&self) -> Option<String> {
+    /// Returns the statements that precede an upgrade from the installed version, if it needs any.
+    fn preparation(&self) -> Option<String> {
+        if self.part.name == RELAY.name && self.version == 1 {
+            return Some(COMPLETE_FIRST_RELAY.to_owned());
+        }
         let (versions, statements) = self.part.upgrade_locks()?;
         versions.contains(&self.version).then_some(statements)
     }

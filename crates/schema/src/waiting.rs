@@ -90,7 +90,7 @@ pub fn shown_reason() -> String {
 
 /// The conditions for counting rows. They read no value of an event, so a role that only watches can use them.
 ///
-/// A condition is false if it needs a column that the role may not read, or that older tables lack.
+/// A condition is false if it needs a column that the role may not read.
 #[derive(Clone, Copy, Debug)]
 pub struct Counted {
     /// Whether the column `attempts` can be read.

@@ -386,6 +386,7 @@ impl Command {
             Self::Trace(_) | Self::Wait(_) | Self::Repair(_) => OfServe::Settings,
             Self::Timers(_) | Self::Consumers(_) | Self::Targets(_) | Self::DeadLetters(_) => OfServe::Tables,
             Self::Check(_) => OfServe::Check,
+            Self::Init(args) if args.consumer => OfServe::Nothing,
             Self::Init(_) | Self::Slot(_) => OfServe::Source,
             Self::Retention(args) if args.yes => OfServe::Store("retention --yes"),
             Self::Retention(_) => OfServe::Settings,

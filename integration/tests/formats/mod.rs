@@ -13,3 +13,4 @@ mod states;
 mod stored;
 mod supplement;
 mod unusual_values;
+mod upgrade;

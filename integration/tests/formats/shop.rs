@@ -6,6 +6,7 @@ use waljet_integration::formats::{Format, Shop, succeeds};
 use waljet_integration::{LIMIT, broker, newest, oldest};
 use waljet_testbed::{Rig, STREAM};
 
+use super::upgrade::start_before_init;
 use crate::dead_letters::{does, list};
 
 pub(super) async fn texts(shop: &Shop, sql: &str) -> Result<Vec<String>> {
@@ -45,8 +46,7 @@ async fn keeps_schedule_and_record(shop: &Shop) -> Result<()> {
 /// How today's program begins with the recorded data.
 #[derive(Clone, Copy)]
 enum Start {
-    WithoutInit,
-    AfterInit,
+    Init,
     Serve,
     /// The stream is gone, so the recorded journal has to fill a new one.
     ServeWithoutStream,
@@ -59,10 +59,12 @@ async fn continues(mut rig: Rig, format: Format, start: Start) -> Result<()> {
         shop.client.batch_execute("CREATE TEMP TABLE recorded_installation AS TABLE waljet.installation").await?;
     }
     match start {
-        Start::WithoutInit => {}
-        Start::AfterInit => {
+        Start::Init => {
+            if format < Format::Fifteen {
+                start_before_init(&mut rig, format).await?;
+                rig.relay()?.terminate(LIMIT)?;
+            }
             rig.init().await?;
-            succeeds(&rig, "init --consumer").await?;
         }
         Start::Serve => shop.use_serve(&mut rig)?,
         Start::ServeWithoutStream => {
@@ -70,14 +72,14 @@ async fn continues(mut rig: Rig, format: Format, start: Start) -> Result<()> {
             broker(&rig).await?.delete_stream(STREAM).await?;
         }
     }
-    let shown: Value = serde_json::from_str(&succeeds(&rig, "targets show acme --json").await?)?;
-    ensure!(shown["attempts"].as_array().is_some_and(|all| all.len() > 5), "the log of attempts is gone: {shown}");
     shop.until("(SELECT bool_and(NOT waljet.first_time('billing', event_id)) FROM effect)").await?;
 
     shop.accept_all();
     shop.commit("bad").await?;
     shop.commit("good").await?;
     shop.start(&mut rig).await?;
+    let shown: Value = serde_json::from_str(&succeeds(&rig, "targets show acme --json").await?)?;
+    ensure!(shown["attempts"].as_array().is_some_and(|all| all.len() > 5), "the log of attempts is gone: {shown}");
     for owner in [["--consumer", "billing"], ["--target", "acme"]] {
         let letters = list(&rig, &owner).await?;
         ensure!(letters[0]["state"] == "dead" && letters[1]["state"] == "parked", "{owner:?}: {letters:?}");
@@ -126,13 +128,13 @@ async fn continues(mut rig: Rig, format: Format, start: Start) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn polling_consumers_and_webhooks_continue_from_format_2_without_init() -> Result<()> {
-    Box::pin(continues(oldest().await?, Format::Two, Start::WithoutInit)).await
+async fn polling_consumers_and_webhooks_continue_from_format_2_after_init() -> Result<()> {
+    Box::pin(continues(oldest().await?, Format::Two, Start::Init)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_parts_continue_from_format_8_without_init() -> Result<()> {
-    Box::pin(continues(oldest().await?, Format::Eight, Start::WithoutInit)).await
+async fn all_parts_continue_from_format_8_after_init() -> Result<()> {
+    Box::pin(continues(oldest().await?, Format::Eight, Start::Init)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -141,8 +143,8 @@ async fn serve_continues_from_format_8() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_parts_continue_from_format_12_without_init() -> Result<()> {
-    Box::pin(continues(oldest().await?, Format::Twelve, Start::WithoutInit)).await
+async fn all_parts_continue_from_format_12_after_init() -> Result<()> {
+    Box::pin(continues(oldest().await?, Format::Twelve, Start::Init)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -199,28 +201,13 @@ mod long {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn polling_consumers_and_webhooks_continue_from_format_2_after_init() -> Result<()> {
-        Box::pin(continues(newest().await?, Format::Two, Start::AfterInit)).await
+    async fn workers_and_webhooks_continue_from_format_4_after_init() -> Result<()> {
+        Box::pin(continues(newest().await?, Format::Four, Start::Init)).await
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn workers_and_webhooks_continue_from_format_4_without_init_and_after_it() -> Result<()> {
-        let (without, after) = (oldest().await?, newest().await?);
-        tokio::try_join!(
-            Box::pin(continues(without, Format::Four, Start::WithoutInit)),
-            Box::pin(continues(after, Format::Four, Start::AfterInit))
-        )
-        .map(drop)
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn workers_pauses_timers_and_webhooks_continue_from_format_6_without_init_and_after_it() -> Result<()> {
-        let (without, after) = (oldest().await?, newest().await?);
-        tokio::try_join!(
-            Box::pin(continues(without, Format::Six, Start::WithoutInit)),
-            Box::pin(continues(after, Format::Six, Start::AfterInit))
-        )
-        .map(drop)
+    async fn workers_pauses_timers_and_webhooks_continue_from_format_6_after_init() -> Result<()> {
+        Box::pin(continues(newest().await?, Format::Six, Start::Init)).await
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -229,13 +216,13 @@ mod long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn all_parts_continue_from_format_9_without_init() -> Result<()> {
-        Box::pin(continues(oldest().await?, Format::Nine, Start::WithoutInit)).await
+    async fn all_parts_continue_from_format_9_after_init() -> Result<()> {
+        Box::pin(continues(oldest().await?, Format::Nine, Start::Init)).await
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn all_parts_continue_from_format_10_without_init() -> Result<()> {
-        Box::pin(continues(oldest().await?, Format::Ten, Start::WithoutInit)).await
+    async fn all_parts_continue_from_format_10_after_init() -> Result<()> {
+        Box::pin(continues(oldest().await?, Format::Ten, Start::Init)).await
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -254,8 +241,8 @@ mod long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn all_parts_continue_from_format_13_without_init() -> Result<()> {
-        Box::pin(continues(oldest().await?, Format::Thirteen, Start::WithoutInit)).await
+    async fn all_parts_continue_from_format_13_after_init() -> Result<()> {
+        Box::pin(continues(oldest().await?, Format::Thirteen, Start::Init)).await
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -264,8 +251,8 @@ mod long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn all_parts_continue_from_format_14_without_init() -> Result<()> {
-        Box::pin(continues(oldest().await?, Format::Fourteen, Start::WithoutInit)).await
+    async fn all_parts_continue_from_format_14_after_init() -> Result<()> {
+        Box::pin(continues(oldest().await?, Format::Fourteen, Start::Init)).await
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -274,8 +261,8 @@ mod long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn all_parts_continue_from_format_15_without_init() -> Result<()> {
-        Box::pin(continues(oldest().await?, Format::Fifteen, Start::WithoutInit)).await
+    async fn all_parts_continue_from_format_15_after_init() -> Result<()> {
+        Box::pin(continues(oldest().await?, Format::Fifteen, Start::Init)).await
     }
 
     #[tokio::test(flavor = "multi_thread")]

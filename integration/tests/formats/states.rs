@@ -52,6 +52,7 @@ async fn continues_after_a_repair(format: Format) -> Result<()> {
     let mut rig = newest().await?;
     let shop = Shop::new(&mut rig, format).await?;
     shop.restore_both_servers(&rig, "repaired").await?;
+    rig.init().await?;
     let mut deliverer = rig.deliverer(&[], &[])?;
     versions_in_webhooks(&shop, 2).await.with_context(|| deliverer.log())?;
     rig.start_relay()?;
@@ -127,6 +128,7 @@ async fn leaves_out_the_rows_of_a_poller(format: Format) -> Result<()> {
     let mut rig = newest().await?;
     let shop = Shop::new(&mut rig, format).await?;
     shop.restore_both_servers(&rig, "takeover").await?;
+    rig.init().await?;
     succeeds(&rig, "verify").await?;
     shop.commit("new").await?;
     // Without its snapshot, a catch-up has to judge each row of the table.

@@ -2,9 +2,10 @@
 
 use anyhow::{Result, ensure};
 use waljet_integration::formats::{Format, STORES, WAITING, commit, notes_of_variables, restore};
-use waljet_integration::{LIMIT, insert, newest, oldest, slot_free};
+use waljet_integration::{LIMIT, insert, newest, oldest, until_true};
 use waljet_testbed::{Rig, connect, stored_ids, wait_for};
 
+use super::upgrade::start_before_init;
 use crate::dead_letters::{does, list};
 
 /// Returns the numbers of the dead letters in a state.
@@ -23,22 +24,18 @@ async fn wait_until_dead(rig: &Rig, dead: &[u64], parked: &[u64]) -> Result<()> 
     .await
 }
 
-/// The first relay runs on the tables as they are, and the second one after `waljet init`.
+/// The relay is started before `waljet init`, and continues by itself.
 async fn continues(mut rig: Rig, format: Format, store: &str) -> Result<()> {
     restore(&mut rig, format, store).await?;
     let before = stored_ids(&rig.nats.url(), "OUTBOX").await?;
     commit(&connect(&rig.postgres.url()).await?, WAITING).await?;
-    rig.start_relay()?;
+    start_before_init(&mut rig, format).await?;
+    rig.init().await?;
     rig.ready().await?;
     // The dead letter that was not confirmed is not stored twice.
     wait_until_dead(&rig, &[1, 5], &[2, 6]).await?;
     ensure!((letters(&rig, "discarded").await?, letters(&rig, "stored").await?) == (vec![3], vec![4]));
 
-    rig.relay()?.terminate(LIMIT)?;
-    slot_free(&rig).await?;
-    rig.init().await?;
-    rig.start_relay()?;
-    rig.ready().await?;
     insert(&rig, 1..=5).await?;
     for letter in ["1", "5"] {
         does(&rig, &["edit", letter, "--set", "headers={}", "--reason", "a reserved header"]).await?;
@@ -56,6 +53,10 @@ async fn continues(mut rig: Rig, format: Format, store: &str) -> Result<()> {
     ensure!(found == (expected, 1, 0, 0, 2), "{comparison}\n{}", rig.log());
     let now = stored_ids(&rig.nats.url(), "OUTBOX").await?;
     ensure!(now.starts_with(&before), "{now:?} does not begin with {before:?}");
+    if store == "postgres" {
+        // The table of format 1 lacks this column.
+        until_true(&rig, "(SELECT stream_event IS NOT NULL FROM waljet.checkpoint)").await?;
+    }
     Ok(())
 }
 

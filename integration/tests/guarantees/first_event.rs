@@ -58,7 +58,7 @@ async fn a_beginner_gets_from_fresh_servers_to_the_first_event_by_what_the_messa
 
     // Whichever command comes first, it changes nothing unless it can do everything.
     let refused = run_cli(&rig, &["init"]).await?;
-    ensure!(refused.code == 1 && refused.err.starts_with("nothing was created or changed"), "{}", refused.err);
+    ensure!(refused.code == 1 && refused.err.starts_with("nothing was created"), "{}", refused.err);
     for code in ["[postgres-wal-level]", "[jetstream-unavailable]", "[postgres-privilege]"] {
         ensure!(refused.err.contains(code), "{code} is missing in\n{}", refused.err);
     }

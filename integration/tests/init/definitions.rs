@@ -63,30 +63,33 @@ async fn the_migrations_lead_to_todays_definitions() -> Result<()> {
 
 /// Django runs the script at each upgrade of the library, as the service's role.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_role_that_does_not_own_the_schema_leaves_a_sufficient_version_and_fails_at_an_older_one() -> Result<()> {
+async fn a_role_that_does_not_own_the_schema_fails_unless_it_is_current() -> Result<()> {
     let rig = newest().await?;
     let (client, script) = (connect_and_prepare(&rig).await?, run_cli(&rig, &["schema"]).await?.out);
-    let since = run_cli(&rig, &["schema", "--since", "0.2.0"]).await?.out;
-    let since_last = run_cli(&rig, &["schema", "--since", "0.3.0"]).await?.out;
-    ensure!(since_last.contains("waljet.timers_version"), "{since_last}");
+    let since_020 = run_cli(&rig, &["schema", "--since", "0.2.0"]).await?.out;
+    let since_030 = run_cli(&rig, &["schema", "--since", "0.3.0"]).await?.out;
+    ensure!(since_030.contains("waljet.timers_version"), "{since_030}");
+    let not_the_owner = Some((SqlState::INSUFFICIENT_PRIVILEGE, "run waljet init as its owner"));
     let cases = [
-        (&script, 21, Some(5)),
-        (&script, 20, Some(4)),
-        (&since, 20, Some(4)),
-        (&script, 26, Some(8)),
-        (&since_last, 26, Some(8)),
-        (&script, 18, None),
+        (&script, 18, not_the_owner.clone()),
+        (&script, 26, not_the_owner.clone()),
+        (&script, 47, not_the_owner.clone()),
+        (&since_020, 20, not_the_owner.clone()),
+        (&since_030, 26, not_the_owner),
+        (&since_030, 17, Some((SqlState::RAISE_EXCEPTION, "run waljet schema without --since"))),
+        (&script, u32::MAX, None),
+        (&since_030, u32::MAX, None),
     ];
     for (script, last_migration, expected) in cases {
         let mut applied = migrations()?;
         applied.retain(|migration| migration.number <= last_migration && !OF_RELAY.contains(&migration.number));
         client.batch_execute(&format!("BEGIN; {}; SET LOCAL ROLE shop", joined(&applied))).await?;
-        let version = match client.batch_execute(&format!("{script}; RESET ROLE")).await {
-            Ok(()) => Some(client.query_one("SELECT version FROM waljet.consumers_version()", &[]).await?.get(0)),
-            Err(error) if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => None::<i32>,
-            Err(error) => return Err(error.into()),
+        let result = client.batch_execute(script).await;
+        let is_expected = match (result.as_ref().err().and_then(|error| error.as_db_error()), expected) {
+            (Some(error), Some((code, advice))) => *error.code() == code && error.message().contains(advice),
+            (_, expected) => result.is_ok() && expected.is_none(),
         };
-        assert_eq!(version, expected, "after migration {last_migration}");
+        ensure!(is_expected, "after migration {last_migration}: {result:?}");
         client.batch_execute("ROLLBACK").await?;
     }
     Ok(())

@@ -39,7 +39,8 @@ async fn version_1_is_upgraded_and_only_a_version_for_a_newer_program_is_refused
         GRANT USAGE ON SCHEMA waljet TO billing; GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA waljet TO billing;
         SELECT waljet.first_time('billing', 'm')";
     sql_on(&rig, &format!("{VERSION_1}{before}")).await?;
-    ensure!(run(&rig, "check").await?.contains("part inbox of schema waljet has version 1"));
+    let checked = run_cli(&rig, &["check"]).await?;
+    ensure!(checked.code == 3 && checked.out.contains("part inbox of schema waljet has version 1"), "{}", checked.out);
     let output = run(&rig, "init").await?;
     ensure!(output.matches("replaced  part").count() == 4, "{output}");
     ensure!(!run(&rig, "init").await?.contains("replaced"));

@@ -6,12 +6,7 @@ use anyhow::{Context, Result, ensure};
 use waljet_integration::{newest, oldest};
 use waljet_testbed::{Rig, connect};
 
-/// What is in the database besides what it comes with.
-const OBJECTS: &str = "
-    SELECT count(*) FROM (SELECT oid FROM pg_class WHERE relnamespace > 16384 OR relnamespace = 'public'::regnamespace
-                          UNION ALL SELECT oid FROM pg_proc WHERE pronamespace > 16384) objects";
-
-async fn there_and_back(rig: &Rig) -> Result<()> {
+async fn apply_all(rig: &Rig) -> Result<()> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../migrations");
     let read = |name: &str| std::fs::read_to_string(folder.join(name)).with_context(|| format!("read {name}"));
     let mut names: Vec<String> = std::fs::read_dir(&folder)?
@@ -22,31 +17,22 @@ async fn there_and_back(rig: &Rig) -> Result<()> {
     let client = connect(&rig.postgres.url()).await?;
     for outbox in ["0001_outbox", "alternatives/0001_outbox_partitioned"] {
         names[0] = outbox.to_owned();
-        let chosen: Vec<&String> = names.iter().collect();
-        for _ in 0..2 {
-            for name in &chosen {
-                client
-                    .batch_execute(&read(&format!("{name}.up.sql"))?)
-                    .await
-                    .with_context(|| format!("apply {name}"))?;
-            }
-            let there: i64 = client.query_one(OBJECTS, &[]).await?.get(0);
-            ensure!(there > 10, "{there} objects");
-            for name in chosen.iter().rev() {
-                client
-                    .batch_execute(&read(&format!("{name}.down.sql"))?)
-                    .await
-                    .with_context(|| format!("revert {name}"))?;
-            }
-            let left: i64 = client.query_one(OBJECTS, &[]).await?.get(0);
-            ensure!(left == 0, "{left} objects are left");
+        client.batch_execute("BEGIN").await?;
+        for name in &names {
+            client.batch_execute(&read(&format!("{name}.up.sql"))?).await.with_context(|| format!("apply {name}"))?;
         }
+        for part in waljet_schema::PARTS {
+            let found: String = client.query_one(&part.query(), &[]).await?.try_get(0)?;
+            let version = waljet_schema::State::read(part, &found).map(|state| state.version);
+            ensure!(version == Some(part.latest()), "part {} has version {version:?}", part.name);
+        }
+        client.batch_execute("ROLLBACK").await?;
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn they_apply_revert_and_apply_again() -> Result<()> {
-    there_and_back(&newest().await?).await?;
-    there_and_back(&oldest().await?).await
+async fn in_their_order_they_lead_to_the_current_version_of_each_part() -> Result<()> {
+    apply_all(&newest().await?).await?;
+    apply_all(&oldest().await?).await
 }

@@ -255,7 +255,6 @@ enum Complication {
     NoRecord,
     DroppedRows,
     DeadLetter,
-    OldSchema,
     NoRefill,
 }
 
@@ -263,14 +262,13 @@ const NEEDS_CHANGE: &str = "incomplete (some durable consumers need a change in 
 const NO_RECORD: &str = "incomplete (durable consumers without a record are not restored)";
 
 /// Each row has a part of the dry run, a part of the report, and the beginning of the final line.
-const FINAL_LINES: [(Complication, &str, &str, &str); 8] = [
+const FINAL_LINES: [(Complication, &str, &str, &str); 7] = [
     (Complication::None, "to restore", "restored", "repaired: "),
     (Complication::DeliverPolicyNew, "deliver policy \"new\"", "opt_start_seq 11", NEEDS_CHANGE),
     (Complication::DroppedRows, " 5 rows of the outbox", "restored", "repaired: "),
     (Complication::DeadLetter, "to restore", "waljet dead-letters list", "incomplete (dead letters hold back"),
     (Complication::ResetDenied, "to restore", "CONSUMER.RESET", NEEDS_CHANGE),
     (Complication::NoRecord, "has not recorded any", "waljet seek", NO_RECORD),
-    (Complication::OldSchema, "schema is too old", "waljet init", NO_RECORD),
     (Complication::NoRefill, "up to 15 messages", "deliver_policy \"all\"", NEEDS_CHANGE),
 ];
 
@@ -303,9 +301,6 @@ async fn the_final_line_says_repaired_only_if_nothing_is_left_to_do() -> Result<
         lose_disk(&rig.nats).await?;
         match complication {
             Complication::NoRecord => sql_on(&rig, "UPDATE waljet.journal SET durable_consumers = NULL").await?,
-            Complication::OldSchema => {
-                sql_on(&rig, include_str!("../../../migrations/0053_durable_consumers.down.sql")).await?;
-            }
             Complication::DroppedRows => {
                 rig.set_raw("route.rules", "[{ aggregate_type = 'noise', drop = true }]")?;
                 let rows = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type)

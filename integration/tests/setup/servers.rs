@@ -7,7 +7,7 @@ mod rows;
 
 use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
-use waljet_integration::{LIMIT, commit_singly, good, insert, newest, oldest, run_cli, slot_free, sql_on};
+use waljet_integration::{LIMIT, commit_singly, good, newest, oldest, run_cli, sql_on};
 use waljet_testbed::{Rig, connect, wait_for};
 
 /// Runs `init`, which must do its work, and returns what it printed.
@@ -84,36 +84,6 @@ async fn row_security_that_comes_with_every_new_table_closes_nothing_to_the_rela
     let on = "SELECT relrowsecurity FROM pg_class WHERE oid = 'waljet.checkpoint'::regclass";
     ensure!(!client.query_one(on, &[]).await?.get::<_, bool>(0), "row-level security is still on");
     Ok(())
-}
-
-/// The table `waljet.checkpoint` of format 1 has no column for the stream's last event.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_checkpoint_of_format_1_is_used_before_and_after_init() -> Result<()> {
-    let mut rig = newest().await?;
-    rig.up().await?;
-    insert(&rig, 1..=10).await?;
-    rig.settle(LIMIT).await?;
-    rig.relay()?.terminate(LIMIT)?;
-    slot_free(&rig).await?;
-    sql_on(&rig, "ALTER TABLE waljet.checkpoint DROP COLUMN stream_event").await?;
-    rig.start_relay()?;
-    rig.ready().await?;
-    insert(&rig, 11..=20).await?;
-    rig.settle(LIMIT).await?;
-    rig.relay()?.terminate(LIMIT)?;
-    slot_free(&rig).await?;
-    rig.init().await?;
-    rig.start_relay()?;
-    rig.ready().await?;
-    insert(&rig, 21..=30).await?;
-    rig.settle(LIMIT).await?;
-    rig.relay()?.terminate(LIMIT)?;
-    let client = connect(&rig.postgres.url()).await?;
-    let known = client.query_one("SELECT stream_event IS NOT NULL FROM waljet.checkpoint", &[]).await?;
-    ensure!(known.try_get::<_, bool>(0)?, "the stream's last event is not stored");
-    let comparison = rig.compare().await?;
-    ensure!(comparison.committed == 30, "{comparison}");
-    comparison.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -121,18 +121,3 @@ async fn the_times_that_a_timer_has_missed_become_one_event_and_it_goes_on() -> 
     ensure!(run_cli(&rig, &["timers", "list"]).await?.out.contains("1 day in UTC"));
     Ok(())
 }
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_relay_moves_timers_before_the_upgrade_and_repeating_ones_after_it() -> Result<()> {
-    let mut rig = oldest().await?;
-    let shop = set_up(&mut rig, "").await?;
-    sql_on(&rig, include_str!("../../../migrations/0033_timer_schedules.down.sql")).await?;
-    value(&shop, "waljet.schedule('order.overdue', '1', now())").await?;
-    value(&shop, "waljet.schedule('order.overdue', '2', '2999-01-01 00:00Z')").await?;
-    rig.start_relay()?;
-    published(&rig, 1).await?;
-    ensure!(run_cli(&rig, &["timers", "list"]).await?.out.contains("2999-01-01"));
-    super::init(&rig, "").await?;
-    value(&shop, "waljet.schedule_every('clock.ticked', '1', '1 second')").await?;
-    published(&rig, 1 + 2).await.map(drop)
-}

@@ -9,13 +9,12 @@ use crate::pages::{blocks, section};
 
 const SET: &str = "waljet.schedule('order.overdue', '1', now())";
 
-/// Takes from a database what release 0.2.0 did not have.
-const WITHOUT_TIMERS: &str = concat!(
-    include_str!("../../../migrations/0033_timer_schedules.down.sql"),
-    include_str!("../../../migrations/0029_timer_values.down.sql"),
-    include_str!("../../../migrations/0023_timers.down.sql"),
-    "REVOKE INSERT ON outbox FROM relay; REVOKE USAGE ON SCHEMA waljet FROM shop"
-);
+/// Removes the optional part, and the grants that came with it.
+const WITHOUT_TIMERS: &str = "DO $$ BEGIN
+        EXECUTE (SELECT 'DROP FUNCTION ' || string_agg(oid::regprocedure::text, ', ') || ' CASCADE' FROM pg_proc
+            WHERE pronamespace = 'waljet'::regnamespace AND proname !~ '^relay_');
+    END $$;
+    DROP TABLE waljet.timer; REVOKE INSERT ON outbox FROM relay; REVOKE USAGE ON SCHEMA waljet FROM shop";
 
 /// As on Supabase.
 const DEFAULT_PRIVILEGES: &str = "CREATE ROLE anon LOGIN; GRANT USAGE ON SCHEMA waljet TO anon;

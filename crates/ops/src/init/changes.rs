@@ -23,7 +23,7 @@ impl Reporter for ChangesOnlyReporter<'_> {
 
 impl StepReporter for ChangesOnlyReporter<'_> {
     fn step(&self, step: InitStep<'_>) {
-        if !matches!(step, InitStep::Exists(_) | InitStep::Outdated(..)) {
+        if !matches!(step, InitStep::Exists(_)) {
             self.0.step(step);
         }
     }

@@ -6,7 +6,7 @@ use waljet_deliver::TargetStore;
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint};
 use waljet_job::Job;
-use waljet_postgres::error::PRIVILEGE;
+use waljet_postgres::error::{PRIVILEGE, SCHEMA_OLDER};
 use waljet_postgres::{
     ConnectOptions, DELIVER_SQL, Grant, Grantee, attempt_grant, connect_grant, connect_grant_sql, consumer_grants,
     deliverer_grants, dispatcher_grants, init_consumer, init_deliver, journal_grants, journal_grants_sql,
@@ -90,7 +90,7 @@ pub fn webhooks<'a>(config: &'a Config, roles: &'a Roles, reporter: &'a dyn Step
 /// webhooks does not need them, so a missing privilege is not an error.
 pub async fn webhook_tables(database: &ConnectOptions, reporter: &dyn StepReporter) -> Result<(), Fault> {
     match init_deliver(database, &[]).await {
-        Err(fault) if fault.code == PRIVILEGE => Ok(()),
+        Err(fault) if [PRIVILEGE, SCHEMA_OLDER].contains(&fault.code) => Ok(()),
         done => done.map(|done| reporter.step((&done).into())),
     }
 }

@@ -49,11 +49,20 @@ pub enum OfServe {
 
 impl Choice {
     /// Adopts the installation's stored settings, slot and source. Returns whether `waljet serve` runs the
-    /// installation.
+    /// installation. Fails if `waljet init` has to upgrade the schema first.
     pub fn follow<'a>(&'a mut self, needs: OfServe, unnamed: UnnamedSlot, reporter: &'a dyn Reporter) -> Job<'a, bool> {
         Box::pin(async move {
-            // With `process`, the configuration includes the settings of a running process already.
-            if needs == OfServe::Nothing || self.config.servers.process.is_some() {
+            if needs == OfServe::Nothing {
+                return Ok(false);
+            }
+            // `waljet check` reports an outdated schema as one of its results.
+            let is_check = needs == OfServe::Check;
+            let require_schema =
+                |installation: &Installation| if is_check { Ok(()) } else { installation.require_schema() };
+            // The configuration includes the settings of a running process already. That process may be of the previous
+            // release, though.
+            if self.config.servers.process.is_some() {
+                inspect(&self.config, LOGIN_TIMEOUT).await.iter().try_for_each(require_schema)?;
                 return Ok(false);
             }
             let names_nats = self.names_nats();
@@ -79,6 +88,7 @@ impl Choice {
                 // The command itself reports what is wrong with the database.
                 Err(_) => return Ok(false),
             };
+            require_schema(&installation)?;
 
             // The configuration with the stored settings; `Ok(None)` if there is no installation with built-in NATS.
             let stored =

@@ -10,18 +10,18 @@ use crate::setup::check::before_init::check_slot;
 use crate::setup::install;
 use crate::setup::polling::objects;
 use crate::setup::publication::Published;
-use crate::store::checkpoint::HAS_EVENT;
 
 /// Returns whether [`init`](crate::init) has nothing to create, upgrade or reject. The functions for logical messages
 /// are not checked.
 pub fn is_complete(source: &SourceOptions) -> BoxFuture<'_, Result<bool, Fault>> {
     Box::pin(async move {
         let control = source.connect.acquire().await?;
-        // Returns a row if `waljet.checkpoint` has its `stream_event` column, `waljet.dead_letter` exists, and no table
-        // of the schema has row-level security.
+        // Returns a row if `waljet.checkpoint` and `waljet.dead_letter` exist, and no table of the schema has row-level
+        // security.
         let sql = format!(
-            "SELECT WHERE {HAS_EVENT} AND {} IS NOT NULL \
+            "SELECT WHERE {} IS NOT NULL AND {} IS NOT NULL \
              AND NOT EXISTS (SELECT FROM pg_class WHERE relnamespace = to_regnamespace('waljet') AND relrowsecurity)",
+            TableName::new("waljet", "checkpoint").oid(),
             TableName::new("waljet", "dead_letter").oid()
         );
         let own_tables = control.rows("look for the relay's tables", &sql);

@@ -151,7 +151,7 @@ impl Recording {
                 Action::Halt,
                 "could not record the outbox's existing rows: table waljet.takeover does not exist",
             )
-            .hint(hint!("ask the owner of schema waljet to upgrade it, by repeating your command or with {}", Init)));
+            .hint(hint!("keep the checkpoint in PostgreSQL (checkpoint.store), and run {}", Init)));
         }
         for table in awaited {
             until_writers_end(&control, table, DEFAULT_CREATE_TIMEOUT).await?;

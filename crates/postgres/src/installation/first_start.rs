@@ -19,11 +19,6 @@ use crate::sql::quote_literal;
 const OWN_COLUMNS: &str =
     "aggregate_id aggregate_type created_at event_type headers id payload schema_version seq tenant_id xid";
 
-/// A subquery for the OID of `waljet.installation`, or NULL if that is too old to record unsent rows. It needs no
-/// privilege.
-const RECORD_TABLE_OID: &str = "(SELECT attrelid FROM pg_attribute JOIN pg_class c ON c.oid = attrelid
-    WHERE relnamespace = to_regnamespace('waljet') AND relname = 'installation' AND attname = 'unsent_to')";
-
 /// The rows that the first start has left out. Not even a repair from the table publishes them.
 #[derive(Debug)]
 pub struct UnsentRows {
@@ -66,12 +61,10 @@ impl Installation {
         if is_built_in && self.has_publication && self.marks().await?.own_time.is_some() {
             self.has_publication = false;
         }
-        // Returns a row if the boundary cannot be stored, or the outbox is unreadable or lacks `seq` or `created_at`.
+        // Returns a row if the outbox is unreadable or lacks `seq` or `created_at`.
         let blockers = format!(
-            "SELECT 1 FROM pg_class WHERE oid = {} AND NOT pg_has_role(relowner, 'USAGE') AND {RECORD_TABLE_OID} IS NULL
-            UNION ALL SELECT 1 FROM pg_attribute WHERE attrelid = {}
+            "SELECT 1 FROM pg_attribute WHERE attrelid = {}
             HAVING NOT (array_agg(attname::text) @> '{{seq,created_at}}' AND bool_and(has_table_privilege(attrelid, 'SELECT')))",
-            TableName::new("waljet", "installation").oid(),
             outbox().oid()
         );
         Ok(!self.is_copy
@@ -105,7 +98,8 @@ impl Installation {
     /// Reads which rows the first start has left out. Returns `None` if the installation has begun in another way, or
     /// if the role may not read `waljet.installation`.
     pub async fn unsent_rows(&self) -> Result<Option<UnsentRows>, Fault> {
-        let is_known = format!("SELECT 1 WHERE has_table_privilege({RECORD_TABLE_OID}, 'SELECT')");
+        let is_known =
+            format!("SELECT 1 WHERE has_table_privilege({}, 'SELECT')", TableName::new("waljet", "installation").oid());
         if self.is_copy || self.texts(&["installation"], &is_known).await?.is_empty() {
             return Ok(None);
         }

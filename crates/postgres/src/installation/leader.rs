@@ -16,7 +16,7 @@ use crate::error::{PRIVILEGE, hint_own_tables, protocol};
 pub struct BuiltIn {
     /// The leader's `postgres.slot`, which also names its checkpoint (the relay's stored position).
     pub slot: String,
-    /// The settings of that process, as JSON. Release 0.4.0 stores none.
+    /// The settings of that process, as JSON. They are missing until it has led for the first time.
     pub settings: Option<String>,
     /// The process that holds the lease, or that ended without releasing it.
     pub leader: Option<Leader>,
@@ -52,21 +52,20 @@ impl Installation {
         if !self.has("installation") || !self.control.has_had_rows("installation").await? {
             return Ok(Vec::new());
         }
-        // Join each installation with its most recently renewed lease. Columns that older tables lack are read through
-        // `to_json`, which makes them NULL. The `WHERE` clause excludes:
+        // Join each installation with its most recently renewed lease. The `WHERE` clause excludes:
         // - a copy of a database, which has no location (`place`);
         // - an installation with an external NATS server: its lease names `SHARED_STORE`, or it has neither a lease nor
         //   settings;
         // - one that `waljet run` has taken over, as a row with the `RUN` prefix records, unless its leader still runs.
         let sql = format!(
             "SELECT json_agg(found ORDER BY slot) FROM (
-                SELECT i.slot, to_json(i) ->> 'settings' AS settings, to_json(leader) AS leader
+                SELECT i.slot, i.settings, to_json(leader) AS leader
                 FROM waljet.installation i LEFT JOIN LATERAL (
-                    SELECT split_part(process, ' ', 1) AS process, store, {} AS runs, to_json(l) ->> 'state' AS state,
+                    SELECT split_part(process, ' ', 1) AS process, store, {} AS runs, state,
                         extract(epoch FROM clock_timestamp() - renewed_at) AS silent_for,
-                        extract(epoch FROM clock_timestamp() - (to_json(l) ->> 'state_at')::timestamptz) AS state_age
+                        extract(epoch FROM clock_timestamp() - state_at) AS state_age
                     FROM waljet.store_lease l WHERE slot = i.slot ORDER BY renewed_at DESC LIMIT 1) leader ON true
-                WHERE place IS NOT NULL AND coalesce(store <> '{SHARED_STORE}', to_json(i) ->> 'settings' IS NOT NULL)
+                WHERE place IS NOT NULL AND coalesce(store <> '{SHARED_STORE}', i.settings IS NOT NULL)
                     AND (runs OR NOT EXISTS (SELECT FROM waljet.installation WHERE slot = '{RUN}' || i.slot))) found",
             is_current()
         );

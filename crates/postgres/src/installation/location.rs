@@ -10,7 +10,7 @@
 //! | `run NAME` | that `waljet run` has taken over the slot since | NULL | empty |
 //! | `confirmed NAME` | that an operator has declared this database the original | NULL | [`SERVER_START`] |
 //!
-//! A slot name cannot contain a space, so the keys never collide. Earlier releases ignore the last two kinds.
+//! A slot name cannot contain a space, so the keys never collide.
 
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Fault;

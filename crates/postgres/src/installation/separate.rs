@@ -3,14 +3,14 @@
 
 use std::time::Duration;
 
-use waljet_fault::{Fault, hint};
-use waljet_schema::{CONSUMERS, PARTS, Part, RELAY, TIMERS, WEBHOOKS};
+use waljet_fault::Fault;
+use waljet_schema::{CONSUMERS, Part, RELAY, TIMERS, WEBHOOKS};
 
 use super::{Installation, ORIGINAL_STREAMS};
 use crate::connect::control_connection::READ_COMMITTED;
 use crate::connect::row::text;
 use crate::error::PRIVILEGE;
-use crate::setup::install::{self, StepOutcome};
+use crate::setup::install;
 use crate::sql::quote_literal;
 use crate::timers::pause_all;
 
@@ -32,20 +32,15 @@ const RELAY_TABLES: [&str; 8] = [
 ];
 
 impl Installation {
-    /// Separates a copy from its original, in one transaction. First upgrades the schema, since older versions cannot
-    /// pause.
+    /// Separates a copy from its original, in one transaction. First upgrades the schema, because `waljet init` rejects
+    /// a copy until it is separated.
     ///
     /// # Errors
     ///
     /// The role cannot act as the owner of the tables, or any fault of the connection.
     pub async fn separate(self) -> Result<(), Fault> {
-        let upgrades = install::upgrade(&self.control, &PARTS).await?;
-        for upgrade in upgrades {
-            if let StepOutcome::Outdated(hint) = upgrade.outcome {
-                return Err(
-                    Fault::new(PRIVILEGE, format!("could not upgrade {}", upgrade.what)).hint(hint!("it is {}", hint))
-                );
-            }
+        for part in install::outdated(&self.control).await? {
+            Box::pin(install::upgrade(&self.control, part)).await?;
         }
         let slots = self.slots().await?;
         self.control.begin(CONTEXT, READ_COMMITTED).await?;

@@ -439,20 +439,13 @@ impl Served {
         Ok(!self.rows("take the lease of the store", &sql).await?.is_empty())
     }
 
-    /// Replaces the settings that other commands read. Returns `false` if the tables are too old to store settings and
-    /// state.
-    pub async fn store_settings(&self, settings: Option<&Value>) -> Result<bool, Fault> {
-        const CONTEXT: &str = "store the settings for other commands";
-        let sql =
-            "SELECT 1 FROM pg_attribute WHERE attrelid = 'waljet.installation'::regclass AND attname = 'settings'";
-        if self.rows(CONTEXT, sql).await?.is_empty() {
-            return Ok(false);
-        }
+    /// Replaces the settings that other commands read.
+    pub async fn store_settings(&self, settings: Option<&Value>) -> Result<(), Fault> {
         let settings = settings.map_or_else(|| "NULL".to_owned(), ascii_literal);
         let sql = format!("UPDATE waljet.installation SET settings = {settings} WHERE slot = {}", self.slot);
         // This process is the leader at its stored location, so a repair's confirmation is no longer needed.
         let sql = format!("{sql}; DELETE FROM waljet.installation WHERE slot = '{CONFIRMED}' || {}", self.slot);
-        self.rows(CONTEXT, &sql).await.map(|_| true)
+        self.rows("store the settings for other commands", &sql).await.map(drop)
     }
 
     /// Renews the lease, and stores the process's `state`, if given. An expired lease is renewed too, unless another

@@ -15,6 +15,7 @@ use waljet_pipeline::journal::ReaderPosition;
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::{flag, parsed, text};
+use crate::options::TableName;
 use crate::sql::quote_literal;
 
 /// The query for the targets whose stored copies of payloads have reached their quota. All targets share 1 GiB. Beyond
@@ -61,23 +62,20 @@ pub async fn reader_positions(
     Ok(all)
 }
 
-/// Like `reader_positions`, on an open connection. Works with any tables and columns that the database has.
+/// Like `reader_positions`, on an open connection. Works with any components that the database has.
 pub(super) async fn positions_in(
     control: &ControlConnection,
     stream: &str,
     targets: Option<ReadTargets<'_>>,
 ) -> Result<Vec<ReaderPosition>, Fault> {
     const CONTEXT: &str = "read the positions of consumers and targets";
-    // First find out which tables and columns exist, since that depends on the components in use and their versions.
+    // First find out which tables exist, and which of them the role may read.
     let has = |table| format!("EXISTS (SELECT FROM pg_tables WHERE schemaname = 'waljet' AND tablename = '{table}')");
+    let reads = |table| format!("has_table_privilege({}, 'SELECT') IS TRUE", TableName::new("waljet", table).oid());
     let sql = format!(
-        "SELECT {} AS has_consumers, {} AS has_targets, EXISTS (
-            SELECT FROM pg_class c JOIN pg_attribute a ON attrelid = c.oid AND attname = 'stream_marks'
-            WHERE relname = 'consumer_declaration' AND relnamespace = to_regnamespace('waljet')
-                AND has_table_privilege(c.oid, 'SELECT')) AS has_declarations, EXISTS (
-            SELECT FROM pg_class c JOIN pg_attribute a ON attrelid = c.oid AND attname = 'backfill'
-            WHERE relname = 'consumer_type' AND relnamespace = to_regnamespace('waljet')
-                AND has_table_privilege(c.oid, 'SELECT')) AS has_backfills",
+        "SELECT {} AS has_declarations, {} AS has_backfills, {} AS has_consumers, {} AS has_targets",
+        reads("consumer_declaration"),
+        reads("consumer_type"),
         has("consumer"),
         has("target")
     );
@@ -93,7 +91,7 @@ pub(super) async fn positions_in(
     // which can be any sequence that is still kept.
     let of_declared = format!(
         "SELECT 'consumer' AS kind, name, 0 AS done_to FROM waljet.consumer_declaration d
-        WHERE name NOT IN (SELECT name FROM waljet.consumer) AND coalesce(to_jsonb(d) ->> 'stream', {stream}) = {stream}",
+        WHERE name NOT IN (SELECT name FROM waljet.consumer) AND coalesce(d.stream, {stream}) = {stream}",
         stream = quote_literal(stream)
     );
     // A service that uses the crate without a dispatcher has no declaration.
@@ -130,7 +128,7 @@ pub(super) async fn positions_in(
 /// Returns the query for the `count` slowest targets. A target's `done_to` is the least of:
 ///
 /// 1. the deliverer's position, `d.head`;
-/// 2. the position in `journaled`, to which the deliverer returns after a restore. Older tables lack that column;
+/// 2. the position in `journaled`, to which the deliverer returns after a restore;
 /// 3. the target's `start_after`, if the deliverer has not served it yet;
 /// 4. the target's own position (`behind`), and the sequence before each event that waits without a copy of its
 ///    payload.
@@ -143,7 +141,7 @@ fn slowest_targets(count: usize, is_given_up: &str) -> String {
     let before_rows = "SELECT min(sequence) - 1 FROM waljet.target_event WHERE target = t.id AND state <> 'discarded'";
     format!(
         "SELECT 'target' AS kind, t.name, least(d.head,
-            CASE WHEN to_jsonb(d) #>> '{{journaled,head}}' = d.head::text THEN (to_jsonb(d) #>> '{{journaled,sequence}}')::bigint END,
+            CASE WHEN d.journaled ->> 'head' = d.head::text THEN (d.journaled ->> 'sequence')::bigint END,
             CASE WHEN s.target IS NULL THEN t.start_after END,
             CASE WHEN ({is_given_up}) IS NOT TRUE THEN least({position}, ({before_rows} AND payload IS NULL))
                 WHEN t.id NOT IN ({FULL_TARGETS})

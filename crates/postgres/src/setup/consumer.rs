@@ -12,12 +12,12 @@ use waljet_schema::{CONSUMERS, INBOX};
 
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
-use crate::error::{POOLER, PRIVILEGE};
+use crate::error::POOLER;
 use crate::setup::check::before_init::Grantee;
 use crate::setup::check::pooler::shares_sessions;
 use crate::setup::grant::holders::{Duty, Holders};
 use crate::setup::grant::{dispatcher_grants, long_job_grant, signal_grant, wait_log_grant};
-use crate::setup::install::{StepOutcome, StepResult};
+use crate::setup::install::StepResult;
 use crate::setup::part::{INSTALLER, hint_refusal, init_part};
 
 /// The name of the dispatcher's check.
@@ -42,18 +42,9 @@ const OTHER_WORKERS: &str = "SELECT rolname FROM pg_roles r, pg_proc p
 pub async fn init_consumer(connect: &ConnectOptions, grantees: &[Grantee<'_>]) -> Result<Vec<StepResult>, Fault> {
     let flags = if grantees.is_empty() { "--print" } else { "--print --grant-to ROLE" };
     let hint = hint!("as {INSTALLER}, run what {} prints", command(format!("init --consumer {flags}")));
-    let inbox = Box::pin(init_part(connect, INBOX, INBOX_OBJECTS, grantees))
-        .await
-        .map_err(|fault| hint_refusal(fault, hint))?;
-    let for_workers = match Box::pin(init_part(connect, CONSUMERS, WORKER_OBJECTS, &[])).await {
-        // The inbox alone is enough for consumers without workers.
-        Err(fault) if fault.code == PRIVILEGE => {
-            let hint =
-                hint!("without functions for workers: have the owner of the schema run {}", command("init --consumer"));
-            StepResult { what: "schema waljet".to_owned(), outcome: StepOutcome::Outdated(hint), table: None }
-        }
-        done => done?,
-    };
+    let with_hint = |fault| hint_refusal(fault, hint.clone());
+    let inbox = Box::pin(init_part(connect, INBOX, INBOX_OBJECTS, grantees)).await.map_err(with_hint)?;
+    let for_workers = Box::pin(init_part(connect, CONSUMERS, WORKER_OBJECTS, &[])).await.map_err(with_hint)?;
     Ok(vec![inbox, for_workers])
 }
 

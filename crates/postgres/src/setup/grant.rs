@@ -181,8 +181,7 @@ pub fn dispatcher_grants() -> Vec<Grant> {
     all.0
 }
 
-/// Returns the grant that a dispatcher needs to hand over long jobs. The dispatcher also works without it, as it does
-/// with older tables.
+/// Returns the grant that a dispatcher needs to hand over long jobs. The dispatcher also works without it.
 #[must_use]
 pub fn long_job_grant() -> Grant {
     let table = TableName::new(OWN_SCHEMA, "consumer_job");
@@ -250,8 +249,7 @@ pub fn deliverer_grants() -> Vec<Grant> {
     all.0
 }
 
-/// Returns the grant that a deliverer needs to record attempts in the database. The deliverer also works without it, as
-/// it does with older tables.
+/// Returns the grant that a deliverer needs to record attempts in the database. The deliverer also works without it.
 #[must_use]
 pub fn attempt_grant() -> Grant {
     let table = TableName::new(OWN_SCHEMA, "target_attempt");

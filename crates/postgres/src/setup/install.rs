@@ -1,4 +1,4 @@
-//! Online schema migrations: installs and upgrades the parts of schema `waljet`, even while older binaries use them.
+//! Online schema migrations: installs and upgrades the parts of schema `waljet`, even while the previous release uses them.
 //!
 //! A *part* is a group of objects with its own version, such as the tables of the relay or of webhooks. Its migrations
 //! run in one transaction, as the part's owner, with a short lock timeout and retries.
@@ -8,16 +8,17 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::time::sleep;
 use tokio_postgres::SimpleQueryRow;
-use waljet_fault::Remedy::Init;
-use waljet_fault::{Check, DEADLOCK_DETECTED, Fault, Hint, LOCK_NOT_AVAILABLE, hint};
-use waljet_schema::{LOCK, PARTS, Part, RELAY, State};
+use waljet_fault::{Check, DEADLOCK_DETECTED, Fault, LOCK_NOT_AVAILABLE};
+use waljet_schema::{LOCK, PARTS, Part, RELAY, SCHEMA_OLDER, State};
 
-use crate::connect::control_connection::{ControlConnection, READ_COMMITTED};
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::text;
 use crate::connect::server_error::ServerError;
 use crate::error::{PRIVILEGE, protocol};
 use crate::options::TableName;
+use crate::setup::init_lock::begin_with_init_lock;
+use crate::setup::slot::DEFAULT_CREATE_TIMEOUT;
 use crate::sql::{quote_ident, quote_literal};
 
 const READ_VERSION: &str = "read the version of schema waljet";
@@ -49,9 +50,6 @@ pub enum StepOutcome {
     Created,
     /// The object existed and was not changed.
     Existed,
-    /// The object exists in an older version, which this role may not replace. The hint says what is outdated and who
-    /// can upgrade it.
-    Outdated(Hint),
     /// An older form of the object was replaced.
     Replaced,
 }
@@ -87,20 +85,38 @@ pub(crate) async fn usable(control: &ControlConnection, part: Part) -> Result<St
     state.refusal().map_or(Ok(state), Err)
 }
 
-/// Upgrades those of the parts that are installed in an older version.
-pub(crate) async fn upgrade(control: &ControlConnection, parts: &[Part]) -> Result<Vec<StepResult>, Fault> {
-    let mut done = Vec::new();
-    for part in parts {
-        if state(control, *part).await?.is_older() {
-            let what = format!("part {} of schema waljet", part.name);
-            let context = format!("upgrade {what}");
-            done.push(install(control, *part, &what, || control.begin(&context, READ_COMMITTED)).await?);
-        }
-    }
-    Ok(done)
+/// Reads the installed versions of all parts, in one round trip.
+async fn states(control: &ControlConnection) -> Result<Vec<State>, Fault> {
+    let queries: Vec<String> = PARTS.iter().map(|part| format!("({}) AS {}", part.query(), part.name)).collect();
+    let row = control.row("read the versions of schema waljet", &format!("SELECT {}", queries.join(", "))).await?;
+    Ok(PARTS.iter().filter_map(|part| State::read(*part, text(&row, part.name))).collect())
 }
 
-/// Brings a part to its latest version. If this role may not upgrade an older version, that stays, since it works.
+/// Returns the parts that are installed in an older version, beginning with the relay's.
+pub async fn outdated_parts(connect: &ConnectOptions) -> Result<Vec<Part>, Fault> {
+    let control = connect.acquire().await?;
+    outdated(&control).await.inspect(|_| control.keep_open())
+}
+
+pub(crate) async fn outdated(control: &ControlConnection) -> Result<Vec<Part>, Fault> {
+    Ok(states(control).await?.iter().filter(|state| state.is_older()).map(|state| state.part).collect())
+}
+
+/// Upgrades an installed part.
+///
+/// # Errors
+///
+/// [`SCHEMA_OLDER`] if the role may not upgrade it, or any fault of the connection.
+pub async fn upgrade_part(connect: &ConnectOptions, part: Part) -> Result<StepResult, Fault> {
+    Box::pin(upgrade(&connect.acquire().await?.into_connection(), part)).await
+}
+
+pub(crate) async fn upgrade(control: &ControlConnection, part: Part) -> Result<StepResult, Fault> {
+    let what = format!("part {} of schema waljet", part.name);
+    install(control, part, &what, || begin_with_init_lock(control, DEFAULT_CREATE_TIMEOUT)).await
+}
+
+/// Brings a part to its latest version.
 ///
 /// `begin` opens the transaction of each attempt.
 pub(super) async fn install<F: Future<Output = Result<(), Fault>>>(
@@ -141,16 +157,15 @@ async fn migrate(control: &ControlConnection, part: Part, what: &str) -> Result<
     if state.version >= part.latest() {
         return Ok(StepResult { what: what.to_owned(), outcome: StepOutcome::Existed, table: None });
     }
-    let (owner, is_new) = (state.owner().unwrap_or_default(), state.version == 0);
-    let applied = apply(control, &state, what).await;
-    let (what, outcome) = match applied {
-        Ok(()) if is_new => (what.to_owned(), StepOutcome::Created),
+    let (what, outcome) = match apply(control, &state, what).await {
+        Ok(()) if state.version == 0 => (what.to_owned(), StepOutcome::Created),
         Ok(()) => (format!("{what}: version {} by version {}", state.version, part.latest()), StepOutcome::Replaced),
-        Err(fault) if fault.code == PRIVILEGE && !is_new => {
-            let remedy = hint!("have the owner, role {owner}, run {}; it needs CREATE on schema waljet", Init);
-            (what.to_owned(), StepOutcome::Outdated(hint!("in an older form: {}", remedy)))
+        Err(fault) => {
+            return Err(match state.too_old().filter(|_| fault.code == PRIVILEGE) {
+                Some(too_old) => too_old.cause(fault),
+                None => fault,
+            });
         }
-        Err(fault) => return Err(fault),
     };
     Ok(StepResult { what, outcome, table: None })
 }
@@ -180,38 +195,31 @@ fn not_the_owner(what: &str, owner: &str) -> Fault {
 /// Creates optional objects of the relay's part, such as the tables for polling. `sql` creates them as they were in
 /// version 1, and the later migrations then bring them up to date.
 pub(super) async fn create_for_relay(control: &ControlConnection, what: &str, sql: &str) -> Result<(), Fault> {
-    let state = upgradable(control, RELAY).await?;
-    // Append the later migrations only if the part is new, or has exactly this binary's version. Otherwise they would
-    // upgrade an older part as a side effect, or overwrite the objects of a newer one.
-    let later = if state.version == 0 || state.version == RELAY.latest() { RELAY.since(1) } else { String::new() };
+    let state = usable(control, RELAY).await?;
+    // The later migrations would overwrite the objects of a newer version.
+    let later = if state.version <= RELAY.latest() { RELAY.since(1) } else { String::new() };
     let script = state.script(&format!("{sql}\n{later}"));
     let script = script.ok_or_else(|| not_the_owner(what, state.owner().unwrap_or_default()))?;
     control.rows(&format!("create {what}"), &script).await.map(drop)
 }
 
-/// Returns a check for each schema part that is older than this binary, or needs a newer one. Only the relay's own part
-/// can stop a relay.
+/// The name of the check of the relay's part.
+pub const SCHEMA_CHECK: &str = "schema";
+
+/// Returns a check for each schema part that this binary cannot use.
 pub(crate) async fn check(control: &ControlConnection) -> Result<Vec<Check>, Fault> {
-    let mut checks = Vec::new();
-    let queries: Vec<String> = PARTS.iter().map(|part| format!("({}) AS {}", part.query(), part.name)).collect();
-    let row = control.row("read the versions of schema waljet", &format!("SELECT {}", queries.join(", "))).await?;
-    for state in PARTS.iter().filter_map(|part| State::read(*part, text(&row, part.name))) {
-        let (name, version, latest) = (state.part.name, state.version, state.part.latest());
-        match state.refusal() {
-            Some(fault) if name == RELAY.name => checks.push(Check::fault("schema", fault)),
-            Some(fault) => checks.push(Check::warning("schema", fault.message, fault.advice.unwrap_or_default())),
-            None if state.is_older() => {
-                let what = format!(
-                    "part {name} of schema waljet has version {version}; it works, but lacks the additions of \
-                     version {latest}"
-                );
-                let hint = hint!("as role {}: {}", state.owner().unwrap_or_default(), Init);
-                checks.push(Check::warning("schema", what, hint));
-            }
-            None => {}
-        }
-    }
-    Ok(checks)
+    let check = |state: &State| {
+        let (name, fault) = (state.part.name, state.refusal()?);
+        Some(if name == RELAY.name {
+            Check::fault(SCHEMA_CHECK, fault)
+        } else if fault.code == SCHEMA_OLDER {
+            Check::fault(format!("schema of {name}"), fault)
+        } else {
+            // After a rollback, the other components keep working without the one that needs a newer binary.
+            Check::warning(SCHEMA_CHECK, fault.message, fault.advice.unwrap_or_default())
+        })
+    };
+    Ok(states(control).await?.iter().filter_map(check).collect())
 }
 
 /// Returns the owner of schema `waljet`, or of one of the relay's tables, if the connected role is a superuser and the

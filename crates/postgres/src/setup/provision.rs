@@ -12,7 +12,7 @@ use waljet_event::Position;
 use waljet_fault::Remedy::Init;
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint};
-use waljet_schema::{MARK_OUTBOX, OWN_RELATIONS, PARTS, RELAY, private_statement, relations_of};
+use waljet_schema::{MARK_OUTBOX, OWN_RELATIONS, RELAY, private_statement, relations_of};
 
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
@@ -27,7 +27,7 @@ use crate::setup::publication::Published;
 use crate::setup::slot::{DEFAULT_CREATE_TIMEOUT, Failover};
 use crate::setup::{install, publication, slot, slot_order};
 use crate::sql::{quote_ident, quote_literal, suffixed};
-use crate::store::checkpoint::{CHECKPOINT_TABLE, HAS_EVENT};
+use crate::store::checkpoint::CHECKPOINT_TABLE;
 use crate::store::dead_letter::DEAD_LETTER_TABLE;
 
 const OUTBOX: &str = include_str!("../../../../migrations/0001_outbox.up.sql");
@@ -158,7 +158,7 @@ enum StepKind {
     Emit,
     Checkpoint,
     DeadLetters,
-    /// The migrations after version 1.
+    /// The migrations after version 1. Only the printed plan needs them, since each step that runs includes them.
     Upgrades,
     Publication,
     Slot,
@@ -248,20 +248,14 @@ async fn run_steps(options: &ProvisionOptions, mut each: impl FnMut(&StepResult)
     if !control.rows("check the default tablespace", tablespace).await?.is_empty() {
         control.set(&[("default_tablespace", "")]).await?;
     }
-    install::upgradable(&control, RELAY).await?;
+    install::usable(&control, RELAY).await?;
     let created_if = |created| if created { StepOutcome::Created } else { StepOutcome::Existed };
-    let mut upgraded = false;
     for step in plan(options) {
-        // Upgrade the schema once, before the slot is created. A plan without the step `Upgrades` does it before the
-        // publication.
-        if matches!(step.kind, StepKind::Upgrades | StepKind::Publication) && !std::mem::replace(&mut upgraded, true) {
-            Box::pin(install::upgrade(&control, &PARTS)).await?.iter().for_each(&mut each);
-        }
         let outcome = match step.kind {
             StepKind::Schema(index) => create_schema(&control, &options.tables[index].name.schema, &step).await?,
             StepKind::Table(index) => create_table(&control, options, &options.tables[index].name, &step).await?,
             StepKind::Emit => create_emit(&control, options, &step).await?,
-            StepKind::Checkpoint => create_checkpoint(&control, &step).await?,
+            StepKind::Checkpoint => create_own(&control, CHECKPOINT_TABLE, "checkpoint.store", &step).await?,
             StepKind::DeadLetters => create_own(&control, DEAD_LETTER_TABLE, "dead_letter.store", &step).await?,
             StepKind::Upgrades => continue,
             StepKind::Publication => create_publication(&control, options, &step).await?,
@@ -299,17 +293,6 @@ async fn create(control: &ControlConnection, step: &Statement) -> Result<StepOut
     let hint =
         hint!("have a role with this privilege run the output of {}, then run {} again", command("init --print"), Init);
     created.map(|()| StepOutcome::Created).map_err(|fault| hint_for(PRIVILEGE, fault, hint))
-}
-
-/// Returns the outcome of upgrading an object. If the role lacks the privilege, the old version stays, and the outcome
-/// says so.
-fn upgrade_outcome(result: Result<(), Fault>, whose: &str) -> Result<StepOutcome, Fault> {
-    match result {
-        Err(fault) if fault.code == PRIVILEGE => {
-            Ok(StepOutcome::Outdated(hint!("in an older form: have {whose} owner run {}", Init)))
-        }
-        result => result.map(|()| StepOutcome::Replaced),
-    }
 }
 
 async fn create_schema(control: &ControlConnection, schema: &str, step: &Statement) -> Result<StepOutcome, Fault> {
@@ -350,20 +333,6 @@ async fn create_own(
     let hint =
         hint!("have the owner of the database run the output of {}, or set {key} = \"nats\"", command("init --print"));
     create(control, step).await.map_err(|fault| fault.hint(hint))
-}
-
-/// Creates the table for the checkpoint, or adds the column that a table of an older format lacks.
-async fn create_checkpoint(control: &ControlConnection, step: &Statement) -> Result<StepOutcome, Fault> {
-    let outcome = create_own(control, CHECKPOINT_TABLE, "checkpoint.store", step).await?;
-    let sql = format!("SELECT {HAS_EVENT} AS present");
-    if outcome == StepOutcome::Created
-        || flag(&control.row("read the columns of the checkpoint table", &sql).await?, "present")
-    {
-        return Ok(outcome);
-    }
-    let added = control.rows("add a column to the checkpoint table", CHECKPOINT_EVENT).await;
-    // The relay works without the column.
-    upgrade_outcome(added.map(drop), "its")
 }
 
 /// Disables row-level security on the relay's tables if there is no policy. An event trigger may have enabled it.
@@ -408,8 +377,7 @@ async fn create_emit(
     if existing.iter().all(|function| EMIT.contains(text(function, "body"))) {
         return Ok(StepOutcome::Existed);
     }
-    // The older functions still work.
-    upgrade_outcome(create(control, step).await.map(drop), "their")
+    create(control, step).await.map(|_| StepOutcome::Replaced)
 }
 
 async fn create_publication(

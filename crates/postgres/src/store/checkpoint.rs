@@ -8,7 +8,6 @@
 //! an earlier state, which is reported as a fault.
 
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures_util::future::BoxFuture;
@@ -23,7 +22,7 @@ use waljet_pipeline::{
 
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
-use crate::connect::row::{flag, if_present, optional, text};
+use crate::connect::row::{flag, optional, text};
 use crate::connect::server_error::ServerError;
 use crate::connect::shared_connection::SharedControlConnection;
 use crate::error;
@@ -33,12 +32,6 @@ use crate::store::locked::hint_at_lock;
 
 /// The table, which `migrations/0003` creates.
 pub const CHECKPOINT_TABLE: &str = "waljet.checkpoint";
-
-/// The condition that the table has the column `stream_event`. A table that only migration 3 has made lacks it. A cast
-/// to regclass would need a privilege on the schema.
-pub(crate) const HAS_EVENT: &str = "EXISTS (SELECT FROM pg_attribute JOIN pg_class c ON c.oid = attrelid \
-      JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'waljet' AND relname = 'checkpoint' \
-      AND attname = 'stream_event' AND NOT attisdropped)";
 
 /// An upper bound for the WAL that storing a checkpoint writes (measured: 280 bytes). The slot may be this far ahead of
 /// the checkpoint without a gap, because no event and its commit fit into the remainder.
@@ -53,9 +46,6 @@ pub struct CheckpointTable {
     /// The session that holds the lock of a catch-up (a repair from the table). If set, all loads and saves use it, so
     /// they fail once the lock is lost.
     lock_session: Option<Arc<ControlConnection>>,
-    /// Whether the table has the column `stream_event`. If not, checkpoints are stored without the stream's last event,
-    /// until `waljet init` adds the column.
-    has_event_column: Arc<AtomicBool>,
     /// The row that this process read or wrote last. If it is missing later, the database was reset to an earlier
     /// state.
     seen: Arc<Mutex<Option<KnownRow>>>,
@@ -88,14 +78,7 @@ impl CheckpointTable {
     /// needs only one.
     #[must_use]
     pub fn new(connect: ConnectOptions, slot: impl Into<String>, control: SharedControlConnection) -> Self {
-        Self {
-            connect,
-            slot: slot.into(),
-            control,
-            lock_session: None,
-            has_event_column: Arc::default(),
-            seen: Arc::default(),
-        }
+        Self { connect, slot: slot.into(), control, lock_session: None, seen: Arc::default() }
     }
 
     /// Creates a store that fails when this session has ended.
@@ -111,19 +94,14 @@ impl CheckpointTable {
         }
         let is_current = self.last_seen_row().map_or_else(|| "true".to_owned(), KnownRow::is_current_or_later);
         let sql = format!(
-            "SELECT {HAS_EVENT} AS has_event; \
-             SELECT system_id, timeline, confirmed_lsn, stream, stream_created, stream_sequence, \
-             to_jsonb(old) ->> 'stream_event' AS stream_event, snapshot, snapshot_after, publication, \
+            "SELECT system_id, timeline, confirmed_lsn, stream, stream_created, stream_sequence, \
+             stream_event, snapshot, snapshot_after, publication, \
              gap, (extract(epoch FROM updated_at) * 1000000)::bigint AS at, {is_current} AS kept \
              FROM {CHECKPOINT_TABLE} old WHERE slot = {}",
             quote_literal(&self.slot)
         );
         let rows = control.rows("read the checkpoint", &sql).await.map_err(|fault| self.explain_table_error(fault))?;
-        let [columns, found @ ..] = rows.as_slice() else {
-            return Err(error::protocol("it sent too few rows for the checkpoint"));
-        };
-        self.has_event_column.store(flag(columns, "has_event"), Ordering::Relaxed);
-        let Some(found) = found.first() else { return Ok(None) };
+        let Some(found) = rows.first() else { return Ok(None) };
         let is_current = flag(found, "kept");
         let found = checkpoint(found)?;
         if !is_current {
@@ -216,12 +194,6 @@ impl CheckpointTable {
                 let what = format!("the table {CHECKPOINT_TABLE} does not exist");
                 Fault::acting(CHECKPOINT_MISSING, Action::Halt, what).hint(hint!("create it: {}", Init))
             }
-            // A column of migration 3 is missing. No later migration adds it, so the table must be created anew.
-            Some("42703") => {
-                let what = format!("the table {CHECKPOINT_TABLE} lacks a column that this version needs");
-                Fault::acting(CHECKPOINT_MISSING, Action::Halt, what)
-                    .hint(hint!("DROP TABLE {CHECKPOINT_TABLE}; then {}", Init))
-            }
             Some("42501") if fault.code != ROW_SECURITY => self.missing_privilege_fault(),
             Some("25006") if fault.code == STANDBY => standby_fault(),
             _ => fault,
@@ -252,25 +224,17 @@ impl CheckpointTable {
                 )
             }
         };
-        // A table of an older release lacks `stream_event`. These fragments add it to the column list, the values and
-        // the update.
-        let (mut column, mut event, mut set) = ("", String::new(), "");
-        if self.has_event_column.load(Ordering::Relaxed) {
-            let found = stream.and_then(|stream| stream.event).map(|event| event.to_string());
-            (column, event) = (", stream_event", format!(", {}", literal(found.as_deref())));
-            set = ", stream_event = EXCLUDED.stream_event";
-        }
         format!(
             "INSERT INTO {CHECKPOINT_TABLE} AS old (slot, system_id, timeline, confirmed_lsn, stream, stream_created, \
-               stream_sequence, snapshot, snapshot_after, publication, gap, updated_at{column}) \
+               stream_sequence, snapshot, snapshot_after, publication, gap, updated_at, stream_event) \
              VALUES ({slot}, {system_id}, {timeline}, '{lsn}', {name}, \
-               {created}, {sequence}, {snapshot}, {after}, {publication}, {gap}, now(){event}) \
+               {created}, {sequence}, {snapshot}, {after}, {publication}, {gap}, now(), {event}) \
              ON CONFLICT (slot) DO UPDATE SET system_id = EXCLUDED.system_id, timeline = EXCLUDED.timeline, \
              confirmed_lsn = EXCLUDED.confirmed_lsn, stream = EXCLUDED.stream, \
              stream_created = EXCLUDED.stream_created, \
              stream_sequence = EXCLUDED.stream_sequence, snapshot = EXCLUDED.snapshot, \
              snapshot_after = EXCLUDED.snapshot_after, publication = EXCLUDED.publication, \
-             gap = EXCLUDED.gap, updated_at = EXCLUDED.updated_at{set}{where_clause} \
+             gap = EXCLUDED.gap, updated_at = EXCLUDED.updated_at, stream_event = EXCLUDED.stream_event{where_clause} \
              RETURNING (extract(epoch FROM updated_at) * 1000000)::bigint AS at",
             slot = quote_literal(&self.slot),
             name = literal(stream.map(|stream| stream.stream.as_str())),
@@ -278,6 +242,7 @@ impl CheckpointTable {
             snapshot = literal(visible.map(|visible| visible.snapshot.as_str())),
             after = visible.map_or_else(|| "NULL".to_owned(), |visible| format!("'{}'", visible.after)),
             publication = literal(checkpoint.publication.as_deref()),
+            event = literal(stream.and_then(|stream| stream.event).map(|event| event.to_string()).as_deref()),
             gap = literal(checkpoint.gap.as_deref()),
         )
     }
@@ -343,8 +308,7 @@ pub(crate) fn checkpoint(row: &SimpleQueryRow) -> Result<Checkpoint, Fault> {
     let timeline = text(row, "timeline").parse().map_err(error::protocol)?;
     let history = History { system_id: parse("system_id")?, timeline };
     let lsn = text(row, "confirmed_lsn").parse().map_err(error::protocol)?;
-    // The table of an older release lacks this column.
-    let event = if_present(row, "stream_event").and_then(|event| event.parse().ok());
+    let event = optional(row, "stream_event").and_then(|event| event.parse().ok());
     let stream = match (optional(row, "stream"), optional(row, "stream_created")) {
         (Some(stream), Some(created)) => {
             Some(StreamMark { stream, created, last_sequence: parse("stream_sequence").unwrap_or(0), event })
@@ -420,11 +384,8 @@ mod tests {
     }
 
     #[test]
-    fn a_table_of_format_1_is_written_without_the_column_that_it_lacks() {
-        let table = table();
-        assert!(!table.upsert_sql(&example(), Replace::Earlier).contains("stream_event"));
-        table.has_event_column.store(true, Ordering::Relaxed);
-        let sql = table.upsert_sql(&example(), Replace::Earlier);
+    fn the_last_event_of_the_stream_is_written() {
+        let sql = table().upsert_sql(&example(), Replace::Earlier);
         assert!(sql.contains("updated_at, stream_event) VALUES") && sql.contains("now(), '7 1:1:0/5:2') ON"), "{sql}");
         assert!(sql.contains("stream_event = EXCLUDED.stream_event WHERE"), "{sql}");
     }

@@ -7,9 +7,6 @@
 //! The metadata is the *head*. Its *floor* is the first sequence that a refill stores again. Its *boundary* has the
 //! outbox's high watermarks, by which a catch-up (a repair from the table) tells old rows from missing events. A
 //! *record-only* journal lists the published events without their real sequences, and allows no refill.
-//!
-//! The relay must also work before the schema is upgraded. So queries read the newer columns from `to_jsonb(j) whole`,
-//! the row as JSON, in which a column that does not exist is NULL instead of an error.
 
 mod absences;
 mod changes;
@@ -19,7 +16,6 @@ mod durables;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
@@ -56,7 +52,7 @@ const PAGE: &str = "first_sequence, last_sequence, entries, \
     (extract(epoch FROM stored_at) * 1000000)::bigint AS stored_at";
 
 /// Appended to the stream's name and creation time in the row of a record-only journal. Its entry numbers are not
-/// stream sequences, but stream readers and release 0.6.0 would treat them as such. With the suffix they never find the
+/// stream sequences, but stream readers would treat them as such. With the suffix they never find the
 /// row, since a stream's name cannot contain a space. In a record-only row, `refilled_to` holds [`Head::lost_from`].
 const RECORD_SUFFIX: &str = " (record)";
 
@@ -78,8 +74,6 @@ pub struct JournalTable {
     is_swept: bool,
     /// The privileges that the role needs on the tables.
     privileges: &'static [&'static str],
-    /// Whether the table had the columns of schema version 5 at the last check.
-    is_upgraded: AtomicBool,
 }
 
 /// The connection over which a running relay stores its checkpoint. The journal uses it too, and so needs no other.
@@ -103,7 +97,6 @@ impl JournalTable {
             shared,
             reads_as_owner: false,
             is_swept: false,
-            is_upgraded: AtomicBool::new(false),
         }
     }
 
@@ -141,10 +134,9 @@ impl JournalTable {
     ///
     /// Any fault of the connection.
     pub async fn periods_given_up(&self) -> Result<Vec<RangeInclusive<Timestamp>>, Fault> {
-        // The table of an older release lacks the column.
         let sql = format!(
             "SELECT note #>> '{{rows,0}}' AS first, note #>> '{{rows,1}}' AS last \
-             FROM waljet.journal j, jsonb_array_elements(to_jsonb(j) -> 'given_up') note WHERE slot = {}",
+             FROM waljet.journal, jsonb_array_elements(given_up) note WHERE slot = {}",
             self.slot
         );
         let rows = self.rows("read which events were given up", &sql).await?;
@@ -222,21 +214,19 @@ impl JournalTable {
         self.own.acquire(ControlConnection::connect(&self.connect)).await?.finish(context, sql).await
     }
 
-    /// Checks in the catalog whether the tables can be used, and updates `is_upgraded`. Simply trying a statement would
-    /// put an error in the server's log each time.
+    /// Checks in the catalog whether the tables can be used. Simply trying a statement would put an error in the
+    /// server's log each time.
     async fn check_access(&self) -> Result<(), Fault> {
         let granted =
             Vec::from_iter(self.privileges.iter().map(|name| format!("has_table_privilege(c.oid, '{name}')")));
         let sql = format!(
-            "SELECT has_schema_privilege(n.oid, 'USAGE') AND {} AS is_granted, pg_is_in_recovery() AS is_standby, \
-             EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND attname = 'holes') AS is_upgraded \
+            "SELECT has_schema_privilege(n.oid, 'USAGE') AND {} AS is_granted, pg_is_in_recovery() AS is_standby \
              FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
              WHERE nspname = 'waljet' AND relname IN ('{}')",
             granted.join(" AND "),
             JOURNAL_TABLES.join("', '")
         );
         let tables = self.rows("look for the journal", &sql).await?;
-        self.is_upgraded.store(tables.iter().any(|table| flag(table, "is_upgraded")), Ordering::Relaxed);
         if tables.len() < JOURNAL_TABLES.len() {
             Err(not_created())
         } else if self.privileges != READ && tables.iter().any(|table| flag(table, "is_standby")) {
@@ -266,13 +256,12 @@ impl Journal for JournalTable {
     fn head(&self) -> Call<'_, Option<Head>> {
         Box::pin(async move {
             self.check_access().await?;
-            let newer_columns = ["servers", "holes", "copies", "stream_settings", "id_rules"];
-            let newer = newer_columns.map(|name| format!("whole ->> '{name}' AS {name}")).join(", ");
             let sql = format!(
-                "SELECT stream, stream_created, history, floor, deleted, refilled_to, plan, {newer}, {END} AS last, \
+                "SELECT stream, stream_created, history, floor, deleted, refilled_to, plan, servers, holes, copies, \
+                 stream_settings, id_rules, {END} AS last, \
                  (extract(epoch FROM below_floor_at) * 1000000)::bigint AS below_floor_at, \
                  EXISTS (SELECT FROM waljet.checkpoint WHERE slot <> j.slot AND stream = j.stream) AS is_shared \
-                 FROM waljet.journal j, to_jsonb(j) whole WHERE slot = {}",
+                 FROM waljet.journal j WHERE slot = {}",
                 self.slot
             );
             let columns = "stream text, stream_created text, history text, floor text, deleted text, \
@@ -285,11 +274,7 @@ impl Journal for JournalTable {
     fn boundary(&self) -> Call<'_, Option<(Boundary, u64)>> {
         Box::pin(async move {
             self.check_access().await?;
-            let sql = format!(
-                "SELECT floor, whole ->> 'settled_to' AS settled_to, whole ->> 'boundary' AS boundary \
-                 FROM waljet.journal j, to_jsonb(j) whole WHERE slot = {} AND whole ? 'boundary'",
-                self.slot
-            );
+            let sql = format!("SELECT floor, settled_to, boundary FROM waljet.journal WHERE slot = {}", self.slot);
             let Some(row) = self.rows("read the journal", &sql).await?.pop() else { return Ok(None) };
             let boundary = Boundary::from_json(optional(&row, "boundary").as_deref(), parsed(&row, "settled_to")?);
             Ok(Some((boundary, parsed(&row, "floor")?)))
@@ -298,16 +283,7 @@ impl Journal for JournalTable {
 
     fn change(&self, change: JournalChange) -> Call<'_, ()> {
         Box::pin(async move {
-            // These changes need the newer columns. Check again, because `waljet init` may have added them meanwhile.
-            if matches!(change, JournalChange::Copies(_) | JournalChange::GiveUp { .. })
-                && !self.is_upgraded.load(Ordering::Relaxed)
-            {
-                self.check_access().await?;
-            }
-            let mut statements = changes::for_base_schema(&self.slot, &change);
-            if self.is_upgraded.load(Ordering::Relaxed) {
-                statements.extend(changes::for_upgraded_schema(&self.slot, &change));
-            }
+            let mut statements = changes::statements(&self.slot, &change);
             // Delete the pages that are no longer needed now, unless the cleanup still reads them and releases them
             // itself.
             if !self.is_swept && matches!(change, JournalChange::RaiseFloor(..) | JournalChange::Boundary(Some(_))) {

@@ -4,7 +4,7 @@ use waljet_event::Timestamp;
 use waljet_fault::Fault;
 
 use super::Timers;
-use super::layout::PAUSED;
+use super::queues::PAUSED;
 use crate::connect::row::{flag, optional, parsed, text};
 use crate::connect::server_error::ServerError;
 use crate::error::{PRIVILEGE, hint_for};
@@ -96,19 +96,20 @@ impl Timers {
     }
 
     async fn count_where(&self, condition: &str) -> Result<u64, Fault> {
-        let sql = format!("SELECT count(*) FROM {} WHERE {condition}", self.table().await?);
+        self.require_schema().await?;
+        let sql = format!("SELECT count(*) FROM waljet.timer WHERE {condition}");
         parsed(&self.row("count the timers", &sql).await.map_err(|fault| self.with_grants(fault))?, "count")
     }
 
     async fn select(&self, condition: &str, limit: usize) -> Result<Vec<Timer>, Fault> {
+        self.require_schema().await?;
         // `OFFSET 0` keeps the planner from reading all timers in the order of their times.
         let sql = format!(
             "SET LOCAL intervalstyle = postgres;
             SELECT id, aggregate_type, aggregate_id, event_type, tenant_id, key, every, zone, refusal,
                 retry_at = {PAUSED} AS paused,
                 CASE WHEN due_at < '10000-01-01' THEN (extract(epoch FROM due_at) * 1000000)::bigint END AS due
-            FROM (SELECT * FROM {} WHERE {condition} OFFSET 0) found ORDER BY due_at, set_at LIMIT {limit}",
-            self.table().await?
+            FROM (SELECT * FROM waljet.timer WHERE {condition} OFFSET 0) found ORDER BY due_at, set_at LIMIT {limit}"
         );
         let rows = match self.rows("look for timers", &sql).await {
             Err(fault) if ServerError::is_no_such_value(&fault) => return Ok(Vec::new()),
@@ -124,15 +125,6 @@ impl Timers {
             paused: flag(row, "paused"),
         };
         Ok(rows.iter().map(timer).collect())
-    }
-
-    /// Returns a subquery on `waljet.timer` that has the same columns in every schema version.
-    async fn table(&self) -> Result<String, Fault> {
-        Ok(format!(
-            "(SELECT id, aggregate_type, aggregate_id, event_type, tenant_id, key, due_at, set_at, refusal, retry_at, \
-             {} FROM waljet.timer) timer",
-            self.layout().await?.schedule()
-        ))
     }
 
     fn with_grants(&self, fault: Fault) -> Fault {

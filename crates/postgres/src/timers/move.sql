@@ -54,7 +54,7 @@ BEGIN
             IF misfit IS NOT NULL THEN
                 RAISE USING MESSAGE = misfit;
             END IF;
-            WITH t AS ({take})
+            WITH t AS (SELECT * FROM waljet.take_timers(ids, now()))
             INSERT INTO {table} ({columns}) SELECT {values} FROM t ORDER BY t.due_at, t.set_at;
             moved := moved + cardinality(ids);
             portion := least(portion * 4, most - moved);
@@ -67,7 +67,10 @@ BEGIN
                     + greatest(interval '1 s', now() - greatest(due_at, set_at, now() - interval '1 min'))
                 INTO kind, next_try
                 FROM waljet.timer t WHERE id = ids[1] AND due_at <= now() FOR UPDATE SKIP LOCKED;
-                UPDATE waljet.timer SET refusal = left(SQLERRM, 1000), {postpone} WHERE id = ids[1] AND kind IS NOT NULL;
+                UPDATE waljet.timer SET refusal = left(SQLERRM, 1000),
+                    retry_at = CASE WHEN every IS NULL THEN next_try ELSE retry_at END,
+                    repeat_at = CASE WHEN every IS NOT NULL THEN next_try END
+                WHERE id = ids[1] AND kind IS NOT NULL;
                 refused := refused + 1;
                 IF has_others AND (refused >= 10 OR clock_timestamp() > deadline) AND kind <> ALL (aside) THEN
                     aside := aside || kind;

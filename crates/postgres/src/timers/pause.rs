@@ -8,8 +8,8 @@ use std::time::Duration;
 use waljet_fault::Fault;
 
 use super::Timers;
-use super::layout::PAUSED;
 use super::list::has_type;
+use super::queues::{PAUSED, REPEATS};
 use crate::connect::row::parsed;
 
 /// How long resuming may take. There can be millions of timers.
@@ -23,12 +23,12 @@ pub(crate) fn pause_all() -> String {
 impl Timers {
     /// Ends the pause of the timers whose type matches a pattern, and returns their number.
     pub async fn resume(&self, pattern: &str) -> Result<u64, Fault> {
+        self.require_schema().await?;
         let sql = format!(
             "SET LOCAL statement_timeout = 0;
-            WITH resumed AS (UPDATE waljet.timer SET retry_at = {}
+            WITH resumed AS (UPDATE waljet.timer SET retry_at = CASE WHEN every IS NOT NULL THEN timestamptz {REPEATS} END
                 WHERE retry_at = {PAUSED} AND {} RETURNING 1)
             SELECT count(*) FROM resumed",
-            self.layout().await?.resumed(),
             has_type(pattern)
         );
         let control = self.acquire().await?;

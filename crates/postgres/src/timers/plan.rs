@@ -78,7 +78,7 @@ impl Timers {
         if found.is_empty() {
             return blocked(format!("timers need table {outbox}, which does not exist"), Init.into());
         }
-        let statement = match MoveStatement::new(outbox, names, &found, self.layout().await?) {
+        let statement = match MoveStatement::new(outbox, names, &found) {
             Ok(statement) => statement,
             Err(why) => {
                 let hint = "change the table or [outbox.columns]; if you need no timers, set outbox.timers = false";

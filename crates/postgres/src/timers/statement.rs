@@ -10,7 +10,7 @@ use waljet_pipeline::{Columns, constant};
 use waljet_schema::dollar_quoted;
 
 use super::floor::FLOOR;
-use super::layout::{KIND, Layout, PAUSED};
+use super::queues::{self, KIND, PAUSED};
 use crate::options::TableName;
 use crate::sql::{quote_ident, quote_literal};
 
@@ -38,7 +38,6 @@ const IS_FIRST: &str = "NOT EXISTS (SELECT FROM waljet.timer earlier \
 #[derive(Clone, Debug)]
 pub struct MoveStatement {
     pub(super) sql: String,
-    pub(super) layout: Layout,
 }
 
 /// A column of the outbox.
@@ -61,7 +60,7 @@ pub(super) struct Column {
 
 impl MoveStatement {
     /// Returns the statement for a table with the columns `found`, or the reason why no timer can be inserted into it.
-    pub(super) fn new(table: &TableName, names: &Columns, found: &[Column], layout: Layout) -> Result<Self, String> {
+    pub(super) fn new(table: &TableName, names: &Columns, found: &[Column]) -> Result<Self, String> {
         let mut insert = Insert { found, values: Vec::new(), misfits: Vec::new() };
         insert.id(&names.id)?;
         if names.has_whole_type() {
@@ -90,11 +89,9 @@ impl MoveStatement {
         let block = format!(
             include_str!("move.sql"),
             table = table.quoted(),
-            others = next_portion(layout.untried(&format!("{KIND} <> ALL (aside) AND {IS_FIRST}"), "portion", lock)),
-            untried = next_portion(layout.untried("true", "portion", lock)),
-            refused = next_portion(layout.refused("now()", "portion", lock)),
-            take = layout.take(),
-            postpone = layout.postpone(),
+            others = next_portion(queues::untried(&format!("{KIND} <> ALL (aside) AND {IS_FIRST}"), "portion", lock)),
+            untried = next_portion(queues::untried("true", "portion", lock)),
+            refused = next_portion(queues::refused("now()", "portion", lock)),
             kind = KIND,
             floor = FLOOR,
             paused = PAUSED,
@@ -102,13 +99,7 @@ impl MoveStatement {
             values = values.join(", "),
             misfit = format_args!("CASE WHEN false THEN NULL {} END", insert.misfits.join(" ")),
         );
-        Ok(Self { sql: format!("{SETTINGS} DO {}; {RESULT}", dollar_quoted(&block)), layout })
-    }
-
-    /// Returns whether the table of timers lacks an upgrade, after which this statement would miss repeating timers.
-    #[must_use]
-    pub fn awaits_upgrade(&self) -> bool {
-        self.layout == Layout::Single
+        Ok(Self { sql: format!("{SETTINGS} DO {}; {RESULT}", dollar_quoted(&block)) })
     }
 }
 

@@ -92,6 +92,7 @@ impl<'a> DevDatabase<'a> {
         reporter: &dyn StepReporter,
     ) -> Result<PreparedDatabase, Failure> {
         let (config, source) = (self.config, &self.config.relay.source);
+        init::upgrade(&source.connect, &ChangesOnlyReporter(reporter)).await?;
         let installation = Installation::open(&source.connect, source).await?;
         let is_reset = installation.is_reset().await?;
         let is_new = is_reset || status.is_new();

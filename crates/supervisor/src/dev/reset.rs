@@ -89,6 +89,7 @@ pub fn reset<'a>(config: &'a Config, effect: Effect, reporter: &'a dyn Reporter)
         };
         wait_for(reporter, "the start of waljet dev", is_set_up).await?;
         admit(config, &installation).await?;
+        installation.require_schema()?;
         refuse_other_databases(config).await?;
         let locks_before = locks.held().await?;
         if locks_before.has(Lock::ForeignStream) {

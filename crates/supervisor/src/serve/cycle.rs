@@ -303,7 +303,8 @@ impl<'a> ServeCycle<'a> {
         let Context { base, database, .. } = self.context;
         let settings = base.own_nats.is_some().then(|| serde_json::json!(self.prepared.config.stored_settings));
         let database = database.sharing(&self.prepared.config.relay.source.connect);
-        self.publishes_status.set(database.store_settings(settings.as_ref()).await? && settings.is_some());
+        database.store_settings(settings.as_ref()).await?;
+        self.publishes_status.set(settings.is_some());
         Ok(())
     }
 

@@ -9,7 +9,7 @@
 
 use tracing::info;
 use waljet_config::Config;
-use waljet_fault::Remedy::{Grant, Init, StartRelay};
+use waljet_fault::Remedy::{Grant, StartRelay};
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, hint};
 use waljet_job::{Failure, halt};
@@ -105,6 +105,12 @@ impl SetUp<'_> {
             }
             return Err(refusal.into());
         }
+        if let Err(failure) = Box::pin(init::upgrade(&database.options(None), &ChangesOnlyReporter(*host))).await {
+            init::unless_outdated(Err(failure))?;
+            // Nothing runs without the relay's tables, so wait until their owner has upgraded them.
+            let installation = Installation::inspect(&base.config.relay.source).await?;
+            installation.require_schema().map_err(|fault| Fault { action: Action::Retry, ..fault })?;
+        }
         // Deal with what an earlier `waljet dev` or `waljet reset` has left, and then choose the source: slot or
         // polling.
         Box::pin(after_dev::take_over(base, database)).await?;
@@ -148,12 +154,7 @@ impl SetUp<'_> {
         self.add_tables_of_readers(&config).await?;
         // Record the installation. A backfill that is due although a record exists resumes an interrupted first start.
         let is_resumed = backfill && database.record().await?.is_some();
-        database.store_location(&base.location(), base.is_creating.get() && !is_resumed).await.map_err(|fault| {
-            match fault.action {
-                Action::Retry => fault,
-                _ => fault.hint(hint!("let the owner of the tables upgrade them: {}", Init)),
-            }
-        })?;
+        database.store_location(&base.location(), base.is_creating.get() && !is_resumed).await?;
         base.is_creating.set(false);
         if backfill {
             Installation::inspect(&config.relay.source).await?.note_unsent_rows().await?;
@@ -178,7 +179,7 @@ impl SetUp<'_> {
             init::webhook_tables(&config.relay.source.connect, reporter).await?;
         }
         for other in config.dispatch.options.databases.iter().filter(|_| config.dispatch.names_databases) {
-            init::consumer(other, &Roles::default(), reporter).await?;
+            init::unless_outdated(init::consumer(other, &Roles::default(), reporter).await)?;
         }
         Ok(())
     }

@@ -46,7 +46,7 @@ pub(crate) struct Init {
     deliver: bool,
     /// Create only the tables and SQL functions for a service that consumes events, with or without workers
     #[arg(long, conflicts_with_all = ["partitioned", "failover", "backfill", "producer"])]
-    consumer: bool,
+    pub(super) consumer: bool,
     /// With `--consumer`: the URL of the consuming service's database [default: postgres.url]
     #[arg(long, value_name = "URL", requires = "consumer")]
     database: Option<String>,
@@ -80,6 +80,10 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
     }
     let choice = read_quietly(inputs(global, args))?;
     let needs_nats = args.print || args.backfill || choice.names_nats();
+    if !args.print && !args.deliver {
+        let terminal = &global.terminal();
+        block_on(reporting_waits(terminal, init::upgrade_own_database(&choice.config, terminal)))?;
+    }
     let config = if args.print { choice.config } else { block_on(resolve_own_database(global, choice))? };
     let Init { partitioned, failover, backfill, .. } = *args;
     // The first start of `waljet serve` may have left existing rows unpublished. A backfill without `--where` then

@@ -86,12 +86,11 @@ async fn older_ones_are_replaced_by_the_next_init_of_their_owner() -> Result<()>
         .await?;
     ensure!(refused(&client, "a\nb", "{}").await? == "older");
 
-    // A role that may not replace the functions continues as before. The message names the role that may.
+    // A role that may not replace the functions must not report success.
     client.batch_execute("CREATE ROLE other LOGIN REPLICATION; GRANT USAGE ON SCHEMA waljet TO other").await?;
     let owner = rig.postgres.url();
     rig.set("postgres.url", &owner.replace("postgres@", "other@"))?;
-    let out = init(&rig).await?;
-    ensure!(out.contains("in an older form: have their owner run waljet init"), "{out}");
+    waljet_integration::fails(&rig, &["init"], 1, "postgres-privilege").await?.says(&["waljet.emit"]);
 
     rig.set("postgres.url", &owner)?;
     let out = init(&rig).await?;

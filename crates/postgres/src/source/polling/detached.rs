@@ -28,10 +28,9 @@ use crate::connect::row::{flag, text};
 use crate::outbox::writer::SqlSnapshot;
 use crate::sql::quote_literal;
 
-/// Returns a row if the checkpoint has the column `partitions` (since version 3 of the schema) and this role may
-/// update it.
-const CAN_UPDATE_PARTITION_LIST: &str = "SELECT FROM pg_attribute WHERE attrelid = 'waljet.checkpoint'::regclass \
-                        AND attname = 'partitions' AND has_column_privilege(attrelid, attnum, 'UPDATE')";
+/// Returns a row if this role may update the checkpoint's list of partitions.
+const CAN_UPDATE_PARTITION_LIST: &str =
+    "SELECT WHERE has_column_privilege('waljet.checkpoint', 'partitions', 'UPDATE')";
 
 /// Removes a partition without unread rows from the checkpoint's list. Call this in the transaction that detaches or
 /// drops the partition. `quoted` is the partition's name as SQL.
@@ -60,7 +59,8 @@ impl PolledDatabase {
         if self.state().compared_trees == trees {
             return Ok(());
         }
-        if !self.own_rows("read the columns of the checkpoint", CAN_UPDATE_PARTITION_LIST).await?.is_empty() {
+        if !self.own_rows("check the privileges for the checkpoint table", CAN_UPDATE_PARTITION_LIST).await?.is_empty()
+        {
             let present: Vec<String> = trees.iter().map(|tree| format!("'{}'::oid[]", tree.partitions)).collect();
             let present = present.join(" || ");
             Box::pin(self.warn_of_dropped(&present, last)).await?;

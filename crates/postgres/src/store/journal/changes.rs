@@ -10,9 +10,6 @@
 //! - `plan`: entries that were recorded before their messages were sent.
 //! - `given_up`: a JSON array with a note for each gap (a possible loss of events) that an operator has accepted.
 //! - `settled_to`: the sequence up to which a catch-up (a repair from the outbox table) needs no pages.
-//!
-//! `JournalTable::change` runs the statements of `for_base_schema` and then, if the tables have the newer columns,
-//! those of `for_upgraded_schema`, all in one transaction.
 
 use std::ops::RangeInclusive;
 
@@ -23,8 +20,8 @@ use super::{of_record, time};
 use crate::accepted_gaps::add_given_up;
 use crate::sql::{bytea, quote_literal};
 
-/// Returns the statements for the pages, and for the columns that exist in every schema version.
-pub(super) fn for_base_schema(slot: &str, change: &JournalChange) -> Vec<String> {
+/// Returns the statements of a change, which must run in one transaction.
+pub(super) fn statements(slot: &str, change: &JournalChange) -> Vec<String> {
     let set = |columns: String| update(slot, &columns);
     let set_plan = |plan: &Option<JournalPage>| {
         set(format!("plan = {}", plan.as_ref().map_or_else(|| "NULL".to_owned(), |plan| bytea(&plan.to_plan()))))
@@ -52,10 +49,17 @@ pub(super) fn for_base_schema(slot: &str, change: &JournalChange) -> Vec<String>
                 "floor = {floor}, below_floor_at = {}, deleted = deleted * {above}, missing = missing * {above}",
                 time(*below)
             );
-            vec![format!("{} AND floor < {floor}", set(columns))]
+            // Forget the copies below the floor, except for a run of consecutive copies that reaches up to the floor. A
+            // reader that stopped just before that run needs it to see that only copies have expired, and no event.
+            let all = "SELECT range_agg(one) FROM jsonb_each_text(copies), unnest(value::int8multirange) one";
+            let first = format!("SELECT lower(run) FROM unnest(({all})) run WHERE run @> floor - 1");
+            let kept = format!("int8range(coalesce(({first}), floor), NULL)");
+            vec![format!("{} AND floor < {floor}", set(columns)), keep_copies(slot, &kept)]
         }
         JournalChange::Deleted(ranges) => vec![add_deleted(ranges)],
-        JournalChange::Copies(copies) => copies.values().map(|ranges| add_deleted(ranges)).collect(),
+        JournalChange::Copies(copies) => {
+            copies.iter().flat_map(|(replay, ranges)| [add_deleted(ranges), add_copies(slot, replay, ranges)]).collect()
+        }
         JournalChange::GiveUp { gap, events, sequences } => {
             // Add a note for the gap unless the last one is about it, and then add to that note's count of events.
             // The JSON path `{-1,…}` selects the last note.
@@ -65,6 +69,7 @@ pub(super) fn for_base_schema(slot: &str, change: &JournalChange) -> Vec<String>
                 format!("{} AND {is_new}", set(add_given_up(gap, Some(0), &time(None)))),
                 set(format!("given_up = jsonb_set(given_up, '{{-1,events}}', {sum})")),
                 add_deleted(sequences),
+                set("holes = holes - deleted".to_owned()),
             ]
         }
         JournalChange::Compact(page) => vec![compact(slot, page)],
@@ -74,7 +79,8 @@ pub(super) fn for_base_schema(slot: &str, change: &JournalChange) -> Vec<String>
         }
         JournalChange::CutAfter(last, plan) => {
             let cut = set(format!("deleted = deleted * '{{(,{last}]}}'"));
-            vec![set_plan(plan), cut, format!("{remove_pages} AND last_sequence > {last}")]
+            let cut_copies = keep_copies(slot, &format!("int8range(NULL, {last}, '(]')"));
+            vec![set_plan(plan), cut, cut_copies, format!("{remove_pages} AND last_sequence > {last}")]
         }
         // Here and for `Republished`, `nullif` clears the checkpoint's gap only if it is still the repaired one.
         JournalChange::Refilled { created, closed_gap } => vec![format!(
@@ -86,9 +92,11 @@ pub(super) fn for_base_schema(slot: &str, change: &JournalChange) -> Vec<String>
             // A record-only journal allows no refill, so its column `refilled_to` is reused for `lost_from`.
             let (stream, created, first) = (of_record(stream), of_record(created), lost_from.unwrap_or(0));
             let plan = if lost_from.is_some() { "plan" } else { "NULL" };
-            vec![set(format!("stream = {stream}, stream_created = {created}, refilled_to = {first}, plan = {plan}"))]
+            vec![set(format!(
+                "stream = {stream}, stream_created = {created}, refilled_to = {first}, plan = {plan}, holes = '{{}}'"
+            ))]
         }
-        JournalChange::Republished { mark, closed_gap, .. } => {
+        JournalChange::Republished { mark, closed_gap, servers } => {
             let event = mark.event.map_or_else(|| "NULL".to_owned(), |event| quote_literal(&event.to_string()));
             let checkpoint = format!(
                 "UPDATE waljet.checkpoint SET stream_created = {}, stream_sequence = {}, stream_event = {event}, \
@@ -97,66 +105,37 @@ pub(super) fn for_base_schema(slot: &str, change: &JournalChange) -> Vec<String>
                 mark.last_sequence,
                 quote_literal(closed_gap.as_deref().unwrap_or_default())
             );
-            vec![set("refilled_to = 0, plan = NULL".to_owned()), checkpoint]
-        }
-        JournalChange::Holes(..)
-        | JournalChange::Settings(_)
-        | JournalChange::IdRules(_)
-        | JournalChange::RowsGone(_)
-        | JournalChange::Boundary(_) => Vec::new(),
-    }
-}
-
-/// Returns the statements for the columns that schema version 5 added.
-pub(super) fn for_upgraded_schema(slot: &str, change: &JournalChange) -> Vec<String> {
-    let set = |columns: String| vec![update(slot, &columns)];
-    match change {
-        JournalChange::Copies(copies) => {
-            copies.iter().map(|(replay, ranges)| add_copies(slot, replay, ranges)).collect()
+            vec![set(format!("refilled_to = 0, plan = NULL, servers = {}", quote_literal(servers))), checkpoint]
         }
         JournalChange::Holes(servers, holes) => {
-            set(format!("servers = {}, holes = {}", quote_literal(servers), multirange(holes)))
+            vec![set(format!("servers = {}, holes = {}", quote_literal(servers), multirange(holes)))]
         }
-        JournalChange::RecordOnly { .. } => set("holes = '{}'".to_owned()),
-        JournalChange::Republished { servers, .. } => set(format!("servers = {}", quote_literal(servers))),
-        JournalChange::GiveUp { .. } => set("holes = holes - deleted".to_owned()),
         JournalChange::Settings(settings) => {
-            set(format!("stream_settings = {}", quote_literal(&json!(settings).to_string())))
+            vec![set(format!("stream_settings = {}", quote_literal(&json!(settings).to_string())))]
         }
-        JournalChange::IdRules(rules) => set(format!("id_rules = {}", quote_literal(&json!(rules).to_string()))),
+        JournalChange::IdRules(rules) => vec![set(format!("id_rules = {}", quote_literal(&json!(rules).to_string())))],
         JournalChange::RowsGone(range) => {
             // Advance `settled_to` only if the range continues it without leaving out a sequence.
             let (first, last) = (range.start(), range.end());
-            let moved = update(slot, &format!("settled_to = {last}"));
-            vec![format!("{moved} AND settled_to + 1 BETWEEN {first} AND {last}")]
+            vec![format!("{} AND settled_to + 1 BETWEEN {first} AND {last}", set(format!("settled_to = {last}")))]
         }
         JournalChange::Boundary(Some(boundary)) => {
             let (json, last) = (quote_literal(&boundary.to_json()), boundary.settled_to);
-            set(format!("boundary = {json}, settled_to = greatest(settled_to, {last})"))
+            vec![set(format!("boundary = {json}, settled_to = greatest(settled_to, {last})"))]
         }
-        JournalChange::Boundary(None) => set("boundary = NULL, settled_to = 0".to_owned()),
-        // Forget the copies below the floor, except for a run of consecutive copies that reaches up to the floor. A
-        // reader that stopped just before that run needs it to see that only copies have expired, and no event.
-        JournalChange::RaiseFloor(..) => {
-            let all = "SELECT range_agg(one) FROM jsonb_each_text(copies), unnest(value::int8multirange) one";
-            let first = format!("SELECT lower(run) FROM unnest(({all})) run WHERE run @> floor - 1");
-            vec![keep_copies(slot, &format!("int8range(coalesce(({first}), floor), NULL)"))]
-        }
-        JournalChange::CutAfter(last, _) => vec![keep_copies(slot, &format!("int8range(NULL, {last}, '(]')"))],
-        _ => Vec::new(),
+        JournalChange::Boundary(None) => vec![set("boundary = NULL, settled_to = 0".to_owned())],
     }
 }
 
 /// Removes the pages up to `last` that are below the floor and up to `settled_to`, so that neither a refill nor a
-/// catch-up (a repair from the table) needs them. The table of an older release has no `settled_to` to wait for.
+/// catch-up (a repair from the table) needs them.
 pub(super) fn remove_settled(slot: &str, last: u64) -> String {
     // The lower bound is only for the planner. With just an upper bound of unknown value, it expects a third of the
     // pages to match, and may scan them all.
     format!(
         "DELETE FROM waljet.journal_page WHERE slot = {slot} AND last_sequence \
          BETWEEN (SELECT min(last_sequence) FROM waljet.journal_page WHERE slot = {slot}) \
-         AND (SELECT least({last}, floor - 1, (to_jsonb(j) ->> 'settled_to')::bigint)::bigint \
-           FROM waljet.journal j WHERE slot = {slot})"
+         AND (SELECT least({last}, floor - 1, settled_to)::bigint FROM waljet.journal WHERE slot = {slot})"
     )
 }
 

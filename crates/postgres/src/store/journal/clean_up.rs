@@ -25,18 +25,18 @@ impl JournalTable {
     }
 
     /// Returns the query for the state of the walk: `is_due` unless one has finished within the last day, and the heap
-    /// `page` at which to resume. It reads the row as JSON, so that an older schema gives no row instead of an error.
+    /// `page` at which to resume.
     #[must_use]
     pub fn walk_query(&self) -> String {
         format!(
-            "SELECT ((whole ->> 'walked_at')::timestamptz BETWEEN now() - interval '1 day' AND now()) IS NOT TRUE AS is_due, \
-             whole ->> 'walked_to' AS page FROM waljet.journal j, to_jsonb(j) whole WHERE slot = {} AND whole ? 'walked_at'",
+            "SELECT (walked_at BETWEEN now() - interval '1 day' AND now()) IS NOT TRUE AS is_due, \
+             walked_to AS page FROM waljet.journal WHERE slot = {}",
             self.slot
         )
     }
 
-    /// Returns whether the daily scan is due, and at which table page it resumes. Returns `None` if the schema is too
-    /// old to store this.
+    /// Returns whether the daily scan is due, and at which table page it resumes. Returns `None` if there is no
+    /// journal.
     pub async fn walk(&self) -> Result<Option<(bool, u64)>, Fault> {
         let rows = self.rows("read the journal", &self.walk_query()).await?;
         rows.first().map(|row| Ok((flag(row, "is_due"), parsed(row, "page")?))).transpose()

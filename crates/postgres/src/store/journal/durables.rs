@@ -3,12 +3,10 @@
 //! The record is in the row of the journal (the relay's index of published events), so it is discarded together with
 //! the journal whose sequences it refers to.
 
-use waljet_fault::Remedy::Init;
-use waljet_fault::{Action, Fault};
-use waljet_pipeline::error::JOURNAL;
+use waljet_fault::Fault;
 
 use super::JournalTable;
-use crate::connect::row::{flag, optional};
+use crate::connect::row::optional;
 use crate::sql::{ascii_json_literal, quote_literal};
 
 impl JournalTable {
@@ -16,23 +14,12 @@ impl JournalTable {
     ///
     /// # Errors
     ///
-    /// [`Action::Halt`] if the column or a privilege is missing, or any fault of the connection.
+    /// The table or a privilege is missing, or any fault of the connection.
     pub async fn durable_consumers(&self) -> Result<Option<String>, Fault> {
         self.check_access().await?;
-        let sql = format!(
-            "SELECT whole ? 'durable_consumers' AS has_column, whole ->> 'durable_consumers' AS record \
-             FROM waljet.journal j, to_jsonb(j) whole WHERE slot = {}",
-            self.slot
-        );
-        match self.rows("read the recorded consumers", &sql).await?.first() {
-            Some(row) if !flag(row, "has_column") => Err(Fault::acting(
-                JOURNAL,
-                Action::Halt,
-                "the schema is too old to record the durable consumers of the stream",
-            )
-            .hint(Init)),
-            row => Ok(row.and_then(|row| optional(row, "record"))),
-        }
+        let sql = format!("SELECT durable_consumers FROM waljet.journal WHERE slot = {}", self.slot);
+        let rows = self.rows("read the recorded consumers", &sql).await?;
+        Ok(rows.first().and_then(|row| optional(row, "durable_consumers")))
     }
 
     /// Replaces the record with the consumers of the stream that was created at `stream_created`.
