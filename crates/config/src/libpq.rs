@@ -192,6 +192,7 @@ pub(super) fn options(effective: &Effective) -> Result<Conninfo, Fault> {
 pub(crate) fn connect(effective: &Effective) -> Result<ConnectOptions, Fault> {
     let conninfo = options(effective)?;
     let mut options = ConnectOptions::new(&conninfo).map_err(|fault| redact_url_error(effective, fault))?;
+    options.is_default_database = true;
     options.password_file = effective.file("postgres.password");
     let has_fixed_password = effective.is_set("postgres.password") && options.password_file.is_none();
     // Rereading the URL from its file would undo a password or a user that another key has set.

@@ -184,7 +184,8 @@
 //!   billing` removes the consumer.
 //! - `waljet test-consumer` kills and stops your service, and checks its effects.
 //! - The database has to be PostgreSQL 14 or later. It need not be the one with the outbox.
-//! - The role creates schema `waljet` at the first start. If it may not do that, run [`SCHEMA`] with another role.
+//! - At each start, the role creates or upgrades its tables in schema `waljet`. If it may not do that, the consumer
+//!   stops with an error: first run `waljet init --consumer` or [`SCHEMA`] as the schema's owner.
 //! - The stream must have `retention: limits`, as `waljet init` sets it, on nats-server 2.9 or later.
 //! - [`Consumer::stop_when`] ends a process so that another one can take over at once.
 //! - Logs are written with [`tracing`]. They include the errors of your handler, which may quote values of an event.

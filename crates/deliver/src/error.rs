@@ -41,8 +41,8 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         TABLES,
-        "The webhook tables are missing or outdated, or contain a row that this version of waljet cannot read. Usually \
-         the tables were never created or upgraded in this database. Run `waljet init --deliver` to do that.",
+        "The webhook tables are missing, or contain a row that this version of waljet cannot read. Usually the tables \
+         were never created in this database. Run `waljet init --deliver` to do that.",
     ),
     (
         STREAM,

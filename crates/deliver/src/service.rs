@@ -32,6 +32,7 @@ use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
 use waljet_fault::{Action, Fault};
 use waljet_postgres::ConnectOptions;
+use waljet_postgres::error::SCHEMA_OLDER;
 use waljet_stream::reader::Gap;
 
 use self::mark::SaveMarkerStore;
@@ -148,6 +149,8 @@ impl Deliverer {
     /// Returns the state in which the deliverer waits for the end of a fault, or the fault if the process has to end.
     fn wait_or_fail(&self, fault: Fault, takeover: &TakeoverState) -> Result<DelivererState, Fault> {
         match (self.company, fault.action) {
+            // `waljet init` may run after the deployment has started this process.
+            _ if fault.code == SCHEMA_OLDER => Ok(DelivererState::hindered_by(&fault)),
             (ColocatedComponents::Alone, Action::Gap) => Err(fault),
             (ColocatedComponents::Alone, action) if action != Action::Retry && !takeover.has_started => Err(fault),
             _ => Ok(DelivererState::hindered_by(&fault)),

@@ -1,4 +1,4 @@
-//! The SQL for the tables of `schema/webhooks.sql`. A database with an older version of the tables lacks some columns.
+//! The SQL for the tables of `schema/webhooks.sql`.
 //!
 //! Each change is one statement in one protocol message. So a process that freezes never holds a lock that its
 //! successor needs.

@@ -15,6 +15,7 @@ use waljet_fault::{Fault, INSUFFICIENT_PRIVILEGE, hint, shell_operand};
 use waljet_postgres::installation::{COPIED_AT, ORIGINAL_STREAMS};
 use waljet_postgres::sql::quote_literal;
 use waljet_postgres::{ConnectOptions, ServerError, SqlSession};
+use waljet_schema::CONSUMERS;
 
 use crate::dispatcher::{DeclaredConsumer, Types};
 use crate::error::{POOLER, RESTORING, TABLES};
@@ -31,8 +32,7 @@ const CONTESTED_WRITE_INTERVAL: Duration = Duration::from_secs(10);
 /// *version*, which works like an ETag, differs from the known one.
 ///
 /// `owned` lists the consumers whose owner was seen in the last ten seconds. `is_being_restored` tests whether a
-/// primary key is missing, because `pg_restore` adds the keys after the data. It repeats the test of
-/// `waljet.is_being_restored`, which older versions of the tables lack.
+/// primary key is missing, because `pg_restore` adds the keys after the data.
 fn snapshot_query(known_version: &str) -> String {
     let known_version = quote_literal(known_version);
     let state = version_query();
@@ -53,7 +53,6 @@ fn snapshot_query(known_version: &str) -> String {
             WHERE k.contype = 'p' AND c.relnamespace = to_regnamespace('waljet') AND c.relname IN ('consumer',
                 'consumer_position', 'consumer_done', 'consumer_event', 'consumer_declaration', 'consumer_type',
                 'consumer_dispatch')),
-        'has_streams', to_regproc('waljet.check_stream') IS NOT NULL,
         'owned', (SELECT coalesce(json_object_agg(name, workers ORDER BY name), '{{}}') FROM owned),
         'consumers', CASE WHEN version <> {known_version} THEN ARRAY({consumers}) END)
     FROM state"
@@ -65,7 +64,7 @@ fn snapshot_query(known_version: &str) -> String {
 ///
 /// The version must change with each row that describes a consumer, so it has the row count and the sum of `xmin` of
 /// each table. An idle owner rereads its declaration only after the version has changed. So the version also changes if
-/// the tables are upgraded, or if the clock is set back to before a declaration (`since > now()`).
+/// the schema's version changes, or if the clock is set back to before a declaration (`since > now()`).
 ///
 /// Workers that are connected to a standby get no reply, so they keep repeating the same declaration, and each
 /// repetition rewrites its row. While the owner has workers of its own, the version therefore uses a hash of that row's
@@ -75,7 +74,7 @@ fn version_query() -> String {
     format!(
         "
         SELECT incarnation, concat_ws(' ', incarnation, to_regclass('waljet.consumer_type')::oid,
-            to_regproc('waljet.check_stream')::oid, {COPIED_AT}, {ORIGINAL_STREAMS},
+            {COPIED_AT}, {ORIGINAL_STREAMS},
             (SELECT xmin FROM pg_proc WHERE oid = to_regproc('waljet.consumers_version')),
             (SELECT ROW({rows})::text FROM waljet.consumer),
             (SELECT ROW(count(*), sum(CASE
@@ -89,27 +88,26 @@ fn version_query() -> String {
     )
 }
 
-/// Returns the subquery with one JSON object for each [`ListedConsumer`]. Columns that older versions of the tables
-/// lack are read through `to_jsonb`, which gives NULL instead of an error.
+/// Returns the subquery with one JSON object for each [`ListedConsumer`].
 fn consumers_query() -> String {
     format!(
         "
             SELECT json_build_object(
                 'name', name, 'identity', identity, 'subject', waljet.work_subject(identity),
                 'accepted_gaps', accepted_gaps, 'replays', replays, 'revision', concat(d.xmin, ' ', c.epoch),
-                'stream_marks', coalesce(nullif(to_jsonb(d) -> 'stream_marks', 'null'), '[]'),
+                'stream_marks', coalesce(stream_marks, '[]'),
                 'declared_at', (extract(epoch FROM
-                    coalesce((to_jsonb(d) ->> 'first_declared_at')::timestamptz, declared_at) - '2000-01-01 00:00+00'
+                    coalesce(first_declared_at, declared_at) - '2000-01-01 00:00+00'
                 ) * 1e6)::bigint,
                 'types', coalesce((
                     SELECT json_object_agg(pattern, (extract(epoch FROM since - '2000-01-01 00:00+00') * 1e6)::bigint)
                     FROM waljet.consumer_type t WHERE t.name = d.name), '{{}}'),
                 'original_times', coalesce((
-                    SELECT json_object_agg(pattern, (extract(epoch FROM original - '2000-01-01 00:00+00') * 1e6)::bigint)
-                    FROM waljet.consumer_type t, CAST(to_jsonb(t) ->> 'original_since' AS timestamptz) original
-                    WHERE t.name = d.name AND original IS NOT NULL), '{{}}'),
+                    SELECT json_object_agg(
+                        pattern, (extract(epoch FROM original_since - '2000-01-01 00:00+00') * 1e6)::bigint)
+                    FROM waljet.consumer_type t WHERE t.name = d.name AND original_since IS NOT NULL), '{{}}'),
                 'last_declared_at', extract(epoch FROM declared_at),
-                'named_stream', to_jsonb(d) -> 'stream', 'read_stream', c.stream,
+                'named_stream', d.stream, 'read_stream', c.stream,
                 'is_in_copy', {COPIED_AT} IS NOT NULL,
                 'reads_original', c.stream_created = ANY (coalesce({ORIGINAL_STREAMS}, '{{}}')) IS TRUE)
             FROM waljet.consumer_declaration d LEFT JOIN waljet.consumer c USING (name)"
@@ -122,8 +120,6 @@ struct DeclarationSnapshot {
     incarnation: String,
     version: String,
     is_being_restored: bool,
-    /// Whether the tables have the columns for streams, which came with their version 7.
-    has_streams: bool,
     /// The consumers that have had an owner in the last seconds, each with the number of workers that the owner
     /// reported.
     owned: HashMap<String, u32>,
@@ -218,6 +214,8 @@ impl<'a> Declarations<'a> {
         let snapshot = loop {
             let mut snapshot = self.query(&session).await?;
             let Some(consumers) = snapshot.consumers.take() else { break snapshot };
+            // The migration script of a service that has not been upgraded may have put older functions back.
+            session.reject_outdated(CONSUMERS).await?;
             self.changes.send_replace(());
             let declared: Vec<_> = consumers.iter().map(|listed| &listed.declared).collect();
             match self.known_types.compare(&snapshot.incarnation, &declared) {
@@ -235,9 +233,7 @@ impl<'a> Declarations<'a> {
             listed.has_owner = workers.is_some();
             listed.workers = workers.unwrap_or_default();
         }
-        if snapshot.has_streams {
-            self.record_contested(&session, &consumers, own_stream).await?;
-        }
+        self.record_contested(&session, &consumers, own_stream).await?;
         self.session = Some(session.sharing());
         Ok(consumers)
     }

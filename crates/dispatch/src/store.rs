@@ -13,25 +13,24 @@ mod declarations;
 mod inbox;
 mod names;
 mod progress;
+mod readable;
 mod settings;
 mod skipping;
 mod subscriptions;
 mod unfinished;
 mod waiting;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_postgres::Row;
 use tokio_postgres::types::ToSql;
-use waljet_engine::database::Layout;
 use waljet_event::Timestamp;
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, INSUFFICIENT_PRIVILEGE, LOCK_NOT_AVAILABLE, Remedy, hint, shell_option};
 use waljet_job::Reporter;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::{CleanUpLock, ConnectOptions, PinnedSession, ServerError};
-use waljet_schema::{CONSUMER_LEASE, LOCK};
+use waljet_schema::{CONSUMER_LEASE, CONSUMERS, LOCK};
 use waljet_stream::StreamPosition;
 
 pub use self::backlog::Backlog;
@@ -44,8 +43,6 @@ use crate::error::TABLES;
 #[derive(Clone, Debug)]
 pub struct ConsumerRow {
     id: i32,
-    /// Which columns and functions the consumer's tables have.
-    layout: Arc<Layout>,
     /// The consumer's name.
     pub name: String,
     /// The stream that the consumer reads.
@@ -105,25 +102,23 @@ impl ConsumerTables {
     /// empty.
     pub async fn consumers(&self) -> Result<Vec<ConsumerRow>, Fault> {
         let context = "read the consumers";
-        if self.session.version_of(waljet_schema::CONSUMERS).await? == 0 {
+        if !self.is_installed().await? {
             return Ok(Vec::new());
         }
         let is_owned = is_owned();
-        let layout = Arc::new(self.layout().await?);
-        let backlog = backlog::query(&layout.readable());
-        let fingerprint = layout.column_or("consumer_position", "fingerprint", "NULL::bigint");
+        let readable = self.readable_columns().await?;
+        let backlog = backlog::query(&readable);
         let sql = format!(
             "SELECT c.id, c.name, c.stream, c.stream_created, c.subjects, p.done_to, p.stored_at, backlog.*,
-                coalesce({fingerprint}, 0) AS fingerprint,
+                coalesce(p.fingerprint, 0) AS fingerprint,
                 CASE WHEN {is_owned} THEN c.owner END AS owner
             FROM waljet.consumer c JOIN waljet.consumer_position p ON p.consumer = c.id, LATERAL ({backlog}) backlog
             ORDER BY c.name"
         );
-        match self.cached(context, &sql, |row| consumer(row, &layout)).await {
+        match self.cached(context, &sql, consumer).await {
             // A role without privileges gets no error if the database has never had a consumer.
             Err(fault) if fault.code == PRIVILEGE && !self.session.has_had_rows("consumer").await? => Ok(Vec::new()),
-            // Cached rows may be from before an upgrade of the tables, so give them the current layout.
-            found => Ok(found?.into_iter().map(|row| ConsumerRow { layout: layout.clone(), ..row }).collect()),
+            found => found,
         }
     }
 
@@ -201,11 +196,9 @@ impl ConsumerTables {
         done.map_err(|fault| with_hint(fault, self.session.role()))
     }
 
-    async fn layout(&self) -> Result<Layout, Fault> {
-        let rows = self
-            .cached("read the columns of the consumers' tables", &Layout::query(), |row| row.try_get::<_, String>(0))
-            .await?;
-        serde_json::from_str(&rows.concat()).map_err(unreadable)
+    /// Returns whether the database has the consumer tables. Fails if they need an upgrade, or a newer binary.
+    async fn is_installed(&self) -> Result<bool, Fault> {
+        self.session.is_installed(CONSUMERS).await
     }
 
     /// Like `query`, but may return the rows of an earlier call.
@@ -242,10 +235,9 @@ fn unreadable(cause: serde_json::Error) -> Fault {
     Fault::new(TABLES, "could not parse JSON that was read from the consumer tables in schema waljet").cause(cause)
 }
 
-fn consumer(row: &Row, layout: &Arc<Layout>) -> Result<ConsumerRow, tokio_postgres::Error> {
+fn consumer(row: &Row) -> Result<ConsumerRow, tokio_postgres::Error> {
     Ok(ConsumerRow {
         id: row.try_get("id")?,
-        layout: layout.clone(),
         name: row.try_get("name")?,
         stream: row.try_get("stream")?,
         stream_created: Timestamp(row.try_get("stream_created")?),

@@ -22,6 +22,7 @@ use waljet_fault::{Fault, Hint, hint, shell_option};
 use waljet_jetstream::error::SILENCE_HINT;
 use waljet_job::Shutdown;
 use waljet_postgres::ConnectOptions;
+use waljet_schema::SCHEMA_OLDER;
 use waljet_stream::Broker;
 
 use crate::DispatcherOptions;
@@ -117,8 +118,8 @@ impl<'a> Supervisor<'a> {
             self.note_problem(listed.as_ref().err());
             match listed {
                 Ok(listed) => self.reconcile_all(listed),
-                // Abort all engines: a standby would become the owner, and write to partly restored tables.
-                Err(fault) if fault.code == RESTORING => {
+                // Abort all engines: a standby would become the owner, and write to partly restored or outdated tables.
+                Err(fault) if [RESTORING, SCHEMA_OLDER].contains(&fault.code) => {
                     self.consumers.values_mut().for_each(SupervisedConsumer::abort);
                 }
                 Err(_) => {}

@@ -11,7 +11,6 @@ mod due;
 mod facts;
 mod failed_attempts;
 mod handover;
-mod layout;
 mod long_jobs;
 mod marks;
 mod ownership;
@@ -32,7 +31,6 @@ pub use self::due::{DueCursor, DuePage, InventoryPage};
 pub use self::facts::{CommitTime, EventFacts, RelativePosition};
 pub use self::failed_attempts::StoredTry;
 pub use self::handover::HandoverChange;
-pub use self::layout::Layout;
 pub use self::long_jobs::{JobChanges, JobReport, JobTable, NewJob, StoredJob, TicketId};
 pub(crate) use self::marks::{journal_end, store_floor};
 pub use self::ownership::{Abandoned, ClaimResult, ConsumerListing, OwnerToken, Takeover, begin, begin_statement};
@@ -54,6 +52,6 @@ const BY_INDEX: &str = "SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmaps
 
 /// The SQL script that creates the consumer's tables and functions.
 ///
-/// A consumer runs the script itself at its first start. If the consumer's role may not create a schema, run the script
-/// with another role, and then run the grants that are listed in the script's comments.
+/// A consumer creates and upgrades them itself when it starts. If its role may not, run the script with the role that
+/// owns schema `waljet`, and then run the grants that are listed in the script's comments.
 pub const SCHEMA: &str = waljet_schema::CONSUMERS_SCRIPT;

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use waljet_fault::hint::command;
-use waljet_fault::{Fault, LOCK_NOT_AVAILABLE, QUERY_CANCELED, Repeats, shell_option};
+use waljet_fault::{DEADLOCK_DETECTED, Fault, LOCK_NOT_AVAILABLE, QUERY_CANCELED, Repeats, shell_option};
 use waljet_stream::{Event, JournalEnd};
 
 use crate::LOG;
@@ -205,7 +205,7 @@ pub enum DbReply {
     Locked(Option<Box<DbJob>>),
     /// The job is done, and has no result.
     Done,
-    /// The tables need a newer binary.
+    /// The tables need a newer binary, or another role has to create or upgrade them.
     Refused(Box<Fault>),
     /// Another process is the owner, or the connection was lost.
     NotOwner,
@@ -239,12 +239,17 @@ impl DbWriter {
         Self { connection: Arc::default(), ..self.clone() }
     }
 
-    /// Creates what is missing in the database. Tries only once, so that a service learns at its start what is wrong.
-    pub async fn prepare(&self, hint: &str) -> Result<(), Fault> {
-        let reply = self.perform_once(&DbJob::Prepare).await.map_err(|cause| {
-            Fault::new(DATABASE, "could not prepare the consumer's database").hint(hint).cause(cause)
-        })?;
-        if let DbReply::Refused(fault) = reply { Err(*fault) } else { Ok(()) }
+    /// Creates or upgrades the tables. Returns `false` if other transactions are using them, so that the caller has to
+    /// try again. It retries no other error, so that a service learns at its start what is wrong.
+    pub async fn prepare(&self, hint: &str) -> Result<bool, Fault> {
+        match self.perform_once(&DbJob::Prepare).await {
+            Ok(DbReply::Refused(fault)) => Err(*fault),
+            Ok(_) => Ok(true),
+            Err(error) if matches!(error.state.as_deref(), Some(LOCK_NOT_AVAILABLE | DEADLOCK_DETECTED)) => Ok(false),
+            Err(cause) => {
+                Err(Fault::new(DATABASE, "could not prepare the consumer's database").hint(hint).cause(cause))
+            }
+        }
     }
 
     /// Runs the watchdog, with which the server terminates this owner's transactions if the process freezes. Never

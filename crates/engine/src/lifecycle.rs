@@ -326,8 +326,8 @@ impl ConsumerService {
     }
 
     /// Adds the missing fingerprints to the position and to the marks. A *fingerprint* still identifies a message after
-    /// the relay has rebuilt the stream, but older binaries and commands do not store it. `None` if there is another
-    /// owner.
+    /// the relay has rebuilt the stream, but a command does not store it, and rows from before release 0.4.0 lack it.
+    /// `None` if there is another owner.
     async fn identify(
         &self,
         takeover: Takeover,
@@ -338,8 +338,7 @@ impl ConsumerService {
         let position = stream_state.message.filter(|message| message.is_same_message(stored)).unwrap_or(stored);
         let mut done = Vec::new();
         let lacks_fingerprint = |mark: &&Position| mark.fingerprint == 0 && mark.sequence > position.sequence;
-        let mut marks_without_fingerprint: Vec<_> =
-            opened.done.iter().filter(lacks_fingerprint).filter(|_| owned.has_fingerprints).collect();
+        let mut marks_without_fingerprint: Vec<_> = opened.done.iter().filter(lacks_fingerprint).collect();
         // Evicted messages are read in pages, so ask for them in the order of their sequences.
         marks_without_fingerprint.sort_unstable_by_key(|mark| mark.sequence);
         let known_by_id: HashSet<_> = opened.done_ids.values().collect();

@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn an_owner_that_waits_for_the_database_is_not_idle() {
-        let owned = OwnerToken { consumer: 1, epoch: 1, has_limits: true, has_fingerprints: true, has_id_hashes: true };
+        let owned = OwnerToken { consumer: 1, epoch: 1 };
         let ownership = Ownership::new(owned, Instant::now());
         assert!(ownership.is_idle_for(Duration::ZERO));
         ownership.set_has_job(true);

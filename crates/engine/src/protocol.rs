@@ -29,16 +29,8 @@ pub const MAX_RUNNING_LIMIT: usize = 1_000_000;
 pub const MAX_RETRY_PERIOD: Duration = Duration::from_secs(365 * 86_400);
 /// The maximum delay that a handler can request with `retry_later`, and the maximum `backoff`.
 pub const MAX_RETRY_DELAY: Duration = Duration::from_secs(30 * 86_400);
-/// The protocol revision that added `max_silence_ms`.
-pub const REVISION_WITH_SILENCE: u32 = 2;
-/// The protocol revision that added limits, `retry_for_ms`, `retry_later` and `recall`.
-pub const REVISION_WITH_LIMITS: u32 = 3;
-/// The protocol revision that added `group`, and the `event` field of a worker's reply.
-pub const REVISION_WITH_GROUPS: u32 = 4;
-/// The protocol revision that added `limit`, `burst`, daily rates, per-handler retries, and `is_last_attempt`.
-pub const REVISION_WITH_HANDLER_RULES: u32 = 5;
-/// The protocol revision that added `backoff_ms`, `on_dead` and `revoked`.
-pub const REVISION_WITH_JOBS: u32 = 6;
+/// The revision of the protocol. A dispatcher with a lower one would silently ignore options, such as rate limits.
+pub const REVISION: u32 = 6;
 /// The highest `burst`.
 pub const LARGEST_BURST: u32 = 1_000_000;
 /// The longest name of a `limit`, in bytes.
@@ -237,24 +229,10 @@ impl WorkerRequest<'_> {
         }
         Ok(())
     }
-
-    /// Removes everything that a dispatcher older than [`REVISION_WITH_LIMITS`] does not understand.
-    pub fn remove_limits(&mut self) {
-        self.retry_for_ms = None;
-        self.attempts = None;
-        self.fair = false;
-        for handler in &mut self.handlers {
-            let HandlerSpec { types, timeout_ms, batch, name, .. } = std::mem::take(handler);
-            *handler = HandlerSpec { types, timeout_ms, batch, name, ..HandlerSpec::default() };
-        }
-        for reply in self.answers.iter_mut().filter(|reply| reply.outcome == ReportedOutcome::RetryLater) {
-            reply.outcome = ReportedOutcome::Failed;
-        }
-    }
 }
 
 impl HandlerSpec {
-    /// Validates the fields that were added in [`REVISION_WITH_HANDLER_RULES`] or later.
+    /// Validates the handler's burst, the name of its limit, and its retry rules.
     pub fn check_rules(&self) -> Result<(), String> {
         if let Some(burst) = self.burst.filter(|burst| !(1..=LARGEST_BURST).contains(burst)) {
             return Err(format!("burst is {burst}, expected 1 to {LARGEST_BURST}"));
@@ -285,8 +263,8 @@ fn check_retries(retry_for_ms: Option<u64>, attempts: Option<u32>) -> Result<(),
 }
 
 impl<T: Serialize> DispatcherResponse<T> {
-    pub fn new(tasks: Vec<T>, revision: u32) -> Self {
-        Self { tasks, revision, declare: false, recall: false, revoked: Vec::new(), error: None }
+    pub fn new(tasks: Vec<T>) -> Self {
+        Self { tasks, revision: REVISION, declare: false, recall: false, revoked: Vec::new(), error: None }
     }
 
     /// Returns the body of the message.
@@ -368,7 +346,7 @@ mod tests {
     fn a_reply_without_a_revision_has_the_first_one() {
         let revision = |body: Bytes| DispatcherResponse::decode(&body).unwrap().0.revision;
         assert_eq!(revision("{\"tasks\":[]}\n".into()), 1);
-        assert_eq!(revision(DispatcherResponse::<()>::new(Vec::new(), 2).encode(std::iter::empty())), 2);
+        assert_eq!(revision(DispatcherResponse::<()>::new(Vec::new()).encode(std::iter::empty())), REVISION);
     }
 
     #[test]

@@ -167,8 +167,8 @@ impl Consumers {
                     ));
                 }
                 match fault {
-                    // A monitoring role from release 0.2.0 can read only some columns. Report that as a remark, so
-                    // that scripts which use such a role still get exit code 0.
+                    // A monitoring role may have grants for only some columns. Report that as a remark, so that
+                    // scripts which use such a role still get exit code 0.
                     Some(fault) if fault.code == PRIVILEGE && !found.is_empty() => {
                         remarks.push(explain_read_failure(&fault));
                     }

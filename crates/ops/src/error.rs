@@ -45,9 +45,8 @@ pub const CODES: &[(Code, &str)] = &[
         "A command on a consumer was rejected, and nothing was changed. Usually the name is wrong: no database has a \
          consumer with that name, several databases have one, or the consumer has not declared the event type that you \
          specified. Other causes are that the command needs a consumer with workers and no worker has declared this \
-         one, that the consumer's tables are too old, or that the stream is not the one that the consumer has read so \
-         far. Follow the hint. `waljet consumers --database URL` lists the consumers in a database, and `waljet init \
-         --consumer` upgrades their tables.",
+         one, or that the stream is not the one that the consumer has read so far. Follow the hint. \
+         `waljet consumers --database URL` lists the consumers in a database.",
     ),
     (
         CONSUMER_IN_USE,
@@ -65,9 +64,8 @@ pub const CODES: &[(Code, &str)] = &[
     (
         NOT_CONFIRMED,
         "`waljet consumers pause`, `resume` or `skip` stored the change, but the running dispatcher did not confirm it \
-         in time, so workers may still get the events. Usually the dispatcher is waiting for a server, or is \
-         older than this binary. Check the dispatcher's log, and upgrade the dispatcher if it is older. Then repeat \
-         the command, which is safe.",
+         in time, so workers may still get the events. Usually the dispatcher is waiting for a server. Check \
+         the dispatcher's log. Then repeat the command, which is safe.",
     ),
     (
         CONSUMER_HANDLER,

@@ -60,8 +60,8 @@ pub(crate) async fn attempts(
 ) -> Result<Vec<Attempt>, Fault> {
     if config.relay.has_own_broker {
         let kept = targets.attempts(target).await;
-        // The log is normally in PostgreSQL. If it is empty there, ask the built-in NATS server, where a deliverer of
-        // release 0.4.0, or one with older tables, keeps it.
+        // The log is normally in PostgreSQL. If it is empty there, ask the built-in NATS server, where a deliverer
+        // keeps it if its role has no privileges on `waljet.target_attempt`.
         if config.servers.is_store_elsewhere || kept.as_ref().is_ok_and(|kept| !kept.is_empty()) {
             return kept;
         }

@@ -26,6 +26,7 @@ use waljet_fault::{Action, Fault};
 use waljet_job::error::{ABORTED, START};
 use waljet_job::{Failure, Job, Shutdown, halt};
 use waljet_ops::webhooks::{missing_headers, prepared, source};
+use waljet_postgres::error::SCHEMA_OLDER;
 use waljet_relay::spans::Traces;
 
 pub use self::handle::DelivererHandle;
@@ -119,8 +120,8 @@ impl DelivererService {
     }
 }
 
-/// Connects, and retries after temporary faults. Alongside a relay, it retries after any fault, because the process
-/// keeps running and nobody would restart the deliverer.
+/// Connects. It retries after temporary faults, and until `waljet init` has upgraded outdated tables. Alongside a relay,
+/// it retries after any fault, because the process keeps running and nobody would restart the deliverer.
 async fn wait_for_servers(
     config: &Config,
     company: ColocatedComponents,
@@ -129,7 +130,11 @@ async fn wait_for_servers(
     let targets = TargetStore::new(&config.relay.source.connect);
     loop {
         let state = match Box::pin(connect(config, &targets)).await {
-            Err(fault) if fault.action == Action::Retry || company != ColocatedComponents::Alone => {
+            Err(fault)
+                if fault.action == Action::Retry
+                    || fault.code == SCHEMA_OLDER
+                    || company != ColocatedComponents::Alone =>
+            {
                 DelivererState::hindered_by(&fault)
             }
             connected => return connected,

@@ -11,6 +11,7 @@ mod monitoring;
 mod processes;
 mod reading;
 mod settings;
+mod tables;
 mod world;
 
 pub(crate) use monitoring::watched;

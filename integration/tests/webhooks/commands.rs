@@ -101,11 +101,7 @@ async fn check_and_the_commands_name_what_fixes_a_mistake() -> Result<()> {
     world.deliverer.start_again()?;
     world.logs("another name").await?;
     world.stop()?;
-    world.sql(include_str!("../../../migrations/0026_target_repeats.down.sql")).await?;
-    world.sql(include_str!("../../../migrations/0016_target_credentials.down.sql")).await?;
-    world.sql(include_str!("../../../migrations/0015_target_rules.down.sql")).await?;
-    world.sql(include_str!("../../../migrations/0014_target_guard.down.sql")).await?;
-    world.sql(include_str!("../../../migrations/0008_deliver.down.sql")).await?;
+    world.sql(super::outdated::DROP_WEBHOOKS).await?;
     assert!(world.ends_with(3, "check").await?.0.contains("waljet init --deliver"));
     world.rig.set("deliver.master_key_file", "missing")?;
     assert!(world.ends_with(2, "deliver").await?.1.contains("openssl rand"));

@@ -124,7 +124,7 @@ async fn another_master_key_is_reported_until_it_is_accepted_and_loses_no_import
 
     // Without a fingerprint, the credentials show it.
     world.stop()?;
-    world.sql(include_str!("../../../migrations/0026_target_repeats.down.sql")).await?;
+    world.sql("UPDATE waljet.delivery SET key_fingerprint = ''").await?;
     ensure!(world.ends_with(3, "check").await?.0.contains("another master key"));
     std::fs::write(&file, first_key)?;
     assert_eq!(world.ends_with(0, "targets secret a").await?, (format!("{SECRET}\n"), String::new()));
@@ -133,11 +133,5 @@ async fn another_master_key_is_reported_until_it_is_accepted_and_loses_no_import
     world.delivered("a", 1).await?;
     world.waljet("targets resend a --since 1h").await?;
     world.delivered("a", 2).await?;
-
-    // `trace` also reads these tables, which do not mark repeats.
-    world.reply(|_| Reply::Status(500));
-    world.commit("a", 2..=3, "1").await?;
-    world.has("a", "failed_attempts > 0 AND waiting = 2").await?;
-    assert_eq!(trace_hint(&world, 3).await?, format!("waljet trace {}", event_id(&world, 2).await?));
     Ok(())
 }

@@ -14,6 +14,7 @@ mod limits;
 mod many;
 mod monitoring;
 mod odd_input;
+mod outdated;
 mod patterns;
 mod polling;
 mod recovery;

@@ -4,6 +4,7 @@ use anyhow::{Context, Result, ensure};
 use tokio_postgres::Client;
 use waljet_event::check_pattern;
 use waljet_integration::{fails, oldest, run_cli, sql_on};
+use waljet_schema::CONSUMERS;
 use waljet_testbed::connect;
 
 use super::world::World;
@@ -62,7 +63,7 @@ async fn sql_refuses_what_the_program_refuses_unless_it_is_stored_already() -> R
 
     // A worker that an older schema has accepted starts again, and an operator can pause and remove its type.
     let declare = "SELECT waljet.add_consumer('old ', '{a.>,a.*}')";
-    sql_on(&rig, include_str!("../../../migrations/0028_declared_values.down.sql")).await?;
+    sql_on(&rig, &format!("DROP SCHEMA waljet CASCADE; {}", CONSUMERS.between(0, 8))).await?;
     sql_on(&rig, declare).await?;
     ensure!(run_cli(&rig, &["init", "--consumer"]).await?.code == 0);
     sql_on(&rig, declare).await?;
@@ -79,12 +80,13 @@ async fn sql_refuses_what_the_program_refuses_unless_it_is_stored_already() -> R
 async fn a_stored_target_keeps_its_good_types_and_is_reported_until_the_printed_statement_repairs_it() -> Result<()> {
     let world = World::start(&[], &["a"]).await?;
     ensure!(world.update("events = '{order.>}'").await.is_err());
-    world.sql(include_str!("../../../migrations/0027_target_patterns.down.sql")).await?;
-    world.update("events = '{user.>}'").await?;
+    let unchecked = "ALTER TABLE waljet.target DISABLE TRIGGER check_values;
+        UPDATE waljet.target SET events = '{user.>}'; SET CONSTRAINTS ALL IMMEDIATE;
+        ALTER TABLE waljet.target ENABLE TRIGGER check_values";
+    world.sql(unchecked).await?;
     // So many healthy targets come first that the overview does not list it.
     let others = "INSERT INTO waljet.target (name, url, tenant_id) SELECT n, url, n FROM waljet.target, generate_series(1, 60) n";
     world.sql(others).await?;
-    world.waljet("init").await?;
     world.update("paused = false, events = events || '{order.created}'").await?;
     world.commit("a", 1..=1, "1").await?;
     world.delivered("a", 1).await?;

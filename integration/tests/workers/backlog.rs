@@ -7,18 +7,6 @@ use waljet_testbed::{Rig, connect};
 
 use super::shop::{Shop, url};
 
-/// Takes the tables back to version 5.
-pub(super) const WITHOUT_LIMITS: &str = concat!(
-    include_str!("../../../migrations/0048_short_claim.down.sql"),
-    include_str!("../../../migrations/0047_wait_log.down.sql"),
-    include_str!("../../../migrations/0044_backfills.down.sql"),
-    include_str!("../../../migrations/0041_long_jobs.down.sql"),
-    include_str!("../../../migrations/0037_id_hashes.down.sql"),
-    include_str!("../../../migrations/0031_fingerprints.down.sql"),
-    include_str!("../../../migrations/0024_consumer_streams.down.sql"),
-    include_str!("../../../migrations/0022_limits.down.sql")
-);
-
 /// The rows 1 to 4 are held up, and 5 and 6 wait behind two of them. The rows from 7 on only wait for their turn. The
 /// oldest event that counts as lag has waited for ten minutes.
 const ROWS: &str = "
@@ -37,7 +25,7 @@ const ROWS: &str = "
         (10, 'served', false, 0, '-1 s', 'no running worker has a handler for order.paid', '1 min')
     ) e (n, key, dead, attempts, due, reason, age) ORDER BY n";
 
-/// The grants for monitoring of release 0.2.0.
+/// The fewest grants with which a role can list the consumers.
 const WATCHER: &str = "CREATE ROLE watcher LOGIN PASSWORD 'secret'; GRANT USAGE ON SCHEMA waljet TO watcher;
     GRANT SELECT ON waljet.consumer, waljet.consumer_position TO watcher;
     GRANT SELECT (consumer, dead, attempts) ON waljet.consumer_event TO watcher";
@@ -72,9 +60,8 @@ fn dead_letters(command: &str) -> Vec<&str> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_that_only_wait_for_their_turn_are_neither_listed_nor_changed() -> Result<()> {
-    for (rig, downgrade) in [(newest().await?, ""), (oldest().await?, WITHOUT_LIMITS)] {
+    for rig in [newest().await?, oldest().await?] {
         let shop = with_rows(rig).await?;
-        sql_on(&shop.rig, downgrade).await?;
         let (listed, _) = report(&shop.rig, "dispatcher", "dead-letters list --consumer billing").await?;
         let states: Vec<_> = listed.as_array().into_iter().flatten().map(|letter| &letter["state"]).collect();
         assert_eq!(states, ["dead", "retry", "retry", "retry", "parked", "parked"]);
@@ -83,9 +70,7 @@ async fn events_that_only_wait_for_their_turn_are_neither_listed_nor_changed() -
         ensure!(said.contains("1 dead letter, and 1 event waiting") && said.contains("1 event failed"), "{said}");
 
         shop.run(&dead_letters("retry 2 3")).await?;
-        let early = if downgrade.is_empty() { "AND is_early" } else { "" };
-        let retried =
-            format!("SELECT number FROM waljet.consumer_event WHERE due >= changed_at AND due < now() {early}");
+        let retried = "SELECT number FROM waljet.consumer_event WHERE due >= changed_at AND due < now() AND is_early";
         shop.until(&format!("ARRAY({retried} ORDER BY 1) = '{{2,3}}'")).await?;
 
         fails(&shop.rig, &dead_letters("discard 7 --reason test"), 2, "dead-letter").await?;
@@ -100,17 +85,16 @@ async fn events_that_only_wait_for_their_turn_are_neither_listed_nor_changed() -
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_lag_includes_the_database_and_an_upgrade_lets_the_watcher_read_it() -> Result<()> {
+async fn the_lag_includes_the_database_as_far_as_the_watcher_may_read_it() -> Result<()> {
     let shop = with_rows(oldest().await?).await?;
     let rig = &shop.rig;
-    sql_on(rig, &format!("{WITHOUT_LIMITS}; {WATCHER}")).await?;
+    sql_on(rig, WATCHER).await?;
     ensure!((600.0..3600.0).contains(&lag(rig, "dispatcher").await?), "the dead letter counts, or the next does not");
     let (_, said) = report(rig, "watcher", "consumers").await?;
     ensure!(said.contains("may not read the age of 9 events"), "{said}");
     let pause = ["consumers", "pause", "billing"];
-    fails(rig, &pause, 1, "consumer").await?.hints(&["waljet init --consumer"]);
 
-    shop.run(&["init", "--consumer"]).await?;
+    sql_on(rig, "GRANT SELECT (stored_at, published_at) ON waljet.consumer_event TO watcher").await?;
     ensure!((600.0..3600.0).contains(&lag(rig, "watcher").await?));
     sql_on(rig, "UPDATE waljet.consumer_event SET published_at = now() - interval '1 h' WHERE number = 8").await?;
     ensure!((3600.0..7200.0).contains(&lag(rig, "watcher").await?));
@@ -150,14 +134,16 @@ async fn a_pause_that_cannot_work_is_refused_or_reported() -> Result<()> {
     shop.until("(SELECT resumed_type = 'order.paid' AND resumes = 1 FROM waljet.consumer_declaration)").await?;
     assert_eq!(change("resume billing").await?.0["paused_types"], json!([]));
 
-    // An owner of an older version raises the epoch, and leaves the last report as it is.
-    let older_owner = connect(&rig.postgres.url()).await?;
+    // A new owner raises the epoch, and leaves the last report as it is while it waits for its stream.
+    let new_owner = connect(&rig.postgres.url()).await?;
     let takeover = "UPDATE waljet.consumer_dispatch SET report = jsonb_build_object(
             'epoch', (SELECT epoch FROM waljet.consumer), 'paused_types', ARRAY['*'], 'resumes', 2);
         UPDATE waljet.consumer SET epoch = epoch + 1;
         UPDATE waljet.consumer_position SET backend = pg_backend_pid(), seen_at = now() + interval '1 h'";
-    older_owner.batch_execute(takeover).await?;
-    fails(rig, &["consumers", "pause", "billing"], 1, "consumer-not-confirmed").await?.hints(&["0.3.0"]);
+    new_owner.batch_execute(takeover).await?;
+    fails(rig, &["consumers", "pause", "billing"], 1, "consumer-not-confirmed")
+        .await?
+        .says(&["waiting for its stream"]);
     ensure!(shop.run(&["consumers"]).await?.contains("its dispatcher has not confirmed that"));
     // The first owner after an accepted gap starts events before its report removes the gap.
     let accepted = "UPDATE waljet.consumer_dispatch SET gap = '7';

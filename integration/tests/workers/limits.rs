@@ -39,28 +39,26 @@ async fn a_handler_that_waits_for_the_pool_is_told_why_and_gives_its_place_back(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_worker_with_max_silence_returns_the_tasks_of_a_dispatcher_that_ignores_it_and_ends() -> Result<()> {
+async fn a_worker_returns_the_tasks_of_a_dispatcher_with_a_lower_revision_and_ends() -> Result<()> {
     let mut shop = Shop::open(newest().await?).await?;
     shop.dispatcher.kill()?;
     let old_dispatcher = async_nats::connect(shop.rig.nats.url()).await?;
     let mut requests = old_dispatcher.subscribe("_WALJET_WORK.>").await?;
     let worker = connect(shop.rig.nats.url(), Database::new(&url(&shop.rig, "billing"), NoTls)?).await?;
-    let mut events =
-        worker.named("billing").worker_for("order.*").max_silence(Duration::from_secs(20)).events().await?;
+    let mut events = worker.named("billing").worker_for("order.*").events().await?;
     let mut next_request = async || {
         let message = timeout(LIMIT, requests.next()).await?.context("a request")?;
         anyhow::Ok((serde_json::from_slice::<Value>(&message.payload)?, message.reply.context("an inbox")?))
     };
 
-    let (request, inbox) = next_request().await?;
-    assert_eq!(request["max_silence_ms"], 20_000);
+    let (_, inbox) = next_request().await?;
     let event = json!({ "id": "e", "type": "order.paid", "attempt": 1, "subject": "s", "headers": {}, "size": 0 });
-    let reply = json!({ "tasks": [{ "id": "t-1", "ticket": "1", "handler": 0, "events": [event] }] });
+    let reply = json!({ "revision": 5, "tasks": [{ "id": "t-1", "ticket": "1", "handler": 0, "events": [event] }] });
     old_dispatcher.publish(inbox, format!("{reply}\n").into()).await?;
 
     let error = timeout(LIMIT, events.next()).await?.err().context("the worker has taken the task")?;
     let text = error.to_string();
-    ensure!(error.code() == SETTINGS && text.contains("`max_silence`") && text.contains("waljet 0.3.0"), "{text}");
+    ensure!(error.code() == SETTINGS && text.contains("revision 5"), "{text}");
     loop {
         let (request, _) = next_request().await?;
         if request["concurrency"] == 0 {

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use serde_json::json;
 use waljet_integration::{LIMIT, oldest, sql_on};
-use waljet_testbed::{connect, wait_for};
+use waljet_testbed::connect;
 
 use super::puppet::{Puppet, Task};
 use super::shop::Shop;
@@ -96,34 +96,5 @@ async fn the_ticket_of_a_job_outlives_nothing_but_takeovers() -> Result<()> {
     shop.rig.postgres.restart().await?;
     sql_on(&shop.rig, "DO $$ BEGIN ASSERT EXISTS (TABLE waljet.consumer_job); END $$").await?;
     assert_eq!(refusal(&url, "", &job).await?.as_deref(), Some("WJ002"));
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_dispatcher_follows_when_the_script_of_an_older_crate_puts_its_functions_back() -> Result<()> {
-    let mut shop = Shop::open(oldest().await?).await?;
-    let mut worker = Puppet::new(&shop, "billing", json!({ "types": ["order.paid"] })).await?;
-    shop.publish("paid", "generate_series(1, 1)", 1).await?;
-    worker.work().await?;
-    let first_newer = include_str!("../../../migrations/0037_id_hashes.up.sql");
-    let (of_0_4_0, _) = waljet_consumer::SCHEMA.split_once(first_newer).unwrap();
-    sql_on(&shop.rig, "CREATE TABLE earlier AS SELECT epoch FROM waljet.consumer").await?;
-    // It locks one table after the other, so it can lose a deadlock with the dispatcher.
-    let script = async || sql_on(&shop.rig, of_0_4_0).await.map(|()| true);
-    worker.asking(wait_for("the script", LIMIT, script)).await?;
-    worker.asking(shop.until("(SELECT epoch > (TABLE earlier) FROM waljet.consumer)")).await?;
-    shop.publish("paid", "generate_series(2, 2)", 1).await?;
-    worker.work().await?;
-    shop.check().await?;
-
-    // The older function would refuse the ticket of a job that was handed over.
-    let mut long = exporter(&shop).await?;
-    shop.publish("exported", "generate_series(3, 3)", 1).await?;
-    long.task().await?;
-    shop.dispatcher.signal(libc::SIGTERM)?;
-    shop.until("NOT EXISTS (SELECT FROM pg_stat_activity JOIN waljet.consumer_position ON backend = pid)").await?;
-    shop.dispatcher.kill()?;
-    let jobs = connect(&shop.rig.postgres.url()).await?.query("TABLE waljet.consumer_job", &[]).await?;
-    assert!(jobs.is_empty());
     Ok(())
 }

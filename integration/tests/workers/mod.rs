@@ -16,6 +16,7 @@ mod neighbours;
 mod old_snapshot;
 mod one_role;
 mod operators;
+mod outdated;
 mod page;
 mod protocol;
 mod providers;

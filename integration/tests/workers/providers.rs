@@ -7,8 +7,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use tokio_postgres::NoTls;
 use waljet_consumer::{Database, Event, RetryLater, connect};
-use waljet_integration::{LIMIT, newest, oldest, sql_on};
-use waljet_testbed::wait_for;
+use waljet_integration::{newest, oldest, sql_on};
 
 use super::batches::{Billing, EFFECTS, beside};
 use super::puppet::Puppet;
@@ -96,31 +95,4 @@ async fn a_new_worker_gets_the_failed_events_of_its_types_at_once_and_that_is_no
     new.answer_with(&task, json!({ "outcome": "failed", "reason": "still wrong" })).await?;
     new.asking(shop.until("EXISTS (SELECT FROM waljet.consumer_event WHERE reason = 'still wrong')")).await?;
     shop.until("(SELECT bool_and(attempts = 14 AND due > now() AND NOT is_early) FROM waljet.consumer_event)").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn with_older_tables_events_wait_as_before_and_limits_come_with_the_upgrade() -> Result<()> {
-    let mut shop = Shop::open(newest().await?).await?;
-    shop.dispatcher.kill()?;
-    sql_on(&shop.rig, super::backlog::WITHOUT_LIMITS).await?;
-    shop.dispatcher.start_again()?;
-    let mut worker = Puppet::new(&shop, "billing", json!({ "types": ["order.*"] })).await?;
-    ensure!(worker.reply().await?["revision"] == 2, "a worker with limits has to refuse");
-
-    shop.publish("created", "generate_series(1, 1)", 2).await?;
-    // The first failure stores the event, and the second one changes its row.
-    for outcome in ["timed_out", "retry_later", "rejected"] {
-        let task = worker.task().await?;
-        worker.answer(&task, outcome).await?;
-    }
-    worker.asking(shop.until("EXISTS (SELECT FROM waljet.consumer_event WHERE dead AND attempts = 3)")).await?;
-
-    worker.asking(shop.run(&["init", "--consumer"])).await?;
-    wait_for("the revision with limits", LIMIT, async || anyhow::Ok(worker.reply().await?["revision"] == 6)).await?;
-    // The upgrade has changed the consumer's subject.
-    worker.declare_again().await?;
-    worker.asking(shop.run(&["dead-letters", "retry", "1", "--consumer", "billing"])).await?;
-    worker.work().await?;
-    worker.work().await?;
-    shop.check().await
 }

@@ -186,8 +186,6 @@ impl<P: Pool + Clone> Consumer<P> {
 
     /// Lets up to `size` events of a [worker](Self::worker_for) share a transaction of `run`, at most 1,000. The handler
     /// is still called for one event at a time. See [groups](crate#groups) for when that helps.
-    ///
-    /// It needs the dispatcher of waljet 0.3.0 or later. With an older one, the worker ends with an error.
     pub fn group(mut self, size: usize) -> Self {
         self.group = Some(size);
         self
@@ -195,8 +193,6 @@ impl<P: Pool + Clone> Consumer<P> {
 
     /// Sets for how long a [worker](Self::worker_for) keeps its events while its process is blocked or frozen: from
     /// 6 s, which is the default, to an hour. The events of a worker that has died wait just as long.
-    ///
-    /// It needs the dispatcher of waljet 0.3.0 or later. With an older one, the worker ends with an error.
     pub fn max_silence(mut self, time: Duration) -> Self {
         self.max_silence = Some(time);
         self
@@ -244,8 +240,6 @@ impl<P: Pool + Clone> Consumer<P> {
     /// Lets this handler of a [worker](Self::worker_for) also get the events that were published before its types were
     /// first declared, if the stream still has them. So it does not matter whether a release starts its publishers or
     /// its workers first.
-    ///
-    /// It needs the tables and the dispatcher of waljet 0.5.0 or later.
     pub fn start_at_first(mut self) -> Self {
         self.starts_at_first = true;
         self
@@ -404,14 +398,16 @@ impl<P: Pool + Clone> Consumer<P> {
         if !self.types.is_empty() {
             return Ok(Events { deliveries: receiver, engine: self.start_worker(deliveries).await? });
         }
-        let stop = stop_flag(self.stop);
+        let mut stop = stop_flag(self.stop);
         let mut subjects = self.subjects;
         if subjects.is_empty() {
             subjects.push(">".to_owned());
         }
         let broker = Broker::find(self.requests, self.stream, subjects).await?;
         let keeper = DbWriter::new(self.pool, &self.name);
-        keeper.prepare(hints::PREPARE).await?;
+        if !local::prepare(&keeper, &mut stop).await? {
+            return Ok(Events { deliveries: receiver, engine: None });
+        }
         let retries = self.limits.retries;
         // With only `retry_for` set, time alone limits the retries.
         let attempts = self.attempts.unwrap_or(if retries.retry_for.is_some() { u32::MAX } else { retries.attempts });

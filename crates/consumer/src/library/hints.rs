@@ -4,9 +4,9 @@
 use waljet_engine::hints::Situation;
 use waljet_fault::{Hint, hint};
 
-/// The hint if the consumer's tables cannot be created.
-pub(super) const PREPARE: &str =
-    "check its URL; a role that may not create schema waljet needs the grants in waljet_consumer::SCHEMA";
+/// The hint if the consumer's tables cannot be created or upgraded.
+pub(super) const PREPARE: &str = "check its URL; if the role may not create or upgrade the tables, run `waljet init \
+    --consumer --database URL` as their owner, and then the grants in the comments of waljet_consumer::SCHEMA";
 
 /// Returns what to change in the service. Such a consumer has its settings in its code.
 pub(super) fn for_service(_consumer: &str, situation: Situation<'_>) -> Hint {

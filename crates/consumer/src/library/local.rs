@@ -9,10 +9,11 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
-use tokio::time::sleep_until;
-use waljet_engine::db_writer::DbJob;
+use tokio::time::{sleep_until, timeout};
+use waljet_engine::db_writer::{DbJob, DbWriter};
 use waljet_engine::executor::{Executor, OwnershipEnd};
 use waljet_engine::ownership::Ownership;
 use waljet_engine::rules::{FailedTry, FailureKind, KeyedScheduler};
@@ -22,6 +23,25 @@ use waljet_stream::Event;
 
 use super::delivery::{Delivery, DeliveryOutcome};
 use super::failure::Failed;
+use super::hints::PREPARE;
+
+/// The pause between two attempts to upgrade tables that are in use.
+const UPGRADE_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Creates or upgrades the consumer's tables, and waits while open transactions prevent that. Returns `false` if the
+/// service stops meanwhile.
+pub(crate) async fn prepare(keeper: &DbWriter, stop: &mut watch::Receiver<bool>) -> Result<bool, Fault> {
+    let mut has_warned = false;
+    while !keeper.prepare(PREPARE).await? {
+        if !std::mem::replace(&mut has_warned, true) {
+            tracing::warn!("the consumer's tables need an upgrade, but open transactions are using them; retrying");
+        }
+        if timeout(UPGRADE_RETRY_DELAY, stopped(stop)).await.is_ok() {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
 
 /// Gives events to the handlers of this process until the service stops, or the consumer cannot continue.
 ///

@@ -7,7 +7,7 @@
 //!
 //! A *task* is one or more events for one transaction. The worker *returns* a task that it will not start, so that
 //! another worker can have it. The dispatcher *revokes* a started task that may no longer commit, as after a failover.
-//! Each reply also has the dispatcher's protocol *revision*, which tells the worker which options it supports.
+//! Each reply also has the dispatcher's protocol *revision*, and the worker stops at one that is too low.
 
 pub(super) mod declaration;
 mod old_events;
@@ -25,15 +25,12 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 use waljet_engine::protocol::{
-    DEFAULT_SILENCE_TIMEOUT, DispatcherResponse, HandlerSpec, REVISION_WITH_GROUPS, REVISION_WITH_HANDLER_RULES,
-    REVISION_WITH_JOBS, REVISION_WITH_LIMITS, REVISION_WITH_SILENCE, ReportedOutcome, WorkerReply, WorkerRequest,
+    DEFAULT_SILENCE_TIMEOUT, DispatcherResponse, REVISION, ReportedOutcome, WorkerReply, WorkerRequest,
 };
 use waljet_engine::ready;
-use waljet_engine::rules::OnDead;
 use waljet_engine::service::stopped;
 use waljet_engine::sql::SqlError;
 use waljet_engine::ticks;
-use waljet_event::Rate;
 use waljet_fault::{Fault, process_name};
 
 use self::declaration::{Declared, Declarer};
@@ -74,35 +71,6 @@ pub(crate) struct WorkerOptions {
 }
 
 impl WorkerOptions {
-    /// Returns the first option in use that a dispatcher with this protocol revision would ignore, as (option name,
-    /// first release that supports it).
-    pub(super) fn unknown_to(&self, revision: u32) -> Option<(&'static str, &'static str)> {
-        let any = |has: fn(&HandlerSpec) -> bool| self.members.iter().any(|member| has(&member.handler));
-        let options = [
-            ("backoff", any(|handler| handler.backoff_ms.is_some()), REVISION_WITH_JOBS),
-            ("on_dead", any(|handler| handler.on_dead == Some(OnDead::Pass)), REVISION_WITH_JOBS),
-            ("limit", any(|handler| handler.limit.is_some()), REVISION_WITH_HANDLER_RULES),
-            ("burst", any(|handler| handler.burst.is_some()), REVISION_WITH_HANDLER_RULES),
-            ("handler_retry_for", any(|handler| handler.retry_for_ms.is_some()), REVISION_WITH_HANDLER_RULES),
-            ("handler_attempts", any(|handler| handler.attempts.is_some()), REVISION_WITH_HANDLER_RULES),
-            ("rate", any(|handler| handler.rate.is_some_and(Rate::is_daily)), REVISION_WITH_HANDLER_RULES),
-            ("max_silence", self.max_silence.is_some(), REVISION_WITH_SILENCE),
-            ("retry_for", self.retry_for.is_some(), REVISION_WITH_LIMITS),
-            ("fair", self.is_fair, REVISION_WITH_LIMITS),
-            ("rate", any(|handler| handler.rate.is_some()), REVISION_WITH_LIMITS),
-            ("max_running", any(|handler| handler.max_running.is_some()), REVISION_WITH_LIMITS),
-            ("per_tenant", any(|handler| handler.per.is_some()), REVISION_WITH_LIMITS),
-            ("group", any(|handler| handler.group.is_some()), REVISION_WITH_GROUPS),
-        ];
-        let (name, _, since) = options.into_iter().find(|(_, is_set, since)| *is_set && revision < *since)?;
-        let release = match since {
-            REVISION_WITH_JOBS => "0.5.0",
-            REVISION_WITH_HANDLER_RULES => "0.4.0",
-            _ => "0.3.0",
-        };
-        Some((name, release))
-    }
-
     fn retry_for_or_default(&self) -> Option<Duration> {
         self.retry_for.or(self.attempts.is_none().then_some(DEFAULT_RETRY_PERIOD))
     }
@@ -133,10 +101,6 @@ pub(crate) struct Worker {
     last_reply: Option<Instant>,
     /// Whether the worker has logged that no dispatcher replies.
     is_alone: bool,
-    /// The revision of the protocol in the last reply.
-    revision: u32,
-    /// Whether the log says that the dispatcher does not know `RetryLater`.
-    has_warned_of_retry_later: bool,
     /// Why the worker stops by itself.
     fault: Option<Fault>,
 }
@@ -196,8 +160,6 @@ impl Worker {
             last_request: Instant::now(),
             last_reply: Some(Instant::now()),
             is_alone: false,
-            revision: REVISION_WITH_JOBS,
-            has_warned_of_retry_later: false,
             fault: None,
         })
     }
@@ -293,15 +255,12 @@ impl Worker {
         if let Some(error) = reply.error {
             tracing::error!(code = %SETTINGS, error, "the dispatcher has refused a request");
         }
-        let is_other_revision = std::mem::replace(&mut self.revision, reply.revision) != reply.revision;
-        if let Some((option, release)) = self.options.unknown_to(reply.revision) {
-            let message = format!("the dispatcher ignores `{option}`, expected waljet {release} or later");
-            let hint = "upgrade the dispatcher and run `waljet init` for this database, or remove the option";
+        if reply.revision < REVISION {
+            let message =
+                format!("the dispatcher has revision {} of the protocol, expected {REVISION} or later", reply.revision);
+            let hint = "run `waljet init` for this database, and upgrade the dispatcher";
             self.fault = Some(Fault::new(SETTINGS, message).hint(hint));
             self.options.concurrency = 0;
-        } else if is_other_revision && reply.revision < REVISION_WITH_LIMITS && self.options.attempts.is_none() {
-            let hint = "waljet 0.3.0 tries it for 3 days, once `waljet init` has upgraded the database";
-            tracing::info!(hint, "with this dispatcher, an event is a dead letter after 15 attempts");
         }
         reply.revoked.iter().filter_map(|id| self.running.get(id)).for_each(Running::revoke);
         if reply.recall {
@@ -319,10 +278,6 @@ impl Worker {
         for result in &self.answers {
             let handler = self.running.remove(&result.task).map(|task| task.end(result.outcome));
             pausing_handlers.extend(handler.filter(|_| result.pause));
-            let is_unsupported = result.outcome == ReportedOutcome::RetryLater && self.revision < REVISION_WITH_LIMITS;
-            if is_unsupported && !std::mem::replace(&mut self.has_warned_of_retry_later, true) {
-                tracing::warn!(hint = "use waljet 0.3.0 or later", "this dispatcher counts `RetryLater` as an attempt");
-            }
         }
         // If a handler asks for a pause, return its queued tasks now. They would start before the dispatcher recalls
         // them.

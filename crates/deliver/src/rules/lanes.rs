@@ -40,7 +40,7 @@ pub(crate) struct EventRecord {
     bytes: Option<u32>,
     #[serde(flatten)]
     pub(super) retry_state: RetryState,
-    /// Whether this is a resend of an event that the target had finished before. Older tables lack this column.
+    /// Whether this is a resend of an event that the target had finished before.
     #[serde(default)]
     pub(super) is_repeat: bool,
     /// The key, id and type never change, so they are empty after the first save.

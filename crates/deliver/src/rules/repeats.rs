@@ -30,7 +30,7 @@ const LANE_EVENTS_PER_REQUEST: usize = 8;
 /// rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BacklogPosition {
-    /// Both backlogs merged. The `waljet.target_status` view reads only this, and so does release 0.2.0.
+    /// Both backlogs merged. The `waljet.target_status` view reads only this.
     #[serde(flatten)]
     both: Behind,
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -28,10 +28,10 @@ struct AttemptRow {
 }
 
 impl WebhookDatabase {
-    /// Returns whether the table exists, and this role may change it.
+    /// Returns whether this role may change the table. That privilege is optional.
     pub(crate) async fn can_keep_attempts(&self) -> Result<bool, Fault> {
-        let sql = "SELECT 1 WHERE has_table_privilege(to_regclass('waljet.target_attempt'), 'UPDATE')";
-        self.run("look for the table of attempts", sql).await
+        let sql = "SELECT 1 WHERE has_table_privilege('waljet.target_attempt', 'UPDATE')";
+        self.run("read the privileges on the table of attempts", sql).await
     }
 
     /// Writes attempts over the oldest ones in their ring buffers. Attempts of a removed target are skipped.

@@ -14,9 +14,8 @@ use waljet_postgres::{ConnectOptions, ServerError, SqlSession};
 
 use crate::error::TABLES;
 
-/// The SQLSTATEs for a missing table or schema, and for a missing column.
+/// The SQLSTATEs for a missing table or schema.
 const UNDEFINED_TABLE_OR_SCHEMA: [&str; 2] = ["42P01", "3F000"];
-const UNDEFINED_COLUMN: &str = "42703";
 
 /// A connection to the database with the webhook tables. Clones share the connection.
 #[derive(Clone, Debug)]
@@ -94,10 +93,6 @@ fn with_hint(fault: Fault, role: &str) -> Fault {
     if UNDEFINED_TABLE_OR_SCHEMA.iter().any(|state| ServerError::has_sqlstate(&fault, state)) {
         return Fault::new(TABLES, "the database does not have waljet.target and the other tables of webhooks")
             .hint(command("init --deliver"));
-    }
-    if ServerError::has_sqlstate(&fault, UNDEFINED_COLUMN) {
-        return Fault::new(TABLES, "the webhook tables have an older version, which does not support this operation")
-            .hint(hint!("to upgrade them, run as their owner: {}", command("init --deliver")));
     }
     let has_own_hint = fault.code == waljet_postgres::error::ROW_SECURITY || fault.remedy == Remedy::Grant;
     if ServerError::has_sqlstate(&fault, INSUFFICIENT_PRIVILEGE) && !has_own_hint {

@@ -173,7 +173,7 @@ impl WebhookDatabase {
             // copy from beyond the journal would be sent before all earlier events.
             CopyCandidates::For(time) => format!(
                 "changed_at < now() - interval '{} s' AND target NOT IN ({FULL_TARGETS}) AND sequence BETWEEN 1 AND
-                (SELECT coalesce((to_jsonb(d) #>> '{{journaled,sequence}}')::bigint, d.head) FROM waljet.delivery d)",
+                (SELECT coalesce((d.journaled ->> 'sequence')::bigint, d.head) FROM waljet.delivery d)",
                 time.as_secs()
             ),
         };

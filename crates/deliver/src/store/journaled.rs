@@ -38,8 +38,8 @@ impl JournaledHead {
         Self { head: head.sequence, sequence, stored_at, fingerprint }
     }
 
-    /// Returns the position if it is before `head`. Returns `None` if the value was stored with another head: an older
-    /// binary, which does not update this column, has then moved the head since.
+    /// Returns the position if it is before `head`. Returns `None` if the value was stored with another head: a
+    /// release before 0.5.0, which did not update this column, has then moved the head since.
     pub(super) fn before(self, head: u64) -> Option<Position> {
         let Self { sequence, stored_at, fingerprint, .. } = self;
         (self.head == head && sequence < head).then_some(Position { sequence, stored_at, fingerprint })

@@ -7,7 +7,6 @@
 
 use std::time::Duration;
 
-use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use waljet_fault::Fault;
 use waljet_postgres::add_given_up;
@@ -32,7 +31,7 @@ const COLUMNS: &str = "d.*, clock_timestamp() AS now, (SELECT owner IS NOT NULL 
 pub(crate) struct SavedProgress {
     pub(crate) head: u64,
     pub(super) head_stored_at: Time,
-    /// The highest number of a change that was applied; `None` if the schema cannot store it.
+    /// The highest number of a change that was applied; `None` in a save marker from before release 0.2.0.
     pub(super) applied: Option<i64>,
 }
 
@@ -55,7 +54,7 @@ impl SavedProgress {
 }
 
 /// The right to deliver, and where the last owner has stopped. A *save* is the owner's periodic write of its progress,
-/// which also renews the lease. The tables may have an older version, so a missing column is `None`.
+/// which also renews the lease.
 #[derive(Clone, Debug, Deserialize)]
 pub(crate) struct DeliveryLease {
     pub(crate) installation: String,
@@ -73,16 +72,21 @@ pub(crate) struct DeliveryLease {
     pub(crate) began_after: Sequence,
     head: u64,
     head_stored_at: Option<Time>,
-    /// `None` if the tables are older than version 7.
-    head_fingerprint: Option<i64>,
-    /// `None` if the tables are older than version 9.
-    journaled: Option<JournaledHead>,
-    /// The highest number of an applied change to a target; `None` if the tables are older than version 3.
-    applied: Option<i64>,
-    /// Read only to tell whether the column exists.
-    key_fingerprint: Option<IgnoredAny>,
+    head_fingerprint: i64,
+    journaled: JournaledHead,
+    /// The highest number of an applied change to a target.
+    applied: i64,
     /// When the oldest target was created.
     pub(crate) first_target_at: Option<Time>,
+}
+
+/// Returns the assignments that store the head, and the last position that the journal covers.
+pub(super) fn set_head(head: Position, journaled: Position) -> String {
+    let (Position { sequence, fingerprint, .. }, stored_at) = (head, Time(head.stored_at));
+    let journaled = json(&JournaledHead::new(head, journaled));
+    format!(
+        "head = {sequence}, head_stored_at = '{stored_at}', head_fingerprint = {fingerprint}, journaled = {journaled}"
+    )
 }
 
 impl DeliveryLease {
@@ -114,54 +118,26 @@ impl DeliveryLease {
     }
 
     pub(crate) fn head(&self) -> Position {
-        let fingerprint = self.head_fingerprint.unwrap_or_default();
+        let fingerprint = self.head_fingerprint;
         Position { sequence: self.head, stored_at: self.head_stored_at.unwrap_or_default().0, fingerprint }
     }
 
-    /// Sets the fingerprint of the head, which an older binary has not stored. The first save stores it.
+    /// Sets the fingerprint of the head, which is 0 in a row from before release 0.4.0. The first save stores it.
     pub(crate) fn identify_head(&mut self, head: Position) {
-        // `None` means that the table lacks the column, and must stay `None`.
-        self.head_fingerprint = self.head_fingerprint.map(|_| head.fingerprint);
+        self.head_fingerprint = head.fingerprint;
     }
 
     /// Returns the last position that the journal covered, if the head was beyond it.
     pub(crate) fn journaled(&self) -> Option<Position> {
-        self.journaled?.before(self.head)
-    }
-
-    /// Returns the assignments that store both positions, as far as the table has the columns.
-    pub(super) fn set_head(&self, head: Position, journaled: Position) -> String {
-        let mut assignments = format!("head = {}, head_stored_at = '{}'", head.sequence, Time(head.stored_at));
-        if self.head_fingerprint.is_some() {
-            assignments += &format!(", head_fingerprint = {}", head.fingerprint);
-        }
-        if self.journaled.is_some() {
-            assignments += &format!(", journaled = {}", json(&JournaledHead::new(head, journaled)));
-        }
-        assignments
+        self.journaled.before(self.head)
     }
 
     pub(crate) fn progress(&self) -> SavedProgress {
         SavedProgress {
             head: self.head,
             head_stored_at: self.head_stored_at.unwrap_or_default(),
-            applied: self.applied,
+            applied: Some(self.applied),
         }
-    }
-
-    /// Returns whether the tables had the columns of version 3 at the takeover.
-    pub(super) fn has_version_3(&self) -> bool {
-        self.applied.is_some()
-    }
-
-    /// Returns whether the tables had the columns of version 5 at the takeover.
-    pub(super) fn has_version_5(&self) -> bool {
-        self.key_fingerprint.is_some()
-    }
-
-    /// Returns whether the tables had the columns of version 7, which record accepted gaps.
-    pub(super) fn has_version_7(&self) -> bool {
-        self.head_fingerprint.is_some()
     }
 
     /// Returns the fencing condition: the row still has this owner's token.
@@ -189,9 +165,6 @@ impl DeliveryLease {
 
     /// Notes that the deliverer continues after a gap, so that `waljet status` and `waljet trace` show it.
     pub(crate) async fn note_given_up(&self, database: &WebhookDatabase, gap: Gap) -> Result<(), Fault> {
-        if !self.has_version_7() {
-            return Ok(());
-        }
         // The kind of the gap, the number of lost messages if it is known, and SQL for the time at which the loss
         // began.
         let (name, events, since) = match gap {
@@ -245,7 +218,7 @@ impl DeliveryLease {
         self.head = position.sequence;
         self.head_stored_at = Some(stored_at);
         self.identify_head(position);
-        self.journaled = self.journaled.map(|_| JournaledHead::new(position, position));
+        self.journaled = JournaledHead::new(position, position);
         format!(
             "WITH mine AS (
                 UPDATE waljet.delivery SET stream_created = '{created}', began_after = {}, {}
@@ -256,7 +229,7 @@ impl DeliveryLease {
             lost AS (DELETE FROM waljet.target_event USING mine WHERE sequence > {head} AND payload IS NULL AND state <> 'discarded')
             UPDATE waljet.target_state SET filter = 0 FROM mine",
             self.began_after,
-            self.set_head(position, position),
+            set_head(position, position),
             self.is_mine()
         )
     }

@@ -26,11 +26,10 @@ pub(super) fn note_loss(lease: &DeliveryLease) -> String {
 impl TargetStore {
     /// If the note is open, returns the five targets that have lost most events so far, each with that number.
     pub async fn open_loss(&self) -> Result<Option<Vec<(String, u64)>>, Fault> {
-        // Tables before version 7 lack the column.
         let sql = format!(
             "SELECT to_json(ARRAY(SELECT json_build_array(name, expired) FROM waljet.target_status
                 WHERE expired > 0 ORDER BY expired DESC, name LIMIT 5))
-            FROM waljet.delivery d WHERE to_jsonb(d) -> 'given_up' @> {OPEN_NOTE_PATTERN}"
+            FROM waljet.delivery WHERE given_up @> {OPEN_NOTE_PATTERN}"
         );
         Ok(self.0.cached("read which targets have lost events", &sql).await?.pop())
     }

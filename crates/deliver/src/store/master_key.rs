@@ -18,14 +18,12 @@ const SAMPLE: usize = 100;
 impl TargetStore {
     /// Returns a description of the problem, if the targets have their secrets from another master key.
     pub async fn other_key(&self, prepared: &PreparedSettings) -> Result<Option<Fault>, Fault> {
-        // These queries name no column that tables of an older version lack.
-        let known = "SELECT to_json(d) -> 'key_fingerprint' FROM waljet.delivery d
-            WHERE to_json(d) ->> 'key_fingerprint' <> '' AND EXISTS (SELECT FROM waljet.target)";
+        let known = "SELECT to_json(key_fingerprint) FROM waljet.delivery
+            WHERE key_fingerprint <> '' AND EXISTS (SELECT FROM waljet.target)";
         let is_other_key = match self.0.rows::<String>("read the fingerprint of the master key", known).await?.pop() {
             Some(known) => known != prepared.key_fingerprint(),
             None => {
-                let query =
-                    format!("{TARGETS} t WHERE NOT configured AND to_json(t) ->> 'credentials' <> '' LIMIT {SAMPLE}");
+                let query = format!("{TARGETS} WHERE NOT configured AND credentials <> '' LIMIT {SAMPLE}");
                 let rows: Vec<TargetRow> = self.0.select("read the credentials of targets", &query).await?;
                 !rows.is_empty() && !rows.iter().any(|row| prepared.can_decrypt(row))
             }

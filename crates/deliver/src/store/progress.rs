@@ -123,8 +123,6 @@ impl TargetStore {
         // - `rows` has the target's rows for the given event ids.
         // - `behind`, in each of these rows, is the earliest event of the same key that the row waits for. Repeats
         //   (resent events) wait only for repeats, and other events only for other events.
-        //
-        // If the table is too old to have the `is_repeat` column, that name resolves to the subquery `older` instead.
         let query = format!(
             "SELECT t.id AS target, coalesce(found.rows, '[]') AS rows,
                 least(coalesce(d.head, 0), (coalesce(s.behind #> '{{resend,others}}', s.behind) ->> 'after')::bigint,
@@ -135,13 +133,10 @@ impl TargetStore {
                     SELECT target, number, sequence, event_id, state, attempts, due, reason, status,
                         (SELECT json_build_array(event_id, encode(head, 'base64')) FROM waljet.target_event
                             WHERE target = e.target AND key = e.key AND sequence < e.sequence AND state <> 'discarded'
-                                AND e.state = 'waiting' AND is_repeat = e.repeats
+                                AND e.state = 'waiting' AND is_repeat = e.is_repeat
                                 AND (state <> 'dead' OR {dead_letters_block} AND NOT is_repeat)
                             ORDER BY sequence LIMIT 1) AS behind
-                    FROM (SELECT false AS is_repeat) older, LATERAL (
-                        SELECT target, key, number, sequence, event_id, state, attempts, due, reason, status,
-                            is_repeat AS repeats
-                        FROM waljet.target_event WHERE event_id = ANY ({id_list}::text[])) e) e
+                    FROM waljet.target_event e WHERE event_id = ANY ({id_list}::text[])) e
                 GROUP BY target) found ON found.target = t.id"
         );
         let saved = self.0.select::<Saved>("look for the events", &query).await?;

@@ -12,7 +12,6 @@ use waljet_fault::Fault;
 use waljet_postgres::sql::array_literal;
 
 use super::database::{WebhookDatabase, json, numbers};
-use super::lease::DeliveryLease;
 use crate::error::SETTINGS;
 use crate::options::{DelivererOptions, TargetOptions};
 use crate::rules::{EventRecord, Instruction, Sequence, Summary, TargetId, TargetRecord, Time};
@@ -37,7 +36,7 @@ impl ResentEvent {
 /// How many rows are read at once.
 pub(crate) const PAGE: usize = 1000;
 
-/// The query for [`TargetRow`]. It names no columns, since an older schema lacks some.
+/// The query for [`TargetRow`].
 pub(super) const TARGETS: &str = "SELECT *, created_lsn - '0/0' AS created_position FROM waljet.target";
 
 /// The advisory lock that a transaction holds while it commits a change of a target.
@@ -59,8 +58,7 @@ pub struct TargetRow {
     pub configured: bool,
     /// The version of the target's signing secret.
     pub secret_version: i32,
-    /// The encrypted credentials. Older tables lack this column.
-    #[serde(default)]
+    /// The encrypted credentials.
     pub(crate) credentials: Option<String>,
     /// The version of the secret before the last rotation, and the time of that rotation.
     pub(crate) previous_version: Option<i32>,
@@ -76,8 +74,8 @@ pub struct TargetRow {
 }
 
 impl TargetRow {
-    /// Returns the target's first pattern that looks like a mistake. An invalid pattern can get in through an older
-    /// schema or a backup.
+    /// Returns the target's first pattern that looks like a mistake. An invalid pattern can get in through a
+    /// backup, or be stored from before release 0.4.0.
     #[must_use]
     pub fn suspect_pattern(&self) -> Option<(&str, InvalidPattern)> {
         self.options.events.iter().find_map(|pattern| Some((pattern.as_str(), check_pattern(pattern).err()?)))
@@ -164,19 +162,14 @@ impl WebhookDatabase {
     /// Reads the next unfinished events.
     pub(crate) async fn events_after(
         &self,
-        lease: &DeliveryLease,
         (target, sequence): (TargetId, Sequence),
     ) -> Result<Vec<EventRecord>, Fault> {
-        // Tables before version 3 lack `suspect`, so every event that was being sent counts as a crash suspect.
-        let version_3_columns =
-            if lease.has_version_3() { "failing_ms, suspect, bytes" } else { "state = 'sending' AS suspect" };
-        let version_5_columns = if lease.has_version_5() { ", is_repeat" } else { "" };
         // The event's id and type stay in the row, and are not loaded. A row without a `reason` was never attempted,
         // even if copying its message has raised `attempts`.
         let query = format!(
             "SELECT target, sequence, stored_at, state, due, counted, delivered_then, crashes, reason, status,
                 CASE WHEN reason IS NULL THEN 0 ELSE attempts END AS attempts,
-                was_dead, key, '' AS event_id, '' AS event_type, {version_3_columns}{version_5_columns}
+                was_dead, key, '' AS event_id, '' AS event_type, failing_ms, suspect, bytes, is_repeat
             FROM waljet.target_event WHERE state <> 'discarded' AND (target, sequence) > ({target}, {sequence})
             ORDER BY target, sequence LIMIT {PAGE}"
         );

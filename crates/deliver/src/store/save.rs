@@ -9,7 +9,7 @@ use waljet_fault::Fault;
 use waljet_stream::reader::Position;
 
 use super::database::{WebhookDatabase, numbers, push_json};
-use super::lease::{DeliveryLease, RELEASE, SavedProgress, renewal};
+use super::lease::{DeliveryLease, RELEASE, SavedProgress, renewal, set_head};
 use super::losses::note_loss;
 use super::recent::Delivered;
 use super::rows::TargetChange;
@@ -26,9 +26,6 @@ struct UpsertTable {
     /// The columns that are set only on insert (`fixed`), and those that are also updated (`changing`).
     fixed: &'static str,
     changing: &'static str,
-    /// Further updated columns, which exist only from schema version 3 and from version 5.
-    since_version_3: &'static str,
-    since_version_5: &'static str,
     /// Further assignments for an update.
     also: &'static str,
 }
@@ -39,17 +36,14 @@ const STATE: UpsertTable = UpsertTable {
     fixed: "target",
     changing: "behind, filter, blocked, expired, delivered, failed, failures_in_a_row, probes, failing_since, \
                not_before, last_success_at, last_failure_at, last_reason, last_status, pause_cause",
-    since_version_3: "",
-    since_version_5: "",
     also: "",
 };
 const EVENT: UpsertTable = UpsertTable {
     name: "target_event",
     conflict: "(target, sequence) WHERE state <> 'discarded'",
     fixed: "target, sequence, stored_at, key, event_id, event_type",
-    changing: "state, due, attempts, counted, delivered_then, crashes, reason, status, was_dead",
-    since_version_3: ", failing_ms, suspect, bytes",
-    since_version_5: ", is_repeat",
+    changing: "state, due, attempts, counted, delivered_then, crashes, reason, status, was_dead, failing_ms, \
+               suspect, bytes, is_repeat",
     also: ", changed_at = now()",
 };
 const RECENT: UpsertTable = UpsertTable {
@@ -57,25 +51,16 @@ const RECENT: UpsertTable = UpsertTable {
     conflict: "(target, place)",
     fixed: "target, place",
     changing: "event_id, event_type, at, attempts, status",
-    since_version_3: "",
-    since_version_5: "",
     also: "",
 };
 
 impl UpsertTable {
     /// Adds the step that writes these rows. They may have megabytes, so they are not copied.
-    fn write(&self, rows: &[impl Serialize], lease: &DeliveryLease, sql: &mut String) {
+    fn write(&self, rows: &[impl Serialize], sql: &mut String) {
         if rows.is_empty() {
             return;
         }
-        let Self { name, conflict, fixed, also, .. } = self;
-        let mut changing = self.changing.to_owned();
-        if lease.has_version_3() {
-            changing.push_str(self.since_version_3);
-        }
-        if lease.has_version_5() {
-            changing.push_str(self.since_version_5);
-        }
+        let Self { name, conflict, fixed, changing, also } = self;
         // The new values for ON CONFLICT: the same columns, each with `excluded.` (the first gets it in `after`).
         let mut excluded = changing.replace(", ", ", excluded.");
         if *name == EVENT.name {
@@ -133,7 +118,7 @@ impl Save {
 
     /// Returns the progress after this save.
     pub(crate) fn advance(&self, before: SavedProgress) -> SavedProgress {
-        let applied = before.applied.map(|before| self.applied.iter().copied().fold(before, i64::max));
+        let applied = self.applied.iter().copied().max().max(before.applied);
         SavedProgress { head: self.head.sequence, head_stored_at: Time(self.head.stored_at), applied }
     }
 
@@ -163,23 +148,23 @@ impl Save {
     /// Builds the SQL. It returns no row if it is fenced off, and otherwise whether changes to targets are waiting.
     fn statement(&self, lease: &DeliveryLease) -> String {
         let Self { before, number, head, journaled, .. } = self;
-        let applied = self.applied.iter().max().filter(|_| lease.has_version_3());
+        let applied = self.applied.iter().max();
         let applied = applied.map(|last| format!("applied = greatest(applied, {last}),")).unwrap_or_default();
-        let loss = if self.has_loss && lease.has_version_7() { note_loss(lease) } else { String::new() };
+        let loss = if self.has_loss { note_loss(lease) } else { String::new() };
         // `saves` is the number of the last save. It is already `number` if this save is a repetition.
         let mut sql = format!(
             "{loss}WITH mine AS (UPDATE waljet.delivery SET saves = {number}, {set_head}, {applied} {set_lease}
                 WHERE {is_mine} AND saves IN ({before}, {number}) RETURNING 1)",
-            set_head = lease.set_head(*head, *journaled),
+            set_head = set_head(*head, *journaled),
             set_lease = if self.next == Next::Stop { RELEASE.to_owned() } else { renewal() },
             is_mine = lease.is_mine(),
         );
         let UnsavedChanges { targets, events, finished, .. } = &self.changes;
         // Reserve once instead of growing by doubling, because the allocator keeps each earlier buffer for a second.
         sql.reserve(ROW_BYTES * (targets.len() + events.len() + self.recent.len()) + 32 * finished.len());
-        STATE.write(targets, lease, &mut sql);
-        EVENT.write(events, lease, &mut sql);
-        RECENT.write(&self.recent, lease, &mut sql);
+        STATE.write(targets, &mut sql);
+        EVENT.write(events, &mut sql);
+        RECENT.write(&self.recent, &mut sql);
         for (index, step) in self.other_steps().into_iter().enumerate() {
             sql.extend([&format!(", step{index} AS ("), &step, ")"]);
         }

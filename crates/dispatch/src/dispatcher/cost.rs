@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use serde_json::json;
 use waljet_engine::database::{Declaration, Subscription, TypeState};
-use waljet_engine::protocol::REVISION_WITH_HANDLER_RULES;
 use waljet_engine::rules::{Arrived, KeyedScheduler, Opened, Position, Retries, SchedulerLimits, Time};
 
 use super::known_handlers::KnownHandlers;
@@ -172,7 +171,7 @@ fn count_these_instructions(
     body: &[u8],
 ) -> Vec<(WorkerAddress, u64)> {
     let now = REQUEST_INTERVAL * service.steps;
-    let (_, request) = read_request(body, &mut service.known_handlers, "t-", REVISION_WITH_HANDLER_RULES).unwrap();
+    let (_, request) = read_request(body, &mut service.known_handlers, "t-").unwrap();
     service.rules.handle_request(&mut service.lanes, worker, request, now);
     if let Some(events) = service.rules.begin_check(&service.lanes) {
         service.rules.finish_check(&mut service.lanes, &events.into_iter().collect(), now);

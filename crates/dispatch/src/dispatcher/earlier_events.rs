@@ -107,10 +107,7 @@ impl EarlierEvents {
                 hint = %hint.printed(),
                 "skipping events that are older than their type's declaration"
             );
-            // Older tables cannot record that a check is needed.
-            if subscription.has_record {
-                self.patterns_to_recheck.push(pattern);
-            }
+            self.patterns_to_recheck.push(pattern);
         }
     }
 

@@ -50,7 +50,6 @@ impl KnownHandlers {
 
 #[cfg(test)]
 mod tests {
-    use waljet_engine::protocol::REVISION_WITH_HANDLER_RULES;
 
     use super::super::transport::read_request;
     use super::*;
@@ -69,7 +68,7 @@ mod tests {
             r#"{"concurrency": 1, "handlers": [{"types": ["a"]}]]}"#,
         ] {
             let read = |known: &mut KnownHandlers| {
-                let read = read_request(request.as_bytes(), known, "t-", REVISION_WITH_HANDLER_RULES);
+                let read = read_request(request.as_bytes(), known, "t-");
                 read.map(|(name, one)| (name, one.concurrency, one.options, one.working.len()))
             };
             let expected = read(&mut KnownHandlers::default());

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use waljet_engine::database::{Declaration, Subscription};
-use waljet_engine::protocol::REVISION_WITH_GROUPS;
 use waljet_engine::rules::{Arrived, EventLocation, KeyedScheduler, Opened, Position, Retries, SchedulerLimits, Time};
 use waljet_event::matches_pattern;
 
@@ -56,7 +55,7 @@ pub fn check(lines: &[u8]) -> u64 {
                     committed.extend(task.events.iter().map(|work| work.location));
                 }
             }
-            let Ok((_, request)) = read_request(body, &mut known_handlers, "t-", REVISION_WITH_GROUPS) else {
+            let Ok((_, request)) = read_request(body, &mut known_handlers, "t-") else {
                 continue;
             };
             check_limits(&request);

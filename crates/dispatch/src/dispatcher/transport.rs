@@ -20,10 +20,7 @@ use serde_json::value::{RawValue, to_raw_value};
 use tokio::sync::watch;
 use waljet_engine::database::Issuer;
 use waljet_engine::error::BROKER;
-use waljet_engine::protocol::{
-    self, AssignedTask, DispatcherResponse, EventHead, MAX_RETRY_DELAY, REVISION_WITH_JOBS, REVISION_WITH_LIMITS,
-    REVISION_WITH_SILENCE, ReportedOutcome,
-};
+use waljet_engine::protocol::{self, AssignedTask, DispatcherResponse, EventHead, MAX_RETRY_DELAY, ReportedOutcome};
 use waljet_engine::rules::{FailureKind, Retries, Work};
 use waljet_engine::sql::{is_conflict_state, is_temporary_state};
 use waljet_event::headers;
@@ -78,10 +75,7 @@ pub(super) struct WorkerTransport {
     client: Client,
     /// Creates the ticket (fencing token) of each task.
     pub(super) issuer: Issuer,
-    /// The revision of the protocol that the consumer's tables allow.
-    revision: u32,
-    /// The beginning of the ids of this owner's tasks, including the hyphen. The label in an id can be empty. Versions
-    /// before 0.4.0 omitted the topic, and an empty label.
+    /// The beginning of the ids of this owner's tasks, including the hyphen. The label in an id can be empty.
     task_prefix: String,
     /// The consumer's current work subject. `requests` also receives on its former ones.
     subject: String,
@@ -111,11 +105,9 @@ impl WorkerTransport {
         }
         let task_prefix = format!("{:x}-", issuer.token as u32);
         let size_limit = SizeLimit::default();
-        let revision = if issuer.owned.has_limits { REVISION_WITH_JOBS } else { REVISION_WITH_SILENCE };
         Ok(Self {
             client,
             issuer,
-            revision,
             task_prefix,
             subject,
             requests,
@@ -152,7 +144,7 @@ impl WorkerTransport {
             return Some(InboundMessage::Refused(address, error.to_owned()));
         }
         let has_former_subject = *message.subject != self.subject;
-        Some(match read_request(&message.payload, &mut self.known_handlers, &self.task_prefix, self.revision) {
+        Some(match read_request(&message.payload, &mut self.known_handlers, &self.task_prefix) {
             Ok((names, request)) => InboundMessage::Request { address, names, request, has_former_subject },
             Err(error) => InboundMessage::Refused(address, error),
         })
@@ -171,27 +163,18 @@ impl WorkerTransport {
 
     /// Sends a reply without tasks. `declare` asks the worker to declare its consumer again.
     pub(super) fn reply(&self, address: &str, declare: bool, error: Option<String>) {
-        self.send_reply(
-            address,
-            &DispatcherResponse { declare, error, ..DispatcherResponse::new(Vec::new(), self.revision) },
-        );
+        self.send_reply(address, &DispatcherResponse { declare, error, ..DispatcherResponse::new(Vec::new()) });
     }
 
     /// Tells a worker to return the tasks that it has not started.
     pub(super) fn recall(&self, address: &str) {
-        self.send_reply(
-            address,
-            &DispatcherResponse { recall: true, ..DispatcherResponse::new(Vec::new(), self.revision) },
-        );
+        self.send_reply(address, &DispatcherResponse { recall: true, ..DispatcherResponse::new(Vec::new()) });
     }
 
     /// Tells a worker which of its tasks have been fenced off and can no longer commit, if there are any.
     pub(super) fn revoke(&self, address: &str, revoked: Vec<String>) {
         if !revoked.is_empty() {
-            self.send_reply(
-                address,
-                &DispatcherResponse { revoked, ..DispatcherResponse::new(Vec::new(), self.revision) },
-            );
+            self.send_reply(address, &DispatcherResponse { revoked, ..DispatcherResponse::new(Vec::new()) });
         }
     }
 
@@ -228,7 +211,7 @@ impl WorkerTransport {
     }
 
     fn send_message(&mut self, address: &str, message: TaskMessage<'_>) {
-        let body = DispatcherResponse::new(message.tasks, self.revision).encode(message.payloads.into_iter());
+        let body = DispatcherResponse::new(message.tasks).encode(message.payloads.into_iter());
         self.size_limit.sent(message.first.unwrap_or_default(), body.len());
         // NATS sends "no responders" to this subject if the worker is gone.
         let reply = format!("{}.{}", self.signal_prefix, message.first.unwrap_or_default());
@@ -268,28 +251,24 @@ pub(super) fn read_request(
     body: &[u8],
     known: &mut KnownHandlers,
     task_prefix: &str,
-    revision: u32,
 ) -> Result<(RequestNames, WorkerRequest), String> {
     // Fast path: a worker repeats its list of handlers in every request. If that list is in the cache, cut it out of
     // the body, and parse only the rest.
     if let Some((rest, handlers)) = known.take_out(body)
-        && let Ok(request) = parse(&rest, revision)
+        && let Ok(request) = parse(&rest)
         && request.handlers.is_empty()
     {
         return Ok(translate(request, handlers, task_prefix));
     }
-    let mut request = parse(body, revision)?;
+    let mut request = parse(body)?;
     let handlers = Handlers::from(request.handlers.drain(..).map(convert_handler).collect::<Vec<_>>());
     known.add(body, &handlers);
     Ok(translate(request, handlers, task_prefix))
 }
 
-fn parse(body: &[u8], revision: u32) -> Result<protocol::WorkerRequest<'_>, String> {
-    let mut request: protocol::WorkerRequest<'_> = serde_json::from_slice(body).map_err(|error| error.to_string())?;
+fn parse(body: &[u8]) -> Result<protocol::WorkerRequest<'_>, String> {
+    let request: protocol::WorkerRequest<'_> = serde_json::from_slice(body).map_err(|error| error.to_string())?;
     request.check()?;
-    if revision < REVISION_WITH_LIMITS {
-        request.remove_limits();
-    }
     Ok(request)
 }
 

@@ -4,12 +4,13 @@
 //! are processed in order, so a dead letter normally blocks the later ones. If the handler lets them continue instead,
 //! the dead letter is *passed*.
 //!
-//! A monitoring role may have grants for only some columns, and older tables lack some. So the query is assembled from
-//! the readable columns, and never reads an event's content.
+//! A monitoring role may have grants for only some columns. So the query is assembled from the readable columns, and
+//! never reads an event's content.
 
 use tokio_postgres::Row;
-use waljet_engine::database::Layout;
 use waljet_schema::waiting::{Counted, IS_PASSED};
+
+use super::readable::ReadableColumns;
 
 /// The events of a consumer in its database. A role that may not read a column gets 0 or `None` for what needs it.
 #[derive(Clone, Debug, Default)]
@@ -38,7 +39,7 @@ pub struct Backlog {
 ///
 /// There can be a million rows. So the conditions are those of the indexes `consumer_event_age` and
 /// `consumer_event_failed`, and only the rows that have failed are read from the table.
-pub(super) fn query(readable: &Layout) -> String {
+pub(super) fn query(readable: &ReadableColumns) -> String {
     let has = |column| readable.has("consumer_event", &[column]);
     let counted = Counted { has_attempts: has("attempts"), has_is_postponed: has("is_postponed") };
     let is_counted = counted.is_any();

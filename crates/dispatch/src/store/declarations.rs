@@ -4,16 +4,17 @@
 //!
 //! The queries join four tables: `d` is the declaration, `c` the consumer, `p` its position and lease, and `s` the
 //! status that its *owner* (the dispatcher that serves it) reports. Only `d` exists before a dispatcher has served the
-//! consumer. Defaults replace the columns that older tables lack, or that the role may not read.
+//! consumer. Defaults replace the columns that the role may not read.
 
 use serde::Deserialize;
 use tokio_postgres::Row;
-use waljet_engine::database::{Backfill, Layout, SkippedEvents};
+use waljet_engine::database::{Backfill, SkippedEvents};
 use waljet_fault::Fault;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::installation::COPIED_AT;
 use waljet_schema::CONSUMER_LEASE;
 
+use super::readable::ReadableColumns;
 use super::{ConsumerTables, is_owned, watch_hint};
 
 /// For this long after an owner has stopped, the consumer counts as being between owners. The stopping owner reports no
@@ -22,14 +23,15 @@ const HANDOVER_SECONDS: u32 = 3;
 
 const PAUSE_COLUMNS: &str = "d.paused_types, d.resumes";
 
-/// Selects the report only if the current owner wrote it. An owner of an older version writes none, so the column would
-/// still have its predecessor's report.
+/// Selects the report only if the current owner wrote it. Until a new owner has written its first one, the column
+/// still has its predecessor's report.
 const REPORT_COLUMN: &str = "CASE WHEN s.report -> 'epoch' = to_jsonb(c.epoch) THEN s.report::text END";
 
 /// Selects the columns of `Settings`. A *rival* is a dispatcher with another default stream than the one that the
 /// consumer reads. It refreshes `rival_seen_at` every ten seconds, so a rival that was last seen 30 s ago is gone.
 const SETTINGS_COLUMNS: &str = "d.stream, d.bound_role,
     CASE WHEN d.stream IS NULL AND s.rival_seen_at > now() - interval '30 s' THEN s.rival_stream END AS rival_stream";
+const NO_SETTINGS: &str = "NULL::text AS stream, NULL::text AS bound_role, NULL::text AS rival_stream";
 
 /// Selects the JSON of the [`LateType`]s: the types that have an unfinished backfill (a delivery of their earlier
 /// events), or whose events were skipped within the last day because they preceded the declaration. Skipped events are
@@ -61,10 +63,10 @@ pub struct DeclarationRow {
     pub is_in_copy: bool,
     /// The id of the gap at which a dispatcher has stopped, unless it is accepted.
     pub gap: Option<String>,
-    /// `None` if the tables are too old for pauses.
-    pub pauses: Option<Pauses>,
-    /// `None` if the tables are too old for these settings.
-    pub settings: Option<Settings>,
+    /// What operators have paused.
+    pub pauses: Pauses,
+    /// The consumer's stream and role.
+    pub settings: Settings,
 }
 
 /// A type that has an unfinished backfill, or may need one.
@@ -90,7 +92,7 @@ pub struct Settings {
 }
 
 /// What operators want the dispatcher to do.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Pauses {
     /// The types and patterns whose events must not start. `*` is the whole consumer.
     pub types: Vec<String>,
@@ -105,7 +107,7 @@ pub struct WorkerSet {
     pub workers: u32,
     /// The declared types for which no worker has a handler.
     pub unserved_types: Vec<String>,
-    /// The dispatcher's report on the handlers, as JSON. Older versions write none.
+    /// The dispatcher's report on the handlers, as JSON. `None` until a new owner has written its first one.
     pub report: Option<String>,
 }
 
@@ -121,15 +123,18 @@ impl ConsumerTables {
     /// Reads all declarations. There are none if the tables do not exist, or the role may not read them.
     pub async fn declarations(&self) -> Result<Vec<DeclarationRow>, Fault> {
         let context = "read the declarations of workers";
-        let Some(layout) = self.readable_declarations().await? else { return Ok(Vec::new()) };
-        let has_pauses = layout.has("consumer_declaration", &["paused_types", "resumes"]);
-        let pauses = if has_pauses { PAUSE_COLUMNS } else { "NULL::text[] AS paused_types" };
-        let report = if layout.has("consumer_dispatch", &["report"]) { REPORT_COLUMN } else { "NULL::text" };
-        let has_settings = layout.has("consumer_declaration", &["stream", "bound_role"])
-            && layout.has("consumer_dispatch", &["rival_stream", "rival_seen_at"]);
-        let settings = if has_settings { SETTINGS_COLUMNS } else { "NULL" };
+        if !self.is_installed().await? {
+            return Ok(Vec::new());
+        }
+        let Some(readable) = self.readable_declarations().await? else { return Ok(Vec::new()) };
+        let has_pauses = readable.has("consumer_declaration", &["paused_types", "resumes"]);
+        let pauses = if has_pauses { PAUSE_COLUMNS } else { "'{}'::text[] AS paused_types, 0 AS resumes" };
+        let report = if readable.has("consumer_dispatch", &["report"]) { REPORT_COLUMN } else { "NULL::text" };
+        let has_settings = readable.has("consumer_declaration", &["stream", "bound_role"])
+            && readable.has("consumer_dispatch", &["rival_stream", "rival_seen_at"]);
+        let settings = if has_settings { SETTINGS_COLUMNS } else { NO_SETTINGS };
         let late_types =
-            if layout.has("consumer_type", &["since", "backfill", "skipped"]) { LATE_TYPES_COLUMN } else { "'[]'" };
+            if readable.has("consumer_type", &["since", "backfill", "skipped"]) { LATE_TYPES_COLUMN } else { "'[]'" };
         let (is_owned, lease) = (is_owned(), CONSUMER_LEASE.as_secs());
         // - `workers` is NULL if the reported number is outdated: there is no owner, or it has stopped at a gap.
         // - `is_between_owners`: there is no owner now, but there was one recently. If the last owner still reported
@@ -148,7 +153,7 @@ impl ConsumerTables {
                 LEFT JOIN waljet.consumer_dispatch s ON s.consumer = c.id
             ORDER BY d.name"
         );
-        self.cached(context, &sql, |row| declaration(row, has_settings)).await
+        self.cached(context, &sql, declaration).await
     }
 
     /// Fails if workers have declared a consumer, and the role may not read that.
@@ -165,12 +170,12 @@ impl ConsumerTables {
     }
 
     /// Returns the columns that the role may read, or `None` if they lack one that the query for declarations needs.
-    async fn readable_declarations(&self) -> Result<Option<Layout>, Fault> {
-        let layout = self.layout().await?.readable();
-        let is_enough = layout.has("consumer_declaration", &["name", "declared_at", "accepted_gaps"])
-            && layout.has("consumer_dispatch", &["consumer", "workers", "unserved", "gap"])
-            && layout.has("consumer_type", &["name", "pattern"]);
-        Ok(is_enough.then_some(layout))
+    async fn readable_declarations(&self) -> Result<Option<ReadableColumns>, Fault> {
+        let readable = self.readable_columns().await?;
+        let is_enough = readable.has("consumer_declaration", &["name", "declared_at", "accepted_gaps"])
+            && readable.has("consumer_dispatch", &["consumer", "workers", "unserved", "gap"])
+            && readable.has("consumer_type", &["name", "pattern"]);
+        Ok(is_enough.then_some(readable))
     }
 
     /// Returns whether a gap of a consumer was accepted.
@@ -222,7 +227,7 @@ impl ConsumerTables {
     }
 }
 
-fn declaration(row: &Row, has_settings: bool) -> Result<DeclarationRow, tokio_postgres::Error> {
+fn declaration(row: &Row) -> Result<DeclarationRow, tokio_postgres::Error> {
     let crew = match row.try_get::<_, Option<i32>>("workers")? {
         Some(workers) => Some(WorkerSet {
             workers: workers.cast_unsigned(),
@@ -231,16 +236,11 @@ fn declaration(row: &Row, has_settings: bool) -> Result<DeclarationRow, tokio_po
         }),
         None => None,
     };
-    let pauses = match row.try_get("paused_types")? {
-        Some(types) => Some(Pauses { types, resumes: row.try_get("resumes")? }),
-        None => None,
-    };
-    let settings = if has_settings {
-        let stream = row.try_get("stream")?;
-        let rival_stream = row.try_get("rival_stream")?;
-        Some(Settings { stream, rival_stream, bound_role: row.try_get("bound_role")? })
-    } else {
-        None
+    let pauses = Pauses { types: row.try_get("paused_types")?, resumes: row.try_get("resumes")? };
+    let settings = Settings {
+        stream: row.try_get("stream")?,
+        rival_stream: row.try_get("rival_stream")?,
+        bound_role: row.try_get("bound_role")?,
     };
     Ok(DeclarationRow {
         settings,

@@ -4,10 +4,9 @@ use waljet_event::Timestamp;
 use waljet_event::headers::commit_time;
 use waljet_fault::Fault;
 use waljet_postgres::sql::quote_literal;
-use waljet_schema::{CONSUMERS, INBOX};
+use waljet_schema::INBOX;
 
 use super::ConsumerTables;
-use super::names::CONSUMERS_WITH_ALIASES;
 
 impl ConsumerTables {
     /// Returns whether a consumer's workers have recorded an id within the last day.
@@ -23,13 +22,10 @@ impl ConsumerTables {
 
     /// Looks for an id that was recorded at or after `since`, which is an SQL expression.
     async fn has_ids(&self, name: &str, since: &str) -> Result<bool, Fault> {
-        // Version 0 means that no inbox is installed.
-        if self.session.version_of(INBOX).await? == 0 {
+        if !self.session.is_installed(INBOX).await? {
             return Ok(false);
         }
-        let has_aliases = self.session.version_of(CONSUMERS).await? >= CONSUMERS_WITH_ALIASES;
-        let consumer = if has_aliases { "waljet.inbox_name($1)" } else { "$1" };
-        let sql = format!("SELECT FROM waljet.inbox WHERE consumer = {consumer} AND at >= {since} LIMIT 1");
+        let sql = format!("SELECT FROM waljet.inbox WHERE consumer = waljet.inbox_name($1) AND at >= {since} LIMIT 1");
         Ok(!self.query("read the inbox", &sql, &[&name], |_| Ok(())).await?.is_empty())
     }
 }

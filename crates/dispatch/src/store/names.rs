@@ -3,13 +3,9 @@
 use waljet_fault::{DEADLOCK_DETECTED, Fault};
 use waljet_postgres::ServerError;
 use waljet_postgres::sql::quote_literal;
-use waljet_schema::{CONSUMERS, INBOX};
+use waljet_schema::INBOX;
 
 use super::{ConsumerTables, with_hint};
-
-/// The schema versions of the consumer tables and of the inbox that introduced aliases.
-pub(super) const CONSUMERS_WITH_ALIASES: usize = 15;
-const INBOX_WITH_ALIASES: usize = 4;
 
 /// A backfill locks a type and then its consumer, and a rename locks in the opposite order, so they can deadlock.
 const RETRIES_AT_DEADLOCK: usize = 10;
@@ -17,18 +13,13 @@ const RETRIES_AT_DEADLOCK: usize = 10;
 impl ConsumerTables {
     /// Returns the name for which an alias stands. Any other name is returned as it is.
     pub async fn present_name(&self, name: &str) -> Result<String, Fault> {
-        if self.session.version_of(CONSUMERS).await? < CONSUMERS_WITH_ALIASES {
-            return Ok(name.to_owned());
-        }
         let sql = "SELECT waljet.present_name($1)";
         Ok(self.query("look for a rename", sql, &[&name], |row| row.try_get::<_, String>(0)).await?.concat())
     }
 
-    /// Returns whether all functions that workers call would follow a rename.
-    pub async fn knows_aliases(&self) -> Result<bool, Fault> {
-        // Version 0 means that no inbox is installed.
-        let has_older_inbox = (1..INBOX_WITH_ALIASES).contains(&self.session.version_of(INBOX).await?);
-        Ok(!has_older_inbox && self.session.version_of(CONSUMERS).await? >= CONSUMERS_WITH_ALIASES)
+    /// Fails if the inbox is outdated. Its functions have to follow a rename, or workers would repeat effects.
+    pub async fn check_inbox_version(&self) -> Result<(), Fault> {
+        self.session.is_installed(INBOX).await.map(drop)
     }
 
     /// Renames a consumer. Its dispatcher and its running tasks refer to it by id, so they continue.

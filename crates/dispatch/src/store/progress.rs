@@ -22,7 +22,6 @@ impl ConsumerTables {
         consumer: &ConsumerRow,
         events: &[(&str, Option<u64>)],
     ) -> Result<Vec<EventProgress>, Fault> {
-        let is_postponed = consumer.layout.column_or("consumer_event", "is_postponed", "false");
         let reason = shown_reason();
         // One statement, so that an event which moves from one table to another is not missed. It returns one row for
         // each `wanted` event, in the caller's order:
@@ -33,7 +32,7 @@ impl ConsumerTables {
         let sql = format!(
             "WITH stored AS MATERIALIZED (
                 SELECT number, sequence, event_id, key, dead, is_discarded, history, attempts,
-                    {is_postponed} AS is_postponed, {reason} AS reason,
+                    is_postponed, {reason} AS reason,
                     (extract(epoch FROM due) * 1e6)::bigint AS due
                 FROM (SELECT *, false AS is_discarded FROM waljet.consumer_event
                     UNION ALL SELECT *, true FROM waljet.consumer_discarded) e

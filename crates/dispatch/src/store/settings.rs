@@ -108,23 +108,19 @@ impl TypesAtRewind {
             return String::new();
         }
         let name = quote_literal(&consumer.name);
-        // Older tables have neither `unsure_until` nor `counts_after`.
-        let has_newer_columns = consumer.layout.has_streams();
         // A rewind also brings back the events that an operator has skipped. Skips are stored in `accepted_gaps`, so
         // remove those that the consumer has already passed.
         let gaps = without_passed_skips(consumer.position);
         let mut statements =
             format!("UPDATE waljet.consumer_declaration SET accepted_gaps = {gaps} WHERE name = {name};");
-        if has_newer_columns {
-            // No type stays unsure. The consumer has already passed these events once without stopping, so it is too
-            // late to ask the operator.
-            statements += &format!("UPDATE waljet.consumer_type SET unsure_until = NULL WHERE name = {name};");
-        }
+        // No type stays unsure. The consumer has already passed these events once without stopping, so it is too late
+        // to ask the operator.
+        statements += &format!("UPDATE waljet.consumer_type SET unsure_until = NULL WHERE name = {name};");
         if let Self::From(time) = self {
             let time = timestamptz(time);
-            let after = if has_newer_columns { format!(", counts_after = {sequence}") } else { String::new() };
             statements += &format!(
-                "UPDATE waljet.consumer_type SET since = {time}{after} WHERE name = {name} AND since > {time};"
+                "UPDATE waljet.consumer_type SET since = {time}, counts_after = {sequence}
+                WHERE name = {name} AND since > {time};"
             );
         }
         statements

@@ -2,7 +2,7 @@
 //!
 //! A consumer's *declaration* is its row in `waljet.consumer_declaration`. The row's `accepted_gaps` array lists the
 //! ids of the gaps (possible losses of events) that an operator has accepted. Skips are stored in the same array, as
-//! JSON. This needs no column of its own, and older binaries ignore the entries, because they only look for gap ids.
+//! JSON. A search for a gap's id never matches such an entry.
 //!
 //! The command takes three steps:
 //!
@@ -125,7 +125,7 @@ impl ConsumerTables {
     }
 
     /// Reads the page of rows that follows the row number `after`. It is filtered here rather than in SQL, because only
-    /// the `head` column has a row's tenant, and in rows of older versions also its type.
+    /// the `head` column has a row's tenant, and in rows from before release 0.3.0 also its type.
     async fn page(&self, consumer: &ConsumerRow, matches: EventFilter<'_>, after: i64) -> Result<RowPage, Fault> {
         // A page has the rows of all consumers. `head` is NULL for other consumers' rows and for dead letters, so that
         // those never match.

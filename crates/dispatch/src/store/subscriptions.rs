@@ -10,7 +10,7 @@
 
 use serde_json::json;
 use tokio_postgres::Row;
-use waljet_engine::database::{Backfill, BackfilledRows, Layout, Skip, Subscription, TypeRange};
+use waljet_engine::database::{Backfill, BackfilledRows, Skip, Subscription, TypeRange};
 use waljet_event::matches_pattern;
 use waljet_fault::Fault;
 use waljet_postgres::sql::quote_literal;
@@ -21,12 +21,11 @@ use super::{ConsumerRow, ConsumerTables, subjects, unreadable, with_hint};
 impl ConsumerTables {
     /// Reads which events a consumer gets. `row` is `None` if no dispatcher has served the consumer yet.
     pub async fn subscription(&self, name: &str, row: Option<&ConsumerRow>) -> Result<Subscription, Fault> {
-        let layout = self.layout().await?;
         // A service that uses `waljet-consumer` directly gets all types. Its role may not be able to read the workers'
         // tables.
-        let is_readable = layout.readable().has("consumer_declaration", &["name"]);
+        let is_readable = self.readable_columns().await?.has("consumer_declaration", &["name"]);
         let is_named = format!("d.name = {}", quote_literal(name));
-        if is_readable && let Some((_, declared)) = self.subscriptions_in(&layout, &is_named).await?.pop() {
+        if is_readable && let Some((_, declared)) = self.subscriptions_in(|_| true, &is_named).await?.pop() {
             return Ok(declared);
         }
         Ok(Subscription {
@@ -37,16 +36,21 @@ impl ConsumerTables {
 
     /// Reads the name and subscription of every consumer of workers, as far as a monitoring role may read them.
     pub async fn watched_subscriptions(&self) -> Result<Vec<(String, Subscription)>, Fault> {
-        self.subscriptions_in(&self.layout().await?.readable(), "true").await
+        let readable = self.readable_columns().await?;
+        self.subscriptions_in(|column| readable.has("consumer_declaration", &[column]), "true").await
     }
 
-    async fn subscriptions_in(&self, layout: &Layout, matches: &str) -> Result<Vec<(String, Subscription)>, Fault> {
+    async fn subscriptions_in(
+        &self,
+        is_readable: impl Fn(&str) -> bool,
+        matches: &str,
+    ) -> Result<Vec<(String, Subscription)>, Fault> {
         let sql = format!(
             "SELECT d.name, coalesce(c.subjects, '>') AS subjects, {} AS subscription
             FROM waljet.consumer_declaration d LEFT JOIN waljet.consumer c USING (name)
                 LEFT JOIN waljet.consumer_position p ON p.consumer = c.id
             WHERE {matches} ORDER BY d.name",
-            Subscription::expression(layout, "true")
+            Subscription::expression(is_readable, "true")
         );
         let read = |row: &Row| Ok((row.try_get("name")?, subjects(row)?, row.try_get::<_, String>("subscription")?));
         let mut all = Vec::new();

@@ -15,7 +15,7 @@ pub struct Unfinished {
     pub position: u64,
     /// The later sequences that are also processed or stored in the database, in ascending order.
     pub finished: Vec<u64>,
-    /// How many events of each type wait in the database. The type is empty for rows that an older version stored.
+    /// How many events of each type wait in the database. The type is empty for rows from before release 0.3.0.
     pub stored: Vec<(String, u64)>,
 }
 
@@ -28,9 +28,9 @@ impl Unfinished {
 }
 
 impl ConsumerTables {
-    /// Reads these consumers with one statement, and returns each with its name. Consumers in older tables are omitted.
+    /// Reads these consumers with one statement, and returns each with its name.
     pub async fn unfinished_by_type(&self, consumers: &[&ConsumerRow]) -> Result<Vec<(String, Unfinished)>, Fault> {
-        let ids: Vec<_> = consumers.iter().filter(|row| row.layout.has_limits()).map(|row| row.id).collect();
+        let ids: Vec<_> = consumers.iter().map(|row| row.id).collect();
         if ids.is_empty() {
             return Ok(Vec::new());
         }

@@ -115,7 +115,7 @@ impl ConsumerTables {
         decision: Decision,
         entry: &HistoryEntry,
     ) -> Result<bool, Fault> {
-        let sql = &if decision == Decision::Retry { retry(consumer) } else { discard() };
+        let sql = &if decision == Decision::Retry { retry() } else { discard() };
         let context = format!("{} dead letter {number}", decision.name());
         let changed =
             self.query(&context, sql, &[&consumer.id, &number.cast_signed(), &history_line(entry)], |_| Ok(())).await?;
@@ -170,10 +170,10 @@ impl ConsumerTables {
 /// The retry of a dead letter counts as an attempt, so it becomes a dead letter again if its attempts or its time are
 /// used up. The retry of any other event is only brought forward. An event that is already due is left alone, because a
 /// handler may hold its row lock.
-fn retry(consumer: &ConsumerRow) -> String {
-    let early = if consumer.layout.has_limits() { "is_early = NOT dead, is_postponed = false," } else { "" };
+fn retry() -> String {
     format!(
-        "UPDATE waljet.consumer_event SET {early} dead = false, due = now(), changed_at = now(), history = history || $3
+        "UPDATE waljet.consumer_event
+        SET is_early = NOT dead, is_postponed = false, dead = false, due = now(), changed_at = now(), history = history || $3
         WHERE consumer = $1 AND number = $2 AND {IS_BLOCKED} RETURNING 1"
     )
 }

@@ -90,9 +90,8 @@ impl OwnerToken {
     /// reads the stream itself ignores the declared types, so its takeover sets the sentinel `NOT_RECORDED`. The next
     /// takeover by a dispatcher replaces the sentinel with the current time.
     pub(super) async fn note_takeover(self, tx: &mut dyn Connection, is_dispatcher: bool) -> Result<(), SqlError> {
-        let column_is_writable = "SELECT '' FROM pg_attribute
-            WHERE attrelid = to_regclass('waljet.consumer_declaration') AND attname = 'recorded_since'
-                AND has_table_privilege(attrelid, 'SELECT') AND has_column_privilege(attrelid, attnum, 'UPDATE')";
+        let column_is_writable = "SELECT '' WHERE has_table_privilege('waljet.consumer_declaration', 'SELECT')
+            AND has_column_privilege('waljet.consumer_declaration', 'recorded_since', 'UPDATE')";
         if tx.rows(column_is_writable, &[]).await?.is_empty() {
             return Ok(());
         }

@@ -1,8 +1,6 @@
 //! Stores the last failed attempts of an event as JSON lines in the `history` column of `waljet.consumer_event`.
 //!
-//! The column also has a line for each decision of an operator, and exists in every version of the tables. Older
-//! binaries read every line as a decision. So the lines for attempts also have `by` and `did`, and keep the error under
-//! a name that older binaries ignore: they would print the error without redacting its secrets.
+//! The column also has a line for each decision of an operator.
 
 use serde::{Deserialize, Serialize};
 use waljet_event::Timestamp;
@@ -21,9 +19,6 @@ pub struct StoredTry {
     pub attempt: u32,
     /// When the attempt failed: RFC 3339, UTC.
     pub at: String,
-    /// Constant texts that make the line look like a decision to older binaries.
-    by: String,
-    did: String,
     /// The error.
     pub error: String,
     /// The stack trace, which only the last attempt keeps. This must be the last field.
@@ -50,8 +45,6 @@ pub(super) fn lines(AttemptHistory { entries, stack, epoch }: &AttemptHistory) -
         let line = StoredTry {
             attempt: one.attempt,
             at: commit_time(Timestamp(epoch.0 + one.at.as_micros() as i64)).unwrap_or_default(),
-            by: "the handler".to_owned(),
-            did: "failed".to_owned(),
             error: one.reason.clone(),
             stack: stack.clone().filter(|_| index + 1 == entries.len()),
         };

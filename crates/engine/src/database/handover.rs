@@ -14,9 +14,8 @@ use std::time::Duration;
 use super::OwnerToken;
 use crate::sql::{Connection, SqlError};
 
-/// An SQL condition: the log exists, and the role may write it. Grants that were written for an older version do not
-/// cover the log.
-const HAS_LOG: &str = "(SELECT bool_and(has_table_privilege(to_regclass('waljet.consumer_wait'), privilege)) IS TRUE
+/// An SQL condition: the role may write the log. That privilege is optional.
+const HAS_LOG: &str = "(SELECT bool_and(has_table_privilege('waljet.consumer_wait', privilege))
     FROM unnest('{SELECT,INSERT,DELETE}'::text[]) privilege)";
 
 /// What an owner writes for its successor, in one transaction.
@@ -33,10 +32,6 @@ pub struct HandoverChange {
 impl OwnerToken {
     /// Reads the JSON that the last owner has left for its successor, and how old it is.
     pub(crate) async fn handover(self, db: &mut dyn Connection) -> Result<Option<(String, Duration)>, SqlError> {
-        // Tables without the columns for limits have no `handover` column either.
-        if !self.has_limits {
-            return Ok(None);
-        }
         let statement = format!(
             "SELECT handover, extract(epoch FROM now() - handover_at) FROM waljet.consumer_dispatch
             WHERE consumer = {} AND (handover, handover_at) IS NOT NULL",
@@ -46,8 +41,8 @@ impl OwnerToken {
         Ok(Some((row.get(0)?, Duration::try_from_secs_f64(row.get(1)?).unwrap_or_default())))
     }
 
-    /// Writes a change. Returns whether the `consumer_wait` log exists and the role may write it. That is queried only
-    /// when the `handover` column is written, so the result is otherwise `None`.
+    /// Writes a change. Returns whether the role may write the `consumer_wait` log. That is queried only when the
+    /// `handover` column is written, so the result is otherwise `None`.
     pub(crate) async fn hand_over(
         self,
         tx: &mut dyn Connection,
@@ -63,7 +58,7 @@ impl OwnerToken {
             );
             tx.rows(&statement, std::slice::from_ref(waits)).await?;
         }
-        let Some(handover) = change.handover.as_ref().filter(|_| self.has_limits) else { return Ok(None) };
+        let Some(handover) = &change.handover else { return Ok(None) };
         let statement = format!(
             "INSERT INTO waljet.consumer_dispatch (consumer, handover, handover_at) VALUES ({consumer}, $1::jsonb, now())
             ON CONFLICT (consumer) DO UPDATE SET handover = excluded.handover, handover_at = excluded.handover_at

@@ -16,12 +16,8 @@ use super::OwnerToken;
 use super::tickets::{end_transactions, list};
 use crate::sql::{Connection, Row, SqlError, base64};
 
-/// Queries whether the role may use the table, and whether `waljet.claim` reads it. Grants that were written for an
-/// older version do not cover the table, and the script of an older version reinstalls its own function.
-const IS_USABLE: &str = "
-    SELECT (bool_and(has_table_privilege(to_regclass('waljet.consumer_job'), privilege)) IS TRUE
-        AND EXISTS (SELECT FROM pg_proc WHERE oid = to_regproc('waljet.consumers_version')
-            AND substring(prosrc FROM '[0-9]+')::integer >= 13))::text
+/// Queries whether the role may use the table. That privilege is optional.
+const IS_USABLE: &str = "SELECT bool_and(has_table_privilege('waljet.consumer_job', privilege))::text
     FROM unnest('{SELECT,INSERT,UPDATE,DELETE}'::text[]) privilege";
 
 /// Identifies a ticket uniquely across all owners.

@@ -55,18 +55,16 @@ impl OwnerToken {
         position: Position,
     ) -> Result<BTreeMap<IdHash, Position>, SqlError> {
         let mut marks = BTreeMap::new();
-        if self.has_id_hashes {
-            let statement = format!(
-                "SELECT sequence, stored_at, fingerprint, id_hash FROM waljet.consumer_done
-                WHERE consumer = {} AND sequence > {} AND fingerprint <> 0 AND id_hash IS NOT NULL",
-                self.consumer, position.sequence
-            );
-            for row in tx.rows(&statement, &[]).await? {
-                let mark = Position { sequence: row.get(0)?, stored_at: row.get(1)?, fingerprint: row.get(2)? };
-                marks.insert(IdHash(row.get(3)?), mark);
-            }
-            marks.extend(self.ids_of_marks_without_fingerprint(tx, position).await?);
+        let statement = format!(
+            "SELECT sequence, stored_at, fingerprint, id_hash FROM waljet.consumer_done
+            WHERE consumer = {} AND sequence > {} AND fingerprint <> 0 AND id_hash IS NOT NULL",
+            self.consumer, position.sequence
+        );
+        for row in tx.rows(&statement, &[]).await? {
+            let mark = Position { sequence: row.get(0)?, stored_at: row.get(1)?, fingerprint: row.get(2)? };
+            marks.insert(IdHash(row.get(3)?), mark);
         }
+        marks.extend(self.ids_of_marks_without_fingerprint(tx, position).await?);
         Ok(marks)
     }
 

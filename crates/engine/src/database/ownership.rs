@@ -20,16 +20,14 @@ use waljet_fault::{Fault, LOCK_NOT_AVAILABLE, hint, process_name};
 use waljet_schema::{CONSUMERS, LOCK, State};
 
 use super::NO_FULL_SCAN;
-use super::layout::Layout;
 use super::tickets::{end_former, list};
 use crate::LOG;
+use crate::error::DATABASE;
 use crate::rules::{EventLocation, IdHash, LEASE, Opened, Position};
 use crate::sql::{Connection, Row, SqlError, Transaction, base64};
 
 /// How long a new owner waits for the previous owner's open transactions before it terminates the old ones.
 const WAIT_FOR_LOCK: &str = "SET LOCAL lock_timeout = '1s'";
-/// The last schema version without the tables and functions for workers.
-const LAST_VERSION_WITHOUT_WORKERS: usize = 2;
 
 /// How many keys with stored events a new owner reads at once.
 const KEY_FETCH_SIZE: usize = 10_000;
@@ -65,18 +63,11 @@ pub struct ConsumerListing {
 }
 
 /// The owner's fencing token: the consumer's id and the epoch of the takeover. The database rejects writes with an
-/// older epoch. The token also caches which features the schema has.
+/// older epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OwnerToken {
     pub(crate) consumer: i32,
     pub(crate) epoch: i64,
-    /// Whether the tables have the columns for limits, pauses and `retry_for`, which came with their version 6.
-    pub has_limits: bool,
-    /// Whether the tables can store message fingerprints, which came with version 10. If not, a refill (a rebuild of
-    /// the stream by the relay) stops the consumer.
-    pub(crate) has_fingerprints: bool,
-    /// Whether marks have the hashes of ids, which came with version 12. If not, a restore can repeat effects.
-    pub(crate) has_id_hashes: bool,
 }
 
 /// The result of claiming an event, which decides whether its handler runs.
@@ -98,13 +89,10 @@ pub fn begin_statement(owned: OwnerToken, (location, id): (EventLocation, &str),
         EventLocation::Stored(number) => format!("{number}, NULL"),
     };
     let limit = limit.map_or_else(|| "NULL".to_owned(), |limit| limit.as_millis().to_string());
-    // Newer tables take further arguments, by which the mark still matches its event after the stream was rebuilt.
+    // By the further arguments, the mark still matches its event after the stream was rebuilt.
     let identity = match location {
-        EventLocation::Stream(position) if owned.has_id_hashes => {
-            format!(", {}, {}", position.fingerprint, IdHash::of(id).0)
-        }
-        EventLocation::Stream(position) if owned.has_fingerprints => format!(", {}", position.fingerprint),
-        _ => String::new(),
+        EventLocation::Stream(position) => format!(", {}, {}", position.fingerprint, IdHash::of(id).0),
+        EventLocation::Stored(_) => String::new(),
     };
     // All values are numbers. Without parameters, every driver needs one round trip only.
     format!("SELECT waljet.begin_event({}, {}, {event}, {limit}{identity})", owned.consumer, owned.epoch)
@@ -125,39 +113,30 @@ pub(crate) async fn prepare(tx: &mut dyn Connection) -> Result<Option<Fault>, Sq
     tx.rows(&format!("SELECT pg_advisory_xact_lock({LOCK}, 0)"), &[]).await?;
     let found: String = first_row(tx.rows(&CONSUMERS.query(), &[]).await?)?.get(0)?;
     let state = State::read(CONSUMERS, &found).ok_or_else(SqlError::unexpected)?;
-    if state.version == 0 {
-        // The full script creates the functions for workers, which only the schema's owner may do. Any other role
-        // installs the last version without them, because this process does not need them.
-        let script = state.upgrade().or_else(|| state.script(&CONSUMERS.between(0, LAST_VERSION_WITHOUT_WORKERS)));
-        tx.rows(&script.ok_or_else(SqlError::unexpected)?, &[]).await?;
-    } else if state.is_older() && !upgrade(tx, &state).await? {
-        let hint = hint!("to upgrade them, run as the owner of the tables: {}", command("init --consumer"));
-        tracing::info!(
-            target: LOG,
-            hint = %hint.printed(),
-            "the consumer's tables have an older version, which still works"
-        );
+    if state.version >= CONSUMERS.latest() {
+        return Ok(state.refusal());
     }
-    Ok(state.refusal())
+    let Some(script) = state.upgrade() else { return Ok(Some(needs_owner(&state))) };
+    // While the upgrade waits for a lock, it blocks the processes that are using the tables.
+    tx.rows(&format!("SET LOCAL lock_timeout = '300ms'; {script}"), &[]).await.map(|_| None)
 }
 
-/// Tries an upgrade, and returns whether it succeeded. A failure is not an error, because a missing privilege or a busy
-/// table must not keep the consumer from starting.
-async fn upgrade(tx: &mut dyn Connection, state: &State) -> Result<bool, SqlError> {
-    let Some(script) = state.upgrade() else { return Ok(false) };
-    tx.rows("SAVEPOINT older; SET LOCAL lock_timeout = '300ms'", &[]).await?;
-    let is_done = tx.rows(&script, &[]).await.is_ok();
-    if !is_done {
-        tx.rows("ROLLBACK TO older", &[]).await?;
-    }
-    Ok(is_done)
+/// Returns the fault for tables that only another role may create or upgrade.
+fn needs_owner(state: &State) -> Fault {
+    let missing =
+        || Fault::new(DATABASE, "the database has no tables for consumers, and this role may not create them");
+    let owner = state.owner().unwrap_or_default();
+    state.too_old().unwrap_or_else(missing).hint(hint!(
+        "as role {owner}, run {} or the script waljet_consumer::SCHEMA; the comments of that script list the grants \
+         for this service's role",
+        command("init --consumer --database URL")
+    ))
 }
 
 /// Looks for a consumer that has this name, or had it before a rename.
 pub(crate) async fn find_consumer(tx: &mut dyn Connection, name: &str) -> Result<Option<ConsumerListing>, SqlError> {
     let found = find_consumer_by(tx, "$1", name).await?;
-    let alias_table_query = "SELECT '' WHERE to_regclass('waljet.consumer_alias') IS NOT NULL";
-    if found.is_some() || tx.rows(alias_table_query, &[]).await?.is_empty() {
+    if found.is_some() {
         return Ok(found);
     }
     find_consumer_by(tx, "waljet.present_name($1)", name).await
@@ -224,15 +203,13 @@ pub(crate) async fn take_over(
         end_abandoned_transactions(tx, consumer, abandoned).await?;
         return Ok(None);
     }
-    let layout = Layout::read(tx).await?;
-    let fingerprint = layout.column_or("consumer_position", "fingerprint", "NULL");
     // Check again, now under the lock, that there is no owner. If another process was faster, no row is updated.
     let statement = format!(
         "UPDATE waljet.consumer c SET epoch = c.epoch + 1, owner = $1, subjects = decode($3, 'base64')
         FROM waljet.consumer_position p
         WHERE c.id = {consumer} AND p.consumer = c.id AND {HAS_NO_OWNER}
         RETURNING c.epoch::text, c.stream, c.stream_created::text, p.done_to::text, p.stored_at::text,
-            coalesce({fingerprint}, 0)::text, (SELECT encode(subjects, 'base64') FROM waljet.consumer WHERE id = c.id)"
+            coalesce(p.fingerprint, 0)::text, (SELECT encode(subjects, 'base64') FROM waljet.consumer WHERE id = c.id)"
     );
     let parameters = [process_name(), LEASE.as_secs().to_string(), base64(subjects.join(" "))];
     let Some(row) = tx.rows(&statement, &parameters).await?.pop() else { return Ok(None) };
@@ -242,7 +219,7 @@ pub(crate) async fn take_over(
     );
     tx.rows(&lease_renewal, &[]).await?;
     let position = Position { sequence: row.get(3)?, stored_at: row.get(4)?, fingerprint: row.get(5)? };
-    let owned = OwnerToken::new(consumer, row.get(0)?, &layout);
+    let owned = OwnerToken { consumer, epoch: row.get(0)? };
     owned.note_takeover(tx, abandoned == Abandoned::All).await?;
     // The subquery in RETURNING sees the row as it was before the UPDATE, so column 6 has the old subjects.
     let former_subjects = String::from_utf8_lossy(&row.bytes(6)?).into_owned();
@@ -318,18 +295,11 @@ pub struct Takeover {
 }
 
 impl OwnerToken {
-    /// Creates the token, and caches what the per-event statements need to know about the schema.
-    pub(super) fn new(consumer: i32, epoch: i64, layout: &Layout) -> Self {
-        let has_fingerprints = layout.has("consumer_done", &["fingerprint"]);
-        // `waljet.claim` must support the hashes too, so the presence of their column is not enough.
-        Self { consumer, epoch, has_limits: layout.has_limits(), has_fingerprints, has_id_hashes: layout.version >= 12 }
-    }
-
     /// Runs `begin`, and checks the fencing token. Returns whether this process is the owner; if so, it stays the owner
     /// until the transaction ends. The other methods rely on this check, and on the [`NO_FULL_SCAN`] settings that it
     /// applies.
     pub(crate) async fn lock(self, tx: &mut dyn Connection, begin: &str) -> Result<bool, SqlError> {
-        let Self { consumer, epoch, .. } = self;
+        let Self { consumer, epoch } = self;
         // The epoch is read by a separate statement, whose snapshot is taken after the lock is granted. It therefore
         // sees a takeover that committed while this transaction waited for the lock.
         let statements = format!(
@@ -342,9 +312,9 @@ impl OwnerToken {
     /// Reads the marks after a position, and the keys (aggregates) that have stored events.
     pub(crate) async fn open(self, tx: &mut dyn Connection, position: Position) -> Result<Opened, SqlError> {
         let consumer = self.consumer;
-        let fingerprint = if self.has_fingerprints { "coalesce(fingerprint, 0)" } else { "0" };
-        let statement =
-            format!("SELECT sequence, stored_at, {fingerprint} FROM waljet.consumer_done WHERE consumer = {consumer}");
+        let statement = format!(
+            "SELECT sequence, stored_at, coalesce(fingerprint, 0) FROM waljet.consumer_done WHERE consumer = {consumer}"
+        );
         let mut done = HashSet::new();
         for row in tx.rows(&statement, &[]).await? {
             done.insert(Position { sequence: row.get(0)?, stored_at: row.get(1)?, fingerprint: row.get(2)? });
@@ -379,7 +349,6 @@ impl OwnerToken {
         let consumer = self.consumer;
         let from = from.sequence;
         let Position { sequence, stored_at, fingerprint } = to;
-        let fingerprint = if self.has_fingerprints { format!("fingerprint = {fingerprint},") } else { String::new() };
         // The lower bound avoids rereading rows that are deleted but not yet vacuumed.
         let delete_passed_marks = (sequence > from).then(|| {
             format!(
@@ -388,8 +357,9 @@ impl OwnerToken {
             )
         });
         let statements = format!(
-            "UPDATE waljet.consumer_position SET done_to = {sequence}, stored_at = {stored_at}, {fingerprint} \
-                seen_at = clock_timestamp(), backend = pg_backend_pid() WHERE consumer = {consumer}; {}\
+            "UPDATE waljet.consumer_position SET done_to = {sequence}, stored_at = {stored_at}, \
+                fingerprint = {fingerprint}, seen_at = clock_timestamp(), backend = pg_backend_pid() \
+            WHERE consumer = {consumer}; {}\
             DO $$ BEGIN \
                 IF has_table_privilege('waljet.consumer_discarded', 'DELETE') \
                     AND has_column_privilege('waljet.consumer_discarded', 'due', 'SELECT') \
@@ -415,7 +385,7 @@ impl OwnerToken {
             "UPDATE waljet.consumer SET stream_created = {created} WHERE id = {consumer} AND stream_created <> {created}"
         );
         tx.rows(&statement, &[]).await?;
-        if self.has_fingerprints && !done.is_empty() {
+        if !done.is_empty() {
             let statement = format!(
                 "UPDATE waljet.consumer_done d SET fingerprint = found.fingerprint
                 FROM unnest('{{{}}}'::bigint[], '{{{}}}'::bigint[], '{{{}}}'::bigint[]) found (sequence, stored_at, fingerprint)
@@ -433,15 +403,12 @@ impl OwnerToken {
     pub(crate) async fn move_to(self, tx: &mut dyn Connection, created: i64, to: Position) -> Result<(), SqlError> {
         let consumer = self.consumer;
         let sequence = to.sequence;
-        if self.has_id_hashes {
-            // If the stream is a new one, its outbox may be new too, and reuse ids. So marks must not match by id any
-            // more.
-            let statement = format!(
-                "UPDATE waljet.consumer_done d SET id_hash = NULL FROM waljet.consumer c
-                WHERE c.id = {consumer} AND d.consumer = c.id AND c.stream_created <> {created}"
-            );
-            tx.rows(&statement, &[]).await?;
-        }
+        // If the stream is a new one, its outbox may be new too, and reuse ids. So marks must not match by id any more.
+        let statement = format!(
+            "UPDATE waljet.consumer_done d SET id_hash = NULL FROM waljet.consumer c
+            WHERE c.id = {consumer} AND d.consumer = c.id AND c.stream_created <> {created}"
+        );
+        tx.rows(&statement, &[]).await?;
         // The sequences of these stored events now belong to other messages. A rewind must not expect to read the
         // events from the stream again.
         let statements = format!(

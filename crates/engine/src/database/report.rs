@@ -14,8 +14,8 @@ use crate::rules::Time;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OwnerReport {
-    /// The epoch (a number that grows with each takeover) of the owner that wrote the report. Older versions of waljet
-    /// write no report, so a report from an earlier epoch than the consumer's current one is stale.
+    /// The epoch (a number that grows with each takeover) of the owner that wrote the report. A report
+    /// from an earlier epoch than the consumer's current one is stale.
     pub epoch: i64,
     /// The handlers of the running workers.
     pub handlers: Vec<HandlerReport>,
@@ -29,10 +29,10 @@ pub struct OwnerReport {
     /// How many runs of `waljet consumers resume` the owner has acted on.
     pub resumes: i32,
     /// The id of the last `waljet consumers skip` that the owner has applied. From then on, the owner neither starts
-    /// nor stores the skipped events. `Some(0)` if nothing was skipped; `None` if the owner's version has no skips.
+    /// nor stores the skipped events. `Some(0)` if nothing was skipped; `None` while the owner is not dispatching.
     pub last_skip: Option<i64>,
-    /// Whether the owner and its tables are new enough for *backfills*. A backfill delivers the events of a type that
-    /// were published before the consumer declared that type.
+    /// Whether the owner is dispatching, and so runs *backfills*. A backfill delivers the events of a type that were
+    /// published before the consumer declared that type.
     pub runs_backfills: bool,
     /// Whether a backfill's search of the stream keeps failing, or hangs.
     pub is_search_stalled: bool,

@@ -10,8 +10,8 @@ use super::facts::EventFacts;
 /// The events of one type that an operator has skipped, up to the end of the stream at that time.
 ///
 /// A skip is stored as JSON in the `accepted_gaps` of a consumer's declaration. That list otherwise has the ids of the
-/// gaps (possible losses of events) that an operator has accepted, and older binaries only look for those ids. Other
-/// versions read a skip, so fields may only be added.
+/// gaps (possible losses of events) that an operator has accepted. Other versions read a skip, so fields may only be
+/// added.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Skip {
     /// Identifies the skip. A later skip has a higher id.

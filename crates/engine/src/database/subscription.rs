@@ -10,7 +10,6 @@
 use serde::{Deserialize, Serialize};
 use waljet_event::{matches_pattern, patterns_overlap};
 
-use super::layout::Layout;
 use super::skip::Skip;
 use super::type_range::{Backfill, TypeRange};
 
@@ -23,8 +22,6 @@ pub struct Subscription {
     pub types: Vec<TypeState>,
     /// The types that were dropped, and the parts of backfills that were skipped.
     pub former_types: Vec<TypeRange>,
-    /// Whether the tables are new enough to record former types, which backfills require.
-    pub has_record: bool,
     /// The time since which former types are recorded. Set if the consumer is older than that record, or has read the
     /// stream itself. An earlier event is *in doubt*: an unknown type or subject may have covered it.
     pub recorded_since: Option<i64>,
@@ -65,40 +62,33 @@ impl Subscription {
     /// the SQL condition `with_former_types` holds.
     ///
     /// The JSON is an array. Its first element has one array for each row of `waljet.consumer_type`, and the others
-    /// come from the declaration. [`Subscription::decode`] names all elements, in order. A column that older tables
-    /// lack is replaced by a constant.
-    pub fn expression(layout: &Layout, with_former_types: &str) -> String {
-        let type_column = |column, otherwise| layout.column_or("consumer_type", column, otherwise);
-        let declaration_column = |column, otherwise| layout.column_or("consumer_declaration", column, otherwise);
+    /// come from the declaration. [`Subscription::decode`] names all elements, in order. A constant replaces a column of
+    /// the declaration for which `is_readable` returns `false`, because a monitoring role has grants for only some.
+    pub fn expression(is_readable: impl Fn(&str) -> bool, with_former_types: &str) -> String {
+        let column = |name, otherwise| if is_readable(name) { name } else { otherwise };
         let micros = |time| format!("(extract(epoch FROM {time}::timestamptz - '2000-01-01 00:00+00') * 1e6)::bigint");
         // If the database's clock was set back, `since` is in the future, and new events would look too old for their
         // type. So `counts_after` then makes the type cover every event after the consumer's position.
         format!(
             "json_build_array(ARRAY(
-                SELECT json_build_array(pattern, {since}, CASE WHEN since IS NOT NULL THEN {oldest_transaction} END,
-                    CASE WHEN since > clock_timestamp() THEN least({counts_after}, coalesce(p.done_to, 0))
-                        ELSE {counts_after} END,
-                    {original_since}, {unsure_until} = since IS TRUE, {backfill}, {needs_check})
+                SELECT json_build_array(pattern, {since}, CASE WHEN since IS NOT NULL THEN oldest_transaction END,
+                    CASE WHEN since > clock_timestamp() THEN least(counts_after, coalesce(p.done_to, 0))
+                        ELSE counts_after END,
+                    {original_since}, unsure_until = since IS TRUE, backfill, needs_check)
                 FROM waljet.consumer_type WHERE name = d.name ORDER BY pattern),
                 CASE WHEN {with_former_types} THEN {former_types} ELSE '[]'::jsonb END,
-                {has_record}, {recorded_since}, accepted_gaps, {replays})::text",
+                {recorded_since}, accepted_gaps, {replays})::text",
             since = micros("since"),
-            oldest_transaction = type_column("oldest_transaction", "NULL"),
-            counts_after = type_column("counts_after", "NULL"),
-            original_since = micros(type_column("original_since", "NULL")),
-            unsure_until = type_column("unsure_until", "NULL"),
-            backfill = type_column("backfill", "NULL"),
-            needs_check = type_column("needs_check", "false"),
-            former_types = declaration_column("former_types", "'[]'"),
-            has_record = layout.has("consumer_type", &["backfill"]),
-            recorded_since = micros(declaration_column("recorded_since", "NULL")),
-            replays = declaration_column("replays", "'[]'::json"),
+            original_since = micros("original_since"),
+            former_types = column("former_types", "'[]'"),
+            recorded_since = micros(column("recorded_since", "NULL")),
+            replays = column("replays", "'[]'::json"),
         )
     }
 
     /// Reads the result of [`Subscription::expression`].
     pub fn decode(json: &str) -> Result<Self, serde_json::Error> {
-        let (rows, former_types, has_record, recorded_since, gaps, replays): (Vec<_>, _, _, _, Vec<_>, _) =
+        let (rows, former_types, recorded_since, gaps, replays): (Vec<_>, _, _, Vec<_>, _) =
             serde_json::from_str(json)?;
         let mut types = Vec::with_capacity(rows.len());
         for (pattern, since, oldest_transaction, counts_after, original_since, is_unsure, backfill, needs_check) in rows
@@ -107,7 +97,7 @@ impl Subscription {
             types.push(TypeState { range, original_since, is_unsure, backfill, needs_check });
         }
         let skips = Skip::among(&gaps);
-        Ok(Self { subjects: Vec::new(), types, former_types, has_record, recorded_since, skips, replays })
+        Ok(Self { subjects: Vec::new(), types, former_types, recorded_since, skips, replays })
     }
 }
 

@@ -121,20 +121,19 @@ impl Issuer {
     /// Returns the ticket for a task, which is the argument of `waljet.claim`.
     ///
     /// It is a list of numbers: consumer, epoch, lock, task, timeout in ms, the count of events from the stream
-    /// (negative if they have fingerprints), their sequences, times, fingerprints and id hashes, and the row numbers of
-    /// stored events.
+    /// (negated, to say that they have fingerprints), their sequences, times, fingerprints and id hashes, and the row
+    /// numbers of stored events.
     pub fn ticket(self, task: u64, timeout: Duration, events: &[Work<Event>]) -> String {
-        let OwnerToken { consumer, epoch, has_fingerprints, has_id_hashes, .. } = self.owned;
+        let OwnerToken { consumer, epoch } = self.owned;
         let limit = (timeout + STATEMENT_TIMEOUT_MARGIN).as_millis();
         let (streamed, stored) = split_by_location(&events.iter().map(|work| work.location).collect::<Vec<_>>());
         let sequences = streamed.iter().map(|position| position.sequence.cast_signed());
         let times = streamed.iter().map(|position| position.stored_at);
-        let fingerprints = streamed.iter().filter(|_| has_fingerprints).map(|position| position.fingerprint);
-        let events_with_id_hash =
-            events.iter().filter(|work| has_id_hashes && matches!(work.location, EventLocation::Stream(_)));
+        let fingerprints = streamed.iter().map(|position| position.fingerprint);
+        let events_with_id_hash = events.iter().filter(|work| matches!(work.location, EventLocation::Stream(_)));
         let id_hashes = events_with_id_hash.map(|work| IdHash::of(work.message.id()).0);
         let events = list(sequences.chain(times).chain(fingerprints).chain(id_hashes).chain(stored));
-        let sign = if has_fingerprints && !streamed.is_empty() { "-" } else { "" };
+        let sign = if streamed.is_empty() { "" } else { "-" };
         let lock = if streamed.is_empty() { self.token } else { self.lock_key_of(self.series) };
         format!("{consumer},{epoch},{lock},{task},{limit},{sign}{},{events}", streamed.len())
     }

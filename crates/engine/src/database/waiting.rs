@@ -1,12 +1,7 @@
 //! The SQL for stored events: events that wait in `waljet.consumer_event` for a retry, a worker or an earlier event,
 //! and dead letters. The events of one *key* (an aggregate) are processed in the order of their row numbers.
 //!
-//! The statements are methods of [`OwnerToken`], which a process gets when it takes over a consumer. They use the token
-//! for the consumer's id, and for its flags that say which columns the installed tables have:
-//!
-//! - `has_limits`: the columns of version 6, which added limits, pauses and `retry_for`. Here these are `event_type`,
-//!   `published_at` and `RECORD_COLUMNS`.
-//! - `has_fingerprints` and `has_id_hashes`: the `fingerprint` and `id_hash` columns of `waljet.consumer_done`.
+//! The statements are methods of [`OwnerToken`], which a process gets when it takes over a consumer.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -35,10 +30,8 @@ const REASON: &str =
 const RETRY_STATE_COLUMNS: &str = "attempts integer, pause float8, dead boolean, utf8 text, plain text, history text,
     own_key text,
     retried_for float8, is_postponed boolean, is_early boolean, was_early_after_outage boolean";
-/// The columns of a [`RetryRecord`] that older tables lack, and the defaults that replace them there.
+/// The columns of a [`RetryRecord`], besides `attempts`.
 const RECORD_COLUMNS: &str = "retried_for, is_postponed, is_early, was_early_after_outage";
-const DEFAULT_RECORD_COLUMNS: &str =
-    "0 AS retried_for, false AS is_postponed, false AS is_early, false AS was_early_after_outage";
 
 /// The retry state of an event, as a JSON parameter.
 #[derive(Serialize)]
@@ -142,16 +135,6 @@ impl OwnerToken {
     /// Stores events to be tried later, except those that are finished. Skipped ones are stored as discarded.
     pub(crate) async fn store(self, tx: &mut dyn Connection, events: &[EventToStore<Event>]) -> Result<(), SqlError> {
         let consumer = self.consumer;
-        // Only newer tables have these columns.
-        let mut more_columns = String::new();
-        let mut more_values = String::new();
-        if self.has_limits {
-            let published_at = "timestamptz '2000-01-01 00:00+00' + stored_at * interval '1 us'";
-            more_columns = format!(", event_type, published_at, {RECORD_COLUMNS}");
-            more_values = format!(", decode(event_type, 'base64'), {published_at}, {RECORD_COLUMNS}");
-        }
-        let fingerprint = if self.has_fingerprints { ", fingerprint" } else { "" };
-        let id_hash = if self.has_id_hashes { ", id_hash" } else { "" };
         // An event that only waits behind an earlier row of its key normally gets no `due` time (`pause` is NULL). But
         // an operator may just have discarded that row. The event is then due now, because otherwise only the
         // occasional full scan would find it.
@@ -168,13 +151,16 @@ impl OwnerToken {
                     sequence bigint, stored_at bigint, key text, event_id text, event_type text, head text, payload text,
                     fingerprint bigint, id_hash bigint, follows_row boolean, {RETRY_STATE_COLUMNS})),
             fresh AS (
-                INSERT INTO waljet.consumer_done (consumer, sequence, stored_at {fingerprint} {id_hash})
-                SELECT {consumer}, sequence, stored_at {fingerprint} {id_hash} FROM t ORDER BY sequence
+                INSERT INTO waljet.consumer_done (consumer, sequence, stored_at, fingerprint, id_hash)
+                SELECT {consumer}, sequence, stored_at, fingerprint, id_hash FROM t ORDER BY sequence
                 ON CONFLICT DO NOTHING RETURNING sequence)
             INSERT INTO waljet.consumer_event
-                (consumer, sequence, key, event_id, head, payload, attempts, due, dead, reason, history {more_columns})
+                (consumer, sequence, key, event_id, head, payload, attempts, due, dead, reason, history,
+                    event_type, published_at, {RECORD_COLUMNS})
             SELECT {consumer}, sequence, coalesce(own_key, key), event_id, decode(head, 'base64'),
-                decode(payload, 'base64'), attempts, {due}, dead, {REASON}, decode(history, 'base64') {more_values}
+                decode(payload, 'base64'), attempts, {due}, dead, {REASON}, decode(history, 'base64'),
+                decode(event_type, 'base64'), timestamptz '2000-01-01 00:00+00' + stored_at * interval '1 us',
+                {RECORD_COLUMNS}
             FROM t JOIN fresh USING (sequence) ORDER BY sequence RETURNING number::text, sequence::text"
         );
         let mut keys = HashSet::new();
@@ -209,11 +195,7 @@ impl OwnerToken {
         number: i64,
         tried: &RetryUpdate,
     ) -> Result<(), SqlError> {
-        let mut more_assignments = if self.has_limits {
-            format!(", ({RECORD_COLUMNS}) = (t.{})", RECORD_COLUMNS.replace(", ", ", t."))
-        } else {
-            String::new()
-        };
+        let mut more_assignments = format!(", ({RECORD_COLUMNS}) = (t.{})", RECORD_COLUMNS.replace(", ", ", t."));
         if tried.last_tries.is_some() {
             more_assignments +=
                 &format!(", history = {}", failed_attempts::shortened("e.history || decode(t.history, 'base64')"));
@@ -242,12 +224,8 @@ impl OwnerToken {
         tx.rows(&statement, &[]).await.map(drop)
     }
 
-    /// Makes failed events due now. Older tables cannot record that an early retry does not count as an attempt, so
-    /// they are left unchanged.
+    /// Makes failed events due now.
     pub(crate) async fn retry_early(self, tx: &mut dyn Connection, early_retry: &EarlyRetry) -> Result<(), SqlError> {
-        if !self.has_limits {
-            return Ok(());
-        }
         let consumer = self.consumer;
         let is_after_outage = early_retry.is_after_outage;
         let [is_selected, is_excepted] = ["$1", "$2"].map(|list| {
@@ -256,7 +234,7 @@ impl OwnerToken {
         // `WAITS_AFTER_FAILURE` excludes postponed events. `was_early_after_outage` excludes an event only from a
         // second early retry after an outage, not from other early retries.
         //
-        // A row that an older binary stored has no `event_type`. It is retried whichever types are selected.
+        // A row from before release 0.3.0 has no `event_type`. It is retried whichever types are selected.
         let statement = format!(
             "UPDATE waljet.consumer_event
             SET due = clock_timestamp(), is_early = true,
@@ -279,7 +257,6 @@ impl OwnerToken {
         depth: usize,
     ) -> Result<Vec<Loaded<Event>>, SqlError> {
         let consumer = self.consumer;
-        let record = if self.has_limits { RECORD_COLUMNS } else { DEFAULT_RECORD_COLUMNS };
         let keys = base64(keys.iter().map(|key| &**key).collect::<Value>().to_string());
         // With "=" instead of BETWEEN, the planner may use the index on `number`, and scan the rows of all keys.
         // `wanted` numbers the keys, and `first` reads the oldest rows of each. The LEFT JOIN gives each key at least
@@ -294,7 +271,7 @@ impl OwnerToken {
                 FROM json_array_elements_text(convert_from(decode('{keys}', 'base64'), 'UTF8')::json)
                     WITH ORDINALITY AS wanted (wanted_key, key_index)
                 LEFT JOIN LATERAL (
-                    SELECT number, {IS_BLOCKED} AS is_blocked, attempts, {record}, head, payload
+                    SELECT number, {IS_BLOCKED} AS is_blocked, attempts, {RECORD_COLUMNS}, head, payload
                     FROM waljet.consumer_event
                     WHERE consumer = {consumer} AND key BETWEEN wanted_key AND wanted_key
                     ORDER BY key, number LIMIT {depth}) first ON true

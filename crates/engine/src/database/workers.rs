@@ -12,8 +12,7 @@ use std::sync::Arc;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::layout::VERSION;
-use super::{Failures, Layout, OwnerReport, OwnerToken, Subscription};
+use super::{Failures, OwnerReport, OwnerToken, Subscription};
 use crate::rules::AttemptCounts;
 use crate::sql::{Connection, SqlError};
 
@@ -90,33 +89,23 @@ impl OwnerToken {
     /// Prepares the query of [`OwnerToken::declaration`] on the owner's connection. A consumer that wants only some
     /// events of an aggregate runs the query constantly, and planning would be most of its cost.
     pub(crate) async fn prepare_declaration(self, db: &mut dyn Connection) -> Result<(), SqlError> {
-        let Self { consumer, epoch, .. } = self;
-        let layout = Layout::read(db).await?;
-        let pauses = if self.has_limits {
-            "json_build_object('paused_types', d.paused_types, 'resumes', d.resumes, 'resumed_type', d.resumed_type)"
-        } else {
-            "''"
-        };
-        let with_former_types = if layout.has("consumer_type", &["backfill"]) { NEEDS_FORMER_TYPES } else { "false" };
-        let subscription = Subscription::expression(&layout, with_former_types);
-        let is_in_future = if layout.has_streams() { IS_DECLARED_IN_FUTURE } else { "false" };
-        // The query is built for this layout. It returns no row, which makes the owner restart, if the tables were
-        // upgraded since the takeover (the token's flags differ), or are upgraded later (the version differs).
-        let has_same_features = self == Self::new(consumer, epoch, &layout);
-        let version = layout.version;
+        let Self { consumer, epoch } = self;
+        let subscription = Subscription::expression(|_| true, NEEDS_FORMER_TYPES);
         let statement = format!(
-            "PREPARE declaration AS SELECT {subscription}, d.attempts, {pauses}::text, coalesce(s.gap, ''),
-                EXISTS (SELECT FROM waljet.consumer_type t WHERE {is_in_future})::text
+            "PREPARE declaration AS SELECT {subscription}, d.attempts,
+                json_build_object(
+                    'paused_types', d.paused_types, 'resumes', d.resumes, 'resumed_type', d.resumed_type)::text,
+                coalesce(s.gap, ''), EXISTS (SELECT FROM waljet.consumer_type t WHERE {IS_DECLARED_IN_FUTURE})::text
             FROM waljet.consumer c JOIN waljet.consumer_declaration d USING (name)
                 JOIN waljet.consumer_position p ON p.consumer = c.id
                 LEFT JOIN waljet.consumer_dispatch s ON s.consumer = c.id
-            WHERE c.id = {consumer} AND c.epoch = {epoch} AND {has_same_features} AND {VERSION} = {version}"
+            WHERE c.id = {consumer} AND c.epoch = {epoch}"
         );
         db.rows(&statement, &[]).await.map(drop)
     }
 
-    /// Reads what workers have declared. Returns `None` if the consumer was removed or rewound, or if its tables have
-    /// another version; the owner must then restart.
+    /// Reads what workers have declared. Returns `None` if the consumer was removed or rewound; the owner must then
+    /// restart.
     pub(crate) async fn declaration(self, db: &mut dyn Connection) -> Result<Option<Declaration>, SqlError> {
         let consumer = self.consumer;
         let Some(row) = db.rows("EXECUTE declaration", &[]).await?.pop() else { return Ok(None) };
@@ -133,7 +122,7 @@ impl OwnerToken {
             db.rows(&statement, &[]).await?;
         }
         let subscription = Arc::new(Subscription::decode(row.text(0).unwrap_or_default()).map_err(SqlError::of)?);
-        let pauses = serde_json::from_str(&row.get::<String>(2)?).unwrap_or_default();
+        let pauses = serde_json::from_str(&row.get::<String>(2)?).map_err(SqlError::of)?;
         let gap = Some(row.get::<String>(3)?).filter(|gap| !gap.is_empty());
         Ok(Some(Declaration { subscription, attempts: row.get(1)?, pauses, gap, moved_keys: Vec::new() }))
     }
@@ -154,19 +143,13 @@ impl OwnerToken {
                 UPDATE waljet.consumer_declaration SET consumer = {consumer} WHERE name IN (
                     SELECT d.name FROM waljet.consumer_declaration d JOIN waljet.consumer c USING (name)
                     WHERE c.id = {consumer} AND d.consumer IS NULL FOR UPDATE OF d SKIP LOCKED))
-            INSERT INTO waljet.consumer_dispatch (consumer, workers, unserved, gap)
-            SELECT {consumer}, * FROM json_to_record($1::json) t(workers integer, unserved text[], gap text)
-            ON CONFLICT (consumer)
-            DO UPDATE SET workers = excluded.workers, unserved = excluded.unserved, gap = excluded.gap"
+            INSERT INTO waljet.consumer_dispatch (consumer, workers, unserved, gap, report)
+            SELECT {consumer}, * FROM json_to_record($1::json) t(workers integer, unserved text[], gap text, report jsonb)
+            ON CONFLICT (consumer) DO UPDATE
+            SET workers = excluded.workers, unserved = excluded.unserved, gap = excluded.gap, report = excluded.report"
         );
-        let row = json!({ "workers": status.workers, "unserved": status.unserved_types, "gap": gap });
-        tx.rows(&statement, &[row.to_string()]).await?;
-        if self.has_limits {
-            let statement =
-                format!("UPDATE waljet.consumer_dispatch SET report = $1::jsonb WHERE consumer = {consumer}");
-            tx.rows(&statement, &[json!(OwnerReport { epoch: self.epoch, ..status.report.clone() }).to_string()])
-                .await?;
-        }
-        Ok(())
+        let report = OwnerReport { epoch: self.epoch, ..status.report.clone() };
+        let row = json!({ "workers": status.workers, "unserved": status.unserved_types, "gap": gap, "report": report });
+        tx.rows(&statement, &[row.to_string()]).await.map(drop)
     }
 }

@@ -37,7 +37,7 @@ async fn unserved_consumers(options: &DispatcherOptions, database: &ConnectOptio
     for declaration in declarations.iter().filter(|declaration| declaration.crew.is_none()) {
         // The consumer's stream is the one that it has read so far, else the one that its workers name, else ours.
         let read = rows.iter().find(|row| row.name == declaration.name).map(|row| &row.stream);
-        let named = declaration.settings.as_ref().and_then(|settings| settings.stream.as_ref());
+        let named = declaration.settings.stream.as_ref();
         let stream = read.or(named).unwrap_or(&options.stream);
         if *stream != options.stream && !options.streams.contains(stream) {
             faults.push(not_served(&declaration.name, stream, declaration.is_in_copy));

@@ -153,7 +153,7 @@ impl<'a> BackfillPattern<'a> {
     }
 }
 
-/// Reads which types the consumer gets, and since when. Fails if it has no workers, or if its tables are too old.
+/// Reads which types the consumer gets, and since when. Fails if it has no workers.
 async fn subscription_of(Location { name, tables, consumer, declaration }: &Location) -> Result<Subscription, Fault> {
     let Some(declaration) = declaration else {
         let what =
@@ -163,12 +163,6 @@ async fn subscription_of(Location { name, tables, consumer, declaration }: &Loca
         return Err(halt(CONSUMER, what).hint(hint));
     };
     let mut subscription = tables.subscription(name, consumer.as_ref()).await?;
-    if !subscription.has_record {
-        let what =
-            format!("the tables of consumer {name:?} are too old for a backfill, expected those of waljet 0.5.0");
-        return Err(halt(CONSUMER, what)
-            .hint(hint!("upgrade them as the owner of schema waljet: {}", command("init --consumer"))));
-    }
     if declaration.crew.is_none() {
         // No dispatcher is running, so none has recorded the position at which types were dropped. Assume the
         // consumer's current position, which is what the next dispatcher will record. `noticed` is a time and a

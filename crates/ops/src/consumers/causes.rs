@@ -225,10 +225,6 @@ fn of_workers(consumer: &str, workers: &WorkersState) -> Vec<WaitCause> {
 fn late_type_cause(consumer: &str, late: &LateType, workers: &WorkersState) -> Option<WaitCause> {
     let pattern = &late.pattern;
     let cause = match &late.backfill {
-        Some(_) if workers.workers > Some(0) && !workers.runs_backfills => {
-            let what = format!("the backfill of {pattern} waits for a dispatcher of waljet 0.5.0 or later");
-            WaitCause::problem(Attention, "backfill", what, "upgrade the dispatchers")
-        }
         Some(backfill) if workers.is_search_stalled && backfill.is_searching() => {
             let what = format!("the backfill of {pattern} cannot read the stream after message {}", backfill.after);
             WaitCause::problem(Stuck, "backfill", what, "check the log of the dispatcher, which keeps retrying")

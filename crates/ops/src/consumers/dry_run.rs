@@ -73,7 +73,7 @@ impl Consumers {
 
     /// Returns the consumer's stream, or the stream that its first dispatcher will assign to it.
     pub(super) fn stream_name<'a>(&'a self, Location { consumer, declaration, .. }: &'a Location) -> &'a str {
-        let named = || declaration.as_ref()?.settings.as_ref()?.stream.as_ref();
+        let named = || declaration.as_ref()?.settings.stream.as_ref();
         consumer.as_ref().map(|row| &row.stream).or_else(named).unwrap_or(&self.relay.stream.stream)
     }
 

@@ -102,14 +102,6 @@ impl Consumers {
             );
             return Err(halt(CONSUMER, what).hint(hint));
         };
-        let Some(pauses) = pauses else {
-            let what = format!("the tables of consumer {name:?} are too old for pauses");
-            let hint = hint!(
-                "upgrade them as the owner of schema waljet: {}, with --database URL if you passed it to this command",
-                command("init --consumer")
-            );
-            return Err(halt(CONSUMER, what).hint(hint));
-        };
         // A pause can outlive its type, and it must still be possible to end it.
         let is_paused = pauses.types.iter().any(|pause| pause == pattern);
         let is_known = is_paused || types.iter().any(|declared| declared == pattern);
@@ -141,7 +133,7 @@ async fn wait_for_confirmation(
     let is_settled = |row: &DeclarationRow| row.crew.is_none() || is_applied(row);
     let declaration = poll_declaration((tables, name), request.patience, is_settled).await?;
     let confirmed = declaration.as_ref().is_some_and(is_applied);
-    let Some(DeclarationRow { crew, pauses: Some(pauses), .. }) = declaration else {
+    let Some(DeclarationRow { crew, pauses, .. }) = declaration else {
         return Err(halt(CONSUMER, format!("consumer {name:?} was removed in the meantime")).into());
     };
     let (name, pattern) = (name.to_owned(), request.pattern().to_owned());
@@ -158,7 +150,7 @@ async fn wait_for_confirmation(
 
 /// Returns whether the dispatcher reports the same pauses and the same count of resumes as the declaration has.
 fn is_applied(DeclarationRow { crew, pauses, .. }: &DeclarationRow) -> bool {
-    let Some((report, pauses)) = crew.as_ref().and_then(report_of).zip(pauses.as_ref()) else { return false };
+    let Some(report) = crew.as_ref().and_then(report_of) else { return false };
     let has_all = |these: &[String], those: &[String]| those.iter().all(|pause| these.contains(pause));
     let (applied, wanted) = (&report.paused_types, &pauses.types);
     report.resumes == pauses.resumes && has_all(applied, wanted) && has_all(wanted, applied)
@@ -172,9 +164,8 @@ fn not_confirmed(PauseRequest { name, patience, .. }: PauseRequest<'_>, has_repo
         let what = format!("{dispatcher} has not confirmed it within {} s", patience.as_secs());
         halt(NOT_CONFIRMED, what).hint("repeat the command; the dispatcher's log shows what it is waiting for")
     } else {
-        let what = format!("{dispatcher} is still waiting for its stream, or is too old to support pauses");
-        let hint = "the pause or resume is saved; a dispatcher of waljet 0.3.0 or later applies it before it sends any \
-                    event, so upgrade an older one, or check its log for the stream that it is waiting for";
+        let what = format!("{dispatcher} is still waiting for its stream");
+        let hint = "the dispatcher applies the change before it sends any event; its log names the stream";
         halt(NOT_CONFIRMED, what).hint(hint)
     }
 }

@@ -38,7 +38,7 @@ pub(crate) fn of_consumer(consumer: &ConsumerState) -> Vec<Problem> {
             late
         });
     }
-    // Releases before 0.4.0 accepted invalid patterns. They match no event, so the consumer looks healthy.
+    // A pattern that was stored before release 0.4.0 may be invalid. It matches no event, so the consumer looks healthy.
     for pattern in consumer.of_workers.iter().flat_map(|workers| &workers.types) {
         if let Some(why) = check_pattern(pattern).err().filter(|why| why.is_refused()) {
             let what = format!("its type {pattern:?} {why}, so it probably misses events");
@@ -66,6 +66,7 @@ pub(crate) fn remark(consumer: &ConsumerState) -> Option<Hint> {
 mod tests {
     use serde_json::{Value, json};
     use waljet_dispatch::store::{DeclarationRow, WorkerSet};
+    use waljet_dispatch::store::{Pauses, Settings};
 
     use super::*;
     use crate::consumers::{WorkersState, causes};
@@ -93,8 +94,8 @@ mod tests {
             is_between_owners: false,
             is_in_copy: false,
             gap: None,
-            pauses: None,
-            settings: None,
+            pauses: Pauses::default(),
+            settings: Settings::default(),
         };
         ConsumerState { of_workers: Some(declaration.into()), ..ConsumerState::default() }
     }

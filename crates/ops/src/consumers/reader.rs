@@ -115,9 +115,6 @@ pub struct WorkersState {
     /// The types that have an unfinished backfill, or may need one.
     #[serde(skip)]
     pub(crate) late_types: Vec<LateType>,
-    /// Whether the dispatcher supports backfills.
-    #[serde(skip)]
-    pub(crate) runs_backfills: bool,
     /// Whether the stream search of a backfill is making no progress.
     #[serde(skip)]
     pub(crate) is_search_stalled: bool,
@@ -143,7 +140,7 @@ pub struct WorkersState {
 
 impl From<DeclarationRow> for WorkersState {
     fn from(DeclarationRow { types, late_types, crew, pauses, settings, is_in_copy, .. }: DeclarationRow) -> Self {
-        let Settings { stream, rival_stream, bound_role } = settings.unwrap_or_default();
+        let Settings { stream, rival_stream, bound_role } = settings;
         let report = crew.as_ref().and_then(report_of).unwrap_or_default();
         let (workers, unserved_types) = crew.map(|crew| (crew.workers, crew.unserved_types)).unzip();
         Self {
@@ -153,12 +150,11 @@ impl From<DeclarationRow> for WorkersState {
             handlers: HandlerSummary::all(&report),
             unprocessed: None,
             fair: report.fair,
-            paused_types: pauses.map(|pauses| pauses.types).unwrap_or_default(),
+            paused_types: pauses.types,
             named_stream: stream,
             bound_role,
             rival_stream,
             late_types,
-            runs_backfills: report.runs_backfills,
             is_search_stalled: report.is_search_stalled,
             obstacle: report.obstacle,
             lacks_stream: false,

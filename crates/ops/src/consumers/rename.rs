@@ -44,16 +44,7 @@ impl Consumers {
                     OperationOutcome::of(report(true)).remark("it has this name already, so nothing was changed")
                 );
             }
-            if !tables.knows_aliases().await? {
-                let what = format!("the tables of consumer {name:?} are too old for a rename");
-                let init = command("init --consumer");
-                let hint = hint!(
-                    "upgrade them as the owner of schema waljet: {}, with --database URL if you passed it to \
-                     this command",
-                    init
-                );
-                return Err(halt(CONSUMER, what).hint(hint).into());
-            }
+            tables.check_inbox_version().await?;
             ensure_name_is_free(&tables, &name, new).await?;
             if effect.is_confirmed() {
                 tables.rename(&name, new).await?;

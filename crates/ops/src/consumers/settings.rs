@@ -142,18 +142,10 @@ impl Consumers {
         })
     }
 
-    /// Finds a consumer of workers, and returns its tables, its current name, and its row if it has a position. Fails
-    /// if the tables are too old to store a stream and a role.
+    /// Finds a consumer of workers, and returns its tables, its current name, and its row if it has a position.
     async fn locate_configurable(&self, name: &str) -> Result<(ConsumerTables, String, Option<ConsumerRow>), Fault> {
         let at = locate(&self.databases, name).await?;
-        let DeclarationRow { name, settings: Some(_), .. } = at.declared()? else {
-            let what = format!("the tables of consumer {name:?} are too old for this command");
-            let hint = hint!(
-                "upgrade them as the owner of schema waljet: {}, with --database URL if you passed it to this command",
-                command("init --consumer")
-            );
-            return Err(halt(CONSUMER, what).hint(hint));
-        };
+        let DeclarationRow { name, .. } = at.declared()?;
         Ok((at.tables, name, at.consumer))
     }
 }

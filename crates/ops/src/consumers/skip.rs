@@ -24,7 +24,6 @@ use super::Consumers;
 use super::location::{locate_unless, succeed_unchanged};
 use super::polling::poll_declaration;
 use super::reader::report_of;
-use super::workers::with_first_report;
 use crate::error::{CONSUMER, NOT_CONFIRMED};
 use crate::history::{SKIP, history_entry};
 use crate::{Caller, Effect, Operation, OperationOutcome, counted};
@@ -77,7 +76,7 @@ impl Consumers {
                 Err(why) => return succeed_unchanged(why, effect, report(name, 0, None, false)),
             };
             let (tables, name) = (&at.tables, &*at.name);
-            let declaration = with_first_report(tables, at.declared()?).await?;
+            let declaration = at.declared()?;
             let declared = &declaration.types;
             // A malformed pattern is accepted only if the consumer has declared exactly that pattern.
             if let Some(why) = check_pattern(pattern).err().filter(|_| declared.iter().all(|known| known != pattern)) {
@@ -100,13 +99,6 @@ impl Consumers {
                     Err(why.into())
                 };
             };
-            // A dispatcher that supports skips always reports `last_skip`.
-            if declaration.crew.is_some_and(|crew| report_of(&crew).is_none_or(|report| report.last_skip.is_none())) {
-                let what = format!("the dispatcher of consumer {name:?} cannot skip events, expected waljet 0.4.0");
-                let hint =
-                    hint!("upgrade all dispatchers, and as the owner of schema waljet: {}", command("init --consumer"));
-                return Err(halt(CONSUMER, what).hint(hint).into());
-            }
             let subscription = at.subscription().await?;
             let is_confirmed = effect.is_confirmed();
             // Only a dry run also counts the events of unfinished backfills. The real skip does not, so that it still

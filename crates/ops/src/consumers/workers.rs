@@ -135,7 +135,7 @@ impl Consumers {
                 });
                 at.tables.drop_type((&name, &subscription), &pattern, &unread.unwrap_or_default()).await?;
                 // End the pauses that no longer apply to any remaining type.
-                for pause in pauses.iter().flat_map(|pauses| &pauses.types) {
+                for pause in &pauses.types {
                     if pause != ALL_TYPES && !types.iter().any(|other| patterns_overlap(other, pause)) {
                         at.tables.remove_pause(&name, pause).await?;
                     }
@@ -167,11 +167,6 @@ pub(super) async fn with_known_workers(tables: &ConsumerTables, row: Declaration
         has_current_report(row) && !row.is_between_owners && !awaits_workers
     };
     Ok(poll_declaration((tables, &row.name), OWNER_CHANGE_TIMEOUT, are_known).await?.unwrap_or(row))
-}
-
-/// Polls a declaration until the new owner has written its first report, which lists the supported features.
-pub(super) async fn with_first_report(tables: &ConsumerTables, row: DeclarationRow) -> Result<DeclarationRow, Fault> {
-    Ok(poll_declaration((tables, &row.name), OWNER_CHANGE_TIMEOUT, has_current_report).await?.unwrap_or(row))
 }
 
 /// Returns `false` while a new dispatcher has taken over, but has not written its first report. Until then, the row

@@ -195,6 +195,11 @@ impl ControlConnection {
         is_first
     }
 
+    /// Lets [`is_first_use`](Self::is_first_use) return `true` again, after the preparation has failed.
+    pub(crate) fn forget_use(&self, name: &str) {
+        self.uses.lock().unwrap_or_else(PoisonError::into_inner).retain(|used| *used != name);
+    }
+
     /// Whether the connection is closed or should be replaced.
     pub(crate) fn is_closed(&self) -> bool {
         self.is_outdated.load(Ordering::Relaxed) || self.client.as_ref().is_none_or(Client::is_closed)

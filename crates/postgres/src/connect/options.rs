@@ -28,7 +28,7 @@ pub(crate) const DEFAULT_APPLICATION_NAME: &str = "waljet";
 /// The address of a database, and the login. `Debug` and `Display` never show the password.
 #[derive(Clone)]
 pub struct ConnectOptions {
-    hosts: Vec<Endpoint>,
+    pub(super) hosts: Vec<Endpoint>,
     user: String,
     pub(crate) password: Option<String>,
     dbname: Option<String>,
@@ -67,6 +67,8 @@ pub struct ConnectOptions {
     /// Whether the address is known to lead to the server itself. Then the sessions of a polling relay keep their
     /// settings and prepared statements, too.
     pub is_known_direct: bool,
+    /// Whether this is the database that a command uses without `--database`, so that a hint need not name it.
+    pub is_default_database: bool,
     /// Whether the sessions are those of a command that only reads. It needs no more than `SELECT`.
     pub(crate) only_reads: bool,
     /// Rejects new SQL sessions once the database has been restarted or replaced.
@@ -218,6 +220,7 @@ impl ConnectOptions {
             ssl_negotiation: SslNegotiation::Postgres,
             channel_binding: ChannelBinding::Prefer,
             pooled: false,
+            is_default_database: false,
             only_reads: false,
             is_known_direct: false,
             fence: None,

@@ -17,6 +17,7 @@ use waljet_schema::Part;
 use crate::connect::control_connection::{ControlConnection, RESPONSE_TIMEOUT};
 use crate::connect::lazy_connection::{ConnectionGuard, LazyConnection};
 use crate::connect::options::ConnectOptions;
+use crate::connect::outdated::too_old;
 use crate::connect::repeated::{HASH_COLUMN, with_hashes};
 use crate::error::{CONNECTION_LOST, timed_out};
 use crate::setup::install::cached_state;
@@ -30,6 +31,7 @@ use crate::sql::NO_JIT;
 pub struct PinnedSession {
     connection: PinnedConnection,
     role: String,
+    options: Box<ConnectOptions>,
 }
 
 #[derive(Debug)]
@@ -38,7 +40,6 @@ enum PinnedConnection {
     /// The connection that the process's components share, valid only while its server's start time equals `started`.
     Common {
         common: LazyConnection,
-        options: Box<ConnectOptions>,
         started: String,
     },
 }
@@ -62,7 +63,11 @@ impl PinnedSession {
 
     async fn own(options: &ConnectOptions) -> Result<Self, Fault> {
         let control = ControlConnection::connect(options).await?;
-        Ok(Self { role: control.role.clone(), connection: PinnedConnection::Own(Box::new(Mutex::new(control))) })
+        Ok(Self {
+            role: control.role.clone(),
+            connection: PinnedConnection::Own(Box::new(Mutex::new(control))),
+            options: Box::new(options.clone()),
+        })
     }
 
     async fn common(options: &ConnectOptions) -> Result<Self, Fault> {
@@ -70,7 +75,7 @@ impl PinnedSession {
         let control = common.acquire(ControlConnection::connect(options)).await?;
         let (role, started) = (control.role.clone(), control.started.clone());
         control.keep_open();
-        Ok(Self { role, connection: PinnedConnection::Common { common, options: Box::new(options.clone()), started } })
+        Ok(Self { role, connection: PinnedConnection::Common { common, started }, options: Box::new(options.clone()) })
     }
 
     /// Returns the role.
@@ -142,24 +147,24 @@ impl PinnedSession {
         locked.control().has_had_rows(table).await.inspect(|_| locked.keep_open())
     }
 
-    /// Returns the version of a part (a separately versioned group of tables) of schema `waljet`, or 0 without it.
+    /// Returns whether a part (a separately versioned group of tables) of schema `waljet` is installed.
     ///
     /// # Errors
     ///
-    /// The schema needs a newer waljet binary, or any fault of the connection.
-    pub async fn version_of(&self, part: Part) -> Result<usize, Fault> {
+    /// The part needs an upgrade or a newer waljet binary, or any fault of the connection.
+    pub async fn is_installed(&self, part: Part) -> Result<bool, Fault> {
         let mut locked = self.lock().await?;
         let state = cached_state(locked.control(), part).await?;
         locked.keep_open();
-        state.refusal().map_or(Ok(state.version), Err)
+        state.too_new().or_else(|| too_old(&state, &self.options)).map_or(Ok(state.version > 0), Err)
     }
 
     /// Acquires the connection for one request. Fails if it now leads to a restarted or different server.
     async fn lock(&self) -> Result<PinnedGuard<'_>, Fault> {
         match &self.connection {
             PinnedConnection::Own(control) => Ok(PinnedGuard::Own(control.lock().await)),
-            PinnedConnection::Common { common, options, started } => {
-                let control = Box::pin(common.acquire(ControlConnection::connect(options))).await?;
+            PinnedConnection::Common { common, started } => {
+                let control = Box::pin(common.acquire(ControlConnection::connect(&self.options))).await?;
                 if control.started == *started {
                     return Ok(PinnedGuard::Common(Box::new(control)));
                 }

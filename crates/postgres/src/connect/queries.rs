@@ -2,18 +2,16 @@
 //!
 //! The session connects lazily. It can use the *common connection*, which the components of a process share.
 
-use std::sync::Once;
-
 use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
-use waljet_fault::hint::command;
-use waljet_fault::{Fault, hint};
-use waljet_schema::{CONSUMERS, WEBHOOKS};
+use waljet_fault::Fault;
+use waljet_schema::{CONSUMERS, Part, WEBHOOKS};
 
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::lazy_connection::{ConnectionGuard, LazyConnection};
 use crate::connect::options::ConnectOptions;
-use crate::setup::install::usable;
+use crate::connect::outdated::too_old;
+use crate::setup::install::{state, upgradable};
 use crate::sql::NO_JIT;
 
 /// A session for one request at a time. It connects again after a fault, and is closed when dropped.
@@ -31,23 +29,21 @@ enum SessionPurpose {
     Any,
     /// The session is made read-only.
     ReadOnly,
-    /// The version of the webhook tables is checked.
-    Webhooks,
-    /// The version of the consumer tables is checked.
-    Consumers,
+    /// The version of this part of the schema is checked.
+    Part(&'static Part),
 }
 
 impl SqlSession {
-    /// Creates a session for the webhook tables. It connects at the first request, and fails if the tables need a newer
-    /// binary.
+    /// Creates a session for the webhook tables. It connects at the first request, and fails if the tables need an
+    /// upgrade or a newer binary.
     #[must_use]
     pub fn for_webhooks(options: &ConnectOptions) -> Self {
-        Self::new(options, SessionPurpose::Webhooks)
+        Self::new(options, SessionPurpose::Part(&WEBHOOKS))
     }
 
-    /// Connects for the consumer tables. Fails if the tables need a newer binary.
+    /// Connects for the consumer tables. Fails if the tables need an upgrade or a newer binary.
     pub fn for_consumers(options: &ConnectOptions) -> BoxFuture<'_, Result<Self, Fault>> {
-        Box::pin(Self::new(options, SessionPurpose::Consumers).connected())
+        Box::pin(Self::new(options, SessionPurpose::Part(&CONSUMERS)).connected())
     }
 
     /// Connects.
@@ -125,6 +121,14 @@ impl SqlSession {
         Ok(value)
     }
 
+    /// Fails if a part of the schema needs an upgrade now, whatever its version was when the session connected.
+    pub async fn reject_outdated(&self, part: Part) -> Result<(), Fault> {
+        let control = self.acquire().await?;
+        let state = state(&control, part).await?;
+        control.keep_open();
+        too_old(&state, &self.options).map_or(Ok(()), Err)
+    }
+
     /// Returns the driver's client. The session ends when that is dropped.
     pub async fn into_client(self) -> Result<tokio_postgres::Client, Fault> {
         Ok(self.acquire().await?.into_connection().into_client())
@@ -147,21 +151,16 @@ impl SqlSession {
     /// Waits for the connection, and prepares it for the session's purpose if it is new. The tables' version is checked
     /// for each new connection, because it may lead to another server.
     pub(crate) async fn acquire(&self) -> Result<ConnectionGuard<'_>, Fault> {
-        static LOGGED: Once = Once::new();
         let control = self.connection.acquire(ControlConnection::connect(&self.options)).await?;
         match self.purpose {
             SessionPurpose::ReadOnly if control.is_first_use("reading") => control.forbid_writes().await?,
-            SessionPurpose::Consumers if control.is_first_use("consumers") => drop(usable(&control, CONSUMERS).await?),
-            SessionPurpose::Webhooks
-                if control.is_first_use("webhooks") && usable(&control, WEBHOOKS).await?.is_older() =>
-            {
-                let hint = hint!("as their owner: {}", command("init --deliver"));
-                LOGGED.call_once(|| {
-                    tracing::info!(
-                        hint = %hint.printed(),
-                        "the tables of webhooks have an older version, which still works"
-                    );
-                });
+            SessionPurpose::Part(part) if control.is_first_use(part.name) => {
+                if let Some(fault) = too_old(&upgradable(&control, *part).await?, &self.options) {
+                    // Other components may share the connection. So keep it, and check again at the next request.
+                    control.forget_use(part.name);
+                    control.keep_open();
+                    return Err(fault);
+                }
             }
             _ => {}
         }

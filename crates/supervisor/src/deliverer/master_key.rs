@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tracing::debug;
-use waljet_deliver::error::TABLES;
 use waljet_deliver::{PreparedSettings, TargetStore};
 use waljet_fault::Fault;
 use waljet_pipeline::log_fault;
@@ -23,9 +22,8 @@ pub(super) async fn watch(database: ConnectOptions, mut settings: watch::Receive
     loop {
         let prepared = settings.borrow_and_update().clone();
         let check_result = Box::pin(check_master_key(&TargetStore::new(&database), &prepared)).await;
-        // Tables of an older version cannot store the key's fingerprint, so a retry is useless after `TABLES`. Any
-        // other fault is retried, and logged only at debug level, because the deliverer reports it too.
-        if let Some(fault) = check_result.err().filter(|fault| fault.code != TABLES) {
+        // A fault is logged only at debug level, because the deliverer reports it too.
+        if let Err(fault) = check_result {
             debug!(error = fault.summary(), "the master key could not be compared; retrying");
             tokio::time::sleep(RETRY_DELAY).await;
         } else if settings.changed().await.is_err() {

@@ -76,18 +76,12 @@ impl HandlerLimits {
 impl<P> Consumer<P> {
     /// Limits how often this handler starts, across all [workers](Self::worker_for) and including retries. The rate is
     /// written like `10/s`, `20/m`, `100/h` or `500/d`. The starts are spread evenly.
-    ///
-    /// This and the other limits need the dispatcher of waljet 0.3.0 or later. With an older one, the worker ends with
-    /// an error.
     pub fn rate(mut self, rate: impl Into<String>) -> Self {
         self.handler_limits.rate = Some(rate.into());
         self
     }
 
     /// Allows a burst of this many calls after an idle period. On average, the [`rate`](Self::rate) still holds.
-    ///
-    /// This option, a rate per day, [`limit`](Self::limit) and per-handler retry settings need the dispatcher of
-    /// waljet 0.4.0.
     pub fn burst(mut self, calls: u32) -> Self {
         self.handler_limits.burst = Some(calls);
         self
@@ -115,9 +109,6 @@ impl<P> Consumer<P> {
 
     /// Sets the pause before the first retry, at most 30 days. The pauses double up to an hour, or stay at the first
     /// pause if that is longer. Jitter adds up to a fifth. Only an operator can retry earlier.
-    ///
-    /// A [worker](Self::worker_for) needs the dispatcher of waljet 0.5.0 for this and for [`OnDead::Pass`]. With an
-    /// older one, it ends with an error.
     pub fn backoff(mut self, first_pause: Duration) -> Self {
         self.limits.retries.backoff = Some(first_pause);
         self

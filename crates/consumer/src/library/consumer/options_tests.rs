@@ -4,13 +4,9 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tokio::net::TcpListener;
-use tokio::sync::mpsc;
-use waljet_engine::protocol::HandlerSpec;
 use waljet_stream::Requests;
 
 use super::Consumer;
-use crate::library::worker::WorkerOptions;
-use crate::library::worker::team::Member;
 use crate::{Database, OnDead};
 
 fn shared(section: &str) -> Value {
@@ -60,25 +56,8 @@ fn with(worker: Consumer<Database>, option: &str, number: u64) -> Consumer<Datab
     }
 }
 
-/// Returns whether a worker works with a dispatcher of this revision.
-fn works_with(worker: &Consumer<Database>, revision: u64) -> bool {
-    let handler = HandlerSpec { group: worker.group, ..worker.handler_limits.read().unwrap() };
-    let mut member = Member { handler, deliveries: mpsc::channel(1).0, starts_at_first: false };
-    member.inherit(worker.limits.retries);
-    let options = WorkerOptions {
-        members: vec![member],
-        concurrency: worker.limits.lanes,
-        has_inbox: worker.has_inbox,
-        max_silence: worker.max_silence,
-        attempts: worker.attempts,
-        retry_for: worker.limits.retries.retry_for,
-        is_fair: worker.is_fair,
-    };
-    options.unknown_to(revision as u32).is_none()
-}
-
 #[tokio::test]
-async fn each_option_has_its_range_and_its_revision() {
+async fn each_option_has_its_range() {
     for option in shared("options").as_array().unwrap() {
         let name = match (option["of"].as_str().unwrap(), option["name"].as_str().unwrap()) {
             ("handler", "attempts") => "handler attempts",
@@ -88,10 +67,8 @@ async fn each_option_has_its_range_and_its_revision() {
             ("handler", "on_dead") => "handler on_dead",
             (_, name) => name,
         };
-        let revision = option["revision"].as_u64().unwrap();
         let set = with(worker().await, name, option["least"].as_u64().unwrap_or_default());
-        assert!(set.check().is_ok() && works_with(&set, revision), "{name}");
-        assert!(revision == 1 || !works_with(&set, revision - 1), "an older dispatcher would ignore {name}");
+        assert!(set.check().is_ok(), "{name}");
 
         let Some((least, max)) = option["least"].as_u64().zip(option["most"].as_u64()) else { continue };
         assert!(with(worker().await, name, max).check().is_ok(), "{name}");
@@ -129,12 +106,6 @@ async fn unusual_patterns_and_names_only_get_a_warning() {
             assert!(worker.check().is_ok() && worker.warnings().count() == 1, "{section}: {text:?}");
         }
     }
-}
-
-#[tokio::test]
-async fn a_rate_for_a_day_needs_a_newer_dispatcher_than_other_rates() {
-    let daily = worker().await.rate("500/d");
-    assert!(works_with(&daily, 5) && !works_with(&daily, 4));
 }
 
 #[tokio::test]

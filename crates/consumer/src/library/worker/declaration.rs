@@ -48,7 +48,7 @@ impl Declarer {
                 Ok(declared) => return Ok(declared),
                 Err(error) => error,
             };
-            if let Some(hint) = configuration_hint(&error, self) {
+            if let Some(hint) = configuration_hint(&error) {
                 return Err(Fault::new(DATABASE, self.explain(&error)).hint(hint));
             }
             self.warn_once(&error, &mut has_warned);
@@ -74,20 +74,16 @@ impl Declarer {
     async fn add_consumer(&self, end: &str, time_limit: Duration) -> Result<String, SqlError> {
         let start = if self.only_new { "new" } else { "first" };
         let attempts = self.attempts.min(i32::MAX as u32);
-        // $1 is the name, $2 the types, $3 the start, and $4 the attempts. $5 is the stream, and $6 has `first_types`.
-        let mut parameters =
-            vec![self.name.clone(), json!(self.types).to_string(), start.to_owned(), attempts.to_string()];
-        // Pass the optional arguments only if they are needed, because an older schema has only the shorter signatures.
-        let optional = if self.first_types.is_empty() {
-            parameters.extend(self.stream.clone());
-            if self.stream.is_some() { ", $5" } else { "" }
-        } else {
-            parameters.extend([self.stream.clone().unwrap_or_default(), json!(self.first_types).to_string()]);
-            ", nullif($5, ''), ARRAY(SELECT json_array_elements_text($6::json))"
-        };
-        let statement = &format!(
-            "SELECT waljet.add_consumer($1, ARRAY(SELECT json_array_elements_text($2::json)), $3, $4::integer{optional})"
-        );
+        let parameters = [
+            self.name.clone(),
+            json!(self.types).to_string(),
+            start.to_owned(),
+            attempts.to_string(),
+            json!(self.stream).to_string(),
+            json!(self.first_types).to_string(),
+        ];
+        let statement = "SELECT waljet.add_consumer($1, ARRAY(SELECT json_array_elements_text($2::json)), $3,
+            $4::integer, $5::json #>> '{}', ARRAY(SELECT json_array_elements_text($6::json)))";
         let response = timeout(time_limit, self.transact(statement, &parameters, end)).await;
         let Ok(row) = response else {
             // The connection hangs, as after a failover, so the idle ones probably do too.
@@ -120,16 +116,10 @@ impl Declarer {
 }
 
 /// Returns a hint for a configuration error, which retrying would not fix.
-fn configuration_hint(error: &SqlError, declarer: &Declarer) -> Option<&'static str> {
+fn configuration_hint(error: &SqlError) -> Option<&'static str> {
     // 42883: no such function. WJ00x: raised by waljet's SQL. 3D000: no such database. 28xxx: login rejected. 3F000: no
     // such schema. 42501: missing privilege. 22023: invalid argument.
     match error.state.as_deref() {
-        Some("42883") if !declarer.first_types.is_empty() => {
-            Some("`start_at_first` needs waljet 0.5.0 or later; then run: waljet init --consumer")
-        }
-        Some("42883") if declarer.stream.is_some() => {
-            Some("`stream` needs waljet 0.3.0 or later; then run: waljet init --consumer")
-        }
         Some("WJ004" | "WJ005" | "WJ006") => {
             Some("correct the worker's settings, or run the command that the error names")
         }

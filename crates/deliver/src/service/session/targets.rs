@@ -32,7 +32,7 @@ impl OwnerSession {
         let mut after = Some((-1, 0));
         while let Some(last) = after.take() {
             self.advance();
-            for record in database.events_after(lease, last).await? {
+            for record in database.events_after(last).await? {
                 after = Some((record.target, record.sequence));
                 self.scheduler.restore_event(&record);
             }

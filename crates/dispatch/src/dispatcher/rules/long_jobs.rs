@@ -16,8 +16,8 @@
 //! 6 s with the built-in NATS server. The event then runs again, which does not count as an attempt. Neither does a
 //! failure that no dispatcher learns of.
 //!
-//! An owner without support for long jobs (a service that uses `waljet-consumer` directly, or a release before 0.5.0)
-//! stands by while the old dispatcher still reports one.
+//! An owner without support for long jobs (a service that uses `waljet-consumer` directly) stands by while the old
+//! dispatcher still reports one.
 //!
 //! This file writes the table of jobs, for steps 1 and 4. A *sync* is one round trip that writes the pending changes
 //! and reads the table back. One is due at each *tick* (about one second) while there are jobs.

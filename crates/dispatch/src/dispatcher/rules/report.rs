@@ -47,7 +47,7 @@ impl<M> Dispatch<M> {
                 paused_types: admissions.paused_types().to_vec(),
                 resumes: admissions.resumes(),
                 last_skip: Some(declared.last_skip()),
-                runs_backfills: declared.subscription().has_record,
+                runs_backfills: true,
                 returning: counts.returning(*tick).map(str::to_owned),
                 is_move_limit_reached: counts.has_met_move_limit(*tick),
                 ..OwnerReport::default()

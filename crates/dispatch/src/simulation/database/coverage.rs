@@ -15,7 +15,7 @@ use super::{EventRow, SimDatabase};
 impl SimDatabase {
     pub(in super::super) fn subscription(&self) -> Subscription {
         let (types, former_types, skips) = (self.types.clone(), self.former_types.clone(), self.skips.clone());
-        Subscription { types, former_types, skips, has_record: true, ..Subscription::default() }
+        Subscription { types, former_types, skips, ..Subscription::default() }
     }
 
     /// Returns whether the position has passed an event that has no row, not even as a skipped event.

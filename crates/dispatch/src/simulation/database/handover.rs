@@ -14,7 +14,7 @@ pub(in super::super) struct StoredHandover {
     /// The JSON of the column and of each row, and when it was written.
     column: Option<(String, Time)>,
     log: BTreeMap<usize, (String, Time)>,
-    /// Whether the log table is unusable, as with an older schema or without the grant.
+    /// Whether the log table is unusable, as it is without the grant.
     pub(in super::super) lacks_log: bool,
     pub(in super::super) written_bytes: usize,
 }

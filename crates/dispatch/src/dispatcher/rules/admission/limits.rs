@@ -101,8 +101,7 @@ impl LimitRegistry {
         self.0.iter().filter(|(_, entry)| !entry.marks.is_disjoint(&group.marks)).map(|(id, _)| *id).collect()
     }
 
-    /// Returns the id for a new limit: that of the group's first handler, or the next unused number. Versions before
-    /// 0.4.0 identified a limit by its handler's id, so they still find the limit after a rollback.
+    /// Returns the id for a new limit: that of the group's first handler, or the next unused number.
     fn new_id(&self, group: &HandlerGroup) -> LimitId {
         let mut id = group.handler_ids.first().copied().unwrap_or_default();
         while self.0.contains_key(&id) {

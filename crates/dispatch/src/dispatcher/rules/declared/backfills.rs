@@ -3,7 +3,7 @@
 //! 1. The owner finds a backfill request in the declaration. The last event that it has filtered out is the *boundary*.
 //!    It filters out no later event of that type.
 //! 2. When the stored position reaches the boundary, the backfill starts: the type's start time is moved back. From
-//!    then on every owner, even one of an older release, reads the events after the boundary as usual, and none reads
+//!    then on every owner reads the events after the boundary as usual, and none reads
 //!    those before it.
 //! 3. A [`BackfillSearch`](crate::backfill::BackfillSearch) finds the events up to the boundary. Each batch is added to
 //!    the events that wait in the database, in the same transaction that stores the backfill's progress. Older events

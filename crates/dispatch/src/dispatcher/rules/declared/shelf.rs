@@ -7,7 +7,7 @@
 //! starts during that change, because it might overtake them.
 //!
 //! `drop-type` deletes shelved rows, and records their sequences and the unfinished part of the search in the former
-//! type. An older version of waljet ignores that record, so its backfill omits these events, and repeats none.
+//! type.
 
 use std::sync::Arc;
 
@@ -35,7 +35,7 @@ pub(in super::super) struct Shelf {
 impl Shelf {
     /// Starts with all patterns if any row is shelved: a new owner does not know which types the previous one shelved.
     pub(super) fn inherit<M>(lanes: &KeyedScheduler<M>, subscription: &Subscription) -> Self {
-        let has_shelved_rows = subscription.has_record && lanes.stored_keys().any(|key| key.ends_with(SHELVED));
+        let has_shelved_rows = lanes.stored_keys().any(|key| key.ends_with(SHELVED));
         let shelved: Vec<_> = subscription.patterns().filter(|_| has_shelved_rows).cloned().collect();
         Self { unserved: shelved.clone(), shelved, ..Self::default() }
     }
