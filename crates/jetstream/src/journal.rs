@@ -6,6 +6,8 @@
 //!
 //! Readers learn about refills from *notes*, which the relay writes into the stream's metadata or description.
 
+mod purge;
+
 use std::ops::{ControlFlow, RangeInclusive};
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -21,9 +23,10 @@ use waljet_stream::{Message, RefillNote, note_copies, stored_subjects};
 
 use crate::connect::api::{ClusterInfo, JetStreamApi, StreamInfo, nanos};
 use crate::connect::api_error::ApiError;
+use crate::connect::client::{ApiConnection, Reconnect};
 use crate::options::{NatsOptions, StreamOptions};
 use crate::publish::barrier::check_accepts;
-use crate::read::durable::ConsumerInfo;
+use crate::read::consumer_list::list_consumers;
 use crate::read::scan::{HeaderScan, ScannedMessage};
 use crate::setup::edits;
 use crate::setup::provision::planned;
@@ -73,6 +76,17 @@ impl StreamOfJournal {
     pub fn on_client(client: &Client, nats: &NatsOptions, options: &StreamOptions) -> Self {
         let api = watch::channel(Some(JetStreamApi::on_client(client, nats, nats.connect_timeout))).1;
         Self { api, options: options.clone(), failures: AtomicU64::new(0), is_built_in: false }
+    }
+
+    /// Accesses the stream over a new connection, on which a denied request fails at once and names the permission.
+    ///
+    /// # Errors
+    ///
+    /// The connection failed.
+    pub async fn connect(nats: &NatsOptions, options: &StreamOptions) -> Result<Self, Fault> {
+        let connection = Box::pin(ApiConnection::open(nats, &[], Reconnect::Once)).await?;
+        let api = watch::channel(Some(JetStreamApi::new(&connection, nats, nats.connect_timeout))).1;
+        Ok(Self { api, options: options.clone(), failures: AtomicU64::new(0), is_built_in: false })
     }
 
     /// Marks the stream as being in the built-in server of `waljet serve`.
@@ -162,25 +176,6 @@ impl StreamOfJournal {
     fn is_shared(&self, StreamInfo { config, .. }: &StreamInfo) -> bool {
         let has_other_subjects = config.subjects.iter().any(|filter| !self.options.subject_space.covers(filter));
         !self.is_built_in && (has_other_subjects || config.sources.is_some())
-    }
-
-    /// Finds the first sequence before `end` whose message was stored at this time or later, by a binary search.
-    async fn first_stored_since(
-        &self,
-        api: &JetStreamApi,
-        info: &StreamInfo,
-        time: Timestamp,
-        mut end: u64,
-    ) -> Result<u64, Fault> {
-        let (mut scan, mut first) = (HeaderScan::of_all_subjects(api, self.name(), info), info.state.first_seq);
-        while first < end {
-            let middle = first.midpoint(end);
-            match scan.next_head(middle).await?.map(|head| Message::from(head).position) {
-                Some(found) if found.stored_at < time.0 => first = found.sequence + 1,
-                _ => end = middle,
-            }
-        }
-        Ok(end)
     }
 
     /// Deletes fillers, and the one with the highest sequence after all others. If this is interrupted, the stream
@@ -338,17 +333,9 @@ impl JournaledStream for StreamOfJournal {
         })
     }
 
-    fn slowest_durable(&self) -> Call<'_, Option<(u64, String)>> {
-        Box::pin(async move {
-            let listed = self.api()?.consumers::<ConsumerInfo>(self.name()).await;
-            Ok(listed.map_err(self.failed("list the consumers"))?.into_iter().filter_map(ConsumerInfo::behind).min())
-        })
-    }
-
     fn consumers_before(&self, sequence: u64) -> Call<'_, Vec<(Timestamp, String)>> {
         Box::pin(async move {
-            let listed = self.api()?.consumers::<ConsumerInfo>(self.name()).await;
-            let listed = listed.map_err(self.failed("list the consumers"))?;
+            let listed = list_consumers(&self.api()?, self.name()).await?.consumers;
             Ok(listed.into_iter().filter_map(|consumer| consumer.asking_before(sequence)).collect())
         })
     }
@@ -381,36 +368,6 @@ impl JournaledStream for StreamOfJournal {
                 self.leave_empty(unused).await?;
             }
             api.purge(self.name(), "", Some(last)).await.map_err(self.failed("set the first sequence of the stream"))
-        })
-    }
-
-    fn purge_own(&self, sequence: u64, stored_before: Option<Timestamp>) -> Call<'_, ()> {
-        Box::pin(async move {
-            let api = self.api()?;
-            let info = api.state(self.name()).await?;
-            let end = match stored_before {
-                Some(time) => self.first_stored_since(&api, &info, time, sequence).await?,
-                None => sequence,
-            };
-            // The server interprets a purge up to sequence 1 as "purge everything".
-            if end <= info.state.first_seq.max(1) {
-                return Ok(());
-            }
-            let filters = if self.is_built_in {
-                // The built-in server has only the relay's messages. The empty filter purges all subjects.
-                vec![String::new()]
-            } else if self.is_shared(&info) {
-                // Purge only the configured subjects: a subject transform may store others' messages under the same
-                // subjects as ours.
-                self.options.subject_space.filters().to_vec()
-            } else {
-                // Filter even on an exclusive stream: it may have messages from a time when it had other subjects.
-                self.own_subjects(&info)
-            };
-            for filter in filters {
-                api.purge(self.name(), &filter, Some(end - 1)).await.map_err(self.failed("remove expired events"))?;
-            }
-            Ok(())
         })
     }
 

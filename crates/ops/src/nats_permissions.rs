@@ -57,7 +57,7 @@ pub fn of_process(config: &Config, worker_inbox: &str) -> OperationOutcome<Permi
     if relay.why_no_refill().is_none() {
         add(publish, "refill the stream", api.requests(&["STREAM.PURGE.{}", "STREAM.MSG.DELETE.{}"], stream));
     } else if relay.why_no_journal().is_none() && relay.retention.stream {
-        add(publish, "remove expired events", api.requests(&["STREAM.PURGE.{}"], stream));
+        add(publish, "remove expired events", api.requests(&["STREAM.PURGE.{}", "STREAM.MSG.DELETE.{}"], stream));
     }
     add(publish, "record, restore and move its durable consumers", api.requests(&DURABLE_CONSUMERS, stream));
     for other in &config.dispatch.options.streams {
@@ -94,7 +94,7 @@ pub fn of_process(config: &Config, worker_inbox: &str) -> OperationOutcome<Permi
 /// For reading a stream. A reader creates short-lived consumers whose names the server chooses, hence the wildcards.
 const READ: [&str; 5] =
     ["STREAM.INFO.{}", "STREAM.MSG.GET.{}", "CONSUMER.CREATE.{}", "CONSUMER.MSG.NEXT.{}.*", "CONSUMER.DELETE.{}.*"];
-/// For the status, and for `waljet seek --consumer`.
+/// For the status, the cleanup, and for `waljet seek --consumer`.
 const DURABLE_CONSUMERS: [&str; 4] =
     ["CONSUMER.LIST.{}", "CONSUMER.INFO.{}.*", "CONSUMER.DURABLE.CREATE.{}.*", "CONSUMER.RESET.{}.*"];
 /// For a stream that is created if it is missing, and read by subject.
@@ -213,6 +213,7 @@ mod tests {
         for verb in ["PURGE", "MSG.DELETE"] {
             let may = |settings, stream| may_publish(&process(settings), &format!("$JS.API.STREAM.{verb}.{stream}"));
             assert!(may("", "OUTBOX") && !may("checkpoint.journal = false", "OUTBOX"), "{verb}");
+            assert!(may("publisher.mode = 'lanes'\nretention.stream = true", "OUTBOX"), "{verb}");
             assert!(!may("dispatch.streams = ['SHIPPING']", "SHIPPING"), "{verb}");
         }
     }

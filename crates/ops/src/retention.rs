@@ -2,7 +2,7 @@
 //!
 //! A row may be removed only if its event is in the stream. The relay's checkpoint (its record of progress) shows that:
 //! it has a PostgreSQL snapshot, and all rows that are visible in that snapshot are published. The cleanup can also
-//! wait for the readers, which are the consumers and the webhook targets.
+//! wait for the readers, which are the consumers, the webhook targets and the durable consumers of NATS.
 //!
 //! With `--yes`, the command creates due partitions, checks NATS and the readers, removes expired events from the
 //! stream, removes rows or partitions, and finally trims the journal (the relay's index of published events).
@@ -18,7 +18,7 @@ use waljet_pipeline::Checkpoint;
 use waljet_pipeline::clean_up::{ServerHistory, Snapshots, check_history};
 use waljet_postgres::{CleanUp, CleanUpLock, Cleaner, slot, timeline_start};
 use waljet_relay::error::RETENTION;
-use waljet_relay::journal;
+use waljet_relay::journal::{self, Expiry};
 use waljet_relay::readers::Readers;
 use waljet_relay::retention::{check_broker, clean_up, dead_letter_ids, old_partitions};
 use waljet_relay::source::is_read;
@@ -75,17 +75,16 @@ pub fn clean_up_once(relay: &RelayOptions, effect: Effect) -> Operation<'_, Vec<
         let (mut reports, mut remarks) = (Vec::new(), Vec::new());
         let last_sequence = checkpoint.stream.as_ref().map_or(0, |mark| mark.last_sequence);
         let precheck = async {
-            // A dry run skips this check for the built-in server, which may be on another machine.
-            if effect.is_confirmed() || !relay.has_own_broker {
+            if asks_nats(relay, effect) {
                 check_broker(relay, &checkpoint).await?;
             }
             check_readers(relay, &checkpoint, effect).await
         };
         // A failed check stops a confirmed run. A dry run only mentions it, and continues without a lock.
-        let lock = match precheck.await {
+        let (lock, expiry) = match precheck.await {
             Err(fault) if !effect.is_confirmed() => {
                 remarks.push(hint!("--yes would remove nothing now: {}", fault.summary()));
-                CleanUpLock::default()
+                (CleanUpLock::default(), None)
             }
             precheck => precheck?,
         };
@@ -94,7 +93,9 @@ pub fn clean_up_once(relay: &RelayOptions, effect: Effect) -> Operation<'_, Vec<
             // As in the relay's own cleanup, first remove expired events from the stream. Then limit the deletion to
             // rows that are older than those of the events that remain.
             let until = if effect.is_confirmed() {
-                if let Err(fault) = journal::expire(relay, last_sequence).await {
+                if let Some(expiry) = expiry
+                    && let Err(fault) = expiry.run(last_sequence).await
+                {
                     remarks.push(hint!("warning: old events stay in the stream: {}", explain_read_failure(&fault)));
                 }
                 journal::before_kept_rows(relay, last_sequence).await?
@@ -146,16 +147,29 @@ pub fn clean_up_once(relay: &RelayOptions, effect: Effect) -> Operation<'_, Vec<
     })
 }
 
-/// With `retention.stream`, fails if a consumer or target has yet to process events up to the checkpoint. Returns the
-/// lock to hold during the cleanup.
-async fn check_readers(relay: &RelayOptions, checkpoint: &Checkpoint, effect: Effect) -> Result<CleanUpLock, Fault> {
-    let (readers, lock) = if effect.is_confirmed() {
+/// A dry run does not ask the built-in server, which may be on another machine.
+fn asks_nats(relay: &RelayOptions, effect: Effect) -> bool {
+    effect.is_confirmed() || !relay.has_own_broker
+}
+
+/// With `retention.stream`, fails if a reader has yet to process events up to the checkpoint. Returns the lock to hold
+/// during the cleanup, and what removes the events.
+async fn check_readers(
+    relay: &RelayOptions,
+    checkpoint: &Checkpoint,
+    effect: Effect,
+) -> Result<(CleanUpLock, Option<Expiry>), Fault> {
+    let (mut readers, lock) = if effect.is_confirmed() {
         Readers::lock(relay).await?
     } else {
         (Readers::read(relay).await?, CleanUpLock::default())
     };
+    let expiry = if asks_nats(relay, effect) { Expiry::prepare(relay).await? } else { None };
+    if let Some(expiry) = &expiry {
+        readers.add_durables(relay, expiry);
+    }
     match &readers.hold {
-        _ if readers.have_passed(checkpoint) => Ok(lock),
+        _ if readers.have_passed(checkpoint) => Ok((lock, expiry)),
         Some(hold) => Err(halt(RETENTION, hold.describe()).hint(hold.hint())),
         None => Err(halt(
             RETENTION,

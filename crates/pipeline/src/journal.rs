@@ -13,6 +13,7 @@
 //! - [`Recorder`] writes the journal while the relay publishes. A checkpoint is stored only after the journal has
 //!   reached its sequence.
 //! - [`upkeep`] tracks which messages the stream removes, and rebuilds missing pages from the stream.
+//! - [`expire`] removes old events from the journal and the stream, as far as [`purge`] allows.
 //! - [`Sweep`] lists the events whose rows the cleanup should delete.
 //! - [`trim`] drops the entries of rows that the database has removed.
 //! - [`Boundary`] tells a catch-up which rows were published, once the journal has dropped their entries.
@@ -32,12 +33,14 @@ mod cache;
 mod catch_up;
 mod comparison;
 mod completion;
+mod expiry;
 mod floor;
 mod id_rules;
 mod opening;
 pub(crate) mod page;
 mod pending_record;
 mod publisher;
+pub mod purge;
 mod reader;
 mod record;
 mod recorder;
@@ -57,6 +60,7 @@ pub use self::cache::{
 };
 pub(crate) use self::cache::{CreditSource, stored_size};
 pub use self::completion::complete;
+pub use self::expiry::expire;
 pub use self::id_rules::{IdRule, TableIds};
 pub(crate) use self::opening::{Mismatch, Opening};
 pub use self::page::{EntryOrigin, JournalEntry, JournalPage, PageSource, PageWriter};

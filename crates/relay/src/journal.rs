@@ -12,6 +12,7 @@
 mod archive;
 mod cache;
 mod checks;
+mod expiry;
 mod loss;
 mod originals;
 pub(crate) mod refill;
@@ -24,7 +25,7 @@ use waljet_event::Timestamp;
 use waljet_fault::{Action, Fault};
 use waljet_jetstream::{InheritedSettings, RefillNote, StreamOfJournal};
 use waljet_pipeline::journal::{
-    EntryOrigin, Head, Holes, IdRule, Journal, JournalChange, JournalReader, OutboxRows, Recorder, find_holes, upkeep,
+    EntryOrigin, Head, Holes, IdRule, Journal, JournalChange, JournalReader, OutboxRows, Recorder, find_holes,
 };
 use waljet_postgres::{JournalTable, SharedConnection};
 
@@ -32,6 +33,7 @@ pub use self::archive::{OutboxArchive, archive, kept_events};
 pub(crate) use self::cache::capacity;
 pub(crate) use self::checks::check_access;
 pub use self::checks::checks;
+pub use self::expiry::Expiry;
 pub use self::loss::{Restore, how_to_restore, is_stream_replaced};
 pub(crate) use self::loss::{count_lost_events, detect_lost_tail};
 pub(crate) use self::originals::OriginalMessages;
@@ -205,20 +207,6 @@ pub(crate) async fn trim_with(config: &RelayOptions, mut tables: Tables<'_>, las
 pub async fn release_pages(config: &RelayOptions, last: u64) -> Result<(), Fault> {
     let Some(journal) = table(config, None).filter(|_| deletes_expired_rows(config)) else { return Ok(()) };
     journal.release_pages(last).await.or_else(|fault| if fault.action == Action::Halt { Ok(()) } else { Err(fault) })
-}
-
-/// With `retention.stream`, removes the events that are older than `retention.keep` from the journal and the stream, up
-/// to the sequence `last`.
-///
-/// # Errors
-///
-/// Any fault of a server.
-pub async fn expire(config: &RelayOptions, last: u64) -> Result<(), Fault> {
-    let Some(journal) = table(config, None).filter(|_| config.retention.stream) else { return Ok(()) };
-    let client = waljet_jetstream::connect(&config.nats).await?;
-    let stream = StreamOfJournal::on_client(&client, &config.nats, &config.stream);
-    let stream = if config.has_own_broker { stream.of_built_in_server() } else { stream };
-    upkeep::expire(&journal, &stream, (config.retention.keep, waljet_job::now()), last).await
 }
 
 /// Returns the time from which the cleanup must keep rows, because their events (up to the sequence `last`) have not

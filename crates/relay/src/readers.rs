@@ -1,6 +1,8 @@
-//! Tracks how far the stream's readers (consumers and webhook targets) have progressed. With `retention.stream`, the
-//! slowest reader's position is the low watermark for the cleanup: newer events are never removed.
+//! Tracks how far the stream's readers have progressed: waljet's consumers and webhook targets, and the durable
+//! consumers of NATS. With `retention.stream`, the slowest reader's position is the low watermark for the cleanup: newer
+//! events are never removed.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -11,15 +13,19 @@ use waljet_pipeline::Checkpoint;
 use waljet_pipeline::journal::ReaderPosition;
 use waljet_postgres::{CleanUpLock, JournalTable, NAMED_READERS, ReadTargets, reader_positions};
 
-use crate::{Call, RelayOptions, journal};
+use crate::journal::{self, Expiry};
+use crate::{Call, RelayOptions};
 
 /// A reader that blocks the cleanup. Scripts rely on the member names.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct CleanupBlocker {
-    /// `consumer` or `target`.
+    /// `consumer`, `target` or `durable consumer`.
     pub kind: String,
     /// The name of the consumer or target.
     pub name: String,
+    /// The stream of a durable consumer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stream: Option<String>,
     /// The age of the oldest event that the reader still needs.
     pub age_seconds: u64,
     /// The next slowest readers, which also block the cleanup.
@@ -28,6 +34,12 @@ pub struct CleanupBlocker {
 }
 
 impl CleanupBlocker {
+    /// Combines blockers, which begin with the slowest.
+    fn of(blockers: Vec<Self>) -> Option<Self> {
+        let mut blockers = blockers.into_iter().take(NAMED_READERS);
+        blockers.next().map(|slowest| Self { others: blockers.collect(), ..slowest })
+    }
+
     /// Describes which readers block the cleanup.
     #[must_use]
     pub fn describe(&self) -> String {
@@ -44,7 +56,10 @@ impl CleanupBlocker {
     #[must_use]
     pub fn hint(&self) -> Hint {
         let (kind, name) = (&self.kind, shell_operand(&self.name));
-        let (show, remove) = (command(format!("{kind}s")), command(format!("{kind}s remove {name}")));
+        let (show, remove) = match &self.stream {
+            Some(stream) => (command("consumers"), format!("nats consumer rm {} {name}", shell_operand(stream)).into()),
+            None => (command(format!("{kind}s")), command(format!("{kind}s remove {name}"))),
+        };
         hint!("{} shows why it is behind; if nobody needs it: {}", show, remove)
     }
 }
@@ -108,15 +123,35 @@ impl Readers {
             blockers.push(CleanupBlocker {
                 kind: reader.kind,
                 name: reader.name,
+                stream: None,
                 age_seconds: age.as_secs(),
                 others: Vec::new(),
             });
         }
-        let mut blockers = blockers.into_iter();
-        Ok(Self {
-            done_to,
-            hold: blockers.next().map(|slowest| CleanupBlocker { others: blockers.collect(), ..slowest }),
-        })
+        Ok(Self { done_to, hold: CleanupBlocker::of(blockers) })
+    }
+
+    /// Adds the stream's durable consumers.
+    pub fn add_durables(&mut self, config: &RelayOptions, expiry: &Expiry) {
+        self.done_to = self.done_to.min(expiry.holds.done_to());
+        let mut blockers = Vec::new();
+        if let Some(mut slowest) = self.hold.take() {
+            blockers = std::mem::take(&mut slowest.others);
+            blockers.insert(0, slowest);
+        }
+        let now = waljet_job::now();
+        for hold in expiry.holds.slowest_first() {
+            let age = Duration::from_micros((now.0 - hold.stored_at.0).try_into().unwrap_or(0));
+            blockers.extend((age > config.retention.keep).then(|| CleanupBlocker {
+                kind: "durable consumer".to_owned(),
+                name: hold.consumer.clone(),
+                stream: Some(config.stream.stream.clone()),
+                age_seconds: age.as_secs(),
+                others: Vec::new(),
+            }));
+            blockers.sort_by_key(|blocker| Reverse(blocker.age_seconds));
+        }
+        self.hold = CleanupBlocker::of(blockers);
     }
 
     /// Returns whether all readers have passed every event that `checkpoint` counts as stored. If so, no reader needs a
@@ -131,33 +166,34 @@ impl Readers {
 /// passed the latest one, so an older one is remembered until they have.
 #[derive(Debug, Default)]
 pub(crate) struct PassedCheckpoints {
-    /// The last sequence of the newest checkpoint that all readers have passed.
-    pub(crate) sequence: u64,
+    /// The newest checkpoint that all readers have passed.
+    passed: Option<Checkpoint>,
     /// The next checkpoint that the readers have yet to pass.
     next: Option<Checkpoint>,
 }
 
 impl PassedCheckpoints {
-    /// Takes the latest checkpoint. Returns it, or else the remembered older one, if all readers have passed it.
+    /// Takes the latest checkpoint. Returns the newest one that all readers have passed: this one, or a remembered one.
     pub(crate) fn advance(&mut self, latest: &Checkpoint, readers: &Readers) -> Option<Checkpoint> {
-        // The remembered checkpoint is void after a change of cluster, timeline or stream.
-        let awaited = self.next.take().filter(|next| {
-            next.confirmed.history == latest.confirmed.history
-                && next.stream.as_ref().map(|mark| &mark.created) == latest.stream.as_ref().map(|mark| &mark.created)
-        });
-        // Keep waiting for the remembered checkpoint until it is passed, and only then remember a newer one.
-        let (passed, next) = match awaited {
-            _ if readers.have_passed(latest) => (Some(latest.clone()), None),
-            Some(awaited) if !readers.have_passed(&awaited) => (None, Some(awaited)),
-            awaited => (awaited, Some(latest.clone())),
+        // A remembered checkpoint is void after a change of cluster, timeline or stream.
+        let is_valid = |older: &Checkpoint| {
+            older.confirmed.history == latest.confirmed.history
+                && older.stream.as_ref().map(|mark| &mark.created) == latest.stream.as_ref().map(|mark| &mark.created)
         };
-        self.next = next;
-        self.sequence = passed.as_ref().map_or(self.sequence, sequence).min(readers.done_to);
-        passed
+        // A reader may be new, or have moved back.
+        let still_passed = self.passed.take().filter(|passed| is_valid(passed) && readers.have_passed(passed));
+        // Keep waiting for the remembered checkpoint until it is passed, and only then remember a newer one.
+        (self.passed, self.next) = match self.next.take().filter(is_valid) {
+            _ if readers.have_passed(latest) => (Some(latest.clone()), None),
+            Some(awaited) if !readers.have_passed(&awaited) => (still_passed, Some(awaited)),
+            awaited => (awaited.or(still_passed), Some(latest.clone())),
+        };
+        self.passed.clone()
     }
 }
 
-fn sequence(checkpoint: &Checkpoint) -> u64 {
+/// Returns the last sequence that a checkpoint counts as stored.
+pub(crate) fn sequence(checkpoint: &Checkpoint) -> u64 {
     checkpoint.stream.as_ref().map_or(0, |mark| mark.last_sequence)
 }
 
@@ -178,8 +214,9 @@ mod tests {
             passed.advance(&latest, &Readers { done_to, hold: None }).as_ref().map(sequence)
         };
         // Each step is the latest checkpoint's sequence, and how far the readers are. Checkpoint 10 is remembered until
-        // they pass it in the third step. In the last step, they have reached the latest one.
-        let found = [(10, 5), (20, 9), (30, 25), (40, 29), (50, 50)].map(|(latest, done_to)| advance(latest, done_to));
-        assert_eq!(found, [None, None, Some(10), None, Some(50)]);
+        // they pass it in the third step. It counts until a reader moves back. At last, they reach the latest one.
+        let steps = [(10, 5), (20, 9), (30, 25), (40, 29), (40, 9), (50, 50)];
+        let found = steps.map(|(latest, done_to)| advance(latest, done_to));
+        assert_eq!(found, [None, None, Some(10), Some(10), None, Some(50)]);
     }
 }

@@ -1,9 +1,9 @@
 //! Cleans up the outbox tables while the relay runs. A row is removed only if the stored checkpoint (the relay's saved
 //! position) shows that it is in the stream, and the stream confirms that checkpoint.
 //!
-//! Each round checks the stream, finds out how far the readers (consumers and webhook endpoints) are, expires old
-//! events, removes their rows, and trims the journal (PostgreSQL's index of published events). Nothing is removed while
-//! events may be missing: after a gap, or with holes in the middle of the stream.
+//! Each round checks the stream, finds out how far the readers (consumers, webhook endpoints and durable consumers
+//! of NATS) are, expires old events, removes their rows, and trims the journal (PostgreSQL's index of published events).
+//! Nothing is removed while events may be missing: after a gap, or with holes in the middle of the stream.
 
 mod large;
 mod schedule;
@@ -18,6 +18,7 @@ use waljet_fault::{Action, Code, Fault};
 use waljet_job::halt;
 use waljet_pipeline::clean_up::{self, Snapshots};
 use waljet_pipeline::dead_letter::Scope;
+use waljet_pipeline::journal::purge::listing_pause;
 use waljet_pipeline::{Checkpoint, OutboxTable, log_fault};
 use waljet_postgres::error::STANDBY;
 use waljet_postgres::{CleanUp, Cleaner, CleansUp, Deletes, OldPartitions, PartitionChanges, ServerError, TableName};
@@ -28,8 +29,8 @@ use crate::assemble::{FaultSummary, StatusViews};
 use crate::broker::NatsStreamView;
 use crate::dead_letters::RelayDeadLetters;
 use crate::error::RETENTION;
-use crate::journal::Tables;
-use crate::readers::{PassedCheckpoints, Readers};
+use crate::journal::{Expiry, Tables};
+use crate::readers::{PassedCheckpoints, Readers, sequence};
 use crate::readiness::is_outage;
 use crate::{Call, CheckpointStore, RelayOptions, RetentionMode};
 use crate::{checkpoint, journal};
@@ -65,6 +66,10 @@ struct CleanupState {
     /// Which checkpoints all readers have passed.
     passed: PassedCheckpoints,
     next_scans: NextScans,
+    /// The pause before the next round.
+    pause: Duration,
+    /// How many listings of the durable consumers have failed in a row.
+    failed_listings: u32,
 }
 
 /// Returns how the relay removes stored rows, which decides the privileges that it needs.
@@ -92,11 +97,13 @@ pub(crate) async fn run(config: &RelayOptions, views: &StatusViews) -> Infallibl
         stored: Snapshots::default(),
         passed: PassedCheckpoints::default(),
         next_scans: NextScans { trim: Instant::now(), full_scan: Instant::now() },
+        pause: config.retention.interval,
+        failed_listings: 0,
     };
     let mut schedule = CleanupSchedule::new(config);
     let mut last_logged_code: Option<Code> = None;
     loop {
-        sleep(config.retention.interval).await;
+        sleep(std::mem::replace(&mut state.pause, config.retention.interval)).await;
         // A checkpoint in JetStream is not rolled back when the database is restored, and only a relay that reads the
         // source notices that. So with such a checkpoint, and with polling, a relay that is not reading removes
         // nothing.
@@ -176,7 +183,7 @@ async fn trim_after_external_deletes(config: &RelayOptions, views: &StatusViews)
 
 /// Runs one round of the cleanup.
 async fn clean(config: &RelayOptions, state: &mut CleanupState, views: &StatusViews) -> Result<(), Fault> {
-    let CleanupState { cleaner, deletes, stored, passed, next_scans } = state;
+    let CleanupState { cleaner, deletes, stored, passed, next_scans, pause, failed_listings } = state;
     if cleaner.is_none() {
         // If another relay has the lock, that one cleans up.
         let Some(connected) = Cleaner::connect(&config.source.connect, &config.source.slot).await? else {
@@ -212,20 +219,34 @@ async fn clean(config: &RelayOptions, state: &mut CleanupState, views: &StatusVi
         check_broker(config, &checkpoint).await.map(|()| dead)
     };
     let dead = checked_dead_letters.await;
-    let (readers, lock) = Readers::lock(config).await?;
+    let (mut readers, lock) = Readers::lock(config).await?;
+    // List the durable consumers last, so that the purge follows as closely as possible.
+    let prepared = async {
+        let (dead, expiry) = (dead?, Expiry::prepare(config).await);
+        if config.retention.stream {
+            *failed_listings = if expiry.is_ok() { 0 } else { *failed_listings + 1 };
+            *pause = listing_pause(config.retention.interval, config.retention.keep, *failed_listings);
+        }
+        Ok::<_, Fault>((dead, expiry?))
+    };
+    let prepared = prepared.await;
+    if let Ok((_, Some(expiry))) = &prepared {
+        readers.add_durables(config, expiry);
+    }
     views.set_cleanup_blocker(readers.hold.clone());
     let round = async {
-        // Move on to the newest checkpoint that all readers have passed, and add its snapshot to `stored`. If there is
-        // no such checkpoint, or its snapshot is unusable, this round removes nothing.
-        if !passed.advance(&checkpoint, &readers).is_some_and(|passed| stored.add(&passed, Instant::now())) {
-            return Ok(());
-        }
-        let dead = dead?;
-        let last = passed.sequence;
-        let tables = config.tables().filter_map(|table| clean_up(config, table, stored, &dead)).collect();
+        let (dead, expiry) = prepared?;
         // Expire events before deleting their rows, so that an interrupted round leaves no holes among the retained
-        // events. The rows are deleted even if the stream rejects the purge.
-        let expired = Box::pin(journal::expire(config, last)).await;
+        // events. The rows are deleted even if the stream rejects the purge, because no reader needs them.
+        let expired = match expiry {
+            Some(expiry) => expiry.run(sequence(&checkpoint).min(readers.done_to)).await,
+            None => Ok(()),
+        };
+        // Move on to the newest checkpoint that all readers have passed, and add its snapshot to `stored`. If there is
+        // no such checkpoint, or its snapshot is unusable, this round removes no rows.
+        let passed = passed.advance(&checkpoint, &readers).filter(|passed| stored.add(passed, Instant::now()));
+        let Some(last) = passed.as_ref().map(sequence) else { return expired };
+        let tables = config.tables().filter_map(|table| clean_up(config, table, stored, &dead)).collect();
         let Some((open_cleaner, _)) = cleaner.as_mut().filter(|_| config.retention.mode.is_some()) else {
             return expired;
         };

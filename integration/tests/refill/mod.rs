@@ -2,6 +2,7 @@
 
 mod between_requests;
 mod checks;
+mod cleanup;
 mod copies;
 mod durables;
 mod holes;

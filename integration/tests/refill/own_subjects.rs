@@ -7,7 +7,7 @@ use waljet_testbed::{Rig, STREAM};
 
 use super::team_stream::{Mode, commit, content, pay, publish, team_stream, until_without_events};
 
-fn expire_at_once(rig: &mut Rig) -> Result<()> {
+pub(super) fn expire_at_once(rig: &mut Rig) -> Result<()> {
     rig.set("retention.mode", "delete")?;
     rig.set("retention.keep", "1s")?;
     rig.set("retention.interval", "1s")?;

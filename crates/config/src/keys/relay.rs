@@ -164,15 +164,18 @@ pub(super) const KEYS: &[Key] = &[
         ValueKind::Bool,
         "false",
         "Whether the relay also removes events from the stream and the journal after `retention.keep`. If enabled, the \
-         relay keeps every message and row that a consumer or webhook target in its databases still needs. It never \
-         removes messages outside its own subjects, or from a `workqueue` or `interest` stream. Requires the \
-         [journal](recovery.md#the-journal).",
+         relay keeps every message and row that a durable consumer has not acknowledged, or that a consumer or \
+         webhook target in its databases still needs. It never removes messages outside its own subjects, or from a \
+         `workqueue` or `interest` stream. Requires the [journal](recovery.md#the-journal), and the NATS permission \
+         to list the stream's consumers.",
     ),
     key(
         "retention.interval",
         ValueKind::Duration { min: "100ms", max: "1d" },
         "10s",
-        "The time from the end of one cleanup to the next.",
+        "The time from the end of one cleanup to the next. With `retention.stream`, each cleanup lists the stream's \
+         consumers, so the relay extends an interval of less than a minute: by a factor of up to six, and to at most \
+         a minute.",
     ),
     key(
         "retention.partition",

@@ -453,25 +453,6 @@ impl JetStreamApi {
         Ok((created.name, max_batch.unwrap_or(u64::MAX)))
     }
 
-    /// Reads all consumers of a stream.
-    pub(crate) async fn consumers<T: DeserializeOwned>(&self, stream: &str) -> Result<Vec<T>, ApiError> {
-        #[derive(Deserialize)]
-        struct ConsumerListPage<T> {
-            total: usize,
-            consumers: Option<Vec<T>>,
-        }
-        let mut consumers = Vec::new();
-        loop {
-            let ConsumerListPage { total, consumers: page } = self.consumer_page(stream, consumers.len()).await?;
-            let page = page.unwrap_or_default();
-            let is_last = page.is_empty();
-            consumers.extend(page);
-            if is_last || consumers.len() >= total {
-                return Ok(consumers);
-            }
-        }
-    }
-
     /// Reads one page of a stream's consumers.
     pub(crate) async fn consumer_page<T: DeserializeOwned>(&self, stream: &str, offset: usize) -> Result<T, ApiError> {
         self.request(&format!("CONSUMER.LIST.{stream}"), json!({ "offset": offset }).to_string().into()).await

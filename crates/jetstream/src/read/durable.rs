@@ -8,9 +8,11 @@ use serde::{Deserialize, Serialize};
 use waljet_event::Timestamp;
 use waljet_event::headers::parse_commit_time;
 use waljet_fault::Fault;
+use waljet_pipeline::journal::purge::ListedConsumer;
 
+use super::consumer_list::list_consumers;
 use super::open_stream;
-use crate::connect::api::JetStreamApi;
+use crate::connect::api::{JetStreamApi, nanos};
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, NatsOptions};
 
 /// For how many consumers the oldest waiting message is looked up. Each takes a request.
@@ -72,6 +74,8 @@ pub(crate) struct ConsumerConfig {
     opt_start_seq: u64,
     filter_subject: String,
     filter_subjects: Vec<String>,
+    /// In nanoseconds.
+    inactive_threshold: i64,
     pub(crate) ack_policy: String,
     /// In nanoseconds.
     pub(crate) ack_wait: i64,
@@ -95,8 +99,7 @@ pub async fn durable_consumers(
     now: Timestamp,
 ) -> Result<Vec<DurableConsumer>, Fault> {
     let api = JetStreamApi::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
-    let listed =
-        api.consumers::<ConsumerInfo>(stream).await.map_err(|error| error.fault("list the consumers", stream))?;
+    let listed = list_consumers(&api, stream).await?.consumers;
     // Durable consumers read only from NATS, so the archive is irrelevant here.
     let reader = open_stream(client, nats, (stream, ">"), None, 0).await?;
     let age_seconds = |time: Timestamp| (now.0 - time.0).max(0) as f64 / 1e6;
@@ -165,10 +168,21 @@ impl ConsumerInfo {
         may_start_before.then_some((parse_commit_time(&self.created)?, self.name))
     }
 
-    /// Returns its position and its name, if it is durable and messages wait for it.
-    pub(crate) fn behind(self) -> Option<(u64, String)> {
-        let position = self.position();
-        (self.waiting() > 0 && !self.config.durable_name.is_empty()).then_some((position, self.config.durable_name))
+    /// Returns its name. For a consumer whose servers are offline, NATS reports only the settings.
+    pub(crate) fn name(&self) -> &str {
+        if self.name.is_empty() { &self.config.durable_name } else { &self.name }
+    }
+
+    /// Returns what a purge needs to know about it.
+    pub(crate) fn into_listed(self) -> ListedConsumer {
+        ListedConsumer {
+            has_durable_name: !self.config.durable_name.is_empty(),
+            inactive_threshold: nanos(self.config.inactive_threshold),
+            filters: self.config.subjects(),
+            ack_floor: self.position(),
+            waiting: self.waiting(),
+            name: self.name,
+        }
     }
 
     /// Reports the oldest waiting message, at `sequence`, as stuck if the consumer is redelivering messages.

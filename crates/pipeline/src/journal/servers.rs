@@ -14,6 +14,7 @@ use serde_json::{Map, Value};
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
 
+use super::purge::PurgeableStream;
 use super::{Boundary, IdRule, JournalEntry, JournalPage, sequences};
 use crate::{OutboundMessage, StreamMark};
 
@@ -228,7 +229,7 @@ pub struct Messages {
 }
 
 /// What the journal needs from a stream, in addition to a [`Sink`](crate::Sink).
-pub trait JournaledStream: Debug + Send + Sync {
+pub trait JournaledStream: PurgeableStream {
     /// Reads its state.
     fn state(&self) -> Call<'_, StreamState>;
 
@@ -257,11 +258,6 @@ pub trait JournaledStream: Debug + Send + Sync {
         self.deleted()
     }
 
-    /// Finds the durable consumer that is furthest behind: up to which sequence it needs no message, and its name.
-    fn slowest_durable(&self) -> Call<'_, Option<(u64, String)>> {
-        Box::pin(async { Ok(None) })
-    }
-
     /// Lists the consumers of other clients that may have asked for messages before a sequence: when each was created,
     /// and its name.
     fn consumers_before(&self, _sequence: u64) -> Call<'_, Vec<(Timestamp, String)>> {
@@ -271,12 +267,6 @@ pub trait JournaledStream: Debug + Send + Sync {
     /// Removes all messages before a sequence. If the stream has not reached it, its next message gets that sequence.
     /// Use this only on a stream that is empty, or that has no other publishers.
     fn begin_at(&self, sequence: u64) -> Call<'_, ()>;
-
-    /// Removes the messages on the relay's subjects that are before a sequence and, if a time is given, were stored
-    /// before that time.
-    fn purge_own(&self, sequence: u64, _stored_before: Option<Timestamp>) -> Call<'_, ()> {
-        self.begin_at(sequence)
-    }
 
     /// Advances the stream past these sequences without leaving a message at them. They must be its next ones.
     fn leave_empty(&self, range: RangeInclusive<u64>) -> Call<'_, ()>;

@@ -18,11 +18,12 @@ use tracing::{debug, info, warn};
 use waljet_event::{Position, Timestamp};
 use waljet_fault::{Action, Fault};
 
+use super::expiry::RefilledExpiry;
 use super::floor::{first_younger, raise_floor};
 use super::recorder::{Compared, PAGE};
 use super::{
-    Head, Holes, Journal, JournalChange, JournalStatus, JournaledStream, Mismatch, Opening, Recorder, StreamState,
-    accept_holes, removals, sequences,
+    Head, Holes, JournalChange, JournalStatus, Mismatch, Opening, Recorder, StreamState, accept_holes, removals,
+    sequences,
 };
 use crate::error::JOURNAL;
 use crate::{StoredEvent, log_fault};
@@ -50,6 +51,7 @@ struct UpkeepState {
     end: u64,
     /// How many polls have found that the cache begins after the floor.
     cache_polls: u32,
+    refilled: RefilledExpiry,
 }
 
 impl Recorder {
@@ -114,14 +116,8 @@ impl Recorder {
             known.cache_polls += 1;
             Box::pin(cache.check_nats_clients((&*self.journal, &*self.stream), &state)).await?;
         }
-        // NATS counts the age of a refilled message from the refill, so the relay has to remove it at its real age.
-        if let Some(age) = state.max_age.filter(|_| head.refilled_to >= state.first)
-            && let Some(head) = removals::head_of(&*self.journal, &state).await?
-        {
-            let first = first_younger(&*self.journal, &head, age, now).await?.min(head.refilled_to.min(state.last) + 1);
-            if first > state.first.max(head.floor) {
-                self.stream.purge_own(first, None).await?;
-            }
+        if head.refilled_to >= state.first {
+            Box::pin(known.refilled.poll((&*self.journal, &*self.stream), &state, (POLL_INTERVAL, now))).await?;
         }
         Ok(())
     }
@@ -333,39 +329,4 @@ impl Recorder {
         }
         Ok(())
     }
-}
-
-/// Removes the events that were first stored longer ago than `age` from the journal, and then from the stream. The
-/// events after the sequence `last` stay, and so do all messages outside the relay's subjects. Nothing is removed from
-/// a stream that removes consumed messages itself, since each message there still waits for a consumer.
-///
-/// # Errors
-///
-/// Any fault of a server.
-pub async fn expire(
-    journal: &dyn Journal,
-    stream: &dyn JournaledStream,
-    (age, now): (Duration, Timestamp),
-    last: u64,
-) -> Result<(), Fault> {
-    let state = stream.state().await?;
-    let Some(head) = journal.head().await?.filter(|head| head.created == state.created) else { return Ok(()) };
-    let last = last.min(state.last);
-    let floor = first_younger(journal, &head, age, now).await?.min(last + 1);
-    if floor > head.floor {
-        raise_floor(journal, floor).await?;
-    }
-    // An advanced floor alone does not prove an expiry: after a takeover, the journal begins past messages that are
-    // still young. Purge only if an event of the journal has expired.
-    let has_expired_event = floor > head.floor || head.below_floor_at.is_some();
-    let may_have_expired_messages = head.is_record_only || (floor > state.first && has_expired_event);
-    if may_have_expired_messages && !state.removes_consumed {
-        // A record does not know the sequences, so the stream's own timestamps decide.
-        let oldest_kept = Timestamp(now.0.saturating_sub(age.as_micros().try_into().unwrap_or(i64::MAX)));
-        match head.is_record_only {
-            true => stream.purge_own(last + 1, Some(oldest_kept)).await?,
-            false => stream.purge_own(floor, None).await?,
-        }
-    }
-    Ok(())
 }

@@ -101,6 +101,8 @@ struct State {
     too_large: HashSet<String>,
     /// The events that only the broker rejects.
     refused: HashSet<String>,
+    /// The ack floor of its durable consumer, if it has one.
+    durable: Option<u64>,
 }
 
 #[derive(Clone, Debug)]
@@ -180,6 +182,7 @@ impl Broker {
             restarts: 0,
             made: 1,
             continues: None,
+            durable: None,
             too_large: HashSet::new(),
             refused: HashSet::new(),
         })))

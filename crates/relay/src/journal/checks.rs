@@ -9,6 +9,7 @@ use waljet_event::Timestamp;
 use waljet_fault::Remedy::Init;
 use waljet_fault::{Action, Check, Fault, hint, shell_word};
 use waljet_jetstream::StreamOfJournal;
+use waljet_jetstream::error::PERMISSION;
 use waljet_job::units::format_duration;
 use waljet_pipeline::journal::{
     EntryOrigin, Head, Journal, JournalEntry, JournalMode, JournalPage, JournaledStream, Originals, PageSource,
@@ -17,7 +18,7 @@ use waljet_pipeline::journal::{
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::{JournalTable, RowLookup, SharedConnection};
 
-use super::{OriginalMessages, holes, id_rules, table, usable_head};
+use super::{Expiry, OriginalMessages, holes, id_rules, table, usable_head};
 use crate::{Call, RelayOptions};
 
 const NAME: &str = "journal";
@@ -73,6 +74,7 @@ async fn check_stream(config: &RelayOptions) -> Result<Vec<Check>, Fault> {
         (None, Some(head)) => extent(&journal, head).await?,
         (None, None) => Check::good(NAME, "on; the relay begins writing it when it starts"),
     }];
+    checks.extend(Box::pin(check_listing(config)).await);
     if no_refill_reason.is_some() {
         return Ok(checks);
     }
@@ -104,6 +106,13 @@ async fn check_stream(config: &RelayOptions) -> Result<Vec<Check>, Fault> {
         Err(_) => {}
     }
     Ok(checks)
+}
+
+/// Warns if `retention.stream` has no effect, because the relay may not list the stream's consumers.
+async fn check_listing(config: &RelayOptions) -> Option<Check> {
+    let fault = Expiry::prepare(config).await.err().filter(|fault| fault.code == PERMISSION)?;
+    let message = format!("the cleanup removes no events and no rows: {}", fault.message);
+    Some(Check::warning("cleanup", message, fault.advice.unwrap_or_default()))
 }
 
 /// Says which messages the journal has.

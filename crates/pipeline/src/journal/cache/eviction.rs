@@ -15,6 +15,7 @@ use waljet_event::Timestamp;
 use waljet_fault::Fault;
 
 use super::{BlockerReason, Cache, CreditSource, EvictionBlocker, ReaderPosition};
+use crate::journal::purge::Holds;
 use crate::journal::{
     Call, EntryOrigin, Head, Journal, JournalReader, JournalStatus, Recorder, StreamState, removals, sequences,
 };
@@ -82,10 +83,12 @@ impl Recorder {
 
     /// Returns the first of these sequences that a durable consumer of NATS still needs, with that consumer.
     async fn held_by_durable(&self, candidates: Range<u64>) -> Result<Option<EvictionLimit>, Fault> {
-        let Some((done_to, name)) = self.stream.slowest_durable().await? else { return Ok(None) };
-        let holder = EvictionBlocker { kind: "consumer".to_owned(), name, reason: BlockerReason::Durable };
-        let next = done_to + 1;
-        Ok((next < candidates.end).then_some(EvictionLimit { sequence: candidates.start.max(next), holder }))
+        let holds = Holds::read(&*self.stream, Timestamp(i64::MIN)).await?;
+        Ok(holds.slowest_first().first().filter(|hold| hold.sequence < candidates.end).map(|hold| {
+            let (kind, name) = ("consumer".to_owned(), hold.consumer.clone());
+            let holder = EvictionBlocker { kind, name, reason: BlockerReason::Durable };
+            EvictionLimit { sequence: candidates.start.max(hold.sequence), holder }
+        }))
     }
 
     /// Writes the journal up to a sequence, and returns its head if no page is missing.

@@ -3,6 +3,8 @@
 use std::sync::Mutex;
 
 use super::*;
+use crate::journal::expiry::RefilledExpiry;
+use crate::journal::purge::{ConsumerList, PurgeFacts, PurgeableStream, Removal};
 use crate::journal::refill::RefillOptions;
 
 /// A spy that forwards requests to both simulated servers, and records those that change something.
@@ -42,6 +44,29 @@ impl Watched {
         let mut refill = Refill { journal: self, stream: self, cache, ..servers.refill_to(self.broker.sink(), gone) };
         refill.run(options, &mut |_| {}).await.unwrap().unwrap();
         self.requests()
+    }
+}
+
+impl PurgeableStream for Watched {
+    fn purge_facts(&self) -> Call<'_, PurgeFacts> {
+        self.broker.purge_facts()
+    }
+
+    fn consumers(&self) -> Call<'_, ConsumerList> {
+        self.broker.consumers()
+    }
+
+    fn next_message<'a>(&'a self, filter: &'a str, from: u64) -> Call<'a, Option<(u64, Timestamp)>> {
+        self.broker.next_message(filter, from)
+    }
+
+    fn subjects(&self, range: std::ops::Range<u64>) -> Call<'_, Vec<(u64, String)>> {
+        self.broker.subjects(range)
+    }
+
+    fn remove(&self, removal: Removal) -> Call<'_, ()> {
+        self.note(format!("remove {removal:?}"));
+        PurgeableStream::remove(&self.broker, removal)
     }
 }
 
@@ -191,6 +216,24 @@ async fn events_beyond_the_maximum_age_are_neither_stored_again_nor_missing() {
         watched.refill(&servers, options(6, RefillPolicy::None), &[], None).await,
         ["continue to 6", "begin at 7"]
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn refilled_events_expire_only_up_to_a_durable_consumer() {
+    let servers = TestServers::with(6).await;
+    servers.journal.change(JournalChange::Continue(servers.broker.mark().created, 5)).await.unwrap();
+    let watched = Watched { max_age: Some(Duration::from_secs(3600)), ..Watched::new(&servers) };
+    let mut expiry = RefilledExpiry::default();
+    // The consumers are not listed again at once, so the second step removes nothing.
+    for (seconds, ack_floor, removed) in
+        [(0, 2, &["remove Before(3)"][..]), (3, 6, &[]), (60, 6, &["remove Before(6)"])]
+    {
+        tokio::time::sleep(Duration::from_secs(seconds)).await;
+        servers.broker.set_durable(ack_floor);
+        let (state, times) = (watched.state().await.unwrap(), (Duration::from_secs(3), Timestamp(i64::MAX)));
+        expiry.poll((&watched, &watched), &state, times).await.unwrap();
+        assert_eq!(watched.requests(), removed);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,13 +5,15 @@
 //! message that is no event. It stands in for a *copy* (a message that a replay has published again) and, once flagged
 //! as removed, for a sequence that is left empty. Operations that the simulation does not model succeed without effect.
 
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
 use tokio::time::sleep;
+use waljet_event::Timestamp;
 use waljet_fault::Fault;
 
 use super::{Broker, State, fault};
+use crate::journal::purge::{ConsumerList, ListedConsumer, PurgeFacts, PurgeableStream, Removal};
 use crate::journal::{Call, Copies, EntryOrigin, JournalEntry, JournaledStream, Messages, StreamState};
 
 /// The one-way latency of a request or a response, so that a crash can happen before and after a change.
@@ -31,6 +33,11 @@ impl Broker {
             state.store_foreign();
             state.stream.last_mut().into_iter().for_each(|record| record.id = COPY.to_owned());
         }
+    }
+
+    /// Gives the stream a durable consumer that has acknowledged all messages up to a sequence.
+    pub fn set_durable(&self, ack_floor: u64) {
+        self.lock().durable = Some(ack_floor);
     }
 
     /// Simulates a power cut after which these messages look deleted.
@@ -89,6 +96,53 @@ impl State {
             self.store_foreign();
             self.stream.last_mut().into_iter().for_each(|record| record.removed = true);
         }
+    }
+}
+
+/// All messages are on the relay's subjects, and the server is one that gets no purge with a filter.
+impl PurgeableStream for Broker {
+    fn purge_facts(&self) -> Call<'_, PurgeFacts> {
+        self.request(|state| {
+            let (first, last) = (state.first(), state.stream.len() as u64);
+            Ok(PurgeFacts { first, last, own_subjects: vec![">".to_owned()], ..PurgeFacts::default() })
+        })
+    }
+
+    fn consumers(&self) -> Call<'_, ConsumerList> {
+        let state = self.lock();
+        let durable = state.durable.map(|ack_floor| ListedConsumer {
+            has_durable_name: true,
+            filters: vec![">".to_owned()],
+            ack_floor,
+            waiting: (state.stream.len() as u64).saturating_sub(ack_floor),
+            ..ListedConsumer::default()
+        });
+        Box::pin(async { Ok(ConsumerList { consumers: durable.into_iter().collect(), missing: Vec::new() }) })
+    }
+
+    fn next_message<'a>(&'a self, _filter: &'a str, from: u64) -> Call<'a, Option<(u64, Timestamp)>> {
+        self.request(move |state| {
+            let found = (from.max(1)..=state.stream.len() as u64).find(|sequence| state.at(*sequence).is_some());
+            Ok(found.map(|sequence| (sequence, Timestamp(0))))
+        })
+    }
+
+    fn subjects(&self, range: Range<u64>) -> Call<'_, Vec<(u64, String)>> {
+        self.request(|state| {
+            Ok(range.filter(|sequence| state.at(*sequence).is_some()).map(|at| (at, "event".to_owned())).collect())
+        })
+    }
+
+    fn remove(&self, removal: Removal) -> Call<'_, ()> {
+        self.request(move |state| {
+            for (sequence, record) in (1..).zip(&mut state.stream) {
+                record.removed |= match &removal {
+                    Removal::Before(end) | Removal::Matching(_, end) => sequence < *end,
+                    Removal::Messages(sequences) => sequences.contains(&sequence),
+                };
+            }
+            Ok(())
+        })
     }
 }
 

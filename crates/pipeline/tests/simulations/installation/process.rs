@@ -11,10 +11,10 @@ use waljet_event::Timestamp;
 use waljet_fault::Fault;
 use waljet_pipeline::clean_up::check_broker;
 use waljet_pipeline::error::STREAM_WENT_BACK;
-use waljet_pipeline::journal::upkeep::expire;
+use waljet_pipeline::journal::purge::Holds;
 use waljet_pipeline::journal::{
     Boundary, Journal, JournalEntry, Limit, Originals, Recorder, Refill, RefillPolicy, Survey, Surveyor, TableLimits,
-    find_holes, trim,
+    expire, find_holes, trim,
 };
 use waljet_pipeline::poll::{PollOptions, PollSource};
 use waljet_pipeline::recovery::{CatchUps, NextStep, Policy};
@@ -184,13 +184,23 @@ impl Installation {
         let checkpoint = self.world.own.lock().unwrap().checkpoint.clone();
         let Checkpoint { stream: Some(mark), visible: Some(visible), gap: None, .. } = &checkpoint else { return };
         let (last, history) = (mark.last_sequence, self.world.server.lock().unwrap().history());
-        let is_passed = checkpoint.confirmed.history == history && self.consumer.borrow().done_to >= last;
-        if !is_passed || self.has_holes().await || check_broker(&self.world, "SIM", &checkpoint).await.is_err() {
+        let (broker, done_to) = (&self.world.broker, self.consumer.borrow().done_to);
+        // With its own broker, the consumer is one of waljet's, which also needs evicted events. Otherwise it is a
+        // durable consumer, and only its hold protects the events that it has not read.
+        let is_awaited = self.has_own_broker && done_to < last;
+        if is_awaited || checkpoint.confirmed.history != history {
             return;
         }
-        self.expired_to.set(last.max(self.expired_to.get()));
-        expire(&self.journal, &self.world.broker, (Duration::ZERO, Timestamp(i64::MAX)), last).await.unwrap();
-        if self.deletes_rows {
+        if self.has_holes().await || check_broker(&self.world, "SIM", &checkpoint).await.is_err() {
+            return;
+        }
+        if !self.has_own_broker {
+            broker.set_durable(done_to);
+        }
+        let holds = Holds::read(broker, Timestamp(0)).await.unwrap();
+        self.expired_to.set(last.min(holds.done_to()).max(self.expired_to.get()));
+        expire(&self.journal, (broker, &holds), (Duration::ZERO, Timestamp(i64::MAX)), last).await.unwrap();
+        if self.deletes_rows && done_to >= last {
             for row in &mut self.world.server.lock().unwrap().committed[OLD_ROWS..] {
                 row.deleted |= visible.shows(row.xmin);
             }
