@@ -41,7 +41,7 @@ const OLD_ROWS: usize = 3;
 /// No other writer uses this key.
 const SLOW_KEY: u8 = 5;
 
-/// A bug that is injected to show that the simulation finds it. Release 0.4.0 has the first two.
+/// A bug that is injected to show that the simulation finds it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mistake {
     CatchUpAsksOnlyTheStream,

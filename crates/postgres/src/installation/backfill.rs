@@ -2,9 +2,8 @@
 //! the condition, and keeps a marker while that command is unfinished. The marker keeps other processes from using the
 //! slot, because they would finish the backfill without its condition, and so publish the excluded rows.
 //!
-//! The marker is an SQL function, as described in `schema/README.md`, for two reasons: every role can read it from the
-//! catalog, and release 0.5.0 already stops when it finds such a function. The marker's copy of the condition is
-//! compared and printed, but never run.
+//! The marker is an SQL function, as described in `schema/README.md`, so that every role can read it from the
+//! catalog. The marker's copy of the condition is compared and printed, but never run.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use waljet_fault::hint::command;

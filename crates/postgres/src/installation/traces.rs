@@ -1,7 +1,7 @@
 //! Detects whether another installation of waljet has used a database. `waljet dev` asks this before it adopts a
 //! database, and `waljet serve` before it treats a start as the first one.
 //!
-//! Earlier releases do not record their identity, so this relies on what they leave in the database: a checkpoint (a
+//! Not every process records its identity, so this relies on what they leave behind: a checkpoint (a
 //! relay's stored position), a slot, the state of consumers or webhook targets, or a publication. The only checkpoint
 //! that counts as the caller's own is that of a polling relay with the configured name.
 

@@ -300,7 +300,7 @@ impl Grant {
             }
             GrantObject::Table(table) => format!("has_table_privilege({role}, {}, '{privilege}')", table.oid()),
             GrantObject::Column(table, column) => {
-                // Pass the column's number, which is NULL for a column that only an upgrade will add. Its name would
+                // Pass the column's number, which is NULL until `waljet init` has installed the table. Its name would
                 // raise an error.
                 let (table, name) = (table.oid(), quote_literal(column));
                 let number = format!("(SELECT attnum FROM pg_attribute WHERE attrelid = {table} AND attname = {name})");
@@ -342,7 +342,7 @@ impl Grant {
 
     /// Returns the privileges of this grant that a role lacks. `role` is SQL.
     pub(super) async fn lacking(&self, control: &ControlConnection, role: &str) -> Result<Option<Self>, Fault> {
-        // A function that an older schema lacks counts as granted: the migration that adds it also grants it.
+        // A function whose part is not installed counts as granted. The grants on its tables show what is missing.
         let if_missing = matches!(self.object, GrantObject::Function(..));
         self.without(control, |privilege| format!("coalesce({}, {if_missing})", self.has(role, privilege))).await
     }

@@ -3,7 +3,7 @@
 //!
 //! The command is often a *wrapper*, such as a shell script or `npm start`, and the real *worker* is one of its
 //! descendants. Some wrappers forward the signal, while others just exit. Signalling the whole process group would also
-//! kill the subprocesses of running handlers, and a second signal aborts waljet's client libraries before 0.5.0. So the
+//! kill the subprocesses of running handlers, and many programs abort their shutdown at a second signal. So the
 //! tree is signalled from the top down: each process gets at most one signal from us, and only when its parent can no
 //! longer forward one.
 

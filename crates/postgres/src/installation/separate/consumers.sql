@@ -3,17 +3,12 @@
 TRUNCATE waljet.consumer_event, waljet.consumer_discarded, waljet.consumer_done, waljet.consumer_dispatch;
 
 -- A consumer of workers is paused, and begins like one that is declared now. With a new identity, its workers get
--- another subject than those of the original.
+-- another subject than those of the original. No backfill reaches an event from before the copy.
 UPDATE waljet.consumer_declaration
 SET consumer = NULL, identity = gen_random_uuid(), paused_types = '{*}', accepted_gaps = '{}', replays = '{}',
-    first_declared_at = now(), stream_marks = NULL;
+    first_declared_at = now(), stream_marks = NULL, former_types = '[]', recorded_since = NULL;
 WITH declared AS (DELETE FROM waljet.consumer_type RETURNING name, pattern)
 INSERT INTO waljet.consumer_type (name, pattern, since) SELECT name, pattern, now() FROM declared;
-DO $$ BEGIN
-    -- So no backfill reaches an event from before the copy. Older tables have no backfills.
-    UPDATE waljet.consumer_declaration SET former_types = '[]', recorded_since = NULL;
-EXCEPTION WHEN undefined_column THEN NULL;
-END $$;
 DELETE FROM waljet.consumer WHERE name IN (SELECT name FROM waljet.consumer_declaration);
 
 -- A service with the crate knows no pause, and its code may name the original's stream. Without its row, it would

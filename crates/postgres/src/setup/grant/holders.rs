@@ -21,7 +21,7 @@ pub enum Duty {
     Unknown,
 }
 
-/// The roles that hold a set of grants. A column or function that an older schema lacks needs no grant.
+/// The roles that hold a set of grants. An object that is not installed needs no grant.
 #[derive(Debug)]
 pub struct Holders {
     /// Whether all tables named in the grants exist.
