@@ -93,7 +93,7 @@ impl MasterKey {
             ))
         };
         let bytes = waljet_tls::read_bytes(file).map_err(|error| fault("cannot be read").cause(error))?;
-        let key = waljet_tls::as_text(&bytes).map_or(bytes.as_slice(), |text| text.trim().as_bytes());
+        let key = key_in(&bytes);
         let utf16 = utf16_text(key);
         let length = utf16.as_ref().map_or(key.len(), |text| text.trim().len());
         if length < MIN_KEY_BYTES {
@@ -160,6 +160,17 @@ impl MasterKey {
             Signer::Hmac(_) => format!("whsec_{}", BASE64_STANDARD.encode(self.secret(signature, name, version))),
             Signer::Ed25519(pair) => format!("whpk_{}", BASE64_STANDARD.encode(pair.public_key())),
         }
+    }
+}
+
+/// Returns the key in the content of a key file. Receivers hold secrets that are derived from it, so this rule must
+/// never change: only UTF-8 counts as text, and a zero in the first two bytes means UTF-16 or binary data.
+fn key_in(bytes: &[u8]) -> &[u8] {
+    match std::str::from_utf8(bytes) {
+        Ok(text) if !matches!(bytes, [_, 0, ..] | [0, _, ..]) => {
+            text.strip_prefix('\u{feff}').unwrap_or(text).trim().as_bytes()
+        }
+        _ => bytes,
     }
 }
 
@@ -246,6 +257,13 @@ mod tests {
         }
         assert!(secret("short").unwrap_err().message.contains("has 5 bytes"));
         std::fs::remove_file(file).unwrap();
+    }
+
+    #[test]
+    fn a_key_in_utf16_is_neither_decoded_nor_trimmed() {
+        for bytes in [&b"\xff\xfea\0\n\0"[..], b"\xfe\xff\0a\0\n", b"\0a\0\n", b" \0a\0"] {
+            assert_eq!(key_in(bytes), bytes);
+        }
     }
 
     #[test]

@@ -26,7 +26,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, SignatureScheme};
-pub use text::{MAX_FILE_BYTES, as_text, read_bytes, read_limited, read_lines, read_text, without_mark};
+pub use text::{MAX_FILE_BYTES, decode, decode_lossy, read_bytes, read_limited, read_lines, read_text};
 pub use verify::Verify;
 use waljet_fault::{Code, Fault};
 pub use weakness::Weakness;

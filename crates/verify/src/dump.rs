@@ -9,6 +9,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 
+use encoding_rs_io::{DecodeReaderBytes, DecodeReaderBytesBuilder};
 use waljet_fault::Fault;
 use waljet_jetstream::StreamMessage;
 use waljet_job::{Failure, Reporter, halt};
@@ -20,11 +21,13 @@ use crate::error::VERIFY;
 #[derive(Debug)]
 pub struct Dump {
     path: PathBuf,
-    reader: BufReader<File>,
+    /// The size of the file in bytes, for the progress bar.
+    size: u64,
+    reader: BufReader<DecodeReaderBytes<File, Vec<u8>>>,
 }
 
 impl Dump {
-    /// Opens a file, and checks its encoding.
+    /// Opens a file, and checks that it begins like JSON Lines.
     pub fn open(path: &Path) -> Result<Self, Fault> {
         if path.is_dir() {
             return Err(halt(VERIFY, format!("{path:?} is a directory, expected a file with JSON Lines")).hint(
@@ -32,16 +35,18 @@ impl Dump {
                  ls -v *.json | xargs jq -c . > ../dump.jsonl",
             ));
         }
-        let mut reader = BufReader::new(File::open(path).map_err(|error| unreadable(path, error))?);
+        let file = File::open(path).map_err(|error| unreadable(path, error))?;
+        let size = file.metadata().map_or(0, |metadata| metadata.len());
+        let mut reader =
+            BufReader::new(DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(file));
         let start = reader.fill_buf().map_err(|error| unreadable(path, error))?;
-        let (what, hint) = match waljet_tls::without_mark(start).map(<[u8]>::trim_ascii_start) {
-            Err(_) => ("UTF-16", "save it as UTF-8"),
-            Ok([0x1f, 0x8b, ..]) => ("compressed", "unpack it with gunzip"),
-            Ok([b'[', ..]) => ("a JSON array", "write each message on its own line: jq -c '.[]'"),
-            Ok([b'{', b'\r' | b'\n', ..]) => ("JSON with several lines for a message", "join them: jq -c . FILE"),
-            _ => return Ok(Self { path: path.to_owned(), reader }),
+        let (what, hint) = match start.trim_ascii_start() {
+            [0x1f, 0x8b, ..] => ("compressed", "unpack it with gunzip"),
+            [b'[', ..] => ("a JSON array", "write each message on its own line: jq -c '.[]'"),
+            [b'{', b'\r' | b'\n', ..] => ("JSON with several lines for a message", "join them: jq -c . FILE"),
+            _ => return Ok(Self { path: path.to_owned(), size, reader }),
         };
-        Err(halt(VERIFY, format!("file {path:?} is {what}, expected JSON Lines in UTF-8")).hint(hint))
+        Err(halt(VERIFY, format!("file {path:?} is {what}, expected JSON Lines")).hint(hint))
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -54,7 +59,6 @@ impl Dump {
         reporter: &dyn Reporter,
         take: &mut dyn FnMut(&StreamMessage<'_>) -> Result<(), Fault>,
     ) -> Result<(), Failure> {
-        let size = self.reader.get_ref().metadata().map_or(0, |metadata| metadata.len());
         let (mut progress, mut bytes_read, mut line) = (reporter.begin("reading the file (bytes)"), 0, Vec::new());
         for sequence in 1.. {
             line.clear();
@@ -78,7 +82,7 @@ impl Dump {
                 })?;
             }
             bytes_read += line.len() as u64;
-            progress.show(bytes_read, size);
+            progress.show(bytes_read, self.size);
         }
         Ok(())
     }

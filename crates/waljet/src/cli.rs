@@ -502,7 +502,7 @@ fn duration(text: &str) -> Result<Duration, String> {
 
 /// Parses a value that another tool printed or saved: psql adds spaces, and Windows adds a CR and a byte order mark.
 fn pasted<T: FromStr>(text: &str) -> Result<T, T::Err> {
-    text.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}').parse()
+    waljet_tls::decode_lossy(text.as_bytes()).trim().parse()
 }
 
 /// Returns the login name of the current user, to record who made a change.

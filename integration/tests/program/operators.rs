@@ -44,7 +44,6 @@ fn faults(folder: &Path, env: &[(&str, &str)]) -> Result<String> {
 fn each_mistake_in_a_configuration_file_is_reported_once_with_what_fixes_it() -> Result<()> {
     let folder = Folder::new("mistakes")?;
     let url = "url = \"postgres://relay@db.example/shop\"\n";
-    let utf16: Vec<u8> = format!("[postgres]\n{url}").encode_utf16().flat_map(u16::to_le_bytes).collect();
     for (file, code, hint) in [
         (format!("[postgres]\n{url}slot = shop_relay\n").into_bytes(), "config-syntax", ""),
         (format!("[postgres]\n{url}[postgres]\nslot = \"a\"\n").into_bytes(), "config-syntax", ""),
@@ -53,7 +52,7 @@ fn each_mistake_in_a_configuration_file_is_reported_once_with_what_fixes_it() ->
         (format!("[postgres]\n{}", url.replace("= ", "=\u{a0}")).into_bytes(), "config-syntax", "blank"),
         (format!("[postgres]\n{url}[nats.tls]\nfirst = \"true\"\n").into_bytes(), "config-value", "without quotes"),
         (format!("[postgres]\n{url}password = \"\"\n").into_bytes(), "config-value", "remove the key"),
-        (utf16, "config-file", "UTF-8"),
+        ([b"# \xe4\n[postgres]\n", url.as_bytes()].concat(), "config-file", "UTF-8"),
     ] {
         std::fs::write(folder.0.join("waljet.toml"), &file)?;
         let printed = faults(&folder.0, &[])?;
@@ -62,7 +61,9 @@ fn each_mistake_in_a_configuration_file_is_reported_once_with_what_fixes_it() ->
         let reported = PrintedFault::find(&printed, code)?;
         ensure!(reported.hint.contains(hint), "{shown}\n{reported:?}");
     }
-    for good in [format!("\u{feff}[postgres]\r\n{}", url.replace('\n', "\r\n")), format!("[postgres]\n\t{url}")] {
+    let of_windows = format!("\u{feff}[postgres]\r\n{}", url.replace('\n', "\r\n"));
+    let utf16 = of_windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for good in [of_windows.into_bytes(), utf16, format!("[postgres]\n\t{url}").into_bytes()] {
         std::fs::write(folder.0.join("waljet.toml"), &good)?;
         let printed = faults(&folder.0, &[])?;
         ensure!(!printed.contains("error: "), "{good:?}\n{printed}");

@@ -42,12 +42,14 @@ async fn the_output_of_another_relay_is_compared_from_a_stream_or_a_file() -> Re
     let expected = [("reordered", 1), ("missing", 2), ("duplicated", 3), ("changed", 4), ("unexpected", 77)];
     finds(&rig, &["--against", "stream:OLD", "--wait", "0s"], &expected).await?;
     finds(&rig, &["--against", "old.jsonl"], &expected).await?;
+    write(&rig, "utf16.jsonl", file.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>())?;
+    finds(&rig, &["--against", "utf16.jsonl"], &expected).await?;
     finds(&rig, &["--against", "old.jsonl", "--until", "1h"], &expected[4..]).await?;
 
     write(&rig, "cut.jsonl", file + "{\"id\": ")?;
-    write(&rig, "utf16.jsonl", b"\xff\xfe{\0")?;
+    write(&rig, "array.jsonl", "\u{feff}[{}]")?;
     for (against, part) in
-        [("cut.jsonl", "line 25"), ("utf16.jsonl", "UTF-16"), ("OLD", "cannot be read"), ("stream:a b", "name")]
+        [("cut.jsonl", "line 25"), ("array.jsonl", "a JSON array"), ("OLD", "cannot be read"), ("stream:a b", "name")]
     {
         fails(&rig, &["verify", "--against", against], 2, "verify").await?.says(&[part]);
     }

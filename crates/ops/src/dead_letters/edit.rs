@@ -115,8 +115,8 @@ impl DeadLetters<'_> {
             return Ok(Some(Some(content)));
         }
         let json = payload::json(file, &content).map_err(usage)?;
-        if json.len() < content.len() {
-            remarks.push("the byte-order mark of the file was removed, because JSON does not allow one".into());
+        if json != content {
+            remarks.push("the file was converted to UTF-8 without a byte-order mark, as JSON requires".into());
         }
         Ok(Some(Some(json)))
     }

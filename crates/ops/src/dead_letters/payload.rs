@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::de::IgnoredAny;
 use waljet_fault::Fault;
 use waljet_job::halt;
-use waljet_tls::{as_text, read_limited};
+use waljet_tls::{decode, decode_lossy, read_limited};
 
 use crate::error::DEAD_LETTER;
 
@@ -32,12 +32,12 @@ pub(super) fn is_json(payload: &[u8]) -> bool {
 
 /// Returns whether a payload was meant to be JSON. It may have become a dead letter because its JSON is malformed.
 pub(super) fn is_meant_as_json(payload: &[u8]) -> bool {
-    let text = payload.strip_prefix("\u{feff}".as_bytes()).unwrap_or(payload);
-    matches!(text.trim_ascii_start(), [b'{' | b'[', ..]) || is_json(text)
+    let text = decode_lossy(payload);
+    text.trim_ascii_start().starts_with(['{', '[']) || is_json(text.as_bytes())
 }
 
-/// Validates the content of a file as JSON, and returns it without a byte-order mark.
-pub(super) fn json(file: &Path, content: &Bytes) -> Result<Bytes, Fault> {
+/// Validates the content of a file as JSON, and returns it in UTF-8 without a byte-order mark.
+pub(super) fn json(file: &Path, content: &[u8]) -> Result<Bytes, Fault> {
     let fault = || {
         halt(
             DEAD_LETTER,
@@ -45,7 +45,7 @@ pub(super) fn json(file: &Path, content: &Bytes) -> Result<Bytes, Fault> {
         )
         .hint("correct the file, or add --not-json if the consumers can read it as it is")
     };
-    let text = as_text(content).map_err(|error| fault().cause(error))?;
-    serde_json::from_str::<IgnoredAny>(text).map_err(|error| fault().cause(error))?;
-    Ok(content.slice(content.len() - text.len()..))
+    let text = decode(content).map_err(|error| fault().cause(error))?;
+    serde_json::from_str::<IgnoredAny>(&text).map_err(|error| fault().cause(error))?;
+    Ok(text.into_owned().into())
 }

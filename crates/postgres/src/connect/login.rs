@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_default_file_in_utf_16_is_named_when_a_password_is_missing() {
+    fn an_unreadable_default_file_is_named_when_a_password_is_missing() {
         let path = std::env::temp_dir().join(format!("waljet-pgpass-{}", std::process::id()));
         let options = ConnectOptions::parse("host=h user=u").unwrap();
         let message = || {
@@ -190,9 +190,9 @@ mod tests {
             login.read_passfile(path.clone(), &options.endpoints()[0], &options).unwrap();
             login.missing().message
         };
-        fs::write(&path, b"\xff\xfe*\0:\0").unwrap();
-        assert!(message().contains(&format!("{} was ignored: it is UTF-16", path.display())), "{}", message());
-        fs::remove_file(&path).unwrap();
+        fs::create_dir(&path).unwrap();
+        assert!(message().contains(&format!("{} was ignored: ", path.display())), "{}", message());
+        fs::remove_dir(&path).unwrap();
         assert!(!message().contains("ignored"));
     }
 

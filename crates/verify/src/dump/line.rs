@@ -26,8 +26,7 @@ pub(super) fn parse(line: &[u8]) -> Result<Option<(String, Vec<u8>)>, String> {
     if line.len() > MAX_DUMP_LINE_BYTES {
         return Err(format!("is longer than {} MiB", MAX_DUMP_LINE_BYTES >> 20));
     }
-    // In files that were joined, any line may have a byte-order mark.
-    let line = line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(line).trim_ascii();
+    let line = line.trim_ascii();
     if line.is_empty() {
         return Ok(None);
     }
@@ -117,7 +116,7 @@ mod tests {
             r#"{"Subject": "a", "Header": {"Nats-Msg-Id": ["7"]}, "Data": "eyJhIjoxfQ==", "Sub": null}"#,
             r#"{"seq": 1, "hdrs": "TkFUUy8xLjANCk5hdHMtTXNnLUlkOiA3DQoNCg==", "data": "eyJhIjoxfQ=="}"#,
         ] {
-            let (headers, payload) = parse(format!("\u{feff}{line}\r\n").as_bytes()).unwrap().unwrap();
+            let (headers, payload) = parse(format!("{line}\r\n").as_bytes()).unwrap().unwrap();
             assert!(headers.ends_with("Nats-Msg-Id: 7\r\n") && payload == br#"{"a":1}"#, "{line}");
         }
         assert_eq!(parse(b" \r\n"), Ok(None));

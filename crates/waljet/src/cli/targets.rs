@@ -197,7 +197,7 @@ fn read_credentials(file: Option<&Path>) -> Result<NewCredentials, Fault> {
     };
     let read_error =
         |error| Fault::new(CREDENTIALS, "could not read the credentials of the webhook target").cause(error);
-    NewCredentials::from_json(waljet_tls::without_mark(&json.map_err(read_error)?).map_err(read_error)?)
+    NewCredentials::from_json(waljet_tls::decode(&json.map_err(read_error)?).map_err(read_error)?.as_bytes())
 }
 
 /// How many characters of a response fit in a table.
