@@ -70,7 +70,7 @@ impl Project {
             }
             (None, None) if has_database => None,
             (None, None) => {
-                project.read_variable(DATABASE_URL, &file)?.map(|url| project.translate(&url, given)).transpose()?
+                project.read_variable(DATABASE_URL, &file).map(|url| project.translate(&url, given)).transpose()?
             }
         };
         // Nothing else names a database, so the URL has come from a dotenv file.
@@ -85,16 +85,15 @@ impl Project {
             return Err(halt(CONFIG_MISSING, what).hint(hint));
         }
         if !given.is_given("nats.url") {
-            project.nats_url =
-                exported(NATS_URL).map_or_else(|| project.read_variable(NATS_URL, &file), |url| Ok(Some(url)))?;
+            project.nats_url = exported(NATS_URL).or_else(|| project.read_variable(NATS_URL, &file));
         }
         Ok(project)
     }
 
-    fn read_variable(&mut self, name: &str, file: &EnvFile) -> Result<Option<String>, Fault> {
-        let value = file.get(name, &exported, &mut self.remarks)?;
-        self.remarks.extend(value.as_ref().map(|_| format!("{name} is read from {}", file.file_of(name))));
-        Ok(value)
+    fn read_variable(&mut self, name: &str, file: &EnvFile) -> Option<String> {
+        let value = file.get(name)?;
+        self.remarks.push(format!("{name} is read from {}", file.file_of(name)));
+        Some(value)
     }
 
     /// Converts a URL that was written for another client, and notes which of its options are dropped.
