@@ -168,7 +168,7 @@ mod tests {
             given,
             [
                 "endpoint = \"http://collector:4318/otlp/v1/traces\"",
-                "headers = <hidden>",
+                "headers = \"<hidden>\"",
                 "timeout = \"2s500ms\"",
                 "service_name = \"relay\"",
                 "resource_attributes = [\"deployment.environment.name=prod\", \"team=a,b\"]",

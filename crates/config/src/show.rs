@@ -1,6 +1,7 @@
 //! `config show`: the effective value of every key and where it comes from, without secrets.
 
 use serde_json::json;
+use waljet_fault::plain_text;
 
 use super::lookup::header;
 use super::resolve::{Effective, ResolvedKey};
@@ -21,7 +22,7 @@ pub fn show(effective: &Effective) -> String {
             Some(value) => format!("{name} = {value}"),
             None => format!("# {name} is not set"),
         };
-        let origin = entry.value.as_ref().map_or_else(String::new, |_| format!("# {}", origin(entry)));
+        let origin = entry.value.as_ref().map_or_else(String::new, |_| format!("# {}", plain_text(&origin(entry))));
         text.push_str(format!("{line:<48} {origin}").trim_end());
         text.push('\n');
     }
@@ -76,7 +77,7 @@ mod tests {
         let line = |start: &str| text.lines().find(|line| line.starts_with(start)).unwrap().to_owned();
         let words = |start: &str| line(start).split_whitespace().collect::<Vec<_>>().join(" ");
         assert_eq!(words("url"), "url = \"postgres://app:<hidden>@db/x\" # w.toml:2");
-        assert_eq!(words("token"), "token = <hidden> # w.toml:5, from file /t");
+        assert_eq!(words("token"), "token = \"<hidden>\" # w.toml:5, from file /t");
         assert_eq!(words("slot"), "slot = \"waljet\" # default");
         assert_eq!(line("# host"), "# host is not set");
         assert!(text.contains("\n[outbox.columns]\nid = \"id\" "));

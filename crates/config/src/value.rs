@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use http::HeaderName;
 use serde_json::json;
+use toml_writer::{ToTomlValue as _, TomlStringBuilder};
 use waljet_deliver::{HeaderSource, IpNet, Rate, check_header, header_in_message};
 use waljet_job::units::{format_bytes, format_duration, parse_bytes, parse_duration};
 use waljet_postgres::{TableName, split_urls};
@@ -244,11 +245,10 @@ impl ConfigValue {
 impl fmt::Display for ConfigValue {
     /// Prints the value as TOML, without secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match (self, self.to_json()) {
-            (Self::Secret(_) | Self::Headers(_), _) => f.write_str(HIDDEN),
+        match self {
             // JSON would write 0 as 0.0.
-            (Self::Share(millionths), _) => write!(f, "{}", f64::from(*millionths) / 1e6),
-            (_, json) => f.write_str(&toml_text(&json)),
+            Self::Share(millionths) => write!(f, "{}", f64::from(*millionths) / 1e6),
+            _ => f.write_str(&toml_text(&self.to_json())),
         }
     }
 }
@@ -264,7 +264,9 @@ fn toml_text(json: &serde_json::Value) -> String {
     match json.as_array().map(Vec::as_slice) {
         Some([item]) => toml_text(item),
         Some(items) => format!("[{}]", items.iter().map(toml_text).collect::<Vec<_>>().join(", ")),
-        None => json.as_str().map_or_else(|| json.to_string(), |text| format!("{text:?}")),
+        None => json
+            .as_str()
+            .map_or_else(|| json.to_string(), |text| TomlStringBuilder::new(text).as_basic().to_toml_value()),
     }
 }
 

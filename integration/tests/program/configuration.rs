@@ -70,7 +70,7 @@ async fn a_secret_comes_from_its_file_and_is_shown_nowhere() -> Result<()> {
     reported.says(&["nats.password", &file.display().to_string()]);
     std::fs::write(&file, "right-secret\n")?;
     let shown = run_cli(&rig, &["config", "show"]).await?;
-    ensure!(shown.code == 0 && shown.out.contains("\npassword = <hidden>"), "{}", shown.out);
+    ensure!(shown.code == 0 && shown.out.contains("\npassword = \"<hidden>\""), "{}", shown.out);
     ensure!(shown.out.contains(&format!("from file {}", file.display())), "{}", shown.out);
     let env = [("RUST_LOG", "trace"), ("WALJET_POSTGRES__URL", "postgres://app:other-secret@127.0.0.1:1/x")];
     for args in [&["config", "show", "--json"][..], &["check"], &["status"], &["slot", "show"], &["init"]] {

@@ -41,6 +41,22 @@ fn faults(folder: &Path, env: &[(&str, &str)]) -> Result<String> {
 }
 
 #[test]
+fn config_show_prints_toml_for_any_text() -> Result<()> {
+    let folder = Folder::new("show")?;
+    for text in ["ที่นี่", "e\u{301}\u{200d}\u{1f600}", "a\"b\\c'", "a\u{1b}\u{7f}\u{85}\u{202e}b"] {
+        let variables = [
+            ("DATABASE_URL", "postgres://relay@db.example/shop"),
+            ("WALJET_POSTGRES__PASSWORD", "hunter2"),
+            ("WALJET_OUTBOX__COLUMNS__ID", text),
+        ];
+        let shown = String::from_utf8(typed(&folder.0, &variables, &["config", "show"])?.stdout)?;
+        let read: toml::Table = shown.parse().with_context(|| format!("read what is shown for {text:?}"))?;
+        assert_eq!(read["outbox"]["columns"]["id"].as_str(), Some(text));
+    }
+    Ok(())
+}
+
+#[test]
 fn each_mistake_in_a_configuration_file_is_reported_once_with_what_fixes_it() -> Result<()> {
     let folder = Folder::new("mistakes")?;
     let url = "url = \"postgres://relay@db.example/shop\"\n";

@@ -3,6 +3,7 @@
 
 use serde::Serialize;
 use serde_json::Value;
+use toml_writer::{ToTomlValue as _, TomlStringBuilder};
 use waljet_fault::{plain_output, plain_text};
 
 /// A comment continues on the next line after this many bytes.
@@ -63,15 +64,18 @@ pub(crate) fn toml(settings: &[Setting]) -> String {
     sections.into_iter().map(write).collect::<Vec<_>>().join("\n")
 }
 
-/// Formats a value as TOML. JSON strings, numbers and booleans are valid TOML once control characters are escaped.
+/// Formats a value as TOML. Numbers and booleans are written as in JSON.
 fn literal(value: &Value) -> String {
     match value {
         Value::Array(items) => format!("[{}]", items.iter().map(literal).collect::<Vec<_>>().join(", ")),
-        // A template is easier to read without a backslash before each quote.
-        Value::String(text) if text.contains('"') && !text.contains('\'') && plain_text(text) == *text => {
-            format!("'{text}'")
+        Value::String(text) => {
+            let string = TomlStringBuilder::new(text);
+            // A template is easier to read without a backslash before each quote. But only a basic string can escape
+            // the characters that a terminal would interpret.
+            let literal = string.as_literal().filter(|_| text.contains('"') && plain_text(text) == *text);
+            plain_output(&literal.unwrap_or_else(|| string.as_basic()).to_toml_value()).into_owned()
         }
-        _ => plain_output(&value.to_string()).into_owned(),
+        _ => value.to_string(),
     }
 }
 

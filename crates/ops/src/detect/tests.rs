@@ -146,7 +146,7 @@ fn due_times_are_recognized_by_their_names_and_types() {
 
 #[test]
 fn any_names_of_several_tables_are_read_back() {
-    let odd = "a\"\\\n\u{7f}#é";
+    let odd = "a\"\\\n\u{7f}#éที่\u{202e}";
     let mut second = table(&format!("{odd} int8 unique; key text null; body text"));
     second.name = TableName::new("a.b", odd);
     let tables = [table("id uuid unique = 1; topic text = a.x; body text = x"), second];
