@@ -3,9 +3,6 @@
 #![no_main]
 #![allow(dead_code, reason = "the crates use the rest")]
 
-#[path = "../../crates/config/src/spelling.rs"]
-mod spelling;
-
 #[path = "../../crates/config/src/secret"]
 mod printed {
     mod properties;

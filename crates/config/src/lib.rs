@@ -37,7 +37,6 @@ mod sanitize;
 pub mod secret;
 mod servers;
 mod show;
-pub mod spelling;
 mod stored;
 mod templates;
 mod token;

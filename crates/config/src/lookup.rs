@@ -5,7 +5,6 @@ use std::sync::LazyLock;
 
 use super::key::Key;
 use super::keys::KEYS;
-use crate::spelling::distance;
 
 impl Key {
     /// Finds a key by its path.
@@ -57,7 +56,7 @@ fn closest<'a>(path: &str, known: impl Iterator<Item = &'a str>, max_distance: u
     let length = path.chars().count();
     // The distance is expensive, and never less than the difference in length.
     let possible = known.filter(|known| known.len().abs_diff(length) <= max_distance);
-    let near = possible.map(|known| (distance(path, known), known)).min_by_key(|(distance, _)| *distance);
+    let near = possible.map(|known| (strsim::osa_distance(path, known), known)).min_by_key(|(distance, _)| *distance);
     near.filter(|(distance, _)| *distance <= max_distance).map(|(_, known)| known)
 }
 

@@ -9,7 +9,6 @@
 //! the end of the file handle comma-separated lists of URLs, in which a comma may also belong to a password.
 
 use super::HIDDEN;
-use crate::spelling::distance;
 
 /// Options of libpq that hold no secret. The value of any other is hidden: it may be a misspelt `password`.
 const PUBLIC_OPTIONS: [&str; 33] = [
@@ -263,7 +262,7 @@ pub(crate) fn port_of(host: &str) -> &str {
 }
 
 fn visibility(name: &str) -> OptionVisibility {
-    let is_near = |known: &&str| name.len() > 4 && distance(name, known) <= 1 + name.len() / 6;
+    let is_near = |known: &&str| name.len() > 4 && strsim::osa_distance(name, known) <= 1 + name.len() / 6;
     match name {
         _ if PUBLIC_OPTIONS.contains(&name) => OptionVisibility::Public,
         "password" | "sslpassword" => OptionVisibility::ValueHidden,

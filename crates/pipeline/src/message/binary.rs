@@ -52,15 +52,10 @@ pub fn text(type_oid: Oid, value: &[u8]) -> Option<Cow<'_, [u8]>> {
 /// Decodes a `bytea` in the `hex` output form, which the session sets.
 #[must_use]
 pub fn decode_hex(text: &[u8]) -> Option<Vec<u8>> {
-    let digit = |byte: &u8| (*byte as char).to_digit(16).map(|digit| digit as u8);
     let digits = text.strip_prefix(b"\\x")?;
-    // Reserve all space at once: growing would copy a large value again and again.
-    let mut bytes = Vec::with_capacity(digits.len() / 2);
-    for pair in digits.chunks(2) {
-        let [high, low] = pair else { return None };
-        bytes.push(digit(high)? << 4 | digit(low)?);
-    }
-    Some(bytes)
+    // Allocate all space at once: growing would copy a large value again and again.
+    let mut bytes = vec![0; digits.len() / 2];
+    hex::decode_to_slice(digits, &mut bytes).ok().map(|()| bytes)
 }
 
 #[cfg(test)]
