@@ -26,8 +26,8 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use waljet_integration::formats::{
-    CONFIRMED, Format, Members, STORED, STORES, Shop, answers, commit, commits, configure, keys, notes_of_variables,
-    published, read_streams, shape_of_publication, shop_answers, shown,
+    CONFIRMED, Format, Members, STORED, STORES, Shop, answers, commit, commits, configure, keys, published,
+    read_streams, shape_of_publication, shop_answers, shown,
 };
 use waljet_integration::{LIMIT, all_metrics, newest, oldest, program, slot_free, status};
 use waljet_testbed::{Pair, Rig, SLOT, connect, wait_for};
@@ -53,7 +53,6 @@ async fn main() -> Result<()> {
         Box::pin(relay_answers()).await?;
     }
     if wanted("relay") {
-        write("notes.txt", &notes_of_variables(&oldest().await?).await?)?;
         for store in STORES {
             // Newer servers accept what older ones stored.
             stored(oldest().await?, store).await.with_context(|| format!("record the store {store}"))?;

@@ -28,7 +28,7 @@ pub use built_in::serve_with_built_in_nats;
 pub use configuration::{keys, shown};
 pub use history::{CONFIRMED, STORED, WAITING, commit, configure, restore};
 pub use messages::{has_all, published};
-pub use servers::{Commits, commits, notes_of_variables, read_streams, shape_of_publication};
+pub use servers::{Commits, commits, read_streams, shape_of_publication};
 pub use shop::Shop;
 pub use shop_answers::shop_answers;
 

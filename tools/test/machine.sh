@@ -128,7 +128,6 @@ obstacle() {
     old-nats) [ "$(nats_minor "$WALJET_OLD_NATS_SERVER")" -le 10 ] || echo "there is no nats-server 2.9 or 2.10; install one, Go or micromamba" ;;
     movable-time-zones) can_hide_time_zones || echo "this PostgreSQL has its own time zones, or cannot be moved" ;;
     pg_*) [ -x "$WALJET_PG_BIN/$1" ] || echo "this PostgreSQL has no $1" ;;
-    port-4222) ! grep -qs ':107E 0*:0000 0A' /proc/net/tcp /proc/net/tcp6 || echo "another program listens on port 4222" ;;
     small-disk) can_mount 2>/dev/null || echo "the kernel does not let users mount a small disk" ;;
     installed-*) command -v "${1#installed-}" >/dev/null || echo "there is no ${1#installed-}" ;;
     # Any other failure, such as a recipe that does not compile, has to fail its tests.

@@ -1,18 +1,16 @@
 //! Finds the running `waljet dev` or `waljet serve` in the working directory whose settings a command should use.
 //!
 //! Such a process writes a settings file (see `running`). A command adopts those settings if it uses the same
-//! configuration file and the same database. `given` holds the command's own raw values, and `kept` says which rules of
-//! release 0.4.0 still choose the servers.
+//! configuration file and the same database. `given` holds the command's own raw values.
 
 use std::path::Path;
 
 use super::address::Address;
 use super::database_url::{DATABASE_URL, exported};
 use super::layers::combine;
-use super::libpq;
 use super::origin::{GivenValue, ValueOrigin};
 use super::running::{ProcessCommand, Settings};
-use super::servers::{self, LegacyServerRules, NATS_URL, PART_KEYS, SERVER_KEYS};
+use super::servers::{self, NATS_URL, PART_KEYS, SERVER_KEYS};
 
 /// Returns the configuration file that a command should use, which is normally `named`, the value of `--config`.
 ///
@@ -27,13 +25,8 @@ pub(crate) fn file<'a>(running: &'a [Settings], named: Option<&'a Path>) -> Opti
 
 /// Returns the processes that use the command's file and database. Several match only if the command specifies no
 /// database. If one of them has started the command, only that one is returned.
-pub(crate) fn candidates<'a>(
-    running: &'a [Settings],
-    file: Option<&Path>,
-    given: &[GivenValue],
-    kept: LegacyServerRules,
-) -> Vec<&'a Settings> {
-    let fits = |process: &&Settings| process.file.as_deref() == file && has_database(process, given, kept);
+pub(crate) fn candidates<'a>(running: &'a [Settings], file: Option<&Path>, given: &[GivenValue]) -> Vec<&'a Settings> {
+    let fits = |process: &&Settings| process.file.as_deref() == file && has_database(process, given);
     let all: Vec<&Settings> = running.iter().filter(fits).collect();
     let parent = all.iter().copied().find(|process| is_parent_process(process));
     parent.map_or(all, |parent| vec![parent])
@@ -46,7 +39,7 @@ fn is_parent_process(process: &Settings) -> bool {
 }
 
 /// Returns whether the command's settings refer to the database of `process`.
-fn has_database(process: &Settings, given: &[GivenValue], kept: LegacyServerRules) -> bool {
+fn has_database(process: &Settings, given: &[GivenValue]) -> bool {
     let is_server_key = |one: &GivenValue| SERVER_KEYS.contains(&one.path.as_str());
     let is_database_key = |one: &GivenValue| is_server_key(one) || PART_KEYS.contains(&one.path.as_str());
     // Origins above `Dev` are waljet's own environment variables and flags.
@@ -58,8 +51,8 @@ fn has_database(process: &Settings, given: &[GivenValue], kept: LegacyServerRule
         return true;
     }
 
-    let command_database = named_database(process.command, given, kept);
-    let process_database = database_of(process, given);
+    let command_database = named_database(process.command, given);
+    let process_database = process.database.clone().unwrap_or_default();
     // If the command and the process have the same `DATABASE_URL`, they match even if the servers differ: the URL may
     // lead through a pooler, or may be for another kind of database.
     let has_same_url = !has_override && exported_url.is_some() && exported_url == process.database_url;
@@ -73,29 +66,14 @@ fn has_database(process: &Settings, given: &[GivenValue], kept: LegacyServerRule
 }
 
 /// Returns the database that `process` would select from the command's settings, or `None` if the settings are invalid.
-fn named_database(process: ProcessCommand, given: &[GivenValue], kept: LegacyServerRules) -> Option<Address> {
+fn named_database(process: ProcessCommand, given: &[GivenValue]) -> Option<Address> {
     // For `waljet dev`, an exported URL takes precedence over the URL in the file.
     let is_passed_over = |one: &GivenValue| {
         process == ProcessCommand::Dev && one.origin < ValueOrigin::Dev && one.path.starts_with("postgres.url")
     };
     let given: Vec<GivenValue> = given.iter().filter(|one| !is_passed_over(one)).cloned().collect();
-    servers::database(&given, kept).ok()?;
-    if kept.database { Some(address(given, kept)) } else { combine(given, kept, &mut Vec::new()).named_database() }
-}
-
-/// Returns the database that `process` uses.
-fn database_of(process: &Settings, given: &[GivenValue]) -> Address {
-    process.database.clone().unwrap_or_else(|| {
-        // Release 0.4.0 does not record its database, so derive it from its values, the file, or libpq's variables.
-        let mut from_process: Vec<GivenValue> =
-            given.iter().filter(|one| one.origin < ValueOrigin::Dev).cloned().collect();
-        process.add_to(&mut from_process);
-        address(from_process, LegacyServerRules { database: true, nats: true })
-    })
-}
-
-fn address(given: Vec<GivenValue>, kept: LegacyServerRules) -> Address {
-    libpq::options(&combine(given, kept, &mut Vec::new())).map(|options| Address::of(&options)).unwrap_or_default()
+    servers::database(&given).ok()?;
+    combine(given, &mut Vec::new()).named_database()
 }
 
 #[cfg(test)]
@@ -105,10 +83,9 @@ mod tests {
 
     #[test]
     fn a_process_is_not_found_for_another_file_or_database() {
-        let values = [("postgres.url".into(), "postgres://a/dev".into())].into();
-        let running = [Settings { values, ..Settings::default() }];
-        let is_found =
-            |file, given: &[GivenValue]| !candidates(&running, file, given, LegacyServerRules::default()).is_empty();
+        let database = Address::of(&waljet_postgres::ConnectOptions::parse("postgres://u@a/dev").unwrap());
+        let running = [Settings { database: Some(database), ..Settings::default() }];
+        let is_found = |file, given: &[GivenValue]| !candidates(&running, file, given).is_empty();
         let variable = |url: &str| {
             let origin = ValueOrigin::Environment("WALJET_POSTGRES__URL".into());
             [GivenValue { path: "postgres.url".into(), raw: RawValue::Untyped(url.into()), origin }]

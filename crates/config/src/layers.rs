@@ -14,16 +14,15 @@ use waljet_postgres::read_text;
 
 use super::origin::GivenValue;
 use super::resolve::{Effective, resolve};
-use super::servers::{self, LegacyServerRules};
-use super::{libpq, sanitize};
+use super::{libpq, sanitize, servers};
 
-/// Returns the effective value of each key. `kept` says which rules of release 0.4.0 still choose the servers.
-pub(crate) fn combine(mut given: Vec<GivenValue>, kept: LegacyServerRules, faults: &mut Vec<Fault>) -> Effective {
-    match servers::database(&given, kept) {
+/// Returns the effective value of each key.
+pub(crate) fn combine(mut given: Vec<GivenValue>, faults: &mut Vec<Fault>) -> Effective {
+    match servers::database(&given) {
         Ok(url) => given.extend(url),
         Err(fault) => faults.push(fault),
     }
-    given.extend(servers::nats(kept));
+    given.extend(servers::nats());
     sanitize::clean_up_values(&mut given, std::env::home_dir().as_deref());
     let mut effective = resolve(&given, &read_cached, faults);
     // `postgres.url` replaces keys from lower layers, and the `PG*` variables supply the options that are still unset.
@@ -35,8 +34,8 @@ pub(crate) fn combine(mut given: Vec<GivenValue>, kept: LegacyServerRules, fault
     effective
 }
 
-/// Reads a file. A pipe can be read only once, so its content is cached: choosing the servers may load the
-/// configuration several times.
+/// Reads a file. A pipe can be read only once, so its content is cached: a command may load its configuration
+/// several times.
 pub(crate) fn read_cached(path: &Path) -> io::Result<String> {
     static PIPES: Mutex<BTreeMap<PathBuf, String>> = Mutex::new(BTreeMap::new());
     if path.is_file() {

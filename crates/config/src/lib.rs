@@ -62,7 +62,7 @@ pub use reference::reference;
 use resolve::ConfigFileState;
 pub use resolve::Effective;
 pub use running::{ProcessCommand, Settings};
-pub use servers::{LegacyServerRules, NATS_URL, ServerSelection, has_pghost_beside_url, nats_server};
+pub use servers::{NATS_URL, ServerSelection, nats_server};
 pub use show::{show, show_json};
 pub use stored::StoredSettings;
 pub use token::Token;
@@ -85,8 +85,6 @@ pub struct Inputs {
     pub flags: Vec<(&'static str, &'static str, String)>,
     /// Settings that the command itself adds. If `None`, those of a process running in the same directory are used.
     pub settings: Option<Settings>,
-    /// Which servers are chosen by the rules of release 0.4.0.
-    pub kept: LegacyServerRules,
     /// The settings that `waljet serve` has stored in the database, if this command cannot reach its built-in NATS
     /// server.
     pub stored: Option<StoredSettings>,
@@ -174,7 +172,6 @@ pub fn load(inputs: &Inputs) -> Result<Config, Vec<Fault>> {
     }
     let mut config = build::build(&effective);
     config.relay.invocation.clone_from(&inputs.invocation);
-    config.servers.kept = inputs.kept;
     config.servers.is_store_elsewhere = inputs.stored.is_some();
     config.servers.withheld = inputs.stored.as_ref().and_then(|stored| stored.missing_in(&effective));
     Ok(config)
@@ -203,7 +200,7 @@ pub fn read(inputs: &Inputs) -> (Effective, Vec<Fault>) {
     };
     given.extend(inputs.flags.iter().map(flag));
     // Use the command's own settings, or else those of a running process with the same file and database.
-    let found = discovery::candidates(&running, path, &given, inputs.kept);
+    let found = discovery::candidates(&running, path, &given);
     let settings = inputs.settings.as_ref().or(found.first().copied());
     if let Some(settings) = settings {
         settings.add_to(&mut given);
@@ -211,7 +208,7 @@ pub fn read(inputs: &Inputs) -> (Effective, Vec<Fault>) {
     if let Some(stored) = &inputs.stored {
         stored.add_to(&mut given, &file);
     }
-    let mut effective = layers::combine(given, inputs.kept, &mut faults);
+    let mut effective = layers::combine(given, &mut faults);
     effective.file = file;
     effective.ignored = ignored;
     // The built-in NATS server is used if the settings of a `waljet serve` came from the database, or if they came

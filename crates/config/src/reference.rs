@@ -47,8 +47,9 @@ The `[tracing]` section also uses [the standard OpenTelemetry variables](tracing
 ## Which servers are used
 
 The servers are taken from these sources, in order of precedence:
-1. waljet's own settings: `postgres.url` or `postgres.host`, and `nats.url`.
-2. The `DATABASE_URL` and `NATS_URL` variables.
+1. waljet's own settings: `postgres.url` or `postgres.host`, and `nats.url`. If you set `postgres.port` or `postgres.dbname`, the host can
+   come from `PGHOST`.
+2. The `DATABASE_URL` and `NATS_URL` variables. If `PGHOST` is set, a `DATABASE_URL` for another kind of database, such as MySQL, is ignored.
 3. libpq's variables, such as `PGHOST` and `PGSSLMODE`, which fill in anything that the URL omits. `PGSERVICE` and `PGHOSTADDR` are not read.
 
 Each process logs which database it uses, and which setting selected it. For `waljet dev` and `waljet reset`, an exported `DATABASE_URL`
@@ -57,8 +58,6 @@ the same directory, other commands use its settings, unless their environment sp
 
 If `DATABASE_URL` or `NATS_URL` requires TLS, the requirement also applies when another setting points to the same server. To lower it, set
 `sslmode` or `nats.tls.required` in waljet's own settings.
-
-An upgraded installation [keeps its servers](upgrades.md#the-two-servers-warning).
 
 ## How to read the tables
 

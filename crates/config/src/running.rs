@@ -49,7 +49,7 @@ pub struct Settings {
     pub program: Option<PathBuf>,
     /// The keys in `values` that not even `WALJET_*` variables can override.
     pub fixed: Vec<String>,
-    /// The database of the process. Release 0.4.0 does not write this field.
+    /// The database of the process. `None` only until the process has loaded its configuration.
     pub database: Option<Address>,
     /// A human-readable description of the setting that selected the database.
     pub database_origin: Option<String>,

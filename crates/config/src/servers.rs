@@ -1,9 +1,7 @@
 //! Chooses the PostgreSQL and NATS servers. The precedence is: waljet's own settings, then `DATABASE_URL` and
 //! `NATS_URL`, then libpq's `PG*` variables.
 //!
-//! Release 0.4.0 had another precedence. An upgrade must not silently switch to other servers, so an upgraded
-//! installation can keep the old rules (`LegacyServerRules`, passed as `kept`). `ServerSelection` records how the
-//! choice was made, for the log and for later checks.
+//! `ServerSelection` records how the choice was made, for the log and for later checks.
 
 use waljet_fault::Fault;
 
@@ -24,18 +22,6 @@ pub(crate) const SERVER_KEYS: [&str; 3] = ["postgres.url", "postgres.url_file", 
 /// The keys that supplement `postgres.host`, and cannot be combined with a URL.
 pub(crate) const PART_KEYS: [&str; 2] = ["postgres.port", "postgres.dbname"];
 
-/// The NATS server that is used if none is specified.
-const DEFAULT_NATS: &str = "127.0.0.1:4222";
-
-/// Which of release 0.4.0's rules for choosing servers an upgraded installation still follows.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LegacyServerRules {
-    /// `PGHOST` takes precedence over `DATABASE_URL`.
-    pub database: bool,
-    /// `NATS_URL` is not read.
-    pub nats: bool,
-}
-
 /// How the servers of a configuration were chosen.
 #[derive(Clone, Debug)]
 pub struct ServerSelection {
@@ -43,10 +29,6 @@ pub struct ServerSelection {
     pub database: Address,
     /// A human-readable description of the setting that selected the database.
     pub database_origin: String,
-    /// Whether `NATS_URL` is in use and points to a server other than the default.
-    pub follows_nats_url: bool,
-    /// Which servers are chosen by the rules of release 0.4.0.
-    pub kept: LegacyServerRules,
     /// The process whose settings are a part of the configuration.
     pub process: Option<ProcessCommand>,
     /// If the settings come from another process: the databases of all running processes that match this command.
@@ -64,15 +46,11 @@ pub struct ServerSelection {
 
 impl ServerSelection {
     pub(crate) fn of(values: &Effective) -> Self {
-        let is_from_nats_url = values.entry("nats.url").is_some_and(|url| url.origin == ValueOrigin::Libpq(NATS_URL));
         let settings = &values.settings;
         let origin_in_process = settings.as_ref().and_then(|settings| settings.database_origin.clone());
         Self {
             database: libpq::options(values).map(|options| Address::of(&options)).unwrap_or_default(),
             database_origin: origin_in_process.unwrap_or_else(|| values.database_origin()),
-            follows_nats_url: is_from_nats_url
-                && values.urls("nats.url").iter().all(|url| nats_server(url) != DEFAULT_NATS),
-            kept: LegacyServerRules::default(),
             process: settings.as_ref().map(|settings| settings.command),
             found: values.found.clone(),
             is_store_elsewhere: false,
@@ -101,12 +79,11 @@ impl Effective {
 }
 
 /// Returns `DATABASE_URL` as the value of `postgres.url`, unless waljet's own settings say where the database is.
-pub(crate) fn database(others: &[GivenValue], kept: LegacyServerRules) -> Result<Option<GivenValue>, Fault> {
+pub(crate) fn database(others: &[GivenValue]) -> Result<Option<GivenValue>, Fault> {
     let is_given = |path: &str| others.iter().any(|given| given.path == path);
     let has_pghost = exported("PGHOST").is_some();
-    // `PGHOST` wins over `DATABASE_URL` under the rules of release 0.4.0. It also wins if `postgres.port` or
-    // `postgres.dbname` is set, because these cannot be combined with a URL.
-    let prefers_pghost = has_pghost && (kept.database || PART_KEYS.into_iter().any(is_given));
+    // `postgres.port` and `postgres.dbname` cannot be combined with a URL, so they belong to the host in `PGHOST`.
+    let prefers_pghost = has_pghost && PART_KEYS.into_iter().any(is_given);
     if prefers_pghost || SERVER_KEYS.into_iter().any(is_given) {
         return Ok(None);
     }
@@ -119,15 +96,9 @@ pub(crate) fn database(others: &[GivenValue], kept: LegacyServerRules) -> Result
     }
 }
 
-/// Returns whether both `PGHOST` and `DATABASE_URL` are set. Release 0.4.0 preferred `PGHOST` in that case.
-#[must_use]
-pub fn has_pghost_beside_url() -> bool {
-    exported("PGHOST").is_some() && exported(DATABASE_URL).is_some()
-}
-
 /// Returns `NATS_URL` as the value of `nats.url`, in the layer below all of waljet's own settings.
-pub(crate) fn nats(kept: LegacyServerRules) -> Option<GivenValue> {
-    let urls = exported(NATS_URL).filter(|_| !kept.nats)?;
+pub(crate) fn nats() -> Option<GivenValue> {
+    let urls = exported(NATS_URL)?;
     // `docker run --env-file` keeps quotes.
     Some(of_variable("nats.url", NATS_URL, urls.trim().trim_matches(['"', '\'']).to_owned()))
 }

@@ -28,7 +28,7 @@ pub const OTHER_INSTALLATION: Code = Code::halt("other-installation");
 pub const NOT_OF_DEV: Code = Code::halt("not-of-dev");
 /// The stream configured for a copy may belong to the original database.
 pub const COPY_STREAM: Code = Code::halt("copy-stream");
-/// The environment variables point to a different server than release 0.4.0 chose with the same variables.
+/// The processes in this directory use different databases, and a command that deletes something names none.
 pub const TWO_SERVERS: Code = Code::halt("two-servers");
 
 /// All codes of this crate, with what they mean and what to do.
@@ -91,11 +91,9 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         TWO_SERVERS,
-        "waljet cannot tell which of two servers you mean. `DATABASE_URL` or `NATS_URL` points to a different server \
-         than an earlier release chose with the same environment: the database of `PGHOST`, or NATS on this machine. \
-         That earlier server has an installation, or does not respond. Set `postgres.url` or `nats.url` to the server \
-         that you want. [Upgrades](upgrades.md#the-two-servers-warning) describes what \
-         each command does until then.",
+        "Nothing was deleted, because waljet cannot tell which database you mean. Several `waljet dev` or `waljet serve` \
+         processes with different databases are running in this directory, and the command specifies none. Put \
+         `DATABASE_URL=URL` before the command.",
     ),
     (
         MAY_BE_COPY,

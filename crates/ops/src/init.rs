@@ -25,14 +25,13 @@ mod warnings;
 use std::fmt;
 use std::time::Duration;
 
+use waljet_config::Config;
 use waljet_config::error::CONFIG_CONFLICT;
-use waljet_config::{Config, has_pghost_beside_url};
 use waljet_fault::{Action, Fault, hint, shell_option};
 use waljet_job::{Failure, Job, Reporter, halt};
 use waljet_pipeline::{Columns, OutboxTable};
 use waljet_postgres::error::{PUBLICATION_MISSING, TABLE_MISSING};
 use waljet_postgres::installation::{copied_at, is_complete, remove_mark};
-use waljet_postgres::presence::{self, Variable};
 use waljet_postgres::provision::TableForm;
 use waljet_postgres::slot::{DEFAULT_CREATE_TIMEOUT, LONG_CREATE_TIMEOUT};
 use waljet_postgres::{
@@ -312,19 +311,6 @@ async fn create_parts(config: &Config, request: &InitRequest, reporter: &dyn Ste
     }
     if request.with.deliver || config.deliver.is_used() {
         checked(webhooks(config, roles, reporter).await)?;
-    }
-    Ok(record_server_choice(config).await?)
-}
-
-/// Records that the installation was set up with the current rules for choosing servers. Without that record, it could
-/// later be mistaken for one from release 0.4.0, which ignored `DATABASE_URL` and `NATS_URL`. That would happen if NATS
-/// lost the stream, or if `PGHOST` pointed to the same database.
-async fn record_server_choice(Config { relay, servers, .. }: &Config) -> Result<(), Fault> {
-    if has_pghost_beside_url() && !servers.kept.database {
-        presence::note(&relay.source.connect, Variable::DatabaseUrl).await?;
-    }
-    if servers.follows_nats_url {
-        presence::note(&relay.source.connect, Variable::NatsUrl).await?;
     }
     Ok(())
 }

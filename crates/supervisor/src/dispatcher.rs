@@ -101,11 +101,6 @@ pub(crate) fn can_serve(tracker: &DispatchStatusTracker) -> bool {
     unreadable < databases.len() && problems.len() == unreadable
 }
 
-/// Returns `false` if it is certain that no consumer has a worker.
-pub(crate) fn may_have_workers(tracker: &DispatchStatusTracker) -> bool {
-    tracker.status().consumers.iter().any(|consumer| consumer.state != ConsumerState::Owner || consumer.workers > 0)
-}
-
 /// Appends all metrics of the dispatcher to `text`, in Prometheus' format.
 pub(crate) fn write_metrics(tracker: &DispatchStatusTracker, text: &mut String) {
     let status = tracker.status();

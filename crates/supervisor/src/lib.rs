@@ -24,7 +24,6 @@ pub mod repair;
 mod role;
 pub mod run;
 pub mod serve;
-pub mod servers;
 #[cfg(test)]
 mod simulation;
 mod standby;

@@ -162,9 +162,9 @@ impl<'a> CycleParts<'a> {
 
     /// Starts the threads of the parts that run alongside the relay, and returns their handles.
     fn start_beside_relay(&self, companion_parts: Parts) -> Result<CompanionHandles, Failure> {
-        let CycleConfig { config, without_workers, .. } = self.prepared;
+        let CycleConfig { config, .. } = self.prepared;
         let gaps = self.gaps;
-        let mut handles = CompanionHandles { without_workers: without_workers.clone(), ..CompanionHandles::default() };
+        let mut handles = CompanionHandles::default();
         if companion_parts.deliver {
             let deliverer = self.deliverer()?;
             handles.deliverer = Some(deliverer.handle());

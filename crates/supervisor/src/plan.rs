@@ -114,13 +114,11 @@ pub(crate) struct CycleConfig {
     pub(crate) inputs: Inputs,
     /// What the relay does at a gap, unless the command line says otherwise.
     pub(crate) on_gap: OnGap,
-    /// If set, the process is not ready, for this reason, until a worker has connected to its dispatcher.
-    pub(crate) without_workers: Option<String>,
 }
 
 impl CycleConfig {
     pub(crate) fn new(config: Arc<Config>, inputs: Inputs, on_gap: OnGap) -> Self {
-        Self { config, inputs, on_gap, without_workers: None }
+        Self { config, inputs, on_gap }
     }
 }
 

@@ -130,10 +130,7 @@ impl Serve {
 impl Installation for Context<'_> {
     fn set_up(&self) -> Job<'_, Box<dyn Cycle + '_>> {
         Box::pin(async move {
-            let mut prepared = Box::pin(SetUp { context: self }.attempt()).await?;
-            if !self.request.command.is_empty() {
-                prepared.without_workers = self.base.why_workers_may_be_elsewhere();
-            }
+            let prepared = Box::pin(SetUp { context: self }.attempt()).await?;
             Ok(Box::new(ServeCycle::new(self, prepared)) as Box<dyn Cycle>)
         })
     }

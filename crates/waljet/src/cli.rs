@@ -174,9 +174,9 @@ impl Global {
         Ok(block_on(self.resolve_servers(read_quietly(self.inputs())?))?.config)
     }
 
-    /// Decides which servers the command uses, applying any settings that a running installation has stored.
+    /// Completes the configuration with the settings that the installation has stored.
     async fn resolve_servers(&self, mut choice: Choice) -> Result<Choice, Failure> {
-        choice.settle(self.access, &load, &self.terminal()).await?;
+        choice.check(self.access, &self.terminal())?;
         // Whether `waljet serve` runs this installation. Hints then name that command.
         let is_served = choice.follow(self.needs_of_serve, self.unnamed_slot, &self.terminal()).await?;
         // Find out which command runs the relay, so that hints tell the user to start the right one.
@@ -207,7 +207,7 @@ fn read_quietly(inputs: Inputs) -> Result<Choice, Failure> {
 
 /// Reads the configuration without contacting a server, and sets up the log with `filter`.
 fn read_with_log_filter(inputs: Inputs, filter: &str) -> Result<Choice, Failure> {
-    let mut choice = Choice::preliminary(inputs, &load)?;
+    let mut choice = Choice::load(inputs, &load)?;
     filter.clone_into(&mut choice.config.log.level);
     telemetry::start(&choice.config).map_err(|fault| Failure::usage([fault]))?;
     Ok(choice)

@@ -5,7 +5,7 @@ use async_nats::jetstream::Context as JetStream;
 use async_nats::{HeaderMap, HeaderName, HeaderValue};
 use serde_json::{Value, json};
 use tokio_postgres::Client;
-use waljet_testbed::{Rig, connect};
+use waljet_testbed::Rig;
 
 use crate::broker;
 
@@ -78,19 +78,6 @@ pub async fn read_streams(rig: &Rig) -> Result<Vec<Value>> {
         }
     }
     Ok(lines)
-}
-
-/// Sets up with variables that release 0.4.0 would have ignored, and returns the notes in the comment of the schema.
-pub async fn notes_of_variables(rig: &Rig) -> Result<Vec<String>> {
-    std::fs::write(rig.config(), "")?;
-    let (database, port, nats) = (rig.postgres.url(), rig.postgres.port().to_string(), rig.nats.url());
-    let of_libpq = [("PGHOST", "127.0.0.1"), ("PGPORT", &port), ("PGUSER", "postgres")];
-    let variables = [&of_libpq[..], &[("DATABASE_URL", database.as_str()), ("NATS_URL", nats.as_str())]].concat();
-    let output = rig.waljet_with(&variables, &["init"]).await?;
-    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let sql = r"SELECT ARRAY(SELECT note[1]
-        FROM regexp_matches(obj_description('waljet'::regnamespace, 'pg_namespace'), '\[waljet.follows.*?\]', 'g') note)";
-    Ok(connect(&database).await?.query_one(sql, &[]).await?.try_get(0)?)
 }
 
 /// Returns headers by name and value, in the order of their names.

@@ -1,7 +1,7 @@
 //! A relay continues from what one of an earlier format left when it was killed: checkpoint, dead letters, and positions in the stream.
 
 use anyhow::{Result, ensure};
-use waljet_integration::formats::{Format, STORES, WAITING, commit, notes_of_variables, restore};
+use waljet_integration::formats::{Format, STORES, WAITING, commit, restore};
 use waljet_integration::{LIMIT, insert, newest, oldest, until_true};
 use waljet_testbed::{Rig, connect, stored_ids, wait_for};
 
@@ -73,16 +73,6 @@ async fn a_relay_continues_from_what_format_1_left_in_each_store() -> Result<()>
 async fn a_relay_continues_from_what_format_13_left_in_each_store() -> Result<()> {
     for store in STORES {
         continues(newest().await?, Format::Thirteen, store).await?;
-    }
-    Ok(())
-}
-
-/// The program looks for the words that it writes. With other words, it would choose the servers of release 0.4.0.
-#[tokio::test(flavor = "multi_thread")]
-async fn the_notes_of_variables_keep_the_words_of_format_9() -> Result<()> {
-    let notes = notes_of_variables(&newest().await?).await?;
-    for note in Format::Nine.recorded("notes.txt")?.lines() {
-        ensure!(notes.iter().any(|found| found == note), "{notes:?} lack {note}");
     }
     Ok(())
 }

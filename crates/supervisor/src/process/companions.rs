@@ -6,7 +6,6 @@ use tokio::sync::watch;
 use waljet_dispatch::{DispatchStatusTracker, DispatcherStatus};
 use waljet_fault::hint;
 use waljet_ops::PartStatus;
-use waljet_ops::error::TWO_SERVERS;
 
 use crate::deliverer::DelivererHandle;
 use crate::dispatcher;
@@ -17,8 +16,6 @@ use crate::health::{Health, Readiness};
 pub struct CompanionHandles {
     pub(crate) dispatcher: Option<DispatchStatusTracker>,
     pub(crate) deliverer: Option<DelivererHandle>,
-    /// If set, the dispatcher is not ready, for this reason, while it has no workers.
-    pub(crate) without_workers: Option<String>,
     /// Why the main part has not been started.
     pub(crate) start_failure: watch::Sender<Option<Health>>,
 }
@@ -43,7 +40,7 @@ impl CompanionHandles {
 
     /// Merges these parts' health into the relay's. A part that is starting or standing by does not make it unready.
     pub(super) fn add_to(&self, mut relay: Health, readiness: Readiness) -> Health {
-        let dispatcher = self.dispatcher().map(|tracker| match self.health_of_dispatcher(tracker) {
+        let dispatcher = self.dispatcher().map(|tracker| match dispatcher::health(tracker) {
             health if readiness != Readiness::Working && dispatcher::can_serve(tracker) => health.excused(),
             health => health,
         });
@@ -60,18 +57,6 @@ impl CompanionHandles {
             }
         }
         relay
-    }
-
-    fn health_of_dispatcher(&self, tracker: &DispatchStatusTracker) -> Health {
-        let health = dispatcher::health(tracker);
-        // A missing worker is no problem if there is a deliverer and no consumer: the installation only sends webhooks.
-        let needs_workers = || self.deliverer.is_none() || !tracker.status().consumers.is_empty();
-        match &self.without_workers {
-            Some(reason) if health.not_ready.is_none() && needs_workers() && !dispatcher::may_have_workers(tracker) => {
-                Health { not_ready: Some(reason.into()), code: Some(TWO_SERVERS.to_string()), ..health }
-            }
-            _ => health,
-        }
     }
 
     pub(super) fn status(&self) -> CompanionsStatus {

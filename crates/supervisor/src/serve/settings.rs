@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use waljet_config::database_url::{DATABASE_URL, DatabaseUrl, exported};
 use waljet_config::error::CONFIG_MISSING;
-use waljet_config::{Config, Effective, Inputs, LegacyServerRules, ProcessCommand, Settings};
+use waljet_config::{Config, Effective, Inputs, ProcessCommand, Settings};
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
 use waljet_job::{Failure, halt};
@@ -150,23 +150,6 @@ impl BaseSettings {
     /// Returns the installation's location according to this process: `serve.name`, or else the database address.
     pub(super) fn location(&self) -> String {
         self.config.serve_name.clone().unwrap_or_else(|| database_name(&self.config.relay.source.connect))
-    }
-
-    /// Returns a warning if this process uses the database from `PGHOST`, while the user's command gets a different one
-    /// in `DATABASE_URL`. That is correct for a worker that also reads `PGHOST`, and for an installation that only
-    /// sends webhooks.
-    pub(super) fn why_workers_may_be_elsewhere(&self) -> Option<String> {
-        if !self.inputs.kept.database || self.config.dispatch.names_databases {
-            return None;
-        }
-        let inputs = Inputs { kept: LegacyServerRules { database: false, ..self.inputs.kept }, ..self.inputs.clone() };
-        let (own, named) = (&self.config.servers.database, waljet_config::load(&inputs).ok()?.servers.database);
-        (*own != named).then(|| {
-            format!(
-                "no worker uses {own}, which PGHOST names, and the command has {named} in {DATABASE_URL}; for the \
-                 database of {DATABASE_URL}, unset PGHOST; for the other one, set {DATABASE_URL} to it"
-            )
-        })
     }
 
     pub(super) fn is_given(&self, key: &str) -> bool {

@@ -86,16 +86,7 @@ pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
             load(&inputs)?;
         }
         Command::Validate => {
-            // Only the preliminary configuration has to be valid. An existing installation may have recorded its
-            // servers, and then ignores an invalid variable that names other ones. So the errors of a full load are
-            // only warnings here.
             read_quietly(global.inputs())?;
-            for fault in load(&global.inputs()).err().into_iter().flat_map(|failure| failure.faults) {
-                print_note(&format!(
-                    "warning: only an existing installation can ignore this error: {}",
-                    fault.summary()
-                ));
-            }
             print_note("the configuration is valid");
         }
         Command::Reference => print_data(&reference())?,

@@ -47,7 +47,7 @@ pub(crate) fn run(global: &Global, args: &CopyArgs) -> Result<Exit, Failure> {
         // If `waljet serve` has used this database, the copy needs that command's configuration. A database error is
         // ignored here: the next step reports it, with a hint.
         if named_database.is_none() && block_on(served::has_used(&config)).unwrap_or(false) {
-            let serve = Serve::open(Inputs { kept: config.servers.kept, ..global.inputs() })?;
+            let serve = Serve::open(global.inputs())?;
             block_on(copy::declare(serve.config(), &Scope::Serve { starts_nats: serve.starts_nats() }, effect))
         } else {
             let scope = named_database.map_or(Scope::Configured, |database| Scope::Database(Box::new(database)));

@@ -10,10 +10,10 @@ use waljet_config::{Config, Inputs};
 use waljet_job::{Exit, Failure, Shutdown};
 use waljet_ops::copy;
 use waljet_ops::init::Parts;
-use waljet_ops::servers::{Choice, Load};
+use waljet_ops::servers::{Choice, Load, ServerAccess};
 use waljet_pipeline::log_fault;
 use waljet_relay::spans::Traces;
-use waljet_supervisor::{AtGap, Role, servers};
+use waljet_supervisor::{AtGap, Role};
 
 use super::{Global, load, with_signals};
 use crate::progress::LogReporter;
@@ -84,41 +84,30 @@ pub(crate) fn deliver(global: &Global, args: &Deliver) -> Result<Exit, Failure> 
 
 /// Runs the components of `role` under the supervisor. `name` is the process's name in log messages.
 fn run_role(global: &Global, name: &str, role: Role, at_gap: AtGap) -> Result<Exit, Failure> {
-    let ended =
-        run_process(global, ProcessKind { name, load: &load, role }, async |config, inputs, traces, shutdown| {
-            waljet_supervisor::run::RunCommand { config: Arc::clone(config), inputs, role, at_gap }
-                .run(shutdown, traces, &LogReporter)
-                .await
-        });
+    let ended = run_process(global, name, &load, async |config, inputs, traces, shutdown| {
+        waljet_supervisor::run::RunCommand { config: Arc::clone(config), inputs, role, at_gap }
+            .run(shutdown, traces, &LogReporter)
+            .await
+    });
     ended.map(|()| Exit::Done)
 }
 
-/// The startup settings that differ between `run`, `dispatch`, `deliver` and `serve`.
-pub(super) struct ProcessKind<'a> {
-    /// The name of the process in log messages.
-    pub(super) name: &'a str,
-    /// Loads the configuration.
-    pub(super) load: Load<'a>,
-    /// The role whose health probes the process serves until its servers are resolved.
-    pub(super) role: Role,
-}
-
-/// Runs `part` as a long-running process: sets up the log and signals, resolves the servers, and exports traces.
-/// Returns `T::default()` if a signal arrives before the servers are resolved.
-pub(super) fn run_process<T: Default>(
+/// Runs `part` as a long-running process: loads the configuration, sets up the log and signals, and exports traces.
+/// `name` is the process's name in log messages.
+pub(super) fn run_process<T>(
     global: &Global,
-    ProcessKind { name, load, role }: ProcessKind<'_>,
+    name: &str,
+    load: Load<'_>,
     part: impl AsyncFnOnce(&Arc<Config>, Inputs, Option<&Traces>, Shutdown) -> Result<T, Failure>,
 ) -> Result<T, Failure> {
-    let mut choice = Choice::preliminary(global.inputs(), load)?;
+    let choice = Choice::load(global.inputs(), load)?;
     let log = choice.config.log.clone();
     telemetry::start(&choice.config).map_err(|fault| Failure::usage([fault]))?;
     let mut result = with_signals(global.repeated_sigterm, async |mut shutdown| {
-        tokio::select! {
-            resolved = servers::settle(&mut choice, load, role, &LogReporter) => resolved?,
-            () = shutdown.draining() => return Ok(T::default()),
-        }
+        choice.check(ServerAccess::Writes, &LogReporter)?;
         let config = Arc::new(choice.config);
+        let (database, from) = (config.relay.source.connect.describe(), &config.servers.database_origin);
+        tracing::info!(database, from, "using the database");
         config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         config.ignored_protections().iter().for_each(|(message, hint)| tracing::warn!(hint, "{message}"));
         let traces = Traces::of(&config.relay);

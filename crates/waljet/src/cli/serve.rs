@@ -10,14 +10,11 @@ use waljet_admin::Admin;
 use waljet_config::{Config, Inputs};
 use waljet_fault::Fault;
 use waljet_job::Failure;
-use waljet_ops::init::Parts;
 use waljet_ops::servers::{Choice, ServerAccess};
-use waljet_supervisor::Role;
 use waljet_supervisor::process::{CompanionHandles, Host, MainPart};
 use waljet_supervisor::serve::{Serve, ServeRequest};
 
-use super::run::{self, ProcessKind};
-use super::{Global, block_on};
+use super::{Global, block_on, run};
 use crate::progress::LogReporter;
 use crate::render::print_data;
 
@@ -38,14 +35,13 @@ pub(crate) struct Arguments {
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Arguments) -> Result<ExitCode, Failure> {
     if args.is_original {
-        let mut choice = Choice::preliminary(global.inputs(), &load)?;
-        block_on(choice.settle(ServerAccess::Writes, &load, &global.terminal()))?;
+        let choice = Choice::load(global.inputs(), &load)?;
+        choice.check(ServerAccess::Writes, &global.terminal())?;
         let serve = Serve::open(choice.inputs)?;
         return print_data(&format!("{}\n", block_on(serve.confirm_original())?)).map(|()| ExitCode::SUCCESS);
     }
     let request = ServeRequest { command: args.command.clone(), accepts_gap: args.accept_gap };
-    let kind = ProcessKind { name: "process", load: &load, role: Role::Relay(Parts::default()) };
-    let ended = run::run_process(global, kind, async |_, inputs, traces, shutdown| {
+    let ended = run::run_process(global, "process", &load, async |_, inputs, traces, shutdown| {
         Serve::open(inputs)?.run(&request, shutdown, traces, &LogReporter).await
     });
     ended.map(ExitCode::from)
