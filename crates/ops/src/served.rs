@@ -39,8 +39,8 @@ pub(crate) async fn leader(config: &Config) -> Result<Option<Leader>, Fault> {
     Ok(all.into_iter().find(|found| found.slot == config.relay.source.slot).and_then(|found| found.leader))
 }
 
-/// Returns whether some relay reads the outbox although no `waljet serve` holds the lease. That is the only way to
-/// detect a `waljet run` of release 0.4.0.
+/// Returns whether some relay reads the outbox although no `waljet serve` holds the lease. The installation
+/// has then moved to `waljet run`, which takes no lease.
 pub(crate) async fn has_other_relay(config: &Config) -> bool {
     let is_without_leader = leader(config).await.is_ok_and(|leader| leader.is_none_or(|leader| !leader.runs));
     is_without_leader && is_read(&config.relay).await.unwrap_or(false)

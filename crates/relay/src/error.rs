@@ -16,8 +16,8 @@ pub const CODES: &[(Code, &str)] = &[
          rules, and the message says which. A range of LSNs can be read only from the journal (the relay's record of \
          published events) or the WAL, because the outbox table has no LSNs. The name in `--run` has at most 64 \
          characters: letters, digits, `-`, `_` and `.`. The template in `--subject` must begin with fixed text. A \
-         relay whose `publisher.mode` is `chain` or `atomic` must be the only publisher of its stream, and so must an \
-         older relay that has chosen `chain`. Correct the arguments and run the command again. If a running relay is \
+         relay whose `publisher.mode` is `chain` or `atomic` must be the only publisher of its stream. \
+         Correct the arguments and run the command again. If a running relay is \
          the cause, stop it first, or replay to another stream.",
     ),
     (

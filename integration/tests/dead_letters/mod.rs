@@ -134,7 +134,7 @@ async fn what_is_asked_of_a_dead_letter_in_another_state_is_answered_with_that_s
     }
     let unknown = run_cli(&rig, &["dead-letters", "show", "77"]).await?;
     ensure!(unknown.code == 1 && unknown.err.contains("there is no dead letter 77"), "{}", unknown.err);
-    assert_eq!(list(&rig, &["--all", "--reason", "header-reserved"]).await?.len(), 2);
+    assert_eq!(list(&rig, &["--all", "--code", "header-reserved"]).await?.len(), 2);
     assert_eq!(list(&rig, &["--all", "--aggregate", "order/2"]).await?.len(), 0);
     Ok(())
 }

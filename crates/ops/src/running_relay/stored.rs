@@ -20,9 +20,7 @@ pub(super) async fn status(config: &Config) -> Result<(RunningRelay, String), St
         return Err(format!("waljet serve on {process} has not renewed its lease for {time}"));
     }
     let Some((relay, age)) = state.as_deref().and_then(RunningRelay::parse).zip(state_age) else {
-        return Err(format!(
-            "waljet serve on {process} has not stored its state: it is starting, or is of release 0.4.0"
-        ));
+        return Err(format!("waljet serve on {process} is starting, and has not stored its state yet"));
     };
     let from = format!("the database, where waljet serve on {process} stored it {age:.1} s ago");
     Ok((relay.with("state_age_seconds", &age), from))

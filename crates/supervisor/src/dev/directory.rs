@@ -58,12 +58,6 @@ impl Directory {
             let hint = "start waljet dev in your project's directory, where you have write permission";
             halt(DEV, format!("directory {:?} cannot be written", Settings::FOLDER)).cause(error).hint(hint)
         };
-        // Only an older `waljet dev` has no database in its settings. It cannot run beside this one: the test helpers
-        // would call the older binary, which resets its own database no matter which one they name.
-        if others.iter().any(|other| other.database.is_none()) {
-            return Err(halt(DEV, "an older waljet dev is already running in this directory")
-                .hint("stop it with Ctrl-C, and start it again"));
-        }
         let path = Path::new(Settings::DATABASES).join(file_name(&database.to_string()));
         let Some(own) = lock_directory(&path, &settings).map_err(failed)? else {
             return Err(halt(

@@ -164,7 +164,7 @@ async fn refuse_other_databases(config: &Config) -> Result<(), Fault> {
 }
 
 async fn remove(config: &Config, installation: &Installation, outbox: &[TableName]) -> Result<(), Fault> {
-    // An older `waljet dev` does not know the locks and has not stopped, so look for a running process.
+    // The locks stop only `waljet dev`, so look for any other process.
     if let Some(process) = installation.running_process(Counted::Program).await? {
         let name = database_name(&config.relay.source.connect);
         return Err(halt(DATABASE_IN_USE, format!("nothing was changed: {process} works with {name}"))

@@ -54,7 +54,7 @@ impl ProcessTree {
         self.members.retain(|id, member| {
             let Some(index) = table.iter().position(|process| process.id == *id) else { return false };
             member.process = table.swap_remove(index);
-            // Older client libraries remove their handler at the first signal. So a process that no longer catches
+            // Many programs remove their handler at the first signal. So a process that no longer catches
             // SIGTERM has already got one from somebody else.
             if member.first_disposition == Disposition::Catches && member.process.sigterm != Disposition::Catches {
                 member.note_signal(now);

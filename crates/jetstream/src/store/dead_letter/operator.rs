@@ -70,11 +70,6 @@ impl DeadLetterBucket {
                 true
             })
             .await?;
-        // Notify a second time. A relay of an older version may have removed the first notification, because it removes
-        // all of them when it settles its last decision.
-        if changed.is_some() {
-            self.notify_relay(number).await?;
-        }
         Ok(changed.is_some())
     }
 

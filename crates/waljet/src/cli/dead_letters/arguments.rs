@@ -20,7 +20,7 @@ pub(super) struct List {
     #[command(flatten)]
     pub(super) which: FilterArgs,
     /// Only dead letters with this error code, and the events that they block
-    #[arg(long, alias = "reason", value_name = "CODE")]
+    #[arg(long, value_name = "CODE")]
     pub(super) code: Option<String>,
     /// Only events in this state: dead, parked (blocked by a dead letter), retry, stored (published) or discarded
     #[arg(long, value_name = "STATE", value_parser = state)]
