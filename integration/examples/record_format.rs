@@ -36,7 +36,7 @@ use waljet_testbed::{Pair, Rig, SLOT, connect, wait_for};
 const RECORDING: &str = "recording";
 
 /// What is recorded.
-const FORMAT: Format = Format::Fifteen;
+const FORMAT: Format = Format::INTERFACE;
 
 #[tokio::main]
 async fn main() -> Result<()> {
@@ -59,8 +59,8 @@ async fn main() -> Result<()> {
         }
     }
     if wanted("shop-answers") {
-        let one = Box::pin(shop_answers(newest().await?, FORMAT)).await?;
-        write("shop/answers.txt", &common(&one, &Box::pin(shop_answers(newest().await?, FORMAT)).await?))?;
+        let one = Box::pin(shop_answers(newest().await?)).await?;
+        write("shop/answers.txt", &common(&one, &Box::pin(shop_answers(newest().await?)).await?))?;
     }
     if wanted("shop") {
         Box::pin(stored_by_shop(oldest().await?)).await?;
@@ -100,7 +100,7 @@ fn words() -> Result<()> {
     write("commands.txt", &command_lines(&printed(&["docs", "cli"])?))?;
     write("codes.txt", &codes(&printed(&["docs", "errors"])?))?;
     let mut missing: BTreeSet<String> = keys(FORMAT)?.iter().map(|key| unnumbered(key)).collect();
-    for format in Format::ALL {
+    for format in Format::WITH_CONFIGURATIONS {
         for name in format.configurations() {
             let keys = shown(format, &["--config", &format!("{name}.toml")], &BTreeMap::new())?;
             let given: BTreeSet<String> = keys.keys().map(|key| unnumbered(key)).collect();

@@ -1,4 +1,4 @@
-//! What earlier releases offered and stored. Every later version must stay compatible with it.
+//! The data that each release stored, which must still open, and the interface of the last release.
 //!
 //! `integration/tests/fixtures` has a folder for each format, as the example `record_format` recorded it. The recording
 //! and the tests look at a program with the same functions, which are here.
@@ -42,18 +42,17 @@ pub enum Format {
     One,
     /// Commit 1b60e6f: also polling, consumers and webhooks.
     Two,
-    /// Commit 0e46b62: also workers. Only what a [`Shop`] stores is recorded.
+    /// Commit 0e46b62: also workers. Only a [`Shop`] is recorded.
     Four,
-    /// Commit 5d47763a: also timers, and pauses of consumers. Only what a [`Shop`] stores is recorded.
+    /// Commit 5d47763a: also timers, and pauses of consumers. Only a [`Shop`] is recorded.
     Six,
     /// Commit 0621d164, which is release 0.4.0: also the journal, `waljet serve`, and repeating timers.
     Eight,
-    /// Commit 3d9be68c, which stores the same as fe1f9ab0: also which variables have named the servers. Only
-    /// stored data is recorded.
+    /// Commit 3d9be68c, which stores the same as fe1f9ab0: also which variables have named the servers.
     Nine,
-    /// Commit 51b53cc3: also the journal's holes and boundary, marks by id, and long jobs. Only stored data is recorded.
+    /// Commit 51b53cc3: also the journal's holes and boundary, marks by id, and long jobs.
     Ten,
-    /// Commit 6cf8b71d, which stores the same as bf68b723: also backfills and aliases. Only stored data is recorded.
+    /// Commit 6cf8b71d, which stores the same as bf68b723: also backfills and aliases.
     Eleven,
     /// Commit a11812f7: also the log of used quotas. A relay alone stores format 11, so its data is not recorded again.
     Twelve,
@@ -66,8 +65,11 @@ pub enum Format {
 }
 
 impl Format {
-    /// Those whose commands, configurations and answers are recorded, too.
-    pub const ALL: [Self; 7] =
+    /// The only format whose interface is recorded: commands, answers, error codes, metrics and messages.
+    pub const INTERFACE: Self = Self::Fifteen;
+
+    /// Those that have configurations. Each has only the keys that it added, so together they cover today's keys.
+    pub const WITH_CONFIGURATIONS: [Self; 7] =
         [Self::One, Self::Two, Self::Eight, Self::Twelve, Self::Thirteen, Self::Fourteen, Self::Fifteen];
 
     /// Returns the path of a file of the recording.

@@ -13,6 +13,47 @@ use crate::{Families, add_scrape};
 
 /// The commands, in an order in which each finds what it needs.
 const COMMANDS: &str = "\
+replay --from-lsn 0/0 --keep-ids --json
+schema --since 0.7.0
+config detect --json
+config detect --table public.missing --json
+dead-letters discard --all --only-dead --reason test --consumer billing
+schema --since 0.6.0
+repair --json
+targets accept-gap --json
+targets accept-gap --yes --json
+consumers drop-type billing no.such --yes --json
+consumers remove nobody --yes --json
+schema --since 0.5.0
+consumers list --json
+consumers backfill billing order.* --json
+consumers backfill billing order.* --since 1h --yes --json
+consumers backfill nobody order.* --json
+consumers rename billing invoicing --json
+consumers rename nobody invoicing --yes --json
+replay --from-lsn 0/1 --json
+schema --since 0.4.0
+check --with dispatch,deliver --json
+config nats-permissions --json
+schema
+schema --since 0.3.0
+wait --timeout 2s --json
+reset --json
+copy --json
+trace --aggregate order/bad --json
+trace EVENT --json
+timers list --json
+timers list --repeating --json
+timers resume order.* --json
+targets attempts acme --json
+targets accept-key --json
+consumers pause billing order.other --json
+consumers resume billing order.other --json
+consumers bind billing --none --json
+consumers skip billing order.held --json
+consumers drop-type billing order.* --json
+consumers accept-gap billing --json
+consumers move billing --stream MISSING --json
 check --json
 status --json
 tail --count 1 --last 3 --json
@@ -53,68 +94,12 @@ consumers rewind billing --since 1h --yes --json
 consumers remove billing --json
 consumers remove billing --yes --json";
 
-/// The commands for workers and timers, and the others that came after format 2. They run before [`COMMANDS`].
-const LATER_COMMANDS: &str = "\
-check --with dispatch,deliver --json
-config nats-permissions --json
-schema
-schema --since 0.3.0
-wait --timeout 2s --json
-reset --json
-copy --json
-trace --aggregate order/bad --json
-trace EVENT --json
-timers list --json
-timers list --repeating --json
-timers resume order.* --json
-targets attempts acme --json
-targets accept-key --json
-consumers pause billing order.other --json
-consumers resume billing order.other --json
-consumers bind billing --none --json
-consumers skip billing order.held --json
-consumers drop-type billing order.* --json
-consumers accept-gap billing --json
-consumers move billing --stream MISSING --json";
-
-/// The commands that came after format 8. They run first, and change none of the other answers.
-const COMMANDS_OF_FORMAT_12: &str = "\
-consumers list --json
-consumers backfill billing order.* --json
-consumers backfill billing order.* --since 1h --yes --json
-consumers backfill nobody order.* --json
-consumers rename billing invoicing --json
-consumers rename nobody invoicing --yes --json
-replay --from-lsn 0/1 --json
-schema --since 0.4.0";
-
-/// The same for the commands that came after format 12.
-const COMMANDS_OF_FORMAT_13: &str = "\
-repair --json
-targets accept-gap --json
-targets accept-gap --yes --json
-consumers drop-type billing no.such --yes --json
-consumers remove nobody --yes --json
-schema --since 0.5.0";
-
-/// The same for the commands that came after format 13.
-const COMMANDS_OF_FORMAT_14: &str = "\
-config detect --json
-config detect --table public.missing --json
-dead-letters discard --all --only-dead --reason test --consumer billing
-schema --since 0.6.0";
-
-/// The same for the commands that came after format 14.
-const COMMANDS_OF_FORMAT_15: &str = "\
-replay --from-lsn 0/0 --keep-ids --json
-schema --since 0.7.0";
-
 /// The routes of every process.
 const ROUTES: [&str; 6] =
     ["GET /", "GET /livez", "GET /readyz", "GET /readyz?standby=ok", "GET /status", "GET /metrics"];
 
-/// The routes that came after format 2, each with the process that is asked.
-const LATER_ROUTES: [(&str, &str); 10] = [
+/// The routes that only one process has, each with that process.
+const OWN_ROUTES: [(&str, &str); 10] = [
     ("relay", "GET /overview"),
     ("relay", "GET /events"),
     ("relay", "GET /event?sequence=2&payload=true"),
@@ -131,15 +116,15 @@ const LATER_ROUTES: [(&str, &str); 10] = [
 const TARGETS_TOKEN: &str = "fedcba9876543210";
 
 /// Asks the routes of a process, once its metrics include this one.
-async fn routes(found: &mut Members, format: Format, process: &str, port: u16, metric: &str) -> Result<()> {
+async fn routes(found: &mut Members, process: &str, port: u16, metric: &str) -> Result<()> {
     let ask = async |request: &'static str| {
         let bearer = format!("Bearer {}", if request.contains("/targets/") { TARGETS_TOKEN } else { TOKEN });
         tokio::task::spawn_blocking(move || http_send(port, request, &[("Authorization", &bearer)], "")).await?
     };
     wait_for(metric, LIMIT, async || anyhow::Ok(ask("GET /metrics").await?.body.contains(metric))).await?;
     let mut families = Families::new();
-    let later = LATER_ROUTES.into_iter().filter(|(asked, _)| format >= Format::Eight && *asked == process);
-    for request in ROUTES.into_iter().chain(later.map(|(_, request)| request)) {
+    let own = OWN_ROUTES.into_iter().filter(|(asked, _)| *asked == process);
+    for request in ROUTES.into_iter().chain(own.map(|(_, request)| request)) {
         let answer = ask(request).await?;
         found.insert(format!("{process} {request}: {}", answer.status));
         if let Ok(value) = serde_json::from_str(&answer.body) {
@@ -155,31 +140,24 @@ async fn routes(found: &mut Members, format: Format, process: &str, port: u16, m
 }
 
 /// Runs the commands and asks the routes of a [`Shop`], and returns what was answered.
-pub async fn shop_answers(mut rig: Rig, format: Format) -> Result<Members> {
+pub async fn shop_answers(mut rig: Rig) -> Result<Members> {
     rig.set("admin.token", TOKEN)?;
     rig.set("consumers.databases", &rig.postgres.url())?;
-    let has_workers = format >= Format::Eight;
-    if has_workers {
-        rig.set("deliver.token", TARGETS_TOKEN)?;
-    }
-    let mut shop = Shop::new(&mut rig, format).await?;
+    rig.set("deliver.token", TARGETS_TOKEN)?;
+    let mut shop = Shop::new(&mut rig, Format::INTERFACE).await?;
     shop.make_history(&mut rig).await?;
-    if has_workers {
-        shop.set_schedule().await?;
-        shop.until("(SELECT due_at > now() FROM waljet.timer)").await?;
-        shop.pause_and_set_timer(&rig).await?;
-    }
+    shop.set_schedule().await?;
+    shop.until("(SELECT due_at > now() FROM waljet.timer)").await?;
+    shop.pause_and_set_timer(&rig).await?;
     // No service calls the function of a trigger.
     let mut found: Members =
         objects(&shop.client).await?.into_iter().filter(|line| !line.ends_with(" trigger")).collect();
     // The relay counts the waiting events only after the first request.
-    let metric = if has_workers { "waljet_consumer_handler_waiting_events{" } else { "consumer=\"billing\"" };
-    routes(&mut found, format, "relay", rig.admin_port(), metric).await?;
-    routes(&mut found, format, "deliverer", shop.admin.port(), "target=\"acme\"").await?;
-    if has_workers {
-        // The dispatcher reports the paused type only after it has noticed the pause.
-        routes(&mut found, format, "dispatcher", shop.dispatcher_admin.port(), "waljet_dispatch_paused_type{").await?;
-    }
+    let metric = "waljet_consumer_handler_waiting_events{";
+    routes(&mut found, "relay", rig.admin_port(), metric).await?;
+    routes(&mut found, "deliverer", shop.admin.port(), "target=\"acme\"").await?;
+    // The dispatcher reports the paused type only after it has noticed the pause.
+    routes(&mut found, "dispatcher", shop.dispatcher_admin.port(), "waljet_dispatch_paused_type{").await?;
 
     let request = shop.requests().into_iter().next().context("no request has arrived")?;
     found.insert(format!("webhook: {}", request.head.lines().next().unwrap_or_default()));
@@ -192,16 +170,8 @@ pub async fn shop_answers(mut rig: Rig, format: Format) -> Result<Members> {
     let dead = "SELECT number::text FROM waljet.target_event WHERE state = 'dead'";
     let letter: String = shop.client.query_one(dead, &[]).await?.try_get(0)?;
     let mut script = Script { rig, found };
-    let commands = [
-        (Format::Fifteen, COMMANDS_OF_FORMAT_15),
-        (Format::Fourteen, COMMANDS_OF_FORMAT_14),
-        (Format::Thirteen, COMMANDS_OF_FORMAT_13),
-        (Format::Twelve, COMMANDS_OF_FORMAT_12),
-        (Format::Eight, LATER_COMMANDS),
-        (Format::Two, COMMANDS),
-    ];
-    for command in commands.into_iter().filter(|(since, _)| format >= *since).flat_map(|(_, all)| all.lines()) {
-        if has_workers && command == "consumers remove billing --json" {
+    for command in COMMANDS.lines() {
+        if command == "consumers remove billing --json" {
             // The command refuses a consumer whose workers ask for events, or have just declared it.
             shop.stop_consumer().await?;
             let long_ago = "UPDATE waljet.consumer_declaration SET declared_at = declared_at - interval '1 hour';

@@ -1,6 +1,5 @@
 //! Scripts and dashboards that read what waljet answers keep working: commands, exit codes, JSON, error codes, metrics.
 
-use std::collections::BTreeSet;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
@@ -8,9 +7,9 @@ use serde_json::Value;
 use waljet_integration::formats::{Format, answers, has_all, lacking, published, shop_answers};
 use waljet_integration::{all_metrics, newest, program};
 
-/// Returns the lines of a file in all formats.
+/// Reads a file of the recorded interface.
 fn recorded(name: &str) -> Result<String> {
-    Format::ALL.iter().map(|format| format.recorded(name)).collect()
+    Format::INTERFACE.recorded(name)
 }
 
 /// Fails with the lines that have no match.
@@ -22,7 +21,7 @@ fn complete(lines: &[&str]) -> Result<()> {
 #[test]
 fn every_command_line_is_accepted() -> Result<()> {
     let program = program()?;
-    for line in recorded("commands.txt")?.lines().collect::<BTreeSet<_>>() {
+    for line in recorded("commands.txt")?.lines() {
         // The arguments before `--help` are parsed, and nothing is done.
         let output = Command::new(&program).args(line.split(' ').skip(1)).arg("--help").output()?;
         ensure!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
@@ -46,18 +45,9 @@ async fn every_answer_has_its_members_and_every_command_its_exit_code() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn polling_consumers_and_webhooks_keep_their_answers_metrics_tables_and_requests() -> Result<()> {
-    let found = Box::pin(shop_answers(newest().await?, Format::Two)).await?;
-    complete(&lacking(&Format::Two.recorded("shop/answers.txt")?, &found))
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn workers_timers_and_sql_keep_the_interface_of_formats_8_to_15() -> Result<()> {
-    let found = Box::pin(shop_answers(newest().await?, Format::Fifteen)).await?;
-    for format in [Format::Eight, Format::Twelve, Format::Thirteen, Format::Fourteen, Format::Fifteen] {
-        complete(&lacking(&format.recorded("shop/answers.txt")?, &found))?;
-    }
-    Ok(())
+async fn workers_timers_webhooks_and_sql_keep_their_interface() -> Result<()> {
+    let found = Box::pin(shop_answers(newest().await?)).await?;
+    complete(&lacking(&recorded("shop/answers.txt")?, &found))
 }
 
 #[tokio::test(flavor = "multi_thread")]

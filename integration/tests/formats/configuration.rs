@@ -18,7 +18,7 @@ fn means_the_same(format: Format, name: &str, now: &BTreeMap<String, Value>) -> 
 
 #[test]
 fn every_key_of_a_file_means_the_same() -> Result<()> {
-    for format in Format::ALL {
+    for format in Format::WITH_CONFIGURATIONS {
         for name in format.configurations() {
             means_the_same(format, name, &shown(format, &["--config", &format!("{name}.toml")], &BTreeMap::new())?)?;
         }
@@ -28,7 +28,7 @@ fn every_key_of_a_file_means_the_same() -> Result<()> {
 
 #[test]
 fn every_key_is_an_environment_variable() -> Result<()> {
-    Format::ALL.into_iter().try_for_each(works_as_variables)
+    Format::WITH_CONFIGURATIONS.into_iter().try_for_each(works_as_variables)
 }
 
 fn works_as_variables(format: Format) -> Result<()> {

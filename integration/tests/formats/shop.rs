@@ -114,10 +114,9 @@ async fn continues(mut rig: Rig, format: Format, start: Start) -> Result<()> {
 
     // The secret before the rotation signs, too.
     let request = shop.requests().into_iter().find(|request| request.path() == "acme").context("no request")?;
-    let answers = Format::Two.recorded("shop/answers.txt")?;
-    let secret = answers.lines().find_map(|line| line.strip_prefix("waljet targets secret acme --json: prints "));
+    let secret = "whsec_oMG7Q+m7iGzb3CBA0yjxuUu9lLYygaupId8qOh9bDVU=";
     let (id, time) = (request.header("webhook-id"), request.header("webhook-timestamp").parse()?);
-    let signature = standardwebhooks::Webhook::new(secret.context("no secret")?)?.sign(id, time, &request.body)?;
+    let signature = standardwebhooks::Webhook::new(secret)?.sign(id, time, &request.body)?;
     let signatures: Vec<&str> = request.header("webhook-signature").split(' ').collect();
     ensure!(signatures.len() == 2 && signatures.contains(&signature.as_str()), "{}", request.head);
 

@@ -1,6 +1,6 @@
-//! The part of release 0.5.0's interface that the example `record_format` does not reach.
+//! The part of the interface that the example `record_format` does not reach.
 //!
-//! `format13/supplement.txt` has what this test prints with `--nocapture` if `WALJET_PROGRAM` names that release.
+//! `supplement.txt` has what this test prints with `--nocapture` if `WALJET_PROGRAM` names the recorded release.
 
 use anyhow::{Result, ensure};
 use waljet_integration::formats::{Format, Members, add_members, lacking};
@@ -33,7 +33,7 @@ async fn metrics_of_durable_consumers_and_rare_commands_of_targets_keep_their_fo
     }
 
     found.iter().for_each(|line| println!("{line}"));
-    let recorded = Format::Thirteen.recorded("supplement.txt")?;
+    let recorded = Format::INTERFACE.recorded("supplement.txt")?;
     let gone = lacking(&recorded, &found);
     ensure!(gone.is_empty(), "these are gone, or changed:\n{}", gone.join("\n"));
     Ok(())
