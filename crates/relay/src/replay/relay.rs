@@ -171,6 +171,6 @@ fn exclusive_publisher_fault(relay: &RelayOptions) -> Fault {
     );
     halt(REPLAY, what).hint(
         "stop the relay, replay, and start it again; or publish to another stream with --subject; or restart the \
-         relay with this version of waljet and publisher.mode = \"auto\", which lets a replay run alongside it",
+         relay with publisher.mode = \"auto\", which lets a replay run alongside it",
     )
 }
