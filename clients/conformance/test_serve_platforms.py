@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import json
 import os
 import resource
 import shutil
@@ -15,7 +14,7 @@ from nats import connect
 from rig.process import Process, free_port
 from rig.proxy import Mode, Proxy
 from rig.serve import WORKER, Installation, installed
-from rig.servers import Nats, Pooler, answers, body_of, program
+from rig.servers import Nats, Pooler, answers, program
 
 pytestmark = pytest.mark.independent
 

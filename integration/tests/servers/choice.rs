@@ -45,7 +45,6 @@ async fn database_url_wins_even_if_the_database_of_pghost_has_an_installation() 
     terminal.run("waljet init")?;
     // The name of a slot is unique in a server.
     sql_on(&rig, "SELECT pg_drop_replication_slot('waljet')").await?;
-    sql_on(&rig, "SELECT pg_create_logical_replication_slot('other', 'pgoutput')").await?;
     terminal.run(&format!("{} DATABASE_URL={shop}", for_psql(&rig)))?;
     terminal.run("waljet init")?;
     ensure!(count(&shop, TABLES).await? > 0);

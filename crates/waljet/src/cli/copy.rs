@@ -5,7 +5,7 @@
 //! whether `waljet dev`, `waljet serve` or the plain relay will run the copy, and formats the report (a `Separation`).
 
 use clap::Args;
-use waljet_config::{Inputs, typed_database};
+use waljet_config::typed_database;
 use waljet_job::{Exit, Failure};
 use waljet_ops::copy::{self, Scope, Separation};
 use waljet_ops::served;
