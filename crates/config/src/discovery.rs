@@ -83,7 +83,7 @@ mod tests {
 
     #[test]
     fn a_process_is_not_found_for_another_file_or_database() {
-        let database = Address::of(&waljet_postgres::ConnectOptions::parse("postgres://u@a/dev").unwrap());
+        let database = Address::of(&waljet_postgres::Conninfo::parse("postgres://u@a/dev").unwrap());
         let running = [Settings { database: Some(database), ..Settings::default() }];
         let is_found = |file, given: &[GivenValue]| !candidates(&running, file, given).is_empty();
         let variable = |url: &str| {

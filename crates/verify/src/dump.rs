@@ -23,7 +23,7 @@ pub struct Dump {
     path: PathBuf,
     /// The size of the file in bytes, for the progress bar.
     size: u64,
-    reader: BufReader<DecodeReaderBytes<File, Vec<u8>>>,
+    reader: BufReader<Box<DecodeReaderBytes<File, Vec<u8>>>>,
 }
 
 impl Dump {
@@ -38,7 +38,7 @@ impl Dump {
         let file = File::open(path).map_err(|error| unreadable(path, error))?;
         let size = file.metadata().map_or(0, |metadata| metadata.len());
         let mut reader =
-            BufReader::new(DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(file));
+            BufReader::new(Box::new(DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(file)));
         let start = reader.fill_buf().map_err(|error| unreadable(path, error))?;
         let (what, hint) = match start.trim_ascii_start() {
             [0x1f, 0x8b, ..] => ("compressed", "unpack it with gunzip"),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
-use dotenv_ng::{EnvLoader, EnvMap, EnvSequence, Error, ParseErrorKind};
+use dotenv::{EnvLoader, EnvMap, EnvSequence, Error, ParseErrorKind};
 use waljet_config::error::CONFIG_FILE;
 use waljet_fault::Fault;
 use waljet_job::halt;

@@ -71,7 +71,7 @@ impl CompanionHandles {
             reason,
             code,
         };
-        let dispatcher = self.dispatcher.iter().map(|tracker| part("dispatch", self.health_of_dispatcher(tracker)));
+        let dispatcher = self.dispatcher.iter().map(|tracker| part("dispatch", dispatcher::health(tracker)));
         let deliverer = self.deliverer.iter().map(|deliverer| part("deliver", deliverer.health()));
         dispatcher.chain(deliverer).collect()
     }
