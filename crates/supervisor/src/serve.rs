@@ -53,7 +53,6 @@ pub struct Serve {
 struct Context<'a> {
     base: &'a BaseSettings,
     database: &'a Served,
-    request: &'a ServeRequest,
     host: &'a dyn StepReporter,
 }
 
@@ -118,7 +117,7 @@ impl Serve {
                     nats_url: base.nats_url(),
                     beside: ProcessCommand::Serve,
                 }),
-                installation: &Context { base, database, request, host },
+                installation: &Context { base, database, host },
                 probes: Probes::new(host, base.admin_port.take()),
                 traces,
             };

@@ -13,7 +13,7 @@ use waljet_postgres::installation::served::STORE_LEASE;
 use waljet_relay::RelayOptions;
 
 use super::set_up::SetUp;
-use super::{Context, Serve, ServeRequest};
+use super::{Context, Serve};
 use crate::nats::{ManagedNats, NatsMode};
 
 impl Serve {
@@ -42,7 +42,7 @@ impl Serve {
         let (nats, location) = (NatsMode::Temporary(login), base.location());
         let mut server = ManagedNats::new(&nats);
         server.start().await?;
-        let context = &Context { base, database, request: &ServeRequest::default(), host };
+        let context = &Context { base, database, host };
         let prepared = Box::pin(SetUp { context }.attempt()).await?;
         let lease_taken_fault = || {
             halt(
