@@ -91,9 +91,9 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         TWO_SERVERS,
-        "Nothing was deleted, because waljet cannot tell which database you mean. Several `waljet dev` or `waljet serve` \
-         processes with different databases are running in this directory, and the command specifies none. Put \
-         `DATABASE_URL=URL` before the command.",
+        "Nothing was deleted, because waljet cannot tell which database you mean. Several `waljet dev` or \
+         `waljet serve` processes with different databases are running in this directory, and the command specifies \
+         none. Put `DATABASE_URL=URL` before the command.",
     ),
     (
         MAY_BE_COPY,
