@@ -69,7 +69,7 @@ impl TargetEventRow {
             sequence: self.sequence.try_into().ok(),
             head: self.head.as_deref().filter(|head| !head.is_empty()).map_or_else(without_copy, decoded),
             payload_bytes: self.payload_bytes,
-            // `store_copy` raises `attempts` to 1, so only `reason` shows whether the event was attempted.
+            // Releases up to 0.7.0 stored a copy with at least 1 attempt, so only `reason` shows whether there was one.
             attempts: if self.reason.is_some() { self.attempts } else { 0 },
             error: self.reason.map(|reason| reason.explain(self.status)),
             // The row does not have the time of the first attempt, and each attempt updates the row.
@@ -185,15 +185,11 @@ impl WebhookDatabase {
     }
 
     /// Stores the copy of an event. An empty head says that the stream did not have it any more.
-    ///
-    /// **Stored data**: `attempts` is raised to at least 1, because an older binary ignores the copy of a row without
-    /// attempts. Readers treat a row without a `reason` as never attempted, whatever `attempts` says.
     pub(crate) async fn store_copy(&self, number: i64, event: Option<&Event>) -> Result<(), Fault> {
         let copy = event.map(|event| format!("{}, {}", bytea(&StoredHead::column_of(event)), bytea(event.payload())));
         let copy = copy.as_deref().unwrap_or("'', NULL");
         let sql = format!(
-            "UPDATE waljet.target_event SET (head, payload) = ({copy}), attempts = greatest(attempts, 1)
-            WHERE number = {number} AND {LACKS_COPY}"
+            "UPDATE waljet.target_event SET (head, payload) = ({copy}) WHERE number = {number} AND {LACKS_COPY}"
         );
         self.run("copy a waiting event", &sql).await.map(drop)
     }

@@ -165,7 +165,7 @@ impl WebhookDatabase {
         (target, sequence): (TargetId, Sequence),
     ) -> Result<Vec<EventRecord>, Fault> {
         // The event's id and type stay in the row, and are not loaded. A row without a `reason` was never attempted,
-        // even if copying its message has raised `attempts`.
+        // even if a release up to 0.7.0 has raised `attempts` when it copied the message.
         let query = format!(
             "SELECT target, sequence, stored_at, state, due, counted, delivered_then, crashes, reason, status,
                 CASE WHEN reason IS NULL THEN 0 ELSE attempts END AS attempts,

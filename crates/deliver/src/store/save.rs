@@ -62,12 +62,7 @@ impl UpsertTable {
         }
         let Self { name, conflict, fixed, changing, also } = self;
         // The new values for ON CONFLICT: the same columns, each with `excluded.` (the first gets it in `after`).
-        let mut excluded = changing.replace(", ", ", excluded.");
-        if *name == EVENT.name {
-            // A row with a copy must keep at least one attempt; see `store_copy`.
-            let at_least_one = "greatest(excluded.attempts, (target_event.payload IS NOT NULL)::integer)";
-            excluded = excluded.replace("excluded.attempts", at_least_one);
-        }
+        let excluded = changing.replace(", ", ", excluded.");
         let before = format!(
             ", write_{name} AS (INSERT INTO waljet.{name} ({fixed}, {changing})
             SELECT {fixed}, {changing} FROM mine, json_populate_recordset(NULL::waljet.{name}, "
