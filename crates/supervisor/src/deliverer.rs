@@ -120,8 +120,8 @@ impl DelivererService {
     }
 }
 
-/// Connects. It retries after temporary faults, and until `waljet init` has upgraded outdated tables. Alongside a relay,
-/// it retries after any fault, because the process keeps running and nobody would restart the deliverer.
+/// Connects. It retries after temporary faults, and until `waljet init` has upgraded outdated tables. Alongside a
+/// relay, it retries after any fault, because the process keeps running and nobody would restart the deliverer.
 async fn wait_for_servers(
     config: &Config,
     company: ColocatedComponents,

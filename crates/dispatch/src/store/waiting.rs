@@ -173,7 +173,8 @@ impl ConsumerTables {
 fn retry() -> String {
     format!(
         "UPDATE waljet.consumer_event
-        SET is_early = NOT dead, is_postponed = false, dead = false, due = now(), changed_at = now(), history = history || $3
+        SET is_early = NOT dead, is_postponed = false, dead = false, due = now(), changed_at = now(),
+            history = history || $3
         WHERE consumer = $1 AND number = $2 AND {IS_BLOCKED} RETURNING 1"
     )
 }

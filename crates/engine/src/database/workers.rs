@@ -144,7 +144,8 @@ impl OwnerToken {
                     SELECT d.name FROM waljet.consumer_declaration d JOIN waljet.consumer c USING (name)
                     WHERE c.id = {consumer} AND d.consumer IS NULL FOR UPDATE OF d SKIP LOCKED))
             INSERT INTO waljet.consumer_dispatch (consumer, workers, unserved, gap, report)
-            SELECT {consumer}, * FROM json_to_record($1::json) t(workers integer, unserved text[], gap text, report jsonb)
+            SELECT {consumer}, *
+            FROM json_to_record($1::json) t(workers integer, unserved text[], gap text, report jsonb)
             ON CONFLICT (consumer) DO UPDATE
             SET workers = excluded.workers, unserved = excluded.unserved, gap = excluded.gap, report = excluded.report"
         );

@@ -38,7 +38,7 @@ pub(crate) fn of_consumer(consumer: &ConsumerState) -> Vec<Problem> {
             late
         });
     }
-    // A pattern that was stored before release 0.4.0 may be invalid. It matches no event, so the consumer looks healthy.
+    // A pattern from before release 0.4.0 may be invalid. It matches no event, so the consumer looks healthy.
     for pattern in consumer.of_workers.iter().flat_map(|workers| &workers.types) {
         if let Some(why) = check_pattern(pattern).err().filter(|why| why.is_refused()) {
             let what = format!("its type {pattern:?} {why}, so it probably misses events");

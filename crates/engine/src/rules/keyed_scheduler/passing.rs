@@ -3,8 +3,7 @@
 //!
 //! Order is kept by key: the scheduler has one *lane* (a FIFO queue) for each key, and in the database an event waits
 //! for the earlier rows with its key. The key normally identifies the aggregate. So a passed dead letter is stored
-//! under a key of its own, the aggregate's key with a suffix. Nothing then waits for it, even in older versions of
-//! waljet.
+//! under a key of its own, the aggregate's key with a suffix. Nothing then waits for it.
 //!
 //! If an operator retries the dead letter, that key gets its own lane. `is_aggregate_busy` keeps this lane from running
 //! at the same time as another lane of the aggregate.
