@@ -34,7 +34,7 @@ MAILS = "effect JOIN outbox ON id = event_id WHERE consumer = 'mailing'"
 
 @pytest.mark.parametrize("source", ["slot", "polling"])
 @pytest.mark.parametrize("way", [Run, Serve, ServeWithSharedNats])
-@pytest.mark.parametrize("earlier", ["0.4.0", "format12", "0.5.0", "0.6.0"])
+@pytest.mark.parametrize("earlier", ["0.4.0", "format12", "0.5.0", "0.6.0", "0.7.0"])
 def test_forward_back_and_forward_again(earlier: str, way: type[Deployment], source: str) -> None:
     old, new = built(earlier), Release(program("WALJET_PROGRAM"), CLIENTS)
     with installed(has_slot=source == "slot") as shop, contextlib.ExitStack() as cleanup:

@@ -20,6 +20,7 @@ COMMITS = {
     "format12": "a11812f7",
     "0.5.0": "a6caf2dd",
     "0.6.0": "ba6f6ebd",
+    "0.7.0": "f3deae93",
 }
 
 

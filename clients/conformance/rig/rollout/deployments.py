@@ -85,8 +85,10 @@ class Run(Deployment):
 
     def upgrade(self, release: Release) -> None:
         self.release = release
-        self._replace_relay()
         self.waljet("init")
+        # The earlier relay and workers have to work on the new schema, before any successor can take over.
+        self.keep_working()
+        self._replace_relay()
         self._replace_worker()
 
     def roll_back(self, release: Release) -> None:
