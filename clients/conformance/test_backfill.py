@@ -15,7 +15,6 @@ import pytest
 from rig.consumer import Consumer, Event
 from rig.process import Process, free_port, wait_for, without_relay
 from rig.programs import Program, registered
-from rig.releases import built
 from rig.serve import Installation, Instance, installed
 from rig.servers import program as server
 from rig.service import Service, Setup, running
@@ -38,7 +37,7 @@ def events(kind: str, count: int = 3) -> list[Event]:
 
 
 def deploy(consumer: Consumer, *kinds: str, first: tuple[str, ...] = (), program: Program | None = None) -> Process:
-    """The workers of earlier releases keep running."""
+    """The workers of earlier deployments keep running."""
     program = program or registered()["psycopg"]
     return consumer.start(program, kinds=["plain", *kinds, *first], limits=dict.fromkeys(first, FIRST))
 
@@ -75,14 +74,13 @@ def causes(consumer: Consumer) -> dict[str, Any]:
     return {cause["cause"]: cause for cause in own["causes"]}
 
 
-def start_waljet(service: Service, name: str, *arguments: str, version: str | None = None) -> Process:
+def start_waljet(service: Service, name: str, *arguments: str) -> Process:
     variables = without_relay() | {
         "WALJET_POSTGRES__URL": service.postgres.url(),
         "WALJET_NATS__URL": service.nats.url,
         "WALJET_DISPATCH__LISTEN": f"127.0.0.1:{free_port()}",
     }
-    path = built(version).program if version else server("WALJET_PROGRAM")
-    return Process(service.folder / name, [path, *arguments], variables=variables)
+    return Process(service.folder / name, [server("WALJET_PROGRAM"), *arguments], variables=variables)
 
 
 def test_a_publisher_may_restart_before_its_worker(service: Service, programs: list[Program]) -> None:
@@ -313,39 +311,6 @@ def test_a_dump_from_the_middle_of_a_backfill_gives_each_event_once(has_slot: bo
         shop.check_effects()
         shop.place(10)
         shop.check_effects()
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("is_rewound", [False, True])
-def test_release_0_4_0_can_take_over_in_the_middle_of_a_backfill(is_rewound: bool) -> None:
-    with running(Setup()) as service, closing(Consumer(service, "rollback")) as consumer, ExitStack() as cleanup:
-        paid = [Event(str(n), event_type="paid") for n in range(1500)]
-        deploy(consumer)
-        consumer.publish(*paid[:1000])
-        pass_over(consumer)
-        [(middle,)] = service.sql("SELECT now()")
-        consumer.publish(*paid[1000:])
-        service.waljet("wait")
-        service.waljet("consumers", "pause", consumer.name)
-        deploy(consumer, first=("paid",))
-        wait_for("the first batch", lambda: len(service.sql(UNFINISHED, [consumer.name] * 2)) > 1)
-        for dispatcher in service.dispatchers:
-            dispatcher.kill()
-
-        older = start_waljet(service, "older", "dispatch", version="0.4.0")
-        cleanup.callback(older.kill)
-        if is_rewound:
-            rewind = "consumers", "rewind", consumer.name, "--since", middle.isoformat(), "--yes"
-            assert start_waljet(service, "rewind", *rewind, version="0.4.0").wait() == 0
-        service.waljet("consumers", "resume", consumer.name)
-        consumer.publish(*events("paid"))
-        pass_over(consumer)
-        consumer.wait_for_effects(paid[0])
-        assert "0.5.0" in causes(consumer)["backfill"]["what"]
-        older.stop()
-        service.dispatchers[0].start()
-        service.waljet("wait", "--timeout", "50s")
-        assert consumer.faults(consumer.published) == {}
 
 
 @pytest.mark.long

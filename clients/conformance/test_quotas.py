@@ -9,10 +9,10 @@ from rig.programs import registered
 from rig.service import Setup, running
 
 WRITTEN_AT = "SELECT handover_at FROM waljet.consumer_dispatch UNION ALL SELECT written_at FROM waljet.consumer_wait"
-# Release 0.4.0 takes over like this, and keeps the waits only in that column.
-OLDER_TAKEOVER = "UPDATE waljet.consumer SET epoch = epoch + 1, owner = 'older'"
+# A dispatcher that may not use the log takes over like this, and keeps the waits only in the column `handover`.
+TAKEOVER_WITHOUT_LOG = "UPDATE waljet.consumer SET epoch = epoch + 1, owner = 'other'"
 WAITS = "SELECT jsonb_array_elements(handover #> '{gates,0,waits}') FROM waljet.consumer_dispatch"
-# Under that release, all tenants use up their bursts, and so do 4,000 others.
+# Under that dispatcher, all tenants use up their bursts, and so do 4,000 others.
 USE_UP = f"""
 UPDATE waljet.consumer_dispatch SET handover = jsonb_set(handover, '{{gates,0,waits}}', (
     SELECT jsonb_agg(ARRAY[counter, 10 * 3600000, 0]) FROM (
@@ -58,7 +58,7 @@ def test_a_call_writes_only_the_quota_of_its_tenant_and_any_next_dispatcher_gets
         with_few = sorted(wal_for_a_new_tenant(consumer) for _ in range(5))[2]
         kill_with_a_log_of(20)
         service.sql("UPDATE waljet.consumer_wait SET written_at = written_at - interval '20 min'")
-        service.sql(OLDER_TAKEOVER)
+        service.sql(TAKEOVER_WITHOUT_LOG)
         # Each start has added a whole hour.
         assert [20 <= start // 60_000 % 60 < 40 for ((_, start, _),) in service.sql(WAITS)] == [True] * 20
 

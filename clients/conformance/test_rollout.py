@@ -1,4 +1,4 @@
-"""A rolling upgrade under load, the rollback, and a second upgrade lose and repeat nothing."""
+"""A rolling upgrade from the previous release, its rollback, and a second upgrade lose and repeat nothing."""
 
 import contextlib
 import dataclasses
@@ -12,7 +12,7 @@ import pytest
 from rig.load import repeating
 from rig.process import PATIENCE, wait_for
 from rig.programs import CLIENTS
-from rig.releases import Release, built
+from rig.releases import PREVIOUS, Release, built
 from rig.rollout import checks
 from rig.rollout.deployments import QUOTA, Deployment, Run, Serve, ServeWithSharedNats
 from rig.serve import Installation, Target, installed
@@ -34,9 +34,8 @@ MAILS = "effect JOIN outbox ON id = event_id WHERE consumer = 'mailing'"
 
 @pytest.mark.parametrize("source", ["slot", "polling"])
 @pytest.mark.parametrize("way", [Run, Serve, ServeWithSharedNats])
-@pytest.mark.parametrize("earlier", ["0.4.0", "format12", "0.5.0", "0.6.0", "0.7.0"])
-def test_forward_back_and_forward_again(earlier: str, way: type[Deployment], source: str) -> None:
-    old, new = built(earlier), Release(program("WALJET_PROGRAM"), CLIENTS)
+def test_forward_back_and_forward_again(way: type[Deployment], source: str) -> None:
+    old, new = built(PREVIOUS), Release(program("WALJET_PROGRAM"), CLIENTS)
     with installed(has_slot=source == "slot") as shop, contextlib.ExitStack() as cleanup:
         shop.sql(TABLES.read_text())
         deployment, stream = way(shop, old, cleanup), checks.Stream()

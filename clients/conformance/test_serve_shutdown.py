@@ -1,7 +1,6 @@
 """The graceful shutdown of `waljet serve`: through any wrapper, whoever gets SIGTERM, and however often."""
 
 import contextlib
-import dataclasses
 import itertools
 import json
 import os
@@ -16,7 +15,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from rig import releases
 from rig.process import wait_for
 from rig.programs import CLIENTS, UV, registered
 from rig.serve import Installation, Instance, installed
@@ -31,25 +29,22 @@ WRAPPERS = {
     "forward": """sh -c '{worker} & trap "kill $!; exit 0" TERM; wait'""",
 }
 LANGUAGES = {"python": "psycopg", "node": "pg", "go": "go-pgx"}
-# Without this variable, a second signal aborts a library, as it does before 0.5.0.
-AS_OLDER_LIBRARY = ["env", "-u", "SUPERVISED_BY_WALJET"]
+# Without this variable, a second signal aborts a library. It then stands for a worker that knows nothing of `serve`.
+AS_UNAWARE = ["env", "-u", "SUPERVISED_BY_WALJET"]
 # For so many seconds, a handler continues after the last signal. A signal that must not come would come in this time.
 REMAINING_WORK = 0.7
-# The libraries of 0.4.0 do not show that they have the signal. So their handlers stay until it has passed all wrappers.
-REMAINING_WORK_OF_RELEASE = 3
-RELEASED = [f"0.4.0-{language}" for language in LANGUAGES]
 
 TABLE = [
     *itertools.product(WRAPPERS, ["main", "all"], [1, 2], LANGUAGES),
-    *itertools.product(WRAPPERS, ["main"], [2], ["older-python", "older-node", *RELEASED]),
-    *itertools.product(["none", "sh"], ["all"], [1], ["older-python", "older-node", *RELEASED]),
+    *itertools.product(WRAPPERS, ["main"], [2], ["unaware-python", "unaware-node"]),
+    *itertools.product(["none", "sh"], ["all"], [1], ["unaware-python", "unaware-node"]),
 ]
 SHORT_FORM = [
     ("sh", "all", 2, "python"),
     ("sh", "main", 2, "go"),
     ("npm", "all", 2, "node"),
     ("trap", "main", 1, "go"),
-    ("none", "all", 1, "older-python"),
+    ("none", "all", 1, "unaware-python"),
 ]
 
 
@@ -83,17 +78,14 @@ def serving(shop: Installation, *command: str, **variables: str) -> Iterator[Ins
 
 
 def command_of(wrapper: str, language: str, folder: Path) -> list[str]:
-    age, _, name = language.rpartition("-")
+    kind, _, name = language.rpartition("-")
     program = registered()[LANGUAGES[name]]
-    if language in RELEASED:
-        folder_then = releases.sources(age) / program.folder.relative_to(CLIENTS.parent)
-        program = dataclasses.replace(program, folder=folder_then)
     if obstacle := program.obstacle() or (wrapper == "npm" and registered()["pg"].obstacle()):
         pytest.skip(obstacle)
-    older = AS_OLDER_LIBRARY if age == "older" else []
+    prefix = AS_UNAWARE if kind == "unaware" else []
     script = folder / "worker"
     script.write_text(
-        f"#!/bin/sh\ncd {shlex.quote(str(program.folder))}\nexec {shlex.join([*older, *program.command])}\n"
+        f"#!/bin/sh\ncd {shlex.quote(str(program.folder))}\nexec {shlex.join([*prefix, *program.command])}\n"
     )
     script.chmod(0o700)
     (folder / "package.json").write_text(json.dumps({"scripts": {"worker": "./worker"}}))
@@ -146,7 +138,7 @@ def test_running_handlers_finish_and_no_process_is_left(
         serve.wait_until("to stop its worker", effects)
         if times == 2:
             terminate(serve, whom)
-        time.sleep(REMAINING_WORK_OF_RELEASE if language in RELEASED else REMAINING_WORK)
+        time.sleep(REMAINING_WORK)
         assert serve.exit_code is None
         gate.touch()
         assert serve.wait() == 0

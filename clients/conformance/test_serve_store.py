@@ -10,7 +10,6 @@ from collections.abc import Iterator
 import nats
 import pytest
 from rig.process import free_port, wait_for
-from rig.releases import built
 from rig.serve import WORKER, Installation, Instance, installed
 from rig.servers import Nats, program
 from rig.usage import folder_sizes
@@ -303,8 +302,7 @@ def test_a_purge_is_no_eviction(shop: Installation) -> None:
     shop.wait_for_rows("waljet.journal WHERE floor = 1 AND deleted = '{[10,10]}'", 1)
 
 
-@pytest.mark.parametrize("other", ["shared", pytest.param("0.4.0", marks=pytest.mark.long)])
-def test_a_shared_server_and_an_older_release_get_all_kept_events(either: Installation, other: str) -> None:
+def test_a_shared_server_gets_all_kept_events(either: Installation) -> None:
     shop = either
     assert shop.lead().stop() == 0
     serve = without_workers(shop)
@@ -313,14 +311,9 @@ def test_a_shared_server_and_an_older_release_get_all_kept_events(either: Instal
     assert serve.stored() <= 2
     assert serve.stop() == 0
     with contextlib.ExitStack() as cleanup:
-        if other == "shared":
-            server = Nats(shop.folder, program("WALJET_NATS_SERVER"))
-            cleanup.callback(server.kill)
-            serve = shop.serve((), NATS_URL=server.url)
-        else:
-            known = {name: value for name, value in shop.variables.items() if name != MAX_STORE}
-            serve = Instance(shop.folder / "older", (), known, built(other).program)
-            cleanup.callback(serve.kill)
+        server = Nats(shop.folder, program("WALJET_NATS_SERVER"))
+        cleanup.callback(server.kill)
+        serve = shop.serve((), NATS_URL=server.url)
         shop.place(10)
         wait_for_checkpoint(shop, 20)
         assert (serve.stored(), serve.stop()) == (20, 0)

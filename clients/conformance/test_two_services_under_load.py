@@ -1,4 +1,4 @@
-"""examples/two-services sells all the time, while it is upgraded and its servers fail. NATS has three servers.
+"""examples/two-services sells all the time, while its servers fail. NATS has three servers.
 
 Nothing that has survived may be lost, duplicated or reordered. If an event waits for more than 15 s, a page says so.
 """
@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from rig.example import earlier_release
 from rig.example.company import SERVICES, Company, founded
 from rig.example.database import Standby
 from rig.example.ledger import Ledger
@@ -83,28 +82,6 @@ def stop(processes: list[Process]) -> None:
     """None may have ended before, since nothing would have started it again."""
     assert {process.name: process.exit_code for process in processes if process.exit_code is not None} == {}
     assert [process.stop() for process in processes] == [0] * len(processes)
-
-
-def test_a_rolling_upgrade_from_the_earlier_release() -> None:
-    release, new = earlier_release.built(), []
-    with founded(brokers=3) as company:
-        for service in SERVICES:
-            earlier_release.install(company, release, service)
-        old = {service: earlier_release.start(company, release, service) for service in SERVICES}
-        with selling(company) as business:
-            for service in SERVICES:
-                company.run(f"{service}-init")
-                business.go_on()
-                new.append(company.start_waljet(service))
-                business.go_on()
-                stop(old[service].waljet)
-                business.go_on()
-                new.append(company.start(service))
-                business.go_on()
-                stop(old[service].workers)
-                business.go_on()
-        assert business.lost_orders() == set()
-        stop(new)
 
 
 def test_a_restart_of_each_server_of_nats() -> None:

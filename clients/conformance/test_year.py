@@ -3,14 +3,13 @@
 `rig/year/incidents.py` has what happens, and `rig/year/checks.py` what has to hold afterwards.
 """
 
-import dataclasses
 import os
 
 import pytest
 from rig.programs import CLIENTS
 from rig.releases import Release, built
 from rig.servers import program
-from rig.year import incidents
+from rig.year import checks, incidents
 from rig.year.course import live_through, year
 
 pytestmark = [pytest.mark.independent, pytest.mark.parametrize("source", ["slot", "polling"])]
@@ -40,7 +39,10 @@ def test_each_incident_after_0_4_0_has_aged_the_installation(today: Release, sou
     with year(built("0.4.0"), source, FIRST_SEED) as shop:
         # That release fails at the other incidents. Even after a deployment, it can store a waiting event twice.
         live_through(shop, [[incidents.quiet_time]] * 3)
-        # The workers keep their library: the guarantees must not depend on a newer one.
-        shop.release = dataclasses.replace(shop.release, program=today.program)
-        live_through(shop, [[incidents.deployment]])
+        # That release cannot run beside today's. So it stops first, and `serve` migrates for the new library.
+        shop.check_running()
+        shop.serve.stop()
+        shop.release = today
+        shop.start_serve()
+        checks.has_recovered(shop)
         live_through(shop, incidents.draw_weeks(len(incidents.ROUND), source, FIRST_SEED))

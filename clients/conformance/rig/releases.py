@@ -12,16 +12,10 @@ import pytest
 from .process import environment
 from .programs import CLIENTS
 
-# Format 12 is no release, but a state between 0.4.0 and 0.5.0 from which an upgrade has to work, too.
-COMMITS = {
-    "0.2.0": "0e46b62",
-    "0.3.0": "5d47763a",
-    "0.4.0": "0621d164",
-    "format12": "a11812f7",
-    "0.5.0": "a6caf2dd",
-    "0.6.0": "ba6f6ebd",
-    "0.7.0": "f3deae93",
-}
+# The only release that can run beside today's, or be rolled back to.
+PREVIOUS = "0.7.0"
+# An older release only writes data that today's release has to open.
+COMMITS = {"0.4.0": "0621d164", PREVIOUS: "f3deae93"}
 
 
 @dataclass(frozen=True)
@@ -30,7 +24,17 @@ class Release:
     clients: Path
 
 
-def sources(version: str) -> Path:
+def built(version: str) -> Release:
+    """A variable such as WALJET_PROGRAM_0_7_0 can name the program."""
+    tree = _sources(version)
+    if given := os.environ.get(f"WALJET_PROGRAM_{version.replace('.', '_')}"):
+        return Release(Path(given).absolute(), tree / "clients")
+    build = ["cargo", "build", "--locked", "--package=waljet", "--bin=waljet", "--target-dir=target"]
+    subprocess.run(build, cwd=tree, env=environment(), check=True)
+    return Release(tree / "target/debug/waljet", tree / "clients")
+
+
+def _sources(version: str) -> Path:
     """Without the commit, the test is skipped."""
     root, commit = CLIENTS.parent, COMMITS[version]
     if not _is_in_history(commit):
@@ -38,16 +42,6 @@ def sources(version: str) -> Path:
     tree = root / os.environ.get("CARGO_TARGET_DIR", "target") / f"waljet-{commit}"
     _unpack(commit, tree)
     return tree
-
-
-def built(version: str) -> Release:
-    """A variable such as WALJET_PROGRAM_0_2_0 can name the program."""
-    tree = sources(version)
-    if given := os.environ.get(f"WALJET_PROGRAM_{version.replace('.', '_').upper()}"):
-        return Release(Path(given).absolute(), tree / "clients")
-    build = ["cargo", "build", "--locked", "--package=waljet", "--bin=waljet", "--target-dir=target"]
-    subprocess.run(build, cwd=tree, env=environment(), check=True)
-    return Release(tree / "target/debug/waljet", tree / "clients")
 
 
 def _unpack(commit: str, tree: Path) -> None:

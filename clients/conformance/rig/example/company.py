@@ -43,7 +43,7 @@ class Company:
         self.pages = {service: f"127.0.0.1:{free_port()}" for service in SERVICES}
         """The address of the page of each service's newest process of waljet."""
         self.receiver = self.start("receiver")
-        compile_shipping(self.folder / "shipping", CLIENTS / "typescript")
+        _compile_shipping(self.folder / "shipping")
 
     def start(self, container: str, *command: str | Path, **variables: str) -> Process:
         """Starts the container's own command, or another one in it."""
@@ -73,10 +73,10 @@ class Company:
         """Runs a command of an operator, with the role and the user of the service's process."""
         return self.run(f"{service}-waljet", "waljet", *shlex.split(arguments), code=code)
 
-    def start_waljet(self, service: str, *command: str | Path, **variables: str) -> Process:
+    def start_waljet(self, service: str, **variables: str) -> Process:
         """Starts a process with a page of its own, and waits until it works or stands by."""
         page = f"127.0.0.1:{free_port()}"
-        process = self.start(f"{service}-waljet", *command, WALJET_ADMIN__LISTEN=page, **variables)
+        process = self.start(f"{service}-waljet", WALJET_ADMIN__LISTEN=page, **variables)
         process.wait_until("to be ready", lambda: answers(f"http://{page}/readyz?standby=ok"))
         self.pages[service] = page
         return process
@@ -121,13 +121,13 @@ class Company:
         return text.replace("nats://nats:4222", self.nats.url)
 
 
-def compile_shipping(folder: Path, library: Path) -> None:
+def _compile_shipping(folder: Path) -> None:
     """Stands for `npm install` and `tsc`. The packages are those of the library's tests, in the same versions."""
     tools = CLIENTS / "typescript"
     wanted, installed = (json.loads((where / "package.json").read_text()) for where in (folder, tools))
     assert (wanted["dependencies"] | wanted["devDependencies"]).items() <= installed["devDependencies"].items()
     (folder / "node_modules").mkdir()
-    (folder / "node_modules/waljet").symlink_to(library)
+    (folder / "node_modules/waljet").symlink_to(tools)
     for package in "pg", "@types":
         (folder / "node_modules" / package).symlink_to(tools / "node_modules" / package)
     subprocess.run([tools / "node_modules/.bin/tsc"], cwd=folder, check=True)

@@ -23,7 +23,7 @@ class Deployment(ABC):
 
     def __init__(self, shop: Installation, release: Release, cleanup: contextlib.ExitStack) -> None:
         self.shop, self.release, self.quota = shop, release, str(QUOTA)
-        self._cleanup, self._numbers, self._folder = cleanup, itertools.count(1), shop.folder
+        self._cleanup, self._numbers = cleanup, itertools.count(1)
         self._install()
 
     @abstractmethod
@@ -56,7 +56,7 @@ class Deployment(ABC):
         return self.shop.folder / f"{next(self._numbers)}-{kind}"
 
     def _start(self, kind: str, *command: str | Path, **variables: str) -> Process:
-        process = Process(self._name(kind), command, variables=self.shop.variables | variables, folder=self._folder)
+        process = Process(self._name(kind), command, variables=self.shop.variables | variables)
         self._cleanup.callback(process.kill)
         return process
 
@@ -141,8 +141,6 @@ class Serve(Deployment):
         serve = Instance(self._name("serve"), ["--", *WORKER, self.quota], variables, self.release.program)
         self._cleanup.callback(serve.kill)
         _wait_until_healthy(serve, serve.port)
-        # The commands of 0.4.0 find the built-in server only from its folder.
-        self._folder = serve.folder
         return serve
 
 

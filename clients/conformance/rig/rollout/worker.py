@@ -1,4 +1,4 @@
-"""The shop's workers, for the library of 0.4.0 or a later one. The argument is each tenant's quota of mails."""
+"""The shop's workers, for today's library and the previous one. The argument is each tenant's quota of mails."""
 
 import os
 import sys

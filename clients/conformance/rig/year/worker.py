@@ -1,6 +1,7 @@
 """The shop's workers: an order leads to an invoice, and some invoices to a timer.
 
-Each argument, such as `audit-1=new`, adds a consumer with that `start`. The library of 0.4.0 runs this, too.
+Each argument, such as `audit-1=new`, adds a consumer with that `start`. The release that ages the installation in
+`test_year.py` runs this, too.
 """
 
 import os
