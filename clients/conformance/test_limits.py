@@ -6,7 +6,6 @@ The rules behind these options belong to the dispatcher, and have their tests in
 import asyncio
 import json
 from collections.abc import Iterator
-from typing import Any
 
 import nats
 import pytest
@@ -26,22 +25,6 @@ LIMITS: dict[str, dict[str, object]] = {
     "quota": {"rate": "500/d", "burst": 50, "limit": "mailer", "attempts": 3},
     "sharing": {"limit": "mailer", "retry_for": 0.15},
 }
-
-# Each option by itself, as arguments of `Consumer.start`.
-OPTIONS: dict[str, dict[str, Any]] = {
-    "rate": {"limits": {"paced": {"rate": "10/s"}}},
-    "max_running": {"limits": {"paced": {"max_running": 4}}},
-    "per": {"limits": {"paced": {"per": "tenant"}}},
-    "group": {"limits": {"paced": {"group": 20}}},
-    "limit": {"limits": {"paced": {"limit": "mailer"}}},
-    "fair": {"fair": True},
-    "retry_for": {"retry_for": 60},
-    "backoff": {"backoff": 60},
-    "on_dead": {"limits": {"paced": {"on_dead": "pass"}}},
-}
-
-# The options that came after waljet 0.3.0.
-RELEASES = {"limit": "0.4.0", "backoff": "0.5.0", "on_dead": "0.5.0"}
 
 
 @pytest.fixture(scope="module")
@@ -142,29 +125,17 @@ def test_a_shared_quota_outlasts_the_worker_that_states_it(consumer: Consumer, a
     assert consumer.effects(*mails) == []
 
 
-@pytest.mark.parametrize(
-    ("option", "revision"),
-    [
-        ("rate", 2),
-        ("limit", 4),
-        ("on_dead", 5),
-        pytest.param("backoff", 5, marks=pytest.mark.long),
-        *(pytest.param(option, {"rate": 1, "group": 3}.get(option, 2), marks=pytest.mark.long) for option in OPTIONS),
-    ],
-)
-def test_a_worker_with_such_an_option_refuses_an_older_dispatcher(
-    service: Service, able: list[Program], other_nats: str, option: str, revision: int
+@pytest.mark.parametrize("revision", [5, pytest.param(1, marks=pytest.mark.long)])
+def test_a_worker_refuses_a_dispatcher_with_a_lower_revision(
+    service: Service, able: list[Program], other_nats: str, revision: int
 ) -> None:
-    with started(service, able, {"NATS_URL": other_nats}, kinds=["paced"], **OPTIONS[option]) as fleet:
+    with started(service, able, {"NATS_URL": other_nats}, kinds=["plain"]) as fleet:
         asyncio.run(reply_until_all_have_ended(other_nats, revision, fleet))
 
-        def names_the_option(member: Member) -> bool:
-            # TypeScript has the same names in camel case.
-            log = member.log().lower().replace("_", "")
-            release = "waljet " + RELEASES.get(option, "0.3.0")
-            return all(words in log for words in (option.replace("_", ""), release, "waljet init"))
+        def says_why(member: Member) -> bool:
+            return all(words in member.log() for words in (f"revision {revision}", "waljet init"))
 
-        assert fleet.failing(lambda member: member.worker.exit_code != 0 and names_the_option(member)) == []
+        assert fleet.failing(lambda member: member.worker.exit_code != 0 and says_why(member)) == []
 
 
 async def reply_until_all_have_ended(url: str, revision: int, fleet: Fleet) -> None:

@@ -91,7 +91,7 @@ func (s *stage) reply(reply protocol.Reply) {
 }
 
 func (s *stage) give(tasks ...protocol.Task) {
-	s.reply(protocol.Reply{Revision: protocol.RevisionOfGroups, Tasks: tasks})
+	s.reply(protocol.Reply{Revision: protocol.Revision, Tasks: tasks})
 }
 
 func task(id string, handler int) protocol.Task {

@@ -47,8 +47,7 @@ type Envelope struct {
 	// Attempt is 1, and one more after each failure that counts.
 	Attempt int
 
-	// IsLastAttempt says that a failure of this call makes the event a dead letter. It is always false with a dispatcher
-	// before waljet 0.4.0.
+	// IsLastAttempt says that a failure of this call makes the event a dead letter.
 	IsLastAttempt bool
 
 	// Stopping is closed when the worker shuts down, or when the dispatcher has taken the event from this call. The

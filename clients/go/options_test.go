@@ -12,7 +12,6 @@ import (
 	"time"
 
 	"example.com/waljet"
-	"example.com/waljet/internal/protocol"
 )
 
 type examples struct {
@@ -21,8 +20,8 @@ type examples struct {
 }
 
 type sharedOption struct {
-	Name, Of, Kind        string
-	Least, Most, Revision int
+	Name, Of, Kind string
+	Least, Most    int
 }
 
 type sharedFile struct {
@@ -76,24 +75,16 @@ func stageWith(t *testing.T, option sharedOption, value int) *stage {
 	return s
 }
 
-func TestEachOptionHasTheSharedRangeAndRevision(t *testing.T) {
+func TestEachOptionHasTheSharedRange(t *testing.T) {
 	for _, option := range readShared().Options {
 		t.Run(option.Of+" "+option.Name, func(t *testing.T) {
+			validities := map[int]bool{0: true}
 			if option.Most > 0 {
-				for value, isValid := range map[int]bool{option.Least - 1: false, option.Least: true, option.Most: true, option.Most + 1: false} {
-					if err := stageWith(t, option, value).worker.Declare(t.Context()); (err == nil) != isValid {
-						t.Errorf("for %d, got the error %v", value, err)
-					}
-				}
+				validities = map[int]bool{option.Least - 1: false, option.Least: true, option.Most: true, option.Most + 1: false}
 			}
-			for revision := max(option.Revision-1, 1); revision <= option.Revision; revision++ {
-				s := stageWith(t, option, option.Most)
-				s.start()
-				s.reply(protocol.Reply{Revision: revision})
-				waitUntil(t, "a reaction", func() bool { return s.log.count("the dispatcher answers")+len(s.result) > 0 })
-				s.stop()
-				if err := <-s.result; (err == nil) != (revision == option.Revision) {
-					t.Errorf("with revision %d, got the error %v", revision, err)
+			for value, isValid := range validities {
+				if err := stageWith(t, option, value).worker.Declare(t.Context()); (err == nil) != isValid {
+					t.Errorf("for %d, got the error %v", value, err)
 				}
 			}
 		})

@@ -3,6 +3,7 @@ package waljet
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"log/slog"
 	"sync"
 	"sync/atomic"
@@ -40,15 +41,14 @@ type performer interface {
 
 // A session is one run of a worker. It belongs to the goroutine of its method run, which others reach through channels.
 type session struct {
-	settings  workerSettings
-	consumer  performer
-	offers    []protocol.Offer
-	encode    func(protocol.State) []byte
-	log       *slog.Logger
-	health    *health
-	revisions *revisions
-	broker    *broker
-	queue     queue
+	settings workerSettings
+	consumer performer
+	offers   []protocol.Offer
+	encode   func(protocol.State) []byte
+	log      *slog.Logger
+	health   *health
+	broker   *broker
+	queue    queue
 
 	// Each channel has room for all that may be sent, so no goroutine waits for a session that has ended.
 	finished   chan protocol.Answer
@@ -71,8 +71,7 @@ func newSession[Tx any](c *consumer[Tx]) *session {
 	identity, now := c.identity(), time.Now()
 	return &session{
 		settings: c.workerSettings, consumer: c, offers: identity.Handlers, encode: identity.Encoder(),
-		log: c.log, health: c.health,
-		revisions: newRevisions(c.workerSettings, identity.Handlers, c.log), broker: newBroker(c.workerSettings, c.log),
+		log: c.log, health: c.health, broker: newBroker(c.workerSettings, c.log),
 		queue:    queue{running: map[string]queued{}},
 		finished: make(chan protocol.Answer, c.concurrency), declared: make(chan declaration, 1),
 		mustDeclare: true, state: "starting", tickedAt: now, heardAt: now,
@@ -117,7 +116,6 @@ func (s *session) work(ctx context.Context) {
 		case message := <-s.broker.replies:
 			s.receive(message.Data)
 		case answer := <-s.finished:
-			s.revisions.checkAnswer(answer)
 			s.queue.finish(answer)
 			s.isRequestDue = s.isRequestDue || answer.Pause
 		case result := <-s.declared:
@@ -203,10 +201,13 @@ func (s *session) receive(body []byte) {
 	s.heardAt = time.Now()
 	s.mustDeclare = s.mustDeclare || reply.Declare
 	s.isAskedToDeclare = reply.Declare
-	// An older dispatcher also refuses a request with a value that it does not know, such as a rate for a day.
-	if refusal := s.revisions.checkReply(reply.Revision); refusal != nil {
+	if reply.Revision < protocol.Revision {
 		if !s.isStopping {
-			s.stop(refusal)
+			s.stop(&SetupError{
+				Err: fmt.Errorf("the dispatcher has revision %d of the worker protocol, but this library needs at least %d",
+					reply.Revision, protocol.Revision),
+				Hint: "run `waljet init` of this library's release for this database, and upgrade all dispatchers to that release",
+			})
 		}
 	} else if reply.Error != "" {
 		s.change(slog.LevelError, "the dispatcher refuses this worker: "+reply.Error)

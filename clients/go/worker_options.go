@@ -20,7 +20,7 @@ const (
 	defaultTimeout     = 30 * time.Second
 	defaultSilence     = 6 * time.Second
 	defaultRetryFor    = 3 * day
-	// Only a dispatcher that does not know RetryFor uses this count.
+	// A declaration has this count if the user has set none. The RetryFor of each request takes precedence.
 	defaultAttempts = 15
 )
 

@@ -166,13 +166,15 @@ func TestTasksThatCannotStartAreReturned(t *testing.T) {
 	wantEqual(t, s.nextRequest().Working, []string{"runs"})
 }
 
-func TestAnOlderDispatcherGetsItsTasksBackIfAnOptionNeedsANewOne(t *testing.T) {
+func TestADispatcherWithALowerRevisionGetsItsTasksBack(t *testing.T) {
 	s := newStage(t)
-	s.on("a.b", func(context.Context) error { t.Error("the handler has run"); return nil }, waljet.MaxRunning(1))
+	s.on("a.b", succeed)
 	s.start()
-	s.reply(protocol.Reply{Revision: 2, Tasks: []protocol.Task{task("1", 0)}})
-	wantEqual(t, s.answers(1)["1"].Outcome, protocol.Returned)
-	wantError(t, wantType[*waljet.SetupError](t, <-s.result), "MaxRunning", "waljet 0.3.0")
+	s.reply(protocol.Reply{Revision: 7, Tasks: []protocol.Task{task("higher", 0)}})
+	wantEqual(t, s.answers(1)["higher"].Outcome, protocol.Done)
+	s.reply(protocol.Reply{Revision: 5, Tasks: []protocol.Task{task("lower", 0)}})
+	wantEqual(t, s.answers(1)["lower"].Outcome, protocol.Returned)
+	wantError(t, wantType[*waljet.SetupError](t, <-s.result), "the dispatcher has revision 5", "at least 6", "waljet init")
 }
 
 func TestRepliesThatCannotBeReadDoNoHarm(t *testing.T) {
@@ -183,9 +185,9 @@ func TestRepliesThatCannotBeReadDoNoHarm(t *testing.T) {
 	s.give(protocol.Task{ID: "no event", Ticket: "1"})
 	s.give(protocol.Task{ID: "no ticket", Ticket: "1'); --", Events: []protocol.Event{{}}})
 	s.give(protocol.Task{ID: "no payload", Ticket: "1", Events: []protocol.Event{{Size: 5}}})
-	s.reply(protocol.Reply{Revision: 1, Tasks: []protocol.Task{task("good", 0)}})
+	s.give(task("good", 0))
 	wantEqual(t, s.answers(1), map[string]protocol.Answer{"good": {Task: "good", Outcome: protocol.Done}})
-	wantEqual(t, []int{s.log.count("could not read a reply"), s.log.count("does not know RetryFor")}, []int{4, 1})
+	wantEqual(t, s.log.count("could not read a reply"), 4)
 }
 
 func TestAWorkerIsNotAliveWhileHangingHandlersTakeAllPlaces(t *testing.T) {

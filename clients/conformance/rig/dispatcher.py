@@ -69,7 +69,8 @@ class Dispatcher:
         )
         event = nulls | {"type": "a.b", "attempt": 1, "headers": headers or {}, "size": len(payload)}
         tasks = [{"id": id, "ticket": id, "handler": handler, "events": [event | {"id": id}]} for id in ids]
-        await self.client.publish(self.inbox, json.dumps({"tasks": tasks} | more).encode() + b"\n" + payload * len(ids))
+        head = json.dumps({"revision": 6, "tasks": tasks} | more)
+        await self.client.publish(self.inbox, head.encode() + b"\n" + payload * len(ids))
 
     async def outcome(self, id: str) -> str:
         await until(lambda: id in self.answers)

@@ -116,7 +116,7 @@ def test_retry_later_commits_nothing_and_is_no_error(nats_url: str, caplog: pyte
     async def play() -> list[dict]:
         async with dispatching(worker, nats_url) as dispatcher:
             for handler in 0, 1:
-                await dispatcher.give(str(handler), handler=handler, revision=3)
+                await dispatcher.give(str(handler), handler=handler)
                 assert await dispatcher.outcome(str(handler)) == "retry_later"
             return list(dispatcher.answers.values())
 
@@ -144,8 +144,8 @@ def test_a_pause_returns_the_tasks_that_have_not_started(
     async def play() -> None:
         async with dispatching(worker, nats_url) as dispatcher:
             for handler, id in enumerate(["running", "same handler", "other handler"]):
-                await dispatcher.give(id, handler=handler, revision=3)
-            await dispatcher.give("last", handler=2, revision=3, recall=cause == "recall")
+                await dispatcher.give(id, handler=handler)
+            await dispatcher.give("last", handler=2, recall=cause == "recall")
             await until(lambda: "last" in dispatcher.requests[-1]["working"])
             gate.set()
             assert await dispatcher.outcome("last") == "done"
@@ -158,43 +158,19 @@ def test_a_pause_returns_the_tasks_that_have_not_started(
     asyncio.run(play())
 
 
-@pytest.mark.parametrize("option", ["fair", "retry_for", "rate", "max_running", "per"])
-def test_each_option_is_refused_with_an_older_dispatcher(nats_url: str, option: str) -> None:
-    def chosen(**options: object) -> dict:
-        return {name: value for name, value in options.items() if name == option}
-
-    worker = waljet.Worker("w", database := Notes(), nats=nats_url, **chosen(fair=True, retry_for=60))
-    worker.on("a.*", **chosen(rate="1/s", max_running=1, per="tenant"))(lambda event, tx: None)
+def test_a_worker_runs_nothing_for_a_dispatcher_with_a_lower_revision(nats_url: str) -> None:
+    worker = waljet.Worker("w", database := Notes(), nats=nats_url)
+    worker.on("a.*")(lambda event, tx: None)
 
     async def play() -> None:
         async with dispatching(worker, nats_url) as dispatcher:
-            await dispatcher.give("1", revision=2)
-            assert await dispatcher.outcome("1") == "returned"
+            for id, revision, outcome in ("higher", 7, "done"), ("lower", 5, "returned"):
+                await dispatcher.give(id, revision=revision)
+                assert await dispatcher.outcome(id) == outcome
 
-    with pytest.raises(waljet.WorkerError, match=rf"(?s)the option {option} needs .* waljet 0\.3\.0.*waljet init"):
+    with pytest.raises(waljet.WorkerError, match=r"^w: the dispatcher has revision 5 .* 6\nhint: run `waljet init`"):
         asyncio.run(play())
-    assert database.committed == []
-
-
-@pytest.mark.parametrize("attempts", [None, 5])
-def test_without_such_an_option_it_goes_on_and_warns_once(
-    nats_url: str, attempts: int | None, caplog: pytest.LogCaptureFixture
-) -> None:
-    worker = waljet.Worker("w", Notes(), nats=nats_url, attempts=attempts)
-
-    @worker.on("a.b", "a.c")
-    def send(event, tx):
-        raise RetryLater(5)
-
-    async def play() -> None:
-        async with dispatching(worker, nats_url) as dispatcher:
-            for id in "12":
-                await dispatcher.give(id)
-                assert await dispatcher.outcome(id) == "retry_later"
-
-    asyncio.run(play())
-    assert caplog.text.count("after 15 attempts") == (attempts is None)
-    assert caplog.text.count("does not know RetryLater") == 1
+    assert database.committed == ["higher"]
 
 
 def test_a_unit_test_sees_retry_later_and_can_deliver_again(url: str) -> None:

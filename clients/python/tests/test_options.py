@@ -10,7 +10,6 @@ import pytest
 
 import waljet
 from waljet._protocol import Requests
-from waljet._revisions import Revisions
 from waljet.psycopg import Database
 
 SHARED = json.loads((Path(__file__).parents[2] / "conformance/options.json").read_text())
@@ -41,7 +40,7 @@ def worker_with_option(option: dict[str, Any], value: object) -> waljet.Worker:
 
 
 def examples(option: dict[str, Any]) -> tuple[list[object], list[object]]:
-    """Returns accepted and refused values. The last accepted one is not the default."""
+    """Returns accepted and refused values."""
     match option["kind"]:
         case "count":
             return [option["least"], option["most"]], [option["least"] - 1, option["most"] + 1, 1.5, "1", True]
@@ -51,7 +50,7 @@ def examples(option: dict[str, Any]) -> tuple[list[object], list[object]]:
         case "flag":
             return [False, True], ["false"]
         case "choice":
-            return option["choices"][::-1], ["other", option["choices"][0].upper()]
+            return option["choices"], ["other", option["choices"][0].upper()]
         case "rate":
             accepted, refused = SHARED["rates"].values()
             return [rate["text"] for rate in accepted], [rate["text"] for rate in refused]
@@ -76,23 +75,6 @@ def test_an_option_has_its_range(option: dict[str, Any]) -> None:
     for value in refused:
         with pytest.raises(ValueError, match=f"^{option['name']} is "):
             worker_with_option(option, value)
-
-
-@each_option
-def test_an_option_needs_its_revision(option: dict[str, Any]) -> None:
-    accepted, _ = examples(option)
-    worker = worker_with_option(option, accepted[-1])
-    revisions = Revisions(worker._settings, worker._handlers)
-    assert revisions.check_reply(option["revision"]) is None
-    for earlier in range(1, option["revision"]):
-        assert re.search(f"the options? .*{option['name']} need", str(revisions.check_reply(earlier)))
-
-
-def test_a_rate_for_a_day_needs_a_newer_dispatcher_than_other_rates() -> None:
-    worker = worker_with(handler={"rate": "500/d"})
-    assert "rate needs the dispatcher of waljet 0.4.0" in str(
-        Revisions(worker._settings, worker._handlers).check_reply(4)
-    )
 
 
 @pytest.mark.parametrize(("section", "argument"), [("patterns", "pattern"), ("names", "name")])
@@ -143,4 +125,3 @@ def test_a_handler_inherits_backoff_and_on_dead_separately(own: dict[str, Any], 
     [offer] = request["handlers"]
     assert (offer["backoff_ms"], offer.get("on_dead")) == expected
     assert request["retry_for_ms"] == 3 * 86_400_000
-    assert "waljet 0.5.0" in str(Revisions(worker._settings, worker._handlers).check_reply(5))

@@ -244,22 +244,15 @@ def test_a_callable_object_is_a_handler_and_its_cancelled_task_is_only_a_failure
     asyncio.run(play())
 
 
-def test_a_longer_silence_needs_a_dispatcher_that_knows_it(nats_url: str) -> None:
-    database = Notes()
-    worker = waljet.Worker("w", database, nats=nats_url, max_silence=20)
+def test_a_request_has_a_longer_silence(nats_url: str) -> None:
+    worker = waljet.Worker("w", Notes(), nats=nats_url, max_silence=20)
     worker.on("a.*")(lambda event, tx: None)
 
     async def play() -> None:
         async with dispatching(worker, nats_url) as dispatcher:
             assert dispatcher.requests[0]["max_silence_ms"] == 20_000
-            await dispatcher.give("1", revision=2)
-            assert await dispatcher.outcome("1") == "done"
-            await dispatcher.give("2")
-            assert await dispatcher.outcome("2") == "returned"
 
-    with pytest.raises(waljet.WorkerError, match=r"max_silence needs the dispatcher of waljet 0\.3\.0"):
-        asyncio.run(play())
-    assert database.committed == ["1"]
+    asyncio.run(play())
 
 
 def test_a_worker_that_was_blocked_names_the_cause_and_the_option(

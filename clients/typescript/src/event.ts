@@ -32,7 +32,7 @@ export interface Event<Data = unknown> {
 export interface ActiveEvent<Data = unknown> extends Event<Data> {
   /** Aborts when the worker gives the attempt up, as at the handler's `timeout`. Pass it to `fetch`. */
   readonly signal: AbortSignal;
-  /** Whether a failure of this call makes the event a dead letter. Always false with a dispatcher before 0.4.0. */
+  /** Whether a failure of this call makes the event a dead letter. */
   readonly isLastAttempt: boolean;
 }
 

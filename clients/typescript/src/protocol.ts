@@ -8,6 +8,9 @@ import type { Handler } from "./handlers.js";
 import { DEFAULT_ATTEMPTS, DEFAULT_RETRY_FOR } from "./limits.js";
 import { literal } from "./sql.js";
 
+/** The least revision of a dispatcher. One with a lower revision would silently ignore options, such as a rate. */
+const REVISION = 6;
+
 /** The members of a request that change. */
 export interface State {
   concurrency: number;
@@ -159,6 +162,15 @@ export interface Declaration {
   start: "first" | "new";
   attempts: number | undefined;
   stream: string | undefined;
+}
+
+/** Returns why the worker must not run the tasks of this reply, if there is a reason. */
+export function refusalOf({ revision = 1 }: Reply): Error | undefined {
+  if (revision >= REVISION) return undefined;
+  return new Error(
+    `the dispatcher has revision ${revision} of the worker protocol, but this library needs at least ${REVISION}\n` +
+      "hint: run `waljet init` of this library's release for this database, and upgrade all dispatchers to that release",
+  );
 }
 
 /** Returns the statement whose column `subject` says where to send requests. */

@@ -7,8 +7,16 @@ import { reason } from "./errors.js";
 import type { Handler } from "./handlers.js";
 import { DEFAULT_MAX_SILENCE } from "./limits.js";
 import type { Log } from "./log.js";
-import { type Answer, decodeReply, encoderOf, type Reply, type State, type Task, type Terms } from "./protocol.js";
-import { Revisions } from "./revisions.js";
+import {
+  type Answer,
+  decodeReply,
+  encoderOf,
+  type Reply,
+  refusalOf,
+  type State,
+  type Task,
+  type Terms,
+} from "./protocol.js";
 import { type Result, revoke } from "./task.js";
 
 // Times are in milliseconds.
@@ -57,7 +65,6 @@ export class Session {
   readonly #options: SessionOptions;
   readonly #inbox: string;
   readonly #encodeState: (state: State) => Buffer;
-  readonly #revisions: Revisions;
   readonly #running = new Map<Task, Promise<void>>();
   readonly #answers: Answer[] = [];
   #queue: Waiting[] = [];
@@ -81,7 +88,6 @@ export class Session {
     this.#subject = options.subject;
     this.#inbox = createInbox(options.inboxPrefix);
     this.#encodeState = encoderOf(`${hostname()}:${process.pid}`, options.handlers, options.terms);
-    this.#revisions = new Revisions(options.terms, options.handlers, options.log);
   }
 
   get isStopping(): boolean {
@@ -130,7 +136,7 @@ export class Session {
     if (!reply) return;
 
     this.#repliedAt = performance.now();
-    const refusal = this.#revisions.refusal(reply);
+    const refusal = refusalOf(reply);
     if (refusal) {
       this.#isStopping = true;
       this.#fail(refusal);
@@ -165,7 +171,6 @@ export class Session {
         this.#running.delete(next.task);
         if (unfinished) void this.#keepPlace(unfinished);
         this.#answer(answer);
-        if (answer.outcome === "retry_later") this.#revisions.noticeRetryLater();
         if (answer.pause) this.#pause(next.handler);
         this.#startTasks();
       });

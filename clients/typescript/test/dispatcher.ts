@@ -67,8 +67,8 @@ export class Dispatcher<Tx> {
   readonly requests: Request[] = [];
   readonly log: string[] = [];
   readonly worker: Worker<Tx>;
-  /** What its replies say. A dispatcher of waljet 0.2.0 names no revision. */
-  revision: number | undefined = 4;
+  /** What its replies say. */
+  revision: number | undefined = 6;
   readonly #nats: NatsConnection;
 
   /** Runs `body` with a worker that has no handlers yet, and stops that afterwards. */

@@ -58,40 +58,20 @@ test("a failing event is tried for three days, unless the user has set attempts 
   }
 });
 
-test("a worker runs nothing for a dispatcher that would ignore one of its limits", async (t) => {
-  const cases: [WorkerOptions, HandlerOptions][] = [
-    [{ fair: true }, {}],
-    [{ retryFor: 3 * DAY }, {}],
-    [{}, { rate: "1/s" }],
-    [{}, { maxRunning: 1 }],
-    [{}, { per: "tenant" }],
-    [{}, { group: 20 }],
-  ];
-  for (const [options, { rate, maxRunning, per, group }] of cases) {
-    await withWorker(t, options, async (dispatcher) => {
-      const [option] = Object.keys(JSON.parse(JSON.stringify({ ...options, rate, maxRunning, per, group })));
-      const ended = dispatcher.worker.on("order.created", nothing, { rate, maxRunning, per, group }).run();
-      const refused = assert.rejects(ended, new RegExp(`option ${option} needs .*waljet 0\\.3\\.0.*waljet init`));
+test("a worker runs nothing for a dispatcher with a lower revision", async (t) => {
+  for (const revision of [5, undefined]) {
+    await withWorker(t, {}, async (dispatcher) => {
+      const calls: string[] = [];
+      const ended = dispatcher.worker.on("order.created", (event) => calls.push(event.id)).run();
+      const message = new RegExp(`the dispatcher has revision ${revision ?? 1} .* 6\nhint: run \`waljet init\``);
+      const refused = assert.rejects(ended, message);
       await until("it asks", () => dispatcher.requests.length);
-      dispatcher.revision = group ? 3 : 2;
-      assert.equal((await dispatcher.run("order.created")).outcome, "returned");
+      dispatcher.revision = 7;
+      assert.equal((await dispatcher.run("higher", "order.created")).outcome, "done");
+      dispatcher.revision = revision;
+      assert.equal((await dispatcher.run("lower", "order.created")).outcome, "returned");
       await refused;
-    });
-  }
-});
-
-test("without new options, a worker goes on with an older dispatcher, and says once what differs", async (t) => {
-  const cases: [WorkerOptions, RegExp][] = [
-    [{ fair: false }, /^.*after 15 attempts.*\n.*RetryLater counts as an attempt.*$/],
-    [{ attempts: 5 }, /^.*RetryLater counts as an attempt.*$/],
-  ];
-  for (const [options, warnings] of cases) {
-    await withWorker(t, options, async (dispatcher) => {
-      dispatcher.revision = undefined;
-      dispatcher.worker.on(["mail.sent", "mail.*"], () => Promise.reject(new RetryLater(1)));
-      await dispatcher.start();
-      for (const id of ["1", "2"]) assert.equal((await dispatcher.run(id, "mail.sent")).outcome, "retry_later");
-      assert.match(dispatcher.log.filter((line) => line.includes("waljet init")).join("\n"), warnings);
+      assert.equal(calls.length, 1);
     });
   }
 });

@@ -10,7 +10,7 @@ import { Worker } from "waljet";
 import { PACKAGE } from "./servers.js";
 import { watchWarnings } from "./warnings.js";
 
-type Option = { name: string; of: "worker" | "handler"; revision: number; beside?: object } & (
+type Option = { name: string; of: "worker" | "handler"; beside?: object } & (
   | { kind: "count" | "milliseconds"; least: number; most: number }
   | { kind: "choice"; choices: string[] }
   | { kind: "flag" | "rate" | "stream" | "name" }
@@ -50,7 +50,6 @@ function workerWith(of: Option["of"], options: object): Worker<never> {
 
 const handlersOf = (worker: object): unknown[] => Reflect.get(worker, "handlers").list();
 
-/** The last accepted value is not the default. */
 function examples(option: Option): { accepted: unknown[]; refused: unknown[] } {
   switch (option.kind) {
     case "count":
@@ -59,7 +58,7 @@ function examples(option: Option): { accepted: unknown[]; refused: unknown[] } {
     case "flag":
       return { accepted: [false, true], refused: ["false"] };
     case "choice":
-      return { accepted: option.choices.toReversed(), refused: ["other", option.choices[0]?.toUpperCase()] };
+      return { accepted: option.choices, refused: ["other", option.choices[0]?.toUpperCase()] };
     case "rate":
       return { accepted: texts(SHARED.rates.accepted), refused: texts(SHARED.rates.refused) };
     case "name":
@@ -100,29 +99,6 @@ test("each option has the range of options.json", (t) => {
       );
     }
   }
-});
-
-test("each option needs the revision of options.json", async () => {
-  const { Revisions } = await internal("revisions.js");
-  for (const option of SHARED.options) {
-    const name = camelCase(option.name);
-    const given = { [name]: examples(option).accepted.at(-1) };
-    const log = { warn() {} };
-    const revisions =
-      option.of === "worker"
-        ? new Revisions(given, handlersOf(workerWith("worker", given)), log)
-        : new Revisions({}, [given], log);
-    assert.equal(revisions.refusal({ revision: option.revision }), undefined);
-    for (let revision = 1; revision < option.revision; revision++) {
-      assert.match(String(revisions.refusal({ revision })), RegExp(`option ${name} needs`));
-    }
-  }
-});
-
-test("a rate for a day needs a newer dispatcher than other rates", async () => {
-  const { Revisions } = await internal("revisions.js");
-  const refusal = new Revisions({}, [{ rate: "500/d" }], {}).refusal({ revision: 4 });
-  assert.match(String(refusal), /option rate needs a dispatcher of waljet 0\.4\.0/);
 });
 
 test("patterns and names are taken and refused as in options.json", (t) => {

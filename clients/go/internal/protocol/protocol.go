@@ -10,18 +10,8 @@ import (
 	"strings"
 )
 
-// The revisions of the protocol that have added these features.
-const (
-	RevisionOfSilence = 2
-	RevisionOfLimits  = 3
-	RevisionOfGroups  = 4
-
-	// RevisionOfHandlerRules has added shared limits, bursts, rates for a day, and the retries of a handler.
-	RevisionOfHandlerRules = 5
-
-	// RevisionOfJobs has added the backoff of a handler, and dead letters that hold nothing back.
-	RevisionOfJobs = 6
-)
+// Revision is the least revision of a dispatcher. One with a lower revision would silently ignore options, such as a rate.
+const Revision = 6
 
 // A Request asks for tasks, and carries the answers to earlier ones.
 type Request struct {

@@ -59,7 +59,7 @@ class Event(Generic[Data]):
     attempt: int = 1
     """1, and one more after each failure that counts."""
     is_last_attempt: bool = False
-    """Whether a failure of this call makes the event a dead letter. Always False with a dispatcher before 0.4.0."""
+    """Whether a failure of this call makes the event a dead letter."""
     is_stopping: bool = field(default=False, repr=False, compare=False)
     """Becomes True when the worker shuts down, or when this call can no longer finish the event.
 

@@ -13,7 +13,7 @@ MOST_RUNNING = LARGEST_BURST = 1_000_000
 LONGEST_NAME = 200
 
 DEFAULT_RETRY_FOR = 3 * DAY
-# Only a dispatcher that does not know `retry_for` uses this.
+# What a declaration says if the user has set no attempts. The `retry_for_ms` of each request takes precedence.
 DEFAULT_ATTEMPTS = 15
 
 

@@ -11,6 +11,9 @@ from ._handler import Handler
 from ._settings import DEFAULT_SILENCE, Settings
 from ._task import Answer, Consumer, Task
 
+# The least revision of a dispatcher. One with a lower revision would silently ignore options, such as a rate.
+REVISION = 6
+
 
 class Requests:
     """Writes requests. What is the same in all of them is encoded once."""

@@ -17,7 +17,6 @@ from ._declaration import DECLARE_EVERY, Declaration
 from ._errors import WorkerError
 from ._handler import Handler
 from ._log import log
-from ._revisions import Revisions
 from ._runner import Runner
 from ._settings import Settings
 from ._task import DATABASE_PATIENCE, Consumer
@@ -54,7 +53,6 @@ class Session:
         self._runner = Runner(settings.concurrency, self._threads, self._due.set)
         self._broker = Broker(self._name, settings.nats, self._receive)
         self._requests = _protocol.Requests(f"{socket.gethostname()}:{self.pid}", handlers, settings)
-        self._revisions = Revisions(settings, handlers)
         self._subject = ""
         self._must_declare = True
         self._is_asked_to_declare = False
@@ -147,7 +145,6 @@ class Session:
         runner = self._runner
         while self._subject and self._broker.connected:
             answers, working, has_more = runner.take_answers(ANSWERS_IN_A_REQUEST)
-            self._revisions.check_answers(answers)
             self._sent_at = time.monotonic()
             await self._broker.send(self._subject, self._requests.write(runner.concurrency, working, answers))
             if not has_more:
@@ -161,9 +158,12 @@ class Session:
         self._heard_at = time.monotonic()
         self._must_declare |= reply.declare
         self._is_asked_to_declare = reply.declare
-        # An older dispatcher also refuses a request with a value that it does not know, such as a rate for a day.
-        if refusal := self._revisions.check_reply(reply.revision):
-            self._refusal = refusal
+        if reply.revision < _protocol.REVISION:
+            self._refusal = WorkerError(
+                f"{self._name}: the dispatcher has revision {reply.revision} of the worker protocol, but this library "
+                f"needs at least {_protocol.REVISION}\nhint: run `waljet init` of this library's release for this "
+                "database, and upgrade all dispatchers to that release"
+            )
             self._runner.stop()
             self.stop()
         elif reply.error:
