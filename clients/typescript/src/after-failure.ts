@@ -2,7 +2,6 @@
 
 import { describe } from "./errors.js";
 import { checkLimit } from "./limits.js";
-import { warnOnce } from "./warnings.js";
 
 export interface AfterFailure {
   /** The milliseconds before the first retry. The pauses double, up to the larger of this and an hour. */
@@ -12,23 +11,14 @@ export interface AfterFailure {
 }
 
 export function checkAfterFailure(given: AfterFailure, inherited: AfterFailure = {}): AfterFailure {
+  const { backoff = null, onDead = null } = given;
   return {
-    backoff: ifValid(given.backoff, (value) => checkLimit("backoff", value)) ?? inherited.backoff,
-    onDead: ifValid(given.onDead, checkOnDead) ?? inherited.onDead,
+    backoff: backoff === null ? inherited.backoff : checkLimit("backoff", backoff),
+    onDead: onDead === null ? inherited.onDead : checkOnDead(onDead),
   };
 }
 
 function checkOnDead(value: unknown): "park" | "pass" {
   if (value === "park" || value === "pass") return value;
   throw new TypeError(`option onDead is ${describe(value)}, expected "park" or "pass"`);
-}
-
-/** Earlier releases have ignored these names, so a program may pass the options of its former queue, such as BullMQ. */
-function ifValid<T>(value: T | undefined, check: (value: T) => T): T | undefined {
-  try {
-    return value === undefined || value === null ? undefined : check(value);
-  } catch (error) {
-    warnOnce(`${(error as Error).message}; it is ignored`, "UnknownOptionWarning");
-    return undefined;
-  }
 }

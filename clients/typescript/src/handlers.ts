@@ -4,7 +4,6 @@ import { checkLimit, checkLimitName, checkSwitch } from "./limits.js";
 import { checkPatterns } from "./names.js";
 import { checkRate, type Rate } from "./rate.js";
 import { checkSchema, type Schema } from "./schema.js";
-import { warnOnce } from "./warnings.js";
 
 export interface HandlerOptions<Data = unknown, RateText extends string = string> extends AfterFailure {
   /**
@@ -136,8 +135,5 @@ export class Handlers {
 
 function checkStart(start: unknown): void {
   if (start === undefined || start === null || start === "first") return;
-  const complaint = `option start is ${describe(start)}, expected "first" for a handler`;
-  // Earlier releases have ignored it here, so a program may pass the options of its worker.
-  if (start !== "new") throw new TypeError(complaint);
-  warnOnce(`${complaint}; only a Worker can have "new"`, "UnknownOptionWarning");
+  throw new TypeError(`option start is ${describe(start)}, expected "first" for a handler; only a Worker can have "new"`);
 }

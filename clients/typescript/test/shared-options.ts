@@ -5,7 +5,6 @@ import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
 import { pathToFileURL } from "node:url";
-import { inspect } from "node:util";
 import { Worker } from "waljet";
 import { PACKAGE } from "./servers.js";
 import { watchWarnings } from "./warnings.js";
@@ -78,20 +77,12 @@ test("options.json has each option", (t) => {
   }
 });
 
-test("each option has the range of options.json", (t) => {
-  const warnings = t.mock.method(process, "emitWarning", () => {}).mock;
+test("each option has the range of options.json", () => {
   for (const option of SHARED.options) {
     const name = camelCase(option.name);
     const { accepted, refused } = examples(option);
     for (const value of accepted) workerWith(option.of, { ...option.beside, [name]: value });
     for (const value of refused) {
-      // Earlier releases have taken any value under these names.
-      if (name === "backoff" || name === "onDead") {
-        const [handler] = handlersOf(workerWith(option.of, { [name]: value }));
-        assert.equal(Reflect.get(handler as object, name), undefined);
-        assert.ok(warnings.calls.some((call) => String(call.arguments[0]).includes(`${name} is ${inspect(value)},`)));
-        continue;
-      }
       assert.throws(
         () => workerWith(option.of, { ...option.beside, [name]: value }),
         RegExp(`option ${name} is`),
@@ -99,6 +90,11 @@ test("each option has the range of options.json", (t) => {
       );
     }
   }
+});
+
+test("a handler cannot have the start of a worker, or the backoff of another queue", () => {
+  assert.throws(() => workerWith("handler", { start: "new" }), /option start is 'new', .* only a Worker can have/);
+  assert.throws(() => workerWith("handler", { backoff: { type: "fixed", delay: 1000 } }), /option backoff is/);
 });
 
 test("patterns and names are taken and refused as in options.json", (t) => {
