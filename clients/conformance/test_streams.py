@@ -30,10 +30,9 @@ REFUSALS = {
         "SELECT waljet.add_consumer('replica-' || n, '{a.b}') FROM generate_series(1, 1000) n",
         ["1000 consumers", "waljet consumers remove"],
     ),
-    "older tables": (
+    "outdated schema": (
         "DROP FUNCTION waljet.add_consumer(text, text[], text, integer, text)",
-        # The option is named Stream in Go.
-        ["[Ss]tream", r"waljet 0\.3\.0", "waljet init --consumer"],
+        ["waljet init --consumer"],
     ),
 }
 

@@ -109,15 +109,12 @@ func (c *consumer[Tx]) addConsumer(ctx context.Context, end func(adapter.Transac
 	sql, args := fmt.Sprintf(addConsumer, ""), []any{
 		c.name, jsonArray(patterns), cmp.Or(c.start, "first"), strconv.Itoa(cmp.Or(c.attempts, defaultAttempts)),
 	}
-	// Older tables have only the functions with fewer parameters.
-	var newerOption string
+	// The call has only the arguments that it needs, since a role may have the privilege for only that form.
 	if len(fromFirst) > 0 {
 		sql = fmt.Sprintf(addConsumer, ", nullif($5::text, ''), ARRAY(SELECT json_array_elements_text($6::text::json))")
 		args = append(args, c.stream, jsonArray(fromFirst))
-		newerOption = "the option FromFirstEvent needs the tables of waljet 0.5.0"
 	} else if c.stream != "" {
 		sql, args = fmt.Sprintf(addConsumer, ", $5::text"), append(args, c.stream)
-		newerOption = "the option Stream needs the tables of waljet 0.3.0"
 	}
 
 	// After a failover, all idle connections of the pool may lead to the former primary. Each try discards one.
@@ -126,19 +123,8 @@ func (c *consumer[Tx]) addConsumer(ctx context.Context, end func(adapter.Transac
 			break
 		}
 	}
-	if err != nil && newerOption != "" {
-		err = &optionError{err, newerOption}
-	}
 	return subject, err
 }
-
-// An optionError is the error of a declaration with an option that older tables lack.
-type optionError struct {
-	error
-	needs string
-}
-
-func (e *optionError) Unwrap() error { return e.error }
 
 // queryAlone runs a query in a transaction of its own, and discards the connection if it fails.
 func (c *consumer[Tx]) queryAlone(ctx context.Context, sql string, args []any, end func(adapter.Transaction[Tx]) error) (string, error) {
@@ -171,9 +157,6 @@ func explainDeclaration(err error) error {
 		hint = "correct the role and the password of the worker's database URL, or the server's pg_hba.conf"
 	case "3F000", "42883":
 		hint = "run the service's migrations, or: waljet init --consumer"
-		if option := new(*optionError); errors.As(err, option) {
-			hint = (*option).needs + "; " + hint
-		}
 	case "42501":
 		hint = "let the role of the worker call it: waljet init --consumer --grant-to ROLE"
 	case "22023":

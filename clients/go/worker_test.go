@@ -66,7 +66,7 @@ func TestTheOptionsReachTheDatabaseAndTheDispatcher(t *testing.T) {
 
 func TestAMistakeOfTheSetUpEndsAllWorkersOfTheProcess(t *testing.T) {
 	for code, hint := range map[string]string{
-		"42883": "Stream needs the tables of waljet 0.3.0; run the service's migrations, or: waljet init --consumer",
+		"42883": "run the service's migrations, or: waljet init --consumer",
 		"42501": "--grant-to ROLE", "WJ004": "its text", "WJ005": "its text", "WJ006": "its text",
 	} {
 		good, bad := newStage(t), newStage(t, waljet.Stream("SHIPPING"))

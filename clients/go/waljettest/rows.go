@@ -22,7 +22,7 @@ const (
 		ORDER BY seq), '[]')::text FROM %s WHERE seq > $1::text::bigint`
 
 	selectTimers = `SELECT coalesce(json_agg(json_build_object(` + fields + `, 'Key', key, 'DueAt', due_at, 'SetAt', set_at,
-		'Every', to_jsonb(timer) -> 'every') ORDER BY set_at), '[]')::text
+		'Every', every) ORDER BY set_at), '[]')::text
 		FROM waljet.timer WHERE extract(epoch FROM set_at) >= $1::text::numeric`
 
 	takeSingle    = "DELETE FROM waljet.timer WHERE id = $1::text::uuid RETURNING *"

@@ -15,7 +15,7 @@ from waljet import _session
 
 MESSAGE = "told to refuse; to mend it: waljet consumers"
 
-# As in waljet 0.2.0, the function has no parameter for the stream.
+# In an outdated schema, the function has no parameter for the stream.
 WITHOUT_STREAMS = """CREATE SCHEMA waljet;
 CREATE FUNCTION waljet.add_consumer(text, text[], text, integer) RETURNS text LANGUAGE sql RETURN 'work.first'"""
 
@@ -40,10 +40,10 @@ def test_what_cannot_be_the_name_of_a_stream_is_refused(name: str) -> None:
         waljet.Worker("tracking", Notes(), stream=name)
 
 
-def test_older_tables_are_refused_with_the_name_of_the_option(empty_url: str, nats_url: str) -> None:
+def test_an_outdated_schema_is_refused_with_the_command_that_helps(empty_url: str, nats_url: str) -> None:
     with psycopg.connect(empty_url) as connection:
         connection.execute(WITHOUT_STREAMS)
-    with pytest.raises(waljet.WorkerError, match=r"hint: the option stream .* waljet 0\.3\.0.* waljet init --consumer"):
+    with pytest.raises(waljet.WorkerError, match=r"hint: .* waljet init --consumer"):
         tracking(waljet.psycopg.Database(empty_url), nats_url, "it's-" + "ü" * 125).run()
 
 

@@ -12,7 +12,6 @@ import psycopg
 import pytest
 import sqlalchemy as sa
 from psycopg.rows import dict_row
-from rig.programs import CLIENTS
 from rig.servers import Postgres
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
@@ -156,7 +155,7 @@ def test_a_missing_privilege_or_function_names_the_command(postgres: Postgres, u
         functions = "SELECT oid::regprocedure::text FROM pg_proc WHERE proname IN ('schedule', 'cancel')"
         for (function,) in owner.execute(functions).fetchall():
             owner.execute(f"DROP FUNCTION {function}".encode())
-        asyncio.run(expect("need the schema of waljet 0.3.0"))
+        asyncio.run(expect("current schema; .* waljet init"))
 
 
 def test_time_passes_in_steps_and_handlers_can_set_and_cancel_timers(tx) -> None:
@@ -238,11 +237,10 @@ def test_a_new_schedule_takes_the_zone_of_at_or_else_gets_a_warning(tx, warned) 
         assert (stored, "pass zone" in warned()) == expected, (name, every, at, zone)
 
 
-def test_a_schema_that_ignores_the_zone_of_at_causes_a_warning(tx, warned) -> None:
-    [migration] = CLIENTS.parent.glob("migrations/*_kept_runs.down.sql")
-    tx.execute(migration.read_text())
-    waljet.publish(tx, "invoice.due", 1, every="1 month", at=datetime(2026, 3, 1, tzinfo=ZoneInfo("Europe/Berlin")))
-    assert "pass zone" in warned()
+def test_a_unit_test_on_an_outdated_schema_names_the_command(tx) -> None:
+    tx.execute("ALTER TABLE waljet.timer DROP every CASCADE")
+    with pytest.raises(psycopg.errors.UndefinedColumn, match="current schema; .* waljet init"):
+        Outbox(tx).advance(1)
 
 
 def test_no_schedule_drops_a_run_that_is_due(tx, warned) -> None:

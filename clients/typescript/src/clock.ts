@@ -8,7 +8,7 @@ import { COLUMNS } from "./new-event.js";
 import { type Publication, publications } from "./publish.js";
 import { explainTable, published } from "./published.js";
 import { type Queryable, query, senderOf } from "./sql.js";
-import { type TimerNotice, timerNotices } from "./timers.js";
+import { explainSetup, type TimerNotice, timerNotices } from "./timers.js";
 import type { Worker } from "./worker.js";
 
 /** A timer that waits. `id` is the id that its event will have. */
@@ -63,7 +63,7 @@ const SELECT = `
   SELECT json_build_object(
     'id', id, 'type', aggregate_type || '.' || event_type, 'aggregateType', aggregate_type, 'aggregateId', aggregate_id,
     'key', key, 'tenantId', tenant_id, 'schemaVersion', schema_version, 'headers', headers, 'data', payload,
-    'every', to_jsonb(timer) -> 'every', 'period', extract(epoch FROM due_at - set_at) * 1000,
+    'every', every, 'period', extract(epoch FROM due_at - set_at) * 1000,
     'dueAt', due_at, 'remaining', extract(epoch FROM due_at - statement_timestamp()) * 1000)::text AS timer
   FROM waljet.timer WHERE id = ANY (string_to_array($1, ',')::uuid[]) ORDER BY due_at, set_at`;
 
@@ -135,7 +135,7 @@ class TestClock implements Clock {
   async #look(): Promise<Waiting[]> {
     // A service without timers need not have their table.
     if (this.#recording.size === 0) return [];
-    const rows = await query(senderOf(this.#db), SELECT, [[...this.#recording.keys()].join()]);
+    const rows = await query(senderOf(this.#db), SELECT, [[...this.#recording.keys()].join()]).catch(explainSetup);
     const waiting = rows.map((row) => {
       const { dueAt, remaining, every, period, ...timer } = JSON.parse(row.timer as string);
       // A delay counts in full, so that the result does not depend on how fast the test runs.

@@ -50,8 +50,7 @@ export class Start<Tx> {
    * @param warnedTypes The types for which a new consumer warns of old events.
    */
   async reachDatabase(warnedTypes: readonly string[]): Promise<Declared | undefined> {
-    const hintFor = (error: unknown) => setupHint(error, this.#declaration);
-    const retry = <T>(action: () => Promise<T>) => this.#retry("call waljet.add_consumer", action, hintFor);
+    const retry = <T>(action: () => Promise<T>) => this.#retry("call waljet.add_consumer", action, setupHint);
     const sharing = await retry(() => this.#transact(SET_MARK, (tx, _, beforeCommit) => trySharing(tx, beforeCommit)));
     const refusal = sharing === "separate" ? NOT_SHARED : await retry(() => this.#checkClient());
     if (refusal) throw new Error(`${this.#declaration.name}: ${refusal}`);
@@ -155,15 +154,10 @@ async function trySharing(tx: unknown, beforeCommit: unknown): Promise<"shared" 
 }
 
 /** Returns what to do about an error of the declaration, unless waiting may help. */
-function setupHint(error: unknown, { stream, firstTypes }: Declaration): string | undefined {
+function setupHint(error: unknown): string | undefined {
   if (findCause(error, "UnusableClient"))
     return "give database() a client as docs/workers/frameworks/prisma.md describes it";
   const code = sqlstate(error);
-  // Older tables have the function, but not its parameters for these options.
-  if (code === SQLSTATE.noFunction && firstTypes.length > 0)
-    return "option start of a handler needs the tables of waljet 0.5.0: run `waljet init --consumer` for this database";
-  if (code === SQLSTATE.noFunction && stream)
-    return "option stream needs the tables of waljet 0.3.0: run `waljet init --consumer` for this database";
   // The messages of these three errors end with the command for this consumer, since some drivers drop the hint.
   if (code === SQLSTATE.otherStream)
     return "correct the worker's option stream, or move the consumer with the command in this message";

@@ -99,7 +99,8 @@ async function call(sender: Sender, { sql, values }: Call): Promise<string> {
   return String(Object.values(row)[0]);
 }
 
-function explainSetup(cause: unknown): never {
+/** Throws the error of a statement about timers, with a hint if the setup has caused it. */
+export function explainSetup(cause: unknown): never {
   const hint = setupHint(sqlstate(cause));
   if (!hint) throw cause;
   throw new Error(`could not use timers: ${reason(cause)}\nhint: ${hint}`, { cause });
@@ -107,9 +108,6 @@ function explainSetup(cause: unknown): never {
 
 function setupHint(code: string | undefined): string | undefined {
   if (code === SQLSTATE.noPrivilege) return "let the owner of schema waljet run: waljet init --producer ROLE";
-  if (code !== SQLSTATE.noSchema && code !== SQLSTATE.noFunction) return undefined;
-  return (
-    "timers need waljet 0.3.0: run `waljet init`, or put the output of `waljet schema` into a migration; every, and " +
-    "the tenantId of cancel, need waljet 0.4.0"
-  );
+  if (code !== SQLSTATE.noSchema && code !== SQLSTATE.noFunction && code !== SQLSTATE.noColumn) return undefined;
+  return "timers need waljet's current schema: run `waljet init`, or put the output of `waljet schema` into a migration";
 }

@@ -8,7 +8,7 @@ import { Dispatcher } from "./dispatcher.js";
 import { pgLibrary, testEach } from "./libraries.js";
 import { INVOICE, invoices, newDatabase, OUTBOX, sql, until } from "./servers.js";
 
-/** As in waljet 0.2.0, the function has no parameter for the stream. */
+/** In an outdated schema, the function has no parameter for the stream. */
 const WITHOUT_STREAMS = `CREATE SCHEMA waljet;
   CREATE FUNCTION waljet.add_consumer(text, text[], text, integer) RETURNS text LANGUAGE sql RETURN 'first'`;
 
@@ -29,10 +29,10 @@ test("what cannot be the name of a stream is refused", () => {
   new Worker("tracking", database, { stream: `it's-${"ü".repeat(125)}` });
 });
 
-testEach("older tables and each refusal of the database end a worker with a stream", async ({ url, database }) => {
+testEach("an outdated schema and each refusal of the database end a worker with a stream", async ({ url, database }) => {
   const start = (stream: string) => new Worker("tracking", database, { stream }).on("shipment.*", nothing).run();
   await sql(url, WITHOUT_STREAMS);
-  await assert.rejects(start("it's"), /\nhint: option stream .* waljet 0\.3\.0.*waljet init --consumer/);
+  await assert.rejects(start("it's"), /\nhint: run `waljet init --consumer/);
   await sql(url, REFUSING);
   for (const [code, hint] of Object.entries({ WJ004: "option stream", WJ005: "role", WJ006: "remove" })) {
     await assert.rejects(start(code), new RegExp(`tracking: .*to mend it: waljet consumers.*\nhint: .*${hint}`));

@@ -37,10 +37,10 @@ testEach("a timer is set, replaced, kept and cancelled with the caller's transac
     );
   await assert.rejects(
     set({ delay: 0 }),
-    /could not use timers: .*\nhint: timers need waljet 0\.3\.0: run `waljet init`/,
+    /could not use timers: .*\nhint: timers need waljet's current schema: run `waljet init`/,
   );
   await sql(url, "CREATE SCHEMA waljet");
-  await assert.rejects(remove(), /hint: timers need waljet 0\.3\.0/);
+  await assert.rejects(remove(), /hint: timers need waljet's current schema/);
   await sql(url, TIMERS);
 
   await withClock(db, async (clock) => {

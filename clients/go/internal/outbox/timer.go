@@ -83,12 +83,9 @@ func Schedule(ctx context.Context, tx adapter.Statements, message waljet.Message
 	if err != nil {
 		return "", fmt.Errorf("could not set the timer %s: %w", message.Type, WithHint(err))
 	}
-	id, warning, knowsZoneOfStart := strings.Cut(result, " ")
+	id, warning, _ := strings.Cut(result, " ")
 	if warning != "" {
 		values.WarnOnce("%s", warning)
-	} else if !knowsZoneOfStart && zoneOfStart(timing) != "" {
-		values.WarnOnce("%s repeats by the calendar of UTC, and not by that of its time At, so its local hour and day can "+
-			"change; set Zone, such as Europe/Berlin, or UTC if you mean that", message.Type)
 	}
 	return id, nil
 }
@@ -118,9 +115,8 @@ func Cancel(ctx context.Context, tx adapter.Statements, timer waljet.TimerName) 
 // WithHint adds what to do if a statement about timers has failed because of the setup.
 func WithHint(err error) error {
 	switch adapter.SQLState(err) {
-	case "3F000", "42883", "42P01":
-		return &waljet.SetupError{Err: err, Hint: "timers need the schema of waljet 0.3.0, and Every and the TenantID of " +
-			"Cancel need that of 0.4.0; run the service's migrations, or: waljet init"}
+	case "3F000", "42703", "42883", "42P01":
+		return &waljet.SetupError{Err: err, Hint: "timers need waljet's current schema; run the service's migrations, or: waljet init"}
 	case "42501":
 		return &waljet.SetupError{Err: err, Hint: "let the owner of schema waljet run: waljet init --producer ROLE"}
 	}

@@ -40,14 +40,6 @@ HINTS = {
     "WJ006": "remove the consumers that have no workers any more; `waljet consumers` lists them",
 }
 
-# Older tables have the function, but not its parameters for these options.
-HINTS_WITH_STREAM = HINTS | {
-    "42883": "the option stream needs the tables of waljet 0.3.0; " + INSTALL,
-}
-HINTS_WITH_START = HINTS | {
-    "42883": "the option start of a handler needs the tables of waljet 0.5.0; " + INSTALL,
-}
-
 # libpq drops the code of an error that comes while it connects. With a server in another language, these texts do not
 # match, and the worker logs the error and keeps trying.
 LOGIN_ERRORS = {
@@ -75,13 +67,11 @@ class Declaration:
         attempts = str(settings.retries.declared_attempts)
         values = [literal(settings.name), f"ARRAY[{types}]", literal(settings.start or "first"), attempts]
         first_types = ", ".join(literal(handler.pattern) for handler in handlers if handler.start == "first")
-        self._hints = HINTS
+        # The call has only the arguments that it needs, since a role may have the privilege for only that form.
         if first_types:
             values += ["NULL" if settings.stream is None else literal(settings.stream), f"ARRAY[{first_types}]"]
-            self._hints = HINTS_WITH_START
         elif settings.stream is not None:
             values.append(literal(settings.stream))
-            self._hints = HINTS_WITH_STREAM
         self._sql = f"SELECT waljet.add_consumer({', '.join(values)})"
         self._access, self._name, self._stream = access, settings.name, settings.stream
         # A new consumer warns of old events, unless the user has chosen where it begins.
@@ -92,7 +82,7 @@ class Declaration:
         """Returns a line for the log. Before the first success, a mistake of the setup raises `WorkerError`."""
         reason = describe(error)
         code = sqlstate(error) or next((code for code, words in LOGIN_ERRORS.items() if words.search(reason)), "")
-        text, hint = f"could not call waljet.add_consumer: {reason}", self._hints.get(code)
+        text, hint = f"could not call waljet.add_consumer: {reason}", HINTS.get(code)
         if hint and is_first:
             raise WorkerError(f"{self._name}: {text}\nhint: {hint}") from error
         if code == "25006":

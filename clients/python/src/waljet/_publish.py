@@ -125,9 +125,7 @@ def publish(
         call = _Call("publish", f"{_insert_into(table)} {ONE_ROW}", values, lambda _: str(values["id"]), _with_hint)
     elif table == OUTBOX:
         sql = _timer.SCHEDULE if every is None else _timer.SCHEDULE_EVERY
-        call = _Call(
-            "publish", sql, values | timing, lambda rows: _timer.read_result(type, timing, rows[0]), _timer.with_hints
-        )
+        call = _Call("publish", sql, values | timing, lambda rows: _timer.read_result(rows[0]), _timer.with_hints)
     else:
         raise ValueError(f"the timer {type} has a table; remove it, since all timers go to the relay's first outbox")
     return _run(tx, call, _warning(alone), large_ones([values]))

@@ -27,8 +27,7 @@ START = "SELECT coalesce(max(seq), 0), CAST(extract(epoch FROM clock_timestamp()
 # The time as a text, since Django without USE_TZ drops its time zone.
 EVENTS = f"""SELECT {FIELDS}, CAST(extract(epoch FROM created_at) AS text), seq
 FROM {{table}} WHERE seq > %(last)s ORDER BY seq"""
-# A table of 0.3.0 has no column `every`.
-TIMERS = f"""SELECT {FIELDS}, key, due_at, due_at - set_at, to_jsonb(timer) ->> 'every' FROM waljet.timer
+TIMERS = f"""SELECT {FIELDS}, key, due_at, due_at - set_at, CAST(every AS text) FROM waljet.timer
 WHERE extract(epoch FROM set_at) >= CAST(CAST(%(since)s AS text) AS numeric) ORDER BY set_at"""
 TAKE_SINGLE = "DELETE FROM waljet.timer WHERE id = CAST(CAST(%(id)s AS text) AS uuid) RETURNING *"
 TAKE_REPEATING = "SELECT * FROM waljet.take_timers(ARRAY[CAST(CAST(%(id)s AS text) AS uuid)], NULL)"

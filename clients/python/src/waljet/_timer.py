@@ -2,7 +2,7 @@
 
 import enum
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from typing import TypedDict
@@ -52,12 +52,10 @@ CANCEL_OF_TENANT = """SELECT waljet.cancel(
 CANCEL = """SELECT waljet.cancel(
     type => CAST(%(type)s AS text), aggregate_id => CAST(%(aggregate_id)s AS text), key => CAST(%(key)s AS text))"""
 
-INSTALL = (
-    "timers need the schema of waljet 0.3.0, and every and the tenant of cancel need that of 0.4.0; run the service's "
-    "migrations, or: waljet init"
-)
+INSTALL = "timers need waljet's current schema; run the service's migrations, or: waljet init"
 HINTS = {
     "3F000": INSTALL,
+    "42703": INSTALL,
     "42883": INSTALL,
     "42P01": INSTALL,
     "42501": "let the owner of schema waljet run: waljet init --producer ROLE",
@@ -103,17 +101,11 @@ def timing(
     }
 
 
-def read_result(type: str, values: Mapping[str, object], row: Sequence[object]) -> str:
+def read_result(row: Sequence[object]) -> str:
     """Returns the id of the timer's event, and passes on the database's warning about a schedule."""
     match tuple(row):
         case _, str(warning) if warning:
             warn_once(warning)
-        # A schema before 0.5.0 has ignored the zone.
-        case _, None if values["zone_of_start"]:
-            warn_once(
-                f"{type} repeats by the calendar of UTC, and not by that of its time `at`, so its local hour and day "
-                "can change; pass zone, such as zone='Europe/Berlin', or zone='UTC' if you mean that"
-            )
     return str(row[0])
 
 
