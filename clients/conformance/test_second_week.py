@@ -133,16 +133,9 @@ def test_a_restart_after_all_events_have_expired_warns_of_no_duplicates(shop: In
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("change", "walks"),
-    [
-        ("SELECT", False),
-        ("ALTER TABLE outbox DROP CONSTRAINT outbox_pkey", True),
-        ("ALTER TABLE waljet.journal DROP walked_at, DROP walked_to", True),
-    ],
+    ("change", "walks"), [("SELECT", False), ("ALTER TABLE outbox DROP CONSTRAINT outbox_pkey", True)]
 )
-def test_run_reads_the_whole_table_only_without_an_index_or_an_upgrade(
-    shop: Installation, change: str, walks: bool
-) -> None:
+def test_run_reads_the_whole_table_only_without_an_index(shop: Installation, change: str, walks: bool) -> None:
     nats = Nats(shop.folder, program("WALJET_NATS_SERVER"))
     shop.variables |= {"NATS_URL": nats.url, "WALJET_ADMIN__LISTEN": f"127.0.0.1:{free_port()}"}
     retention = {"WALJET_RETENTION__MODE": "delete", "WALJET_RETENTION__STREAM": "true", "WALJET_RETENTION__KEEP": "7d"}

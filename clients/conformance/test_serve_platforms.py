@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import json
 import os
 import resource
 import shutil
@@ -14,7 +15,7 @@ from nats import connect
 from rig.process import Process, free_port
 from rig.proxy import Mode, Proxy
 from rig.serve import WORKER, Installation, installed
-from rig.servers import Nats, Pooler, answers, program
+from rig.servers import Nats, Pooler, answers, body_of, program
 
 pytestmark = pytest.mark.independent
 
@@ -252,3 +253,32 @@ def accepts_queries(url: str) -> bool:
     with contextlib.suppress(psycopg.Error), psycopg.connect(url) as connection:
         return connection.execute("SELECT 1").fetchone() is not None
     return False
+
+
+def test_dispatch_and_deliver_answer_probes_until_they_reach_their_database(
+    shop: Installation, cleanup: contextlib.ExitStack
+) -> None:
+    nats = Nats(shop.folder, program("WALJET_NATS_SERVER"))
+    cleanup.callback(nats.kill)
+    shop.variables |= {"WALJET_NATS__URL": nats.url, "WALJET_POSTGRES__SOURCE": "poll"}
+    shop.waljet("init", "--with", "dispatch,deliver")
+    for part in "dispatch", "deliver":
+        check_probes_without_database(shop, part, cleanup)
+
+
+def check_probes_without_database(shop: Installation, part: str, cleanup: contextlib.ExitStack) -> None:
+    shop.postgres.stop()
+    address = f"127.0.0.1:{free_port()}"
+    variables = shop.variables | {f"WALJET_{part.upper()}__LISTEN": address}
+    process = Process(shop.folder / part, [program("WALJET_PROGRAM"), part], variables=variables)
+    cleanup.callback(process.kill)
+    process.wait_until("to be alive", lambda: answers(f"http://{address}/livez"))
+    process.wait_until("to say why", lambda: code_in_status(address) == "database-unavailable")
+    assert not answers(f"http://{address}/readyz?standby=ok")
+    shop.postgres.start()
+    process.wait_until("to be ready", lambda: answers(f"http://{address}/readyz"))
+    assert process.stop() == 0
+
+
+def code_in_status(address: str) -> object:
+    return json.loads(body_of(f"http://{address}/status", timeout=10) or "{}").get("code")
