@@ -69,33 +69,31 @@ def of_go(root: Path) -> Iterator[str]:
 
 
 def of_rust(root: Path) -> Iterator[str]:
-    for crate in "consumer", "event", "fault", "stream":
-        folder = root / "crates" / crate / "src"
-        yield from _rust_module(f"waljet_{crate}", (folder / "lib.rs").read_text(), folder)
+    """Only waljet-consumer is public. The members of a type that it re-exports are listed under the type's own crate."""
+    folder = root / "crates/consumer/src"
+    yield from _rust_module("waljet_consumer", (folder / "lib.rs").read_text(), folder)
 
 
 def _rust_module(path: str, text: str, folder: Path) -> Iterator[str]:
+    for module in _words(r"^pub mod (\w+);", text):
+        yield from _rust_module(f"{path}::{module}", (folder / f"{module}.rs").read_text(), folder)
     sources = _joined(folder, "**/*.rs")
-    modules = _words(r"^pub mod (\w+);", text)
-    names = modules | _words(r"^pub use (?!crate::compat::)(?:\w+::)+([^;]*)", text) | _words(f"^{RUST_ITEM}", text)
-    for public, declared in ({name: name for name in names} | _rust_aliases(text, folder)).items():
-        if declared in modules:
-            yield from _rust_module(f"{path}::{public}", (folder / f"{declared}.rs").read_text(), folder)
-            continue
-        yield f"{path}::{public}"
-        members = _words(f"^    {RUST_ITEM}", _bodies(rf"impl(?:<[^\n]*>)? {declared}\b", sources))
-        members |= _words(r"^    pub (\w+):", _bodies(rf"pub struct {declared}\b", sources))
-        members |= _words(r"^    ([A-Z]\w*)", _bodies(rf"pub enum {declared}\b", sources))
-        yield from (f"{path}::{public}::{member}" for member in members)
+    for name in _words(r"^pub use (?:\w+::)+([^;]*)", text) | _words(f"^{RUST_ITEM}", text):
+        yield from _rust_item(path, name, sources)
+    for crate in _words(r"^pub use waljet_(\w+)::", text):
+        sources = _joined(folder.parents[1] / crate / "src", "**/*.rs")
+        types = _words(r"^pub (?:struct|enum) (\w+)", sources)
+        for name in _words(rf"^pub use waljet_{crate}::(?:\w+::)*([^;]*)", text) & types:
+            yield from _rust_item(f"waljet_{crate}", name, sources)
 
 
-def _rust_aliases(text: str, folder: Path) -> dict[str, str]:
-    """Maps each former name that a module re-exports from compat.rs to the item's current name."""
-    aliases: dict[str, str] = {}
-    for group in _words(r"^pub use crate::compat::(\w+)::\*;", text):
-        body = _bodies(rf"pub\(crate\) mod {group}\b", (folder / "compat.rs").read_text())
-        aliases |= {former: current for current, former in re.findall(r"(\w+) as (\w+);", body)}
-    return aliases
+def _rust_item(path: str, name: str, sources: str) -> Iterator[str]:
+    yield f"{path}::{name}"
+    documented_impl = rf"(?<!#\[doc\(hidden\)\]\n)impl(?:<[^\n]*>)? {name}\b"
+    members = _words(f"^    {RUST_ITEM}", _bodies(documented_impl, sources))
+    members |= _words(r"^    pub (\w+):", _bodies(rf"pub struct {name}\b", sources))
+    members |= _words(r"^    ([A-Z]\w*)", _bodies(rf"pub enum {name}\b", sources))
+    yield from (f"{path}::{name}::{member}" for member in members)
 
 
 def _joined(folder: Path, pattern: str) -> str:
