@@ -1,3 +1,0 @@
--- Drops the stored checkpoint. The next start cannot detect whether the slot was moved meanwhile.
-
-DROP TABLE waljet.checkpoint;

@@ -1,1 +1,0 @@
-DROP FUNCTION waljet.relay_version();
