@@ -177,27 +177,6 @@ def test_a_client_of_nats_that_misses_evicted_events_is_told_how_to_get_all(eith
     assert KEEP_ALL not in shop.waljet("status", beside=serve)
 
 
-def test_a_restart_restores_a_durable_consumer_with_all_that_it_has_not_acknowledged(shop: Installation) -> None:
-    async def take_one() -> int:
-        async with await nats.connect(serve.nats_url()) as client:
-            subscription = await client.jetstream().pull_subscribe("outbox.>", durable="billing")
-            [message] = await subscription.fetch(1, timeout=60)
-            await message.ack_sync(timeout=60)
-            return message.metadata.sequence.stream
-
-    del shop.variables[MAX_STORE]
-    serve = without_workers(shop)
-    shop.place(1100)
-    wait_for_checkpoint(shop, 1100)
-    if tuple(map(int, serve.status()["nats"]["server_version"].split(".")[:2])) < (2, 14):
-        pytest.skip("needs nats-server 2.14")
-    assert asyncio.run(take_one()) == 1
-    shop.wait_for_rows("waljet.journal WHERE durable_consumers::jsonb #>> '{consumers,billing,ack_floor}' = '1'", 1)
-    assert serve.stop() == 0
-    serve = without_workers(shop)
-    assert asyncio.run(take_one()) == 2
-
-
 @pytest.mark.parametrize(
     ("store", "first", "last"),
     [

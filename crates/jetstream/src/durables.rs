@@ -16,10 +16,14 @@ use waljet_fault::Fault;
 pub use self::record::{ConsumerRecord, MAX_RECORDED_CONSUMERS, RecordedConsumer};
 pub use self::report::ConsumerReport;
 use crate::connect::api::JetStreamApi;
+use crate::connect::api_error::ApiError;
 use crate::connect::client::{ApiConnection, Reconnect};
 use crate::connect::version::{RESET_SINCE, version};
 use crate::options::NatsOptions;
 use crate::read::durable::ConsumerInfo;
+
+/// The server's code for a consumer that exists with other settings.
+const CONSUMER_EXISTS: u64 = 10148;
 
 /// Manages the durable consumers of one stream.
 ///
@@ -42,6 +46,14 @@ pub struct ConsumerListing {
     pub first_sequence: u64,
     /// The stream's last sequence, read after the consumers.
     pub last_sequence: u64,
+}
+
+impl ConsumerListing {
+    /// Returns whether the stream has no messages.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.first_sequence > self.last_sequence
+    }
 }
 
 /// A response to `CONSUMER.LIST`.
@@ -104,12 +116,20 @@ impl ConsumerAdmin {
             .then(|| format!("NATS cannot set the position of a consumer with the deliver policy {policy:?}"))
     }
 
+    /// Creates the consumer with its own settings. Returns `false` if its service has just created it with others.
+    pub async fn create(&self, name: &str, consumer: &RecordedConsumer) -> Result<bool, Fault> {
+        match self.api.create_if_missing(&self.stream, name, &consumer.settings()).await {
+            Ok(()) => Ok(true),
+            Err(ApiError::Broker { err_code: CONSUMER_EXISTS, .. }) => Ok(false),
+            Err(error) => Err(error.fault("create the consumer", &self.stream)),
+        }
+    }
+
     /// Creates the consumer with its own settings, so that it next delivers `sequence`.
     pub async fn create_at(&self, name: &str, consumer: &RecordedConsumer, sequence: u64) -> Result<(), Fault> {
-        let created = self.api.create_durable(&self.stream, name, &consumer.settings()).await;
-        created.map_err(|error| error.fault("create the consumer", &self.stream))?;
+        let is_created = self.create(name, consumer).await?;
         let moved = self.move_to(name, consumer, sequence).await;
-        if moved.is_err() {
+        if moved.is_err() && is_created {
             // Delete the consumer again. Left at the wrong position, it would look restored, and deliver the whole
             // stream.
             self.api.delete_consumer(&self.stream, name).await.ok();

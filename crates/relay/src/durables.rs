@@ -10,6 +10,7 @@ use waljet_jetstream::ConsumerRecord;
 use waljet_pipeline::error::JOURNAL;
 use waljet_postgres::JournalTable;
 
+pub use self::recording::record_once;
 use crate::{Call, RelayOptions, journal};
 
 /// Reads the record. Returns `None` if the relay has not written one.
@@ -34,6 +35,6 @@ pub fn recorded_if_any(config: &RelayOptions) -> Call<'_, Result<Option<Consumer
     })
 }
 
-async fn read(journal: &JournalTable) -> Result<Option<ConsumerRecord>, Fault> {
+pub(crate) async fn read(journal: &JournalTable) -> Result<Option<ConsumerRecord>, Fault> {
     Ok(journal.durable_consumers().await?.as_deref().and_then(ConsumerRecord::from_json))
 }

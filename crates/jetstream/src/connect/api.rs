@@ -469,6 +469,12 @@ impl JetStreamApi {
         self.command(&format!("CONSUMER.DURABLE.CREATE.{stream}.{name}"), body.into()).await
     }
 
+    /// Like [`create_durable`](Self::create_durable), but does not change the settings of an existing consumer.
+    pub(crate) async fn create_if_missing(&self, stream: &str, name: &str, config: &Value) -> Result<(), ApiError> {
+        let body = json!({ "stream_name": stream, "config": config, "action": "create" }).to_string();
+        self.command(&format!("CONSUMER.DURABLE.CREATE.{stream}.{name}"), body.into()).await
+    }
+
     /// Resets a consumer's delivery state, so that it resumes at `sequence`.
     pub(crate) async fn reset_consumer(&self, stream: &str, name: &str, sequence: u64) -> Result<(), ApiError> {
         let body = json!({ "seq": sequence }).to_string();

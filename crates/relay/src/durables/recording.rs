@@ -15,7 +15,7 @@ use waljet_pipeline::{log_fault, next_aligned_tick};
 use waljet_postgres::{JournalTable, SharedConnection};
 
 use crate::assemble::StatusViews;
-use crate::{RelayOptions, journal};
+use crate::{Call, RelayOptions, checkpoint, journal};
 
 const RECORD_INTERVAL: Duration = Duration::from_secs(5);
 /// How often to check whether the relay has started publishing. This check is in memory and sends no request.
@@ -51,6 +51,15 @@ pub(crate) async fn run(config: &RelayOptions, shared: SharedConnection, views: 
             log_fault!(debug, fault, "durable consumers were not recorded this time");
         }
     }
+}
+
+/// Records the consumers of a stream that is about to be discarded.
+pub fn record_once(config: &RelayOptions) -> Call<'_, Result<(), Fault>> {
+    Box::pin(async move {
+        let Some(journal) = journal::table(config, None) else { return Ok(()) };
+        let Some(mark) = checkpoint::load(config).await?.and_then(|stored| stored.stream) else { return Ok(()) };
+        ConsumerRecorder { config, journal, admin: None, stored: None }.record(mark.last_sequence).await
+    })
 }
 
 /// Lists the consumers in NATS, and writes them to PostgreSQL.

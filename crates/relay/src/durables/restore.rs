@@ -10,7 +10,7 @@ use waljet_fault::{Fault, Hint};
 use waljet_jetstream::error::{DISCONNECTED, JETSTREAM_UNAVAILABLE, PERMISSION, STREAM_LEADERLESS, TIMEOUT};
 use waljet_jetstream::{ConsumerAdmin, ConsumerRecord, ConsumerReport, MAX_RECORDED_CONSUMERS};
 use waljet_pipeline::error::REFILL;
-use waljet_pipeline::journal::StreamState;
+use waljet_pipeline::journal::{Cache, StreamState};
 use waljet_pipeline::log_fault;
 
 use crate::RelayOptions;
@@ -18,11 +18,15 @@ use crate::RelayOptions;
 /// The consumers of a stream that is being rebuilt.
 pub(crate) struct ConsumerRestore<'a> {
     stream: &'a str,
+    /// Whether the stream is in the built-in store of `waljet serve`, which is rebuilt at each start.
+    is_built_in: bool,
     admin: ConsumerAdmin,
     /// The consumers of the lost stream, as recorded in PostgreSQL.
     record: ConsumerRecord,
     /// The consumers that are at their recorded position.
     positioned: Vec<String>,
+    /// The consumers that NATS cannot move, and that begin where the built-in store begins, each with the reason.
+    at_beginning: Vec<(String, String)>,
     /// The consumers that could not be restored, each with the reason.
     skipped: Vec<ConsumerReport>,
 }
@@ -42,7 +46,8 @@ impl<'a> ConsumerRestore<'a> {
             return Ok(None);
         }
         let admin = ConsumerAdmin::connect(&config.nats, stream).await?;
-        Ok(Some(Self { stream, admin, record, positioned: Vec::new(), skipped: Vec::new() }))
+        let (positioned, at_beginning, skipped) = Default::default();
+        Ok(Some(Self { stream, is_built_in: config.has_own_broker, admin, record, positioned, at_beginning, skipped }))
     }
 
     /// Creates the missing consumers, and moves each to its recorded position. Idempotent.
@@ -71,6 +76,16 @@ impl<'a> ConsumerRestore<'a> {
             // An existing consumer that already continues the lost one is left alone. Any other is moved or created.
             let positioned = match (existing, self.admin.restore_blocker(existing.unwrap_or(lost))) {
                 (Some(existing), _) if existing.continues(lost) => Ok(()),
+                // No operator attends a restart. In an empty stream, a consumer of any deliver policy skips nothing.
+                (_, Some(reason)) if self.is_built_in && (existing.is_some() || present.is_empty()) => {
+                    match if existing.is_some() { Ok(false) } else { self.admin.create(name, lost).await } {
+                        Ok(_) => {
+                            self.at_beginning.push((name.clone(), reason));
+                            continue;
+                        }
+                        Err(fault) => Err(fault),
+                    }
+                }
                 (_, Some(reason)) => {
                     self.skipped.push(skip(reason));
                     continue;
@@ -87,9 +102,19 @@ impl<'a> ConsumerRestore<'a> {
         Ok(())
     }
 
+    /// Lets a cache begin at the first event that a reader needs, if a consumer will receive all that it contains.
+    pub(crate) fn adapt(&self, cache: Option<Cache>) -> Option<Cache> {
+        cache.map(|cache| if self.at_beginning.is_empty() { cache } else { cache.without_history() })
+    }
+
+    /// Returns whether the stream has its old sequences again, up to the position of each consumer.
+    pub(crate) fn is_reached_by(&self, stream: &StreamState) -> bool {
+        self.record.consumers.values().all(|consumer| consumer.ack_floor <= stream.last)
+    }
+
     /// Returns whether [`position_consumers`](Self::position_consumers) has run.
     pub(crate) fn has_positioned(&self) -> bool {
-        !(self.positioned.is_empty() && self.skipped.is_empty())
+        !(self.positioned.is_empty() && self.at_beginning.is_empty() && self.skipped.is_empty())
     }
 
     /// Logs the result, after the stream was refilled. Returns whether any consumer was restored.
@@ -101,8 +126,12 @@ impl<'a> ConsumerRestore<'a> {
         if self.record.is_truncated {
             warn!(code = %REFILL, stream, "only the first {MAX_RECORDED_CONSUMERS} durable consumers were recorded");
         }
+        for (consumer, error) in &self.at_beginning {
+            let what = "a durable consumer begins at the first event of the built-in store, and may get events again";
+            warn!(code = %REFILL, stream, consumer, error, "{what}");
+        }
         self.skipped.iter().for_each(warn_not_restored);
-        consumers > 0
+        consumers + self.at_beginning.len() > 0
     }
 
     /// Abandons the restore because the refill stopped at the current end of `stream`. Later sequences may be assigned

@@ -67,6 +67,9 @@ pub(crate) async fn refill(
         // 1. Recreate the durable consumers first, so that none receives a message that it has acknowledged.
         let consumers = Box::pin(restore_consumers(config, (&journal, &head), &stored, policy)).await?;
         let positioned_at = now();
+        if let Some(consumers) = &consumers {
+            refill.cache = consumers.adapt(refill.cache.take());
+        }
         // 2. Store the messages at their old sequences.
         let refilled = refill.repair((&broker, &stored), (policy, now()), on_progress).await;
         // 3. Keep or undo the consumers' positions, depending on the result.

@@ -5,9 +5,10 @@
 //! and webhook sender. The supervisor calls three methods in turn:
 //!
 //! 1. `stand_by` polls the lease. Meanwhile it keeps the store filled as a warm standby, from the outbox rows and the
-//!    *journal* (PostgreSQL's index of published events).
+//!    *journal* (PostgreSQL's index of published events). With durable consumers, it restores them and fills the store
+//!    only once it has the lease.
 //! 2. `watch` renews the lease while the process leads, and returns when the parts have to stop.
-//! 3. `release` writes the store's last events to the journal, and gives up the lease.
+//! 3. `release` writes the store's last events and its durable consumers to the journal, and gives up the lease.
 //!
 //! After a restart, restore or failover of the database, a store may contain events that the database has lost. The
 //! *fence* is a check that then rejects the parts' connections, and the process starts over with an empty store.
@@ -34,7 +35,7 @@ use waljet_postgres::{RepairLock, SharedControlConnection};
 use waljet_relay::assemble::{Idle, StatusViews};
 use waljet_relay::journal::{self, Filled, StandbyStream};
 use waljet_relay::service::RelayService;
-use waljet_relay::{gap, is_outage};
+use waljet_relay::{durables, gap, is_outage};
 
 use super::state::StatusPublisher;
 use super::{APPLICATION_NAME, Context};
@@ -77,6 +78,13 @@ struct StandbyState<'a> {
     last_progress: Option<String>,
     /// The result of the last standby checks. `None` before the first.
     last_check: Option<Result<(), Fault>>,
+}
+
+/// What a fill puts into the store.
+#[derive(Clone, Copy)]
+enum Fill {
+    Events,
+    ConsumersAndEvents,
 }
 
 impl Cycle for ServeCycle<'_> {
@@ -213,7 +221,7 @@ impl<'a> ServeCycle<'a> {
                 let is_installed = database.is_installed_at(&self.location).await?;
                 if is_installed { database.is_used_by_another(base.store()).await.map(Some) } else { Ok(None) }
             };
-            let (leader, filled) = tokio::join!(leader, self.fill(standby_state));
+            let (leader, filled) = tokio::join!(leader, self.fill(standby_state, Fill::Events));
             let Some(is_used) = leader? else { return Ok(Some(Waited::Outdated)) };
             if filled? == Filled::Outdated {
                 return Ok(Some(Waited::Outdated));
@@ -244,6 +252,7 @@ impl<'a> ServeCycle<'a> {
     async fn fill(
         &self,
         StandbyState { views, standby_stream, last_check, .. }: &mut StandbyState<'_>,
+        fill: Fill,
     ) -> Result<Filled, Fault> {
         let Some(standby_stream) = standby_stream else { return Ok(Filled::UpToDate) };
         let host = self.context.host;
@@ -257,7 +266,10 @@ impl<'a> ServeCycle<'a> {
                     .show(progress.done, progress.total);
             }
         };
-        standby_stream.fill(&mut show).await
+        match fill {
+            Fill::Events => standby_stream.fill(&mut show).await,
+            Fill::ConsumersAndEvents => Box::pin(standby_stream.fill_with_consumers(&views.process, &mut show)).await,
+        }
     }
 
     /// Checks whether this process could lead, and logs the result if it has changed.
@@ -290,11 +302,32 @@ impl<'a> ServeCycle<'a> {
             return Ok(None);
         }
         self.has_lease.set(true);
-        // The previous leader has written the end of its journal since the last poll. The lease is not being renewed
-        // yet, so the fill has a timeout, and the relay does the rest.
-        let (stored, filled) = tokio::join!(self.store_settings(), timeout(STORE_LEASE / 2, self.fill(standby_state)));
+        let (stored, filled) = tokio::join!(self.store_settings(), Box::pin(self.fill_to_lead(standby_state)));
         stored?;
-        Ok(Some(if matches!(filled, Ok(Ok(Filled::Outdated))) { Waited::Outdated } else { Waited::MayLead }))
+        Ok(Some(if filled? == Filled::Outdated { Waited::Outdated } else { Waited::MayLead }))
+    }
+
+    /// Fills the store with what the previous leader has written to the journal since the last poll.
+    async fn fill_to_lead(&self, standby_state: &mut StandbyState<'_>) -> Result<Filled, Fault> {
+        let Some(standby_stream) = &standby_state.standby_stream else { return Ok(Filled::UpToDate) };
+        if !standby_stream.has_durable_consumers().await? {
+            // The lease is not being renewed yet, so the fill has a timeout, and the relay does the rest.
+            let filled = timeout(STORE_LEASE / 2, self.fill(standby_state, Fill::Events)).await;
+            return Ok(if let Ok(Ok(filled)) = filled { filled } else { Filled::UpToDate });
+        }
+        // This fill has to complete: a relay that found the consumers missing would record them as deleted.
+        let keep_lease = async {
+            loop {
+                sleep(RENEW_INTERVAL).await;
+                if !self.context.database.renew_lease(&self.location, None).await? {
+                    return Ok(Filled::Outdated);
+                }
+            }
+        };
+        tokio::select! {
+            filled = self.fill(standby_state, Fill::ConsumersAndEvents) => filled,
+            lost = keep_lease => lost,
+        }
     }
 
     /// Stores the settings in the database, so that commands on other machines, which cannot reach the built-in NATS
@@ -317,7 +350,7 @@ impl<'a> ServeCycle<'a> {
     }
 
     /// Adds the store's last events to the journal. If the relay has lost its connection to the database, only the
-    /// built-in store knows their order.
+    /// built-in store knows their order. Also records the durable consumers, which the relay does only every few seconds.
     async fn complete_journal(&self) {
         let mut relay = self.prepared.config.relay.clone();
         let (database, connect) = (&self.context.database, &mut relay.source.connect);
@@ -328,7 +361,14 @@ impl<'a> ServeCycle<'a> {
         *connect =
             if database.has_settings_of(connect) { database.options(None) } else { connect.named(APPLICATION_NAME) };
         let complete = async {
-            if database.renew_lease(&self.location, None).await? { journal::complete(&relay).await } else { Ok(()) }
+            if !database.renew_lease(&self.location, None).await? {
+                return Ok(());
+            }
+            let (completed, recorded) = tokio::join!(journal::complete(&relay), durables::record_once(&relay));
+            if let Err(fault) = recorded {
+                log_fault!(debug, fault, "the durable consumers keep their previous record");
+            }
+            completed
         };
         // After one lease period, another process may lead, and this one must no longer write the journal.
         let error = match timeout(STORE_LEASE, complete).await {

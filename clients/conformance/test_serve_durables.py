@@ -1,0 +1,218 @@
+"""Durable consumers of NATS survive each new store of `waljet serve`."""
+
+import asyncio
+import json
+import shutil
+import signal
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import nats
+import pytest
+from rig.process import wait_for
+from rig.serve import Installation, Instance, installed
+
+pytestmark = pytest.mark.independent
+
+BILLING = {"durable_name": "billing", "ack_policy": "explicit", "description": "Invoices", "max_ack_pending": 5000}
+
+
+@pytest.fixture
+def shop() -> Iterator[Installation]:
+    with installed(has_slot=True) as installation:
+        yield installation
+
+
+def request(serve: Instance, subject: str, body: object = None) -> dict[str, Any]:
+    async def send() -> bytes:
+        async with await nats.connect(serve.nats_url()) as client:
+            data = b"" if body is None else json.dumps(body).encode()
+            return (await client.request(f"$JS.API.{subject}", data, timeout=60)).data
+
+    response: dict[str, Any] = json.loads(asyncio.run(send()))
+    assert "error" not in response, f"{response}\n{serve.log.read_text()}"
+    return response
+
+
+def declare(serve: Instance, config: dict[str, Any]) -> dict[str, Any]:
+    name = config.get("name") or config["durable_name"]
+    return request(serve, f"CONSUMER.CREATE.OUTBOX.{name}", {"stream_name": "OUTBOX", "config": config})
+
+
+def info(serve: Instance, name: str = "billing") -> dict[str, Any]:
+    return request(serve, f"CONSUMER.INFO.OUTBOX.{name}")
+
+
+def receive(serve: Instance, count: int, name: str = "billing") -> list[int]:
+    """Acknowledges messages, and returns their sequences. It does not declare the consumer."""
+
+    async def fetch() -> list[int]:
+        sequences: list[int] = []
+        async with await nats.connect(serve.nats_url()) as client:
+            subscription = await client.jetstream().pull_subscribe_bind(name, "OUTBOX")
+            while len(sequences) < count:
+                for message in await subscription.fetch(count - len(sequences), timeout=60):
+                    await message.ack_sync(timeout=60)
+                    sequences.append(message.metadata.sequence.stream)
+        return sequences
+
+    return asyncio.run(fetch())
+
+
+def lead(serve: Instance) -> Instance:
+    serve.wait_until("to lead", serve.leads)
+    if tuple(map(int, serve.status()["nats"]["server_version"].split(".")[:2])) < (2, 14):
+        pytest.skip("needs nats-server 2.14")
+    return serve
+
+
+def stand_by(shop: Installation) -> Instance:
+    standby = shop.serve(())
+    standby.wait_until("to stand by", lambda: "standing by" in standby.log.read_text())
+    return standby
+
+
+def place(shop: Installation, count: int) -> None:
+    shop.place(count)
+    shop.wait_for_rows("waljet.checkpoint WHERE stream_sequence = (SELECT count(*) FROM placed)", 1)
+
+
+def recorded(shop: Installation) -> dict[str, int]:
+    """Waits until the present store has a record, and returns its ack floors."""
+    query = """SELECT record -> 'consumers'
+        FROM waljet.journal, waljet.checkpoint c, CAST(durable_consumers AS jsonb) record
+        WHERE record ->> 'stream_created' = c.stream_created"""
+    [(consumers,)] = wait_for("a record", lambda: shop.sql(query))
+    return {name: consumer["ack_floor"] for name, consumer in consumers.items()}
+
+
+def restart(shop: Installation, serve: Instance) -> Instance:
+    assert serve.stop() == 0
+    return lead(shop.serve(()))
+
+
+def restart_three_times(shop: Installation, serve: Instance) -> Instance:
+    return restart(shop, restart(shop, restart(shop, serve)))
+
+
+def kill(shop: Installation, serve: Instance) -> Instance:
+    serve.kill()
+    return lead(shop.serve(()))
+
+
+def deploy(shop: Installation, serve: Instance) -> Instance:
+    standby = stand_by(shop)
+    assert serve.stop() == 0
+    return lead(standby)
+
+
+def fail_over(shop: Installation, serve: Instance) -> Instance:
+    standby = stand_by(shop)
+    serve.kill()
+    return lead(standby)
+
+
+def replace_store(shop: Installation, serve: Instance, cause: Callable[[], object]) -> Instance:
+    [(before,)] = shop.sql("SELECT stream_created FROM waljet.checkpoint")
+    cause()
+    shop.wait_for_rows(f"waljet.checkpoint WHERE stream_created <> '{before}'", 1)
+    return lead(serve)
+
+
+def break_store(shop: Installation, serve: Instance) -> Instance:
+    [store] = serve.temporary.glob("**/nats-*/store")
+    return replace_store(shop, serve, lambda: shutil.rmtree(store))
+
+
+def delete_stream(shop: Installation, serve: Instance) -> Instance:
+    return replace_store(shop, serve, lambda: request(serve, "STREAM.DELETE.OUTBOX"))
+
+
+def lose_lease(shop: Installation, serve: Instance) -> Instance:
+    return replace_store(shop, serve, lambda: shop.sql("DELETE FROM waljet.store_lease"))
+
+
+@pytest.mark.parametrize(
+    "new_store",
+    [
+        restart_three_times,
+        fail_over,
+        break_store,
+        *(pytest.param(way, marks=pytest.mark.long) for way in (kill, deploy, delete_stream, lose_lease)),
+    ],
+)
+def test_a_consumer_continues_in_a_new_store(
+    shop: Installation, new_store: Callable[[Installation, Instance], Instance]
+) -> None:
+    serve = lead(shop.serve(()))
+    billing = declare(serve, BILLING)["config"]
+    declare(serve, BILLING | {"durable_name": "audit"})
+    # Without consumers, a new store would begin at 201, which is after one position and before the other.
+    place(shop, 1200)
+    receive(serve, 20)
+    receive(serve, 300, "audit")
+    wait_for("the positions", lambda: recorded(shop) == {"audit": 300, "billing": 20})
+
+    serve = new_store(shop, serve)
+    assert info(serve)["config"] == billing
+    assert recorded(shop) == {"audit": 300, "billing": 20}
+    place(shop, 5)
+    assert receive(serve, 1185) == list(range(21, 1206))
+    assert receive(serve, 1, "audit") == [301]
+    assert "serve.max_store" not in serve.log.read_text()
+
+
+def test_a_graceful_stop_records_a_new_consumer_and_its_last_acknowledgement(shop: Installation) -> None:
+    serve = lead(shop.serve(()))
+    declare(serve, BILLING)
+    # The first restart is without any event, so the relay sees no loss.
+    serve = restart(shop, serve)
+    place(shop, 5)
+    for sequence in 1, 2:
+        assert receive(serve, 1) == [sequence]
+        serve = restart(shop, serve)
+    assert receive(serve, 3) == [3, 4, 5]
+    request(serve, "CONSUMER.DELETE.OUTBOX.billing")
+    assert "billing" not in request(restart(shop, serve), "CONSUMER.NAMES.OUTBOX")["consumers"]
+
+
+def test_the_subscriber_of_a_standby_gets_only_what_the_leader_has_left(shop: Installation) -> None:
+    serve = lead(shop.serve(()))
+    declare(serve, BILLING)
+    place(shop, 10)
+    wait_for("the consumer", lambda: "billing" in recorded(shop))
+    standby = shop.serve(("--", "sh", "-c", 'printf %s "$NATS_URL" >url; exec sleep 600'))
+    standby.wait_until("to stand by", lambda: "standing by" in standby.log.read_text())
+    url = wait_for("the address", lambda: (standby.folder / "url").exists() and (standby.folder / "url").read_text())
+
+    async def subscribe_and_deploy() -> list[int]:
+        async with await nats.connect(str(url)) as client:
+            subscription = await client.jetstream().pull_subscribe("outbox.>", durable="billing")
+            first = asyncio.create_task(subscription.fetch(1, timeout=120))
+            await asyncio.to_thread(place, shop, 10)
+            await asyncio.to_thread(receive, serve, 15)
+            serve.signal(signal.SIGTERM)
+            return [message.metadata.sequence.stream for message in await first]
+
+    assert asyncio.run(subscribe_and_deploy()) == [16]
+
+
+def test_a_standby_replaces_a_store_that_begins_after_a_new_consumer(shop: Installation) -> None:
+    serve = lead(shop.serve(()))
+    place(shop, 1100)
+    standby = stand_by(shop)
+    declare(serve, BILLING)
+    receive(serve, 5)
+    assert serve.stop() == 0
+    assert receive(lead(standby), 2) == [6, 7]
+
+
+def test_a_consumer_that_nats_cannot_move_skips_nothing(shop: Installation) -> None:
+    serve = lead(shop.serve(()))
+    place(shop, 10)
+    declare(serve, BILLING | {"deliver_policy": "new"})
+    place(shop, 5)
+    assert receive(serve, 2) == [11, 12]
+    serve = restart(shop, restart(shop, serve))
+    assert info(serve)["config"]["deliver_policy"] == "new"
+    assert receive(serve, 3) == [13, 14, 15]
