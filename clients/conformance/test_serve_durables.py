@@ -216,3 +216,22 @@ def test_a_consumer_that_nats_cannot_move_skips_nothing(shop: Installation) -> N
     serve = restart(shop, restart(shop, serve))
     assert info(serve)["config"]["deliver_policy"] == "new"
     assert receive(serve, 3) == [13, 14, 15]
+
+
+def test_a_position_is_raised_only_past_events_that_the_consumer_does_not_want(shop: Installation) -> None:
+    serve = lead(shop.serve(()))
+    declare(serve, BILLING | {"durable_name": "rare", "filter_subject": "outbox.parcel.>"})
+    # At this rate, the second event takes minutes. NATS counts it neither as pending nor as unacknowledged meanwhile.
+    declare(serve, BILLING | {"deliver_subject": "billing", "rate_limit_bps": 8000})
+    shop.place(2, padding=700_000)
+    shop.wait_for_rows("waljet.checkpoint WHERE stream_sequence = 2", 1)
+
+    async def receive_first() -> None:
+        async with await nats.connect(serve.nats_url()) as client:
+            await (await (await client.subscribe("billing")).next_msg(timeout=60)).ack_sync(timeout=60)
+            await asyncio.to_thread(wait_for, "the delay", lambda: info(serve)["num_pending"] == 0)
+            await asyncio.to_thread(wait_for, "the record", lambda: recorded(shop).get("rare") == 2)
+            await asyncio.to_thread(wait_for, "the acknowledgement", lambda: recorded(shop)["billing"] > 0)
+
+    asyncio.run(receive_first())
+    assert recorded(shop) == {"billing": 1, "rare": 2}

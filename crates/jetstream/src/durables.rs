@@ -104,6 +104,21 @@ impl ConsumerAdmin {
         })
     }
 
+    /// Raises the ack floor of a listed consumer that has nothing to do past the messages that its filters do not
+    /// match, up to `limit`. The stream must have had all messages up to `limit` before the listing.
+    pub async fn raise_ack_floor(&self, consumer: &mut RecordedConsumer, mut limit: u64) -> Result<(), Fault> {
+        if !consumer.seems_caught_up || consumer.ack_floor >= limit {
+            return Ok(());
+        }
+        for filter in consumer.filters() {
+            let next = self.api.next_head(&self.stream, &filter, consumer.ack_floor + 1).await;
+            let next = next.map_err(|error| error.fault("find a consumer's next message", &self.stream))?;
+            limit = next.map_or(limit, |next| limit.min(next.seq - 1));
+        }
+        consumer.ack_floor = limit;
+        Ok(())
+    }
+
     /// Returns why this server cannot restore the consumer's position without changing its settings; `None` if it can.
     #[must_use]
     pub fn restore_blocker(&self, consumer: &RecordedConsumer) -> Option<String> {

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use crate::read::durable::ConsumerInfo;
+use crate::read::durable::{ConsumerConfig, ConsumerInfo};
 
 /// How many durable consumers the relay records.
 pub const MAX_RECORDED_CONSUMERS: usize = 1000;
@@ -27,9 +27,10 @@ pub struct ConsumerRecord {
 pub struct RecordedConsumer {
     /// The consumer has acknowledged all its messages up to this sequence.
     pub ack_floor: u64,
-    /// Whether no message was waiting for it when it was listed.
+    /// Whether NATS counted no waiting message when it was listed. That proves nothing: NATS counts a message some time
+    /// after storing it, and does not count one that it is delaying for a rate limit or the replay policy.
     #[serde(skip)]
-    pub is_caught_up: bool,
+    pub(super) seems_caught_up: bool,
     /// Kept as text, which preserves unknown settings and is cheap to compare.
     config: Box<RawValue>,
 }
@@ -66,7 +67,7 @@ impl RecordedConsumer {
         }
         let kind: DurabilityConfig = serde_json::from_str(info.config.get()).ok()?;
         let name = kind.durable_name.filter(|name| !name.is_empty() && kind.sourcing != Some(true))?;
-        Some((name, Self { ack_floor: info.position(), is_caught_up: info.waiting() == 0, config: info.config }))
+        Some((name, Self { ack_floor: info.position(), seems_caught_up: info.waiting() == 0, config: info.config }))
     }
 
     /// Returns the consumer's configuration, without the metadata that the server adds.
@@ -76,6 +77,10 @@ impl RecordedConsumer {
             metadata.retain(|key, _| !key.starts_with("_nats."));
         }
         settings
+    }
+
+    pub(super) fn filters(&self) -> Vec<String> {
+        serde_json::from_str::<ConsumerConfig>(self.config.get()).unwrap_or_default().subjects()
     }
 
     pub(super) fn deliver_policy(&self) -> String {

@@ -134,7 +134,7 @@ pub async fn durable_consumers(
 }
 
 impl ConsumerConfig {
-    fn subjects(&self) -> Vec<String> {
+    pub(crate) fn subjects(&self) -> Vec<String> {
         match (&self.filter_subjects[..], &*self.filter_subject) {
             ([], "") => vec![">".to_owned()],
             ([], one) => vec![one.to_owned()],

@@ -82,9 +82,16 @@ impl ConsumerRecorder<'_> {
             Some(admin) => admin,
             None => ConsumerAdmin::connect(&self.config.nats, &self.config.stream.stream).await?,
         };
-        let listing = self.admin.insert(admin).list(MAX_RECORDED_CONSUMERS).await?;
-        let Some(record) = next_record(listing, self.stored.as_ref(), checkpoint_sequence, self.config.has_own_broker)
-        else {
+        let admin = self.admin.insert(admin);
+        let mut listing = admin.list(MAX_RECORDED_CONSUMERS).await?;
+        if self.config.has_own_broker {
+            // The built-in store is refilled from the lowest ack floor, which a consumer whose filter rarely matches
+            // would keep low for no reason.
+            for consumer in listing.record.consumers.values_mut() {
+                admin.raise_ack_floor(consumer, checkpoint_sequence).await?;
+            }
+        }
+        let Some(record) = next_record(listing, self.stored.as_ref(), checkpoint_sequence) else {
             return Ok(());
         };
         // Write only a changed record. The database refuses it while a pending refill still needs the old one.
@@ -106,19 +113,14 @@ fn next_record(
     listing: ConsumerListing,
     stored: Option<&ConsumerRecord>,
     checkpoint_sequence: u64,
-    has_own_broker: bool,
 ) -> Option<ConsumerRecord> {
     let ConsumerListing { mut record, unavailable, last_sequence, .. } = listing;
     if last_sequence < checkpoint_sequence {
         return None;
     }
     for consumer in record.consumers.values_mut() {
-        // A refill guarantees the old sequences only up to the checkpoint, so a higher ack floor is lowered to it. In
-        // the built-in store, a consumer with nothing left to read is also raised to it: that store is refilled from
-        // the lowest ack floor, and a consumer whose filter rarely matches would keep that floor low for no reason.
-        if consumer.ack_floor > checkpoint_sequence || has_own_broker && consumer.is_caught_up {
-            consumer.ack_floor = checkpoint_sequence;
-        }
+        // A refill guarantees the old sequences only up to the checkpoint.
+        consumer.ack_floor = consumer.ack_floor.min(checkpoint_sequence);
     }
     // A consumer that NATS cannot describe right now keeps its previous record.
     let last_seen = |name: String| Some((name.clone(), stored?.consumers.get(&name)?.clone()));
@@ -151,7 +153,7 @@ mod tests {
             last_sequence,
         };
         let expected = record(&[("ahead", 10), ("behind", 3), ("leaderless", 2)]);
-        assert_eq!(next_record(listing(12), Some(&stored), 10, false), Some(expected));
-        assert_eq!(next_record(listing(9), Some(&stored), 10, false), None);
+        assert_eq!(next_record(listing(12), Some(&stored), 10), Some(expected));
+        assert_eq!(next_record(listing(9), Some(&stored), 10), None);
     }
 }
