@@ -7,10 +7,12 @@ mod record;
 mod report;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use serde::Deserialize;
 use serde_json::value::RawValue;
+use tokio::time::{sleep, timeout};
 use waljet_fault::Fault;
 
 pub use self::record::{ConsumerRecord, MAX_RECORDED_CONSUMERS, RecordedConsumer};
@@ -19,11 +21,14 @@ use crate::connect::api::JetStreamApi;
 use crate::connect::api_error::ApiError;
 use crate::connect::client::{ApiConnection, Reconnect};
 use crate::connect::version::{RESET_SINCE, version};
+use crate::error::JETSTREAM_UNAVAILABLE;
 use crate::options::NatsOptions;
 use crate::read::durable::ConsumerInfo;
 
 /// The server's code for a consumer that exists with other settings.
 const CONSUMER_EXISTS: u64 = 10148;
+/// How long each attempt to move a consumer waits for its response. A last attempt has the connection's timeout.
+const RESET_TIMEOUTS: [Duration; 3] = [Duration::from_millis(250), Duration::from_millis(500), Duration::from_secs(1)];
 
 /// Manages the durable consumers of one stream.
 ///
@@ -154,7 +159,18 @@ impl ConsumerAdmin {
 
     /// Makes an existing consumer deliver `sequence` next, or its configured start if that is later.
     pub async fn move_to(&self, name: &str, consumer: &RecordedConsumer, sequence: u64) -> Result<(), Fault> {
-        let moved = self.api.reset_consumer(&self.stream, name, sequence.max(consumer.start_sequence())).await;
-        moved.map_err(|error| error.fault("set the consumer's position", &self.stream))
+        let reset = async || {
+            let moved = self.api.reset_consumer(&self.stream, name, sequence.max(consumer.start_sequence())).await;
+            moved.map_err(|error| error.fault("set the consumer's position", &self.stream))
+        };
+        // In a cluster, a request can get lost until all servers know where a new consumer's leader has subscribed.
+        for patience in RESET_TIMEOUTS {
+            match timeout(patience, reset()).await {
+                Ok(Err(fault)) if fault.code == JETSTREAM_UNAVAILABLE => sleep(patience).await,
+                Ok(moved) => return moved,
+                Err(_) => {}
+            }
+        }
+        reset().await
     }
 }

@@ -3,14 +3,14 @@
 use anyhow::{Context, Result, anyhow, ensure};
 use async_nats::jetstream::consumer::{Config, DeliverPolicy, PullConsumer};
 use async_nats::jetstream::stream::{self, RetentionPolicy};
-use futures_util::StreamExt;
+use futures_util::{StreamExt, TryStreamExt};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 use waljet_integration::{
-    LIMIT, broker, edit_stream, found, newest, not_ready, oldest, repair, run_cli, slot_free, sql_on, stream_config,
-    until_true,
+    LIMIT, broker, edit_stream, found, jetstream_at, newest, not_ready, oldest, repair, run_cli, slot_free, sql_on,
+    stream_config, until_true,
 };
-use waljet_testbed::{Pair, Rig, STREAM, wait_for};
+use waljet_testbed::{NatsCluster, NatsOptions, Pair, Rig, STREAM, wait_for};
 
 use super::losses::{lose_disk, until_journaled};
 use crate::common::permissions::{users, with_user_on};
@@ -386,4 +386,90 @@ async fn the_refill_of_a_shared_stream_says_that_the_messages_of_an_earlier_rela
     ensure!(repaired.out.contains("a relay that you used before"), "{}", repaired.out);
     ensure!(!repaired.out.contains("new sequences"), "expected a refill:\n{}", repaired.out);
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reset_that_gets_no_response_is_sent_again() -> Result<()> {
+    let mut rig = with_user_on(&Pair::newest()?, "publish: \">\"").await?;
+    set_up(&rig, billing()).await?;
+    rig.start_relay()?;
+    commit_ten(&rig).await?;
+    receive(&rig, "billing", 3, None).await?;
+    until_journaled(&rig, 10).await?;
+    until_recorded(&rig, "$.consumers.billing.ack_floor >= 5").await?;
+    stop(&mut rig).await?;
+    lose_disk(&rig.nats).await?;
+
+    // The requests go to this test instead of the consumer, until it has received the first one.
+    let (accounts, reset) = (users("publish: \">\""), format!("$JS.API.CONSUMER.RESET.{STREAM}.billing"));
+    let mapped_to = |subject: &str| format!("{accounts}\nmappings {{ {reset:?}: {subject:?} }}");
+    rig.nats.reload(&mapped_to("lost")).await?;
+    let client = async_nats::connect(rig.nats.url()).await?;
+    let mut lost = client.subscribe("lost").await?;
+    let mut deletions = client.subscribe(format!("$JS.API.CONSUMER.DELETE.{STREAM}.*")).await?;
+    client.flush().await?;
+    let lose_first = async {
+        timeout(LIMIT, lost.next()).await?;
+        // A reload does not remove a mapping.
+        rig.nats.reload(&mapped_to(&reset)).await
+    };
+    tokio::try_join!(repair(&rig, &[]), lose_first)?;
+    client.publish(format!("$JS.API.CONSUMER.DELETE.{STREAM}.end"), "".into()).await?;
+    while let Some(deletion) = timeout(LIMIT, deletions.next()).await?.filter(|one| !one.subject.ends_with(".end")) {
+        ensure!(!deletion.subject.ends_with(".billing"), "the repair has deleted the consumer and started again");
+    }
+    assert_eq!(receive(&rig, "billing", 2, None).await?, [7, 9]);
+    Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_cluster_gets_a_thousand_consumers_back() -> Result<()> {
+        let (mut rig, cluster) = tokio::try_join!(newest(), NatsCluster::start(NatsOptions::new(&Pair::newest()?), 3))?;
+        rig.use_broker(&cluster.url())?;
+        rig.set_raw("nats.replicas", "3")?;
+        rig.up().await?;
+        commit_ten(&rig).await?;
+        until_true(&rig, "(SELECT stream_sequence = 10 FROM waljet.checkpoint)").await?;
+        let mut jetstream = jetstream_at(&cluster.url()).await?;
+        jetstream.set_timeout(LIMIT);
+        let stream = jetstream.get_stream(STREAM).await?;
+        let start_at_five = async |number: u32| {
+            let name = format!("service-{number}");
+            stream.create_consumer(named(&name, DeliverPolicy::All)).await?;
+            let subject = format!("CONSUMER.RESET.{STREAM}.{name}");
+            let is_moved = async || {
+                let reset = jetstream.request::<_, _, Value>(subject.clone(), &json!({ "seq": 5 })).await;
+                reset.is_ok_and(|reset| reset["error"].is_null())
+            };
+            while !timeout(std::time::Duration::from_secs(1), is_moved()).await.unwrap_or(false) {}
+            anyhow::Ok(())
+        };
+        let all = futures_util::stream::iter(0..1000).map(|number| timeout(LIMIT, start_at_five(number)));
+        all.buffer_unordered(16).map(|created| created?).try_collect::<()>().await?;
+        let condition = "(SELECT count(*) = 1000 FROM waljet.journal,
+            jsonb_path_query(durable_consumers::jsonb, '$.consumers.* ? (@.ack_floor == 4)'))";
+        until_true(&rig, condition).await?;
+        stop(&mut rig).await?;
+        for node in cluster.nodes() {
+            node.kill().await?;
+            std::fs::remove_dir_all(node.store_dir().join("jetstream"))?;
+        }
+        futures_util::future::try_join_all(cluster.nodes().iter().map(|node| node.start_again())).await?;
+        cluster.wait_ready().await?;
+
+        let done = run_cli(&rig, &["repair", "--yes"]).await?;
+        ensure!(done.code == 0 && done.err.contains("repaired: "), "{}", done.err);
+        let stream = jetstream_at(&cluster.url()).await?.get_stream(STREAM).await?;
+        // `num_pending` is no evidence: NATS also counts the refilled messages before a consumer's position.
+        let positions = stream.consumers().map_ok(|consumer| consumer.delivered.stream_sequence);
+        assert_eq!(positions.try_collect::<Vec<_>>().await?, [4; 1000]);
+        let last: PullConsumer = stream.get_consumer("service-999").await.map_err(|error| anyhow!(error))?;
+        let mut batch = last.batch().max_messages(1).expires(LIMIT).messages().await?;
+        let next = batch.next().await.context("no message")?.map_err(|error| anyhow!(error))?;
+        assert_eq!(next.info().map_err(|error| anyhow!(error))?.stream_sequence, 5);
+        Ok(())
+    }
 }

@@ -5,15 +5,28 @@
 
 use std::collections::BTreeMap;
 
+use futures_util::future::join_all;
 use tracing::{info, warn};
 use waljet_fault::{Fault, Hint};
 use waljet_jetstream::error::{DISCONNECTED, JETSTREAM_UNAVAILABLE, PERMISSION, STREAM_LEADERLESS, TIMEOUT};
-use waljet_jetstream::{ConsumerAdmin, ConsumerRecord, ConsumerReport, MAX_RECORDED_CONSUMERS};
+use waljet_jetstream::{
+    ConsumerAdmin, ConsumerListing, ConsumerRecord, ConsumerReport, MAX_RECORDED_CONSUMERS, RecordedConsumer,
+};
 use waljet_pipeline::error::REFILL;
 use waljet_pipeline::journal::{Cache, StreamState};
 use waljet_pipeline::log_fault;
 
 use crate::RelayOptions;
+
+/// How many consumers are restored at once. In a cluster, each has to wait for the election of its leader.
+const BATCH_SIZE: usize = 32;
+
+/// Where a consumer has been put, with the reason if that is not its recorded position.
+enum Placement {
+    Positioned,
+    AtBeginning(String),
+    Impossible(String),
+}
 
 /// The consumers of a stream that is being rebuilt.
 pub(crate) struct ConsumerRestore<'a> {
@@ -56,50 +69,64 @@ impl<'a> ConsumerRestore<'a> {
     ///
     /// NATS is unavailable. A consumer that NATS rejects is only reported, since the events matter more.
     pub(crate) async fn position_consumers(&mut self) -> Result<(), Fault> {
+        let lost = Vec::from_iter(&self.record.consumers);
+        let skip = |name, lost, why| ConsumerReport::needs_start_sequence(self.stream, name, lost, why);
         let present = match self.admin.list(usize::MAX).await {
-            Err(fault) if fault.code != PERMISSION => return Err(fault),
-            listed => listed,
-        };
-        for (name, lost) in &self.record.consumers {
-            let skip = |why| ConsumerReport::needs_start_sequence(self.stream, name, lost, why);
-            let present = match &present {
-                Ok(present) => present,
-                Err(fault) => {
-                    self.skipped.push(skip(fault.summary()));
-                    continue;
-                }
-            };
-            // A service that has recreated its consumer keeps the settings that it has now.
-            let existing = present.record.consumers.get(name);
-            // The first message that the consumer has not acknowledged, and that the stream can have.
-            let start_sequence = present.first_sequence.max(lost.ack_floor + 1);
-            // An existing consumer that already continues the lost one is left alone. Any other is moved or created.
-            let positioned = match (existing, self.admin.restore_blocker(existing.unwrap_or(lost))) {
-                (Some(existing), _) if existing.continues(lost) => Ok(()),
-                // No operator attends a restart. In an empty stream, a consumer of any deliver policy skips nothing.
-                (_, Some(reason)) if self.is_built_in && (existing.is_some() || present.is_empty()) => {
-                    match if existing.is_some() { Ok(false) } else { self.admin.create(name, lost).await } {
-                        Ok(_) => {
-                            self.at_beginning.push((name.clone(), reason));
-                            continue;
-                        }
-                        Err(fault) => Err(fault),
-                    }
-                }
-                (_, Some(reason)) => {
-                    self.skipped.push(skip(reason));
-                    continue;
-                }
-                (Some(existing), None) => self.admin.move_to(name, existing, start_sequence).await,
-                (None, None) => self.admin.create_at(name, lost, start_sequence).await,
-            };
-            match positioned {
-                Ok(()) => self.positioned.push(name.clone()),
-                Err(fault) if is_transient(&fault) => return Err(fault),
-                Err(fault) => self.skipped.push(skip(fault.summary())),
+            Ok(present) => present,
+            Err(fault) if fault.code == PERMISSION => {
+                self.skipped.extend(lost.iter().map(|(name, lost)| skip(name, lost, fault.summary())));
+                return Ok(());
             }
+            Err(fault) => return Err(fault),
+        };
+        let (mut rest, mut batch_size) = (&lost[..], BATCH_SIZE);
+        while !rest.is_empty() {
+            let (batch, later) = rest.split_at(batch_size.min(rest.len()));
+            let placements = join_all(batch.iter().map(|(name, lost)| self.position(name, lost, &present))).await;
+            // Of several denied requests, only one may learn the reason, while the others time out.
+            if batch.len() > 1 && placements.iter().any(|one| one.as_ref().is_err_and(|fault| fault.code == PERMISSION))
+            {
+                batch_size = 1;
+                continue;
+            }
+            for (&(name, lost), placement) in batch.iter().zip(placements) {
+                match placement {
+                    Ok(Placement::Positioned) => self.positioned.push(name.clone()),
+                    Ok(Placement::AtBeginning(reason)) => self.at_beginning.push((name.clone(), reason)),
+                    Ok(Placement::Impossible(reason)) => self.skipped.push(skip(name, lost, reason)),
+                    Err(fault) if is_transient(&fault) => return Err(fault),
+                    Err(fault) => self.skipped.push(skip(name, lost, fault.summary())),
+                }
+            }
+            rest = later;
         }
         Ok(())
+    }
+
+    /// Creates or moves one consumer, unless it already continues the lost one.
+    async fn position(
+        &self,
+        name: &str,
+        lost: &RecordedConsumer,
+        present: &ConsumerListing,
+    ) -> Result<Placement, Fault> {
+        // A service that has recreated its consumer keeps the settings that it has now.
+        let existing = present.record.consumers.get(name);
+        // The first message that the consumer has not acknowledged, and that the stream can have.
+        let start_sequence = present.first_sequence.max(lost.ack_floor + 1);
+        match (existing, self.admin.restore_blocker(existing.unwrap_or(lost))) {
+            (Some(existing), _) if existing.continues(lost) => {}
+            (Some(existing), None) => self.admin.move_to(name, existing, start_sequence).await?,
+            (None, None) => self.admin.create_at(name, lost, start_sequence).await?,
+            // No operator attends a restart. In an empty stream, a consumer of any deliver policy skips nothing.
+            (Some(_), Some(reason)) if self.is_built_in => return Ok(Placement::AtBeginning(reason)),
+            (None, Some(reason)) if self.is_built_in && present.is_empty() => {
+                self.admin.create(name, lost).await?;
+                return Ok(Placement::AtBeginning(reason));
+            }
+            (_, Some(reason)) => return Ok(Placement::Impossible(reason)),
+        }
+        Ok(Placement::Positioned)
     }
 
     /// Lets a cache begin at the first event that a reader needs, if a consumer will receive all that it contains.
