@@ -6,11 +6,9 @@
 mod record;
 mod report;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use serde::Deserialize;
 use serde_json::value::RawValue;
 use tokio::time::{sleep, timeout};
 use waljet_fault::Fault;
@@ -18,6 +16,7 @@ use waljet_fault::Fault;
 pub use self::record::{ConsumerRecord, MAX_RECORDED_CONSUMERS, RecordedConsumer};
 pub use self::report::ConsumerReport;
 use crate::connect::api::JetStreamApi;
+use crate::connect::api::consumers::{ConsumerList, not_described};
 use crate::connect::api_error::ApiError;
 use crate::connect::client::{ApiConnection, Reconnect};
 use crate::connect::version::{RESET_SINCE, version};
@@ -61,15 +60,6 @@ impl ConsumerListing {
     }
 }
 
-/// A response to `CONSUMER.LIST`.
-#[derive(Deserialize)]
-struct ListPage {
-    total: usize,
-    limit: usize,
-    consumers: Option<Vec<ConsumerInfo<Box<RawValue>>>>,
-    missing: Option<Vec<String>>,
-}
-
 impl ConsumerAdmin {
     /// Connects to NATS.
     pub fn connect<'a>(nats: &'a NatsOptions, stream: &'a str) -> BoxFuture<'a, Result<Self, Fault>> {
@@ -89,17 +79,10 @@ impl ConsumerAdmin {
     /// Lists the first `limit` durable consumers, in the order of their names.
     pub fn list(&self, limit: usize) -> BoxFuture<'_, Result<ConsumerListing, Fault>> {
         Box::pin(async move {
-            let (mut consumers, mut unavailable, mut offset) = (BTreeMap::new(), Vec::new(), 0);
-            loop {
-                let page = self.api.consumer_page::<ListPage>(&self.stream, offset).await;
-                let page = page.map_err(|error| error.fault("list the consumers", &self.stream))?;
-                consumers.extend(page.consumers.into_iter().flatten().filter_map(RecordedConsumer::if_durable));
-                unavailable.extend(page.missing.into_iter().flatten());
-                offset += page.limit.max(1);
-                if offset >= page.total || consumers.len() > limit {
-                    break;
-                }
-            }
+            let listed = self.api.list_consumers::<ConsumerInfo<Box<RawValue>>>(&self.stream, limit).await;
+            let ConsumerList { described, unavailable } =
+                listed.map_err(|error| error.fault("list the consumers", &self.stream))?;
+            let consumers = described.into_iter().filter_map(RecordedConsumer::if_durable).collect();
             // Read last, so that a stream that was replaced during the listing shows its new creation time.
             let info = self.api.state(&self.stream).await?;
             let mut record = ConsumerRecord { stream_created: info.created, is_truncated: false, consumers };
@@ -107,6 +90,12 @@ impl ConsumerAdmin {
             let (first_sequence, last_sequence) = (info.state.first_seq.max(1), info.state.last_seq);
             Ok(ConsumerListing { record, unavailable, first_sequence, last_sequence })
         })
+    }
+
+    /// Lists all durable consumers, and fails if NATS cannot describe one.
+    pub async fn list_all(&self) -> Result<ConsumerRecord, Fault> {
+        let ConsumerListing { record, unavailable, .. } = self.list(usize::MAX).await?;
+        if unavailable.is_empty() { Ok(record) } else { Err(not_described(&self.stream, &unavailable)) }
     }
 
     /// Raises the ack floor of a listed consumer that has nothing to do past the messages that its filters do not

@@ -26,7 +26,7 @@ use crate::connect::api_error::ApiError;
 use crate::connect::client::{ApiConnection, Reconnect};
 use crate::options::{NatsOptions, StreamOptions};
 use crate::publish::barrier::check_accepts;
-use crate::read::consumer_list::list_consumers;
+use crate::read::durable::ConsumerInfo;
 use crate::read::scan::{HeaderScan, ScannedMessage};
 use crate::setup::edits;
 use crate::setup::provision::planned;
@@ -335,7 +335,8 @@ impl JournaledStream for StreamOfJournal {
 
     fn consumers_before(&self, sequence: u64) -> Call<'_, Vec<(Timestamp, String)>> {
         Box::pin(async move {
-            let listed = list_consumers(&self.api()?, self.name()).await?.consumers;
+            let listed = self.api()?.consumers::<ConsumerInfo>(self.name()).await;
+            let listed = listed.map_err(self.failed("list the consumers"))?;
             Ok(listed.into_iter().filter_map(|consumer| consumer.asking_before(sequence)).collect())
         })
     }

@@ -5,7 +5,6 @@
 //! NATS has evicted.
 
 pub(crate) mod bulk;
-pub(crate) mod consumer_list;
 pub(crate) mod durable;
 pub(crate) mod existing;
 pub(crate) mod expiry;

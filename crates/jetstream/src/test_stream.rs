@@ -16,7 +16,6 @@ use crate::connect::credentials::Credentials;
 use crate::connect::version::{Version, version};
 use crate::error;
 use crate::options::NatsOptions;
-use crate::read::consumer_list::list_consumers;
 use crate::read::durable::ConsumerInfo;
 
 /// How many messages may be unacknowledged at once while the events are published.
@@ -152,7 +151,8 @@ impl TestStream {
 
     /// Reads the progress of the stream's consumers.
     pub async fn progress(&self) -> Result<ConsumerProgress, Fault> {
-        let consumers = list_consumers(&self.api, &self.name).await?.consumers;
+        let consumers = self.api.consumers(&self.name).await;
+        let consumers = consumers.map_err(|error| error.fault("list the consumers", &self.name))?;
         let acknowledges = |consumer: &ConsumerInfo| !matches!(consumer.config.ack_policy.as_str(), "" | "none");
         Ok(ConsumerProgress {
             consumers: consumers.len(),

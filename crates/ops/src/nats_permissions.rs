@@ -95,8 +95,13 @@ pub fn of_process(config: &Config, worker_inbox: &str) -> OperationOutcome<Permi
 const READ: [&str; 5] =
     ["STREAM.INFO.{}", "STREAM.MSG.GET.{}", "CONSUMER.CREATE.{}", "CONSUMER.MSG.NEXT.{}.*", "CONSUMER.DELETE.{}.*"];
 /// For the status, the cleanup, and for `waljet seek --consumer`.
-const DURABLE_CONSUMERS: [&str; 4] =
-    ["CONSUMER.LIST.{}", "CONSUMER.INFO.{}.*", "CONSUMER.DURABLE.CREATE.{}.*", "CONSUMER.RESET.{}.*"];
+const DURABLE_CONSUMERS: [&str; 5] = [
+    "CONSUMER.LIST.{}",
+    "CONSUMER.NAMES.{}",
+    "CONSUMER.INFO.{}.*",
+    "CONSUMER.DURABLE.CREATE.{}.*",
+    "CONSUMER.RESET.{}.*",
+];
 /// For a stream that is created if it is missing, and read by subject.
 const STORE: [&str; 3] = ["STREAM.CREATE.{}", "STREAM.INFO.{}", "STREAM.MSG.GET.{}"];
 

@@ -7,10 +7,10 @@ use futures_util::{StreamExt, TryStreamExt};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 use waljet_integration::{
-    LIMIT, broker, edit_stream, found, jetstream_at, newest, not_ready, oldest, repair, run_cli, slot_free, sql_on,
-    stream_config, until_true,
+    LIMIT, broker, edit_stream, found, jetstream_at, newest, not_ready, oldest, options, repair, run_cli, slot_free,
+    sql_on, stream_config, until_true,
 };
-use waljet_testbed::{NatsCluster, NatsOptions, Pair, Rig, STREAM, wait_for};
+use waljet_testbed::{JetStream, Nats, NatsCluster, NatsOptions, Pair, PortLease, Rig, STREAM, wait_for};
 
 use super::losses::{lose_disk, until_journaled};
 use crate::common::permissions::{users, with_user_on};
@@ -420,6 +420,60 @@ async fn a_reset_that_gets_no_response_is_sent_again() -> Result<()> {
     }
     assert_eq!(receive(&rig, "billing", 2, None).await?, [7, 9]);
     Ok(())
+}
+
+/// Returns how often the leaf node's connection was closed until the relay had recorded all consumers.
+async fn record_through_leaf_node(count: usize, description: &str) -> Result<usize> {
+    let (pair, port) = (Pair::newest()?, PortLease::take()?);
+    let mut options = options(&pair)?;
+    options.nats.extra = format!("max_payload: 64KB\nleafnodes {{ listen: \"127.0.0.1:{}\" }}", port.port());
+    options.nats.jetstream = Some(JetStream { extra: "domain: hub".into(), ..JetStream::default() });
+    let mut rig = Rig::start(options).await?;
+    rig.set("nats.domain", "hub")?;
+    rig.init().await?;
+    let stream = broker(&rig).await?.get_stream(STREAM).await?;
+    for number in 0..count {
+        let config = named(&format!("service-{number}"), DeliverPolicy::All);
+        stream.create_consumer(Config { description: Some(description.to_owned()), ..config }).await?;
+    }
+    let extra =
+        format!("max_payload: 64KB\nleafnodes {{ remotes: [{{ url: \"nats://127.0.0.1:{}\" }}] }}", port.port());
+    let leaf =
+        Nats::start(NatsOptions { jetstream: None, extra, name: "leaf".into(), ..NatsOptions::new(&pair) }).await?;
+    rig.set("nats.url", &leaf.url())?;
+    rig.start_relay()?;
+    let keys = "waljet.journal, jsonb_object_keys(durable_consumers::jsonb -> 'consumers')";
+    until_true(&rig, &format!("(SELECT count(*) = {count} FROM {keys})")).await.with_context(|| rig.log())?;
+    Ok(leaf.log().matches("Leafnode connection closed").count())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn many_consumers_are_listed_without_closing_a_leaf_connection() -> Result<()> {
+    assert_eq!(record_through_leaf_node(120, "Handles the orders of one region").await?, 0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unusually_large_consumers_close_a_leaf_connection_only_once() -> Result<()> {
+    assert_eq!(record_through_leaf_node(20, &"x".repeat(4000)).await?, 1);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_consumer_whose_server_is_down_is_not_shown_as_idle() -> Result<()> {
+    let (mut rig, cluster) = tokio::try_join!(newest(), NatsCluster::start(NatsOptions::new(&Pair::newest()?), 3))?;
+    rig.use_broker(&cluster.url())?;
+    rig.set_raw("nats.replicas", "3")?;
+    rig.init().await?;
+    let stream = jetstream_at(&cluster.url()).await?.get_stream(STREAM).await?;
+    let consumer = stream.create_consumer(Config { num_replicas: 1, ..billing() }).await?;
+    let server = consumer.cached_info().cluster.as_ref().and_then(|cluster| cluster.leader.as_deref());
+    server.and_then(|name| cluster.node(name)).context("the consumer has no server")?.stop().await?;
+    let is_reported = async || {
+        let listed = run_cli(&rig, &["consumers", "list"]).await?;
+        anyhow::Ok((listed.out + &listed.err).contains("no server reports the state of consumer \"billing\""))
+    };
+    wait_for("the report", LIMIT, is_reported).await
 }
 
 mod long {

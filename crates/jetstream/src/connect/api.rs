@@ -7,6 +7,8 @@
 //! also needs a configurable timeout, an error code for each kind of failure, and the server's reports of permission
 //! violations.
 
+pub(crate) mod consumers;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -451,11 +453,6 @@ impl JetStreamApi {
         let created: Created = self.request(&format!("CONSUMER.CREATE.{stream}"), body.to_string().into()).await?;
         let max_batch = created.config["max_batch"].as_u64().filter(|max_batch| *max_batch > 0);
         Ok((created.name, max_batch.unwrap_or(u64::MAX)))
-    }
-
-    /// Reads one page of a stream's consumers.
-    pub(crate) async fn consumer_page<T: DeserializeOwned>(&self, stream: &str, offset: usize) -> Result<T, ApiError> {
-        self.request(&format!("CONSUMER.LIST.{stream}"), json!({ "offset": offset }).to_string().into()).await
     }
 
     /// Reads a consumer's information.

@@ -16,7 +16,7 @@ pub const MAX_RECORDED_CONSUMERS: usize = 1000;
 pub struct ConsumerRecord {
     /// When the stream was created, as NATS reports it.
     pub stream_created: String,
-    /// Whether the stream had more durable consumers than these.
+    /// Whether the stream had more durable consumers than these: too many, or some that NATS could not describe.
     pub is_truncated: bool,
     /// The consumers, by name.
     pub consumers: BTreeMap<String, RecordedConsumer>,

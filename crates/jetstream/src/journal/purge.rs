@@ -13,7 +13,6 @@ use super::StreamOfJournal;
 use crate::connect::api::JetStreamApi;
 use crate::connect::api_error::ApiError;
 use crate::connect::version::version;
-use crate::read::consumer_list::list_consumers;
 use crate::read::durable::ConsumerInfo;
 use crate::read::scan::{HeaderScan, ScannedMessage};
 
@@ -63,9 +62,10 @@ impl PurgeableStream for StreamOfJournal {
 
     fn consumers(&self) -> Call<'_, ConsumerList> {
         Box::pin(async move {
-            let listed = list_consumers(&self.api_that_may_be_denied().await?, self.name()).await?;
-            let consumers = listed.consumers.into_iter().map(ConsumerInfo::into_listed).collect();
-            Ok(ConsumerList { consumers, missing: listed.missing })
+            let listed = self.api_that_may_be_denied().await?.list_consumers(self.name(), usize::MAX).await;
+            let listed = listed.map_err(self.failed("list the consumers"))?;
+            let consumers = listed.described.into_iter().map(ConsumerInfo::into_listed).collect();
+            Ok(ConsumerList { consumers, missing: listed.unavailable })
         })
     }
 

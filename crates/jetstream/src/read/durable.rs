@@ -10,7 +10,6 @@ use waljet_event::headers::parse_commit_time;
 use waljet_fault::Fault;
 use waljet_pipeline::journal::purge::ListedConsumer;
 
-use super::consumer_list::list_consumers;
 use super::open_stream;
 use crate::connect::api::{JetStreamApi, nanos};
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, NatsOptions};
@@ -99,7 +98,8 @@ pub async fn durable_consumers(
     now: Timestamp,
 ) -> Result<Vec<DurableConsumer>, Fault> {
     let api = JetStreamApi::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
-    let listed = list_consumers(&api, stream).await?.consumers;
+    let listed =
+        api.consumers::<ConsumerInfo>(stream).await.map_err(|error| error.fault("list the consumers", stream))?;
     // Durable consumers read only from NATS, so the archive is irrelevant here.
     let reader = open_stream(client, nats, (stream, ">"), None, 0).await?;
     let age_seconds = |time: Timestamp| (now.0 - time.0).max(0) as f64 / 1e6;
@@ -166,11 +166,6 @@ impl ConsumerInfo {
             _ => true,
         };
         may_start_before.then_some((parse_commit_time(&self.created)?, self.name))
-    }
-
-    /// Returns its name. For a consumer whose servers are offline, NATS reports only the settings.
-    pub(crate) fn name(&self) -> &str {
-        if self.name.is_empty() { &self.config.durable_name } else { &self.name }
     }
 
     /// Returns what a purge needs to know about it.

@@ -19,6 +19,7 @@ use waljet_pipeline::IdDigest;
 use waljet_stream::stored_subjects;
 
 use crate::connect::api::JetStreamApi;
+use crate::connect::api::consumers::CONSUMER_MISSING;
 use crate::connect::api_error::ApiError;
 use crate::connect::stored::StoredHeaders;
 use crate::connect::version::{RESET_SINCE, Version, version};
@@ -28,8 +29,6 @@ use crate::read::readback::read_back;
 use crate::read::scan::HeaderScan;
 use crate::read::tail::info_and_tail;
 
-/// The server's code for a consumer that does not exist.
-const CONSUMER_MISSING: u64 = 10014;
 /// How often to try to create a deleted consumer again.
 const ATTEMPTS: u32 = 3;
 /// The first version that applies a list of filters. Earlier ones ignore it.

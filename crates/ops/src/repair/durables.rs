@@ -35,17 +35,20 @@ impl Repair {
         };
         let admin = ConsumerAdmin::connect(&relay.nats, stream).await?;
         // Report the consumers that the record lacks. If the old stream still exists, NATS can list them by name.
-        let present = if deletes_stream { admin.list(usize::MAX).await.ok() } else { None };
+        let present = if deletes_stream { admin.list_all().await.ok() } else { None };
         match (&present, &record) {
             (Some(present), _) => {
                 let is_recorded = |name: &&String| record.as_ref().is_ok_and(|all| all.consumers.contains_key(*name));
-                for name in present.record.consumers.keys().filter(|name| !is_recorded(name)) {
+                for name in present.consumers.keys().filter(|name| !is_recorded(name)) {
                     self.lose_consumers(&format!("durable consumer {name:?}, which is not recorded").into());
                 }
             }
             (None, Err(why)) => self.lose_consumers(&hint!("any durable consumers of the stream ({})", why)),
             (None, Ok(record)) if record.is_truncated => {
-                self.lose_consumers(&format!("the durable consumers after the first {MAX_RECORDED_CONSUMERS}").into());
+                let which = format!(
+                    "the durable consumers after the first {MAX_RECORDED_CONSUMERS}, and any that NATS could not describe"
+                );
+                self.lose_consumers(&which.into());
             }
             (None, Ok(_)) => {}
         }
@@ -90,7 +93,7 @@ impl Repair {
             return Ok(());
         }
         let admin = ConsumerAdmin::connect(&relay.nats, stream).await?;
-        let present = admin.list(usize::MAX).await?.record.consumers;
+        let present = admin.list_all().await?.consumers;
         // A running service may have recreated a consumer that NATS cannot move, and read the refilled stream from the
         // start. Such a consumer needs no restoring any more, so only report that it got its events twice.
         consumers.retain(|name, lost| {

@@ -101,7 +101,11 @@ impl ConsumerRecorder<'_> {
             return Ok(());
         }
         if record.is_truncated && !self.stored.as_ref().is_some_and(|stored| stored.is_truncated) {
-            warn!(code = %JOURNAL, "only the first {MAX_RECORDED_CONSUMERS} durable consumers, by name, are recorded");
+            warn!(
+                code = %JOURNAL,
+                "some durable consumers are not recorded: those after the first {MAX_RECORDED_CONSUMERS} by name, and \
+                 new ones that NATS cannot describe"
+            );
         }
         self.stored = Some(record);
         Ok(())
@@ -123,8 +127,12 @@ fn next_record(
         consumer.ack_floor = consumer.ack_floor.min(checkpoint_sequence);
     }
     // A consumer that NATS cannot describe right now keeps its previous record.
-    let last_seen = |name: String| Some((name.clone(), stored?.consumers.get(&name)?.clone()));
-    record.consumers.extend(unavailable.into_iter().filter_map(last_seen));
+    for name in unavailable {
+        match stored.and_then(|stored| stored.consumers.get(&name)) {
+            Some(last_seen) => drop(record.consumers.insert(name, last_seen.clone())),
+            None => record.is_truncated = true,
+        }
+    }
     record.truncate(MAX_RECORDED_CONSUMERS);
     Some(record)
 }
@@ -152,7 +160,8 @@ mod tests {
             first_sequence: 1,
             last_sequence,
         };
-        let expected = record(&[("ahead", 10), ("behind", 3), ("leaderless", 2)]);
+        let expected =
+            ConsumerRecord { is_truncated: true, ..record(&[("ahead", 10), ("behind", 3), ("leaderless", 2)]) };
         assert_eq!(next_record(listing(12), Some(&stored), 10), Some(expected));
         assert_eq!(next_record(listing(9), Some(&stored), 10), None);
     }

@@ -9,9 +9,7 @@ use futures_util::future::join_all;
 use tracing::{info, warn};
 use waljet_fault::{Fault, Hint};
 use waljet_jetstream::error::{DISCONNECTED, JETSTREAM_UNAVAILABLE, PERMISSION, STREAM_LEADERLESS, TIMEOUT};
-use waljet_jetstream::{
-    ConsumerAdmin, ConsumerListing, ConsumerRecord, ConsumerReport, MAX_RECORDED_CONSUMERS, RecordedConsumer,
-};
+use waljet_jetstream::{ConsumerAdmin, ConsumerListing, ConsumerRecord, ConsumerReport, RecordedConsumer};
 use waljet_pipeline::error::REFILL;
 use waljet_pipeline::journal::{Cache, StreamState};
 use waljet_pipeline::log_fault;
@@ -151,7 +149,7 @@ impl<'a> ConsumerRestore<'a> {
             info!(stream, consumers, "durable consumers were restored at their recorded positions");
         }
         if self.record.is_truncated {
-            warn!(code = %REFILL, stream, "only the first {MAX_RECORDED_CONSUMERS} durable consumers were recorded");
+            warn!(code = %REFILL, stream, "some durable consumers were not recorded, and are not restored");
         }
         for (consumer, error) in &self.at_beginning {
             let what = "a durable consumer begins at the first event of the built-in store, and may get events again";
@@ -166,8 +164,8 @@ impl<'a> ConsumerRestore<'a> {
     pub(crate) async fn abandon(self, stream: &StreamState) -> Result<(), Fault> {
         let last_sequence = stream.last;
         // An earlier, interrupted attempt may have positioned consumers too, so ask NATS instead of `self.positioned`.
-        let present = match self.admin.list(usize::MAX).await {
-            Ok(present) => present.record.consumers,
+        let present = match self.admin.list_all().await {
+            Ok(present) => present.consumers,
             Err(fault) if fault.code == PERMISSION => BTreeMap::new(),
             Err(fault) => return Err(fault),
         };
