@@ -235,3 +235,16 @@ def test_a_position_is_raised_only_past_events_that_the_consumer_does_not_want(s
 
     asyncio.run(receive_first())
     assert recorded(shop) == {"billing": 1, "rare": 2}
+
+
+def test_a_named_consumer_is_kept_if_it_may_be_inactive_for_an_hour(shop: Installation) -> None:
+    serve = lead(shop.serve(()))
+    for name, minutes in ("billing", 60), ("viewer", 59):
+        declare(serve, {"name": name, "ack_policy": "explicit", "inactive_threshold": minutes * 60 * 10**9})
+    config = info(serve)["config"]
+    place(shop, 5)
+    receive(serve, 2)
+    serve = restart(shop, serve)
+    assert "viewer" not in request(serve, "CONSUMER.NAMES.OUTBOX")["consumers"]
+    assert info(serve)["config"] == config
+    assert receive(serve, 3) == [3, 4, 5]

@@ -466,10 +466,15 @@ impl JetStreamApi {
         self.command(&format!("CONSUMER.DURABLE.CREATE.{stream}.{name}"), body.into()).await
     }
 
-    /// Like [`create_durable`](Self::create_durable), but does not change the settings of an existing consumer.
+    /// Creates a durable or named consumer. It does not change the settings of an existing one.
     pub(crate) async fn create_if_missing(&self, stream: &str, name: &str, config: &Value) -> Result<(), ApiError> {
         let body = json!({ "stream_name": stream, "config": config, "action": "create" }).to_string();
-        self.command(&format!("CONSUMER.DURABLE.CREATE.{stream}.{name}"), body.into()).await
+        let subject = match config.get("durable_name") {
+            Some(_) => format!("CONSUMER.DURABLE.CREATE.{stream}.{name}"),
+            // The name is in the settings. Unlike the subject that includes it, this one needs no further permission.
+            None => format!("CONSUMER.CREATE.{stream}"),
+        };
+        self.command(&subject, body.into()).await
     }
 
     /// Resets a consumer's delivery state, so that it resumes at `sequence`.

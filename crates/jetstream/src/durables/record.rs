@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
+use crate::connect::api::consumers::Lifetime;
 use crate::read::durable::{ConsumerConfig, ConsumerInfo};
 
 /// How many durable consumers the relay records.
@@ -62,11 +63,12 @@ impl RecordedConsumer {
     pub(super) fn if_durable(info: ConsumerInfo<Box<RawValue>>) -> Option<(String, Self)> {
         #[derive(Deserialize)]
         struct DurabilityConfig {
-            durable_name: Option<String>,
+            #[serde(flatten)]
+            lifetime: Lifetime,
             sourcing: Option<bool>,
         }
         let kind: DurabilityConfig = serde_json::from_str(info.config.get()).ok()?;
-        let name = kind.durable_name.filter(|name| !name.is_empty() && kind.sourcing != Some(true))?;
+        let name = (kind.lifetime.is_durable() && kind.sourcing != Some(true)).then(|| info.name.clone())?;
         Some((name, Self { ack_floor: info.position(), seems_caught_up: info.waiting() == 0, config: info.config }))
     }
 

@@ -11,6 +11,7 @@ use waljet_fault::Fault;
 use waljet_pipeline::journal::purge::ListedConsumer;
 
 use super::open_stream;
+use crate::connect::api::consumers::Lifetime;
 use crate::connect::api::{JetStreamApi, nanos};
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, NatsOptions};
 
@@ -51,7 +52,7 @@ pub struct StuckMessage {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct ConsumerInfo<C = ConsumerConfig> {
-    name: String,
+    pub(crate) name: String,
     created: String,
     pub(crate) config: C,
     delivered: SequenceInfo,
@@ -68,13 +69,12 @@ pub(crate) struct ConsumerInfo<C = ConsumerConfig> {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct ConsumerConfig {
-    durable_name: String,
+    #[serde(flatten)]
+    lifetime: Lifetime,
     deliver_policy: String,
     opt_start_seq: u64,
     filter_subject: String,
     filter_subjects: Vec<String>,
-    /// In nanoseconds.
-    inactive_threshold: i64,
     pub(crate) ack_policy: String,
     /// In nanoseconds.
     pub(crate) ack_wait: i64,
@@ -104,7 +104,7 @@ pub async fn durable_consumers(
     let reader = open_stream(client, nats, (stream, ">"), None, 0).await?;
     let age_seconds = |time: Timestamp| (now.0 - time.0).max(0) as f64 / 1e6;
     let (mut consumers, mut lookups) = (Vec::new(), 0);
-    for info in listed.into_iter().filter(|info| !info.config.durable_name.is_empty()) {
+    for info in listed.into_iter().filter(|info| info.config.lifetime.is_durable()) {
         let (subjects, waiting) = (info.config.subjects(), info.waiting());
         let position = info.position();
         // The sequence and storage time of the first waiting message of each filter.
@@ -126,7 +126,7 @@ pub async fn durable_consumers(
             lag_seconds: oldest.map_or(0.0, |(_, stored)| age_seconds(stored)),
             idle_seconds: parse_commit_time(last_active_at).filter(|_| !has_client).map(age_seconds),
             stuck_on: oldest.and_then(|(sequence, _)| info.stuck_on(sequence)),
-            name: info.config.durable_name,
+            name: info.name,
         });
     }
     consumers.sort_by(|a, b| a.name.cmp(&b.name));
@@ -162,7 +162,7 @@ impl ConsumerInfo {
         let may_start_before = match &*self.config.deliver_policy {
             "new" | "last" => false,
             // Ignore ephemeral consumers: waljet's own readers use them, and handle a missing beginning themselves.
-            "by_start_sequence" => !self.config.durable_name.is_empty() && self.config.opt_start_seq < sequence,
+            "by_start_sequence" => self.config.lifetime.is_durable() && self.config.opt_start_seq < sequence,
             _ => true,
         };
         may_start_before.then_some((parse_commit_time(&self.created)?, self.name))
@@ -171,8 +171,8 @@ impl ConsumerInfo {
     /// Returns what a purge needs to know about it.
     pub(crate) fn into_listed(self) -> ListedConsumer {
         ListedConsumer {
-            has_durable_name: !self.config.durable_name.is_empty(),
-            inactive_threshold: nanos(self.config.inactive_threshold),
+            has_durable_name: !self.config.lifetime.durable_name.is_empty(),
+            inactive_threshold: nanos(self.config.lifetime.inactive_threshold),
             filters: self.config.subjects(),
             ack_floor: self.position(),
             waiting: self.waiting(),

@@ -13,9 +13,10 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use serde_json::value::RawValue;
 use waljet_fault::{Fault, shell_word};
+use waljet_pipeline::journal::purge::DURABLE_THRESHOLD;
 use waljet_stream::response::{NO_STREAM, parse};
 
-use super::JetStreamApi;
+use super::{JetStreamApi, nanos};
 use crate::connect::api_error::ApiError;
 use crate::error::{JETSTREAM_UNAVAILABLE, PERMISSION, TIMEOUT};
 
@@ -64,13 +65,15 @@ struct Entry {
 #[serde(default)]
 pub(crate) struct Lifetime {
     name: String,
-    durable_name: String,
+    pub(crate) durable_name: String,
+    /// In nanoseconds.
+    pub(crate) inactive_threshold: i64,
 }
 
 impl Lifetime {
     /// Returns whether the consumer keeps its position while its service is away.
     pub(crate) fn is_durable(&self) -> bool {
-        !self.durable_name.is_empty()
+        !self.durable_name.is_empty() || !self.name.is_empty() && nanos(self.inactive_threshold) >= DURABLE_THRESHOLD
     }
 }
 

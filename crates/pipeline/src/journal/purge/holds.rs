@@ -13,7 +13,7 @@ use super::{PurgeableStream, first_match};
 use crate::error::RETENTION;
 
 /// A consumer that survives for this long without a client counts as durable. waljet's own readers stay far below it.
-const DURABLE_THRESHOLD: Duration = Duration::from_secs(3600);
+pub const DURABLE_THRESHOLD: Duration = Duration::from_secs(3600);
 /// How many holds are looked up at most, once the first one is known. Each takes a request.
 const MAX_HOLDS: usize = 20;
 
