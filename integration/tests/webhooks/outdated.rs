@@ -7,12 +7,14 @@ use waljet_testbed::{Program, wait_for};
 
 use super::world::World;
 
-/// Removes the tables of webhooks, and the functions that mark them as installed.
+/// Removes the tables, sequences and functions of webhooks.
 pub(super) const DROP_WEBHOOKS: &str = "DO $$ DECLARE object text; BEGIN
     FOR object IN SELECT 'TABLE IF EXISTS waljet.' || tablename FROM pg_tables
             WHERE schemaname = 'waljet' AND (tablename LIKE 'target%' OR tablename = 'delivery')
+        UNION ALL SELECT 'SEQUENCE IF EXISTS waljet.' || sequencename FROM pg_sequences
+            WHERE schemaname = 'waljet' AND sequencename LIKE 'target%'
         UNION ALL SELECT 'FUNCTION IF EXISTS waljet.' || proname FROM pg_proc
-            WHERE pronamespace = 'waljet'::regnamespace AND proname ~ 'target|webhooks'
+            WHERE pronamespace = 'waljet'::regnamespace AND proname ~ 'target|webhooks|is_subscribed'
     LOOP EXECUTE 'DROP ' || object || ' CASCADE'; END LOOP; END $$";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -32,7 +34,7 @@ async fn the_deliverer_waits_and_commands_fail_until_the_printed_command_has_upg
         world.commit("a", 1..=2, "1").await?;
         wait_for("the relay", LIMIT, async || anyhow::Ok(world.rig.stored().await? == 2)).await?;
         let ready = if args[0] == "run" { world.rig.get("/readyz?standby=ok").await? } else { world.get("/readyz")? };
-        ensure!(ready.status == 503 && ready.body.contains("schema-older"), "{ready:?}");
+        ensure!(ready.status == 503 && ready.body.contains("waljet init --deliver"), "{ready:?}");
         let shown = async || {
             let status = world.waljet("status").await?;
             ensure!(status.contains("part webhooks of schema waljet has version"), "{status}");

@@ -40,7 +40,7 @@ async fn an_outdated_database_holds_up_only_its_own_consumers_until_the_printed_
     shop.publish("created", ONE, 1).await?;
     billing.work().await?;
     let ready = shop.rig.get("/readyz").await?;
-    ensure!(ready.status == 503 && ready.body.contains("schema-older"), "{ready:?}");
+    ensure!(ready.status == 503 && ready.body.contains("waljet init --consumer"), "{ready:?}");
     let status = run_cli_with(&shop.rig, &env, &["status"]).await?.out;
     ensure!(status.contains("/mail, part consumers of schema waljet has version 4"), "{status}");
 
@@ -82,7 +82,7 @@ async fn the_dispatcher_stops_when_the_script_of_an_older_crate_puts_its_functio
     let script = async || sql_on(&shop.rig, older_script).await.map(|()| true);
     worker.asking(wait_for("the script", LIMIT, script)).await?;
     shop.until("NOT EXISTS (SELECT FROM pg_stat_activity JOIN waljet.consumer_position ON backend = pid)").await?;
-    let says_why = async || anyhow::Ok(shop.get("/readyz")?.body.contains("schema-older"));
+    let says_why = async || anyhow::Ok(shop.get("/readyz")?.body.contains("waljet init --consumer"));
     wait_for("the reason", LIMIT, says_why).await?;
 
     let refused = fails(&shop.rig, &["consumers", "pause", "billing"], 1, "schema-older").await?;
