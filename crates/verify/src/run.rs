@@ -440,8 +440,8 @@ impl VerifyRun<'_> {
         Ok(())
     }
 
-    /// Determines which messages the stream's limits may have removed. Call this last, because messages also expire
-    /// while the stream is being read.
+    /// Determines which messages the stream's limits or the cleanup may have removed. Call this last, because messages
+    /// also expire while the stream is being read.
     async fn find_expired(&mut self, reader: &StreamCursor) -> Result<(), Fault> {
         let expiry = expiry(&reader.client, &self.config.nats, reader.stream.name()).await?;
         // The limit is compared with the times of rows, and a row is at least as old as its message. So the database's
@@ -457,17 +457,34 @@ impl VerifyRun<'_> {
                 "the stream keeps only the last {max_per_subject} messages of each subject: {consequence}"
             ));
         }
-        if let Some(limit) = expiry.max_age.map(|age| before(now, age)).max(expiry.up_to) {
+        let by_limits = expiry.max_age.map(|age| before(now, age)).max(expiry.up_to);
+        let by_cleanup = self.cleaned_up_to(reader, now).await;
+        if let Some(limit) = by_limits.max(by_cleanup) {
+            let cause = if by_cleanup > by_limits { "the cleanup removes" } else { "the stream's limits remove" };
             let limit = Timestamp(limit.0.saturating_add(self.limits.zone_margin));
             self.limits.expired = Some(limit.0);
             if self.options.since <= Some(limit) {
-                self.report.notes.push(format!(
-                    "the stream's limits remove old messages, so missing events are found only after {}",
-                    time_text(limit)
-                ));
+                self.report
+                    .notes
+                    .push(format!("{cause} old messages, so missing events are found only after {}", time_text(limit)));
             }
         }
         Ok(())
+    }
+
+    /// Returns the time up to which `retention.stream` may have removed events. Their rows can stay for longer, for
+    /// example while a consumer still needs a later event of the same transaction.
+    async fn cleaned_up_to(&self, reader: &StreamCursor, now: Timestamp) -> Option<Timestamp> {
+        if !self.config.retention.stream || self.report.other_relay {
+            return None;
+        }
+        let due = before(now, self.config.retention.keep);
+        let Ok(Some(first)) = reader.stream.next_id(reader.stream.bounds.first.max(1)).await else { return Some(due) };
+        // The cleanup removes the oldest events first, so one that is missing after the first message was lost. Take the
+        // later of that message's times, because the database's clock may be ahead.
+        let committed = first.headers.get(headers::COMMIT_TIME).and_then(headers::parse_commit_time);
+        let first_at = Timestamp(first.position.stored_at).max(committed.unwrap_or_default());
+        (first.position.sequence > 1).then_some(due.min(first_at))
     }
 }
 

@@ -74,6 +74,7 @@ async fn hold_four_events(rig: &mut Rig) -> Result<()> {
     consumer(rig, json!({ "durable_name": "idle", "filter_subject": "outbox.parcel.>" })).await?;
     consumer(rig, json!({ "durable_name": "rare", "filter_subject": "outbox.refund.>" })).await?;
     commit(rig, "order", 5).await?;
+    until_journaled(rig, 5).await?;
     commit(rig, "refund", 1).await?;
     until_journaled(rig, 6).await?;
     assert_eq!(until_status_says(rig, "durable consumer \"crm\" still needs events").await?, 0);
@@ -134,6 +135,10 @@ async fn held_events_stop_the_command_and_can_be_refilled() -> Result<()> {
     lose_disk(&rig.nats).await?;
     repair(&rig, &[]).await?;
     assert_eq!(by_sequence(&rig.nats.url()).await?, held);
+    // A held event is older than `retention.keep`, but its absence is no expiry.
+    broker(&rig).await?.get_stream(STREAM).await?.delete_message(6).await?;
+    let verified = run_cli(&rig, &["verify"]).await?;
+    ensure!(verified.code == 3 && verified.out.contains("1 missing"), "{}{}", verified.out, verified.err);
     Ok(())
 }
 
