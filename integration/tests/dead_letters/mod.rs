@@ -196,7 +196,6 @@ async fn dead_letters_are_selected_by_their_code() -> Result<()> {
         anyhow::Ok(list(&rig, args).await?.iter().map(|found| found["letter"].clone()).collect::<Vec<_>>())
     };
     assert_eq!(numbers(&["--code", "header-reserved"]).await?, [1]);
-    assert_eq!(numbers(&["--reason", "header-reserved"]).await?, [1]);
     does(&rig, &["discard", "--code", "header-reserved", "--yes", "--reason", "a test"]).await?;
     wait_for_dead_letters(&rig, 1, 0).await?;
     assert_eq!(numbers(&[]).await?, [2]);

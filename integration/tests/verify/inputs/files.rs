@@ -48,13 +48,13 @@ async fn an_edit_keeps_json_and_says_if_the_payload_is_still_too_large() -> Resu
     wait_for_dead_letters(&rig, 1, 0).await?;
     let edit = "dead-letters edit 1 --reason test --payload new";
     for (content, code, text) in [
-        (utf16("{}"), 2, "UTF-16"),
         (b"{\"a\": 1,}".to_vec(), 2, "is not JSON"),
         (b"\"\xe4\"".to_vec(), 2, "not UTF-8"),
         (Vec::new(), 2, "is not JSON"),
         (vec![b'1'; (32 << 20) + 1], 2, "larger than 32 MiB"),
         (json!("x".repeat(1_050_000)).to_string().into_bytes(), 0, "still cannot be published"),
-        ("\u{feff}{}\r\n".into(), 0, "can be published now"),
+        ("\u{feff}[]".into(), 0, "can be published now"),
+        (utf16("{}\r\n"), 0, "converted to UTF-8"),
     ] {
         write(&rig, "new", content)?;
         prints(&rig, edit, code, text).await?;
