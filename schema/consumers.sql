@@ -688,8 +688,8 @@ $$;
 COMMENT ON FUNCTION waljet.add_consumer(text, text[], text, integer, text) IS
     'Declares a consumer of a stream, or adds types to it. Returns the subject at which its workers ask for events.';
 
--- A dispatcher of release 0.2.0 gives every new consumer its own stream. It must not do that if the workers have named
--- another one. The function has its owner's privileges, because a service with the crate may not read declarations.
+-- A consumer must not be created for another stream than its workers have named, as a service with the crate might do.
+-- The function has its owner's privileges, because such a service may not read declarations.
 CREATE OR REPLACE FUNCTION waljet.keep_declared_stream() RETURNS trigger
     LANGUAGE plpgsql VOLATILE SECURITY DEFINER
     SET search_path = pg_catalog, pg_temp
@@ -718,11 +718,7 @@ BEGIN
 END
 $$;
 
--- The same as the function without a fingerprint, which older versions of the crate call.
---
--- The first statement of the transaction that has the effect. 1: process the event. 0: it was processed before. -1: another process is the
--- owner now, so roll back. An event of waljet.consumer_event has its number as sequence, and no time. The time limit, in milliseconds, is
--- for each later statement and each pause of the transaction: the server ends what the service has given up, or has lost the connection to.
+-- The same as the function without a fingerprint, but the mark also has the fingerprint of the event's message.
 CREATE OR REPLACE FUNCTION waljet.begin_event(
     consumer integer, epoch bigint, sequence bigint, stored_at bigint, time_limit integer, fingerprint bigint
 ) RETURNS integer
@@ -771,11 +767,7 @@ BEGIN
 END
 $$;
 
--- The same as the function without the hash of the id, which older versions of the crate call.
---
--- The first statement of the transaction that has the effect. 1: process the event. 0: it was processed before. -1: another process is the
--- owner now, so roll back. An event of waljet.consumer_event has its number as sequence, and no time. The time limit, in milliseconds, is
--- for each later statement and each pause of the transaction: the server ends what the service has given up, or has lost the connection to.
+-- The same as the function without the hash of the id, but the mark also matches its event after the stream was rebuilt.
 CREATE OR REPLACE FUNCTION waljet.begin_event(
     consumer integer, epoch bigint, sequence bigint, stored_at bigint, time_limit integer, fingerprint bigint,
     id_hash bigint
@@ -825,8 +817,8 @@ BEGIN
 END
 $$;
 
--- Keeps the tickets of long jobs valid at a takeover. A program before release 0.5.0 would start those jobs a second
--- time, so it stays a standby for as long as one is reported as running.
+-- Keeps the tickets of long jobs valid at a takeover. A service with the crate cannot adopt those jobs, and would start
+-- them a second time, so it stays a standby for as long as one is reported as running.
 CREATE OR REPLACE FUNCTION waljet.pass_jobs_on() RETURNS trigger
     LANGUAGE plpgsql VOLATILE SECURITY DEFINER
     SET search_path = pg_catalog, pg_temp
@@ -1001,8 +993,8 @@ BEGIN
 END
 $$;
 
--- Moves that log into the handover at a takeover. So the next dispatcher has all waits, also if it is older than
--- release 0.5.0, or may not read the table.
+-- Moves that log into the handover at a takeover. So the next dispatcher has all waits, even if it may not read the
+-- table.
 CREATE OR REPLACE FUNCTION waljet.pass_waits_on() RETURNS trigger
     LANGUAGE plpgsql VOLATILE SECURITY DEFINER
     SET search_path = pg_catalog, pg_temp

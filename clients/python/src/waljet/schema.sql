@@ -104,7 +104,7 @@ part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WH
 installed := split_part(part_state, ' ', 1);
 is_owner := split_part(part_state, ' ', 3) = 'true';
 IF installed >= 4 THEN RETURN; END IF;
-IF installed >= 3 AND NOT is_owner THEN RAISE WARNING 'part inbox of schema waljet has version %, which still works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;
+IF installed > 0 AND NOT is_owner THEN RAISE insufficient_privilege USING MESSAGE = format('part inbox of schema waljet has version %s, but needs version 4, and this role does not own it; run waljet init as its owner, and then repeat this migration', installed); END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
 DECLARE existing constant oid[] := ARRAY(SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('waljet'));
     revocation text;
@@ -489,7 +489,7 @@ part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WH
 installed := split_part(part_state, ' ', 1);
 is_owner := split_part(part_state, ' ', 3) = 'true';
 IF installed >= 17 THEN RETURN; END IF;
-IF installed >= 4 AND NOT is_owner THEN RAISE WARNING 'part consumers of schema waljet has version %, which still works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;
+IF installed > 0 AND NOT is_owner THEN RAISE insufficient_privilege USING MESSAGE = format('part consumers of schema waljet has version %s, but needs version 17, and this role does not own it; run waljet init as its owner, and then repeat this migration', installed); END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
 IF installed BETWEEN 7 AND 16 THEN EXECUTE $sql$
 SELECT pg_advisory_xact_lock(1463897418, id) FROM waljet.consumer
@@ -1192,8 +1192,8 @@ $$;
 COMMENT ON FUNCTION waljet.add_consumer(text, text[], text, integer, text) IS
     'Declares a consumer of a stream, or adds types to it. Returns the subject at which its workers ask for events.';
 
--- A dispatcher of release 0.2.0 gives every new consumer its own stream. It must not do that if the workers have named
--- another one. The function has its owner's privileges, because a service with the crate may not read declarations.
+-- A consumer must not be created for another stream than its workers have named, as a service with the crate might do.
+-- The function has its owner's privileges, because such a service may not read declarations.
 CREATE OR REPLACE FUNCTION waljet.keep_declared_stream() RETURNS trigger
     LANGUAGE plpgsql VOLATILE SECURITY DEFINER
     SET search_path = pg_catalog, pg_temp
@@ -1222,11 +1222,7 @@ BEGIN
 END
 $$;
 
--- The same as the function without a fingerprint, which older versions of the crate call.
---
--- The first statement of the transaction that has the effect. 1: process the event. 0: it was processed before. -1: another process is the
--- owner now, so roll back. An event of waljet.consumer_event has its number as sequence, and no time. The time limit, in milliseconds, is
--- for each later statement and each pause of the transaction: the server ends what the service has given up, or has lost the connection to.
+-- The same as the function without a fingerprint, but the mark also has the fingerprint of the event's message.
 CREATE OR REPLACE FUNCTION waljet.begin_event(
     consumer integer, epoch bigint, sequence bigint, stored_at bigint, time_limit integer, fingerprint bigint
 ) RETURNS integer
@@ -1275,11 +1271,7 @@ BEGIN
 END
 $$;
 
--- The same as the function without the hash of the id, which older versions of the crate call.
---
--- The first statement of the transaction that has the effect. 1: process the event. 0: it was processed before. -1: another process is the
--- owner now, so roll back. An event of waljet.consumer_event has its number as sequence, and no time. The time limit, in milliseconds, is
--- for each later statement and each pause of the transaction: the server ends what the service has given up, or has lost the connection to.
+-- The same as the function without the hash of the id, but the mark also matches its event after the stream was rebuilt.
 CREATE OR REPLACE FUNCTION waljet.begin_event(
     consumer integer, epoch bigint, sequence bigint, stored_at bigint, time_limit integer, fingerprint bigint,
     id_hash bigint
@@ -1329,8 +1321,8 @@ BEGIN
 END
 $$;
 
--- Keeps the tickets of long jobs valid at a takeover. A program before release 0.5.0 would start those jobs a second
--- time, so it stays a standby for as long as one is reported as running.
+-- Keeps the tickets of long jobs valid at a takeover. A service with the crate cannot adopt those jobs, and would start
+-- them a second time, so it stays a standby for as long as one is reported as running.
 CREATE OR REPLACE FUNCTION waljet.pass_jobs_on() RETURNS trigger
     LANGUAGE plpgsql VOLATILE SECURITY DEFINER
     SET search_path = pg_catalog, pg_temp
@@ -1505,8 +1497,8 @@ BEGIN
 END
 $$;
 
--- Moves that log into the handover at a takeover. So the next dispatcher has all waits, also if it is older than
--- release 0.5.0, or may not read the table.
+-- Moves that log into the handover at a takeover. So the next dispatcher has all waits, even if it may not read the
+-- table.
 CREATE OR REPLACE FUNCTION waljet.pass_waits_on() RETURNS trigger
     LANGUAGE plpgsql VOLATILE SECURITY DEFINER
     SET search_path = pg_catalog, pg_temp
@@ -2291,7 +2283,7 @@ part_state := (WITH own AS (SELECT oid, nspowner FROM pg_catalog.pg_namespace WH
 installed := split_part(part_state, ' ', 1);
 is_owner := split_part(part_state, ' ', 3) = 'true';
 IF installed >= 10 THEN RETURN; END IF;
-IF installed >= 4 AND NOT is_owner THEN RAISE WARNING 'part webhooks of schema waljet has version %, which still works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;
+IF installed > 0 AND NOT is_owner THEN RAISE insufficient_privilege USING MESSAGE = format('part webhooks of schema waljet has version %s, but needs version 10, and this role does not own it; run waljet init as its owner, and then repeat this migration', installed); END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
 DECLARE existing constant oid[] := ARRAY(SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('waljet'));
     revocation text;
@@ -3131,7 +3123,7 @@ installed := split_part(part_state, ' ', 1);
 is_owner := split_part(part_state, ' ', 3) = 'true';
 IF installed >= 5 THEN RETURN; END IF;
 IF installed = 0 AND NOT coalesce(has_schema_privilege(to_regnamespace('waljet')::oid, 'CREATE'), has_database_privilege(current_database(), 'CREATE')) THEN RAISE WARNING 'part timers of schema waljet is left out; to add it, run waljet init as the owner of the schema'; RETURN; END IF;
-IF installed >= 1 AND NOT is_owner THEN RAISE WARNING 'part timers of schema waljet has version %, which still works; to upgrade it, run waljet init as its owner', installed; RETURN; END IF;
+IF installed > 0 AND NOT is_owner THEN RAISE insufficient_privilege USING MESSAGE = format('part timers of schema waljet has version %s, but needs version 5, and this role does not own it; run waljet init as its owner, and then repeat this migration', installed); END IF;
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
 DECLARE existing constant oid[] := ARRAY(SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('waljet'));
     revocation text;
