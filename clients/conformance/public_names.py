@@ -69,7 +69,7 @@ def of_go(root: Path) -> Iterator[str]:
 
 
 def of_rust(root: Path) -> Iterator[str]:
-    """Only waljet-consumer is public. The members of a type that it re-exports are listed under the type's own crate."""
+    """Only waljet-consumer is public. A type that it re-exports has its members listed under its own crate."""
     folder = root / "crates/consumer/src"
     yield from _rust_module("waljet_consumer", (folder / "lib.rs").read_text(), folder)
 

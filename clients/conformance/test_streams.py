@@ -31,7 +31,7 @@ REFUSALS = {
         ["1000 consumers", "waljet consumers remove"],
     ),
     "outdated schema": (
-        "DROP FUNCTION waljet.add_consumer(text, text[], text, integer, text)",
+        "DROP FUNCTION waljet.add_consumer(text, text[], text, integer, text, text[])",
         ["waljet init --consumer"],
     ),
 }

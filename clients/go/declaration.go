@@ -12,7 +12,8 @@ import (
 )
 
 const addConsumer = `SELECT waljet.add_consumer(
-	$1::text, ARRAY(SELECT json_array_elements_text($2::text::json)), $3::text, $4::text::integer%s)`
+	$1::text, ARRAY(SELECT json_array_elements_text($2::text::json)), $3::text, $4::text::integer,
+	nullif($5::text, ''), ARRAY(SELECT json_array_elements_text($6::text::json)))`
 
 const mostTriesOnStandbys = 8
 
@@ -95,6 +96,8 @@ func (c *consumer[Tx]) declare(ctx context.Context) (subject string, err error) 
 
 // declaredTypes returns all types, and those of them that also get their earlier events.
 func (c *consumer[Tx]) declaredTypes() (patterns, fromFirst []string) {
+	// A nil slice would become null in JSON, and not an empty array.
+	fromFirst = []string{}
 	for _, route := range c.routes {
 		patterns = append(patterns, route.pattern)
 		if route.handler.isFromFirst {
@@ -106,20 +109,14 @@ func (c *consumer[Tx]) declaredTypes() (patterns, fromFirst []string) {
 
 func (c *consumer[Tx]) addConsumer(ctx context.Context, end func(adapter.Transaction[Tx]) error) (subject string, err error) {
 	patterns, fromFirst := c.declaredTypes()
-	sql, args := fmt.Sprintf(addConsumer, ""), []any{
+	args := []any{
 		c.name, jsonArray(patterns), cmp.Or(c.start, "first"), strconv.Itoa(cmp.Or(c.attempts, defaultAttempts)),
-	}
-	// The call has only the arguments that it needs, since a role may have the privilege for only that form.
-	if len(fromFirst) > 0 {
-		sql = fmt.Sprintf(addConsumer, ", nullif($5::text, ''), ARRAY(SELECT json_array_elements_text($6::text::json))")
-		args = append(args, c.stream, jsonArray(fromFirst))
-	} else if c.stream != "" {
-		sql, args = fmt.Sprintf(addConsumer, ", $5::text"), append(args, c.stream)
+		c.stream, jsonArray(fromFirst),
 	}
 
 	// After a failover, all idle connections of the pool may lead to the former primary. Each try discards one.
 	for range mostTriesOnStandbys {
-		if subject, err = c.queryAlone(ctx, sql, args, end); !mayBeStandby(adapter.SQLState(err)) {
+		if subject, err = c.queryAlone(ctx, addConsumer, args, end); !mayBeStandby(adapter.SQLState(err)) {
 			break
 		}
 	}

@@ -60,7 +60,7 @@ func TestTheOptionsReachTheDatabaseAndTheDispatcher(t *testing.T) {
 		},
 		State: protocol.State{Concurrency: 8, Working: []string{}, Answers: []protocol.Answer{}},
 	})
-	wantEqual(t, s.database.declaration(), []any{"billing", `["a.x","b.*"]`, "new", "5", "SHIPPING"})
+	wantEqual(t, s.database.declaration(), []any{"billing", `["a.x","b.*"]`, "new", "5", "SHIPPING", "[]"})
 	wantError(t, s.worker.Run(t.Context()), "runs already")
 }
 

@@ -25,7 +25,7 @@ DAY = 24 * 3600
 class Declarations(Notes):
     def execute(self, tx: list[str], sql: str) -> str:
         if "add_consumer" in sql:
-            self.attempts = int(sql.removesuffix(")").rpartition(" ")[2])
+            self.attempts = int(sql.split(", ")[-3])
         return super().execute(tx, sql)
 
 

@@ -21,7 +21,7 @@ CREATE FUNCTION waljet.add_consumer(text, text[], text, integer) RETURNS text LA
 
 # The name of the stream is the code of the error.
 REFUSING = f"""CREATE SCHEMA waljet;
-CREATE FUNCTION waljet.add_consumer(text, text[], text, integer, text) RETURNS text LANGUAGE plpgsql
+CREATE FUNCTION waljet.add_consumer(text, text[], text, integer, text, text[]) RETURNS text LANGUAGE plpgsql
 AS $$ BEGIN RAISE '{MESSAGE}' USING ERRCODE = $5; END $$"""
 
 

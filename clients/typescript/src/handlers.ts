@@ -135,5 +135,5 @@ export class Handlers {
 
 function checkStart(start: unknown): void {
   if (start === undefined || start === null || start === "first") return;
-  throw new TypeError(`option start is ${describe(start)}, expected "first" for a handler; only a Worker can have "new"`);
+  throw new TypeError(`option start is ${describe(start)}, expected "first"; only a Worker can have "new"`);
 }

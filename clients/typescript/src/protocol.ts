@@ -176,9 +176,7 @@ export function refusalOf({ revision = 1 }: Reply): Error | undefined {
 /** Returns the statement whose column `subject` says where to send requests. */
 export function declareStatement({ name, types, firstTypes, start, attempts, stream }: Declaration): string {
   const values = [literal(name), `ARRAY[${types.map(literal)}]`, literal(start), attempts ?? DEFAULT_ATTEMPTS];
-  // The call has only the arguments that it needs, since a role may have the privilege for only that form.
-  if (firstTypes.length > 0) values.push(stream ? literal(stream) : "NULL", `ARRAY[${firstTypes.map(literal)}]`);
-  else if (stream) values.push(literal(stream));
+  values.push(stream ? literal(stream) : "NULL", `ARRAY[${firstTypes.map(literal)}]::text[]`);
   return `SELECT waljet.add_consumer(${values}) AS subject`;
 }
 

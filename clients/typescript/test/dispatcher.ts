@@ -11,7 +11,7 @@ const FUNCTIONS = `
   CREATE TABLE subject AS SELECT current_database()::text AS subject;
   CREATE TABLE claimed (ticket text);
   CREATE TABLE inbox (id text PRIMARY KEY);
-  CREATE FUNCTION waljet.add_consumer(text, text[], text, integer DEFAULT 15) RETURNS text LANGUAGE sql AS $$
+  CREATE FUNCTION waljet.add_consumer(text, text[], text, integer, text, text[]) RETURNS text LANGUAGE sql AS $$
     INSERT INTO declared (name, types, start, attempts) VALUES ($1, $2, $3, $4); SELECT subject FROM subject $$;
   CREATE FUNCTION waljet.refuse_commit() RETURNS boolean LANGUAGE plpgsql AS $$ BEGIN RAISE SQLSTATE 'WJ003'; END $$;
   CREATE TABLE refused (backend integer);

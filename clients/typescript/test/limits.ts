@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { createRequire } from "node:module";
 import { type TestContext, test } from "node:test";
 import pg from "pg";
-import { type HandlerOptions, publish, Rejected, RetryLater, Worker, type WorkerOptions } from "waljet";
+import { publish, Rejected, RetryLater, Worker, type WorkerOptions } from "waljet";
 import { database } from "waljet/pg";
 import { handle, published } from "waljet/testing";
 import { Dispatcher } from "./dispatcher.js";

@@ -13,11 +13,11 @@ const WITHOUT_STREAMS = `CREATE SCHEMA waljet;
   CREATE FUNCTION waljet.add_consumer(text, text[], text, integer) RETURNS text LANGUAGE sql RETURN 'first'`;
 
 /** The name of the stream is the code of the error. */
-const REFUSING = `CREATE OR REPLACE FUNCTION waljet.add_consumer(text, text[], text, integer, text) RETURNS text
-  LANGUAGE plpgsql AS $$ BEGIN RAISE 'told to refuse; to mend it: waljet consumers' USING ERRCODE = $5; END $$`;
+const REFUSING = `CREATE OR REPLACE FUNCTION waljet.add_consumer(text, text[], text, integer, text, text[])
+  RETURNS text LANGUAGE plpgsql AS $$ BEGIN RAISE 'told to refuse; to mend it: waljet consumers' USING ERRCODE = $5; END $$`;
 
-const ACCEPTING = `CREATE FUNCTION waljet.add_consumer(text, text[], text, integer, text) RETURNS text
-  LANGUAGE sql RETURN 'nobody.listens'`;
+const ACCEPTING = `CREATE OR REPLACE FUNCTION waljet.add_consumer(text, text[], text, integer, text, text[])
+  RETURNS text LANGUAGE sql RETURN 'nobody.listens'`;
 
 const nothing = () => {};
 
@@ -29,7 +29,7 @@ test("what cannot be the name of a stream is refused", () => {
   new Worker("tracking", database, { stream: `it's-${"ü".repeat(125)}` });
 });
 
-testEach("an outdated schema and each refusal of the database end a worker with a stream", async ({ url, database }) => {
+testEach("an outdated schema and each refusal of the database end a worker", async ({ url, database }) => {
   const start = (stream: string) => new Worker("tracking", database, { stream }).on("shipment.*", nothing).run();
   await sql(url, WITHOUT_STREAMS);
   await assert.rejects(start("it's"), /\nhint: run `waljet init --consumer/);

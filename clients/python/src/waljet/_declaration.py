@@ -67,11 +67,10 @@ class Declaration:
         attempts = str(settings.retries.declared_attempts)
         values = [literal(settings.name), f"ARRAY[{types}]", literal(settings.start or "first"), attempts]
         first_types = ", ".join(literal(handler.pattern) for handler in handlers if handler.start == "first")
-        # The call has only the arguments that it needs, since a role may have the privilege for only that form.
-        if first_types:
-            values += ["NULL" if settings.stream is None else literal(settings.stream), f"ARRAY[{first_types}]"]
-        elif settings.stream is not None:
-            values.append(literal(settings.stream))
+        values += [
+            "NULL" if settings.stream is None else literal(settings.stream),
+            f"CAST(ARRAY[{first_types}] AS text[])",
+        ]
         self._sql = f"SELECT waljet.add_consumer({', '.join(values)})"
         self._access, self._name, self._stream = access, settings.name, settings.stream
         # A new consumer warns of old events, unless the user has chosen where it begins.
