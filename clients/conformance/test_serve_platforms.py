@@ -273,7 +273,7 @@ def check_probes_without_database(shop: Installation, part: str, cleanup: contex
     process = Process(shop.folder / part, [program("WALJET_PROGRAM"), part], variables=variables)
     cleanup.callback(process.kill)
     process.wait_until("to be alive", lambda: answers(f"http://{address}/livez"))
-    process.wait_until("to say why", lambda: code_in_status(address) == "postgres-unavailable")
+    process.wait_until("to say why", lambda: code_in_status(address) == "postgres-unreachable")
     assert not answers(f"http://{address}/readyz?standby=ok")
     shop.postgres.start()
     process.wait_until("to be ready", lambda: answers(f"http://{address}/readyz"))
