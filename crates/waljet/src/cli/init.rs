@@ -79,29 +79,13 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
         return consumer(global, args, &roles).map(|()| Exit::Done);
     }
     let choice = read_quietly(inputs(global, args))?;
-    let needs_nats = args.print || args.backfill || choice.names_nats();
-    if !args.print && !args.deliver {
-        let terminal = &global.terminal();
-        block_on(reporting_waits(terminal, init::upgrade_own_database(&choice.config, terminal)))?;
-    }
-    let config = if args.print { choice.config } else { block_on(resolve_own_database(global, choice))? };
     let Init { partitioned, failover, backfill, .. } = *args;
-    // The first start of `waljet serve` may have left existing rows unpublished. A backfill without `--where` then
-    // publishes only those, and nothing else needs to be set up.
-    let backfills_all = backfill && args.condition.is_none();
-    if backfills_all && block_on(first_start::publish_unsent(&config.relay, &global.terminal()))? {
-        return Ok(Exit::Done);
-    }
-    let with = CompanionPart::all(&args.with);
-    // If the installation uses the built-in NATS server of `waljet serve`, that process creates the stream.
-    let without_stream = !needs_nats && block_on(async { Ok(init::is_stream_built_in(&config.relay).await) })?;
-    let request = InitRequest {
+    let (condition, with) = (args.condition.clone(), CompanionPart::all(&args.with));
+    let mut request = InitRequest {
         partitioned,
         failover,
         backfill,
-        condition: args.condition.clone(),
-        without_stream,
-        keeps_position: without_stream,
+        condition,
         is_command: true,
         with,
         roles,
@@ -110,21 +94,41 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
     let terminal = &global.terminal();
     // Set up either the webhook tables alone (`--deliver`) or the relay. With `--print`, only print the SQL.
     match (args.deliver, args.print) {
-        (true, true) => print_verbatim(&init::webhooks_sql(&config, &request.roles))?,
-        (false, true) => print_verbatim(&init::sql(&config, &request)?)?,
+        (true, true) => print_verbatim(&init::webhooks_sql(&choice.config, &request.roles))?,
+        (false, true) => print_verbatim(&init::sql(&choice.config, &request)?)?,
         (true, false) => {
+            let config = block_on(resolve_own_database(global, choice))?;
             block_on(init::warn_of_subscribers(&config.relay.source.connect, None, terminal))?;
-            block_on(reporting_waits(terminal, init::webhooks(&config, &request.roles, terminal)))
-                .map(|()| print_note(&format!("next: {}", global.invocation().remedy(StartDeliverer))))?;
+            block_on(reporting_waits(terminal, init::webhooks(&config, &request.roles, terminal)))?;
+            print_note(&format!("next: {}", global.invocation().remedy(StartDeliverer)));
         }
-        (false, false) => block_on(reporting_waits(terminal, init::init(&config, &request, terminal)))?,
-    }
-    if backfill {
-        return until_stopped(async |shutdown| {
-            reporting_waits(terminal, init::backfill(&config.relay, &request, shutdown, terminal)).await
-        });
+        (false, false) => {
+            if let Some(config) = block_on(reporting_waits(terminal, relay(global, choice, &mut request)))? {
+                return until_stopped(async |shutdown| {
+                    reporting_waits(terminal, init::backfill(&config.relay, &request, shutdown, terminal)).await
+                });
+            }
+        }
     }
     Ok(Exit::Done)
+}
+
+/// Upgrades the schema, and sets up the relay. Returns the configuration if a backfill has to follow.
+async fn relay(global: &Global, choice: Choice, request: &mut InitRequest) -> Result<Option<Config>, Failure> {
+    let (terminal, needs_nats) = (&global.terminal(), request.backfill || choice.names_nats());
+    Box::pin(init::upgrade_own_database(&choice.config, terminal)).await?;
+    let config = Box::pin(resolve_own_database(global, choice)).await?;
+    // The first start of `waljet serve` may have left existing rows unpublished. A backfill without `--where` then
+    // publishes only those, and nothing else needs to be set up.
+    let backfills_all = request.backfill && request.condition.is_none();
+    if backfills_all && Box::pin(first_start::publish_unsent(&config.relay, terminal)).await? {
+        return Ok(None);
+    }
+    // If the installation uses the built-in NATS server of `waljet serve`, that process creates the stream.
+    request.without_stream = !needs_nats && Box::pin(init::is_stream_built_in(&config.relay)).await;
+    request.keeps_position = request.without_stream;
+    init::init(&config, request, terminal).await?;
+    Ok(request.backfill.then_some(config))
 }
 
 /// Resolves the servers, and rejects a database that belongs to another installation.
