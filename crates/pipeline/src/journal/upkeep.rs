@@ -236,12 +236,8 @@ impl Recorder {
             // `JOURNAL` if an unexplained empty sequence precedes them. Ignore that: this search will explain it.
             self.write_notes().await.or_else(|fault| if fault.code == JOURNAL { Ok(()) } else { Err(fault) })?;
         }
-        let Some(mut head) = removals::head_of(&*self.journal, &state).await? else { return Ok(state) };
+        let Some(head) = removals::head_of(&*self.journal, &state).await? else { return Ok(state) };
         let stored = (head.servers.clone(), head.holes.clone());
-        // The table of an older release has no columns for the servers and the holes, so use those in memory.
-        if let Some(last) = compared.as_ref().filter(|_| head.servers.is_none()) {
-            (head.servers, head.holes) = (Some(last.state.servers.clone()), last.holes.clone());
-        }
         if self.has_disk && removals::has_restarted(&head, &state) && last.is_none() {
             state = removals::verified(&*self.stream, &state).await?;
         }
