@@ -11,11 +11,10 @@ use super::world::World;
 pub(super) const DROP_WEBHOOKS: &str = "DO $$ DECLARE object text; BEGIN
     FOR object IN SELECT 'TABLE IF EXISTS waljet.' || tablename FROM pg_tables
             WHERE schemaname = 'waljet' AND (tablename LIKE 'target%' OR tablename = 'delivery')
-        UNION ALL SELECT 'SEQUENCE IF EXISTS waljet.' || sequencename FROM pg_sequences
-            WHERE schemaname = 'waljet' AND sequencename LIKE 'target%'
         UNION ALL SELECT 'FUNCTION IF EXISTS waljet.' || proname FROM pg_proc
             WHERE pronamespace = 'waljet'::regnamespace AND proname ~ 'target|webhooks|is_subscribed'
-    LOOP EXECUTE 'DROP ' || object || ' CASCADE'; END LOOP; END $$";
+    LOOP EXECUTE 'DROP ' || object || ' CASCADE'; END LOOP; END $$;
+    DROP SEQUENCE IF EXISTS waljet.target_id";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_deliverer_waits_and_commands_fail_until_the_printed_command_has_upgraded_the_tables() -> Result<()> {
