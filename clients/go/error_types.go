@@ -23,7 +23,7 @@ func (e *InvalidError) Error() string { return e.Err.Error() }
 func (e *InvalidError) Unwrap() error { return e.Err }
 
 // A SetupError is a mistake that waiting does not fix, such as a missing database, function or privilege, or a
-// dispatcher that is too old for an option. Err wraps the error of the driver, if there is one.
+// dispatcher that is too old. Err wraps the error of the driver, if there is one.
 type SetupError struct {
 	Err error
 

@@ -106,7 +106,7 @@ export class Session {
 
   /**
    * Works until `stopped` resolves. It throws if NATS ends the connection or the subscription for good, or if the
-   * dispatcher is too old for an option.
+   * dispatcher is too old.
    */
   async run(stopped: Promise<unknown>): Promise<void> {
     const { nats } = this.#options;

@@ -15,7 +15,7 @@ use waljet_fault::{Fault, INSUFFICIENT_PRIVILEGE, hint, shell_operand};
 use waljet_postgres::installation::{COPIED_AT, ORIGINAL_STREAMS};
 use waljet_postgres::sql::quote_literal;
 use waljet_postgres::{ConnectOptions, ServerError, SqlSession};
-use waljet_schema::CONSUMERS;
+use waljet_schema::{CONSUMERS, INBOX};
 
 use crate::dispatcher::{DeclaredConsumer, Types};
 use crate::error::{POOLER, RESTORING, TABLES};
@@ -216,6 +216,7 @@ impl<'a> Declarations<'a> {
             let Some(consumers) = snapshot.consumers.take() else { break snapshot };
             // The migration script of a service that has not been upgraded may have put older functions back.
             session.reject_outdated(CONSUMERS).await?;
+            session.reject_outdated(INBOX).await?;
             self.changes.send_replace(());
             let declared: Vec<_> = consumers.iter().map(|listed| &listed.declared).collect();
             match self.known_types.compare(&snapshot.incarnation, &declared) {

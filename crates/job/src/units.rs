@@ -38,7 +38,9 @@ pub fn format_duration(duration: Duration) -> String {
 /// Reads a number of bytes as tools print it: `8MiB`, `512Mi`, `1gb`, `1.5 GiB`, `1048576`. A unit with an `i` is a
 /// power of 1024, and any other a power of 1000.
 pub fn parse_bytes(text: &str) -> Option<u64> {
-    text.trim().parse::<ByteSize>().ok().map(|size| size.as_u64())
+    // `500.000` is no number of bytes, and is probably meant as 500000. A size that is too large saturates.
+    let is_fraction = text.contains('.') && !text.contains(char::is_alphabetic);
+    text.trim().parse::<ByteSize>().ok().map(|size| size.as_u64()).filter(|bytes| !is_fraction && *bytes < u64::MAX)
 }
 
 /// Prints a size in the largest binary unit that divides it, so that [`parse_bytes`] reads it back.
@@ -117,6 +119,9 @@ mod tests {
             assert_eq!(parse_bytes(text), Some(bytes), "{text}");
             assert_eq!(format_bytes(bytes), shown);
             assert_eq!(parse_bytes(shown), Some(bytes));
+        }
+        for text in ["500.000", "1.5", "-1", "MiB", "99999999999TiB"] {
+            assert_eq!(parse_bytes(text), None, "{text}");
         }
         assert_eq!(human_bytes(1_503_238_553), "1.4 GiB");
         assert_eq!(human_bytes(12), "12 B");

@@ -15,7 +15,7 @@ use waljet_fault::{Action, Code, Fault, hint};
 use waljet_job::{Failure, Job, halt};
 use waljet_pipeline::error as gap;
 use waljet_postgres::ConnectOptions;
-use waljet_postgres::error::{PRIVILEGE, STANDBY};
+use waljet_postgres::error::{PRIVILEGE, SCHEMA_OLDER, STANDBY};
 use waljet_postgres::installation::{Contents, Counted, Installation};
 use waljet_relay::RelayOptions;
 
@@ -147,7 +147,7 @@ async fn set_up_relay(relay: &RelayOptions) -> Result<(), Failure> {
 }
 
 fn with_owner_hint(fault: Fault) -> Fault {
-    if fault.code != PRIVILEGE {
+    if ![PRIVILEGE, SCHEMA_OLDER].contains(&fault.code) {
         return fault;
     }
     fault.hint("connect as a superuser, or as the owner of schema waljet, who needs REPLICATION if there is a slot")

@@ -122,7 +122,7 @@ impl fmt::Display for InitStep<'_> {
 }
 
 /// Creates the tables, publication, slot and stream, and the objects for any other requested or configured parts. An
-/// existing installation needs its [`upgrade`] first.
+/// existing installation needs its [`upgrade()`] first.
 pub fn init<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn StepReporter) -> Job<'a, ()> {
     Box::pin(async move {
         let SetupResult { is_new_slot, mut unsent } = Box::pin(check_and_create(config, request, reporter)).await?;
@@ -221,6 +221,9 @@ async fn check_and_create(
     })?;
 
     warn_of_subscribers(&options.connect, Some(&relay.source), reporter).await?;
+    if request.is_command {
+        Box::pin(upgrade::finish(&options.connect, reporter)).await?;
+    }
     let create = async {
         let is_new_slot = outbox::create(relay, options, request, reporter).await?;
         slot::finish(relay, &slot_check, reporter).await;

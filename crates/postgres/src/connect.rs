@@ -23,7 +23,7 @@ pub(crate) mod keepalives;
 pub(crate) mod lazy_connection;
 pub(crate) mod login;
 pub(crate) mod options;
-mod outdated;
+pub(crate) mod outdated;
 pub(crate) mod pinned;
 mod pooled;
 pub(crate) mod primary;

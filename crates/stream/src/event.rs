@@ -148,7 +148,7 @@ impl Event {
     }
 
     /// Returns whether a failure of this call makes the event a dead letter. The handler can then record the failure,
-    /// and return. For a worker, it is always false with a dispatcher before waljet 0.4.0.
+    /// and return.
     #[must_use]
     pub fn is_last_attempt(&self) -> bool {
         self.is_last_attempt

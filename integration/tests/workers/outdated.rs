@@ -44,6 +44,14 @@ async fn an_outdated_database_holds_up_only_its_own_consumers_until_the_printed_
     let status = run_cli_with(&shop.rig, &env, &["status"]).await?.out;
     ensure!(status.contains("/mail, part consumers of schema waljet has version 4"), "{status}");
 
+    let check = run_cli_with(&shop.rig, &env, &["check"]).await?;
+    ensure!(check.code == 3 && check.out.contains("/mail, part consumers"), "{}", check.out);
+    // A role that may not upgrade the tables is sent to their owner, and to the same database.
+    client.batch_execute(INBOX.sql).await?;
+    let as_other_role = mail.replace("//billing", "//dispatcher");
+    let init = ["init", "--consumer", "--database", &as_other_role];
+    fails(&shop.rig, &init, 1, "schema-older").await?.hints(&["init --consumer --database", "billing@", "/mail"]);
+
     let mut refusals = Vec::new();
     for command in [
         "consumers",

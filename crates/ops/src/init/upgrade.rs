@@ -4,19 +4,25 @@
 //! relay, so nothing but the database can hold up a deployment that waits for it.
 
 use waljet_config::Config;
+use waljet_fault::Action;
 use waljet_job::{Exit, Failure};
 use waljet_postgres::error::SCHEMA_OLDER;
 use waljet_postgres::{ConnectOptions, outdated_parts, upgrade_part};
-use waljet_schema::Part;
+use waljet_schema::{Part, RELAY};
 
 use super::StepReporter;
+use super::warnings::warn_of_subscribers;
 use crate::admission::objection;
 
-/// Like [`upgrade`], for a database that no process has been admitted to, and that may be somebody else's.
+/// Upgrades the schema for the command `waljet init`, unless the database may be somebody else's.
+///
+/// # Errors
+///
+/// [`SCHEMA_OLDER`] for each part that the role may not upgrade. The other parts are upgraded all the same.
 pub async fn upgrade_own_database(config: &Config, reporter: &dyn StepReporter) -> Result<(), Failure> {
     let database = &config.relay.source.connect;
     // The checks of `init` report an unreachable database, together with the faults of NATS.
-    let parts = outdated_parts(database).await.unwrap_or_default();
+    let Ok(parts) = outdated_parts(database).await else { return Ok(()) };
     if !parts.is_empty()
         && let Some(refusal) = Box::pin(objection(config)).await
     {
@@ -25,16 +31,34 @@ pub async fn upgrade_own_database(config: &Config, reporter: &dyn StepReporter) 
     upgrade_parts(database, &parts, reporter).await
 }
 
-/// Upgrades each part that the role may upgrade.
+/// Upgrades the schema for a process that has been admitted to `database`.
 ///
 /// # Errors
 ///
-/// [`SCHEMA_OLDER`] for each of the other parts, or any fault of the connection.
+/// A temporary fault if the role may not upgrade the relay's part, without which no component runs.
 pub async fn upgrade(database: &ConnectOptions, reporter: &dyn StepReporter) -> Result<(), Failure> {
+    let upgraded = upgrade_parts(database, &outdated_parts(database).await?, reporter).await;
+    if upgraded.is_ok() || !outdated_parts(database).await?.iter().any(|part| part.name == RELAY.name) {
+        return unless_outdated(upgraded);
+    }
+    upgraded.map_err(|mut failure| {
+        // The relay's part comes first.
+        failure.faults.truncate(1);
+        let outdated = failure.faults.iter_mut().filter(|fault| fault.code == SCHEMA_OLDER);
+        outdated.for_each(|fault| fault.action = Action::Retry);
+        failure
+    })
+}
+
+/// Upgrades what is still outdated because [`upgrade_own_database`] could not reach the database.
+pub(super) async fn finish(database: &ConnectOptions, reporter: &dyn StepReporter) -> Result<(), Failure> {
     upgrade_parts(database, &outdated_parts(database).await?, reporter).await
 }
 
 async fn upgrade_parts(database: &ConnectOptions, parts: &[Part], reporter: &dyn StepReporter) -> Result<(), Failure> {
+    if !parts.is_empty() {
+        warn_of_subscribers(database, None, reporter).await?;
+    }
     let mut faults = Vec::new();
     for part in parts {
         match upgrade_part(database, *part).await {

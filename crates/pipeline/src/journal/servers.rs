@@ -153,7 +153,7 @@ pub trait Journal: Debug + Send + Sync {
     /// Reads the head. `None` if the relay has no journal yet.
     fn head(&self) -> Call<'_, Option<Head>>;
 
-    /// Reads the boundary, and the floor. `None` if there is no journal, or its tables are too old for a boundary.
+    /// Reads the boundary, and the floor. `None` if there is no journal.
     fn boundary(&self) -> Call<'_, Option<(Boundary, u64)>>;
 
     /// Changes the journal, in one transaction.

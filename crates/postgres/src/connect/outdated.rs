@@ -6,7 +6,7 @@
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint, shell_option};
-use waljet_schema::{State, WEBHOOKS};
+use waljet_schema::{CONSUMERS, INBOX, State, WEBHOOKS};
 
 use crate::connect::options::{ConnectOptions, Endpoint, SslMode};
 
@@ -14,8 +14,11 @@ use crate::connect::options::{ConnectOptions, Endpoint, SslMode};
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
 
 /// Like [`State::too_old`], for a part in the database of `options`.
-pub(super) fn too_old(state: &State, options: &ConnectOptions) -> Option<Fault> {
+pub(crate) fn too_old(state: &State, options: &ConnectOptions) -> Option<Fault> {
     let fault = state.too_old()?;
+    if ![INBOX.name, CONSUMERS.name, WEBHOOKS.name].contains(&state.part.name) {
+        return Some(fault);
+    }
     let owner = state.owner().unwrap_or_default();
     let init = if state.part.name == WEBHOOKS.name {
         "init --deliver".to_owned()

@@ -11,11 +11,14 @@ use std::time::Duration;
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Fault;
 use waljet_pipeline::journal::ReaderPosition;
+use waljet_schema::{CONSUMERS, WEBHOOKS};
 
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::{flag, parsed, text};
+use crate::connect::server_error::ServerError;
 use crate::options::TableName;
+use crate::setup::install::reject_outdated;
 use crate::sql::quote_literal;
 
 /// The query for the targets whose stored copies of payloads have reached their quota. All targets share 1 GiB. Beyond
@@ -50,16 +53,22 @@ const WITH_BACKFILLS: &str = "least(done_to, (SELECT min(coalesce((backfill ->> 
 ///
 /// # Errors
 ///
-/// The role may not read their tables, or any fault of the connection.
+/// Their tables are outdated, the role may not read them, or any fault of the connection.
 pub async fn reader_positions(
     database: &ConnectOptions,
     stream: &str,
     targets: Option<ReadTargets<'_>>,
 ) -> Result<Vec<ReaderPosition>, Fault> {
     let control = database.acquire().await?;
-    let all = positions_in(&control, stream, targets).await?;
-    control.keep_open();
-    Ok(all)
+    let all = positions_in(&control, stream, targets).await;
+    if all.is_ok() {
+        control.keep_open();
+    } else if all.as_ref().is_err_and(|fault| ServerError::has_sqlstate(fault, "42703")) {
+        // The versions are read only now, because an idle process repeats this query.
+        drop(control);
+        reject_outdated(&*database.acquire().await?, database, &[CONSUMERS, WEBHOOKS]).await?;
+    }
+    all
 }
 
 /// Like `reader_positions`, on an open connection. Works with any components that the database has.

@@ -17,7 +17,7 @@ use crate::setup::check::before_init::Grantee;
 use crate::setup::check::pooler::shares_sessions;
 use crate::setup::grant::holders::{Duty, Holders};
 use crate::setup::grant::{dispatcher_grants, long_job_grant, signal_grant, wait_log_grant};
-use crate::setup::install::StepResult;
+use crate::setup::install::{StepResult, reject_outdated};
 use crate::setup::part::{INSTALLER, hint_refusal, init_part};
 
 /// The name of the dispatcher's check.
@@ -56,6 +56,7 @@ pub async fn init_consumer(connect: &ConnectOptions, grantees: &[Grantee<'_>]) -
 pub async fn check_dispatcher(connect: &ConnectOptions, duty: Duty, no_tables: Code) -> Result<Option<Check>, Fault> {
     let control = Box::pin(ControlConnection::connect(connect)).await?;
     let (role, database) = (connect.user(), connect.dbname());
+    reject_outdated(&control, connect, &[CONSUMERS, INBOX]).await?;
     if duty == Duty::Unknown && !control.has_had_rows("consumer_declaration").await? {
         return Ok(None);
     }

@@ -13,6 +13,7 @@ use waljet_schema::{LOCK, PARTS, Part, RELAY, SCHEMA_OLDER, State};
 
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
+use crate::connect::outdated::too_old;
 use crate::connect::row::text;
 use crate::connect::server_error::ServerError;
 use crate::error::{PRIVILEGE, protocol};
@@ -83,6 +84,17 @@ pub(crate) async fn upgradable(control: &ControlConnection, part: Part) -> Resul
 pub(crate) async fn usable(control: &ControlConnection, part: Part) -> Result<State, Fault> {
     let state = state(control, part).await?;
     state.refusal().map_or(Ok(state), Err)
+}
+
+/// Fails if one of the parts needs an upgrade in the database of `connect`, which `control` leads to.
+pub(crate) async fn reject_outdated(
+    control: &ControlConnection,
+    connect: &ConnectOptions,
+    parts: &[Part],
+) -> Result<(), Fault> {
+    let mut states = states(control).await?;
+    states.retain(|state| parts.iter().any(|part| part.name == state.part.name));
+    states.iter().find_map(|state| too_old(state, connect)).map_or(Ok(()), Err)
 }
 
 /// Reads the installed versions of all parts, in one round trip.

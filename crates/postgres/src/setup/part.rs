@@ -5,11 +5,11 @@ use waljet_fault::{Fault, Hint};
 use waljet_schema::Part;
 
 use crate::connect::options::ConnectOptions;
-use crate::error::PRIVILEGE;
+use crate::error::{PRIVILEGE, SCHEMA_OLDER};
 use crate::setup::check::before_init::Grantee;
 use crate::setup::grant::{attributes, may_grant};
 use crate::setup::init_lock::begin_with_init_lock;
-use crate::setup::install::{StepOutcome, StepResult, install, upgradable};
+use crate::setup::install::{StepOutcome, StepResult, install, reject_outdated, upgradable};
 use crate::setup::slot::DEFAULT_CREATE_TIMEOUT;
 
 /// Who may install a part. If a superuser has created the schema, the owner of the database may not.
@@ -38,7 +38,12 @@ pub(super) async fn init_part(
         }
         Ok(())
     };
-    install(&control, part, what, begin).await
+    let installed = install(&control, part, what, begin).await;
+    if installed.as_ref().is_err_and(|fault| fault.code == SCHEMA_OLDER) {
+        // This fault names the command for this part and this database, instead of a plain `waljet init`.
+        reject_outdated(&control, connect, &[part]).await?;
+    }
+    installed
 }
 
 /// Adds a hint to a fault of [`init_part`], if the server denied permission to install the part.

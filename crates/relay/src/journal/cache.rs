@@ -52,10 +52,11 @@ impl Backing for CacheBacking {
             let mut all = reader_positions(&source.connect, &stream.stream, Some(targets)).await?;
             let mut other_databases = self.other_databases.lock().await;
             for (database, last_known) in reader_databases.iter().zip(other_databases.iter_mut()) {
-                if let Ok(Ok(positions)) =
-                    timeout(OTHER_DATABASE_TIMEOUT, reader_positions(database, &stream.stream, None)).await
-                {
-                    *last_known = positions;
+                match timeout(OTHER_DATABASE_TIMEOUT, reader_positions(database, &stream.stream, None)).await {
+                    Ok(Ok(positions)) => *last_known = positions,
+                    // These readers have never been seen, so they may need any event.
+                    Ok(Err(fault)) if fault.code == waljet_postgres::error::SCHEMA_OLDER => return Err(fault),
+                    Ok(Err(_)) | Err(_) => {}
                 }
                 all.extend_from_slice(last_known);
             }

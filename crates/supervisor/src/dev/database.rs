@@ -92,7 +92,7 @@ impl<'a> DevDatabase<'a> {
         reporter: &dyn StepReporter,
     ) -> Result<PreparedDatabase, Failure> {
         let (config, source) = (self.config, &self.config.relay.source);
-        init::upgrade(&source.connect, &ChangesOnlyReporter(reporter)).await?;
+        Box::pin(init::upgrade(&source.connect, &ChangesOnlyReporter(reporter))).await?;
         let installation = Installation::open(&source.connect, source).await?;
         let is_reset = installation.is_reset().await?;
         let is_new = is_reset || status.is_new();
@@ -129,7 +129,7 @@ impl<'a> DevDatabase<'a> {
         let request = InitRequest { backfill, has_sent_rows, without_index: true, ..InitRequest::default() };
         init::init(config, &request, reporter).await?;
         for database in &config.dispatch.options.databases {
-            init::consumer(database, &Roles::default(), reporter).await?;
+            init::unless_outdated(init::consumer(database, &Roles::default(), reporter).await)?;
         }
         let mut is_stream_own = owner != StreamOwner::Other;
         if !owns_server && (is_reset || owner == StreamOwner::Nobody) {

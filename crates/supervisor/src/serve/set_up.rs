@@ -105,12 +105,7 @@ impl SetUp<'_> {
             }
             return Err(refusal.into());
         }
-        if let Err(failure) = Box::pin(init::upgrade(&database.options(None), &ChangesOnlyReporter(*host))).await {
-            init::unless_outdated(Err(failure))?;
-            // Nothing runs without the relay's tables, so wait until their owner has upgraded them.
-            let installation = Installation::inspect(&base.config.relay.source).await?;
-            installation.require_schema().map_err(|fault| Fault { action: Action::Retry, ..fault })?;
-        }
+        Box::pin(init::upgrade(&database.options(None), &ChangesOnlyReporter(*host))).await?;
         // Deal with what an earlier `waljet dev` or `waljet reset` has left, and then choose the source: slot or
         // polling.
         Box::pin(after_dev::take_over(base, database)).await?;
