@@ -5,9 +5,9 @@ use waljet_fault::Code;
 /// The admin endpoint's address is in use, or does not belong to this machine.
 pub const ADMIN_LISTEN: Code = Code::halt("admin-listen");
 /// An invalid request to the admin endpoint.
-pub const ADMIN_REQUEST: Code = Code::halt("admin-request");
+pub(crate) const ADMIN_REQUEST: Code = Code::halt("admin-request");
 /// An action over HTTP without a valid token.
-pub const ADMIN_TOKEN: Code = Code::halt("admin-token");
+pub(crate) const ADMIN_TOKEN: Code = Code::halt("admin-token");
 
 /// All codes of this crate, with what they mean and what to do.
 pub const CODES: &[(Code, &str)] = &[

@@ -5,9 +5,9 @@ use waljet_fault::Code;
 /// The configuration file does not exist or cannot be read.
 pub const CONFIG_FILE: Code = Code::halt("config-file");
 /// The configuration file is not valid TOML.
-pub const CONFIG_SYNTAX: Code = Code::halt("config-syntax");
+pub(crate) const CONFIG_SYNTAX: Code = Code::halt("config-syntax");
 /// A key that does not exist.
-pub const CONFIG_UNKNOWN_KEY: Code = Code::halt("config-unknown-key");
+pub(crate) const CONFIG_UNKNOWN_KEY: Code = Code::halt("config-unknown-key");
 /// A value that the key does not allow.
 pub const CONFIG_VALUE: Code = Code::halt("config-value");
 /// A required key is not set.
@@ -15,7 +15,7 @@ pub const CONFIG_MISSING: Code = Code::halt("config-missing");
 /// Two settings cannot be combined.
 pub const CONFIG_CONFLICT: Code = Code::halt("config-conflict");
 /// A file that holds a secret cannot be used.
-pub const SECRET_FILE: Code = Code::halt("secret-file");
+pub(crate) const SECRET_FILE: Code = Code::halt("secret-file");
 
 /// All codes of this crate, with what they mean and what to do.
 pub const CODES: &[(Code, &str)] = &[

@@ -139,7 +139,7 @@ impl ValueKind {
     }
 
     /// Returns whether a value of this kind is a list.
-    pub fn is_list(&self) -> bool {
+    pub(crate) fn is_list(&self) -> bool {
         matches!(
             self,
             Self::List | Self::Ports | Self::Numbers(_) | Self::Urls | Self::Databases | Self::Pairs | Self::Networks

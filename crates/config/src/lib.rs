@@ -53,7 +53,7 @@ use waljet_postgres::ConnectOptions;
 use waljet_relay::RelayOptions;
 
 pub use self::check::is_subject_prefix;
-pub use self::dispatch::Dispatch;
+pub(crate) use self::dispatch::Dispatch;
 pub use address::Address;
 pub use deliver::Deliver;
 pub use libpq::typed as typed_database;
@@ -62,7 +62,8 @@ pub use reference::reference;
 use resolve::ConfigFileState;
 pub use resolve::Effective;
 pub use running::{ProcessCommand, Settings};
-pub use servers::{NATS_URL, ServerSelection, nats_server};
+pub(crate) use servers::ServerSelection;
+pub use servers::{NATS_URL, nats_server};
 pub use show::{show, show_json};
 pub use stored::StoredSettings;
 pub use token::Token;

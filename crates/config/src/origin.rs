@@ -36,7 +36,7 @@ pub enum ValueOrigin {
 
 impl ValueOrigin {
     /// Returns whether both are in the same layer, so that neither has priority.
-    pub fn same_layer(&self, other: &Self) -> bool {
+    pub(crate) fn same_layer(&self, other: &Self) -> bool {
         std::mem::discriminant(self) == std::mem::discriminant(other)
     }
 }

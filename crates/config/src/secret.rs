@@ -6,7 +6,8 @@ mod url;
 
 use std::fmt;
 
-pub use url::{Printable, has_split_url, printable_urls};
+pub use url::printable_urls;
+pub(crate) use url::{Printable, has_split_url};
 pub(crate) use url::{has_ambiguous_comma, port_of};
 
 /// What is printed instead of a secret.

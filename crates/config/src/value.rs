@@ -66,12 +66,12 @@ impl RawValue {
     }
 
     /// Returns whether the value is a string that is empty or only whitespace.
-    pub fn is_blank(&self) -> bool {
+    pub(crate) fn is_blank(&self) -> bool {
         self.text().is_some_and(|text| text.trim().is_empty())
     }
 
     /// Returns whether the value is a string that contains a list in an unsupported notation.
-    pub fn is_unsupported_list(&self) -> bool {
+    pub(crate) fn is_unsupported_list(&self) -> bool {
         self.text().is_some_and(list::is_in_other_notation)
     }
 

@@ -3,7 +3,7 @@
 use waljet_fault::Code;
 
 /// A consumer cannot be tested.
-pub const CONSUMER_TEST: Code = Code::halt("consumer-test");
+pub(crate) const CONSUMER_TEST: Code = Code::halt("consumer-test");
 
 /// All codes of this crate, with what they mean and what to do.
 pub const CODES: &[(Code, &str)] = &[(

@@ -46,7 +46,7 @@ use self::run::RunOutcome;
 pub use self::effects::Differences;
 pub use self::events::Kind;
 pub use self::findings::Finding;
-pub use self::report::{FaultCounts, Report};
+pub use self::report::Report;
 
 /// How long the effects have to stay the same at the end.
 const SETTLE_PERIOD: Duration = Duration::from_secs(1);

@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 use waljet_event::headers;
 use waljet_fault::Fault;
 
-pub use self::page::{AttemptPage, AttemptQuery, Cursor};
+pub use self::page::{AttemptQuery, Cursor};
 pub(crate) use self::unsaved::{Logged, RING, Unsaved};
 use crate::error::ATTEMPTS;
 use crate::message::is_named;

@@ -21,7 +21,7 @@ pub const MASTER_KEY: Code = Code::halt("deliver-master-key");
 /// A target has no event with this id.
 pub const EVENT: Code = Code::halt("target-event");
 /// A target accepts no requests, so its circuit breaker is open.
-pub const UNHEALTHY: Code = Code::retry("target-unhealthy");
+pub(crate) const UNHEALTHY: Code = Code::retry("target-unhealthy");
 /// The deliverer has paused a target.
 pub const PAUSED: Code = Code::halt("target-paused");
 /// An event has become a dead letter of a target.
@@ -29,7 +29,7 @@ pub const REFUSED: Code = Code::dead_letter("target-refused");
 /// Events were removed from the stream before a target received them.
 pub const EXPIRED: Code = Code::halt("target-events-expired");
 /// The clocks of the deliverer and of a target differ.
-pub const CLOCK: Code = Code::retry("target-clock");
+pub(crate) const CLOCK: Code = Code::retry("target-clock");
 
 /// All error codes of this crate, each with what happened, the usual cause, and what to do.
 pub const CODES: &[(Code, &str)] = &[

@@ -31,11 +31,9 @@ mod store;
 mod stream;
 
 pub use attempts::{
-    ATTEMPTS_AGE, ATTEMPTS_PREFIX, ATTEMPTS_STREAM, Attempt, AttemptLog, AttemptPage, AttemptQuery, Cursor,
-    KEPT_ATTEMPTS,
+    ATTEMPTS_AGE, ATTEMPTS_PREFIX, ATTEMPTS_STREAM, Attempt, AttemptLog, AttemptQuery, Cursor, KEPT_ATTEMPTS,
 };
 pub use credentials::{CredentialStatus, NewCredentials};
-pub use endpoint::Endpoint;
 pub use ipnet::IpNet;
 pub use options::{BodyForm, ConfiguredTarget, DelivererOptions, HeaderSource, NetworkAccess, Rate, TargetOptions};
 pub use registry::{Mismatch, PreparedSettings};
@@ -45,6 +43,5 @@ pub use service::{ColocatedComponents, Deliverer, DelivererState, EndedRequest, 
 pub use signing::{KeySource, Signature};
 pub use store::{DeliveryTotals, Overview, TargetRow, TargetStatus, TargetStore};
 pub use stream::EventSource;
-pub use waljet_stream::Event;
 
 pub use crate::http::{check_header, check_proxy, check_url, header_in_message};

@@ -72,15 +72,6 @@ impl EventSource {
         Stream::open(self.requests.clone(), &self.stream, &self.subjects).await.map_err(stream_fault)
     }
 
-    /// Reads the event that was stored at a sequence and time, if the stream still has it.
-    pub async fn event(
-        &self,
-        sequence: u64,
-        stored_at: waljet_event::Timestamp,
-    ) -> Result<Option<waljet_stream::Event>, Fault> {
-        self.open().await?.event(Position::new(sequence, stored_at.0)).await.map_err(stream_fault)
-    }
-
     pub(crate) fn is_connected(&self) -> bool {
         self.context.client().connection_state() == async_nats::connection::State::Connected
     }

@@ -10,9 +10,9 @@ pub const POOLER: Code = Code::halt("dispatch-pooler");
 /// A consumer makes no progress.
 pub const STALLED: Code = Code::retry("dispatch-stalled");
 /// A dump is being restored into a database.
-pub const RESTORING: Code = Code::retry("dispatch-restoring");
+pub(crate) const RESTORING: Code = Code::retry("dispatch-restoring");
 /// No dispatcher serves the stream that a consumer names.
-pub const STREAM_NOT_SERVED: Code = Code::halt("dispatch-stream");
+pub(crate) const STREAM_NOT_SERVED: Code = Code::halt("dispatch-stream");
 
 /// All codes of this crate, each with what happened, the usual cause, and what to do.
 pub const CODES: &[(Code, &str)] = &[

@@ -39,8 +39,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::task::JoinSet;
 pub use waljet_engine::database::{
-    Backfill, CommitTime, EventDisposition, Failures, HandlerReport, OwnerReport, RelativePosition, Skip,
-    SkippedEvents, StoredTry, Subscription, TypeRange, WaitReason,
+    Backfill, CommitTime, EventDisposition, Failures, HandlerReport, OwnerReport, RelativePosition, Skip, StoredTry,
+    Subscription, TypeRange, WaitReason,
 };
 pub use waljet_engine::lifecycle::{gap_id, removed_id};
 pub use waljet_engine::rules::{AttemptCounts, Recent};

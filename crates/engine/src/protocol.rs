@@ -32,9 +32,9 @@ pub const MAX_RETRY_DELAY: Duration = Duration::from_secs(30 * 86_400);
 /// The revision of the protocol. A dispatcher with a lower one would silently ignore options, such as rate limits.
 pub const REVISION: u32 = 6;
 /// The highest `burst`.
-pub const LARGEST_BURST: u32 = 1_000_000;
+pub(crate) const LARGEST_BURST: u32 = 1_000_000;
 /// The longest name of a `limit`, in bytes.
-pub const MAX_LIMIT_NAME_BYTES: usize = 200;
+pub(crate) const MAX_LIMIT_NAME_BYTES: usize = 200;
 
 /// A worker's request: it lists the worker's handlers, reports finished tasks, and asks for new ones.
 #[derive(Debug, Deserialize, Serialize)]

@@ -35,7 +35,8 @@ mod window;
 
 use std::time::Duration;
 
-pub use attempt_history::{AttemptCounts, AttemptHistory, KEPT_ATTEMPTS, MAX_REASON_CHARS, MAX_STACK_CHARS};
+pub use attempt_history::{AttemptCounts, MAX_REASON_CHARS, MAX_STACK_CHARS};
+pub(crate) use attempt_history::{AttemptHistory, KEPT_ATTEMPTS};
 pub use keyed_scheduler::{
     EarlyRetry, KeyedScheduler, Opened, Read, SchedulerLimits, SchedulerView, StorageCommand, Work,
 };
@@ -47,7 +48,8 @@ pub use origin::DeclarationOrigin;
 pub use queues::{QueueId, QueuePosition, Tenant};
 pub use recent::{REMEMBERED, Recent};
 pub(crate) use retry::MAX_QUICK_BACKOFF;
-pub use retry::{FailedTry, FailureKind, OnDead, Retries, RetryRecord, RetryState, RetryUpdate};
+pub(crate) use retry::RetryState;
+pub use retry::{FailedTry, FailureKind, OnDead, Retries, RetryRecord, RetryUpdate};
 pub use waljet_stream::StreamPosition as Position;
 pub use waljet_stream::gap;
 

@@ -20,10 +20,10 @@ mod subject;
 mod subject_space;
 mod timestamp;
 
-pub use lsn::{Lsn, ParseLsnError};
+pub use lsn::Lsn;
 pub use ordering_key::OrderingKey;
 pub use pattern::{InvalidPattern, check_pattern, is_space, matches_pattern, patterns_overlap};
-pub use position::{History, ParsePositionError, Position};
+pub use position::{History, Position};
 pub use rate::Rate;
 pub use replayed::{kept_copy_key, original_id, replayed_id};
 pub use subject::{InvalidSubject, Subject};

@@ -14,7 +14,7 @@ pub struct Subject(ByteString);
 impl Subject {
     /// The maximum length in bytes. It is far below the server's limit of 4,096 bytes for a protocol line, which also
     /// contains the reply subject: for a longer line, the server closes the connection.
-    pub const MAX_LEN: usize = 1024;
+    pub(crate) const MAX_LEN: usize = 1024;
 
     /// Checks `text`, and converts it to a subject.
     ///

@@ -130,11 +130,6 @@ impl Invocation {
         PRINTING.with_borrow(Self::clone)
     }
 
-    /// Uses this invocation for everything that this thread prints later. waljet itself uses [`printing`](Self::printing).
-    pub fn make_current(self) {
-        PRINTING.set(self);
-    }
-
     /// Writes the command for a remedy.
     #[must_use]
     pub fn remedy(&self, remedy: Remedy) -> String {

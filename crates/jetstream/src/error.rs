@@ -20,7 +20,7 @@ pub const DISCONNECTED: Code = Code::retry("nats-disconnected");
 /// The user lacks a permission.
 pub const PERMISSION: Code = Code::retry("nats-permission");
 /// The server is older than the sink requires.
-pub const SERVER_VERSION: Code = Code::halt("nats-server-version");
+pub(crate) const SERVER_VERSION: Code = Code::halt("nats-server-version");
 /// JetStream does not respond.
 pub const JETSTREAM_UNAVAILABLE: Code = Code::retry("jetstream-unavailable");
 /// The server did not respond in time.
@@ -29,7 +29,7 @@ pub const TIMEOUT: Code = Code::retry("nats-timeout");
 pub const SILENCE_HINT: &str = "if NATS is running but does not respond, the NATS user may lack a permission; to list \
     the required ones, run: waljet config nats-permissions";
 /// The server gave a response that could not be parsed.
-pub const UNEXPECTED_RESPONSE: Code = Code::retry("nats-unexpected-answer");
+pub(crate) const UNEXPECTED_RESPONSE: Code = Code::retry("nats-unexpected-answer");
 /// The server responded with an error that has no code of its own in this table.
 pub const BROKER: Code = Code::retry("nats-broker-error");
 /// The configured stream does not exist.
@@ -41,7 +41,7 @@ pub const STREAM_SUBJECTS: Code = Code::retry("stream-subjects");
 /// Another stream stores the subjects.
 pub const STREAM_OVERLAP: Code = Code::halt("stream-overlap");
 /// The stream stores replies of the server.
-pub const STREAM_CAPTURES_REPLIES: Code = Code::halt("stream-captures-replies");
+pub(crate) const STREAM_CAPTURES_REPLIES: Code = Code::halt("stream-captures-replies");
 /// The stream does not send acknowledgements.
 pub const STREAM_NO_ACK: Code = Code::halt("stream-no-ack");
 /// The stream is sealed.
@@ -55,7 +55,7 @@ pub const STREAM_CREATE: Code = Code::halt("stream-create");
 /// An account or a server has reached a limit.
 pub const RESOURCES: Code = Code::retry("jetstream-resources");
 /// The server drops messages because it cannot store them fast enough.
-pub const OVERLOADED: Code = Code::retry("jetstream-overloaded");
+pub(crate) const OVERLOADED: Code = Code::retry("jetstream-overloaded");
 /// A fencing failure: the stream's last sequence is not the expected one.
 pub const FENCE: Code = Code::retry("publish-fence");
 /// A batch ended before its last message.
@@ -65,29 +65,29 @@ pub const STREAM_NO_BATCHES: Code = Code::retry("stream-without-batches");
 /// The stream does not accept atomic batches.
 pub const STREAM_NOT_ATOMIC: Code = Code::retry("stream-without-atomic-batches");
 /// An atomic batch contains an id that the stream already has, or the same id twice.
-pub const BATCH_DUPLICATE: Code = Code::retry("publish-batch-duplicate");
+pub(crate) const BATCH_DUPLICATE: Code = Code::retry("publish-batch-duplicate");
 /// A duplicate of the message is being stored.
-pub const DUPLICATE_IN_PROCESS: Code = Code::retry("publish-in-process");
+pub(crate) const DUPLICATE_IN_PROCESS: Code = Code::retry("publish-in-process");
 /// An acknowledgement did not come in time.
 pub const ACK_TIMEOUT: Code = Code::retry("publish-ack-timeout");
 /// An acknowledgement came out of order.
-pub const ACK_ORDER: Code = Code::retry("publish-ack-order");
+pub(crate) const ACK_ORDER: Code = Code::retry("publish-ack-order");
 /// An acknowledgement came from another stream.
 pub const ACK_STREAM: Code = Code::retry("publish-ack-stream");
 /// The message exceeds a size limit.
-pub const MESSAGE_TOO_LARGE: Code = Code::dead_letter("message-too-large");
+pub(crate) const MESSAGE_TOO_LARGE: Code = Code::dead_letter("message-too-large");
 /// The headers exceed a size limit.
-pub const HEADERS_TOO_LARGE: Code = Code::dead_letter("headers-too-large");
+pub(crate) const HEADERS_TOO_LARGE: Code = Code::dead_letter("headers-too-large");
 /// The subject exceeds a size limit.
-pub const SUBJECT_TOO_LONG: Code = Code::dead_letter("subject-too-long");
+pub(crate) const SUBJECT_TOO_LONG: Code = Code::dead_letter("subject-too-long");
 /// A consumer cannot start again on a stream that removes consumed messages.
-pub const CONSUMER_RETENTION: Code = Code::halt("consumer-retention");
+pub(crate) const CONSUMER_RETENTION: Code = Code::halt("consumer-retention");
 /// A consumer was deleted and could not be created again.
-pub const CONSUMER_LOST: Code = Code::halt("consumer-lost");
+pub(crate) const CONSUMER_LOST: Code = Code::halt("consumer-lost");
 /// The stream has no event with the id that is sought.
-pub const EVENT_NOT_FOUND: Code = Code::halt("event-not-found");
+pub(crate) const EVENT_NOT_FOUND: Code = Code::halt("event-not-found");
 /// The sink was used incorrectly.
-pub const MISUSE: Code = Code::halt("sink-misuse");
+pub(crate) const MISUSE: Code = Code::halt("sink-misuse");
 
 /// All codes of this crate, with their meaning and what to do.
 pub const CODES: &[(Code, &str)] = &[

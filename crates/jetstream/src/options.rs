@@ -37,9 +37,9 @@ pub struct NatsOptions {
 }
 
 /// The default timeout for connections and requests. Readiness must report an unresponsive server within 10 s.
-pub const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The default ping interval. A dead idle connection is detected after three intervals, which is also within 10 s.
-pub const DEFAULT_PING_INTERVAL: Duration = Duration::from_secs(3);
+pub(crate) const DEFAULT_PING_INTERVAL: Duration = Duration::from_secs(3);
 
 impl NatsOptions {
     /// Returns the addresses of the servers, for messages.
@@ -97,7 +97,7 @@ impl fmt::Debug for NatsOptions {
 
 /// Returns a server's address without its user and password.
 #[must_use]
-pub fn without_credentials(server: &str) -> String {
+pub(crate) fn without_credentials(server: &str) -> String {
     let (scheme, rest) = server.trim().split_once("://").unwrap_or(("nats", server.trim()));
     let host = rest.rsplit_once('@').map_or(rest, |(_, host)| host);
     format!("{scheme}://{host}")
@@ -230,7 +230,7 @@ pub struct StreamOptions {
 }
 
 /// The server's own default, which is longer than a restart of the relay.
-pub const DEFAULT_DUPLICATE_WINDOW: Duration = Duration::from_secs(120);
+pub(crate) const DEFAULT_DUPLICATE_WINDOW: Duration = Duration::from_secs(120);
 
 impl Default for StreamOptions {
     fn default() -> Self {
@@ -271,7 +271,7 @@ pub struct PublisherOptions {
 impl PublisherOptions {
     /// Returns the mode that `auto` chooses without batches, if the stream is declared as shared.
     #[must_use]
-    pub fn shared_fallback(&self) -> Option<PublisherMode> {
+    pub(crate) fn shared_fallback(&self) -> Option<PublisherMode> {
         self.shared.then_some(if self.has_keys { PublisherMode::Lanes } else { PublisherMode::Serial })
     }
 }
@@ -294,11 +294,11 @@ pub enum Matching {
 }
 
 /// The default number of messages in flight, which equals the pipeline's limit of unacknowledged events.
-pub const DEFAULT_WINDOW: usize = waljet_pipeline::DEFAULT_MAX_EVENTS;
+pub(crate) const DEFAULT_WINDOW: usize = waljet_pipeline::DEFAULT_MAX_EVENTS;
 /// The maximum number of messages in flight. A larger window would only increase latency.
-pub const MAX_WINDOW: usize = 4096;
+pub(crate) const MAX_WINDOW: usize = 4096;
 /// The default acknowledgement timeout. Readiness must report an unresponsive server within 10 s.
-pub const DEFAULT_ACK_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const DEFAULT_ACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Default for PublisherOptions {
     fn default() -> Self {

@@ -19,7 +19,7 @@ use waljet_postgres::error::{PRIVILEGE, SCHEMA_OLDER, STANDBY};
 use waljet_postgres::installation::{Contents, Counted, Installation};
 use waljet_relay::RelayOptions;
 
-pub use self::report::{PausedConsumer, Separation};
+pub use self::report::Separation;
 pub use self::stream::forget_earlier_copy;
 use crate::admission::unfinished_restore;
 use crate::consumers::reader::database_name;

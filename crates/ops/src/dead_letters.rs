@@ -24,7 +24,7 @@ use waljet_relay::dead_letters::RelayDeadLetters;
 pub use self::decide::{DeadLetterSelection, Decisions, LetterResult};
 pub use self::edit::{EditRequest, NewPayload};
 pub use self::filter::Filter;
-pub use self::show::{Details, ExplainedDeadLetter, FailedTry, ShowRequest};
+pub use self::show::{ExplainedDeadLetter, FailedTry, ShowRequest};
 use self::store::DeadLetterBackend;
 use crate::consumers::{Consumers, location};
 use crate::type_filter::{HOW_TO_ASK, check_type};

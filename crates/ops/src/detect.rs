@@ -42,14 +42,13 @@ use waljet_postgres::{ConnectOptions, SourceOptions, TableName, TableSample, eve
 use waljet_relay::{RelayOptions, gap};
 
 use self::columns::Essentials;
-pub use self::compare::{Difference, MessageComparison, MessagePart};
-pub use self::mark::SentMark;
+pub(crate) use self::compare::MessageComparison;
 use self::messages::StreamSample;
 use self::next_steps::{Handover, Slots};
 use self::pairing::{Candidates, Pairing};
 use self::plan::ConfigPlan;
-pub use self::preview::{Preview, PreviewMessage};
-pub use self::setting::Setting;
+pub(crate) use self::preview::Preview;
+pub(crate) use self::setting::Setting;
 use self::summary::Evidence;
 use crate::servers::Choice;
 use crate::{OperationOutcome, Redaction};

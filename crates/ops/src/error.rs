@@ -7,13 +7,13 @@ pub const DEAD_LETTER: Code = Code::halt("dead-letter");
 /// A command on a consumer was rejected.
 pub const CONSUMER: Code = Code::halt("consumer");
 /// Workers still need what a command would remove.
-pub const CONSUMER_IN_USE: Code = Code::halt("consumer-in-use");
+pub(crate) const CONSUMER_IN_USE: Code = Code::halt("consumer-in-use");
 /// There is no gap to accept.
-pub const NO_GAP: Code = Code::halt("consumer-no-gap");
+pub(crate) const NO_GAP: Code = Code::halt("consumer-no-gap");
 /// The running dispatcher has not confirmed a pause, a resume or a skip.
-pub const NOT_CONFIRMED: Code = Code::halt("consumer-not-confirmed");
+pub(crate) const NOT_CONFIRMED: Code = Code::halt("consumer-not-confirmed");
 /// The reason recorded for a consumer's dead letters: its handler failed.
-pub const CONSUMER_HANDLER: Code = Code::halt("consumer-handler");
+pub(crate) const CONSUMER_HANDLER: Code = Code::halt("consumer-handler");
 /// `waljet dev` cannot use its directory or its NATS server.
 pub const DEV: Code = Code::halt("dev");
 /// `waljet serve` cannot use its NATS server, or cannot start its command.
@@ -23,13 +23,13 @@ pub const MAY_BE_COPY: Code = Code::halt("may-be-copy");
 /// `waljet dev` or `waljet copy` has found another process that is using the database.
 pub const DATABASE_IN_USE: Code = Code::halt("database-in-use");
 /// `waljet dev` has found that another installation has used the database.
-pub const OTHER_INSTALLATION: Code = Code::halt("other-installation");
+pub(crate) const OTHER_INSTALLATION: Code = Code::halt("other-installation");
 /// `waljet reset` has found no installation of `waljet dev`.
 pub const NOT_OF_DEV: Code = Code::halt("not-of-dev");
 /// The stream configured for a copy may belong to the original database.
-pub const COPY_STREAM: Code = Code::halt("copy-stream");
+pub(crate) const COPY_STREAM: Code = Code::halt("copy-stream");
 /// The processes in this directory use different databases, and a command that deletes something names none.
-pub const TWO_SERVERS: Code = Code::halt("two-servers");
+pub(crate) const TWO_SERVERS: Code = Code::halt("two-servers");
 
 /// All codes of this crate, with what they mean and what to do.
 pub const CODES: &[(Code, &str)] = &[

@@ -108,12 +108,7 @@ pub struct Replay {
 }
 
 /// Finds the range, and counts what is in it.
-pub fn prepare<'a>(relay: &'a RelayOptions, request: ReplayRequest, reporter: &'a dyn Reporter) -> Job<'a, Replay> {
-    prepare_with_ids(relay, request, CopyIds::New, reporter)
-}
-
-/// Like [`prepare`], with a choice of the copies' ids.
-pub fn prepare_with_ids<'a>(
+pub fn prepare<'a>(
     relay: &'a RelayOptions,
     request: ReplayRequest,
     ids: CopyIds,
@@ -122,7 +117,7 @@ pub fn prepare_with_ids<'a>(
     Box::pin(async move {
         let selects_by_name = !request.ids.is_empty() || !request.aggregates.is_empty();
         let is_strict = request.is_strict;
-        let prepared = replay::prepare_with_ids(relay, request, ids, reporter).await?;
+        let prepared = replay::prepare(relay, request, ids, reporter).await?;
         let mut plan = ReplayPlan::of(&prepared);
         plan.partial = plan.lacks_events() || plan.omitted.relay_at.is_some();
         // Look for streams that would receive the copies too. Skip that for the built-in server, which keeps no other

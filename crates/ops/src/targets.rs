@@ -27,9 +27,7 @@ use waljet_stream::reader::Bounds;
 use waljet_stream::{Event, Message};
 
 use self::patterns::of_patterns;
-pub use self::settings_page::{
-    AttemptReport, Attempts, DeadLettersDiscarded, DeadLettersResent, EventResent, TargetState,
-};
+pub use self::settings_page::{AttemptReport, TargetState};
 pub use self::status_tracker::WebhooksStatus;
 use crate::loss::LostEventCount;
 use crate::streams::Streams;

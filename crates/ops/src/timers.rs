@@ -18,7 +18,7 @@ use waljet_postgres::timers::{Late, MAX_COUNTED, TimerOptions, TimerPlan, Timers
 use waljet_relay::{RelayOptions, TimerMode};
 
 pub use self::list::{TimerEntry, TimerListing, list};
-pub use self::resume::{Resumed, resume};
+pub use self::resume::resume;
 use crate::Redaction;
 use crate::cache::{Cache, RefreshSchedule, SampleReader};
 use crate::metrics::{Families, Metric};

@@ -26,19 +26,17 @@ use waljet_fault::{Fault, Hint, hint};
 use waljet_job::{Reporter, Silent};
 use waljet_stream::reader::Detail;
 
-pub use self::content::Content;
 pub use self::effects::{EffectStep, Effects, PassedOver, StepState};
 use self::effects::{TraceDepth, follow};
 use self::finding::FoundEvent;
 pub use self::finding::{EventState, Letter};
 use self::found_message::FoundMessage;
 pub use self::names::EventNames;
-pub use self::report::{
-    EventListing, InStream, InTable, ListedTimer, Readiness, RelayResponse, ReplayedCopy, Summary, Trace,
-};
+pub use self::report::{EventListing, ListedTimer, RelayResponse, ReplayedCopy, Summary, Trace};
+pub(crate) use self::report::{InStream, InTable};
 use self::search::{Results, open_stream};
 pub use self::search::{SearchRequest, Searched};
-pub use self::stored::{StoredEvents, stored};
+pub use self::stored::stored;
 pub use self::wanted::Wanted;
 use crate::consumers::given_up;
 use crate::problem::explain_read_failure;

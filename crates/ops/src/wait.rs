@@ -29,7 +29,8 @@ use waljet_postgres::SqlSession;
 
 use self::consumers::ConsumerProgress;
 use self::relay::RelayProgress;
-pub use self::report::{Unfinished, UnfinishedState, Waited};
+pub use self::report::Waited;
+pub(crate) use self::report::{Unfinished, UnfinishedState};
 use self::targets::TargetProgress;
 use crate::overview::SystemPart;
 use crate::streams::Streams;

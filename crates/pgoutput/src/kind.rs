@@ -51,7 +51,7 @@ impl MessageKind {
 
     /// Returns the kind of messages that start with `byte`.
     #[must_use]
-    pub const fn from_byte(byte: u8) -> Option<Self> {
+    pub(crate) const fn from_byte(byte: u8) -> Option<Self> {
         Some(match byte {
             b'B' => Self::Begin,
             b'C' => Self::Commit,

@@ -16,17 +16,17 @@
 
 #![forbid(unsafe_code)]
 
-pub mod decode;
-pub mod encode;
-pub mod error;
+mod decode;
+mod encode;
+mod error;
 mod kind;
-pub mod message;
+mod message;
 mod reader;
-pub mod replication;
-pub mod streamed;
-pub mod tuple;
+mod replication;
+mod streamed;
+mod tuple;
 
-pub use error::{DecodeError, DecodeFault, EncodeError, EncodeFault};
+pub use error::{DecodeError, DecodeFault};
 pub use kind::MessageKind;
 pub use message::{
     Begin, Column, Commit, Delete, Insert, LogicalMessage, Oid, OldTuple, PgOutputMessage, Relation, ReplicaIdentity,

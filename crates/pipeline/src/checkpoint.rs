@@ -128,7 +128,7 @@ pub trait Checkpoints: Send + Sync {
 pub struct NoCheckpoints;
 
 /// The name of [`NoCheckpoints`].
-pub const NONE: &str = "none";
+pub(crate) const NONE: &str = "none";
 
 impl Checkpoints for NoCheckpoints {
     fn name(&self) -> &'static str {

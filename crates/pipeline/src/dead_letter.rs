@@ -158,7 +158,7 @@ impl DeadLetter {
 
 /// Describes a store's contents for `waljet check`. Parked events are counted separately, since they are valid.
 #[must_use]
-pub fn describe_store(store: &str, dead: usize, parked: usize) -> String {
+pub(crate) fn describe_store(store: &str, dead: usize, parked: usize) -> String {
     let dead = match dead {
         0 => "no open dead letters".to_owned(),
         1 => "1 open dead letter".to_owned(),

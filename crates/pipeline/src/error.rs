@@ -17,25 +17,25 @@ pub const PROTOCOL: Code = Code::retry("broken-protocol");
 /// The publisher changes its mode. That makes the sink reopen the stream, although nothing has failed.
 pub const MODE_CHANGE: Code = Code::retry("publish-mode-change");
 /// A column of a row cannot be read.
-pub const ROW_UNREADABLE: Code = Code::dead_letter("row-unreadable");
+pub(crate) const ROW_UNREADABLE: Code = Code::dead_letter("row-unreadable");
 /// A logical message with the prefix of events is not an event.
-pub const MESSAGE_UNREADABLE: Code = Code::dead_letter("message-unreadable");
+pub(crate) const MESSAGE_UNREADABLE: Code = Code::dead_letter("message-unreadable");
 /// A column that every event needs is empty.
-pub const COLUMN_EMPTY: Code = Code::dead_letter("column-empty");
+pub(crate) const COLUMN_EMPTY: Code = Code::dead_letter("column-empty");
 /// A column that becomes a header or a part of the subject has a control character.
-pub const CONTROL_CHARACTER: Code = Code::dead_letter("control-character");
+pub(crate) const CONTROL_CHARACTER: Code = Code::dead_letter("control-character");
 /// The payload is not JSON, although it must be.
-pub const PAYLOAD_INVALID: Code = Code::dead_letter("payload-invalid");
+pub(crate) const PAYLOAD_INVALID: Code = Code::dead_letter("payload-invalid");
 /// A row sets a reserved header.
-pub const HEADER_RESERVED: Code = Code::dead_letter("header-reserved");
+pub(crate) const HEADER_RESERVED: Code = Code::dead_letter("header-reserved");
 /// A header cannot be sent.
 pub const HEADER_INVALID: Code = Code::dead_letter("header-invalid");
 /// The event has no valid subject.
-pub const SUBJECT_INVALID: Code = Code::dead_letter("subject-invalid");
+pub(crate) const SUBJECT_INVALID: Code = Code::dead_letter("subject-invalid");
 /// The outbox table lacks a column that is mapped.
-pub const OUTBOX_COLUMNS: Code = Code::halt("outbox-columns");
+pub(crate) const OUTBOX_COLUMNS: Code = Code::halt("outbox-columns");
 /// An event waits behind a dead letter of its ordering key.
-pub const PARKED: Code = Code::dead_letter("parked");
+pub(crate) const PARKED: Code = Code::dead_letter("parked");
 /// The dead-letter store cannot be read or written.
 pub const DEAD_LETTERS_UNAVAILABLE: Code = Code::retry("dead-letters-unavailable");
 /// The dead-letter store does not exist, or the role is not allowed to use it.
@@ -55,9 +55,9 @@ pub const NOT_DRAINED: Code = Code::retry("not-drained");
 /// The outbox table was renamed.
 pub const OUTBOX_RENAMED: Code = Code::retry("outbox-renamed");
 /// Reading the stream back makes no progress.
-pub const READ_BACK: Code = Code::retry("read-back-stuck");
+pub(crate) const READ_BACK: Code = Code::retry("read-back-stuck");
 /// The stream does not show whether events are stored.
-pub const READ_BACK_INCOMPLETE: Code = Code::retry("read-back-incomplete");
+pub(crate) const READ_BACK_INCOMPLETE: Code = Code::retry("read-back-incomplete");
 /// The stream has another event of the same id.
 pub const SAME_ID: Code = Code::dead_letter("same-id");
 
@@ -67,7 +67,7 @@ pub const CONNECTING: Code = Code::retry("connecting");
 pub const STALLED: Code = Code::retry("publish-stalled");
 
 /// The checkpoint cannot be stored.
-pub const CHECKPOINT_UNSAVED: Code = Code::retry("checkpoint-unsaved");
+pub(crate) const CHECKPOINT_UNSAVED: Code = Code::retry("checkpoint-unsaved");
 /// The store of the checkpoint does not exist, or the role is not allowed to use it.
 pub const CHECKPOINT_MISSING: Code = Code::retry("checkpoint-missing");
 /// The settings of the publication have changed.

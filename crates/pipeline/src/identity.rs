@@ -51,13 +51,13 @@ impl LastCommit {
     /// Returns whether a slot at this position implies that the server still has this transaction. A restore rewinds
     /// the slot together with the database.
     #[must_use]
-    pub fn is_verified_by(&self, slot_confirmed: Lsn) -> bool {
+    pub(crate) fn is_verified_by(&self, slot_confirmed: Lsn) -> bool {
         *self == Self::NONE || slot_confirmed > self.lsn
     }
 
     /// Returns whether this is a real transaction that a server can resend, as opposed to a placeholder.
     #[must_use]
-    pub const fn is_transaction(&self) -> bool {
+    pub(crate) const fn is_transaction(&self) -> bool {
         self.lsn.0 != 0 && self.at.0 != i64::MIN
     }
 }

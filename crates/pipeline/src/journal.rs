@@ -54,7 +54,8 @@ mod sweep;
 mod trimming;
 pub mod upkeep;
 
-pub use self::boundary::{Boundary, InheritedSnapshot, Limit, Survey, Surveyor, TableLimits};
+pub(crate) use self::boundary::InheritedSnapshot;
+pub use self::boundary::{Boundary, Limit, Survey, Surveyor, TableLimits};
 pub use self::cache::{
     Backing, Cache, Capacity, EvictionBlocker, LateReader, ReaderPosition, ReplayCreditSource, Shortfall,
 };
@@ -63,7 +64,8 @@ pub use self::completion::complete;
 pub use self::expiry::expire;
 pub use self::id_rules::{IdRule, TableIds};
 pub(crate) use self::opening::{Mismatch, Opening};
-pub use self::page::{EntryOrigin, JournalEntry, JournalPage, PageSource, PageWriter};
+pub(crate) use self::page::PageWriter;
+pub use self::page::{EntryOrigin, JournalEntry, JournalPage, PageSource};
 pub use self::reader::JournalReader;
 pub(crate) use self::recorder::JournalStatus;
 pub use self::recorder::{JournalMode, ModeView, Recorder};

@@ -37,8 +37,8 @@
 
 mod as_text;
 mod broker_view;
-pub mod changes;
-pub mod checkpoint;
+mod changes;
+mod checkpoint;
 pub mod clean_up;
 pub mod dead_letter;
 mod delivery;
@@ -46,22 +46,22 @@ pub mod error;
 pub mod gap;
 mod gap_text;
 mod id_digest;
-pub mod identity;
+mod identity;
 pub mod journal;
 pub mod locate;
 mod log;
 mod message;
-pub mod metrics;
+mod metrics;
 mod observer;
-pub mod options;
-pub mod pause;
+mod options;
+mod pause;
 pub mod poll;
-pub mod read_back;
+mod read_back;
 pub mod recovery;
 mod repeats;
-pub mod retry;
-pub mod sink;
-pub mod source;
+mod retry;
+mod sink;
+mod source;
 pub mod status;
 mod store_check;
 mod stream_mark;
@@ -73,9 +73,10 @@ pub use as_text::as_text;
 pub use broker_view::{BrokerView, compare_stream};
 pub use changes::{RelayComponent, StatusChange, StatusHistory};
 pub use checkpoint::{Checkpoint, Checkpoints, NoCheckpoints, Replace};
+pub(crate) use dead_letter::WaitingCounts;
 pub use dead_letter::{
     DeadLetter, DeadLetterOptions, DeadLetterOrder, DeadLetterOutcome, DeadLetterState, DeadLetters, KnownDeadLetters,
-    NoDeadLetters, OpenDeadLetter, WaitingCounts,
+    NoDeadLetters, OpenDeadLetter,
 };
 pub use delivery::history::database_went_back;
 pub use delivery::replay::{
@@ -83,8 +84,9 @@ pub use delivery::replay::{
 };
 pub use delivery::replay_window::ReplayWindow;
 pub use delivery::run::{Pipeline, PipelineParts, Stopped};
-pub use delivery::transaction::{Assembler, AssemblerStep, Operation, RefusedEvent};
-pub use delivery::window::{DEFAULT_MAX_BYTES, DEFAULT_MAX_EVENTS, WindowOptions};
+pub(crate) use delivery::transaction::RefusedEvent;
+pub use delivery::transaction::{Assembler, AssemblerStep, Operation};
+pub use delivery::window::{DEFAULT_MAX_EVENTS, WindowOptions};
 pub use gap_text::pending_gap;
 pub use id_digest::{IdDigest, KnownRows};
 pub use identity::{Confirmed, Identity, LastCommit, Resume};
@@ -96,20 +98,23 @@ pub use message::options::{
     CloudEventMode, CloudEventOptions, Columns, FromColumn, HeaderOptions, OutboxOptions, OutboxTable, constant,
 };
 pub use message::outbound::OutboundMessage;
-pub use message::outbox::{EventError, OutboxEvent, PackedRow, RawEvent};
+pub(crate) use message::outbox::OutboxEvent;
+pub use message::outbox::{EventError, PackedRow, RawEvent};
 pub use message::restorer::Restorer;
+pub(crate) use message::route::RouteError;
 pub use message::route::{
-    InvalidFilter, InvalidTemplate, Pattern, Route, RouteError, Rule, Template, UnsafeToken, check_subject_filter,
-    matches_pattern,
+    InvalidTemplate, Pattern, Route, Rule, Template, UnsafeToken, check_subject_filter, matches_pattern,
 };
 pub use message::{binary, cloud_event, row_headers};
 pub use metrics::{KnownGauge, LabelOptions, Metrics};
 pub use observer::{DeliveryReport, Observer};
-pub use options::{DEFAULT_CHECKPOINT_INTERVAL, DEFAULT_DRAIN_TIMEOUT, PipelineOptions};
+pub(crate) use options::DEFAULT_CHECKPOINT_INTERVAL;
+pub use options::{DEFAULT_DRAIN_TIMEOUT, PipelineOptions};
 pub use pause::{Pause, Paused};
-pub use read_back::{Missing, ReadBack, ReadBacks};
+pub(crate) use read_back::ReadBacks;
+pub use read_back::{Missing, ReadBack};
 pub use repeats::FailureLog;
-pub use retry::{Backoff, DEFAULT_MAX_BACKOFF, DEFAULT_MIN_BACKOFF, RetryOptions};
+pub use retry::{Backoff, RetryOptions};
 pub use sink::{Ack, Opened, Placement, PublisherMode, Rejection, Sink, StoredIds};
 pub use source::{ChangeSource, ColumnLayout, Frame, Moves, SnapshotAtLsn, SourceChange, TableLayout, Visible};
 pub use status::{ConnectionState, EventCounts, PipelineStatus, StatusTracker, StatusTrackerOptions};

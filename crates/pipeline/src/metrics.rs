@@ -16,7 +16,7 @@ use prometheus::{
 pub(crate) use self::by_label::ByLabel;
 pub use self::by_label::LabelOptions;
 pub use self::known::KnownGauge;
-pub use self::registered::registered;
+pub(crate) use self::registered::registered;
 use crate::{Operation, ReadBack, ReadBacks};
 
 /// The label value of `waljet_ignored_total` for events that a rule of the route drops.

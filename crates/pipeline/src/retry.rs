@@ -9,10 +9,10 @@ use tokio::time::Instant;
 
 /// The limit of the first pause after a failure. It is between the duration of a conflict with another publisher and
 /// that of a leader election.
-pub const DEFAULT_MIN_BACKOFF: Duration = Duration::from_millis(50);
+pub(crate) const DEFAULT_MIN_BACKOFF: Duration = Duration::from_millis(50);
 
 /// The longest pause between two attempts: how long an operator is ready to wait after fixing the cause.
-pub const DEFAULT_MAX_BACKOFF: Duration = Duration::from_secs(5);
+pub(crate) const DEFAULT_MAX_BACKOFF: Duration = Duration::from_secs(5);
 
 /// How failures are retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -173,7 +173,7 @@ pub struct Placement {
 
 impl Placement {
     /// A message that is stored alone.
-    pub const ALONE: Self = Self { first: true, last: true, whole: true };
+    pub(crate) const ALONE: Self = Self { first: true, last: true, whole: true };
 }
 
 /// Which events are already stored, by id.

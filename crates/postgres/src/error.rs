@@ -11,14 +11,15 @@ use waljet_fault::{Code, Fault, Hint, hint};
 pub use waljet_pipeline::error::{
     CATCH_UP, PUBLICATION_MISSING, SLOT_ACTIVE, SLOT_INVALIDATED, SLOT_MISSING, SLOT_MOVED, WAL_BEHIND, WAL_REMOVED,
 };
-pub use waljet_pipeline::gap::{other_cluster, slot_moved};
+pub(crate) use waljet_pipeline::gap::{other_cluster, slot_moved};
 use waljet_pipeline::{Confirmed, Identity};
-pub use waljet_schema::{SCHEMA_NEWER, SCHEMA_OLDER};
+pub(crate) use waljet_schema::SCHEMA_NEWER;
+pub use waljet_schema::SCHEMA_OLDER;
 
 use crate::sql::quote_ident;
 
 /// The connection options are not valid.
-pub const CONNECT_OPTIONS: Code = Code::halt("postgres-options");
+pub(crate) const CONNECT_OPTIONS: Code = Code::halt("postgres-options");
 /// No address responded.
 pub const UNREACHABLE: Code = Code::retry("postgres-unreachable");
 /// The server starts, stops or recovers.
@@ -34,27 +35,27 @@ pub const TLS: Code = Code::halt("postgres-tls");
 /// The server rejected the role or its password.
 pub const AUTHENTICATION: Code = Code::halt("postgres-authentication");
 /// The server requires an authentication method that waljet does not support.
-pub const AUTHENTICATION_METHOD: Code = Code::halt("postgres-authentication-method");
+pub(crate) const AUTHENTICATION_METHOD: Code = Code::halt("postgres-authentication-method");
 /// The role lacks a privilege.
 pub const PRIVILEGE: Code = Code::halt("postgres-privilege");
 /// A role does not exist.
-pub const ROLE_MISSING: Code = Code::halt("postgres-role-missing");
+pub(crate) const ROLE_MISSING: Code = Code::halt("postgres-role-missing");
 /// Row-level security hides rows from the role.
 pub const ROW_SECURITY: Code = Code::halt("postgres-row-security");
 /// The database does not exist.
-pub const DATABASE_MISSING: Code = Code::halt("postgres-database-missing");
+pub(crate) const DATABASE_MISSING: Code = Code::halt("postgres-database-missing");
 /// The server's version is not supported.
 pub const VERSION: Code = Code::halt("postgres-version");
 /// The server is a standby that cannot decode.
 pub const STANDBY: Code = Code::halt("postgres-standby");
 /// `wal_level` is too low.
-pub const WAL_LEVEL: Code = Code::halt("postgres-wal-level");
+pub(crate) const WAL_LEVEL: Code = Code::halt("postgres-wal-level");
 /// All connections or WAL senders are in use.
-pub const TOO_MANY_CONNECTIONS: Code = Code::retry("postgres-too-many-connections");
+pub(crate) const TOO_MANY_CONNECTIONS: Code = Code::retry("postgres-too-many-connections");
 /// All replication slots are in use.
-pub const SLOTS_EXHAUSTED: Code = Code::retry("postgres-slots-exhausted");
+pub(crate) const SLOTS_EXHAUSTED: Code = Code::retry("postgres-slots-exhausted");
 /// The server does not support the operation.
-pub const UNSUPPORTED: Code = Code::halt("postgres-unsupported");
+pub(crate) const UNSUPPORTED: Code = Code::halt("postgres-unsupported");
 /// The server sent a message that the protocol does not allow at this point.
 pub const PROTOCOL: Code = Code::retry("postgres-protocol");
 /// Any other error of the server.
@@ -66,51 +67,51 @@ pub const TIMER_REFUSED: Code = Code::retry("timer-refused");
 /// The name is not allowed for a slot.
 pub const SLOT_NAME: Code = Code::halt("slot-name");
 /// The slot is not a `pgoutput` slot.
-pub const SLOT_PLUGIN: Code = Code::halt("slot-plugin");
+pub(crate) const SLOT_PLUGIN: Code = Code::halt("slot-plugin");
 /// The slot belongs to another database.
 pub const SLOT_DATABASE: Code = Code::halt("slot-database");
 /// The slot decodes prepared transactions.
-pub const SLOT_TWO_PHASE: Code = Code::halt("slot-two-phase");
+pub(crate) const SLOT_TWO_PHASE: Code = Code::halt("slot-two-phase");
 /// The server waits for a standby before it sends events.
-pub const SLOT_WAITS: Code = Code::retry("slot-waits-for-standby");
+pub(crate) const SLOT_WAITS: Code = Code::retry("slot-waits-for-standby");
 /// A committed transaction is not visible yet, so its events wait.
-pub const TRANSACTION_NOT_VISIBLE: Code = Code::retry("transaction-not-visible");
+pub(crate) const TRANSACTION_NOT_VISIBLE: Code = Code::retry("transaction-not-visible");
 /// An old transaction delays the creation of the slot.
-pub const SLOT_BLOCKED: Code = Code::retry("slot-blocked");
+pub(crate) const SLOT_BLOCKED: Code = Code::retry("slot-blocked");
 /// A step waits for an open transaction that has written to the outbox.
-pub const OPEN_TRANSACTION: Code = Code::retry("outbox-transaction-open");
+pub(crate) const OPEN_TRANSACTION: Code = Code::retry("outbox-transaction-open");
 /// A slot cannot be moved back.
-pub const SLOT_ADVANCE: Code = Code::halt("slot-advance");
+pub(crate) const SLOT_ADVANCE: Code = Code::halt("slot-advance");
 /// A replay should start before the WAL that the slot keeps.
 pub const REPLAY_WINDOW: Code = Code::halt("replay-window");
 /// A replay from the table did not finish.
 pub const REPLAY_TABLE: Code = Code::halt("replay-table");
 /// The last position could not be confirmed.
-pub const UNCONFIRMED: Code = Code::retry("close-unconfirmed");
+pub(crate) const UNCONFIRMED: Code = Code::retry("close-unconfirmed");
 /// The table does not exist.
 pub const TABLE_MISSING: Code = Code::halt("table-missing");
 /// The functions that write logical messages use another prefix.
-pub const MESSAGE_PREFIX: Code = Code::halt("message-prefix");
+pub(crate) const MESSAGE_PREFIX: Code = Code::halt("message-prefix");
 /// The text of a row is longer than the server can send.
-pub const ROW_TOO_LONG: Code = Code::retry("row-too-long");
+pub(crate) const ROW_TOO_LONG: Code = Code::retry("row-too-long");
 /// Rows of this kind of table are not in the WAL.
-pub const TABLE_KIND: Code = Code::halt("table-kind");
+pub(crate) const TABLE_KIND: Code = Code::halt("table-kind");
 /// Mapped columns do not exist.
 pub const COLUMN_MISSING: Code = Code::halt("column-missing");
 /// A polled table does not reliably contain the transactions of its rows.
-pub const POLL_XID: Code = Code::halt("poll-xid");
+pub(crate) const POLL_XID: Code = Code::halt("poll-xid");
 /// A polled table does not reliably contain the order of its rows.
 pub const POLL_SEQUENCE: Code = Code::halt("poll-sequence");
 /// Others may delete from a polled table.
-pub const POLL_DELETE: Code = Code::halt("poll-delete");
+pub(crate) const POLL_DELETE: Code = Code::halt("poll-delete");
 /// A mapped column is not sent, or cannot be used.
-pub const COLUMN_UNPUBLISHED: Code = Code::halt("column-unpublished");
+pub(crate) const COLUMN_UNPUBLISHED: Code = Code::halt("column-unpublished");
 /// The publication does not contain the table.
-pub const PUBLICATION_TABLE: Code = Code::halt("publication-table");
+pub(crate) const PUBLICATION_TABLE: Code = Code::halt("publication-table");
 /// The publication does not publish inserts.
-pub const PUBLICATION_INSERT: Code = Code::halt("publication-insert");
+pub(crate) const PUBLICATION_INSERT: Code = Code::halt("publication-insert");
 /// The publication sends the rows under another table's name.
-pub const PUBLICATION_ROOT: Code = Code::halt("publication-root");
+pub(crate) const PUBLICATION_ROOT: Code = Code::halt("publication-root");
 
 /// All codes of this crate: what each one means, and what to do.
 pub const CODES: &[(Code, &str)] = &[
@@ -474,7 +475,7 @@ pub(crate) fn unbound() -> Fault {
 
 /// Returns the fault for a confirmed LSN that the server's WAL does not contain, as after a restore.
 #[must_use]
-pub fn wal_behind(confirmed: Confirmed, server: &Identity) -> Fault {
+pub(crate) fn wal_behind(confirmed: Confirmed, server: &Identity) -> Fault {
     let Confirmed { history, lsn } = confirmed;
     let Identity { history: History { timeline, .. }, wal_end, .. } = server;
     let message = format!(

@@ -31,7 +31,7 @@ use waljet_schema::{RELAY, State};
 pub use self::catalog::catalog_version;
 pub use self::complete::is_complete;
 pub use self::contents::{Contents, Unfinished};
-pub use self::first_start::{UnsentCount, UnsentRows};
+pub use self::first_start::UnsentCount;
 pub use self::leader::{BuiltIn, Leader};
 pub use self::location::InstallationLocation;
 pub use self::mark::remove_mark;

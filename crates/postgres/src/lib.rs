@@ -47,7 +47,7 @@ pub use outbox::clean_up_lock::CleanUpLock;
 pub use outbox::limits::{AgeColumns, survey_tables};
 pub use outbox::lookup::RowLookup;
 pub use outbox::readers::{FULL_TARGETS, NAMED_READERS, ReadTargets, reader_positions};
-pub use outbox::retention::{CleanUp, CleanUpEstimate, Cleaner, Deletes, OldPartitions, PartitionChanges};
+pub use outbox::retention::{CleanUp, Cleaner, Deletes, OldPartitions, PartitionChanges};
 pub use outbox::row::{
     RowOptions, has_copied_rows, has_reusable_ids, ids_not_stored, may_reuse_xids, repeated_id, reusable_ids,
     rows_not_stored, wait_for_writers,
@@ -75,9 +75,9 @@ pub use setup::install::{
 };
 pub use setup::message_limit::note_message_limit;
 pub use setup::polling::{give_up_deleting, polling_faults, polling_gap};
-pub use setup::provision::{ProvisionOptions, ProvisionTable, Statement, init, plan};
+pub use setup::provision::{ProvisionOptions, ProvisionTable, init, plan};
 pub use setup::publication::{are_same_tables, columns};
-pub use setup::slot::{Advanced, Failover, SlotLifetime, SlotState};
+pub use setup::slot::{Failover, SlotLifetime, SlotState};
 pub use setup::timers::{has_insert_policy, init_timers, producers_without_timers};
 pub use setup::{existing_slot, presence, provision, publication, risks, slot, standby, subscribers};
 pub use source::catch_up_lock::CatchUpLock;
@@ -91,7 +91,7 @@ pub use source::replication::ReplicationSource;
 pub use source::replication::state::{InvisibleTransaction, PublicationState, SourceState};
 pub use source::table::{ReplayRows, ReplayTable, TableOptions, TableRows, TableSource};
 pub use source::unread::unread_events;
-pub use store::checkpoint::{CHECKPOINT_TABLE, CheckpointTable};
-pub use store::dead_letter::{DEAD_LETTER_TABLE, DeadLetterTable};
+pub use store::checkpoint::CheckpointTable;
+pub use store::dead_letter::DeadLetterTable;
 pub use store::journal::{JournalTable, SharedConnection};
 pub use waljet_tls::read_text;

@@ -5,7 +5,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use waljet_event::Timestamp;
 
 /// Turns JIT off. Put it before a query whose cost the planner overestimates: compiling would take longer than running.
-pub const NO_JIT: &str = "SET LOCAL jit = off;";
+pub(crate) const NO_JIT: &str = "SET LOCAL jit = off;";
 
 /// Separates values in a text column. No name contains it.
 pub(crate) const SEPARATOR: char = '\u{1f}';

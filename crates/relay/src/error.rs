@@ -6,7 +6,7 @@ pub use waljet_pipeline::error::RETENTION;
 /// A replay that is not possible as requested.
 pub const REPLAY: Code = Code::halt("replay");
 /// Traces are not reaching the collector.
-pub const TRACE_EXPORT: Code = Code::retry("trace-export");
+pub(crate) const TRACE_EXPORT: Code = Code::retry("trace-export");
 
 /// All codes of this crate, with what they mean and what to do.
 pub const CODES: &[(Code, &str)] = &[

@@ -29,7 +29,7 @@ use waljet_pipeline::journal::{
 };
 use waljet_postgres::{JournalTable, SharedConnection};
 
-pub use self::archive::{OutboxArchive, archive, kept_events};
+pub use self::archive::{archive, kept_events};
 pub(crate) use self::cache::capacity;
 pub(crate) use self::checks::check_access;
 pub use self::checks::checks;

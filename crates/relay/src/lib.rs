@@ -35,7 +35,7 @@ pub mod process_state;
 pub mod readers;
 mod readiness;
 pub mod replay;
-pub mod replay_handshake;
+mod replay_handshake;
 pub mod retention;
 pub mod service;
 pub mod source;

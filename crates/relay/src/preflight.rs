@@ -45,7 +45,7 @@ impl Preflight {
     pub fn make<'a>(config: &'a RelayOptions, control: &'a SharedControlConnection) -> Call<'a, Self> {
         Box::pin(async move {
             let postgres = waljet_postgres::check_with(&config.source, control, |shared| in_database(config, shared));
-            let nats = waljet_jetstream::check_with_publisher(&config.nats, &config.stream, config.lane);
+            let nats = waljet_jetstream::check(&config.nats, &config.stream, config.lane);
             let in_broker = async {
                 let (checkpoint, letters) = check_stores(config, ServerKind::Nats, control).await;
                 checkpoint.into_iter().chain(letters)
@@ -117,7 +117,7 @@ impl Preflight {
     }
 
     /// Returns the faults: first those that stop the start, then those that may be temporary.
-    pub fn into_faults(self) -> (Vec<Fault>, Vec<Fault>) {
+    pub(crate) fn into_faults(self) -> (Vec<Fault>, Vec<Fault>) {
         let faults = self.postgres.into_iter().chain(self.nats).filter_map(|check| match check.finding {
             Finding::Fault(fault) => Some(fault),
             Finding::Good(_) | Finding::Warning { .. } => None,

@@ -16,7 +16,7 @@ use waljet_pipeline::{Pause, Paused, RelayComponent, StatusChange, StatusHistory
 use crate::readiness::StandbyReadiness;
 
 /// The time between two samples.
-pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How many samples are kept: five minutes' worth.
 const MAX_SAMPLES: usize = 150;

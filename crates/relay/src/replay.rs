@@ -40,7 +40,7 @@ use waljet_postgres::{HeldReplayLock, ReplaySource, ReplayTable, TableName, Tabl
 pub use self::journal::Omitted;
 use self::journal::Range;
 use self::published::CandidateEvent;
-pub use self::removed::Removed;
+pub(crate) use self::removed::Removed;
 pub use self::request::{CopyIds, From, ReplayRequest};
 use self::request::{checked_run, new_run};
 use self::search::SourceSearch;
@@ -152,19 +152,6 @@ impl Found {
 ///
 /// The range is not available, or the destination cannot accept the events.
 pub fn prepare<'a>(
-    given: &'a RelayOptions,
-    request: ReplayRequest,
-    reporter: &'a dyn Reporter,
-) -> Call<'a, Result<PreparedReplay, Fault>> {
-    prepare_with_ids(given, request, CopyIds::New, reporter)
-}
-
-/// Like [`prepare`], with a choice of the copies' ids.
-///
-/// # Errors
-///
-/// The range is not available, or the destination cannot accept the events.
-pub fn prepare_with_ids<'a>(
     given: &'a RelayOptions,
     request: ReplayRequest,
     ids: CopyIds,

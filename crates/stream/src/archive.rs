@@ -20,7 +20,7 @@ use tokio::sync::Mutex;
 use waljet_fault::Fault;
 
 use crate::read_ahead::ReadAhead;
-use crate::{Absences, Message, StreamPosition};
+use crate::{Absences, Message};
 
 /// The retained events of a stream whose store in NATS only caches the newest ones.
 ///
@@ -44,11 +44,6 @@ pub trait Archive: Debug + Send + Sync {
     /// Like [`read`](Self::read), but without reading outbox rows. Each message has [only its
     /// id](crate::reader::Detail::Ids).
     fn ids(&self, range: RangeInclusive<u64>) -> BoxFuture<'_, Result<Excerpt, Fault>>;
-
-    /// Finds the first event at or after a sequence, whether or not its row exists.
-    fn position_from(&self, sequence: u64) -> BoxFuture<'_, Result<Option<StreamPosition>, Fault>> {
-        Box::pin(async move { Ok(first_id(self, sequence).await?.map(|message| message.position)) })
-    }
 }
 
 /// Reads the id of the first event at or after a sequence. It tries that one sequence first, and then reads on until it

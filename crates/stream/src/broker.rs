@@ -362,7 +362,7 @@ impl Broker {
 
     /// Returns whether a relay stores the messages of this stream again if NATS loses them.
     #[must_use]
-    pub fn can_be_refilled(&self) -> bool {
+    pub(crate) fn can_be_refilled(&self) -> bool {
         self.can_be_refilled.load(Ordering::Relaxed)
     }
 
@@ -407,7 +407,7 @@ impl Broker {
     }
 
     /// Returns the average bytes of a message; at least 1.
-    pub async fn average_size(&self) -> Result<u64, Refused> {
+    pub(crate) async fn average_size(&self) -> Result<u64, Refused> {
         self.info().await.map(|info| info.state.average_size())
     }
 

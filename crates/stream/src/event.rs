@@ -255,7 +255,9 @@ mod tests {
     fn an_event_survives_being_stored() {
         let sent = event(&[("Nats-Msg-Id", "=?UTF-8?Q?Zo=C3=AB?="), ("Aggregate-Id", "42"), ("x", "1"), ("x", "\"")]);
         let column = StoredHead::column_of(&sent);
-        assert_eq!(StoredHead::parse(&column).unwrap(), StoredHead::of(&sent));
+        let headers = sent.sent_headers().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+        let head = StoredHead { id: sent.id().to_owned(), subject: sent.subject().to_owned(), headers };
+        assert_eq!(StoredHead::parse(&column).unwrap(), head);
         let stored = StoredHead::parse_event(&column, sent.payload().to_vec()).unwrap();
         assert_eq!((stored.id(), stored.subject()), ("Zo\u{eb}", "outbox.order.created"));
         assert_eq!(stored.headers, sent.headers);

@@ -32,7 +32,7 @@ impl StreamPosition {
     /// Adds the original storage time and the fingerprint from the message's headers. `header` looks up a value by
     /// name.
     #[must_use]
-    pub fn with_headers<'a>(self, header: impl Fn(&str) -> Option<&'a str>) -> Self {
+    pub(crate) fn with_headers<'a>(self, header: impl Fn(&str) -> Option<&'a str>) -> Self {
         let first_stored = header(FIRST_STORED).and_then(parse_commit_time);
         let event = header(MSG_ID).zip(header(POSITION));
         Self {

@@ -19,7 +19,6 @@ use tokio::time::{sleep, timeout};
 use waljet_event::SubjectSpace;
 use waljet_fault::{Fault, hint};
 
-pub use self::range::Records;
 pub use self::search::Access;
 use crate::absences::within;
 pub use crate::broker::Bounds;

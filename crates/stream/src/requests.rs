@@ -107,7 +107,7 @@ impl Requests {
 
     /// Reads the first message of a selection from the leader, never through a consumer. On a stream that removes
     /// consumed messages, even a temporary consumer would affect which messages are kept.
-    pub async fn first_of_leader(&self, selection: Selection<'_>) -> Result<Option<Message>, Refused> {
+    pub(crate) async fn first_of_leader(&self, selection: Selection<'_>) -> Result<Option<Message>, Refused> {
         self.earliest(selection, false).await
     }
 

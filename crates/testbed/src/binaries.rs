@@ -67,7 +67,7 @@ impl Pair {
     /// Returns whether the pair's PostgreSQL was built with TLS.
     ///
     /// Only a server without TLS contains the error message about it.
-    pub fn postgres_has_tls(&self) -> Result<bool> {
+    pub(crate) fn postgres_has_tls(&self) -> Result<bool> {
         const WITHOUT: &[u8] = b"SSL is not supported by this build";
         let path = self.postgres.join("postgres");
         let binary = fs::read(&path).with_context(|| format!("read {}", path.display()))?;

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 use anyhow::Result;
 
 pub use self::cluster::NatsCluster;
-pub use self::operator::{NatsUser, Operator};
+pub use self::operator::Operator;
 use self::server::NatsProcess;
 use crate::Pair;
 use crate::log::read_log;

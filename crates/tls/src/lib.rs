@@ -91,7 +91,7 @@ impl TlsSettings<'_> {
 
     /// Like [`prepare`](Self::prepare), for a cluster whose servers announce each other by address: the certificate of
     /// such a server may contain one of these names instead of its address.
-    pub fn prepare_for(&self, hosts: &[&str]) -> Result<PreparedTls, Fault> {
+    pub(crate) fn prepare_for(&self, hosts: &[&str]) -> Result<PreparedTls, Fault> {
         let provider = Arc::new(ciphers::provider());
         let asked = Arc::new(AtomicBool::new(false));
         let key = match self.identity {

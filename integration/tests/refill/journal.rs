@@ -86,7 +86,7 @@ async fn an_idle_relay_rarely_asks_for_its_boundary_and_still_draws_the_next_one
     until_journaled(&rig, 2).await?;
     sql_on(&rig, "ALTER SYSTEM SET log_statement = 'all'").await?;
     sql_on(&rig, "SELECT pg_reload_conf()").await?;
-    let questions = || rig.postgres.log().matches("AS settled_to").count();
+    let questions = || rig.postgres.log().matches("SELECT floor, settled_to, boundary").count();
     // Fifty intervals.
     nap(5000).await;
     ensure!(questions() < 20, "{} questions", questions());

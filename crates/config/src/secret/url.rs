@@ -49,7 +49,7 @@ const PUBLIC_OPTIONS: [&str; 33] = [
 
 /// A URL or a connection string, split into what may be printed and what may not.
 #[derive(Default)]
-pub struct Printable {
+pub(crate) struct Printable {
     /// The text with [`HIDDEN`] instead of all that may be a secret.
     pub shown: String,
     /// The texts that were replaced.
@@ -100,7 +100,7 @@ enum OptionVisibility {
 
 impl Printable {
     /// Finds and hides the secrets in a text.
-    pub fn new(text: &str) -> Self {
+    pub(crate) fn new(text: &str) -> Self {
         let mut this = Self::default();
         if let Some((scheme, rest)) = text.split_once("://")
             && is_scheme(without_jdbc(scheme))
@@ -116,7 +116,7 @@ impl Printable {
     }
 
     /// Returns whether a message contains any word of the hidden texts.
-    pub fn is_revealed_by(&self, message: &str) -> bool {
+    pub(crate) fn is_revealed_by(&self, message: &str) -> bool {
         let words = |text: &str| -> Vec<String> {
             text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty()).map(str::to_owned).collect()
         };
@@ -305,7 +305,7 @@ pub(crate) fn has_ambiguous_comma(urls: &[String]) -> bool {
 
 /// Returns whether one of the URLs of a list was split at a comma of its password. For example, `nats://u:a,b@host`
 /// arrives as the two items `nats://u:a` and `b@host`.
-pub fn has_split_url(urls: &[String]) -> bool {
+pub(crate) fn has_split_url(urls: &[String]) -> bool {
     urls.chunk_by(|_, next| !has_scheme(next)).any(|urls| {
         // The first item has a scheme but no `@`, and a later item looks like the end of its login.
         let ends_login = |url: &String| url.split_once('@').is_some_and(|(rest, _)| !rest.contains(':'));

@@ -9,7 +9,7 @@ use waljet_event::Timestamp;
 use super::Time;
 
 /// The number of failed attempts that are kept for each event.
-pub const KEPT_ATTEMPTS: usize = 5;
+pub(crate) const KEPT_ATTEMPTS: usize = 5;
 /// The longest error that is kept, in characters.
 pub const MAX_REASON_CHARS: usize = 1000;
 /// The longest stack trace that is kept, in characters.

@@ -1,7 +1,7 @@
 //! Versions of nats-server, and the features that they introduced.
 
 /// The version of a server: major, minor, patch.
-pub type Version = (u64, u64, u64);
+pub(crate) type Version = (u64, u64, u64);
 
 /// The first version whose streams have `metadata`.
 pub(crate) const METADATA_SINCE: Version = (2, 10, 0);

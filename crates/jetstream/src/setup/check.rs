@@ -20,13 +20,8 @@ use crate::{error, subject};
 /// The first version whose stream state and message requests work as the sink needs them.
 const MIN_SERVER_VERSION: (u64, u64, u64) = (2, 9, 0);
 
-/// Like [`check_with_publisher`], with the default publisher options.
-pub fn check<'a>(nats: &'a NatsOptions, options: &'a StreamOptions) -> BoxFuture<'a, Vec<Check>> {
-    check_with_publisher(nats, options, PublisherOptions::default())
-}
-
 /// Checks the server. Stops after a fault that makes the other checks impossible.
-pub fn check_with_publisher<'a>(
+pub fn check<'a>(
     nats: &'a NatsOptions,
     options: &'a StreamOptions,
     publisher: PublisherOptions,

@@ -136,7 +136,7 @@ impl Edit {
 
 impl<T> RawEvent<T> {
     /// Returns a text field by its name, one of [`TEXT_FIELDS`].
-    pub fn text_field(&mut self, name: &str) -> Option<&mut Option<T>> {
+    pub(crate) fn text_field(&mut self, name: &str) -> Option<&mut Option<T>> {
         Some(match name {
             "id" => &mut self.id,
             "aggregate_type" => &mut self.aggregate_type,

@@ -32,7 +32,7 @@ pub struct ReplayWindow {
 impl ReplayWindow {
     /// Returns whether the slot stays behind the confirmed position.
     #[must_use]
-    pub fn is_on(&self) -> bool {
+    pub(crate) fn is_on(&self) -> bool {
         !self.age.is_zero()
     }
 }

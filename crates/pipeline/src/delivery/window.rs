@@ -19,7 +19,7 @@ use crate::{LastCommit, OutboundMessage, RawEvent, RefusedEvent};
 pub const DEFAULT_MAX_EVENTS: usize = 4096;
 
 /// The default limit of unacknowledged bytes: a full window of events of 2 KiB.
-pub const DEFAULT_MAX_BYTES: usize = 8 * 1024 * 1024;
+pub(crate) const DEFAULT_MAX_BYTES: usize = 8 * 1024 * 1024;
 
 /// How much may be unacknowledged at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -195,7 +195,7 @@ impl JournalPage {
 
 /// Writes a page, entry by entry.
 #[derive(Debug)]
-pub struct PageWriter {
+pub(crate) struct PageWriter {
     page: JournalPage,
     /// The position and commit time of the last entry, from which the next differences are computed.
     position: Position,
@@ -205,7 +205,7 @@ pub struct PageWriter {
 impl PageWriter {
     /// Begins a page at a sequence, which is at least 1.
     #[must_use]
-    pub fn new(first: u64, source: PageSource) -> Self {
+    pub(crate) fn new(first: u64, source: PageSource) -> Self {
         let page =
             JournalPage { range: first..=first - 1, oldest_row_at: None, stored_at: None, bytes: vec![source as u8] };
         Self { page, position: Position::default(), commit_time: Timestamp::default() }
@@ -213,12 +213,12 @@ impl PageWriter {
 
     /// Returns what is written so far.
     #[must_use]
-    pub fn page(&self) -> &JournalPage {
+    pub(crate) fn page(&self) -> &JournalPage {
         &self.page
     }
 
     /// Adds an entry after the last one. `row_time` is when its row was written, if it was published from the table.
-    pub fn push(&mut self, entry: &JournalEntry, row_time: Option<Timestamp>) {
+    pub(crate) fn push(&mut self, entry: &JournalEntry, row_time: Option<Timestamp>) {
         let JournalEntry { sequence, position, commit_time, stored_at, .. } = *entry;
         let skipped_sequences = sequence - self.page.last() - 1;
         let is_next = (position.commit_lsn, position.ordinal, commit_time)
@@ -259,7 +259,7 @@ impl PageWriter {
 
     /// Ends the page at this sequence, or at its last entry if that is later.
     #[must_use]
-    pub fn finish(self, last: u64) -> JournalPage {
+    pub(crate) fn finish(self, last: u64) -> JournalPage {
         JournalPage { range: self.page.first()..=last.max(self.page.last()), ..self.page }
     }
 }

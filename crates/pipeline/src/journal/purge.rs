@@ -19,7 +19,7 @@ use waljet_event::Timestamp;
 use waljet_event::filter::covers;
 use waljet_fault::Fault;
 
-pub use self::holds::{ConsumerList, DURABLE_THRESHOLD, Hold, Holds, ListedConsumer, listing_pause};
+pub use self::holds::{ConsumerList, DURABLE_THRESHOLD, Holds, ListedConsumer, listing_pause};
 use super::Call;
 
 /// The first version of nats-server whose purge with a filter moves no consumer past a stored message.

@@ -150,7 +150,7 @@ impl<'a> RawEvent<&'a [u8]> {
 impl<T: AsRef<[u8]>> RawEvent<T> {
     /// Returns the same event, borrowed.
     #[must_use]
-    pub fn as_slices(&self) -> RawEvent<&[u8]> {
+    pub(crate) fn as_slices(&self) -> RawEvent<&[u8]> {
         let Self { id, aggregate_type, aggregate_id, event_type, payload, headers, tenant_id, schema_version, context } =
             self;
         let all = RawEvent {

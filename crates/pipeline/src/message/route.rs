@@ -16,8 +16,9 @@ use std::fmt;
 pub use waljet_event::matches_pattern;
 use waljet_event::{Subject, SubjectSpace};
 
-pub use self::bounds::{InvalidFilter, check_subject_filter};
-pub use self::template::{InvalidTemplate, RouteError, Template};
+pub use self::bounds::check_subject_filter;
+pub(crate) use self::template::RouteError;
+pub use self::template::{InvalidTemplate, Template};
 pub use self::token::UnsafeToken;
 use crate::OutboxEvent;
 

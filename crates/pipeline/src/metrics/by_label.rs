@@ -33,7 +33,7 @@ pub struct LabelOptions {
 impl LabelOptions {
     /// Returns whether any label is configured.
     #[must_use]
-    pub fn is_on(&self) -> bool {
+    pub(crate) fn is_on(&self) -> bool {
         self.event_type || self.tenant
     }
 }

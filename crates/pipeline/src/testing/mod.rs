@@ -17,7 +17,7 @@ pub use broker::{Broker, BrokerFaults, Fence, MAX_IN_FLIGHT, SimulatedSink, Toge
 pub use checkpoints::MemoryCheckpoints;
 pub use database::{ScriptedSource, SimulatedDatabase, SimulatedTransaction, SourceFaults, key};
 pub use dead_letters::MemoryDeadLetters;
-pub use journal::{MemoryJournal, SimulatedRows};
+pub use journal::MemoryJournal;
 pub use list_source::ListSource;
 pub use message::{letter_search, message};
 pub use options::{options, status_tracker};

@@ -354,8 +354,8 @@ impl ConnectOptions {
     }
 
     /// Returns the options for another database of the same server.
-    #[must_use]
-    pub fn with_dbname(&self, dbname: &str) -> Self {
+    #[cfg(test)]
+    pub(crate) fn with_dbname(&self, dbname: &str) -> Self {
         Self { dbname: Some(dbname.to_owned()), common: None, ..self.clone() }
     }
 

@@ -96,7 +96,7 @@ impl ServerError {
     /// Whether a fault says that a literal is not a valid value for its column: it has the wrong format, is out of
     /// range, or has a character that the database's encoding lacks. No row can have that value.
     #[must_use]
-    pub fn is_no_such_value(fault: &Fault) -> bool {
+    pub(crate) fn is_no_such_value(fault: &Fault) -> bool {
         ["22P02", "22003", "22P05"].into_iter().any(|sqlstate| Self::has_sqlstate(fault, sqlstate))
     }
 

@@ -47,7 +47,7 @@ pub struct Advanced {
 /// # Errors
 ///
 /// The name is empty or too long, or contains another character.
-pub fn validate_name(name: &str) -> Result<(), Fault> {
+pub(crate) fn validate_name(name: &str) -> Result<(), Fault> {
     let allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_';
     if (1..=63).contains(&name.len()) && name.bytes().all(allowed) {
         return Ok(());

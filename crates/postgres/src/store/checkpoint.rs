@@ -31,7 +31,7 @@ use crate::sql::quote_literal;
 use crate::store::locked::hint_at_lock;
 
 /// The table, which `migrations/0003` creates.
-pub const CHECKPOINT_TABLE: &str = "waljet.checkpoint";
+pub(crate) const CHECKPOINT_TABLE: &str = "waljet.checkpoint";
 
 /// An upper bound for the WAL that storing a checkpoint writes (measured: 280 bytes). The slot may be this far ahead of
 /// the checkpoint without a gap, because no event and its commit fit into the remainder.

@@ -38,7 +38,7 @@ use crate::sql::quote_literal;
 use crate::store::locked::hint_at_lock;
 
 /// The table, which `migrations/0004` creates.
-pub const DEAD_LETTER_TABLE: &str = "waljet.dead_letter";
+pub(crate) const DEAD_LETTER_TABLE: &str = "waljet.dead_letter";
 
 /// All tables, and the privileges that a relay needs for them.
 const TABLES: &str = "waljet.dead_letter, waljet.dead_letter_payload, waljet.dead_letter_relay";

@@ -208,7 +208,7 @@ impl StatusViews {
     }
 
     /// Whether this relay reads the source now.
-    pub fn is_reading(&self) -> bool {
+    pub(crate) fn is_reading(&self) -> bool {
         self.status_tracker.status().source.state == ConnectionState::Open
     }
 
@@ -252,7 +252,7 @@ impl StatusViews {
     }
 
     /// Counts rows that the cleanup has deleted.
-    pub fn count_deleted(&self, rows: u64) {
+    pub(crate) fn count_deleted(&self, rows: u64) {
         self.metrics.deleted.inc_by(rows);
     }
 

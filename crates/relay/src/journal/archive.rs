@@ -56,7 +56,7 @@ pub fn kept_events<'a>(config: &'a RelayOptions, client: &Client, after: u64) ->
 
 /// The events that the database still retains. All readers share one connection for fetching rows.
 #[derive(Debug)]
-pub struct OutboxArchive {
+pub(crate) struct OutboxArchive {
     database: Arc<ArchiveReader>,
     /// The request queue of the task that owns the connection. The task ends with the archive, or with its runtime.
     requests: Mutex<Option<mpsc::Sender<ExcerptRequest>>>,
@@ -72,7 +72,7 @@ struct ArchiveReader {
 impl OutboxArchive {
     /// Creates the archive without connecting.
     #[must_use]
-    pub fn new(config: &RelayOptions) -> Self {
+    pub(crate) fn new(config: &RelayOptions) -> Self {
         let journal = JournalTable::new(config.source.connect.clone(), &config.source.slot, None).read_only();
         Self { database: Arc::new(ArchiveReader { config: config.clone(), journal }), requests: Mutex::default() }
     }

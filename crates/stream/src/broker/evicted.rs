@@ -74,11 +74,6 @@ impl Broker {
         Ok(self.floor(&info, 0).await?..info.state.last_seq + 1)
     }
 
-    /// Returns the position of the first message at or after a sequence, whatever its subject is. It reads no row.
-    pub async fn position_from(&self, sequence: u64) -> Result<Option<StreamPosition>, Refused> {
-        Ok(self.with_subjects(">").first_id(sequence).await?.map(|message| message.position))
-    }
-
     /// Reads the reader's first message at or after `sequence`. If an evicted event comes first, reads only its
     /// [id](Detail::Ids).
     pub(crate) async fn first_id(&self, sequence: u64) -> Result<Option<Message>, Refused> {

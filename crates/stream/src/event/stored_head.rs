@@ -32,14 +32,7 @@ impl AsRef<str> for Borrowed<'_> {
 }
 
 impl StoredHead {
-    /// Copies the head of an event.
-    #[must_use]
-    pub fn of(event: &Event) -> Self {
-        let headers = event.sent_headers().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-        Self { id: event.id().to_owned(), subject: event.subject().to_owned(), headers }
-    }
-
-    /// Returns the value for the column without a copy of each header, unlike [`StoredHead::of`].
+    /// Returns the value for the column.
     #[must_use]
     pub fn column_of(event: &Event) -> Vec<u8> {
         StoredHead { id: event.id(), subject: event.subject(), headers: event.sent_headers().collect() }.to_bytes()

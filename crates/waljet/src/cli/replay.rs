@@ -126,7 +126,7 @@ pub(crate) fn run(global: &Global, args: &Replay) -> Result<Exit, Failure> {
         let replay = tokio::select! {
             biased;
             () = shutdown.draining() => return Ok(Exit::Failed),
-            replay = replay::prepare_with_ids(&config.relay, request, ids, &terminal) => replay?,
+            replay = replay::prepare(&config.relay, request, ids, &terminal) => replay?,
         };
         if !args.yes || replay.plan.events == 0 {
             // Without --run, the real replay generates a different name, so the dry run shows none.
