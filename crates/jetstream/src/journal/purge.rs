@@ -64,7 +64,7 @@ impl PurgeableStream for StreamOfJournal {
         Box::pin(async move {
             let listed = self.api_that_may_be_denied().await?.list_consumers(self.name(), usize::MAX).await;
             let listed = listed.map_err(self.failed("list the consumers"))?;
-            let consumers = listed.described.into_iter().map(ConsumerInfo::into_listed).collect();
+            let consumers = listed.described.into_iter().filter_map(ConsumerInfo::into_listed).collect();
             Ok(ConsumerList { consumers, missing: listed.unavailable })
         })
     }

@@ -12,7 +12,7 @@ use waljet_pipeline::journal::purge::ListedConsumer;
 
 use super::open_stream;
 use crate::connect::api::consumers::Lifetime;
-use crate::connect::api::{JetStreamApi, nanos};
+use crate::connect::api::JetStreamApi;
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, NatsOptions};
 
 /// For how many consumers the oldest waiting message is looked up. Each takes a request.
@@ -73,6 +73,8 @@ pub(crate) struct ConsumerConfig {
     lifetime: Lifetime,
     deliver_policy: String,
     opt_start_seq: u64,
+    replay_policy: String,
+    rate_limit_bps: u64,
     filter_subject: String,
     filter_subjects: Vec<String>,
     pub(crate) ack_policy: String,
@@ -168,16 +170,15 @@ impl ConsumerInfo {
         may_start_before.then_some((parse_commit_time(&self.created)?, self.name))
     }
 
-    /// Returns what a purge needs to know about it.
-    pub(crate) fn into_listed(self) -> ListedConsumer {
-        ListedConsumer {
-            has_durable_name: !self.config.lifetime.durable_name.is_empty(),
-            inactive_threshold: nanos(self.config.lifetime.inactive_threshold),
-            filters: self.config.subjects(),
-            ack_floor: self.position(),
-            waiting: self.waiting(),
-            name: self.name,
-        }
+    /// Returns what a purge needs to know about it. `None` if it is not durable, or needs no message.
+    pub(crate) fn into_listed(self) -> Option<ListedConsumer> {
+        let config = &self.config;
+        // NATS does not count a message that it is delaying.
+        let may_delay = config.rate_limit_bps > 0 || config.replay_policy == "original";
+        let may_hold = config.lifetime.is_durable() && (self.waiting() > 0 || may_delay);
+        // Older servers report an ack floor of 0 until the first acknowledgement, wherever the consumer began.
+        let ack_floor = self.position().max(config.opt_start_seq.saturating_sub(1));
+        may_hold.then(|| ListedConsumer { filters: config.subjects(), ack_floor, name: self.name.clone() })
     }
 
     /// Reports the oldest waiting message, at `sequence`, as stuck if the consumer is redelivering messages.
@@ -186,5 +187,33 @@ impl ConsumerInfo {
         let deliveries = self.delivered.consumer_seq.saturating_sub(self.ack_floor.consumer_seq);
         let deliveries = (self.delivered.stream_seq == sequence).then_some(deliveries);
         (self.num_redelivered > 0 && self.num_ack_pending > 0).then_some(StuckMessage { sequence, deliveries })
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_purge_considers_the_durable_consumers_that_may_need_a_message() {
+        let hour = 3_600_000_000_000_u64;
+        // Each consumer was given sequence 4, and reports an ack floor of 0.
+        let cases = [
+            (json!({ "durable_name": "a" }), 1, Some(0)),
+            (json!({ "durable_name": "a" }), 0, None),
+            (json!({ "name": "a", "inactive_threshold": hour }), 1, Some(0)),
+            (json!({ "name": "a", "inactive_threshold": hour - 1 }), 1, None),
+            (json!({ "durable_name": "a", "replay_policy": "original" }), 0, Some(4)),
+            (json!({ "durable_name": "a", "rate_limit_bps": 8 }), 0, Some(4)),
+            (json!({ "durable_name": "a", "opt_start_seq": 4 }), 1, Some(3)),
+        ];
+        for (config, unacknowledged, ack_floor) in cases {
+            let info = json!({ "config": config, "num_ack_pending": unacknowledged, "delivered": { "stream_seq": 4 } });
+            let listed = serde_json::from_value::<ConsumerInfo>(info).unwrap().into_listed();
+            assert_eq!(listed.map(|listed| listed.ack_floor), ack_floor, "{config}");
+        }
     }
 }

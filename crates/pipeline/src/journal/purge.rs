@@ -32,7 +32,7 @@ pub trait PurgeableStream: Debug + Send + Sync {
     /// Reads what decides how the stream is purged.
     fn purge_facts(&self) -> Call<'_, PurgeFacts>;
 
-    /// Lists the stream's consumers.
+    /// Lists the stream's durable consumers that may still need messages.
     fn consumers(&self) -> Call<'_, ConsumerList>;
 
     /// Finds the first message from a sequence on that matches a filter: its sequence, and when it was first stored.

@@ -17,7 +17,7 @@ pub const DURABLE_THRESHOLD: Duration = Duration::from_secs(3600);
 /// How many holds are looked up at most, once the first one is known. Each takes a request.
 const MAX_HOLDS: usize = 20;
 
-/// The consumers of a stream.
+/// The durable consumers of a stream that may still need messages.
 #[derive(Clone, Debug, Default)]
 pub struct ConsumerList {
     /// The consumers that NATS has described.
@@ -31,22 +31,10 @@ pub struct ConsumerList {
 pub struct ListedConsumer {
     /// Its name.
     pub name: String,
-    /// Whether it has a durable name.
-    pub has_durable_name: bool,
-    /// After how long without a client NATS deletes it.
-    pub inactive_threshold: Duration,
     /// Its subject filters.
     pub filters: Vec<String>,
     /// It has acknowledged all its messages up to this sequence.
     pub ack_floor: u64,
-    /// How many of its messages are undelivered or unacknowledged.
-    pub waiting: u64,
-}
-
-impl ListedConsumer {
-    fn may_hold(&self) -> bool {
-        self.waiting > 0 && (self.has_durable_name || self.inactive_threshold >= DURABLE_THRESHOLD)
-    }
 }
 
 /// The first event that a durable consumer has not acknowledged.
@@ -78,7 +66,6 @@ impl Holds {
                 hint!("start the servers that store this consumer; {} lists the consumers", command("consumers"));
             return Err(Fault::new(RETENTION, what).hint(hint));
         }
-        consumers.retain(ListedConsumer::may_hold);
         if consumers.is_empty() {
             return Ok(Self(Vec::new()));
         }

@@ -38,11 +38,9 @@ impl Model {
     }
 
     /// Returns a durable consumer that has acknowledged its messages up to `ack_floor`.
-    fn durable(&self, name: &str, filters: &[&str], ack_floor: u64) -> ListedConsumer {
+    fn durable(name: &str, filters: &[&str], ack_floor: u64) -> ListedConsumer {
         let filters = filters.iter().map(ToString::to_string).collect();
-        let consumer =
-            ListedConsumer { name: name.into(), has_durable_name: true, filters, ack_floor, ..Default::default() };
-        ListedConsumer { waiting: self.unread(&consumer).len() as u64, ..consumer }
+        ListedConsumer { name: name.into(), filters, ack_floor }
     }
 
     fn unread(&self, consumer: &ListedConsumer) -> Vec<u64> {
@@ -136,31 +134,25 @@ async fn a_long_range_is_purged_in_pieces() {
 }
 
 #[tokio::test]
-async fn only_a_durable_consumer_holds_and_only_from_its_first_waiting_event() {
+async fn a_consumer_holds_only_from_its_first_waiting_event() {
     let model = Model::new("opoopr", OLD);
-    let temporary = |name, seconds| ListedConsumer {
-        has_durable_name: false,
-        inactive_threshold: Duration::from_secs(seconds),
-        ..model.durable(name, &[">"], 1)
-    };
-    model.add(temporary("reader", 60));
-    model.add(model.durable("matches nothing", &["orders.cancelled"], 0));
-    model.add(model.durable("payments", &["payments.>"], 0));
+    model.add(Model::durable("matches nothing", &["orders.cancelled"], 0));
+    model.add(Model::durable("payments", &["payments.>"], 0));
     assert_eq!(model.holds(99).await, []);
-    model.add(model.durable("rare", &["*.issued"], 0));
-    model.add(temporary("named", 3600));
+    model.add(Model::durable("rare", &["*.issued"], 0));
+    model.add(Model::durable("named", &[">"], 1));
     assert_eq!(model.holds(99).await, [("named".into(), 3), ("rare".into(), 6)]);
 }
 
 #[tokio::test]
 async fn few_holds_are_looked_up_but_the_first_one_always() {
     let model = Model::new(&("o".repeat(200) + "r"), OLD);
-    (1..100).for_each(|floor| model.add(model.durable("busy", &["orders.>"], floor)));
+    (1..100).for_each(|floor| model.add(Model::durable("busy", &["orders.>"], floor)));
     for (named_before, lookups) in [(0, 1), (999, 20)] {
         assert_eq!(model.holds(named_before).await[0].1, 2);
         assert_eq!(std::mem::take(&mut *model.lookups.lock().unwrap()), lookups);
     }
-    (0..50).for_each(|_| model.add(model.durable("stale", &["refunds.>"], 0)));
+    (0..50).for_each(|_| model.add(Model::durable("stale", &["refunds.>"], 0)));
     assert_eq!(model.holds(0).await[0], ("busy".into(), 2));
 }
 
@@ -181,7 +173,7 @@ async fn no_purge_takes_a_message_from_a_consumer_or_another_publisher() {
             (0..random.usize(1..12)).map(|_| char::from(*random.choice(b"ooorp.").unwrap())).collect();
         let model = Model::new(&letters, random.choice([None, OLD, FIXED]).unwrap());
         let end = random.u64(1..=model.last + 1);
-        let mut consumer = || model.durable("any", random.choice(FILTERS).unwrap(), random.u64(..=model.last));
+        let mut consumer = || Model::durable("any", random.choice(FILTERS).unwrap(), random.u64(..=model.last));
         let listed = [consumer(), consumer()];
         listed.iter().cloned().for_each(|consumer| model.add(consumer));
         let holds = Holds::read(&model, Timestamp(0)).await.unwrap();
