@@ -226,3 +226,40 @@ async fn a_relay_that_may_not_list_consumers_removes_nothing_and_says_so() -> Re
     rig.start_relay()?;
     until_stored(&rig, &[]).await
 }
+
+/// Lets three events expire in a stream without other publishers. The relay has the manual's permissions, with these
+/// for removing messages.
+async fn expire_with(pair: &Pair, removals: &[&str], deny_delete: bool, kept: &[u64]) -> Result<()> {
+    let mut subjects = ["outbox.>", "$JS.API.INFO", "$JS.API.STREAM.NAMES"].map(String::from).to_vec();
+    let requests = ["STREAM.INFO", "STREAM.MSG.GET", "CONSUMER.CREATE", "CONSUMER.LIST"];
+    subjects.extend(requests.iter().chain(removals).map(|request| format!("$JS.API.{request}.{STREAM}")));
+    subjects.extend(["MSG.NEXT", "DELETE"].map(|request| format!("$JS.API.CONSUMER.{request}.{STREAM}.>")));
+    let mut rig = with_user_on(pair, &format!("publish: {subjects:?}, subscribe: \"_INBOX.>\"")).await?;
+    edit_stream(&rig.nats.url(), |config| config.deny_delete = deny_delete).await?;
+    expire_at_once(&mut rig)?;
+    rig.start_relay()?;
+    commit(&rig, "order", 3).await?;
+    until_true(&rig, "NOT EXISTS (SELECT FROM outbox)").await?;
+    until_stored(&rig, kept).await?;
+    rig.relay()?.terminate(LIMIT)?;
+    slot_free(&rig).await?;
+    ensure!(!rig.log().contains("the outbox is not cleaned up"), "{}", rig.log());
+    let round = run_cli(&rig, &["retention", "--yes"]).await?;
+    let printed = round.out + &round.err;
+    ensure!(round.code == 0 && !printed.contains("old events stay"), "{printed}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_documented_permissions_suffice() -> Result<()> {
+    for pair in [Pair::oldest()?, Pair::newest()?] {
+        expire_with(&pair, &["STREAM.PURGE", "STREAM.MSG.DELETE"], false, &[]).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_oldest_server_does_not_need_to_allow_deletions() -> Result<()> {
+    expire_with(&Pair::oldest()?, &["STREAM.PURGE"], false, &[3]).await?;
+    expire_with(&Pair::oldest()?, &["STREAM.PURGE", "STREAM.MSG.DELETE"], true, &[3]).await
+}

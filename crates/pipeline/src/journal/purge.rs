@@ -79,14 +79,14 @@ pub(super) async fn purge(stream: &dyn PurgeableStream, holds: &Holds, end: u64)
     let mut facts = stream.purge_facts().await?;
     let end = end.min(holds.done_to().min(facts.last) + 1);
     if let Some(removals) = without_inspection(&facts, end) {
-        return remove_all(stream, removals).await;
+        return remove_all(stream, &facts, removals).await;
     }
     let mut from = facts.first;
     // Begin at a message of our own, so that the messages that other publishers keep are not read in every round.
     while let Some((first, _)) = first_match(stream, &facts.own_subjects, from).await?.filter(|(at, _)| *at < end) {
         from = end.min(first + INSPECTED);
         let messages = stream.subjects(first..from).await?;
-        remove_all(stream, after_inspection(&facts, &messages)).await?;
+        remove_all(stream, &facts, after_inspection(&facts, &messages)).await?;
         if from == end {
             break;
         }
@@ -133,9 +133,11 @@ fn remove_beginning(facts: &PurgeFacts, end: u64) -> Vec<Removal> {
     others.into_iter().chain([Removal::Messages(vec![facts.last])]).collect()
 }
 
-async fn remove_all(stream: &dyn PurgeableStream, removals: Vec<Removal>) -> Result<(), Fault> {
+async fn remove_all(stream: &dyn PurgeableStream, facts: &PurgeFacts, removals: Vec<Removal>) -> Result<(), Fault> {
     for removal in removals {
-        stream.remove(removal).await?;
+        // The stream or the user's permissions may allow only purges. The last message then stays until another follows.
+        let is_optional = removal == Removal::Messages(vec![facts.last]);
+        stream.remove(removal).await.or_else(|fault| if is_optional { Ok(()) } else { Err(fault) })?;
     }
     Ok(())
 }
