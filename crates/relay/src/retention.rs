@@ -227,6 +227,13 @@ async fn clean(config: &RelayOptions, state: &mut CleanupState, views: &StatusVi
             *failed_listings = if expiry.is_ok() { 0 } else { *failed_listings + 1 };
             *pause = listing_pause(config.retention.interval, config.retention.keep, *failed_listings);
         }
+        // NATS has just responded, so the relay's readiness does not report a listing that gets no response.
+        let expiry = expiry.map_err(|mut fault| {
+            if is_outage(fault.code.name()) {
+                fault.code = RETENTION;
+            }
+            fault
+        });
         Ok::<_, Fault>((dead, expiry?))
     };
     let prepared = prepared.await;

@@ -263,3 +263,15 @@ async fn the_oldest_server_does_not_need_to_allow_deletions() -> Result<()> {
     expire_with(&Pair::oldest()?, &["STREAM.PURGE"], false, &[3]).await?;
     expire_with(&Pair::oldest()?, &["STREAM.PURGE", "STREAM.MSG.DELETE"], true, &[3]).await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_reports_a_listing_that_gets_no_response() -> Result<()> {
+    let mut options = waljet_integration::options(&Pair::newest()?)?;
+    options.nats.extra = format!("mappings {{ \"$JS.API.CONSUMER.LIST.{STREAM}\": nowhere }}");
+    let mut rig = Rig::start(options).await?;
+    expire_at_once(&mut rig)?;
+    rig.up().await?;
+    commit(&rig, "order", 2).await?;
+    until_status_says(&rig, "the cleanup has failed: could not list the consumers").await?;
+    until_stored(&rig, &[1, 2]).await
+}
