@@ -458,7 +458,7 @@ impl VerifyRun<'_> {
             ));
         }
         let by_limits = expiry.max_age.map(|age| before(now, age)).max(expiry.up_to);
-        let by_cleanup = self.cleaned_up_to(reader, now).await;
+        let by_cleanup = self.cleaned_up_to(reader, now).await?;
         if let Some(limit) = by_limits.max(by_cleanup) {
             let cause = if by_cleanup > by_limits { "the cleanup removes" } else { "the stream's limits remove" };
             let limit = Timestamp(limit.0.saturating_add(self.limits.zone_margin));
@@ -474,17 +474,17 @@ impl VerifyRun<'_> {
 
     /// Returns the time up to which `retention.stream` may have removed events. Their rows can stay for longer, for
     /// example while a consumer still needs a later event of the same transaction.
-    async fn cleaned_up_to(&self, reader: &StreamCursor, now: Timestamp) -> Option<Timestamp> {
+    async fn cleaned_up_to(&self, reader: &StreamCursor, now: Timestamp) -> Result<Option<Timestamp>, Fault> {
         if !self.config.retention.stream || self.report.other_relay {
-            return None;
+            return Ok(None);
         }
         let due = before(now, self.config.retention.keep);
-        let Ok(Some(first)) = reader.stream.next_id(reader.stream.bounds.first.max(1)).await else { return Some(due) };
+        let Some(first) = reader.stream.next_id(reader.stream.bounds.first.max(1)).await? else { return Ok(Some(due)) };
         // The cleanup removes the oldest events first, so one that is missing after the first message was lost. Take the
         // later of that message's times, because the database's clock may be ahead.
         let committed = first.headers.get(headers::COMMIT_TIME).and_then(headers::parse_commit_time);
         let first_at = Timestamp(first.position.stored_at).max(committed.unwrap_or_default());
-        (first.position.sequence > 1).then_some(due.min(first_at))
+        Ok((first.position.sequence > 1).then_some(due.min(first_at)))
     }
 }
 
