@@ -165,13 +165,15 @@ async fn check_readers(
         (Readers::read(relay).await?, CleanUpLock::default())
     };
     let expiry = if asks_nats(relay, effect) { Expiry::prepare(relay).await? } else { None };
+    // A durable consumer reads no rows, so it is no obstacle while it needs only events that are too young to expire.
+    let have_passed = readers.have_passed(checkpoint);
     if let Some(expiry) = &expiry {
         readers.add_durables(relay, expiry);
     }
     match &readers.hold {
-        _ if readers.have_passed(checkpoint) => Ok((lock, expiry)),
-        Some(hold) => Err(halt(RETENTION, hold.describe()).hint(hold.hint())),
-        None => Err(halt(
+        Some(hold) if !readers.have_passed(checkpoint) => Err(halt(RETENTION, hold.describe()).hint(hold.hint())),
+        _ if have_passed => Ok((lock, expiry)),
+        _ => Err(halt(
             RETENTION,
             "cannot clean up: a consumer or a webhook target has not processed all stored events yet",
         )

@@ -275,3 +275,19 @@ async fn status_reports_a_listing_that_gets_no_response() -> Result<()> {
     until_status_says(&rig, "the cleanup has failed: could not list the consumers").await?;
     until_stored(&rig, &[1, 2]).await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_consumer_that_needs_only_young_events_does_not_stop_the_command() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.set_raw("retention.stream", "true")?;
+    rig.set("retention.keep", "1h")?;
+    rig.up().await?;
+    consumer(&rig, json!({ "durable_name": "crm" })).await?;
+    commit(&rig, "order", 2).await?;
+    until_journaled(&rig, 2).await?;
+    rig.relay()?.terminate(LIMIT)?;
+    slot_free(&rig).await?;
+    let round = run_cli(&rig, &["retention", "--yes"]).await?;
+    ensure!(round.code == 0, "{}{}", round.out, round.err);
+    until_stored(&rig, &[1, 2]).await
+}

@@ -11,8 +11,8 @@ use waljet_fault::Fault;
 use waljet_pipeline::journal::purge::ListedConsumer;
 
 use super::open_stream;
-use crate::connect::api::consumers::Lifetime;
 use crate::connect::api::JetStreamApi;
+use crate::connect::api::consumers::Lifetime;
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, NatsOptions};
 
 /// For how many consumers the oldest waiting message is looked up. Each takes a request.

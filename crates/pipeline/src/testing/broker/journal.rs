@@ -110,11 +110,10 @@ impl PurgeableStream for Broker {
 
     fn consumers(&self) -> Call<'_, ConsumerList> {
         let state = self.lock();
-        let durable = state.durable.filter(|floor| *floor < state.stream.len() as u64).map(|ack_floor| ListedConsumer {
-            filters: vec![">".to_owned()],
-            ack_floor,
-            ..ListedConsumer::default()
-        });
+        let durable = state
+            .durable
+            .filter(|floor| *floor < state.stream.len() as u64)
+            .map(|ack_floor| ListedConsumer { filters: vec![">".to_owned()], ack_floor, ..ListedConsumer::default() });
         Box::pin(async { Ok(ConsumerList { consumers: durable.into_iter().collect(), missing: Vec::new() }) })
     }
 
