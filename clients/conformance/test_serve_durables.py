@@ -237,6 +237,19 @@ def test_a_position_is_raised_only_past_events_that_the_consumer_does_not_want(s
     assert recorded(shop) == {"billing": 1, "rare": 2}
 
 
+def test_a_pending_event_does_not_lower_a_position(shop: Installation) -> None:
+    serve = lead(shop.serve(()))
+    declare(serve, BILLING | {"filter_subject": "outbox.parcel.>"})
+    place(shop, 10)
+    columns = "aggregate_type, aggregate_id, event_type, payload"
+    shop.sql(f"INSERT INTO outbox ({columns}) VALUES ('parcel', '1', 'sent', '{{}}')")
+    shop.wait_for_rows("waljet.checkpoint WHERE stream_sequence = 11", 1)
+    wait_for("the event", lambda: info(serve)["num_pending"] == 1)
+    assert serve.stop() == 0
+    assert recorded(shop) == {"billing": 10}
+    assert receive(lead(shop.serve(())), 1) == [11]
+
+
 def test_a_named_consumer_is_kept_if_it_may_be_inactive_for_an_hour(shop: Installation) -> None:
     serve = lead(shop.serve(()))
     for name, minutes in ("billing", 60), ("viewer", 59):

@@ -98,18 +98,24 @@ impl ConsumerAdmin {
         if unavailable.is_empty() { Ok(record) } else { Err(not_described(&self.stream, &unavailable)) }
     }
 
-    /// Raises the ack floor of a listed consumer that has nothing to do past the messages that its filters do not
-    /// match, up to `limit`. The stream must have had all messages up to `limit` before the listing.
-    pub async fn raise_ack_floor(&self, consumer: &mut RecordedConsumer, mut limit: u64) -> Result<(), Fault> {
-        if !consumer.seems_caught_up || consumer.ack_floor >= limit {
+    /// Raises the ack floor of a listed consumer past the messages that its filters do not match, up to `limit`.
+    /// The stream must have had all messages up to `limit` before the listing.
+    pub async fn raise_ack_floor(&self, consumer: &mut RecordedConsumer, limit: u64) -> Result<(), Fault> {
+        if consumer.ack_floor >= limit {
             return Ok(());
         }
+        let mut matches = Vec::new();
         for filter in consumer.filters() {
             let next = self.api.next_head(&self.stream, &filter, consumer.ack_floor + 1).await;
             let next = next.map_err(|error| error.fault("find a consumer's next message", &self.stream))?;
-            limit = next.map_or(limit, |next| limit.min(next.seq - 1));
+            matches.extend(next.map(|next| next.seq));
         }
-        consumer.ack_floor = limit;
+        match matches.into_iter().min() {
+            Some(next) => consumer.ack_floor = limit.min(next - 1),
+            None if consumer.seems_caught_up => consumer.ack_floor = limit,
+            // NATS also responds that there is no such message if it cannot read its files.
+            None => {}
+        }
         Ok(())
     }
 
