@@ -14,7 +14,10 @@ use crate::{Operation, OperationOutcome};
 pub fn add_to(mut listed: OperationOutcome<Vec<ConsumerState>>, config: &Config) -> Operation<'_, Vec<ConsumerState>> {
     Box::pin(async move {
         let (consumers, last_sequence) = match durable_consumers(config).await {
-            Ok(stream) => (stream.consumers, stream.last_sequence),
+            Ok(stream) => {
+                listed.remarks.extend(stream.unread);
+                (stream.consumers, stream.last_sequence)
+            }
             Err(why) => {
                 if listed.faults.is_empty() {
                     listed.remarks.push(hint!("durable consumers cannot be read: {}", why));

@@ -151,6 +151,8 @@ impl StatusCaches {
         }
         overview.consumers = consumers;
 
+        let unread = durable.as_ref().and_then(|stream| stream.unread.as_ref());
+        overview.problems.extend(unread.map(|why| rules::unread(SystemPart::DurableConsumer, "", why)));
         for consumer in durable.map(|stream| stream.consumers).unwrap_or_default() {
             let problems = Vec::from_iter(of_durable(&consumer, last.unwrap_or_default()));
             let backlog = rules::waiting(consumer.waiting);

@@ -8,12 +8,14 @@ use std::sync::Arc;
 use tokio::sync::OnceCell;
 use waljet_config::Config;
 use waljet_event::SubjectSpace;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, Hint};
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_jetstream::{Client, DurableConsumer, NatsOptions};
 use waljet_job::now;
 use waljet_stream::reader::{Access, Stream};
 use waljet_stream::{Archive, Broker, Journal, Requests};
+
+use crate::problem::explain_read_failure;
 
 /// The streams of an installation. It connects when it is first used.
 #[derive(Clone, Debug)]
@@ -34,6 +36,8 @@ pub(crate) struct Streams {
 pub(crate) struct DurableConsumers {
     pub(crate) last_sequence: u64,
     pub(crate) consumers: Vec<DurableConsumer>,
+    /// Says which consumers are left out, because NATS could not describe them.
+    pub(crate) unread: Option<Hint>,
     /// The opened stream, for looking up its bounds and when messages were stored.
     pub(crate) times: Arc<Stream>,
 }
@@ -103,13 +107,14 @@ impl Streams {
     }
 
     pub(crate) async fn durable_consumers(&self, name: &str) -> Result<DurableConsumers, Fault> {
-        let consumers = match self.client().await? {
+        let (consumers, unread) = match self.client().await? {
             Some(client) => waljet_jetstream::durable_consumers(client, &self.nats, name, now()).await?,
-            None => Vec::new(),
+            None => (Vec::new(), None),
         };
+        let unread = unread.as_ref().map(explain_read_failure);
         // Read the stream after the consumers, so that no consumer appears to be ahead of it.
         let times = Arc::new(self.open_after(name, u64::MAX).await?);
-        Ok(DurableConsumers { last_sequence: times.bounds.last, consumers, times })
+        Ok(DurableConsumers { last_sequence: times.bounds.last, consumers, unread, times })
     }
 
     fn requests(&self, client: &Client) -> Requests {

@@ -460,18 +460,20 @@ async fn unusually_large_consumers_close_a_leaf_connection_only_once() -> Result
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_consumer_whose_server_is_down_is_not_shown_as_idle() -> Result<()> {
+async fn a_consumer_whose_server_is_down_is_reported_beside_the_others() -> Result<()> {
     let (mut rig, cluster) = tokio::try_join!(newest(), NatsCluster::start(NatsOptions::new(&Pair::newest()?), 3))?;
     rig.use_broker(&cluster.url())?;
     rig.set_raw("nats.replicas", "3")?;
     rig.init().await?;
     let stream = jetstream_at(&cluster.url()).await?.get_stream(STREAM).await?;
+    stream.create_consumer(named("shipping", DeliverPolicy::All)).await?;
     let consumer = stream.create_consumer(Config { num_replicas: 1, ..billing() }).await?;
     let server = consumer.cached_info().cluster.as_ref().and_then(|cluster| cluster.leader.as_deref());
     server.and_then(|name| cluster.node(name)).context("the consumer has no server")?.stop().await?;
     let is_reported = async || {
         let listed = run_cli(&rig, &["consumers", "list"]).await?;
-        anyhow::Ok((listed.out + &listed.err).contains("no server reports the state of consumer \"billing\""))
+        let has_other = listed.out.contains("shipping");
+        anyhow::Ok(has_other && (listed.out + &listed.err).contains("state of consumer \"billing\" of stream"))
     };
     wait_for("the report", LIMIT, is_reported).await
 }

@@ -12,7 +12,7 @@ use waljet_pipeline::journal::purge::ListedConsumer;
 
 use super::open_stream;
 use crate::connect::api::JetStreamApi;
-use crate::connect::api::consumers::Lifetime;
+use crate::connect::api::consumers::{Lifetime, not_described};
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, NatsOptions};
 
 /// For how many consumers the oldest waiting message is looked up. Each takes a request.
@@ -92,21 +92,22 @@ struct SequenceInfo {
     last_active: Option<String>,
 }
 
-/// Reads the durable consumers of a stream, in the order of their names.
+/// Reads the durable consumers of a stream, in the order of their names. The fault beside them is about those that
+/// NATS could not describe.
 pub async fn durable_consumers(
     client: &Client,
     nats: &NatsOptions,
     stream: &str,
     now: Timestamp,
-) -> Result<Vec<DurableConsumer>, Fault> {
+) -> Result<(Vec<DurableConsumer>, Option<Fault>), Fault> {
     let api = JetStreamApi::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
-    let listed =
-        api.consumers::<ConsumerInfo>(stream).await.map_err(|error| error.fault("list the consumers", stream))?;
+    let listed = api.list_consumers::<ConsumerInfo>(stream, usize::MAX).await;
+    let listed = listed.map_err(|error| error.fault("list the consumers", stream))?;
     // Durable consumers read only from NATS, so the archive is irrelevant here.
     let reader = open_stream(client, nats, (stream, ">"), None, 0).await?;
     let age_seconds = |time: Timestamp| (now.0 - time.0).max(0) as f64 / 1e6;
     let (mut consumers, mut lookups) = (Vec::new(), 0);
-    for info in listed.into_iter().filter(|info| info.config.lifetime.is_durable()) {
+    for info in listed.described.into_iter().filter(|info| info.config.lifetime.is_durable()) {
         let (subjects, waiting) = (info.config.subjects(), info.waiting());
         let position = info.position();
         // The sequence and storage time of the first waiting message of each filter.
@@ -132,7 +133,7 @@ pub async fn durable_consumers(
         });
     }
     consumers.sort_by(|a, b| a.name.cmp(&b.name));
-    Ok(consumers)
+    Ok((consumers, (!listed.unavailable.is_empty()).then(|| not_described(stream, &listed.unavailable))))
 }
 
 impl ConsumerConfig {

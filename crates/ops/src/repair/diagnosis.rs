@@ -297,14 +297,18 @@ impl Repair {
             return;
         }
         match Streams::new(config).durable_consumers(&config.relay.stream.stream).await {
-            Ok(all) => self.repeats.extend(all.consumers.iter().map(|durable| {
-                let (name, last) = (&durable.name, all.last_sequence);
-                hint!(
-                    "durable consumer {name:?} may get the lost events again, or may skip newer ones if it had \
+            Ok(all) => {
+                self.unchecked
+                    .extend(all.unread.iter().map(|why| hint!("the durable consumers of the stream: {}", why)));
+                self.repeats.extend(all.consumers.iter().map(|durable| {
+                    let (name, last) = (&durable.name, all.last_sequence);
+                    hint!(
+                        "durable consumer {name:?} may get the lost events again, or may skip newer ones if it had \
                      passed sequence {last}; to move it: {}",
-                    command(format!("seek --time TIME --consumer {} --yes", shell_word(name)))
-                )
-            })),
+                        command(format!("seek --time TIME --consumer {} --yes", shell_word(name)))
+                    )
+                }));
+            }
             Err(fault) => {
                 self.unchecked.push(hint!("the durable consumers of the stream: {}", explain_read_failure(&fault)));
             }

@@ -117,6 +117,7 @@ pub(super) async fn follow(config: &Config, events: &[FoundEvent], depth: TraceD
         followed.add(SystemPart::Consumer, response.map_err(|why| hint!("{database}: {}", why)));
     }
     if let Some((durable, target_reactions)) = others {
+        followed.unread.extend(durable.as_ref().ok().and_then(|stream| stream.unread.clone()));
         followed.add(SystemPart::Consumer, durable.map(|stream| consumers::durable(&stream, events)));
         followed.add(SystemPart::Target, target_reactions.map_err(|fault| explain_read_failure(&fault)));
     }
