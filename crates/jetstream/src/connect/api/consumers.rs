@@ -111,9 +111,14 @@ struct Listing {
 impl Listing {
     /// Adds a page, and returns whether it was the last one.
     fn add(&mut self, Page { total, limit, consumers, missing }: Page<Entry>) -> Result<bool, ApiError> {
-        // An entry with settings replaces the one that has only the name.
-        let page = missing.into_iter().flatten().map(Entry::unavailable).chain(consumers.into_iter().flatten());
-        let page: Vec<_> = page.filter(|entry| !entry.name.is_empty()).collect();
+        let (nameless, mut page): (Vec<_>, Vec<_>) =
+            consumers.into_iter().flatten().partition(|entry| entry.name.is_empty());
+        let mut missing = missing.unwrap_or_default();
+        missing.retain(|name| page.iter().all(|entry| entry.name != *name));
+        // An offline consumer whose name the server chose, like waljet's own readers, is listed twice: by its name in
+        // `missing`, and by its settings without a name. So only a surplus of names can belong to a durable one.
+        let may_be_durable = missing.len() > nameless.len();
+        page.extend(missing.into_iter().map(|name| Entry { name, description: None, may_be_durable }));
         if self.offset > 0 && !page.iter().any(|entry| self.entries.contains_key(&entry.name)) {
             return Err(ApiError::Other(Fault::new(JETSTREAM_UNAVAILABLE, "too many were deleted during the listing")));
         }
@@ -272,5 +277,18 @@ mod tests {
         listing.add(Page { total: 2, limit: 256, consumers, missing }).unwrap();
         let ConsumerList::<Value> { described, unavailable } = listing.finish().unwrap();
         assert_eq!((described.len(), unavailable), (0, vec!["billing".to_owned()]));
+    }
+
+    #[test]
+    fn an_offline_reader_without_a_name_is_not_taken_for_a_durable_consumer() {
+        let unavailable = |missing: &[&str]| {
+            let consumers = Some(vec![entry(&json!({ "name": "", "config": { "num_replicas": 1 } }))]);
+            let missing = Some(missing.iter().map(|name| (*name).to_owned()).collect());
+            let mut listing = Listing::default();
+            listing.add(Page { total: 2, limit: 256, consumers, missing }).unwrap();
+            listing.finish::<Value>().unwrap().unavailable
+        };
+        assert_eq!(unavailable(&["x7Kq"]), [""; 0]);
+        assert_eq!(unavailable(&["x7Kq", "billing"]), ["billing", "x7Kq"]);
     }
 }
