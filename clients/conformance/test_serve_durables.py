@@ -2,8 +2,10 @@
 
 import asyncio
 import json
+import re
 import shutil
 import signal
+import subprocess
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -11,6 +13,7 @@ import nats
 import pytest
 from rig.process import wait_for
 from rig.serve import Installation, Instance, installed
+from rig.servers import program
 
 pytestmark = pytest.mark.independent
 
@@ -261,3 +264,28 @@ def test_a_named_consumer_is_kept_if_it_may_be_inactive_for_an_hour(shop: Instal
     assert "viewer" not in request(serve, "CONSUMER.NAMES.OUTBOX")["consumers"]
     assert info(serve)["config"] == config
     assert receive(serve, 3) == [3, 4, 5]
+
+
+@pytest.mark.long
+def test_a_backlog_that_does_not_fit_names_its_consumer_and_a_way_out(shop: Installation) -> None:
+    if subprocess.run("unshare -Urm mount -t tmpfs none /tmp", shell=True, capture_output=True, check=False).returncode:
+        pytest.skip("this user cannot mount a file system in a namespace")
+    serve = lead(shop.serve(()))
+    declare(serve, BILLING)
+    declare(serve, BILLING | {"durable_name": "audit"})
+    shop.place(80, padding=2**18)
+    shop.wait_for_rows("waljet.checkpoint WHERE stream_sequence = 80", 1)
+    receive(serve, 79)
+    assert serve.stop() == 0
+
+    wrapper, mount = shop.folder / "in-small-folder", 'mount -t tmpfs -o size=16m none "$TMPDIR" && exec "$0" "$@"'
+    wrapper.write_text(f"#!/bin/sh\nexec unshare -Urm sh -c '{mount}' '{program('WALJET_PROGRAM')}' \"$@\"\n")
+    wrapper.chmod(0o755)
+    serve = Instance(shop.folder / "small", (), shop.variables, wrapper)
+    try:
+        statement = re.compile(r"UPDATE waljet.journal .*'audit'.*? WHERE slot = '\w+'")
+        serve.wait_until("to name the consumer", lambda: statement.search(serve.log.read_text()))
+        shop.sql(statement.findall(serve.log.read_text())[0])
+        assert receive(lead(serve), 1) == [80]
+    finally:
+        serve.kill()

@@ -8,11 +8,14 @@ use std::collections::BTreeMap;
 use futures_util::future::join_all;
 use tracing::{info, warn};
 use waljet_fault::{Fault, Hint};
-use waljet_jetstream::error::{DISCONNECTED, JETSTREAM_UNAVAILABLE, PERMISSION, STREAM_LEADERLESS, TIMEOUT};
+use waljet_jetstream::error::{
+    DISCONNECTED, JETSTREAM_UNAVAILABLE, PERMISSION, RESOURCES, STREAM_FULL, STREAM_LEADERLESS, TIMEOUT,
+};
 use waljet_jetstream::{ConsumerAdmin, ConsumerListing, ConsumerRecord, ConsumerReport, RecordedConsumer};
 use waljet_pipeline::error::REFILL;
 use waljet_pipeline::journal::{Cache, StreamState};
 use waljet_pipeline::log_fault;
+use waljet_postgres::sql::quote_literal;
 
 use crate::RelayOptions;
 
@@ -130,6 +133,29 @@ impl<'a> ConsumerRestore<'a> {
     /// Lets a cache begin at the first event that a reader needs, if a consumer will receive all that it contains.
     pub(crate) fn adapt(&self, cache: Option<Cache>) -> Option<Cache> {
         cache.map(|cache| if self.at_beginning.is_empty() { cache } else { cache.without_history() })
+    }
+
+    /// Names the slowest consumer in a fault that may mean that the built-in store has no space for its events up to
+    /// `end`. Only a leader updates the record, so deleting the consumer in NATS would not help.
+    pub(crate) fn explain_failed_fill(&self, fault: Fault, slot: &str, end: u64) -> Fault {
+        // When its disk is full, nats-server turns JetStream off.
+        let may_be_full = is_transient(&fault) || [STREAM_FULL, RESOURCES].contains(&fault.code);
+        let slowest = self.record.consumers.iter().min_by_key(|(_, consumer)| consumer.ack_floor);
+        let Some((name, consumer)) = slowest.filter(|(_, consumer)| may_be_full && consumer.ack_floor < end) else {
+            return fault;
+        };
+        let what = format!(
+            "cannot fill the built-in store with sequences {} to {end}, which durable consumer {name:?} needs",
+            consumer.ack_floor + 1
+        );
+        let hint = format!(
+            "if the store is out of space, give the temporary directory (TMPDIR) more, and raise nats.max_bytes if it \
+             is set; or give up the consumer and its position: UPDATE waljet.journal SET durable_consumers = \
+             (durable_consumers::jsonb #- ARRAY['consumers', {}])::text WHERE slot = {}",
+            quote_literal(name),
+            quote_literal(slot)
+        );
+        Fault::acting(REFILL, fault.action, what).hint(hint).cause(fault)
     }
 
     /// Returns whether the stream has its old sequences again, up to the position of each consumer.

@@ -100,7 +100,10 @@ impl<'a> StandbyStream<'a> {
         self.is_used = true;
         consumers.position_consumers().await?;
         let positioned_at = now();
-        if self.store(&head, consumers.adapt(cache(config)), on_progress).await? == Filled::Outdated {
+        let filled = self.store(&head, consumers.adapt(cache(config)), on_progress).await;
+        if filled.map_err(|fault| consumers.explain_failed_fill(fault, &config.source.slot, head.end))?
+            == Filled::Outdated
+        {
             return Ok(Filled::Outdated);
         }
         let state = stream.state().await?;
