@@ -221,6 +221,34 @@ def test_a_consumer_that_nats_cannot_move_skips_nothing(shop: Installation) -> N
     assert receive(serve, 3) == [13, 14, 15]
 
 
+def test_no_consumer_skips_an_event_on_an_old_server(shop: Installation) -> None:
+    shop.variables["PATH"] = f"{program('WALJET_OLD_NATS_SERVER').parent}:/usr/bin:/bin"
+
+    def start() -> Instance:
+        serve = shop.serve(())
+        serve.wait_until("to lead", serve.leads)
+        return serve
+
+    serve = start()
+    positions = {"billing": 20, "audit": 300, "newest": 30, "named": 40}
+    declare(serve, BILLING)
+    declare(serve, BILLING | {"durable_name": "audit", "filter_subject": "outbox.order.>"})
+    declare(serve, BILLING | {"durable_name": "newest", "deliver_policy": "new"})
+    named = {"name": "named", "inactive_threshold": 3600 * 10**9}
+    declare(serve, named | {"ack_policy": "explicit", "max_ack_pending": 5000})
+    place(shop, 1200)
+    for name, position in positions.items():
+        receive(serve, position, name)
+    wait_for("the positions", lambda: recorded(shop) == positions)
+    for _ in range(2):
+        assert serve.stop() == 0
+        serve = start()
+    place(shop, 5)
+    # This server cannot set a position, so all begin with the slowest one.
+    for name in positions:
+        assert receive(serve, 1185, name) == list(range(21, 1206)), name
+
+
 def test_a_position_is_raised_only_past_events_that_the_consumer_does_not_want(shop: Installation) -> None:
     serve = lead(shop.serve(()))
     declare(serve, BILLING | {"durable_name": "rare", "filter_subject": "outbox.parcel.>"})
