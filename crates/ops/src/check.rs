@@ -95,6 +95,10 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
         let duties = Box::pin(roles::Duties::of(config, with)).await;
         let mut preflight = Preflight::make(&config.relay, &SharedControlConnection::default()).await;
         if preflight.needs_upgrade() {
+            // Name the separate databases too, since each needs its own command.
+            if config.dispatch.names_databases {
+                preflight.postgres.extend(Box::pin(dispatcher::check(config, duties.dispatch)).await);
+            }
             let results = preflight.checks().map(|(end, check)| CheckResult::new(end, check)).collect();
             let summary = preflight.summary(false, |name| with.command(name));
             return Ok(OperationOutcome::of(Checks { results, summary }).shows_fault(true));

@@ -16,16 +16,9 @@ use crate::retention::cleans_up;
 use crate::{Call, CheckpointStore, DeadLetterStore, RelayOptions};
 use crate::{existing_slot, gap, journal};
 
-/// The codes for objects that `waljet init` creates or upgrades.
-const MADE_BY_INIT: [Code; 7] = [
-    SCHEMA_OLDER,
-    SLOT_MISSING,
-    TABLE_MISSING,
-    PUBLICATION_MISSING,
-    STREAM_MISSING,
-    CHECKPOINT_MISSING,
-    DEAD_LETTERS_MISSING,
-];
+/// The codes for missing objects that `waljet init` creates.
+const MADE_BY_INIT: [Code; 6] =
+    [SLOT_MISSING, TABLE_MISSING, PUBLICATION_MISSING, STREAM_MISSING, CHECKPOINT_MISSING, DEAD_LETTERS_MISSING];
 
 /// What the checks of both servers found.
 #[derive(Debug)]
@@ -140,7 +133,9 @@ impl Preflight {
                     faults += 1;
                     // If events may be missing, creating a new slot would only hide the loss.
                     let is_lost = fault.action == Action::Gap || fault.remedy == Remedy::CatchUp;
-                    made_by_init += usize::from(MADE_BY_INIT.contains(&fault.code) && !is_lost);
+                    // A plain `init` does not reach the separate database that the dispatcher's check reports.
+                    let is_upgraded = is_outdated(check) && check.name.starts_with(SCHEMA_CHECK);
+                    made_by_init += usize::from(MADE_BY_INIT.contains(&fault.code) && !is_lost || is_upgraded);
                 }
             }
         }

@@ -46,6 +46,7 @@ async fn an_outdated_database_holds_up_only_its_own_consumers_until_the_printed_
 
     let check = run_cli_with(&shop.rig, &env, &["check"]).await?;
     ensure!(check.code == 3 && check.out.contains("/mail, part consumers"), "{}", check.out);
+    ensure!(!check.out.contains("next: waljet init"), "a plain init would not help: {}", check.out);
     // A role that may not upgrade the tables is sent to their owner, and to the same database.
     client.batch_execute(INBOX.sql).await?;
     let as_other_role = mail.replace("//billing", "//dispatcher");

@@ -199,8 +199,7 @@ async fn apply(control: &ControlConnection, from: &State, what: &str) -> Result<
 }
 
 fn not_the_owner(what: &str, owner: &str) -> Fault {
-    let message =
-        format!("could not create {what} as role {owner}, the owner of schema waljet: this role cannot act as it");
+    let message = format!("could not set up {what}: that needs role {owner}, and this role is not a member of it");
     Fault::new(PRIVILEGE, message).hint(format!("repeat the command as role {owner}, or as a member of it"))
 }
 
@@ -225,7 +224,7 @@ pub(crate) async fn check(control: &ControlConnection) -> Result<Vec<Check>, Fau
         Some(if name == RELAY.name {
             Check::fault(SCHEMA_CHECK, fault)
         } else if fault.code == SCHEMA_OLDER {
-            Check::fault(format!("schema of {name}"), fault)
+            Check::fault(format!("{SCHEMA_CHECK} of {name}"), fault)
         } else {
             // After a rollback, the other components keep working without the one that needs a newer binary.
             Check::warning(SCHEMA_CHECK, fault.message, fault.advice.unwrap_or_default())
