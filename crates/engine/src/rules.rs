@@ -14,7 +14,7 @@
 //! - `Window`: the low watermark, up to which every message is finished.
 //! - `Marks`: the events after the watermark that earlier owners have finished.
 //! - [`Recent`]: deduplication of events that the stream contains twice.
-//! - [`RetryState`]: when a failed event is retried.
+//! - `RetryState`: when a failed event is retried.
 //! - `LocalLease`: whether this process is still the owner.
 //! - [`gap`]: whether the stream still has all unread messages.
 //! - [`DeclarationOrigin`]: whether the stream lost messages before a consumer's first dispatcher ran.

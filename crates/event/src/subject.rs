@@ -7,7 +7,7 @@ use bytestring::ByteString;
 /// A valid subject for an event, without wildcards.
 ///
 /// It has non-empty tokens without white space, control characters or wildcards, and is not longer than
-/// [`Subject::MAX_LEN`].
+/// `Subject::MAX_LEN`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Subject(ByteString);
 
@@ -33,7 +33,7 @@ impl Subject {
         Self(text)
     }
 
-    /// Checks only that a length does not exceed [`Subject::MAX_LEN`].
+    /// Checks only that a length does not exceed `Subject::MAX_LEN`.
     pub const fn check_len(len: usize) -> Result<(), InvalidSubject> {
         if len > Self::MAX_LEN { Err(InvalidSubject::TooLong(len)) } else { Ok(()) }
     }
@@ -69,7 +69,7 @@ impl fmt::Display for Subject {
 /// Why a text is not a subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidSubject {
-    /// Longer than [`Subject::MAX_LEN`].
+    /// Longer than `Subject::MAX_LEN`.
     #[error("the subject has {0} bytes, at most {max} are allowed", max = Subject::MAX_LEN)]
     TooLong(usize),
     /// Two dots in a row, or a dot at the beginning or the end.

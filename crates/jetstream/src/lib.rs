@@ -3,7 +3,7 @@
 //! This crate must not depend on PostgreSQL. The path of an event:
 //!
 //! 1. [`JetStreamSink`] opens a *generation*: a publishing session that lasts until the first failure. It connects
-//!    (`connect`), finds the relay's last event in the stream ([`Tail`]), and reads back which unconfirmed events are
+//!    (`connect`), finds the relay's last event in the stream (`Tail`), and reads back which unconfirmed events are
 //!    already stored, so that they are not published again (`read`).
 //! 2. `publish` checks the message against the size limits, and sends it with a reply subject that is unique to the
 //!    generation. In `fast` mode, the message is part of a batch.

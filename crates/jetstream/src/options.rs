@@ -260,7 +260,7 @@ pub struct PublisherOptions {
     pub shared: bool,
     /// Whether each table has a column for the ordering key. Otherwise only the order of the whole stream is useful.
     pub has_keys: bool,
-    /// The maximum number of unacknowledged messages in fast and chain mode; from 1 to [`MAX_WINDOW`].
+    /// The maximum number of unacknowledged messages in fast and chain mode; from 1 to `MAX_WINDOW`.
     pub window: usize,
     /// How long the oldest unacknowledged message may wait after it was sent.
     pub ack_timeout: Duration,

@@ -43,7 +43,7 @@ impl PgOutputMessage {
     /// # Errors
     ///
     /// The bytes are not exactly one message of protocol version 1. Messages of later versions are errors too: see
-    /// [`streamed`](crate::streamed).
+    /// `streamed`.
     ///
     /// # Examples
     ///

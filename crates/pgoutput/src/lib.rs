@@ -3,14 +3,14 @@
 //! This crate must not depend on sockets, clocks or a runtime. So it can be fuzzed and measured alone. The modules, in
 //! the order in which the bytes of one change pass through them:
 //!
-//! 1. [`replication`]: the payload of one `CopyData` message is an [`XLogData`] or a [`PrimaryKeepalive`]. The client
+//! 1. `replication`: the payload of one `CopyData` message is an [`XLogData`] or a [`PrimaryKeepalive`]. The client
 //!    replies with a [`StandbyStatusUpdate`].
-//! 2. [`decode`]: the data of an `XLogData` is one [`PgOutputMessage`] of protocol version 1. Its first byte is its
-//!    [`MessageKind`]. Version 2 adds the messages of [`streamed`].
-//! 3. [`message`] and [`tuple`](mod@tuple): the content of such a message. A row is a slice of the received buffer,
+//! 2. `decode`: the data of an `XLogData` is one [`PgOutputMessage`] of protocol version 1. Its first byte is its
+//!    [`MessageKind`]. Version 2 adds the messages of `streamed`.
+//! 3. `message` and `tuple`: the content of such a message. A row is a slice of the received buffer,
 //!    with the range of each value.
-//! 4. [`encode`]: the inverse of decoding.
-//! 5. [`error`]: which field of which message is wrong, and at which byte.
+//! 4. `encode`: the inverse of decoding.
+//! 5. `error`: which field of which message is wrong, and at which byte.
 //!
 //! Positions are [`Lsn`](waljet_event::Lsn)s and times are [`Timestamp`](waljet_event::Timestamp)s everywhere.
 

@@ -21,7 +21,7 @@ pub struct Checkpoint {
     /// The last transaction whose events are stored. It shows whether a database still has the history of the position.
     /// `None` if only the position is known: the checkpoint is restored [together with the
     /// database](Checkpoints::in_database), or an older relay has stored it without this field. After a recovery whose
-    /// events came from the tables, it is [no transaction](LastCommit::is_transaction).
+    /// events came from the tables, it is no transaction.
     pub last_commit: Option<LastCommit>,
     /// The last known state of the stream; `None` if the relay has not read it yet.
     pub stream: Option<StreamMark>,

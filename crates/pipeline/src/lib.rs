@@ -3,10 +3,10 @@
 //! This crate must not use the network, files, the environment or the wall clock, so that every fault can be simulated.
 //! The path of one event through its modules:
 //!
-//! 1. [`source`]: a [`ChangeSource`] yields [`Frame`]s: typed changes in commit order, and keepalives.
+//! 1. `source`: a [`ChangeSource`] yields [`Frame`]s: typed changes in commit order, and keepalives.
 //! 2. `delivery::transaction`: a change becomes an [`AssemblerStep`], and each row gets its
 //!    [`Position`](waljet_event::Position).
-//! 3. `message`: a row becomes an [`OutboxEvent`], or the reason why it cannot; the event becomes an
+//! 3. `message`: a row becomes an `OutboxEvent`, or the reason why it cannot; the event becomes an
 //!    [`OutboundMessage`].
 //! 4. `delivery::source_task` waits for space in the `window`, the bounded queue of unacknowledged events
 //!    (backpressure), and adds the message, in commit order.
@@ -15,7 +15,7 @@
 //! 6. An event that can never be stored becomes a [`dead_letter`], and later events of its ordering key are parked
 //!    behind it.
 //! 7. When all events before the end of a commit are acknowledged, `delivery::checkpoint_writer` saves that position as
-//!    the [`checkpoint`]. Then it is confirmed: the source reports it to the server.
+//!    the `checkpoint`. Then it is confirmed: the source reports it to the server.
 //! 8. With a replay window, `delivery::replay_window` delays that report by a fixed time, so that PostgreSQL retains
 //!    recent WAL for replays.
 //!
@@ -108,7 +108,6 @@ pub use message::route::{
 pub use message::{binary, cloud_event, row_headers};
 pub use metrics::{KnownGauge, LabelOptions, Metrics};
 pub use observer::{DeliveryReport, Observer};
-pub(crate) use options::DEFAULT_CHECKPOINT_INTERVAL;
 pub use options::{DEFAULT_DRAIN_TIMEOUT, PipelineOptions};
 pub use pause::{Pause, Paused};
 pub(crate) use read_back::ReadBacks;

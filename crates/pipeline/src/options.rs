@@ -8,9 +8,6 @@ use crate::{
     DeadLetterOptions, HeaderOptions, OutboxOptions, Pause, ReplayWindow, Republish, RetryOptions, Route, WindowOptions,
 };
 
-/// The shortest time between two saves of the checkpoint.
-pub(crate) const DEFAULT_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
-
 /// How long a stop waits for acknowledgements. Process managers kill a process after 10 s.
 pub const DEFAULT_DRAIN_TIMEOUT: Duration = Duration::from_secs(4);
 

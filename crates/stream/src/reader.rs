@@ -1,7 +1,7 @@
 //! Reads a stream for `waljet deliver`, which stores its own position, and for CLI commands.
 //!
 //! [`Stream`] performs single lookups. [`Pages`] tails the stream, retries after failures, and detects gaps.
-//! [`Records`] reads any range, and returns errors instead of retrying.
+//! `Records` reads any range, and returns errors instead of retrying.
 //!
 //! A *gap* means that events may be missing: the stream was replaced, or removed messages before they were read. A
 //! *hole* is a message that NATS has lost, and that the relay can restore (*refill*) from its *journal*, a record in

@@ -1,10 +1,9 @@
 //! Starts, monitors and stops the parts of a process: the relay (outbox to stream), the dispatcher (stream to workers)
 //! and the deliverer (stream to webhooks).
 //!
-//! 1. [`servers`] determines which database and which NATS server the process uses.
-//! 2. [`run`], [`dev`] or [`serve`] builds a `plan`, which also says how to set up and monitor the database.
-//! 3. The `supervisor` executes the plan. The state machine in `state` decides what comes next, without any I/O.
-//! 4. The supervisor starts `nats`, the `parts`, and the `probes`, which report on the [`process`].
+//! 1. [`run`], [`dev`] or [`serve`] builds a `plan`, which also says how to set up and monitor the database.
+//! 2. The `supervisor` executes the plan. The state machine in `state` decides what comes next, without any I/O.
+//! 3. The supervisor starts `nats`, the `parts`, and the `probes`, which report on the [`process`].
 //!
 //! It is a crate of its own, so that no operation of `waljet-ops` can start a part or another process.
 

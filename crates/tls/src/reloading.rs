@@ -16,7 +16,7 @@ use crate::verify::Verifier;
 use crate::{PreparedTls, SettingNames, TlsSettings, Verify};
 
 impl TlsSettings<'_> {
-    /// Like [`prepare_for`](Self::prepare_for), but the result reads the files again in each handshake.
+    /// Like `prepare_for`, but the result reads the files again in each handshake.
     ///
     /// The result sets `verified` whenever it accepts a server certificate. This helps with a client library that does
     /// not report whether it uses TLS.

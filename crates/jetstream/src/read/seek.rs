@@ -121,7 +121,7 @@ pub async fn consumer(
 /// # Errors
 ///
 /// The stream removes consumed messages, so that the consumer could not read them again, or a request failed.
-/// [`CONSUMER_LOST`] if the old consumer was deleted and the new one could not be created; the hint then contains its
+/// `CONSUMER_LOST` if the old consumer was deleted and the new one could not be created; the hint then contains its
 /// configuration.
 pub async fn seek_consumer(
     client: &Client,

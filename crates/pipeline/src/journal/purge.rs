@@ -1,7 +1,7 @@
 //! Decides how far old messages are removed from a stream that consumers read, and with which requests.
 //!
 //! - [`Holds`] says how far: up to the first event that a durable consumer has not acknowledged.
-//! - [`purge`] says how. It removes only messages on the relay's subjects, and moves no consumer past a stored message.
+//! - `purge` says how. It removes only messages on the relay's subjects, and moves no consumer past a stored message.
 //!
 //! Before nats-server 2.14.7, a purge with a subject filter moves every consumer that has a matching filter to the next
 //! message of the *purged* subjects, or to the end of the stream. A consumer with several filters then skips the

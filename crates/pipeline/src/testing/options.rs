@@ -1,13 +1,14 @@
 //! The options of a pipeline between a simulated database and a simulated broker.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use waljet_event::Timestamp;
 
 use crate::{
-    Columns, DEFAULT_CHECKPOINT_INTERVAL, DEFAULT_DRAIN_TIMEOUT, DeadLetterOptions, HeaderOptions, Metrics,
-    OutboxOptions, OutboxTable, Pause, PipelineOptions, ReplayWindow, RetryOptions, Route, StatusHistory,
-    StatusTracker, StatusTrackerOptions, UnsafeToken, WindowOptions,
+    Columns, DEFAULT_DRAIN_TIMEOUT, DeadLetterOptions, HeaderOptions, Metrics, OutboxOptions, OutboxTable, Pause,
+    PipelineOptions, ReplayWindow, RetryOptions, Route, StatusHistory, StatusTracker, StatusTrackerOptions,
+    UnsafeToken, WindowOptions,
 };
 
 /// Returns the default options, for the table of a [`SimulatedDatabase`](super::SimulatedDatabase).
@@ -27,7 +28,7 @@ pub fn options() -> PipelineOptions {
         route: Route::new("outbox.{aggregate_type}.{event_type}", UnsafeToken::Escape).expect("the template is valid"),
         headers: HeaderOptions::default(),
         window: WindowOptions::default(),
-        checkpoint_interval: DEFAULT_CHECKPOINT_INTERVAL,
+        checkpoint_interval: Duration::from_secs(1),
         replay_window: ReplayWindow::default(),
         retry: RetryOptions::default(),
         dead_letters: DeadLetterOptions::default(),
