@@ -28,6 +28,9 @@ pub(super) struct ComparisonLimits {
     pub(super) span: Range<i64>,
     /// The stream may have removed the messages of rows that were written up to this time.
     pub(super) expired: Option<i64>,
+    /// The cleanup may have removed the events of rows up to this time. It deletes those rows soon afterwards, so a row
+    /// without a time is no excuse for a missing event.
+    pub(super) cleaned_up: Option<i64>,
     /// Events committed before this time are overdue if they are still waiting in the slot.
     pub(super) overdue: i64,
     /// Messages up to this sequence must have a row. `None` if no message has to.
@@ -210,7 +213,9 @@ impl GroupComparison<'_> {
                 let detail = || format!("has waited for the relay since {}", time_text(Timestamp(committed)));
                 self.report.add(Difference::Missing, &row.id, None, detail);
             }
-        } else if self.limits.expired.is_some_and(|limit| row.time.is_none_or(|written| written <= limit)) {
+        } else if self.limits.expired.is_some_and(|limit| row.time.is_none_or(|written| written <= limit))
+            || self.limits.cleaned_up.zip(row.time).is_some_and(|(limit, written)| written <= limit)
+        {
             self.report.rows.expired += 1;
         } else if let Some(subjects) = &mut self.subjects {
             subjects.row(row)?;
@@ -263,6 +268,7 @@ mod tests {
         requires_same_metadata: false,
         span: 0..100,
         expired: None,
+        cleaned_up: None,
         overdue: 0,
         rows_up_to: None,
         first_new_sequence: None,
@@ -310,6 +316,8 @@ mod tests {
 
     #[test]
     fn only_rows_up_to_the_limit_can_be_expired() {
+        let cleaned_up = |limit| found(&ComparisonLimits { cleaned_up: Some(limit), ..LIMITS }, &[(EntryKind::Row, 1)]);
+        assert_eq!((cleaned_up(50).len(), cleaned_up(49).len()), (0, 1));
         assert_eq!(found(&ComparisonLimits { expired: Some(50), ..LIMITS }, &[(EntryKind::Row, 1)]), []);
         assert_eq!(
             found(&ComparisonLimits { expired: Some(49), ..LIMITS }, &[(EntryKind::Row, 1)]),

@@ -139,6 +139,10 @@ async fn read_and_compare(
             "{count} events were not compared: the built-in store has evicted them, and their rows are gone"
         ));
     }
+    if let Some(limit) = limits.cleaned_up.filter(|_| limits.cleaned_up > limits.expired && report.rows.expired > 0) {
+        let limit = time_text(Timestamp(limit));
+        note(&format!("the cleanup removes old messages, so missing events are found only after {limit}"));
+    }
     if report.rows.total == 0 {
         note("there are no rows in this time span, so missing, changed and reordered events cannot be found");
     } else if config.retention.mode.is_some() {
@@ -457,18 +461,18 @@ impl VerifyRun<'_> {
                 "the stream keeps only the last {max_per_subject} messages of each subject: {consequence}"
             ));
         }
-        let by_limits = expiry.max_age.map(|age| before(now, age)).max(expiry.up_to);
-        let by_cleanup = self.cleaned_up_to(reader, now).await?;
-        if let Some(limit) = by_limits.max(by_cleanup) {
-            let cause = if by_cleanup > by_limits { "the cleanup removes" } else { "the stream's limits remove" };
+        if let Some(limit) = expiry.max_age.map(|age| before(now, age)).max(expiry.up_to) {
             let limit = Timestamp(limit.0.saturating_add(self.limits.zone_margin));
             self.limits.expired = Some(limit.0);
             if self.options.since <= Some(limit) {
-                self.report
-                    .notes
-                    .push(format!("{cause} old messages, so missing events are found only after {}", time_text(limit)));
+                self.report.notes.push(format!(
+                    "the stream's limits remove old messages, so missing events are found only after {}",
+                    time_text(limit)
+                ));
             }
         }
+        let cleaned_up = self.cleaned_up_to(reader, now).await?;
+        self.limits.cleaned_up = cleaned_up.map(|limit| limit.0.saturating_add(self.limits.zone_margin));
         Ok(())
     }
 
