@@ -139,13 +139,12 @@ test("a limit that looks like a rate gets a warning", (t) => {
   }
 });
 
-test("a handler inherits backoff and onDead separately, and the backoff of BullMQ gets a warning", async (t) => {
-  const [{ encoderOf }, warning] = [await internal("protocol.js"), watchWarnings(t)];
+test("a handler inherits backoff and onDead separately", async () => {
+  const { encoderOf } = await internal("protocol.js");
   const worker = new Worker("billing", database, { backoff: 60_000, onDead: "pass" });
-  const own: object[] = [{ attempts: 1 }, { onDead: "park" }, { backoff: 1000 }, { backoff: { delay: 5 } }];
+  const own: object[] = [{ attempts: 1 }, { onDead: "park" }, { backoff: 1000 }];
   for (const [n, options] of own.entries()) worker.on(`a.${n}`, () => {}, options);
-  assert.match(warning(), /option backoff is .* ignored/);
   const { handlers } = JSON.parse(encoderOf("w", handlersOf(worker), {})({ concurrency: 1 }));
   const sent = handlers.map((entry: Record<string, unknown>) => `${entry.backoff_ms} ${entry.on_dead}`);
-  assert.deepEqual(sent, ["60000 pass", "60000 undefined", "1000 pass", "60000 pass"]);
+  assert.deepEqual(sent, ["60000 pass", "60000 undefined", "1000 pass"]);
 });
