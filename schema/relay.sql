@@ -15,7 +15,7 @@ CREATE SCHEMA IF NOT EXISTS waljet;
 -- write for each `checkpoint.interval`, and none while nothing happens.
 --
 -- A stream that lost its latest messages in a power failure may have used their sequences again; stream_event detects
--- that. The columns from owner on are for a relay that polls.
+-- that. The columns from owner to partitions are for a relay that polls.
 CREATE TABLE waljet.checkpoint (
     slot            text        NOT NULL PRIMARY KEY,
     system_id       numeric(20) NOT NULL,
@@ -38,7 +38,9 @@ CREATE TABLE waljet.checkpoint (
     tables          regclass[],
     renewed_at      timestamptz,
 
-    partitions      regclass[]
+    partitions      regclass[],
+
+    low_watermark   text
 ) WITH (fillfactor = 10);
 COMMENT ON TABLE waljet.checkpoint IS 'How far the relay of each slot has stored everything; written before the slot is moved.';
 COMMENT ON COLUMN waljet.checkpoint.slot IS 'The replication slot.';
@@ -60,6 +62,7 @@ COMMENT ON COLUMN waljet.checkpoint.owner_epoch IS 'How often the owner has chan
 COMMENT ON COLUMN waljet.checkpoint.renewed_at IS 'When the owner last renewed its lease.';
 COMMENT ON COLUMN waljet.checkpoint.tables IS 'The polled tables. The snapshot says nothing about the rows of others.';
 COMMENT ON COLUMN waljet.checkpoint.partitions IS 'The partitions that the polled tables had at the last round.';
+COMMENT ON COLUMN waljet.checkpoint.low_watermark IS 'A sequence below which the stream has no unconfirmed event, and when that stream was created. NULL: not known.';
 
 -- Dead letters: events that can never be published as they are, and later events of the same ordering key, which wait.
 -- The relay writes a dead letter before its event counts as done, and closes it when it is in the stream or was
@@ -148,37 +151,39 @@ COMMENT ON COLUMN waljet.round.snapshot IS 'Its events are visible in this snaps
 COMMENT ON COLUMN waljet.round.counts IS 'The number of its rows in each table, as OID:rows.';
 
 CREATE TABLE waljet.journal (
-    slot              text           NOT NULL PRIMARY KEY,
-    stream            text           NOT NULL,
-    stream_created    text           NOT NULL,
-    history           text           NOT NULL,
-    floor             bigint         NOT NULL,
-    below_floor_at    timestamptz,
-    deleted           int8multirange NOT NULL DEFAULT '{}',
-    missing           int8multirange NOT NULL DEFAULT '{}',
-    refilled_to       bigint         NOT NULL DEFAULT 0,
-    plan              bytea,
-    given_up          jsonb          NOT NULL DEFAULT '[]',
+    slot                 text           NOT NULL PRIMARY KEY,
+    stream               text           NOT NULL,
+    stream_created       text           NOT NULL,
+    history              text           NOT NULL,
+    floor                bigint         NOT NULL,
+    below_floor_at       timestamptz,
+    deleted              int8multirange NOT NULL DEFAULT '{}',
+    missing              int8multirange NOT NULL DEFAULT '{}',
+    refilled_to          bigint         NOT NULL DEFAULT 0,
+    plan                 bytea,
+    given_up             jsonb          NOT NULL DEFAULT '[]',
 
-    servers           text,
+    servers              text,
 
-    holes             int8multirange NOT NULL DEFAULT '{}',
+    holes                int8multirange NOT NULL DEFAULT '{}',
 
-    copies            jsonb          NOT NULL DEFAULT '{}',
+    copies               jsonb          NOT NULL DEFAULT '{}',
 
-    stream_settings   jsonb          NOT NULL DEFAULT '{}',
+    stream_settings      jsonb          NOT NULL DEFAULT '{}',
 
-    id_rules          jsonb          NOT NULL DEFAULT '[]',
+    id_rules             jsonb          NOT NULL DEFAULT '[]',
 
-    settled_to        bigint         NOT NULL DEFAULT 0,
+    settled_to           bigint         NOT NULL DEFAULT 0,
 
-    boundary          jsonb,
+    boundary             jsonb,
 
-    walked_at         timestamptz,
+    walked_at            timestamptz,
 
-    walked_to         bigint         NOT NULL DEFAULT 0,
+    walked_to            bigint         NOT NULL DEFAULT 0,
 
-    durable_consumers text
+    durable_consumers    text,
+
+    durable_consumers_at timestamptz
 );
 COMMENT ON TABLE waljet.journal IS 'The stream that the journal of each relay describes.';
 COMMENT ON COLUMN waljet.journal.stream_created IS 'When that stream was created, as NATS writes it.';
@@ -200,6 +205,7 @@ COMMENT ON COLUMN waljet.journal.boundary IS 'Which rows of the outbox need no c
 COMMENT ON COLUMN waljet.journal.walked_at IS 'When the clean-up has last finished reading the whole outbox. NULL: it does so in its next round.';
 COMMENT ON COLUMN waljet.journal.walked_to IS 'The page of the outbox at which it continues if it was interrupted.';
 COMMENT ON COLUMN waljet.journal.durable_consumers IS 'The settings and ack floors of the durable consumers, as JSON in ASCII. NULL: not recorded.';
+COMMENT ON COLUMN waljet.journal.durable_consumers_at IS 'When the record of the durable consumers was last known to be true. NULL: not known.';
 
 CREATE TABLE waljet.journal_page (
     slot           text        NOT NULL,
@@ -450,7 +456,7 @@ $$;
 -- Each part of schema waljet states its version in a function like this one. Unlike a row, it is part of a dump of the
 -- schema alone, logical replication does not copy it, and every role can read it in the catalogue without running it.
 CREATE OR REPLACE FUNCTION waljet.relay_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 9, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 10, '0.7.0' $$;
 
 -- ==== Privileges ====
 

@@ -60,10 +60,8 @@ async fn continues(mut rig: Rig, format: Format, start: Start) -> Result<()> {
     }
     match start {
         Start::Init => {
-            if format < Format::Fifteen {
-                start_before_init(&mut rig, format).await?;
-                rig.relay()?.terminate(LIMIT)?;
-            }
+            start_before_init(&mut rig).await?;
+            rig.relay()?.terminate(LIMIT)?;
             rig.init().await?;
         }
         Start::Serve => shop.use_serve(&mut rig)?,

@@ -150,6 +150,7 @@ async fn a_repair_restores_the_durable_consumer_that_format_15_has_recorded() ->
     let mut rig = newest().await?;
     let shop = Shop::new(&mut rig, Format::Fifteen).await?;
     shop.restore_both_servers(&rig, "durable-consumer").await?;
+    rig.init().await?;
     let jetstream = broker(&rig).await?;
     jetstream.delete_stream(STREAM).await?;
     succeeds(&rig, "repair --yes").await?;
@@ -164,6 +165,7 @@ async fn the_journal_and_the_dead_letter_of_a_shared_stream_of_format_15_are_pub
     let shop = Shop::new(&mut rig, Format::Fifteen).await?;
     Shop::use_shared_stream(&mut rig)?;
     shop.restore_both_servers(&rig, "shared-stream").await?;
+    rig.init().await?;
     let jetstream = broker(&rig).await?;
     jetstream.delete_stream(STREAM).await?;
     succeeds(&rig, "repair --yes").await?;

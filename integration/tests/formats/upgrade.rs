@@ -1,7 +1,6 @@
 //! What today's program does with the schema of an earlier format: nothing, until `waljet init` has upgraded it.
 
 use anyhow::{Result, ensure};
-use waljet_integration::formats::Format;
 use waljet_integration::{LIMIT, fails, found, not_ready};
 use waljet_testbed::{Rig, connect};
 
@@ -31,14 +30,10 @@ async fn contents(rig: &Rig) -> Result<(Vec<String>, u64)> {
     Ok((rows.iter().map(|row| row.get(0)).collect(), rig.stored().await?))
 }
 
-/// Starts a relay. On an older schema, checks that it waits, that all commands fail, and that nothing changes.
-pub(super) async fn start_before_init(rig: &mut Rig, format: Format) -> Result<()> {
+/// Starts a relay on an older schema. Checks that it waits, that all commands fail, and that nothing changes.
+pub(super) async fn start_before_init(rig: &mut Rig) -> Result<()> {
     let before = contents(rig).await?;
     rig.start_relay()?;
-    // This format has the current schema.
-    if format == Format::Fifteen {
-        return rig.ready().await;
-    }
     let reason = not_ready(rig, "schema-older", LIMIT).await?;
     ensure!(reason.contains("part relay of schema waljet"), "{reason}");
     found(rig, "schema-older").await?.hints(&["waljet init"]);

@@ -95,10 +95,10 @@ async fn init_upgrades_the_schema_although_nats_is_down() -> Result<()> {
 async fn serve_waits_only_if_the_part_that_it_may_not_upgrade_is_the_relays() -> Result<()> {
     let mut rig = relay_and_service().await?;
     install_previous(&rig, "shop", TIMERS).await?;
-    let previous_relay = "ALTER TABLE waljet.journal DROP durable_consumers;
+    let previous_relay = "ALTER TABLE waljet.journal DROP durable_consumers_at;
         ALTER TABLE waljet.checkpoint OWNER TO postgres; GRANT ALL ON waljet.checkpoint TO relay;
         CREATE OR REPLACE FUNCTION waljet.relay_version(OUT version integer, OUT oldest_program text)
-        LANGUAGE sql AS $$ SELECT 8, '0.1.0' $$";
+        LANGUAGE sql AS $$ SELECT 9, '0.1.0' $$";
     sql_on(&rig, previous_relay).await?;
     insert(&rig, 1..=2).await?;
     rig.start_relay_with(&["serve"])?;
