@@ -468,7 +468,7 @@ async fn polled_checkpoint(relay: &RelayOptions) -> Result<PolledCheckpoint, Fau
     Ok(PolledCheckpoint {
         store: "postgres",
         confirmed_lsn: stored.as_ref().map(|stored| stored.confirmed.lsn.to_string()),
-        gap: stored.and_then(|stored| stored.gap),
+        gap: stored.and_then(|stored| stored.gap).map(|gap| gap.to_string()),
         owned: database.is_owned().await?,
     })
 }

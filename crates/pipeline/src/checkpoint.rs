@@ -9,9 +9,10 @@
 use std::future::{Future, ready};
 
 use waljet_event::Timestamp;
-use waljet_fault::{Code, Fault};
+use waljet_fault::Fault;
 
-use crate::{Confirmed, LastCommit, StreamMark, Visible, gap_text};
+use crate::diagnosis::{Cause, StoredGap};
+use crate::{Confirmed, LastCommit, StreamMark, Visible, pending_gap};
 
 /// Up to which position all events are stored, and in which stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,8 +31,8 @@ pub struct Checkpoint {
     pub visible: Option<Visible>,
     /// The settings of the publication up to the position; `None` if they are not known yet.
     pub publication: Option<String>,
-    /// A detected gap that no operator has accepted yet, as `gap_text` writes it.
-    pub gap: Option<String>,
+    /// A detected gap that no operator has accepted yet.
+    pub gap: Option<StoredGap>,
     /// When the checkpoint was made.
     pub at: Timestamp,
 }
@@ -43,10 +44,10 @@ impl Checkpoint {
         Self { confirmed, last_commit: None, stream: None, visible: None, publication: None, gap: None, at }
     }
 
-    /// Returns whether it has a gap with this code.
+    /// Returns whether it records a gap with this cause.
     #[must_use]
-    pub fn has_gap(&self, code: Code) -> bool {
-        self.gap.as_deref().is_some_and(|text| gap_text::has_code(text, code))
+    pub fn has_gap(&self, cause: Cause) -> bool {
+        self.gap.as_ref().is_some_and(|gap| gap.cause() == cause)
     }
 }
 
@@ -70,7 +71,7 @@ impl Replace {
     pub fn permits(self, stored: &Checkpoint, new: &Checkpoint) -> Result<bool, Fault> {
         match (self, &stored.gap, &new.gap) {
             (Self::Anything, ..) => Ok(true),
-            (Self::Earlier, Some(text), None) => Err(gap_text::pending_gap(text)),
+            (Self::Earlier, Some(text), None) => Err(pending_gap(text)),
             (Self::Earlier, ..) => Ok(new.confirmed.follows(stored.confirmed)),
         }
     }
@@ -155,7 +156,7 @@ mod tests {
     fn a_later_position_and_a_gap_are_only_replaced_on_request() {
         let at = |lsn, gap: Option<&str>| {
             let confirmed = Confirmed { history: History { system_id: 1, timeline: 1 }, lsn: Lsn(lsn) };
-            Checkpoint { gap: gap.map(str::to_owned), ..Checkpoint::new(confirmed, Timestamp(0)) }
+            Checkpoint { gap: gap.map(StoredGap::from), ..Checkpoint::new(confirmed, Timestamp(0)) }
         };
         let permits = |stored, new| Replace::Earlier.permits(&stored, &new).map_err(|fault| fault.code);
         assert_eq!(permits(at(1, None), at(2, None)), Ok(true));

@@ -14,7 +14,7 @@ use waljet_event::{History, Lsn};
 use waljet_fault::Remedy::StartRelay;
 use waljet_fault::{Fault, hint};
 
-use crate::broker_view::BrokerComparison;
+use crate::diagnosis::BrokerComparison;
 use crate::error::RETENTION;
 use crate::poll::POLLED;
 use crate::{BrokerView, Checkpoint, DeadLetters, StreamMark, Visible};

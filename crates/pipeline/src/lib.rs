@@ -36,15 +36,13 @@
 #![forbid(unsafe_code)]
 
 mod as_text;
-mod broker_view;
 mod changes;
 mod checkpoint;
 pub mod clean_up;
 pub mod dead_letter;
 mod delivery;
+pub mod diagnosis;
 pub mod error;
-pub mod gap;
-mod gap_text;
 mod id_digest;
 mod identity;
 pub mod journal;
@@ -64,13 +62,11 @@ mod sink;
 mod source;
 pub mod status;
 mod store_check;
-mod stream_mark;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod tick;
 
 pub use as_text::as_text;
-pub use broker_view::{BrokerView, compare_stream};
 pub use changes::{RelayComponent, StatusChange, StatusHistory};
 pub use checkpoint::{Checkpoint, Checkpoints, NoCheckpoints, Replace};
 pub(crate) use dead_letter::WaitingCounts;
@@ -87,7 +83,7 @@ pub use delivery::run::{Pipeline, PipelineParts, Stopped};
 pub(crate) use delivery::transaction::RefusedEvent;
 pub use delivery::transaction::{Assembler, AssemblerStep, Operation};
 pub use delivery::window::{DEFAULT_MAX_EVENTS, WindowOptions};
-pub use gap_text::pending_gap;
+pub use diagnosis::{BrokerView, StoredEvent, StreamMark, StreamSample, compare_stream, pending_gap};
 pub use id_digest::{IdDigest, KnownRows};
 pub use identity::{Confirmed, Identity, LastCommit, Resume};
 pub use message::column_template::{ColumnTemplate, ColumnTemplateError, HeaderTemplate};
@@ -118,5 +114,4 @@ pub use sink::{Ack, Opened, Placement, PublisherMode, Rejection, Sink, StoredIds
 pub use source::{ChangeSource, ColumnLayout, Frame, Moves, SnapshotAtLsn, SourceChange, TableLayout, Visible};
 pub use status::{ConnectionState, EventCounts, PipelineStatus, StatusTracker, StatusTrackerOptions};
 pub use store_check::{dead_letter_store_check, store_check};
-pub use stream_mark::{StoredEvent, StreamMark, StreamSample};
 pub use tick::{aligned_interval, next_aligned_tick};

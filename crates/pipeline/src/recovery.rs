@@ -23,7 +23,6 @@ mod missing;
 mod operator;
 mod options;
 mod pass_store;
-mod plan;
 mod preparation;
 mod retained_range;
 mod rows;
@@ -35,35 +34,18 @@ use tracing::{info, warn};
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
 
-pub use self::attempts::{CatchUps, NextStep, Policy};
+pub use self::attempts::{CatchUps, NextStep};
 pub use self::missing::Forecast;
 pub use self::operator::{after_advance, after_lost_checkpoint, after_new_slot};
 pub use self::options::{Compare, InDoubt, RecoveryOptions};
 pub use self::pass_store::PassStore;
-pub use self::plan::SlotPosition;
-pub use self::retained_range::RetainedRange;
-pub use self::rows::{KnownId, Missing, RowId, Rows};
-pub use self::settled::RowAge;
-use crate::broker_view::BrokerComparison;
+pub use self::rows::{KnownId, Missing, RetainedRange, RowAge, RowId, Rows};
+use crate::diagnosis::BrokerComparison;
+pub use crate::diagnosis::catch_up::{KeptSlot, Policy, ServerState, SlotPosition};
 use crate::error::CATCH_UP;
 use crate::journal::Recorder;
 use crate::poll::POLLED;
-use crate::{
-    BrokerView, Checkpoint, Checkpoints, Confirmed, DeadLetters, Identity, KnownRows, LastCommit, Replace, Visible,
-};
-
-/// What a recovery finds at its start.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ServerState {
-    /// The identity of the server. Its publication sends the tables' rows.
-    pub server: Identity,
-    /// The relay's slot, if it exists.
-    pub slot: Option<SlotPosition>,
-    /// Whether the server is a standby. A standby does not know which transactions are still open on its primary.
-    pub standby: bool,
-    /// Whether the rows of all tables contain the transaction that wrote them.
-    pub rows_have_xid: bool,
-}
+use crate::{BrokerView, Checkpoint, Checkpoints, Confirmed, DeadLetters, KnownRows, LastCommit, Replace, Visible};
 
 /// The rows that are read from the tables: those that are visible in one snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,17 +57,6 @@ pub struct TableSnapshot {
     pub visible: Visible,
     /// How many rows must be checked.
     pub rows: u64,
-}
-
-/// The existing slot, if the relay continues with it. It has all events except those that the publication has omitted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct KeptSlot {
-    /// The position to read from.
-    pub from: Lsn,
-    /// Whether the publication contained other tables at the time of the stored checkpoint.
-    pub other_tables: bool,
-    /// Whether the slot may be moved past WAL that cannot be decoded. Events whose rows were deleted are then lost.
-    pub goes_past: bool,
 }
 
 /// One pass over events that may be missing in the stream. Events that the stream contains are skipped, by their ids.
@@ -133,7 +104,7 @@ pub trait RecoveryBackend: Rows {
     /// Reads the clock, for the stored checkpoint.
     fn now(&self) -> Timestamp;
 
-    /// Returns whether two [fingerprints](Identity::publication) of the publication describe the same tables.
+    /// Returns whether two [fingerprints](crate::Identity::publication) of the publication describe the same tables.
     fn same_tables(&self, before: Option<&str>, now: Option<&str>) -> bool;
 
     /// Reads the state of the server and the slot.

@@ -8,10 +8,10 @@ use std::{fmt, io};
 use waljet_event::History;
 use waljet_fault::Remedy::CatchUp;
 use waljet_fault::{Code, Fault, Hint, hint};
+pub(crate) use waljet_pipeline::diagnosis::{other_cluster, slot_moved};
 pub use waljet_pipeline::error::{
     CATCH_UP, PUBLICATION_MISSING, SLOT_ACTIVE, SLOT_INVALIDATED, SLOT_MISSING, SLOT_MOVED, WAL_BEHIND, WAL_REMOVED,
 };
-pub(crate) use waljet_pipeline::gap::{other_cluster, slot_moved};
 use waljet_pipeline::{Confirmed, Identity};
 pub(crate) use waljet_schema::SCHEMA_NEWER;
 pub use waljet_schema::SCHEMA_OLDER;

@@ -13,10 +13,10 @@ use waljet_fault::Remedy::{AcceptGap, CatchUp};
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Check, Fault, Finding, Remedy, hint};
 use waljet_jetstream::error::STREAM_MISSING;
+use waljet_pipeline::diagnosis::gap::{self, SlotView};
 use waljet_pipeline::error::{
     CHECKPOINT_MISSING, PUBLICATION_CHANGED, STREAM_AHEAD, other_databases_stream, own_stream,
 };
-use waljet_pipeline::gap::{self, SlotView};
 use waljet_pipeline::{BrokerView, Checkpoint, Checkpoints, compare_stream, database_went_back, pending_gap};
 use waljet_postgres::error::{SLOT_INVALIDATED, SLOT_MISSING, WAL_REMOVED};
 use waljet_postgres::installation::Relays;

@@ -166,7 +166,7 @@ impl StoredCheckpoint {
             snapshot: checkpoint.visible.as_ref().map(|visible| visible.snapshot.clone()),
             snapshot_after: checkpoint.visible.as_ref().map(|visible| visible.after.to_string()),
             publication: checkpoint.publication.clone(),
-            gap: checkpoint.gap.clone(),
+            gap: checkpoint.gap.as_deref().map(str::to_owned),
             at_unix_micros: checkpoint.at.unix_micros(),
         }
     }
@@ -184,7 +184,7 @@ impl StoredCheckpoint {
             stream: stream.map(|(stream, created)| StreamMark { stream, created, last_sequence, event }),
             visible: self.snapshot.clone().zip(after).map(|(snapshot, after)| Visible { snapshot, after }),
             publication: self.publication.clone(),
-            gap: self.gap.clone(),
+            gap: self.gap.as_deref().map(Into::into),
             at: Timestamp::from_unix_micros(self.at_unix_micros),
         })
     }

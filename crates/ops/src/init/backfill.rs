@@ -10,6 +10,7 @@ use waljet_fault::Remedy::StartRelay;
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint};
 use waljet_job::{Exit, Failure, Job, Reporter, Shutdown, halt};
+use waljet_pipeline::diagnosis::Cause;
 use waljet_pipeline::error::{CHECKPOINT_MISSING, DROP_SLOT_WARNING, ROWS_IN_DOUBT};
 use waljet_pipeline::recovery::{Compare, RecoveryOptions};
 use waljet_postgres::error::CATCH_UP;
@@ -73,7 +74,10 @@ pub(super) async fn has_finished_slot(relay: &RelayOptions) -> Result<bool, Faul
     // `CATCH_UP`.
     match checkpoint::load(relay).await {
         Err(fault) if fault.code == CHECKPOINT_MISSING => Ok(true),
-        stored => Ok(!stored?.is_some_and(|stored| stored.has_gap(CATCH_UP))),
+        stored => {
+            let cause = stored?.and_then(|stored| stored.gap).map(|gap| gap.cause());
+            Ok(!matches!(cause, Some(Cause::UnfinishedCatchUp { keeps_slot: false, .. })))
+        }
     }
 }
 

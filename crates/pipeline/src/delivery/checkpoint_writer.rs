@@ -30,11 +30,12 @@ use waljet_fault::{Action, Fault};
 use self::schedule::SaveSchedule;
 use self::state::{GapState, State, StoreContent};
 pub(crate) use self::state::{SinkProgress, resume};
+use crate::diagnosis::StoredGap;
 use crate::error::{CHECKPOINT_UNSAVED, DATABASE_CHANGED, GAP_PENDING, OTHER_CLUSTER, STREAM_AHEAD};
 use crate::journal::Recorder;
 use crate::{
     Backoff, Checkpoint, Checkpoints, Confirmed, LastCommit, PipelineOptions, Replace, RetryOptions, SnapshotAtLsn,
-    StatusTracker, checkpoint, gap_text, log_fault,
+    StatusTracker, checkpoint, log_fault,
 };
 
 /// The timeout of a save that must not delay the end of the process or of a connection.
@@ -180,7 +181,7 @@ impl<C: Checkpoints> CheckpointWriter<C> {
         if needs_no_record || checkpoint.gap.is_some() {
             return;
         }
-        let checkpoint = Checkpoint { gap: Some(gap_text::of(&fault.summary(), fault.code)), ..checkpoint };
+        let checkpoint = Checkpoint { gap: Some(StoredGap::new(&fault.summary(), fault.code)), ..checkpoint };
         match with_save_timeout(self.store.save(&checkpoint, Replace::Earlier)).await {
             Ok(()) => self.lock().gap = GapState::Stored,
             Err(error) => {

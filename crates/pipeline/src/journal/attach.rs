@@ -18,7 +18,7 @@ use super::{
     Head, JournalChange, JournalStatus, Mismatch, Opening, PageSource, PageWriter, Recorder, StreamState, find_holes,
 };
 use crate::StoredEvent;
-use crate::stream_mark::stream_went_back;
+use crate::diagnosis::stream_went_back;
 
 /// The maximum number of unjournaled messages that delay the first checkpoint. A longer backlog is left to the
 /// background [upkeep](super::upkeep).

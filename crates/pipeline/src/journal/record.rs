@@ -31,7 +31,7 @@ use super::{
     EntryOrigin, Head, Journal, JournalChange, JournalEntry, JournalPage, JournalStatus, JournaledStream, Mismatch,
     Opening, PageSource, PageWriter, Recorder, StreamState,
 };
-use crate::stream_mark::stream_went_back;
+use crate::diagnosis::stream_went_back;
 use crate::{StoredEvent, StreamMark};
 
 /// How long entries are kept if the stream removes consumed messages.

@@ -23,8 +23,8 @@ use super::{
     Head, Journal, JournalChange, JournalEntry, JournalPage, JournaledStream, PageSource, StreamState, sequences,
 };
 use crate::StoredEvent;
+use crate::diagnosis::stream_went_back;
 use crate::error::JOURNAL;
-use crate::stream_mark::stream_went_back;
 
 /// How far the NATS clock may be ahead of the relay's.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);

@@ -8,7 +8,7 @@ use waljet_fault::Fault;
 
 use super::refill::{RefillOptions, Refilled};
 use super::{JournalChange, Originals, Refill, RefillBlockReason, RefillPolicy, RefillProgress};
-use crate::broker_view::BrokerComparison;
+use crate::diagnosis::{BrokerComparison, Cause};
 use crate::error::{REFILL, STREAM_WENT_BACK};
 use crate::{BrokerView, Checkpoint, DeadLetters, Sink, StreamMark};
 
@@ -59,7 +59,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         if let Some(published) = published {
             dead_letters.set_published(&with_new_creation_time(published)).await?;
         }
-        let closed_gap = checkpoint.gap.clone().filter(|_| checkpoint.has_gap(STREAM_WENT_BACK));
+        let closed_gap = checkpoint.gap.clone().filter(|_| checkpoint.has_gap(Cause::StreamWentBack));
         self.journal.change(JournalChange::Refilled { created: refilled.created, closed_gap }).await?;
         Ok(Ok(refilled.missing))
     }

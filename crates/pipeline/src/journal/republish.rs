@@ -30,9 +30,8 @@ use super::{
     EntryOrigin, Head, Journal, JournalChange, JournalEntry, JournalReader, JournaledStream, Originals, Refill,
     RefillBlockReason, RefillPolicy, RefillProgress, StreamState, find_holes,
 };
-use crate::broker_view::BrokerComparison;
+use crate::diagnosis::{BrokerComparison, Cause, stream_went_back};
 use crate::error::{CATCH_UP_BLIND, REFILL, SAME_ID, STREAM_WENT_BACK};
-use crate::stream_mark::stream_went_back;
 use crate::{BrokerView, Checkpoint, DeadLetters, IdDigest, Opened, Placement, Sink, StoredEvent, StreamMark};
 
 /// What became of the lost events.
@@ -73,7 +72,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
             return Ok(Err(RefillBlockReason::NoJournal));
         };
         let has_loss = loss.is_some()
-            || checkpoint.has_gap(STREAM_WENT_BACK)
+            || checkpoint.has_gap(Cause::StreamWentBack)
             || lost_end(self.journal, self.stream, (last_known.as_ref(), current_mark.event), now).await?.is_some();
         if !has_loss {
             return Ok(Ok(()));
@@ -135,7 +134,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         if dead_letter_mark.is_some() {
             dead_letters.set_published(&mark).await?;
         }
-        let closes_gap = checkpoint.has_gap(STREAM_WENT_BACK) && remaining_block_reason.is_none();
+        let closes_gap = checkpoint.has_gap(Cause::StreamWentBack) && remaining_block_reason.is_none();
         let closed_gap = if closes_gap { checkpoint.gap.clone() } else { None };
         self.journal.change(JournalChange::Republished { mark, servers: state.servers, closed_gap }).await?;
         Ok(remaining_block_reason.map_or(Ok(()), Err))

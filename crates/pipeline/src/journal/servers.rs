@@ -123,7 +123,7 @@ pub enum JournalChange {
         /// When that stream was created.
         created: String,
         /// The gap to remove from the checkpoint, unless it has another one by now.
-        closed_gap: Option<String>,
+        closed_gap: Option<crate::diagnosis::StoredGap>,
     },
     /// Makes the journal [record-only](Head::is_record_only). The plan stays only for a repair.
     RecordOnly {
@@ -142,7 +142,7 @@ pub enum JournalChange {
         /// Replaces [`Head::servers`].
         servers: String,
         /// The gap to remove from the checkpoint, unless it has another one by now.
-        closed_gap: Option<String>,
+        closed_gap: Option<crate::diagnosis::StoredGap>,
     },
 }
 

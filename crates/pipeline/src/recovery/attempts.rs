@@ -1,60 +1,25 @@
 //! Decides when a relay starts a *catch-up* (publishing missed events from the outbox tables), and when it retries one.
 //! A catch-up closes a *gap*, a fault that says that events may be missing from the stream.
 
-use waljet_fault::{Action, Code, Fault};
+use waljet_fault::{Action, Fault};
 
-use crate::error::{
-    CATCH_UP, DATABASE_CHANGED, GAP_PENDING, OTHER_CLUSTER, POLL_ROWS, POLL_START, PUBLICATION_CHANGED,
-    PUBLICATION_MISSING, SLOT_ACTIVE, SLOT_INVALIDATED, SLOT_MISSING, SLOT_MOVED, STREAM_AHEAD, STREAM_WENT_BACK,
-    WAL_BEHIND, WAL_REMOVED,
-};
-use crate::gap_text;
-
-/// The gaps that a recovery closes: the missing events are in the tables, or still in the slot.
-const CLOSABLE: [Code; 13] = [
-    POLL_START,
-    POLL_ROWS,
-    SLOT_MISSING,
-    SLOT_INVALIDATED,
-    SLOT_MOVED,
-    WAL_REMOVED,
-    WAL_BEHIND,
-    DATABASE_CHANGED,
-    STREAM_AHEAD,
-    STREAM_WENT_BACK,
-    PUBLICATION_MISSING,
-    PUBLICATION_CHANGED,
-    CATCH_UP,
-];
-
-/// Which gaps a recovery may close.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Policy {
-    /// All gaps that a recovery can close.
-    Any,
-    /// Only gaps of the publication, for which no slot is dropped. An operator who repairs the publication has
-    /// confirmed that its rows must be published.
-    Publication,
-}
+use super::Policy;
+use crate::diagnosis::Cause;
+use crate::error::{CATCH_UP, OTHER_CLUSTER, SLOT_ACTIVE};
 
 /// Returns whether a recovery closes all of these gaps under a policy.
 fn closes(faults: &[Fault], policy: Policy) -> bool {
-    let codes = if policy == Policy::Any { &CLOSABLE[..] } else { &[PUBLICATION_CHANGED][..] };
-    let closable = |fault: &Fault| {
-        // A gap that an earlier run has stored comes as `GAP_PENDING`, with its own code in the message.
-        let is_stored_gap = |code: &Code| gap_text::has_code(&fault.message, *code);
-        codes.contains(&fault.code) || fault.code == GAP_PENDING && codes.iter().any(is_stored_gap)
+    let closable = |fault| match Cause::of(fault) {
+        None | Some(Cause::OtherCluster | Cause::Other) => false,
+        Some(Cause::PublicationChanged | Cause::UnfinishedCatchUp { keeps_slot: true, .. }) => true,
+        Some(_) => policy == Policy::Any,
     };
-    !faults.is_empty() && faults.iter().all(|fault| fault.action == Action::Gap && closable(fault))
+    !faults.is_empty() && faults.iter().all(closable)
 }
 
 /// Returns whether the only gap is that the stream has lost messages.
 fn is_loss_of_stream(faults: &[Fault]) -> bool {
-    let is_stored_loss =
-        |fault: &Fault| fault.code == GAP_PENDING && gap_text::has_code(&fault.message, STREAM_WENT_BACK);
-    let is_loss =
-        |fault: &Fault| fault.action == Action::Gap && (fault.code == STREAM_WENT_BACK || is_stored_loss(fault));
-    !faults.is_empty() && faults.iter().all(is_loss)
+    !faults.is_empty() && faults.iter().all(|fault| Cause::of(fault) == Some(Cause::StreamWentBack))
 }
 
 /// Tracks the catch-ups of one process, so that an unsuccessful one is not repeated forever.
@@ -130,6 +95,7 @@ impl CatchUps {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::*;
     use crate::pending_gap;
 
     #[test]

@@ -8,9 +8,10 @@
 
 use waljet_event::{Lsn, Timestamp};
 
+use crate::diagnosis::StoredGap;
 use crate::error::STREAM_WENT_BACK;
 use crate::poll::POLLED;
-use crate::{Checkpoint, Confirmed, LastCommit, gap_text};
+use crate::{Checkpoint, Confirmed, LastCommit};
 
 /// Records a gap if a newly created slot reveals that the database was restored.
 ///
@@ -26,7 +27,7 @@ pub fn after_new_slot(stored: Checkpoint, slot: Confirmed) -> Option<Checkpoint>
         confirmed: Confirmed { lsn: Lsn::ZERO, ..slot },
         last_commit: None,
         visible: None,
-        gap: Some(gap_text::new_slot_after_loss()),
+        gap: Some(StoredGap::new_slot_after_loss()),
         ..stored
     })
 }
@@ -37,7 +38,7 @@ pub fn after_new_slot(stored: Checkpoint, slot: Confirmed) -> Option<Checkpoint>
 #[must_use]
 pub fn after_lost_checkpoint(slot: Confirmed, at: Timestamp) -> Checkpoint {
     let what = "events were read from the slot, but NATS has neither a checkpoint nor one of these events";
-    let gap = Some(gap_text::of(what, STREAM_WENT_BACK));
+    let gap = Some(StoredGap::new(what, STREAM_WENT_BACK));
     Checkpoint { last_commit: Some(LastCommit::NONE), gap, ..Checkpoint::new(slot, at) }
 }
 
@@ -97,7 +98,7 @@ mod tests {
     #[test]
     fn a_moved_slot_accepts_a_gap_and_never_moves_the_checkpoint_back() {
         let accepted = Checkpoint { visible: None, publication: None, ..stored() };
-        let with_gap = Checkpoint { gap: Some("a gap".to_owned()), ..stored() };
+        let with_gap = Checkpoint { gap: Some("a gap".into()), ..stored() };
         assert_eq!(after_advance(stored(), at(1, 100)), None);
         assert_eq!(after_advance(with_gap, at(1, 50)), Some(accepted.clone()));
         assert_eq!(after_advance(stored(), at(1, 200)), Some(Checkpoint { confirmed: at(1, 200), ..accepted.clone() }));

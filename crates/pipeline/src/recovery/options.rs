@@ -9,9 +9,10 @@
 use waljet_event::{History, Lsn};
 
 use super::Policy;
+use crate::diagnosis::StoredGap;
 use crate::error::DATABASE_CHANGED;
 use crate::poll::POLLED;
-use crate::{Checkpoint, Confirmed, Identity, gap_text};
+use crate::{Checkpoint, Confirmed, Identity};
 
 /// The options of one recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,7 +77,7 @@ impl RecoveryOptions {
     pub(super) fn start(self, stored: Checkpoint, server: &Identity) -> Checkpoint {
         let history = server.history;
         if self.is_move(&stored, history) {
-            let gap = Some(gap_text::of("the database was restored into another cluster", DATABASE_CHANGED));
+            let gap = Some(StoredGap::new("the database was restored into another cluster", DATABASE_CHANGED));
             return Checkpoint { confirmed: Confirmed { history, lsn: Lsn::ZERO }, visible: None, gap, ..stored };
         }
         // Whether the rows in the checkpoint's snapshot still count as published.

@@ -17,18 +17,18 @@ use waljet_event::{Lsn, Timestamp};
 use waljet_fault::{Fault, Remedy};
 
 use super::loss::StreamLoss;
-use super::plan::{DatabaseHistory, RecoveryPlan, StoredCheckpoint, plan};
 use super::settled::{ClassifiedRows, JournalEvidence};
 use super::{
     Compare, KeptSlot, Missing, PassStore, Policy, Recovery, RecoveryBackend, RecoveryOptions, ServerState,
     retained_range, rows,
 };
-use crate::broker_view::BrokerComparison;
-use crate::error::{CATCH_UP, PUBLICATION_CHANGED, STREAM_WENT_BACK};
+use crate::diagnosis::catch_up::{DatabaseHistory, RecoveryPlan, StoredCheckpoint, plan};
+use crate::diagnosis::{BrokerComparison, Cause, StoredGap, gap};
+use crate::error::CATCH_UP;
 use crate::journal::Recorder;
 use crate::{
     BrokerView, Checkpoint, Checkpoints, Confirmed, DeadLetters, IdDigest, KnownRows, Replace, StoredEvent, StreamMark,
-    Visible, gap, gap_text,
+    Visible,
 };
 
 /// The state of PostgreSQL and NATS at the start of a recovery.
@@ -144,7 +144,7 @@ impl InitialState {
 
     /// Returns whether NATS has lost something, now or according to an earlier run.
     fn went_back(&self) -> bool {
-        self.loss().is_some() || self.stored.as_ref().is_some_and(|stored| stored.has_gap(STREAM_WENT_BACK))
+        self.loss().is_some() || self.stored.as_ref().is_some_and(|stored| stored.has_gap(Cause::StreamWentBack))
     }
 
     /// Returns whether the database was moved to another cluster, together with its checkpoint.
@@ -342,8 +342,6 @@ impl InitialState {
         settled: HashSet<IdDigest>,
     ) -> Result<Recovery, Fault> {
         let (server, kept) = (&self.server_state.server, catch_up.kept);
-        // After a crash, this code makes the next start repeat the recovery with the same choice about the slot.
-        let code = if kept.is_some() { PUBLICATION_CHANGED } else { CATCH_UP };
         let stream =
             self.comparison.as_ref().map(|comparison| &comparison.now).or(self.last_known_stream.as_ref()).cloned();
         let empty_checkpoint = || Checkpoint::new(Confirmed { history: server.history, lsn: Lsn::ZERO }, backend.now());
@@ -357,7 +355,7 @@ impl InitialState {
             last_commit: None,
             stream: if is_accepted { stream.clone() } else { still_valid.stream.clone() },
             visible: known.cloned(),
-            gap: Some(gap_text::unfinished_catch_up(catch_up.history == DatabaseHistory::Lost, code)),
+            gap: Some(StoredGap::unfinished_catch_up(kept.is_some(), catch_up.history == DatabaseHistory::Lost)),
             ..still_valid
         };
         backend.store().save(&pending, Replace::Anything).await?;

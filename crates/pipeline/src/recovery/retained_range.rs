@@ -30,21 +30,11 @@ use tracing::warn;
 use waljet_event::Lsn;
 use waljet_fault::Fault;
 
-use super::Rows;
+use super::{RetainedRange, Rows};
 use crate::{BrokerView, IdDigest, Visible};
 
 /// The first transaction id that PostgreSQL gives out. No row is before it.
 const FIRST_TRANSACTION: u64 = 3;
-
-/// What a stream has after the last message that it removed.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RetainedRange {
-    /// The ids of the events, in the order of the stream. Dead letters that an operator has retried are left out:
-    /// their rows may be far older.
-    pub events: Vec<IdDigest>,
-    /// The ids of the dead letters that were published after the last removed message, and that the stream lacks.
-    pub lost_dead_letters: HashSet<IdDigest>,
-}
 
 /// Returns a snapshot that shows exactly the rows before the line, which count as published.
 ///

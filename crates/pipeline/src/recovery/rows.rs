@@ -18,8 +18,8 @@ use waljet_fault::Remedy::{AcceptGap, CatchUp};
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, Hint, hint};
 
-use super::plan::DatabaseHistory;
-use super::{KeptSlot, RetainedRange, RowAge};
+use super::KeptSlot;
+use crate::diagnosis::catch_up::DatabaseHistory;
 use crate::error::{CATCH_UP_BLIND, DROP_SLOT_WARNING, PUBLICATION_MISSING, SAME_ID};
 use crate::journal::{Head, TableLimits};
 use crate::{BrokerView, Checkpoint, IdDigest, Identity, Visible};
@@ -58,6 +58,29 @@ pub struct KnownId {
     pub position: Position,
     /// When that event was committed.
     pub committed_at: Timestamp,
+}
+
+/// What a stream has after the last message that it removed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RetainedRange {
+    /// The ids of the events, in the order of the stream. Dead letters that an operator has retried are left out:
+    /// their rows may be far older.
+    pub events: Vec<IdDigest>,
+    /// The ids of the dead letters that were published after the last removed message, and that the stream lacks.
+    pub lost_dead_letters: HashSet<IdDigest>,
+}
+
+/// What a row shows about its age. A value is `None` if the table has no such column.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RowAge {
+    /// The row's number in insertion order.
+    pub sequence: Option<i64>,
+    /// When it was inserted, in microseconds since 1970.
+    pub created_at: Option<i64>,
+    /// The transaction that inserted it, in whichever cluster.
+    pub xid: Option<u64>,
+    /// Whether this cluster wrote it before the `snapshot` that was passed to `Rows::ages`.
+    pub is_before_snapshot: bool,
 }
 
 /// What a catch-up has to publish. Scripts rely on the member names.

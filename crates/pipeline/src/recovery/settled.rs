@@ -17,26 +17,13 @@ use tracing::warn;
 use waljet_event::{History, Lsn, Position, Timestamp, headers};
 use waljet_fault::{Fault, Remedy, hint};
 
-use super::{InDoubt, Rows};
+use super::{InDoubt, RowAge, Rows};
 use crate::error::ROWS_IN_DOUBT;
 use crate::journal::{Boundary, Head, InheritedSnapshot, Journal, JournalChange, Limit};
 use crate::{Checkpoint, IdDigest, Visible};
 
 /// How many bytes of pages are read at once.
 const READ_BYTES: usize = 512 * 1024;
-
-/// What a row shows about its age. A value is `None` if the table has no such column.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RowAge {
-    /// The row's number in insertion order.
-    pub sequence: Option<i64>,
-    /// When it was inserted, in microseconds since 1970.
-    pub created_at: Option<i64>,
-    /// The transaction that inserted it, in whichever cluster.
-    pub xid: Option<u64>,
-    /// Whether this cluster wrote it before the `snapshot` that was passed to `Rows::ages`.
-    pub is_before_snapshot: bool,
-}
 
 /// A journal that matches the stream, and so is evidence of what was published.
 pub(super) struct JournalEvidence<'a> {

@@ -128,7 +128,7 @@ impl MemoryJournal {
     async fn continue_checkpoint(
         &self,
         update: impl FnOnce(&mut StreamMark),
-        closed_gap: Option<String>,
+        closed_gap: Option<crate::diagnosis::StoredGap>,
     ) -> Result<(), Fault> {
         let checkpoints = self.checkpoints.of_another_process();
         let Some(mut checkpoint) = checkpoints.load().await? else { return Ok(()) };

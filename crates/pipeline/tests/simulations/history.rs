@@ -13,8 +13,8 @@ use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
 use waljet_pipeline::DeadLetterState::{Dead, Parked, Retry, Stored};
 use waljet_pipeline::clean_up::{ServerHistory, Snapshots, check_broker, check_history};
+use waljet_pipeline::diagnosis::gap::{self, SlotView};
 use waljet_pipeline::error::{CATCH_UP_BLIND, JOURNAL};
-use waljet_pipeline::gap::{self, SlotView};
 use waljet_pipeline::journal::{Boundary, Holes, Recorder, Refill, RefillPolicy, accept_holes, find_holes, trim};
 use waljet_pipeline::recovery::{CatchUps, NextStep, Policy, after_lost_checkpoint};
 use waljet_pipeline::testing::{

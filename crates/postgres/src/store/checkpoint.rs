@@ -320,7 +320,7 @@ pub(crate) fn checkpoint(row: &SimpleQueryRow) -> Result<Checkpoint, Fault> {
         _ => None,
     };
     let at = Timestamp::from_unix_micros(text(row, "at").parse().map_err(error::protocol)?);
-    let (publication, gap) = (optional(row, "publication"), optional(row, "gap"));
+    let (publication, gap) = (optional(row, "publication"), optional(row, "gap").map(Into::into));
     Ok(Checkpoint { confirmed: Confirmed { history, lsn }, last_commit: None, stream, visible, publication, gap, at })
 }
 

@@ -120,10 +120,13 @@ async fn a_gap_is_stored_once_even_after_a_save_whose_answer_was_lost() {
         checkpoint_writer.record_gap(&fault).await;
         let stored = checkpoint_writer.store.stored().unwrap();
         assert_eq!(
-            (stored.has_gap(fault.code), checkpoint_writer.store.writes()),
+            (
+                stored.gap.as_ref().is_some_and(|gap| gap.ends_with(&format!("[{}]", fault.code))),
+                checkpoint_writer.store.writes()
+            ),
             (is_stored, 2 + u64::from(is_stored))
         );
-        assert!(!stored.has_gap(OTHER_CLUSTER));
+        assert!(!stored.has_gap(crate::diagnosis::Cause::OtherCluster));
     }
 }
 

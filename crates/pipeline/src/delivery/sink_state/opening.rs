@@ -16,7 +16,7 @@ use waljet_fault::{Fault, hint};
 
 use super::SinkState;
 use super::generation::Generation;
-use crate::gap::other_cluster;
+use crate::diagnosis::other_cluster;
 use crate::{
     Checkpoint, Confirmed, Identity, Opened, PublisherMode, StoredEvent, StreamMark, database_went_back, error,
 };

@@ -17,7 +17,8 @@ use super::SourceTask;
 use crate::delivery::checkpoint_writer;
 use crate::delivery::history::KnownHistory;
 use crate::delivery::sink_state::SourceItem;
-use crate::{ChangeSource, Checkpoint, Checkpoints, Confirmed, ConnectionState, Identity, LastCommit, Resume, gap};
+use crate::diagnosis::gap;
+use crate::{ChangeSource, Checkpoint, Checkpoints, Confirmed, ConnectionState, Identity, LastCommit, Resume};
 
 /// A connection at which no gap was found.
 struct CheckedConnection {

@@ -211,7 +211,16 @@ async fn a_gap_ends_the_reading_and_is_stored_unless_the_next_start_repairs_it()
         source_task.source.refusals = vec![fault, Fault::new(Code::retry("away"), "away")];
         source_task.run(mpsc::channel(1).0, stopped).await.unwrap();
         assert_eq!(
-            (source_task.gap.unwrap().code, source_task.checkpoint_writer.store.stored().unwrap().has_gap(code)),
+            (
+                source_task.gap.unwrap().code,
+                source_task
+                    .checkpoint_writer
+                    .store
+                    .stored()
+                    .unwrap()
+                    .gap
+                    .is_some_and(|gap| gap.ends_with(&format!("[{code}]")))
+            ),
             (code, is_stored)
         );
     }

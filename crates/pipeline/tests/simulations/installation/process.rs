@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
 use waljet_pipeline::clean_up::check_broker;
-use waljet_pipeline::error::STREAM_WENT_BACK;
+use waljet_pipeline::diagnosis::Cause;
 use waljet_pipeline::journal::purge::Holds;
 use waljet_pipeline::journal::{
     Boundary, Journal, JournalEntry, Limit, Originals, Recorder, Refill, RefillPolicy, Survey, Surveyor, TableLimits,
@@ -169,7 +169,7 @@ impl Installation {
         // The journal in memory does not know this checkpoint.
         let checkpoint = &mut self.world.own.lock().unwrap().checkpoint;
         checkpoint.stream.iter_mut().for_each(|stream| stream.created = self.world.broker.mark().created);
-        checkpoint.gap.take_if(|_| stored.has_gap(STREAM_WENT_BACK));
+        checkpoint.gap.take_if(|_| stored.has_gap(Cause::StreamWentBack));
         Ok(())
     }
 

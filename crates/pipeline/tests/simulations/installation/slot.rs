@@ -7,8 +7,8 @@ use tokio::time::sleep;
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::{Action, Fault};
 use waljet_pgoutput::Xid;
+use waljet_pipeline::diagnosis::slot_moved;
 use waljet_pipeline::error::SLOT_MISSING;
-use waljet_pipeline::gap::slot_moved;
 use waljet_pipeline::{
     ChangeSource, Checkpoint, Checkpoints, Confirmed, Frame, Identity, Replace, Resume, SnapshotAtLsn, SourceChange,
     Visible,

@@ -146,7 +146,7 @@ impl LeaseStore for Client {
     }
 
     async fn note_gap(&self, gap: &str) -> Result<(), Fault> {
-        self.write(|own| _ = own.checkpoint.gap.get_or_insert_with(|| gap.to_owned())).await.map(drop)
+        self.write(|own| _ = own.checkpoint.gap.get_or_insert_with(|| gap.into())).await.map(drop)
     }
 
     async fn replace(&self, checkpoint: &Checkpoint, rounds: &[Round]) -> Result<(), Fault> {

@@ -93,7 +93,7 @@ impl PolledDatabase {
         let array = |oids: &[&str]| quote_literal(&format!("{{{}}}", oids.join(",")));
         if let Some(name) = self.uncovered_with_rows(&array(&covered)).await? {
             let gap = format!("table {name} has rows, and the last relay did not poll it [{POLL_START}]");
-            return self.note_gap(checkpoint.gap.insert(gap)).await;
+            return self.note_gap(checkpoint.gap.insert(gap.into())).await;
         }
         let sql = format!("UPDATE waljet.checkpoint SET tables = {}::oid[]::regclass[] WHERE {mine}", array(&listed));
         self.own_rows("store the polled tables", &sql).await?;

@@ -10,7 +10,7 @@ use std::future::Future;
 use waljet_event::Position;
 use waljet_fault::Fault;
 
-use crate::stream_mark::stream_went_back;
+use crate::diagnosis::stream_went_back;
 use crate::{DeadLetters, StreamMark, StreamSample};
 
 /// The stream and the dead letters, as they are now.

@@ -11,25 +11,46 @@
 //! WAL position of the stream's last event.
 
 use waljet_event::{Lsn, Position};
+use waljet_fault::Fault;
 use waljet_fault::Remedy::AcceptGap;
-use waljet_fault::{Code, Fault};
 
-use super::{KeptSlot, Policy, ServerState};
-use crate::error::{
-    CATCH_UP, DATABASE_CHANGED, PUBLICATION_CHANGED, PUBLICATION_MISSING, SLOT_INVALIDATED, SLOT_MISSING, SLOT_MOVED,
-    STREAM_AHEAD, STREAM_WENT_BACK, WAL_BEHIND, other_databases_stream,
-};
-use crate::stream_mark::stream_went_back;
-use crate::{Checkpoint, Confirmed, Identity, LastCommit, StreamMark, gap, gap_text};
+use super::{Cause, StoredGap, gap, stream_went_back};
+use crate::error::{CATCH_UP, STREAM_AHEAD, other_databases_stream};
+use crate::{Checkpoint, Confirmed, Identity, LastCommit, StreamMark};
 
-/// The gaps after which the relay continues with the existing slot, because the slot itself is not at fault:
-///
-/// - `PUBLICATION_CHANGED`, `PUBLICATION_MISSING`: the publication was altered, or did not exist.
-/// - `CATCH_UP`: an earlier recovery from the tables was not finished.
-/// - `STREAM_WENT_BACK`: the stream has lost messages that it had acknowledged.
-/// - `DATABASE_CHANGED`, `WAL_BEHIND`: the database has lost transactions.
-const GAPS_THAT_KEEP_THE_SLOT: [Code; 6] =
-    [PUBLICATION_CHANGED, PUBLICATION_MISSING, CATCH_UP, STREAM_WENT_BACK, DATABASE_CHANGED, WAL_BEHIND];
+/// Which gaps a recovery may close.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Policy {
+    /// All gaps that a recovery can close.
+    Any,
+    /// Only gaps of the publication, for which no slot is dropped. An operator who repairs the publication has
+    /// confirmed that its rows must be published.
+    Publication,
+}
+
+/// What a recovery finds at its start.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServerState {
+    /// The identity of the server. Its publication sends the tables' rows.
+    pub server: Identity,
+    /// The relay's slot, if it exists.
+    pub slot: Option<SlotPosition>,
+    /// Whether the server is a standby. A standby does not know which transactions are still open on its primary.
+    pub standby: bool,
+    /// Whether the rows of all tables contain the transaction that wrote them.
+    pub rows_have_xid: bool,
+}
+
+/// The existing slot, if the relay continues with it. It has all events except those that the publication has omitted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeptSlot {
+    /// The position to read from.
+    pub from: Lsn,
+    /// Whether the publication contained other tables at the time of the stored checkpoint.
+    pub other_tables: bool,
+    /// Whether the slot may be moved past WAL that cannot be decoded. Events whose rows were deleted are then lost.
+    pub goes_past: bool,
+}
 
 /// The state of the relay's slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,21 +63,21 @@ pub struct SlotPosition {
 
 /// The stored checkpoint, and what is known about its store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct StoredCheckpoint<'a> {
-    pub(super) checkpoint: &'a Checkpoint,
+pub(crate) struct StoredCheckpoint<'a> {
+    pub(crate) checkpoint: &'a Checkpoint,
     /// How many bytes the slot may be past the stored position without counting as moved, because saving a checkpoint
     /// writes WAL itself: see [`Checkpoints::own_wal`](crate::Checkpoints::own_wal).
-    pub(super) own_wal: u64,
+    pub(crate) own_wal: u64,
     /// Whether it is restored together with the database: see
     /// [`Checkpoints::in_database`](crate::Checkpoints::in_database).
-    pub(super) in_database: bool,
+    pub(crate) in_database: bool,
     /// Whether the publication contains the same tables as at the time of the checkpoint.
-    pub(super) same_tables: bool,
+    pub(crate) same_tables: bool,
 }
 
 /// What the recovery must do.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum RecoveryPlan {
+pub(crate) enum RecoveryPlan {
     /// Nothing is missing.
     Nothing,
     /// The slot contains all missing events. The relay continues with it and with this checkpoint.
@@ -76,7 +97,7 @@ pub(super) enum RecoveryPlan {
 
 /// What is known about the history of a database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum DatabaseHistory {
+pub(crate) enum DatabaseHistory {
     /// The database has lost nothing.
     Whole,
     /// The database has lost transactions whose events are in the stream.
@@ -105,7 +126,7 @@ pub(super) enum DatabaseHistory {
 /// # Errors
 ///
 /// The server or the stream belongs to another cluster, so that it is unknown what is missing.
-pub(super) fn plan(
+pub(crate) fn plan(
     server_state: &ServerState,
     stream: Option<&StreamMark>,
     stream_lost: bool,
@@ -128,7 +149,7 @@ pub(super) fn plan(
     }
     // Step 2: find the losses, including those that an earlier run has recorded as a gap.
     let history_lost = has_lost_transactions(server_state, checkpoint, tail);
-    let stream_lost = stream_lost || checkpoint.has_gap(STREAM_WENT_BACK);
+    let stream_lost = stream_lost || checkpoint.has_gap(Cause::StreamWentBack);
     if (history_lost || stream_lost) && stream.is_none() {
         let what = "cannot tell which events are missing without reading the stream, and NATS does not respond";
         return Err(Fault::new(CATCH_UP, what));
@@ -158,7 +179,8 @@ pub(super) fn plan(
     // are not needed.
     let unmoved_slot = slot.filter(|position| is_unmoved(*position, &still_valid, server, own_wal));
     let same_publication = still_valid.publication.is_none() || still_valid.publication == server.publication;
-    let is_unfinished = checkpoint.gap.as_deref().is_some_and(gap_text::is_unfinished_catch_up);
+    let cause = checkpoint.gap.as_ref().map(StoredGap::cause);
+    let is_unfinished = matches!(cause, Some(Cause::UnfinishedCatchUp { .. }));
     if let Some(position) = unmoved_slot.filter(|_| same_publication && !stream_lost && !is_unfinished) {
         // Only the database has lost transactions. Restart from the slot's position in the server's present history,
         // and forget the last commit, which may be among the lost ones.
@@ -179,8 +201,10 @@ pub(super) fn plan(
         }
     }
     // Step 5: publish from the tables. Keep an unmoved slot, unless the recorded gap requires a new one.
-    let can_keep_slot =
-        still_valid.gap.is_none() || GAPS_THAT_KEEP_THE_SLOT.iter().any(|code| still_valid.has_gap(*code));
+    let can_keep_slot = !matches!(
+        cause,
+        Some(Cause::SlotLost | Cause::PositionLost | Cause::StreamAhead | Cause::OtherCluster | Cause::Other)
+    );
     let kept = unmoved_slot.filter(|_| can_keep_slot).map(|position| KeptSlot {
         from: position.max(still_valid.confirmed.lsn),
         other_tables: !same_tables,
@@ -195,12 +219,15 @@ pub(super) fn plan(
         && still_valid.visible.is_some()
         && server_state.rows_have_xid
         && !server_state.standby
-        && still_valid.gap.as_deref().is_none_or(may_be_nothing);
+        // The events of an unfinished catch-up have other positions than the slot's, and WAL without a publication
+        // cannot be decoded.
+        && !is_unfinished
+        && cause != Some(Cause::PublicationMissing);
     // Step 7: classify the history. A checkpoint in the database is restored together with it. So if the stream has no
     // event past that checkpoint, the database has lost nothing that was published.
     let is_history_proven =
         in_database && stream.is_some() && tail.is_none_or(|tail| tail.commit_lsn < checkpoint.confirmed.lsn);
-    let history = if history_lost || still_valid.gap.as_deref().is_some_and(gap_text::follows_loss) {
+    let history = if history_lost || matches!(cause, Some(Cause::UnfinishedCatchUp { follows_loss: true, .. })) {
         DatabaseHistory::Lost
     } else if kept.is_some() || is_history_proven {
         DatabaseHistory::Whole
@@ -229,14 +256,10 @@ fn has_lost_transactions(server_state: &ServerState, checkpoint: &Checkpoint, ta
     // `includes` and `covers` both test whether a position is in the server's history. `includes` takes a confirmed
     // position, which stands for the WAL before it, and so may be exactly where its timeline ended. `covers` takes an
     // event's position, where its commit record starts, which must be before the end of an earlier timeline.
-    //
-    // The two gaps are what an earlier run has found: the server's history lacked published events
-    // (`DATABASE_CHANGED`), or its WAL ended before the confirmed position (`WAL_BEHIND`).
     is_last_commit_unverified
         || !server.includes(checkpoint.confirmed)
         || tail.is_some_and(|tail| !server.covers(&tail))
-        || checkpoint.has_gap(DATABASE_CHANGED)
-        || checkpoint.has_gap(WAL_BEHIND)
+        || checkpoint.has_gap(Cause::DatabaseWentBack)
 }
 
 /// Returns whether the relay itself can have moved the slot to `position` before the database was restored. If not, the
@@ -247,7 +270,7 @@ fn may_have_confirmed(position: Lsn, stored: &Checkpoint, server: &Identity, own
     // history that the server has. Also, no earlier run may have found the slot missing, invalidated or moved.
     position.bytes_since(lsn) <= own_wal
         && server.includes(Confirmed { history, lsn: position })
-        && ![SLOT_MISSING, SLOT_INVALIDATED, SLOT_MOVED].iter().any(|code| stored.has_gap(*code))
+        && !stored.has_gap(Cause::SlotLost)
 }
 
 /// Returns whether a slot is still where its relay left it.
@@ -259,18 +282,14 @@ fn is_unmoved(position: Lsn, stored: &Checkpoint, server: &Identity, own_wal: u6
     position.bytes_since(lsn) <= own_wal || promoted
 }
 
-/// Returns whether the check of the rows may show that a gap from an earlier run has no missing events. This is not
-/// possible after an unfinished recovery, because its events have other positions in the stream than the slot's; nor
-/// after WAL that cannot be decoded.
-fn may_be_nothing(text: &str) -> bool {
-    !gap_text::is_unfinished_catch_up(text) && !gap_text::has_code(text, PUBLICATION_MISSING)
-}
-
 #[cfg(test)]
 mod tests {
     use waljet_event::{History, Timestamp};
 
+    use waljet_fault::Code;
+
     use super::*;
+    use crate::error::{DATABASE_CHANGED, SLOT_MISSING, STREAM_WENT_BACK};
     use crate::{StoredEvent, Visible};
 
     fn history(timeline: u32) -> History {
@@ -302,7 +321,7 @@ mod tests {
             stream: Some(mark(5)),
             visible: Some(Visible { snapshot: "7:9:".into(), after: Lsn(3) }),
             publication: Some("16384:a".into()),
-            gap: gap.map(|code| format!("why [{code}]")),
+            gap: gap.map(|code| StoredGap::new("why", code)),
             at: Timestamp(0),
         }
     }
@@ -372,7 +391,7 @@ mod tests {
 
     #[test]
     fn a_repeated_recovery_still_knows_that_the_database_went_back() {
-        let gap = Some(gap_text::unfinished_catch_up(true, CATCH_UP));
+        let gap = Some(StoredGap::unfinished_catch_up(false, true));
         let unfinished = Checkpoint { gap, ..checkpoint(1000, None) };
         let plan = plan(&server_state(1, Some(1000)), Some(&mark(7)), false, stored(&unfinished, true), Policy::Any);
         assert!(matches!(plan, Ok(RecoveryPlan::Tables { history: DatabaseHistory::Lost, .. })));
