@@ -28,7 +28,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        form: ${{ fromJSON(inputs.forms || '["heavy", "simulations", "soak", "matrix", "poll", "streaming", "recipes", "workers", "newest", "webhooks", "year", "real", "hosts", "mutants"]') }}
+        form: ${{ fromJSON(inputs.forms || '["heavy", "simulations", "soak", "matrix", "incidents", "poll", "streaming", "recipes", "workers", "newest", "webhooks", "year", "real", "hosts", "mutants"]') }}
     steps:
       - uses: actions/checkout@v7
         with:

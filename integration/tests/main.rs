@@ -19,6 +19,7 @@ mod false_success;
 mod formats;
 mod full_disk;
 mod health;
+mod incidents;
 mod init;
 mod lag;
 mod metrics;

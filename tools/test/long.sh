@@ -3,6 +3,7 @@
 all_simulations='package(waljet-pipeline) & kind(test) | test(simulation::)'
 polling_simulation='package(waljet-pipeline) & kind(test) & test(/^polling::/)'
 fault_schedules='test(/^soak::/)'
+further_incidents='test(/^incidents::long::/)'
 all_recipes='test(_recipes_pass) | test(killed_and_frozen_processes) | test(consumers::lost_store::)'
 outage=test_a_provider_that_is_down_gets_few_calls_and_then_all_events
 years=conformance/test_year.py
@@ -10,14 +11,14 @@ years=conformance/test_year.py
 files_that_run_alone='/test_(examples|faults|first_invoice|go|install|providers|readme|two_services_under_load)\.py'
 
 # Each of these is a function.
-forms_with_servers='heavy soak matrix poll recipes workers streaming newest webhooks year real hosts containers debezium mutants'
+forms_with_servers='heavy soak matrix incidents poll recipes workers streaming newest webhooks year real hosts containers debezium mutants'
 
 # long [NAME [ARGUMENT...]]
 long() {
     case ${1:-} in
     '') side_by_side each_form_with_servers simulations_in_idle_time && return ;;
     heavy | soak | workers | newest | real | hosts | containers | debezium | mutants) ;;
-    simulations | matrix | poll | recipes | streaming | webhooks | year) [ $# = 1 ] || die "--long $1 takes no arguments" ;;
+    simulations | matrix | incidents | poll | recipes | streaming | webhooks | year) [ $# = 1 ] || die "--long $1 takes no arguments" ;;
     *) die "there is no long form $1; the names are: simulations $forms_with_servers" ;;
     esac
     "$@"
@@ -25,7 +26,7 @@ long() {
 
 # Each form runs in a subshell, so that its variables do not reach the next one. It fails only if it cannot begin.
 each_form_with_servers() {
-    left_to_other_forms="$fault_schedules | $all_recipes"
+    left_to_other_forms="$fault_schedules | $further_incidents | $all_recipes"
     for form in $forms_with_servers; do
         ("$form") || fail "the start of the long form $form"
     done
@@ -97,6 +98,14 @@ matrix() {
         nats=$("$WALJET_NATS_SERVER" --version | sed 's/: v/ /')
         stage "$pg with $nats" each_of "$@" </dev/null
     done <"$work/matrix"
+}
+
+incidents() {
+    use_everything release
+    # Debian and Ubuntu ship this version.
+    old=$(./tools.sh --nats 2.10) || die "no nats-server 2.10 (see above)"
+    export WALJET_OLD_NATS_SERVER="${old#*=}"
+    stage "the table of incidents on further servers" integration --profile long --filterset "$further_incidents"
 }
 
 poll() {

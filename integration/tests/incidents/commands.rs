@@ -1,0 +1,133 @@
+//! What the commands say about an installation, and whether they agree.
+
+use std::fmt;
+
+use anyhow::{Context, Result, bail, ensure};
+use serde_json::Value;
+use waljet_integration::{CliOutput, LIMIT, run_cli, wal_end};
+use waljet_testbed::{connect, wait_for};
+
+use super::site::Site;
+
+/// The exit code and the JSON report of `waljet repair`.
+#[derive(Debug)]
+pub(super) struct Report {
+    pub(super) code: i32,
+    json: Value,
+}
+
+impl Report {
+    async fn of(site: &Site, flags: &[&str]) -> Result<Self> {
+        let CliOutput { code, out, err } = run_cli(&site.rig, &[&["repair", "--json"], flags].concat()).await?;
+        let json = serde_json::from_str(&out).with_context(|| format!("repair {flags:?} ended with {code}: {err}"))?;
+        Ok(Self { code, json })
+    }
+
+    pub(super) async fn of_dry_run(site: &Site) -> Result<Self> {
+        let plan = Self::of(site, &[]).await?;
+        ensure!((plan.code == 4) == plan.has_steps(), "the exit code does not fit the plan: {plan}");
+        Ok(plan)
+    }
+
+    /// Runs the repair with the decisions that its dry run asks for. Without them, it must not succeed.
+    pub(super) async fn of_repair(site: &Site, plan: &Self) -> Result<Self> {
+        let decisions = plan.each("found", "needs");
+        if !decisions.is_empty() {
+            let undecided = Self::of(site, &["--yes"]).await?;
+            ensure!(undecided.code == 4, "the repair has not waited for {decisions:?}: {undecided}");
+        }
+        Self::of(site, &[&["--yes"], &decisions[..]].concat()).await
+    }
+
+    /// Returns a member of each element of a list, without repeats.
+    fn each(&self, list: &str, member: &str) -> Vec<&str> {
+        let elements = self.json[list].as_array().into_iter().flatten();
+        let mut values: Vec<&str> = elements.filter_map(|element| element[member].as_str()).collect();
+        values.sort_unstable();
+        values.dedup();
+        values
+    }
+
+    pub(super) fn has_steps(&self) -> bool {
+        !self.each("steps", "kind").is_empty()
+    }
+
+    pub(super) fn needs(&self, flag: &str) -> bool {
+        self.each("found", "needs").contains(&flag)
+    }
+
+    /// Checks that a repair has run the steps of its dry run, and no others, with the losses that it announced.
+    pub(super) fn check_follows(&self, plan: &Self) -> Result<()> {
+        let are_done = self.json["steps"].as_array().into_iter().flatten().all(|step| step["done"] == true);
+        let is_same = self.each("steps", "what") == plan.each("steps", "what")
+            && self.json["loses_events"] == plan.json["loses_events"];
+        ensure!(are_done && is_same && [0, 3].contains(&self.code), "planned: {plan}\ndone: {self}");
+        Ok(())
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "exit code {}, {:#}", self.code, self.json)
+    }
+}
+
+/// Asks `check`, `status` and the dry run, and compares their answers with what a relay then does. Returns whether the
+/// relay continues by itself, and the plan for what is left to repair after it has tried.
+pub(super) async fn verdict(site: &mut Site) -> Result<(bool, Report)> {
+    let check = run_cli(&site.rig, &["check"]).await?;
+    let status = run_cli(&site.rig, &["status"]).await?;
+    let plan = Report::of_dry_run(site).await?;
+    let answers = format!(
+        "check, {}: {}{}\nstatus, {}: {}{}\nthe dry run, {plan}",
+        check.code, check.out, check.err, status.code, status.out, status.err
+    );
+
+    let stopped_at = run(site).await.with_context(|| answers.clone())?;
+    site.stop_relay().await?;
+    let left = Report::of_dry_run(site).await?;
+    match &stopped_at {
+        Some(code) => {
+            let names_it = |output: &CliOutput| format!("{}{}", output.out, output.err).contains(&format!("[{code}]"));
+            let agree = check.code == 3
+                && names_it(&check)
+                && [3, 4].contains(&status.code)
+                && names_it(&status)
+                && plan.each("found", "code").contains(&code.as_str());
+            ensure!(agree, "the relay has stopped at {code}, but:\n{answers}");
+            ensure!(left.each("steps", "what") == plan.each("steps", "what"), "before: {plan}\nafter a start: {left}");
+        }
+        // No relay was publishing, so `status` reports a problem in any case.
+        None => ensure!(check.code == 0 && status.code != 0, "the relay has continued, but:\n{answers}"),
+    }
+    Ok((stopped_at.is_none(), left))
+}
+
+/// Starts a relay, and returns the code of the fault at which it stops, or `None` once it has published everything.
+async fn run(site: &mut Site) -> Result<Option<String>> {
+    let (end, client) = (wal_end(&site.rig).await?, connect(&site.rig.postgres.url()).await?);
+    let is_published = format!(
+        "SELECT FROM pg_replication_slots, waljet.checkpoint
+         WHERE active AND confirmed_flush_lsn >= '{end}' AND confirmed_lsn >= '{end}' AND gap IS NULL"
+    );
+    let earlier_log = site.rig.log().len();
+    site.rig.start_relay()?;
+    wait_for("the relay to publish or to stop", LIMIT, async || {
+        if site.rig.relay()?.ended()?.is_some() {
+            let log = site.rig.log().split_off(earlier_log);
+            let error = log.lines().rfind(|line| line.starts_with("error: ")).context("no error was printed")?;
+            let code = error.rsplit_once('[').map(|(_, code)| code.trim_end_matches(']').to_owned());
+            return Ok(Some(code));
+        }
+        let readiness = site.rig.get("/readyz").await?;
+        // The relay waits for a stream that is missing, since somebody may be about to create it.
+        if readiness.body.contains("[stream-missing]") {
+            return Ok(Some(Some("stream-missing".to_owned())));
+        }
+        if readiness.status != 200 || client.query(&is_published, &[]).await?.is_empty() {
+            bail!("{}", readiness.body);
+        }
+        Ok(Some(None))
+    })
+    .await
+}
