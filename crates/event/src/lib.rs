@@ -16,6 +16,7 @@ mod pattern;
 mod position;
 mod rate;
 mod replayed;
+mod sequence_search;
 mod subject;
 mod subject_space;
 mod timestamp;
@@ -26,6 +27,7 @@ pub use pattern::{InvalidPattern, check_pattern, is_space, matches_pattern, patt
 pub use position::{History, Position};
 pub use rate::Rate;
 pub use replayed::{kept_copy_key, original_id, replayed_id};
+pub use sequence_search::SequenceSearch;
 pub use subject::{InvalidSubject, Subject};
 pub use subject_space::SubjectSpace;
 pub use timestamp::Timestamp;

@@ -15,8 +15,8 @@ mod tests;
 use std::fmt::Debug;
 use std::ops::Range;
 
-use waljet_event::Timestamp;
 use waljet_event::filter::covers;
+use waljet_event::{SequenceSearch, Timestamp};
 use waljet_fault::Fault;
 
 pub use self::holds::{ConsumerList, DURABLE_THRESHOLD, Holds, ListedConsumer, listing_pause};
@@ -158,15 +158,13 @@ async fn first_match(
 /// Finds the first of these sequences whose message was stored at `time` or later, by a binary search.
 pub(super) async fn first_stored_since(
     stream: &dyn PurgeableStream,
-    Range { mut start, mut end }: Range<u64>,
+    sequences: Range<u64>,
     time: Timestamp,
 ) -> Result<u64, Fault> {
-    while start < end {
-        let middle = start.midpoint(end);
-        match stream.next_message(">", middle).await? {
-            Some((sequence, stored_at)) if stored_at < time => start = sequence + 1,
-            _ => end = middle,
-        }
+    let mut search = SequenceSearch::new(sequences);
+    while let Some(probe) = search.probe() {
+        let found = stream.next_message(">", probe.start).await?;
+        search.narrow(found.filter(|(_, stored_at)| *stored_at < time).map(|(sequence, _)| sequence));
     }
-    Ok(end)
+    Ok(search.result())
 }

@@ -8,6 +8,8 @@ use std::ops::RangeInclusive;
 
 use serde_json::json;
 
+use waljet_event::SequenceSearch;
+
 use super::{Broker, Info};
 use crate::absences::{around, outside, within};
 use crate::{Absences, Copies, Extent, Part, Refused, Selection, copies};
@@ -125,18 +127,16 @@ impl Broker {
     /// Counts the lost copies of one replay, by binary search. A stream loses its newest messages, so the lost copies
     /// follow the surviving ones.
     async fn count_lost(&self, copies: &[RangeInclusive<u64>], (from, to): (u64, u64)) -> Result<u64, Refused> {
-        let (mut low, mut high) = (from, to + 1);
-        // Usually all copies are lost, so the first probe is at the start of the range, not in its middle.
-        let mut probe = low;
-        while low < high {
-            let next = within(copies, (probe, high - 1)).next();
-            match next {
-                Some((copy, _)) if self.stored_message(copy, Part::Headers).await?.is_some() => low = copy + 1,
-                _ => high = probe,
-            }
-            probe = low.midpoint(high);
+        // Usually all copies are lost.
+        let mut search = SequenceSearch::new(from..to + 1).expecting_start();
+        while let Some(probe) = search.probe() {
+            let next = within(copies, (probe.start, probe.end - 1)).next();
+            search.narrow(match next {
+                Some((copy, _)) => self.stored_message(copy, Part::Headers).await?.map(|_| copy),
+                None => None,
+            });
         }
-        Ok(within(copies, (low, to)).map(|(first, last)| last + 1 - first).sum())
+        Ok(within(copies, (search.result(), to)).map(|(first, last)| last + 1 - first).sum())
     }
 
     /// Returns the sequences of the replay copies that this reader does not want.

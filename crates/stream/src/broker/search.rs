@@ -3,14 +3,11 @@
 //! It uses an exponential search backwards from the end, and then a binary search over sequences. A JetStream consumer
 //! with a start time is no alternative: its replica may be behind, and the account may not allow consumers.
 
+use waljet_event::SequenceSearch;
+
 use super::Broker;
 use crate::refill::is_refilled;
 use crate::{Message, Refused, StreamPosition};
-
-/// The distance of the first probe from the end, and the factor by which it grows (exponential search). Most searches
-/// are for recent positions, so old messages that are out of order cannot mislead them.
-const FIRST_STEP: u64 = 1024;
-const STEP_FACTOR: u64 = 8;
 
 impl Broker {
     /// Returns a position that precedes all messages stored after `position.stored_at`. In a merged stream (one with
@@ -31,18 +28,15 @@ impl Broker {
     pub(crate) async fn last_where(
         &self,
         mut low: StreamPosition,
-        mut end: u64,
+        end: u64,
         is_before: &(dyn Fn(&Message) -> bool + Sync),
     ) -> Result<StreamPosition, Refused> {
-        let mut step = FIRST_STEP;
-        while low.sequence + 1 < end {
-            // Probe `step` sequences before the end, until that is further back than the middle. Then bisect.
-            let middle = low.sequence.midpoint(end).max(end.saturating_sub(step));
-            match self.first_id(middle).await? {
-                Some(found) if found.position.sequence < end && is_before(&found) => low = found.position,
-                _ => end = middle,
-            }
-            step = step.saturating_mul(STEP_FACTOR);
+        let mut search = SequenceSearch::new(low.sequence + 1..end).expecting_end();
+        while let Some(probe) = search.probe() {
+            let found = self.first_id(probe.start).await?;
+            let earlier = found.filter(|found| found.position.sequence < probe.end && is_before(found));
+            search.narrow(earlier.as_ref().map(|found| found.position.sequence));
+            low = earlier.map_or(low, |found| found.position);
         }
         Ok(low)
     }

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use waljet_config::Config;
+use waljet_event::SequenceSearch;
 use waljet_event::{Timestamp, headers};
 use waljet_fault::{Fault, hint};
 use waljet_jetstream::{SeekTarget, find_commit};
@@ -150,15 +151,19 @@ impl StreamSearch<'_> {
 
     /// Finds the sequence at which the message of a row is expected, by binary search over sequences.
     async fn expected_sequence(&self, row: &OutboxRow, outbox: &OutboxSearch) -> Result<u64, Fault> {
-        let Range { start: mut low, end: mut high } = self.stream.bounds.sequences();
-        while high - low > RADII[0] / 2 {
-            let middle = low.midpoint(high);
-            match self.next(middle).await?.filter(|message| message.position.sequence < high) {
-                Some(message) if outbox.is_before(&message, row).await? => low = message.position.sequence,
-                _ => high = middle,
+        let sequences = self.stream.bounds.sequences();
+        let (mut search, mut expected) =
+            (SequenceSearch::new(sequences.clone()).with_precision(RADII[0] / 2), sequences.start);
+        while let Some(probe) = search.probe() {
+            match self.next(probe.start).await?.filter(|message| probe.contains(&message.position.sequence)) {
+                Some(message) if outbox.is_before(&message, row).await? => {
+                    expected = message.position.sequence;
+                    search.narrow(Some(expected));
+                }
+                _ => search.narrow(None),
             }
         }
-        Ok(low)
+        Ok(expected)
     }
 
     /// Returns whether all events have rows, and the row of the stream's oldest message has not been cleaned up.
