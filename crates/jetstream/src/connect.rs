@@ -7,7 +7,6 @@ pub(crate) mod api_error;
 pub(crate) mod client;
 pub(crate) mod credentials;
 mod encryption;
-pub(crate) mod foreign_id;
 pub(crate) mod raw_connection;
 pub(crate) mod stored;
 pub(crate) mod version;

@@ -33,13 +33,12 @@ pub mod test_stream;
 
 pub use async_nats::Client;
 pub use connect::client::connect;
-pub use connect::foreign_id::ForeignId;
 pub use durables::{
     ConsumerAdmin, ConsumerListing, ConsumerRecord, ConsumerReport, MAX_RECORDED_CONSUMERS, RecordedConsumer,
 };
 pub use error::CODES;
 pub use journal::StreamOfJournal;
-pub use options::{Auth, Matching, ModeChoice, NatsOptions, PublisherOptions, Secret, StreamOptions, TlsOptions};
+pub use options::{Auth, ModeChoice, NatsOptions, PublisherOptions, Secret, StreamOptions, TlsOptions};
 pub use publish::limits::{largest_message, max_payload};
 pub use publish::open::works_with_other_publishers;
 pub use publish::sink_state::JetStreamSink;
@@ -63,5 +62,6 @@ pub use setup::refill::{check_capacity_for_refill, check_for_refill};
 pub use setup::removal::delete_stream;
 pub use store::checkpoint::{CHECKPOINT_BUCKET, CheckpointBucket};
 pub use store::dead_letter::{DEAD_LETTER_BUCKET, DeadLetterBucket};
+pub use waljet_pipeline::read_back::{ForeignId, Matching};
 pub use waljet_stream::RefillNote;
 pub use waljet_stream::gap::Gap;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use waljet_event::SubjectSpace;
 use waljet_fault::{Action, Fault};
 use waljet_pipeline::PublisherMode;
+pub(crate) use waljet_pipeline::read_back::Matching;
 
 use crate::error;
 
@@ -276,27 +277,10 @@ impl PublisherOptions {
     }
 }
 
-/// How the sink recognizes an event among the stored messages, so that it does not publish the event again.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Matching {
-    /// Id and commit LSN: two rows with the same id are two events.
-    #[default]
-    Position,
-    /// The id: for events that are read from the table, which does not contain their commit LSN. All ids are read
-    /// before the first event is sent; each takes 32 bytes of memory.
-    Id,
-    /// The id of a copy that a replay publishes, among the messages since the replay began. The relay publishes to the
-    /// same stream, so it counts as shared.
-    Copies,
-    /// Like `Copies`, but among all messages, for a replay that resumes an earlier one. Each id takes 32 bytes of
-    /// memory.
-    AllCopies,
-}
-
 /// The default number of messages in flight, which equals the pipeline's limit of unacknowledged events.
 pub(crate) const DEFAULT_WINDOW: usize = waljet_pipeline::DEFAULT_MAX_EVENTS;
 /// The maximum number of messages in flight. A larger window would only increase latency.
-pub(crate) const MAX_WINDOW: usize = 4096;
+pub(crate) const MAX_WINDOW: usize = waljet_pipeline::read_back::MAX_REORDERING;
 /// The default acknowledgement timeout. Readiness must report an unresponsive server within 10 s.
 pub(crate) const DEFAULT_ACK_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -1,7 +1,7 @@
 //! Reads the content of a stream, for the relay and for commands.
 //!
-//! Before the relay resumes publishing, `tail` finds its last event, and `readback` finds the unconfirmed events that
-//! are already stored. `find` and `seek` serve `waljet seek`. An *archive* rebuilds from PostgreSQL the messages that
+//! Before the relay resumes publishing, `tail` finds its last event, and `scan` reads the headers for the
+//! [read-back](waljet_pipeline::read_back). `find` and `seek` serve `waljet seek`. An *archive* rebuilds from PostgreSQL the messages that
 //! NATS has evicted.
 
 pub(crate) mod bulk;
@@ -9,7 +9,6 @@ pub(crate) mod durable;
 pub(crate) mod existing;
 pub(crate) mod expiry;
 pub(crate) mod find;
-pub(crate) mod readback;
 pub(crate) mod recent;
 pub(crate) mod removed;
 pub(crate) mod scan;

@@ -54,7 +54,7 @@ mod observer;
 mod options;
 mod pause;
 pub mod poll;
-mod read_back;
+pub mod read_back;
 pub mod recovery;
 mod repeats;
 mod retry;

@@ -1,5 +1,16 @@
-//! The result of a *read-back*: before publishing, the relay reads the end of the stream to learn which events are
-//! already stored. This module describes what that cost, and whether removed messages left the result incomplete.
+//! Says which events are already stored. Before it publishes, the sink reads the end of the stream (the *read-back*),
+//! and the relay skips the events that it finds. So deduplication does not depend on JetStream's duplicate window.
+//!
+//! - `search` decides which sequences to read, and `collector` turns their headers into the set of stored events.
+//! - `lookups` searches the stream for particular events.
+//! - Both read through a [`HeaderReader`], which the NATS adapter and the simulated broker implement.
+
+mod collector;
+mod foreign_id;
+mod headers;
+mod lookups;
+mod reader;
+mod search;
 
 use std::fmt;
 use std::time::Duration;
@@ -7,7 +18,29 @@ use std::time::Duration;
 use serde::{Serialize, Serializer};
 use waljet_event::{Position, Timestamp};
 
+pub use self::foreign_id::ForeignId;
+pub use self::headers::StoredHeaders;
+pub use self::lookups::{find_after, find_dead_letters, find_recent, read_copies};
+pub use self::reader::{HeaderReader, MAX_IDS, MAX_REORDERING, OnHeaders, ReadLimits, StreamExtent};
+pub use self::search::{FOREIGN_SEARCH_LIMIT, ReadBackScope, read_back};
 use crate::as_text;
+
+/// How the sink recognizes an event among the stored messages, so that it does not publish the event again.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Matching {
+    /// Id and commit LSN: two rows with the same id are two events.
+    #[default]
+    Position,
+    /// The id: for events that are read from the table, which does not contain their commit LSN. All ids are read
+    /// before the first event is sent; each takes 32 bytes of memory.
+    Id,
+    /// The id of a copy that a replay publishes, among the messages since the replay began. The relay publishes to the
+    /// same stream, so it counts as shared.
+    Copies,
+    /// Like `Copies`, but among all messages, for a replay that resumes an earlier one. Each id takes 32 bytes of
+    /// memory.
+    AllCopies,
+}
 
 /// The cost of finding out which events a stream contains, and which information it no longer has.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]

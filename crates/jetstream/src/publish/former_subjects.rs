@@ -9,8 +9,11 @@
 //! - Otherwise, if the stream has other subjects or publishers, some subjects may have changed. Only the messages near
 //!   the relay's last event (the *tail*) are read, because that is where a crash leaves unconfirmed events.
 
+use std::ops::ControlFlow;
+
 use waljet_event::{Position, SubjectSpace};
 use waljet_fault::Fault;
+use waljet_pipeline::read_back::{FOREIGN_SEARCH_LIMIT, MAX_IDS, MAX_REORDERING, StoredHeaders};
 use waljet_pipeline::{IdDigest, StreamMark};
 use waljet_stream::stored_subjects;
 
@@ -18,8 +21,8 @@ use crate::connect::api::{JetStreamApi, StreamInfo};
 use crate::options::StreamOptions;
 use crate::publish::open::has_foreign_subjects;
 use crate::publish::sink_state::JetStreamSink;
-use crate::read::readback::{MAX_REORDERING, read_any_subject};
-use crate::read::tail::{Tail, search};
+use crate::read::scan::HeaderScan;
+use crate::read::tail::Tail;
 
 impl JetStreamSink {
     /// Returns the id digests of the events at or after the WAL position `from` that are stored under former subjects.
@@ -60,11 +63,19 @@ async fn read(
         last
     } else if has_grown_since_checkpoint && (tail.other_publisher || has_foreign_subjects(info, space)) {
         let last_known_event = seen.last_sequence.max(tail.sequence);
-        last.min(last_known_event + search::LIMIT)
+        last.min(last_known_event + FOREIGN_SEARCH_LIMIT)
     } else {
         return Ok(Vec::new());
     };
     // Start before the checkpoint's sequence, because events may be stored out of order.
     let start = seen.last_sequence.saturating_sub(MAX_REORDERING as u64).max(info.state.first_seq).max(1);
-    read_any_subject(api, (stream, info), start..=end, from).await
+    // Each digest includes the transaction, so only a relay whose ids collide within one transaction could match.
+    let mut found = Vec::new();
+    let mut on_message = |message: &StoredHeaders| {
+        let position = message.position.filter(|position| from.at_or_before(position));
+        found.extend(message.id.zip(position).map(|(id, position)| (id.at(position.commit_lsn), position)));
+        if found.len() < MAX_IDS { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    };
+    HeaderScan::of_all_subjects(api, stream, info).read(start..=end, &mut on_message).await?;
+    Ok(found)
 }

@@ -15,6 +15,7 @@ use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout};
 use waljet_event::{Position, SubjectSpace};
 use waljet_fault::{Action, Fault};
+use waljet_pipeline::read_back::{ReadBackScope, read_back, read_copies};
 use waljet_pipeline::{Missing, Opened, PublisherMode, ReadBack, StreamMark, StreamSample};
 
 use crate::connect::api::{JetStreamApi, StreamInfo, nanos};
@@ -32,8 +33,7 @@ use crate::publish::sink_state::{JetStreamSink, no_generation};
 use crate::publish::snapshot::SinkWatch;
 use crate::publish::verifier::{SharedStream, Verifier};
 use crate::publish::{atomic, fast};
-use crate::read::readback::{ReadBackScope, read_back_within, read_copies};
-use crate::read::removed::front_removed;
+use crate::read::scan::front_removed;
 use crate::read::tail;
 use crate::read::tail::Tail;
 
@@ -75,23 +75,25 @@ impl JetStreamSink {
         self.has_used_lanes |= mode == PublisherMode::Lanes;
         let StreamOptions { stream, subject_space, .. } = &self.stream;
         let seen = seen.filter(|seen| seen.stream == *stream);
+        let matching = self.publisher.matching;
         let scope = ReadBackScope {
+            from: if matching == Matching::Id { first_from } else { *from },
+            matching,
             known: seen.and_then(|seen| seen.event),
             // Skip the messages that predate the relay, unless the tail is now below that boundary. Then the stream has
             // lost messages, and has reused their sequences for later events.
             first: if tail.sequence >= self.history_end { self.history_end } else { 0 },
             compares_subjects: self.publisher.shared && info.config.subject_transform.is_none(),
             may_be_reordered: self.has_used_lanes,
+            ..tail.scope()
         };
         // Later read-backs need not search the messages that predate the relay's takeover of the stream.
         self.history_end = tail.history.as_ref().map_or(scope.first, |history| history.first);
-        let (mut stored, mut read_back) = match self.publisher.matching {
-            matching @ (Matching::Position | Matching::Id) => {
-                let from = if matching == Matching::Id { &first_from } else { from };
-                read_back_within(&api, (stream, subject_space), (&info, &tail), (from, matching), scope).await?
-            }
-            Matching::Copies => read_copies(&api, stream, subject_space, &info, started_at).await?,
-            Matching::AllCopies => read_copies(&api, stream, subject_space, &info, 0).await?,
+        let mut scan = self.scan(&api, &info);
+        let (mut stored, mut read_back) = match matching {
+            Matching::Position | Matching::Id => read_back(&mut scan, scope).await?,
+            Matching::Copies => read_copies(&mut scan, started_at).await?,
+            Matching::AllCopies => read_copies(&mut scan, 0).await?,
         };
         let shared_stream = SharedStream {
             api: api.clone(),
@@ -171,6 +173,7 @@ impl JetStreamSink {
             tail: tail.event(),
             stored,
             read_back: ReadBack {
+                messages: tail.messages_read + read_back.messages,
                 took: began.elapsed(),
                 has_other_publishers: may_have_other_publishers,
                 removes_at_once,

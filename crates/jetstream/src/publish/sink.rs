@@ -13,8 +13,11 @@ use tokio::time::{Instant, sleep_until};
 use waljet_event::Position;
 use waljet_fault::{Action, Fault, hint};
 use waljet_pipeline::dead_letter::LetterSearch;
-use waljet_pipeline::{Ack, IdDigest, Opened, OutboundMessage, Placement, PublisherMode, Rejection, Sink, StreamMark};
+use waljet_pipeline::{
+    Ack, IdDigest, Opened, OutboundMessage, Placement, PublisherMode, Rejection, Sink, StreamMark, read_back,
+};
 
+use crate::connect::api::{JetStreamApi, StreamInfo};
 use crate::connect::client::Violation;
 use crate::connect::raw_connection::ServerEvent;
 use crate::options::Matching;
@@ -26,7 +29,7 @@ use crate::publish::generation::{BATCH_END_SUFFIX, GenerationEnd, ResponseOutcom
 use crate::publish::sink_state::{JetStreamSink, no_generation};
 use crate::publish::stream_check::check_stream;
 use crate::publish::verifier::Verifier;
-use crate::read::readback;
+use crate::read::scan::HeaderScan;
 use crate::{error, subject};
 
 impl Sink for JetStreamSink {
@@ -98,18 +101,18 @@ impl Sink for JetStreamSink {
     }
 
     async fn find(&mut self, ids: &HashSet<IdDigest>, sequence: u64) -> Result<HashMap<IdDigest, u64>, Fault> {
-        let api = self.api(self.nats.connect_timeout).ok_or_else(no_generation)?;
-        readback::find_after(&api, &self.stream, ids, sequence).await
+        let (api, info) = self.current_state().await?;
+        read_back::find_after(&mut self.scan(&api, &info), ids, sequence).await
     }
 
     async fn find_recent(&mut self, ids: &HashSet<IdDigest>) -> Result<HashMap<IdDigest, Position>, Fault> {
-        let api = self.api(self.nats.connect_timeout).ok_or_else(no_generation)?;
-        readback::find_recent(&api, &self.stream, ids).await
+        let (api, info) = self.current_state().await?;
+        read_back::find_recent(&mut self.scan(&api, &info), ids).await
     }
 
     async fn find_dead_letters(&mut self, search: &LetterSearch) -> Result<Vec<(u64, u64)>, Fault> {
-        let api = self.api(self.nats.connect_timeout).ok_or_else(no_generation)?;
-        readback::find_dead_letters(&api, &self.stream, search).await
+        let (api, info) = self.current_state().await?;
+        read_back::find_dead_letters(&mut self.scan(&api, &info), search).await
     }
 
     async fn ack(&mut self) -> Result<Ack, Rejection> {
@@ -120,6 +123,17 @@ impl Sink for JetStreamSink {
 }
 
 impl JetStreamSink {
+    async fn current_state(&self) -> Result<(JetStreamApi, StreamInfo), Fault> {
+        let api = self.api(self.nats.connect_timeout).ok_or_else(no_generation)?;
+        let info = api.state(&self.stream.stream).await?;
+        Ok((api, info))
+    }
+
+    /// Returns a reader of the messages on the relay's subjects.
+    pub(crate) fn scan<'a>(&'a self, api: &'a JetStreamApi, info: &'a StreamInfo) -> HeaderScan<'a> {
+        HeaderScan::new(api, &self.stream.stream, &self.stream.subject_space, info)
+    }
+
     /// The event loop: sends queued messages and handles responses, until an acknowledgement has passed all stages or
     /// the generation ends.
     async fn next_ack(&mut self) -> Result<Ack, Rejection> {

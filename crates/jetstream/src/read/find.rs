@@ -12,12 +12,12 @@ use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint};
 use waljet_pipeline::IdDigest;
 use waljet_pipeline::locate::{Bound, EventSample, Locator};
+use waljet_pipeline::read_back::MAX_REORDERING;
 use waljet_stream::Message;
 use waljet_stream::reader::{Bounds, Detail, Stream};
 
 use crate::connect::stored::StoredHeaders;
 use crate::error::EVENT_NOT_FOUND;
-use crate::read::readback::MAX_REORDERING;
 
 /// The position to search for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,15 +7,15 @@ use std::sync::atomic::Ordering;
 
 use async_nats::{Client, HeaderMap, jetstream};
 use waljet_event::{History, Lsn, Position, Timestamp, headers};
+use waljet_pipeline::read_back::{
+    HeaderReader, MAX_REORDERING, ReadBackScope, find_after, find_dead_letters, find_recent, read_back, read_copies,
+};
 use waljet_pipeline::testing::letter_search;
-use waljet_pipeline::{IdDigest, Missing};
+use waljet_pipeline::{IdDigest, Missing, ReadBack, StoredIds};
 use waljet_testbed::{Nats, NatsOptions as ServerOptions, Pair};
 
-use super::readback::{
-    IdCollector, MAX_REORDERING, ReadBackScope, find_after, find_dead_letters, find_recent, read_back,
-    read_back_within, read_copies,
-};
 use super::removed::read_retained_range;
+use super::scan::HeaderScan;
 use super::tail::info_and_tail;
 use crate::connect::api::{JetStreamApi, StreamInfo};
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, Matching, NatsOptions, StreamOptions};
@@ -77,20 +77,26 @@ impl ServerFixture {
         }
     }
 
+    fn scan<'a>(&'a self, info: &'a StreamInfo) -> HeaderScan<'a> {
+        HeaderScan::new(&self.api, STREAM, &SPACE.into(), info)
+    }
+
+    async fn read(&self, from: u64, matching: Matching) -> (StoredIds, ReadBack) {
+        let (info, tail) = info_and_tail(&self.api, STREAM, &SPACE.into()).await.unwrap();
+        let scope = ReadBackScope { from: position(from), matching, ..tail.scope() };
+        read_back(&mut self.scan(&info), scope).await.unwrap()
+    }
+
     /// Reads back from event `from`. Returns the stored ids, and what the stream may have removed.
     async fn read_back(&self, from: u64, matching: Matching) -> (HashSet<IdDigest>, Option<Missing>) {
-        let (info, tail) = info_and_tail(&self.api, STREAM, &SPACE.into()).await.unwrap();
-        let (stored, report) =
-            read_back(&self.api, STREAM, &SPACE.into(), &info, &tail, &position(from), matching).await.unwrap();
+        let (stored, report) = self.read(from, matching).await;
         assert_eq!((report.found, stored.through), (stored.ids.len() as u64, None));
         (stored.ids, report.missing)
     }
 
     /// Returns how many messages a read-back needs after it has found the tail.
     async fn cost(&self, from: u64) -> u64 {
-        let (info, tail) = info_and_tail(&self.api, STREAM, &SPACE.into()).await.unwrap();
-        let read = read_back(&self.api, STREAM, &SPACE.into(), &info, &tail, &position(from), Matching::Position).await;
-        read.unwrap().1.messages - tail.messages_read
+        self.read(from, Matching::Position).await.1.messages
     }
 }
 
@@ -107,10 +113,10 @@ async fn a_read_back_finds_later_events_and_dead_letters_and_no_copies() {
     server.publish(6..=8, Some(headers::REPLAY)).await;
     assert_eq!(server.read_back(5, Matching::Id).await, ([id(0)].into(), None));
     let info = server.api.state(STREAM).await.unwrap();
-    let (copies, report) = read_copies(&server.api, STREAM, &SPACE.into(), &info, 6).await.unwrap();
+    let (copies, report) = read_copies(&mut server.scan(&info), 6).await.unwrap();
     assert_eq!((copies.ids, report.found, report.messages), ([id(7), id(8)].into(), 2, 2));
     assert!(!report.took.is_zero());
-    let found = find_after(&server.api, &StreamOptions::default(), &[id(1), id(3), id(0)].into(), 1).await;
+    let found = find_after(&mut server.scan(&info), &[id(1), id(3), id(0)].into(), 1).await;
     assert_eq!(found.unwrap(), HashMap::from([(id(3), 3), (id(0), 5)]));
 }
 
@@ -125,10 +131,9 @@ async fn only_an_event_on_the_same_timeline_can_have_overtaken_the_tail() {
     server.client.request_with_headers("outbox.a", all, "".into()).await.unwrap();
     server.publish([1, 4, 2], None).await;
 
-    let (space, scope) = (SPACE.into(), ReadBackScope { may_be_reordered: true, ..ReadBackScope::default() });
-    let (info, tail) = info_and_tail(&server.api, STREAM, &space).await.unwrap();
-    let from = (&position(3), Matching::Id);
-    let (stored, _) = read_back_within(&server.api, (STREAM, &space), (&info, &tail), from, scope).await.unwrap();
+    let (info, tail) = info_and_tail(&server.api, STREAM, &SPACE.into()).await.unwrap();
+    let scope = ReadBackScope { from: position(3), matching: Matching::Id, may_be_reordered: true, ..tail.scope() };
+    let (stored, _) = read_back(&mut server.scan(&info), scope).await.unwrap();
     assert_eq!(stored.ids, [id(4)].into());
 }
 
@@ -153,14 +158,10 @@ async fn a_removed_message_matters_unless_an_event_before_the_position_follows_i
     assert_eq!(missing(7).await, Some(Missing::Everything));
 
     // More deletions than the server can list count only if the stream removes messages by itself.
-    for (limit, first, expected) in
-        [(0, None, None), (1, None, Some(Missing::Everything)), (1, Some(position(2)), Some(Missing::Between))]
-    {
-        let (mut info, mut collected) = (StreamInfo::default(), IdCollector::new(position(1)));
-        (info.state.num_deleted, info.config.max_msgs_per_subject, collected.first) = (1 << 20, limit, first);
-        assert_eq!(collected.missing(&server.api, STREAM, &info).await.unwrap(), expected);
-        info.state.num_deleted = 0;
-        assert_eq!(collected.missing(&server.api, STREAM, &info).await.unwrap(), None);
+    for (limit, deleted, expected) in [(0, 1 << 20, 0), (1, 1 << 20, u64::MAX), (1, 0, 0)] {
+        let mut info = StreamInfo::default();
+        (info.state.num_deleted, info.config.max_msgs_per_subject) = (deleted, limit);
+        assert_eq!(server.scan(&info).last_deleted().await.unwrap(), expected);
     }
 }
 
@@ -171,16 +172,17 @@ async fn events_far_before_the_end_are_found() {
     let server = ServerFixture::with(1..=last).await;
     assert!(server.read_back(2, Matching::Position).await == (placed(2..=last), None));
     assert!(server.cost(last).await < last, "the search for a late position does not read the whole stream");
+    let info = server.api.state(STREAM).await.unwrap();
     let search = letter_search(&[2, last, last + 1].map(|event| (position(event).commit_lsn, 0, Timestamp(0))));
-    assert_eq!(find_dead_letters(&server.api, &StreamOptions::default(), &search).await.unwrap(), [(1, 2), (2, last)]);
+    assert_eq!(find_dead_letters(&mut server.scan(&info), &search).await.unwrap(), [(1, 2), (2, last)]);
     let received = || server.client.statistics().in_messages.load(Ordering::Relaxed);
     let before = received();
-    find_recent(&server.api, &StreamOptions::default(), &[id(last)].into()).await.unwrap();
+    find_recent(&mut server.scan(&info), &[id(last)].into()).await.unwrap();
     assert!((1..last / 2).contains(&(received() - before)), "a recent event needs only a short search");
     let (before, search) = (received(), letter_search(&[(position(last).commit_lsn, 0, Timestamp(0))]));
-    find_dead_letters(&server.api, &StreamOptions::default(), &search).await.unwrap();
+    find_dead_letters(&mut server.scan(&info), &search).await.unwrap();
     assert!(received() - before < last, "a dead letter is not stored long before its position");
-    let found = find_recent(&server.api, &StreamOptions::default(), &[id(1), id(last)].into()).await;
+    let found = find_recent(&mut server.scan(&info), &[id(1), id(last)].into()).await;
     assert_eq!(found.unwrap(), HashMap::from([1, last].map(|event| (id(event), position(event)))));
 }
 

@@ -1,11 +1,5 @@
-//! Finds out whether the stream has removed messages that a read-back needs. A read-back collects the stored events
-//! from `from`, the WAL position where publishing resumes, so that the relay does not publish them again.
-//!
-//! ```text
-//!   removed   kept, before `from`   kept, past `from`
-//!   ········  ────────────────────  ─────·──────·────   a message that was removed after the last event before `from`
-//!                                        ▲      ▲       may have been an event past it
-//! ```
+//! Finds out what is known about the messages that a stream has removed: which range follows the last of them, and for
+//! how long the server still knows their ids.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -15,54 +9,14 @@ use async_nats::{Client, ServerInfo};
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 use waljet_fault::Fault;
+use waljet_pipeline::IdDigest;
+use waljet_pipeline::read_back::HeaderReader;
 use waljet_pipeline::recovery::RetainedRange;
-use waljet_pipeline::{IdDigest, Missing};
 
 use crate::connect::api::{JetStreamApi, StreamInfo, nanos};
 use crate::connect::stored::StoredHeaders;
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, NatsOptions, StreamOptions};
-use crate::read::readback::IdCollector;
-use crate::read::scan::HeaderScan;
-
-/// The maximum number of deleted sequences that are requested. The server lists all of them in one response.
-const MAX_LISTED: u64 = 100_000;
-
-impl IdCollector {
-    /// Returns why the read-back is incomplete, if an event past `from` may have been stored and then removed.
-    ///
-    /// The collector holds what the read-back has found: `before` is the sequence of the last event before `from`, and
-    /// `first` is the position of the first event past it.
-    pub(crate) async fn missing(
-        &self,
-        api: &JetStreamApi,
-        stream: &str,
-        info: &StreamInfo,
-    ) -> Result<Option<Missing>, Fault> {
-        // The collector has reached its memory limit, and has forgotten ids of messages without a readable position.
-        if self.dropped_relay_ids {
-            return Ok(Some(Missing::Unplaced));
-        }
-        // No earlier event is left in the stream, so the removed oldest messages may have included wanted events.
-        if self.before.is_none() && front_removed(info) {
-            return Ok(Some(self.first.map_or(Missing::Everything, Missing::Before)));
-        }
-        let last_event_before = self.before.unwrap_or(0);
-        let is_removed_in_between = match info.state.num_deleted {
-            0 => false,
-            1..=MAX_LISTED => last_removed(api, stream).await? > last_event_before,
-            // Too many deletions to list. Only the stream's own retention policy removes that many individual messages.
-            _ => info.removes_consumed() || info.config.max_msgs_per_subject > 0,
-        };
-        let has_no_events = self.before.is_none() && self.first.is_none();
-        Ok(is_removed_in_between.then_some(if has_no_events { Missing::Everything } else { Missing::Between }))
-    }
-}
-
-/// Returns the highest sequence that was deleted from the middle of the stream, or 0.
-async fn last_removed(api: &JetStreamApi, stream: &str) -> Result<u64, Fault> {
-    let listed = api.removed(stream).await.map_err(|error| error.fault("read which messages were removed", stream))?;
-    Ok(listed.into_iter().max().unwrap_or(0))
-}
+use crate::read::scan::{HeaderScan, MAX_LISTED};
 
 /// Reads the ids of the events in the retained range, which follows the last message that the stream removed.
 /// `published` maps the ids of retried dead letters to their sequences; those missing from the range are reported as
@@ -78,12 +32,10 @@ pub fn read_retained_range<'a>(
         let StreamOptions { stream, subject_space: space, .. } = options;
         let api = JetStreamApi::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
         let info = api.state(stream).await?;
-        let removed = match info.state.num_deleted {
-            0 => 0,
-            1..=MAX_LISTED => last_removed(&api, stream).await?,
-            // Too many deletions to list, so assume that they reach up to the end of the stream.
-            _ => info.state.last_seq,
-        };
+        let mut scan = HeaderScan::new(&api, stream, space, &info);
+        // If there are too many deletions to list, assume that they reach up to the end of the stream.
+        let removed =
+            if info.state.num_deleted > MAX_LISTED { info.state.last_seq } else { scan.last_deleted().await? };
         let first = info.state.first_seq.max(removed + 1);
         published.retain(|_, sequence| *sequence >= first);
         let mut events = Vec::new();
@@ -96,7 +48,7 @@ pub fn read_retained_range<'a>(
             }
             ControlFlow::Continue(())
         };
-        HeaderScan::new(&api, stream, space, &info).read_from(first, &mut on_message).await?;
+        scan.read_from(first, &mut on_message).await?;
         Ok(RetainedRange { events, lost_dead_letters: published.into_keys().collect() })
     })
 }
@@ -128,17 +80,11 @@ impl DedupTracker {
     }
 }
 
-/// Returns whether the stream had messages before its present first one.
-pub(crate) fn front_removed(info: &StreamInfo) -> bool {
-    let begin = info.config.first_seq.max(1);
-    let state = &info.state;
-    state.first_seq > begin || (state.messages == 0 && state.last_seq >= begin)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::connect::api::{ClusterInfo, StreamConfig, StreamCounters};
+    use crate::read::scan::front_removed;
 
     fn removed(begin: u64, first_seq: u64, last_seq: u64) -> bool {
         let messages = (last_seq + 1).saturating_sub(first_seq.max(1));

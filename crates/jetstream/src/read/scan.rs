@@ -10,8 +10,9 @@ use std::ops::{ControlFlow, RangeInclusive};
 
 use futures_util::future::{BoxFuture, try_join_all};
 use tokio::time::{Duration, Instant};
-use waljet_event::SubjectSpace;
+use waljet_event::{SubjectSpace, Timestamp};
 use waljet_fault::Fault;
+use waljet_pipeline::read_back::{self, HeaderReader, StreamExtent};
 use waljet_stream::{Cursor, Message, Part, Selection, stored_subjects};
 
 use crate::connect::api::{JetStreamApi, StreamInfo};
@@ -21,15 +22,13 @@ use crate::connect::stored::{MessageHead, StoredHeaders};
 /// The number of messages in one request. With headers of the maximum size, they take 64 MiB.
 const BATCH: u64 = 1024;
 
-/// The first step of a search from the end of the stream, in sequences. It usually suffices if a relay was killed.
-const FIRST_STEP: u64 = 1024;
-/// The factor by which each further step is longer.
-const STEP_FACTOR: u64 = 8;
-
 /// The maximum number of single requests at the same time, and the maximum of their bytes, estimated from the average
 /// size of the stream's messages.
 const MAX_CONCURRENT_REQUESTS: u64 = 64;
 const MAX_CONCURRENT_BYTES: u64 = 4 * 1024 * 1024;
+
+/// The maximum number of deleted sequences that are requested. The server lists all of them in one response.
+pub(crate) const MAX_LISTED: u64 = 100_000;
 
 /// How often the progress of a long read is logged.
 const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(3);
@@ -48,6 +47,13 @@ pub(crate) enum ScannedMessage {
 }
 
 impl ScannedMessage {
+    fn subject(&self) -> &str {
+        match self {
+            Self::Requested(head) => &head.subject,
+            Self::Delivered(message) => &message.subject,
+        }
+    }
+
     fn stored_headers(&self) -> StoredHeaders {
         match self {
             Self::Requested(head) => head.stored_headers(),
@@ -105,17 +111,7 @@ impl<'a> HeaderScan<'a> {
         Self { filters: vec![">".to_owned()], ..Self::new(api, stream, &">".into(), info) }
     }
 
-    /// Returns how many messages were read so far.
-    pub(crate) fn messages(&self) -> u64 {
-        self.messages
-    }
-
-    /// Reads the first message at or after a sequence.
-    pub(crate) async fn next(&mut self, sequence: u64) -> Result<Option<StoredHeaders>, Fault> {
-        Ok(self.next_head(sequence).await?.as_ref().map(MessageHead::stored_headers))
-    }
-
-    /// Like [`next`](Self::next), with all of its headers.
+    /// Reads the first message at or after a sequence, with all of its headers.
     pub(crate) async fn next_head(&mut self, sequence: u64) -> Result<Option<MessageHead>, Fault> {
         let mut found = Vec::new();
         for filter in &self.filters {
@@ -123,36 +119,6 @@ impl<'a> HeaderScan<'a> {
         }
         self.messages += u64::from(!found.is_empty());
         Ok(found.into_iter().min_by_key(|message| message.seq))
-    }
-
-    /// Returns a sequence below which `before` holds for all messages, using an exponential search from the end and
-    /// then a binary search. The messages must be approximately in order. The result may be too early by up to 1,024
-    /// sequences, plus the number of messages that are out of order.
-    pub(crate) async fn find_lower_bound(
-        &mut self,
-        range: RangeInclusive<u64>,
-        before: impl Fn(&StoredHeaders) -> bool,
-    ) -> Result<u64, Fault> {
-        // Each probe tests the first message at or after a sequence. If there is none, the probe counts as past the
-        // searched position.
-        let mut is_before =
-            async |sequence| Ok::<_, Fault>(self.next(sequence).await?.is_some_and(|next| before(&next)));
-        let (mut low, last) = range.into_inner();
-        let (mut high, mut step) = (last, FIRST_STEP);
-        while let Some(sequence) = last.checked_sub(step).filter(|sequence| *sequence > low) {
-            if is_before(sequence).await? {
-                low = sequence;
-                break;
-            }
-            high = sequence;
-            step = step.saturating_mul(STEP_FACTOR);
-        }
-        // The last step may have been long, so narrow the range down by bisection.
-        while high - low > FIRST_STEP {
-            let middle = low + (high - low) / 2;
-            if is_before(middle).await? { low = middle } else { high = middle }
-        }
-        Ok(low)
     }
 
     /// Reads a range until `on_message` needs no more.
@@ -295,4 +261,57 @@ impl<'a> HeaderScan<'a> {
     fn failed(&self, error: ApiError) -> Fault {
         error.fault("read back the stream", self.stream)
     }
+}
+
+impl HeaderReader for HeaderScan<'_> {
+    fn extent(&self) -> StreamExtent {
+        let state = &self.info.state;
+        StreamExtent { first: state.first_seq, last: state.last_seq, has_removed_oldest: front_removed(self.info) }
+    }
+
+    fn messages(&self) -> u64 {
+        self.messages
+    }
+
+    async fn next(&mut self, sequence: u64) -> Result<Option<StoredHeaders>, Fault> {
+        Ok(self.next_head(sequence).await?.as_ref().map(MessageHead::stored_headers))
+    }
+
+    async fn read_headers(
+        &mut self,
+        range: RangeInclusive<u64>,
+        on_headers: &mut read_back::OnHeaders<'_>,
+    ) -> Result<(), Fault> {
+        self.read_heads(range, &mut |head| on_headers(&head.stored_headers(), head.subject())).await
+    }
+
+    async fn last_deleted(&mut self) -> Result<u64, Fault> {
+        match self.info.state.num_deleted {
+            0 => Ok(0),
+            1..=MAX_LISTED => {
+                let listed = self.api.removed(self.stream).await;
+                let listed = listed.map_err(|error| error.fault("read which messages were removed", self.stream))?;
+                Ok(listed.into_iter().max().unwrap_or(0))
+            }
+            // Too many deletions to list. Only the stream's own retention policy removes that many individual messages.
+            _ if self.info.removes_consumed() || self.info.config.max_msgs_per_subject > 0 => Ok(u64::MAX),
+            _ => Ok(0),
+        }
+    }
+
+    async fn complete_since(&mut self) -> Result<Option<Timestamp>, Fault> {
+        let state = &self.info.state;
+        if state.messages == 0 || state.num_deleted > 0 {
+            return Ok(None);
+        }
+        let first = self.api.head(self.stream, state.first_seq).await.map_err(|error| self.failed(error))?;
+        Ok(first.map(|first| Timestamp(Message::from(first).position.stored_at)))
+    }
+}
+
+/// Returns whether the stream had messages before its present first one.
+pub(crate) fn front_removed(info: &StreamInfo) -> bool {
+    let begin = info.config.first_seq.max(1);
+    let state = &info.state;
+    state.first_seq > begin || (state.messages == 0 && state.last_seq >= begin)
 }

@@ -16,6 +16,7 @@ use waljet_event::{Position, SubjectSpace, Timestamp};
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint, shell_word};
 use waljet_pipeline::IdDigest;
+use waljet_pipeline::read_back::{ReadBackScope, read_back};
 use waljet_stream::stored_subjects;
 
 use crate::connect::api::JetStreamApi;
@@ -25,7 +26,6 @@ use crate::connect::stored::StoredHeaders;
 use crate::connect::version::{RESET_SINCE, Version, version};
 use crate::error::{CONSUMER_LOST, CONSUMER_RETENTION};
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, Matching, NatsOptions};
-use crate::read::readback::read_back;
 use crate::read::scan::HeaderScan;
 use crate::read::tail::info_and_tail;
 
@@ -45,7 +45,8 @@ pub async fn ids_since(
 ) -> Result<HashSet<IdDigest>, Fault> {
     let api = JetStreamApi::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
     let (info, tail) = info_and_tail(&api, stream, space).await?;
-    Ok(read_back(&api, stream, space, &info, &tail, from, Matching::Id).await?.0.ids)
+    let scope = ReadBackScope { from: *from, matching: Matching::Id, ..tail.scope() };
+    Ok(read_back(&mut HeaderScan::new(&api, stream, space, &info), scope).await?.0.ids)
 }
 
 /// Reads the positions and commit times of all events of the stream, by id.

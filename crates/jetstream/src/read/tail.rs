@@ -15,6 +15,7 @@ use async_nats::Client;
 use futures_util::future::{BoxFuture, try_join_all};
 use waljet_event::{Position, SubjectSpace, Timestamp};
 use waljet_fault::{Action, Fault, shell_word};
+use waljet_pipeline::read_back::{HeaderReader, ReadBackScope};
 use waljet_pipeline::{StoredEvent, StreamMark};
 use waljet_stream::stored_subjects;
 
@@ -54,6 +55,12 @@ impl Tail {
     #[must_use]
     pub fn event(&self) -> Option<StoredEvent> {
         self.position.map(|position| StoredEvent { sequence: self.sequence, position })
+    }
+
+    /// Returns what the search for the tail has found out for a read-back.
+    pub(crate) fn scope(&self) -> ReadBackScope<'_> {
+        let foreign_ids = self.history.as_ref().map(|history| history.ids.as_slice());
+        ReadBackScope { tail: self.event(), last_candidate: self.marked, foreign_ids, ..ReadBackScope::default() }
     }
 
     /// Returns the time before which messages were not searched, if the search gave up without finding an event.

@@ -8,6 +8,7 @@
 //! *token* numbers the messages of a generation, and a *position* locates an event in the WAL. Messages of other
 //! publishers have no position.
 
+mod headers;
 mod journal;
 mod sink;
 
@@ -21,8 +22,10 @@ use waljet_event::{Position, Timestamp};
 use waljet_fault::{Action, Code, Fault};
 
 pub use self::sink::{MAX_IN_FLIGHT, SimulatedSink};
+use crate::error::SAME_ID;
+use crate::read_back::{MAX_REORDERING, ReadLimits};
 use crate::recovery::RetainedRange;
-use crate::{Ack, IdDigest, Missing, Rejection, StoredEvent, StoredIds, StreamMark};
+use crate::{Ack, IdDigest, Rejection, StoredEvent, StreamMark};
 
 /// The probabilities of the broker's faults.
 #[derive(Clone, Copy, Debug, Default)]
@@ -51,6 +54,9 @@ pub enum Fence {
     OneInFlight,
     /// One message of each ordering key at a time. Correct with other publishers, within the duplicate window.
     OnePerKey,
+    /// Fast-ingest batches, one at a time. A batch ends at a lost message, and skips duplicates without a report. It
+    /// names the expected last sequence, unless the stream is [shared](Broker::share).
+    Batches,
     /// Like [`ExpectedSequence`](Self::ExpectedSequence), but the stream is not read back.
     Blind,
     /// Pipelining without protection.
@@ -67,11 +73,18 @@ pub struct Broker(Arc<Mutex<State>>);
 
 #[derive(Debug)]
 struct State {
+    /// How the next generation keeps the order.
     fence: Fence,
     faults: BrokerFaults,
     random: fastrand::Rng,
-    /// The maximum number of events that one read-back returns.
-    read_back: usize,
+    /// The limits of a read-back, once any generation has let events overtake each other.
+    limits: ReadLimits,
+    /// Whether a generation has let events overtake each other.
+    has_reordered: bool,
+    /// Whether the stream also stores the subjects of other publishers.
+    is_shared: bool,
+    /// Whether the stream is a work queue.
+    removes_consumed: bool,
     duplicate_window: Duration,
     /// A message of a broken connection arrives within this time.
     max_delay: Duration,
@@ -84,6 +97,8 @@ struct State {
     acks: Vec<(u64, Instant, Result<Ack, Rejection>)>,
     /// The stream rejects everything until this time.
     full_until: Instant,
+    /// The stream rejects everything while it has had this many messages.
+    capacity: usize,
     generations: u64,
     /// How many messages all sinks have sent, also those that were lost or rejected.
     sent: usize,
@@ -108,6 +123,7 @@ struct State {
 #[derive(Clone, Debug)]
 struct StoredMessage {
     id: String,
+    digest: IdDigest,
     position: Option<Position>,
     commit_time: Timestamp,
     /// Messages that were stored together have the same number.
@@ -120,16 +136,10 @@ struct StoredMessage {
     removed: bool,
 }
 
-impl StoredMessage {
-    /// Returns the position if this is an event that the stream still has, and that was published in WAL order.
-    fn ordered_position(&self) -> Option<Position> {
-        self.position.filter(|_| !self.late && !self.removed)
-    }
-}
-
 #[derive(Debug)]
 struct PendingPublish {
     generation: u64,
+    fence: Fence,
     /// The token of the last message.
     token: u64,
     /// The last sequence that the stream must have for the messages to be accepted.
@@ -162,12 +172,15 @@ impl Broker {
     #[must_use]
     pub fn new(fence: Fence, faults: BrokerFaults, duplicate_window: Duration, seed: u64) -> Self {
         let mut random = fastrand::Rng::with_seed(seed);
-        let read_back = random.usize(2..60);
+        let limits = ReadLimits { max_ids: random.usize(2..60), max_reordering: MAX_REORDERING };
         Self(Arc::new(Mutex::new(State {
             fence,
             faults,
             random,
-            read_back,
+            limits,
+            has_reordered: false,
+            is_shared: false,
+            removes_consumed: false,
             duplicate_window,
             max_delay: Duration::from_secs(8),
             stream: Vec::new(),
@@ -175,6 +188,7 @@ impl Broker {
             wire: Vec::new(),
             acks: Vec::new(),
             full_until: Instant::now(),
+            capacity: usize::MAX,
             generations: 0,
             sent: 0,
             lost: HashSet::new(),
@@ -192,12 +206,52 @@ impl Broker {
     pub fn heal(&self) {
         let mut state = self.lock();
         state.faults = BrokerFaults::default();
-        state.full_until = Instant::now();
+        (state.full_until, state.capacity) = (Instant::now(), usize::MAX);
     }
 
     /// Lets one read-back return all events.
     pub fn read_back_at_once(&self) {
-        self.lock().read_back = usize::MAX;
+        self.lock().limits.max_ids = usize::MAX;
+    }
+
+    /// Promises that no relay has a larger window, so that a read-back can end early after `lanes` mode, too.
+    pub fn limit_windows(&self, max_events: usize) {
+        self.lock().limits.max_reordering = max_events;
+    }
+
+    /// Changes the publisher mode, from the next generation on.
+    pub fn set_fence(&self, fence: Fence) {
+        self.lock().fence = fence;
+    }
+
+    /// Makes the stream store the subjects of other publishers, too.
+    pub fn share(&self) {
+        self.lock().is_shared = true;
+    }
+
+    /// Makes the stream a work queue. The test acts as its consumer, and [removes](Self::remove) the messages.
+    pub fn remove_consumed(&self) {
+        self.lock().removes_consumed = true;
+    }
+
+    /// Lets another publisher store a message with this id, unless that is a duplicate. Returns its sequence.
+    #[must_use]
+    pub fn publish_foreign(&self, id: &str) -> Option<u64> {
+        let (mut state, now) = (self.lock(), Instant::now());
+        state.deliver();
+        state.duplicate_of(id, now).is_none().then(|| {
+            state.store_foreign();
+            let sequence = state.stream.len() as u64;
+            state.seen.insert(id.to_owned(), (now, sequence));
+            sequence
+        })
+    }
+
+    /// Makes the stream reject everything once it has stored this many more messages, until it is
+    /// [healed](Self::heal).
+    pub fn fill_after(&self, messages: usize) {
+        let mut state = self.lock();
+        state.capacity = state.stream.len() + messages;
     }
 
     /// Replaces the probabilities of the faults.
@@ -309,7 +363,9 @@ impl Broker {
 
     /// Returns the ids of the events that the stream still has.
     pub(super) fn ids(&self) -> HashSet<IdDigest> {
-        self.lock().all().ids
+        let state = self.lock();
+        let events = state.stream.iter().filter(|record| record.position.is_some() && !record.removed);
+        events.map(|record| record.digest).collect()
     }
 
     /// Returns what the stream has after the last message that it removed. `published` has the id and the sequence of
@@ -377,6 +433,10 @@ fn fault(code: &'static str) -> Fault {
     Fault::acting(Code::halt(code), Action::Retry, code)
 }
 
+fn refusal() -> Fault {
+    Fault::new(Code::dead_letter("message-too-large"), "the broker refuses the message")
+}
+
 impl State {
     /// Restarts the broker with only its first `kept` messages, and adds `others` messages of another publisher.
     fn restart(&mut self, kept: usize, others: usize) {
@@ -393,8 +453,17 @@ impl State {
     /// Stores a message of another publisher.
     fn store_foreign(&mut self) {
         let (id, batch) = (format!("other-{}", self.stream.len()), self.stream.len() as u64);
-        let (position, commit_time) = (None, Timestamp(0));
-        self.stream.push(StoredMessage { id, position, commit_time, batch, split: false, late: false, removed: false });
+        let (digest, position, commit_time) = (IdDigest::of(&id), None, Timestamp(0));
+        self.stream.push(StoredMessage {
+            id,
+            digest,
+            position,
+            commit_time,
+            batch,
+            split: false,
+            late: false,
+            removed: false,
+        });
     }
 
     fn mark(&self) -> StreamMark {
@@ -427,11 +496,11 @@ impl State {
         let due = self.wire.partition_point(|message| message.arrives <= now);
         let arrived: Vec<_> = self.wire.drain(..due).collect();
         for message in arrived {
-            let (generation, token) = (message.generation, message.token);
+            let generation = message.generation;
             // Use the time of arrival, not the current time. Delivery is lazy, so the message may have arrived long
             // ago.
             let arrived = message.arrives;
-            let response = self.store(message).map_err(|fault| Rejection { token: Some(token), fault });
+            let response = self.store(message);
             let lost = self.faults.ack_lost;
             if !self.chance(lost) {
                 self.acks.push((generation, arrived + Duration::from_millis(1), response));
@@ -443,50 +512,85 @@ impl State {
         }
     }
 
-    /// Stores a message or a batch that has arrived, and returns the broker's response.
-    fn store(&mut self, message: PendingPublish) -> Result<Ack, Fault> {
-        let now = message.arrives;
-        if now < self.full_until {
-            return Err(fault("stream-full"));
+    /// Returns the sequence of the message with this id, if that is within the duplicate window.
+    fn duplicate_of(&self, id: &str, now: Instant) -> Option<u64> {
+        let (at, sequence) = self.seen.get(id)?;
+        (now.duration_since(*at) < self.duplicate_window).then_some(*sequence)
+    }
+
+    /// Stores a message or a batch that has arrived, and returns the response, as a sink passes it on.
+    fn store(&mut self, message: PendingPublish) -> Result<Ack, Rejection> {
+        let PendingPublish { fence, token, expected, arrives: now, messages, .. } = message;
+        let rejected = |fault| Err(Rejection { token: Some(token), fault });
+        if now < self.full_until || self.stream.len() >= self.capacity {
+            return rejected(fault("stream-full"));
         }
-        let fenced = matches!(self.fence, Fence::ExpectedSequence | Fence::Blind | Fence::Atomic | Fence::Torn);
-        if fenced && message.expected != self.stream.len() as u64 {
-            return Err(fault("wrong-last-sequence"));
+        let fenced = matches!(fence, Fence::ExpectedSequence | Fence::Blind | Fence::Atomic | Fence::Torn)
+            || fence == Fence::Batches && !self.is_shared;
+        if fenced && expected != self.stream.len() as u64 {
+            return rejected(fault("wrong-last-sequence"));
         }
-        let PendingPublish { token, messages, .. } = message;
         let sent = messages.len();
         let arrived: Vec<_> = messages.into_iter().map_while(|message| message).collect();
-        if arrived.len() < sent && self.fence != Fence::Torn {
-            return Err(fault("batch-incomplete"));
+        let is_torn = arrived.len() < sent;
+        if fence == Fence::Batches && sent > 1 {
+            return self.store_fast_batch(arrived, (token + 1 - sent as u64, is_torn), now);
         }
-        let window = self.duplicate_window;
-        let known = |id: &str| self.seen.get(id).filter(|(at, _)| now.duration_since(*at) < window);
-        if let Some((_, sequence)) = arrived.iter().find_map(|message| known(&message.id)) {
-            let ack = Ack { token, sequence: *sequence, duplicate: true };
-            return if sent == 1 { Ok(ack) } else { Err(fault("batch-duplicate")) };
+        if is_torn && fence != Fence::Torn {
+            return rejected(fault("batch-incomplete"));
+        }
+        if let Some(sequence) = arrived.iter().find_map(|message| self.duplicate_of(&message.id, now)) {
+            return match sent {
+                // On a shared stream, a sink reads the message that has the id.
+                1 if self.is_shared && self.at(sequence) == Some(None) => {
+                    rejected(Fault::acting(SAME_ID, Action::DeadLetter, "another publisher has used the id"))
+                }
+                1 => Ok(Ack { token, sequence, duplicate: true }),
+                _ => rejected(fault("batch-duplicate")),
+            };
         }
         if arrived.iter().any(|message| self.refused.contains(&message.id)) {
-            return Err(Fault::new(Code::dead_letter("message-too-large"), "the broker refuses the message"));
+            return rejected(refusal());
         }
         let batch = self.stream.len() as u64;
-        let torn = arrived.len() < sent;
-        for SimulatedMessage { id, position, commit_time, split, late } in arrived {
-            let position = Some(position);
-            self.stream.push(StoredMessage {
-                id: id.clone(),
-                position,
-                commit_time,
-                batch,
-                split,
-                late,
-                removed: false,
-            });
-            self.seen.insert(id, (now, self.stream.len() as u64));
-        }
-        if torn {
-            return Err(fault("batch-incomplete"));
+        arrived.into_iter().for_each(|message| self.append(message, batch, now));
+        if is_torn {
+            return rejected(fault("batch-incomplete"));
         }
         Ok(Ack { token, sequence: self.stream.len() as u64, duplicate: false })
+    }
+
+    /// Stores the messages of a fast-ingest batch one by one. `first` is the token of the first one, and `is_torn` says
+    /// that a message after them was lost.
+    fn store_fast_batch(
+        &mut self,
+        messages: Vec<SimulatedMessage>,
+        (first, is_torn): (u64, bool),
+        now: Instant,
+    ) -> Result<Ack, Rejection> {
+        let (mut token, mut duplicate) = (first, false);
+        for message in messages {
+            if self.duplicate_of(&message.id, now).is_some() {
+                duplicate = true;
+            } else if self.refused.contains(&message.id) {
+                return Err(Rejection { token: Some(token), fault: refusal() });
+            } else {
+                self.append(message, self.stream.len() as u64, now);
+            }
+            token += 1;
+        }
+        // On a shared stream, a sink reads each batch back, and fails if an event is missing.
+        if is_torn || duplicate && self.is_shared {
+            return Err(Rejection { token: None, fault: fault("batch-incomplete") });
+        }
+        Ok(Ack { token: token - 1, sequence: self.stream.len() as u64, duplicate })
+    }
+
+    fn append(&mut self, message: SimulatedMessage, batch: u64, now: Instant) {
+        let SimulatedMessage { id, position, commit_time, split, late } = message;
+        let (digest, position) = (IdDigest::of(&id), Some(position));
+        self.seen.insert(id.clone(), (now, self.stream.len() as u64 + 1));
+        self.stream.push(StoredMessage { id, digest, position, commit_time, batch, split, late, removed: false });
     }
 
     /// Returns when the next message or acknowledgement is due.
@@ -494,63 +598,5 @@ impl State {
         let arrivals = self.wire.iter().map(|message| message.arrives);
         let acks = self.acks.iter().filter(|(of, ..)| *of == generation).map(|(_, at, _)| *at);
         arrivals.chain(acks).min().unwrap_or_else(|| Instant::now() + Duration::from_secs(3600))
-    }
-
-    /// Returns the ids of all events.
-    fn all(&self) -> StoredIds {
-        let events = self.stream.iter().filter(|record| record.position.is_some() && !record.removed);
-        StoredIds { ids: events.map(|record| IdDigest::of(&record.id)).collect(), ..StoredIds::default() }
-    }
-
-    /// Returns whether an event at or past a position may have been stored and removed.
-    fn missing(&self, from: &Position) -> Option<Missing> {
-        let is_before =
-            |record: &StoredMessage| record.ordered_position().is_some_and(|position| !from.at_or_before(&position));
-        let last_removed = self.stream.iter().rposition(|record| record.removed)?;
-        if let Some(before) = self.stream.iter().rposition(is_before) {
-            return (last_removed > before).then_some(Missing::Between);
-        }
-        Some(match self.stream.iter().find_map(StoredMessage::ordered_position) {
-            None => Missing::Everything,
-            Some(first) if self.stream[0].removed => Missing::Before(first),
-            Some(_) => Missing::Between,
-        })
-    }
-
-    /// Simulates a read-back: returns the ids of the events at or past `from`, up to the limit of one read-back.
-    fn stored(&self, from: &Position) -> StoredIds {
-        let is_past =
-            |record: &StoredMessage| record.ordered_position().is_some_and(|position| from.at_or_before(&position));
-        // Retried dead letters are out of order, so they are selected by their place in the stream: the read-back sees
-        // those that follow the last event before `from`.
-        let first = self.stream.iter().position(is_past);
-        let before = &self.stream[..first.unwrap_or(self.stream.len())];
-        let begin = before.iter().rposition(|record| record.ordered_position().is_some()).map_or(0, |last| last + 1);
-        let late: Vec<_> =
-            self.stream.iter().enumerate().skip(begin).filter(|(_, record)| record.late && !record.removed).collect();
-        let events = self.stream.iter().filter_map(|record| Some((&record.id, record.ordered_position()?)));
-        let mut past: Vec<_> = events.filter(|(_, position)| from.at_or_before(position)).collect();
-        // In `lanes` mode, the stream is ordered only per key. Sort, since a read-back returns all up to some position.
-        past.sort_by_key(|(_, position)| (position.commit_lsn, position.ordinal));
-        let mut past = past.into_iter();
-        let mut stored = StoredIds::default();
-        if self.fence == Fence::Blind {
-            return stored;
-        }
-        let mut last = None;
-        for (id, position) in past.by_ref().take(self.read_back) {
-            stored.ids.insert(IdDigest::of(id));
-            last = Some(position);
-        }
-        stored.through = past.next().and(last);
-        // If the read-back is partial, it includes only the dead letters before its last event.
-        let end =
-            stored.through.and_then(|through| self.stream.iter().position(|r| !r.late && r.position == Some(through)));
-        for (index, record) in late {
-            if end.is_none_or(|end| index < end) {
-                stored.ids.insert(IdDigest::of(&record.id));
-            }
-        }
-        stored
     }
 }

@@ -26,7 +26,8 @@ const MESSAGES_FOR_AN_EVENT: usize = 3;
 /// The maximum number of generations for a fault that does not concern single events.
 const FEW: u64 = 6;
 
-const EVERY_MODE: [Fence; 4] = [Fence::ExpectedSequence, Fence::OneInFlight, Fence::OnePerKey, Fence::Atomic];
+const EVERY_MODE: [Fence; 5] =
+    [Fence::Batches, Fence::ExpectedSequence, Fence::OneInFlight, Fence::OnePerKey, Fence::Atomic];
 
 /// One run.
 struct EffortWorld {

@@ -9,6 +9,7 @@ mod dead_letters;
 mod effort;
 mod history;
 mod installation;
+mod modes;
 mod observer;
 mod pause;
 mod polling;

@@ -77,7 +77,8 @@ async fn run<K: Sink>(
     outcome
 }
 
-const EVERY_MODE: [Fence; 4] = [Fence::ExpectedSequence, Fence::OneInFlight, Fence::OnePerKey, Fence::Atomic];
+const EVERY_MODE: [Fence; 5] =
+    [Fence::Batches, Fence::ExpectedSequence, Fence::OneInFlight, Fence::OnePerKey, Fence::Atomic];
 
 #[tokio::test(start_paused = true)]
 async fn the_second_event_with_an_id_is_a_dead_letter_until_it_gets_a_unique_id() {

@@ -119,11 +119,15 @@ async fn run(seed: u64, fence: Fence, order: Option<DeadLetterOrder>) -> RunViol
     let window = match fence {
         // Longer than any message can be delayed.
         Fence::OneInFlight | Fence::OnePerKey => Duration::from_secs(20),
-        Fence::ExpectedSequence | Fence::Blind | Fence::Missing | Fence::Atomic | Fence::Torn => {
+        Fence::Batches | Fence::ExpectedSequence | Fence::Blind | Fence::Missing | Fence::Atomic | Fence::Torn => {
             Duration::from_millis(random.u64(100..20_000))
         }
     };
     let broker = Broker::new(fence, broker_faults, window, random.u64(..));
+    broker.limit_windows(100);
+    if is_shared(fence) {
+        broker.share();
+    }
     if order.is_some() {
         broker.delay_only_within_duplicate_window();
     }
@@ -381,7 +385,7 @@ fn check(fence: Fence) {
 
 fn check_with(fence: Fence, order: Option<DeadLetterOrder>) {
     let Range { start, end } = seeds(SEEDS);
-    // Runs with dead letters take longer. In a short run, the four fences also share the seeds.
+    // Runs with dead letters take longer. In a short run, the fences also share the seeds.
     let share = if order.is_some() { 5 } else { 1 } * if end - start < SEEDS { 4 } else { 1 };
     for seed in start..start + (end - start).div_ceil(share) {
         let totals = simulate(seed, fence, order);
@@ -392,6 +396,11 @@ fn check_with(fence: Fence, order: Option<DeadLetterOrder>) {
 #[test]
 fn whatever_fails_every_event_is_stored_once_and_in_order() {
     check(Fence::ExpectedSequence);
+}
+
+#[test]
+fn in_fast_batches_every_event_is_stored_once_and_in_order() {
+    check(Fence::Batches);
 }
 
 #[test]
@@ -411,7 +420,7 @@ fn in_batches_every_transaction_is_stored_once_and_as_a_whole_or_marked_as_split
 
 #[test]
 fn dead_letters_block_only_their_own_keys_whatever_fails() {
-    for fence in [Fence::ExpectedSequence, Fence::OneInFlight, Fence::OnePerKey, Fence::Atomic] {
+    for fence in [Fence::Batches, Fence::ExpectedSequence, Fence::OneInFlight, Fence::OnePerKey, Fence::Atomic] {
         check_with(fence, Some(DeadLetterOrder::Park));
     }
 }

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use tokio::sync::Mutex;
 use waljet_event::{SubjectSpace, Timestamp};
 use waljet_fault::Fault;
+use waljet_pipeline::read_back::{FOREIGN_SEARCH_LIMIT as LIMIT, HeaderReader};
 use waljet_pipeline::{IdDigest, StoredEvent};
 use waljet_stream::{Message, stored_subjects};
 
@@ -21,8 +22,6 @@ use crate::connect::api::{JetStreamApi, StreamInfo};
 use crate::connect::stored::StoredHeaders;
 use crate::read::scan::HeaderScan;
 
-/// How many messages the search may read. A command reads at most 10,000, and needs a few for other purposes.
-pub(crate) const LIMIT: u64 = 9_800;
 /// The number of sequences in the first step, and in the shortest one.
 const FIRST_STEP: u64 = 128;
 /// The factor by which the steps of an unlimited search grow.

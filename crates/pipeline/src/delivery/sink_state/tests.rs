@@ -1,4 +1,4 @@
-//! Unit tests of the sink task's state. They cover what the simulations miss: `fast` mode, and exact limits.
+//! Unit tests of the sink task's state. They cover what the simulations miss, such as exact limits.
 
 mod dead_letters;
 mod opening;

@@ -156,6 +156,9 @@ impl JournaledStream for Broker {
                 deleted: state.deleted().count() as u64,
                 bytes: state.stream.iter().filter(|record| !record.removed).count() as u64 * MESSAGE_BYTES,
                 servers: state.restarts.to_string(),
+                unsuitable: state.removes_consumed.then(|| "retention".to_owned()),
+                removes_consumed: state.removes_consumed,
+                is_shared: state.is_shared,
                 ..StreamState::default()
             })
         })

@@ -1,8 +1,8 @@
 //! The connection to a simulated broker: a `Sink` whose messages may be lost, delayed or rejected.
 //!
 //! `send` collects the messages of a batch, and puts the batch on the broker's simulated wire with an arrival time.
-//! `ack` lets the broker process what has arrived, and sleeps until the next response or the timeout. Outside atomic
-//! mode, each batch has one message.
+//! `ack` lets the broker process what has arrived, and sleeps until the next response or the timeout. Outside `atomic`
+//! and `fast` mode, each batch has one message.
 //!
 //! A *generation* lasts from `open` to the first failure, and a *token* numbers its messages from 0. The broker's
 //! `Fence` selects how order is protected, including some deliberately broken ways that the tests must detect.
@@ -15,10 +15,12 @@ use tokio::time::Instant;
 use waljet_event::{Position, headers};
 use waljet_fault::{Action, Code, Fault};
 
-use super::{Broker, Fence, PendingPublish, SimulatedMessage, State, StoredMessage, fault};
+use super::headers::SimulatedReader;
+use super::{Broker, Fence, PendingPublish, SimulatedMessage, State, fault};
 use crate::dead_letter::LetterSearch;
+use crate::read_back::{self, HeaderReader, Matching, ReadBackScope};
 use crate::{
-    Ack, IdDigest, Opened, OutboundMessage, Placement, PublisherMode, ReadBack, Rejection, Sink, StreamMark,
+    Ack, IdDigest, Opened, OutboundMessage, Placement, PublisherMode, ReadBack, Rejection, Sink, StoredIds, StreamMark,
     StreamSample,
 };
 
@@ -26,12 +28,22 @@ use crate::{
 #[derive(Debug)]
 pub struct SimulatedSink {
     broker: Broker,
-    /// Whether it identifies events by their ids alone.
-    by_id: bool,
+    matching: Matching,
+    /// Where the first generation began. If events are identified by their ids, each read-back begins there.
+    first_from: Option<Position>,
+    has_used_lanes: bool,
+    /// How the current generation keeps the order.
+    fence: Fence,
+    /// Whether the connection broke at the last message.
+    is_broken: bool,
+    /// In `fast` mode: the messages that wait for the next batch, each with its token.
+    queued: VecDeque<(u64, Option<SimulatedMessage>)>,
     /// The number of the current opening of the stream; `None` after a failure.
     generation: Option<u64>,
     /// The stream's last sequence when it was opened.
     last_sequence: u64,
+    /// In `fast` mode: the highest sequence that the stream is known to have reached.
+    reached: u64,
     /// How many messages, or batches, have no response yet.
     in_flight: usize,
     /// When it last received a response, or began to wait for one.
@@ -70,9 +82,15 @@ impl Broker {
     pub fn sink(&self) -> SimulatedSink {
         SimulatedSink {
             broker: self.clone(),
-            by_id: false,
+            matching: Matching::Position,
+            first_from: None,
+            has_used_lanes: false,
+            fence: Fence::Missing,
+            is_broken: false,
+            queued: VecDeque::new(),
             generation: None,
             last_sequence: 0,
+            reached: 0,
             in_flight: 0,
             heard: Instant::now(),
             batch: Vec::new(),
@@ -86,7 +104,7 @@ impl Broker {
     /// Connects a sink that identifies events by their ids alone, without positions.
     #[must_use]
     pub fn sink_by_id(&self) -> SimulatedSink {
-        SimulatedSink { by_id: true, ..self.sink() }
+        SimulatedSink { matching: Matching::Id, ..self.sink() }
     }
 }
 
@@ -105,11 +123,29 @@ impl SimulatedSink {
         self.in_flight += 1;
         state.sent += messages.len();
         // A batch without its last message is never answered, and never stored.
-        if messages.last().is_some_and(Option::is_some) || state.fence == Fence::Torn {
+        if messages.last().is_some_and(Option::is_some) || self.fence == Fence::Torn {
             // The expected last sequence: each earlier message of this generation has added one, except duplicates.
             let expected = self.last_sequence + token + 1 - messages.len() as u64 - self.duplicates;
             self.last_batch.clone_from(&messages);
-            state.wire.push(PendingPublish { generation, token, expected, arrives: Instant::now() + delay, messages });
+            state.wire.push(PendingPublish {
+                generation,
+                fence: self.fence,
+                token,
+                expected,
+                arrives: Instant::now() + delay,
+                messages,
+            });
+        }
+    }
+
+    /// In `fast` mode, sends the queued messages as one batch, unless a batch is in flight.
+    fn begin_batch(&mut self, state: &mut State, delay: Duration) {
+        // The simulated ids are no UUIDs, and a work queue may remove a batch before a sink has read it back.
+        let length =
+            if state.is_shared && state.removes_consumed { self.queued.len().min(1) } else { self.queued.len() };
+        if self.in_flight == 0 && length > 0 {
+            let (tokens, messages): (Vec<_>, Vec<_>) = self.queued.drain(..length).unzip();
+            self.transmit(state, tokens[length - 1], messages, delay);
         }
     }
 
@@ -137,7 +173,10 @@ impl SimulatedSink {
         } else if response.is_err() {
             self.generation = None;
         }
-        if self.in_flight == 0 {
+        if let (Ok(ack), Fence::Batches) = (&response, self.fence) {
+            self.duplicates = (self.last_sequence + ack.token + 1).saturating_sub(ack.sequence.max(self.reached));
+            self.reached = self.reached.max(ack.sequence);
+        } else if self.in_flight == 0 {
             self.duplicates += u64::from(is_duplicate);
             if let Some((token, messages)) = self.waiting.pop_front() {
                 self.transmit(state, token, messages, LATENCY);
@@ -147,10 +186,9 @@ impl SimulatedSink {
     }
 }
 
-impl Sink for SimulatedSink {
-    async fn open(&mut self, from: &Position, seen: Option<&StreamMark>) -> Result<Opened, Fault> {
-        self.generation = None;
-        tokio::time::sleep(Duration::from_millis(5)).await;
+impl SimulatedSink {
+    /// Compares the stream with its last known state, and begins a generation. Returns the present state.
+    fn begin_generation(&mut self, seen: Option<&StreamMark>) -> Result<StreamMark, Fault> {
         let mut state = self.broker.lock();
         let refused = state.faults.refused;
         if state.chance(refused) {
@@ -164,20 +202,47 @@ impl Sink for SimulatedSink {
             seen.check(&StreamSample { now: mark.clone(), found, has_removed })?;
         }
         state.generations += 1;
+        state.has_reordered |= state.fence == Fence::OnePerKey;
+        self.fence = state.fence;
+        self.has_used_lanes |= self.fence == Fence::OnePerKey;
         self.generation = Some(state.generations);
-        self.last_sequence = state.stream.len() as u64;
-        self.in_flight = 0;
+        (self.last_sequence, self.reached) = (mark.last_sequence, mark.last_sequence);
+        (self.in_flight, self.duplicates, self.is_broken) = (0, 0, false);
         self.batch.clear();
         self.waiting.clear();
-        self.duplicates = 0;
+        self.queued.clear();
         self.heard = Instant::now();
-        let stored = if self.by_id { state.all() } else { state.stored(from) };
-        let found = stored.ids.len() as u64;
-        let first_sequence = state.stream.iter().take_while(|record| record.removed).count() as u64 + 1;
+        Ok(mark)
+    }
+
+    /// Waits for the time of a request, and returns a reader of the stream.
+    async fn reader(&self) -> SimulatedReader {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+        SimulatedReader::new(&self.broker)
+    }
+}
+
+impl Sink for SimulatedSink {
+    async fn open(&mut self, from: &Position, seen: Option<&StreamMark>) -> Result<Opened, Fault> {
+        self.generation = None;
+        let first_from = *self.first_from.get_or_insert(*from);
+        let mut reader = self.reader().await;
+        let mark = self.begin_generation(seen)?;
+        let scope = ReadBackScope {
+            from: if self.matching == Matching::Id { first_from } else { *from },
+            matching: self.matching,
+            tail: mark.event,
+            last_candidate: reader.extent().last,
+            may_be_reordered: self.has_used_lanes,
+            ..ReadBackScope::default()
+        };
+        let (stored, read_back) = read_back::read_back(&mut reader, scope).await?;
+        let state = self.broker.lock();
         Ok(Opened {
             stream: mark.stream,
             created: mark.created,
-            mode: match state.fence {
+            mode: match self.fence {
+                Fence::Batches => PublisherMode::Fast,
                 Fence::OneInFlight => PublisherMode::Serial,
                 Fence::OnePerKey => PublisherMode::Lanes,
                 Fence::ExpectedSequence | Fence::Blind | Fence::Missing => PublisherMode::Chain,
@@ -185,16 +250,14 @@ impl Sink for SimulatedSink {
             },
             last_sequence: self.last_sequence,
             tail: mark.event,
-            stored,
+            stored: if self.fence == Fence::Blind { StoredIds::default() } else { stored },
             read_back: ReadBack {
-                messages: found,
-                found,
-                missing: state.missing(from),
-                first_sequence,
-                ..ReadBack::default()
+                has_other_publishers: state.is_shared,
+                removes_at_once: state.removes_consumed,
+                ..read_back
             },
-            max_in_flight: if state.fence == Fence::OneInFlight { 1 } else { MAX_IN_FLIGHT },
-            max_batch: if matches!(state.fence, Fence::Atomic | Fence::Torn) { MAX_BATCH } else { 1 },
+            max_in_flight: if self.fence == Fence::OneInFlight { 1 } else { MAX_IN_FLIGHT },
+            max_batch: if matches!(self.fence, Fence::Atomic | Fence::Torn) { MAX_BATCH } else { 1 },
         })
     }
 
@@ -202,7 +265,7 @@ impl Sink for SimulatedSink {
         let Some(generation) = self.generation else { return Err(fault("no-generation")) };
         let broker = self.broker.clone();
         let mut state = broker.lock();
-        if generation <= state.ended {
+        if generation <= state.ended || self.is_broken {
             self.generation = None;
             return Err(fault("disconnected"));
         }
@@ -214,7 +277,7 @@ impl Sink for SimulatedSink {
             let seconds = state.random.u64(1..4);
             state.full_until = Instant::now() + Duration::from_secs(seconds);
         }
-        let broken = state.chance(faults.disconnect);
+        self.is_broken = state.chance(faults.disconnect);
         let Placement { last, whole, .. } = placement;
         let (id, position, commit_time) = (message.id.to_string(), message.position, message.commit_time);
         let arrived = !state.chance(faults.message_lost);
@@ -223,18 +286,19 @@ impl Sink for SimulatedSink {
         if last {
             // Messages that were sent before the connection broke may still arrive, even much later.
             let max_millis = u64::try_from(state.max_delay.as_millis()).unwrap_or(u64::MAX);
-            let is_late = broken && (arrived || state.fence == Fence::Torn);
+            let is_late = self.is_broken && (arrived || self.fence == Fence::Torn);
             let delay = if is_late { Duration::from_millis(state.random.u64(0..max_millis)) } else { LATENCY };
             let messages = std::mem::take(&mut self.batch);
-            if self.waiting.is_empty() {
+            if self.fence == Fence::Batches {
+                self.queued.extend(messages.into_iter().map(|message| (token, message)));
+                if self.is_broken {
+                    self.begin_batch(&mut state, delay);
+                }
+            } else if self.waiting.is_empty() {
                 self.transmit(&mut state, token, messages, delay);
             } else {
                 self.waiting.push_back((token, messages));
             }
-        }
-        if broken {
-            self.generation = None;
-            return Err(fault("disconnected"));
         }
         Ok(())
     }
@@ -244,22 +308,11 @@ impl Sink for SimulatedSink {
     }
 
     async fn find(&mut self, ids: &HashSet<IdDigest>, sequence: u64) -> Result<HashMap<IdDigest, u64>, Fault> {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-        let mut state = self.broker.lock();
-        state.deliver();
-        let all = state.stream.iter().map(|record| IdDigest::of(&record.id)).zip(1..);
-        Ok(all.filter(|(id, stored_at)| *stored_at > sequence && ids.contains(id)).collect())
+        read_back::find_after(&mut self.reader().await, ids, sequence).await
     }
 
     async fn find_dead_letters(&mut self, search: &LetterSearch) -> Result<Vec<(u64, u64)>, Fault> {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-        let mut state = self.broker.lock();
-        state.deliver();
-        let found = |(record, sequence): (&StoredMessage, u64)| {
-            let position = record.position.filter(|_| !record.removed)?;
-            Some((search.number_of(Some(IdDigest::of(&record.id)), position, record.commit_time)?, sequence))
-        };
-        Ok(state.stream.iter().zip(1..).filter_map(found).collect())
+        read_back::find_dead_letters(&mut self.reader().await, search).await
     }
 
     async fn ack(&mut self) -> Result<Ack, Rejection> {
@@ -270,10 +323,11 @@ impl Sink for SimulatedSink {
             {
                 let broker = self.broker.clone();
                 let mut state = broker.lock();
-                if generation <= state.ended {
+                if generation <= state.ended || self.is_broken {
                     self.generation = None;
                     return Err(Rejection { token: None, fault: fault("disconnected") });
                 }
+                self.begin_batch(&mut state, LATENCY);
                 state.deliver();
                 let now = Instant::now();
                 state.acks.retain(|(of, _, _)| *of >= generation);
