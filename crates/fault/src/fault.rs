@@ -17,31 +17,54 @@ use crate::remedy::Remedy;
 pub struct Code {
     name: &'static str,
     action: Action,
+    class: Class,
+}
+
+/// Why a server did not do what was asked, as far as the code says.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+enum Class {
+    Outage,
+    Rejection,
+    Other,
 }
 
 impl Code {
+    /// A server cannot be reached or cannot answer yet, so the relay retries. That says nothing about the
+    /// configuration.
+    #[must_use]
+    pub const fn outage(name: &'static str) -> Self {
+        Self { class: Class::Outage, ..Self::retry(name) }
+    }
+
+    /// A server rejects what was asked, until somebody changes a setting. A running relay retries, so that it needs no
+    /// restart afterwards.
+    #[must_use]
+    pub const fn rejection(name: &'static str) -> Self {
+        Self { class: Class::Rejection, ..Self::retry(name) }
+    }
+
     /// A fault that may disappear by itself, so the relay retries.
     #[must_use]
     pub const fn retry(name: &'static str) -> Self {
-        Self { name, action: Action::Retry }
+        Self { name, action: Action::Retry, class: Class::Other }
     }
 
     /// A fault of one event, which can never be stored as it is.
     #[must_use]
     pub const fn dead_letter(name: &'static str) -> Self {
-        Self { name, action: Action::DeadLetter }
+        Self { name, action: Action::DeadLetter, class: Class::Other }
     }
 
     /// A fault that an operator must fix.
     #[must_use]
     pub const fn halt(name: &'static str) -> Self {
-        Self { name, action: Action::Halt }
+        Self { name, action: Action::Halt, class: Class::Rejection }
     }
 
     /// Events may be missing.
     #[must_use]
     pub const fn gap(name: &'static str) -> Self {
-        Self { name, action: Action::Gap }
+        Self { name, action: Action::Gap, class: Class::Other }
     }
 
     /// Returns the name that messages, metrics and documents use.
@@ -54,6 +77,18 @@ impl Code {
     #[must_use]
     pub const fn action(self) -> Action {
         self.action
+    }
+
+    /// Returns whether the code is that of an [outage](Self::outage).
+    #[must_use]
+    pub const fn is_outage(self) -> bool {
+        matches!(self.class, Class::Outage)
+    }
+
+    /// Returns whether retrying cannot help until somebody changes a setting.
+    #[must_use]
+    pub const fn is_rejection(self) -> bool {
+        matches!(self.class, Class::Rejection)
     }
 }
 
@@ -126,6 +161,12 @@ impl Fault {
             cause: None,
             retry_within: None,
         }
+    }
+
+    /// Returns whether the fault lasts until an operator acts. A gap is not a rejection: a repair may close it.
+    #[must_use]
+    pub fn is_rejection(&self) -> bool {
+        self.action == Action::Halt || self.action == Action::Retry && self.code.class == Class::Rejection
     }
 
     /// Adds a hint that says how to fix the fault.

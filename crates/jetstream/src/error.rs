@@ -1,30 +1,30 @@
 //! The error codes of this crate, and the mapping from JetStream's error codes to them.
 //!
-//! A code's constructor sets the relay's default reaction: `retry` tries again, `halt` stops the relay, and
-//! `dead_letter` sets the event aside.
+//! A code's constructor sets the relay's default reaction: `retry`, `outage` and `rejection` try again, `halt`
+//! stops the relay, and `dead_letter` sets the event aside.
 
 use waljet_fault::hint::command;
 use waljet_fault::{Code, Fault, Hint, Remedy, hint, shell_word};
 pub use waljet_pipeline::error::{MODE_CHANGE, STREAM_WENT_BACK};
 
 /// The server could not be reached.
-pub const UNREACHABLE: Code = Code::retry("nats-unreachable");
+pub const UNREACHABLE: Code = Code::outage("nats-unreachable");
 /// The server rejected the credentials.
-pub const AUTHENTICATION: Code = Code::retry("nats-authentication");
+pub const AUTHENTICATION: Code = Code::rejection("nats-authentication");
 /// The TLS handshake failed.
-pub const TLS: Code = Code::retry("nats-tls");
+pub const TLS: Code = Code::rejection("nats-tls");
 /// A server address, a credentials file or a certificate file cannot be used.
 pub const OPTIONS: Code = Code::halt("nats-options");
 /// The connection was lost.
-pub const DISCONNECTED: Code = Code::retry("nats-disconnected");
+pub const DISCONNECTED: Code = Code::outage("nats-disconnected");
 /// The user lacks a permission.
-pub const PERMISSION: Code = Code::retry("nats-permission");
+pub const PERMISSION: Code = Code::rejection("nats-permission");
 /// The server is older than the sink requires.
 pub(crate) const SERVER_VERSION: Code = Code::halt("nats-server-version");
 /// JetStream does not respond.
-pub const JETSTREAM_UNAVAILABLE: Code = Code::retry("jetstream-unavailable");
+pub const JETSTREAM_UNAVAILABLE: Code = Code::outage("jetstream-unavailable");
 /// The server did not respond in time.
-pub const TIMEOUT: Code = Code::retry("nats-timeout");
+pub const TIMEOUT: Code = Code::outage("nats-timeout");
 /// The hint for a request without a response. A missing permission looks the same as a server that is down.
 pub const SILENCE_HINT: &str = "if NATS is running but does not respond, the NATS user may lack a permission; to list \
     the required ones, run: waljet config nats-permissions";
@@ -33,11 +33,11 @@ pub(crate) const UNEXPECTED_RESPONSE: Code = Code::retry("nats-unexpected-answer
 /// The server responded with an error that has no code of its own in this table.
 pub const BROKER: Code = Code::retry("nats-broker-error");
 /// The configured stream does not exist.
-pub const STREAM_MISSING: Code = Code::retry("stream-missing");
+pub const STREAM_MISSING: Code = Code::rejection("stream-missing");
 /// The stream has no leader.
-pub const STREAM_LEADERLESS: Code = Code::retry("stream-without-leader");
+pub const STREAM_LEADERLESS: Code = Code::outage("stream-without-leader");
 /// The stream does not store the subjects.
-pub const STREAM_SUBJECTS: Code = Code::retry("stream-subjects");
+pub const STREAM_SUBJECTS: Code = Code::rejection("stream-subjects");
 /// Another stream stores the subjects.
 pub const STREAM_OVERLAP: Code = Code::halt("stream-overlap");
 /// The stream stores replies of the server.
@@ -45,7 +45,7 @@ pub(crate) const STREAM_CAPTURES_REPLIES: Code = Code::halt("stream-captures-rep
 /// The stream does not send acknowledgements.
 pub const STREAM_NO_ACK: Code = Code::halt("stream-no-ack");
 /// The stream is sealed.
-pub const STREAM_SEALED: Code = Code::retry("stream-sealed");
+pub const STREAM_SEALED: Code = Code::rejection("stream-sealed");
 /// The stream is a mirror.
 pub const STREAM_MIRROR: Code = Code::halt("stream-mirror");
 /// The stream is full.
@@ -61,9 +61,9 @@ pub const FENCE: Code = Code::retry("publish-fence");
 /// A batch ended before its last message.
 pub const BATCH: Code = Code::retry("publish-batch");
 /// The stream does not accept fast-ingest batches.
-pub const STREAM_NO_BATCHES: Code = Code::retry("stream-without-batches");
+pub const STREAM_NO_BATCHES: Code = Code::rejection("stream-without-batches");
 /// The stream does not accept atomic batches.
-pub const STREAM_NOT_ATOMIC: Code = Code::retry("stream-without-atomic-batches");
+pub const STREAM_NOT_ATOMIC: Code = Code::rejection("stream-without-atomic-batches");
 /// An atomic batch contains an id that the stream already has, or the same id twice.
 pub(crate) const BATCH_DUPLICATE: Code = Code::retry("publish-batch-duplicate");
 /// A duplicate of the message is being stored.
@@ -73,7 +73,7 @@ pub const ACK_TIMEOUT: Code = Code::retry("publish-ack-timeout");
 /// An acknowledgement came out of order.
 pub(crate) const ACK_ORDER: Code = Code::retry("publish-ack-order");
 /// An acknowledgement came from another stream.
-pub const ACK_STREAM: Code = Code::retry("publish-ack-stream");
+pub const ACK_STREAM: Code = Code::rejection("publish-ack-stream");
 /// The message exceeds a size limit.
 pub(crate) const MESSAGE_TOO_LARGE: Code = Code::dead_letter("message-too-large");
 /// The headers exceed a size limit.

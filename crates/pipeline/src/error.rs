@@ -39,11 +39,11 @@ pub(crate) const PARKED: Code = Code::dead_letter("parked");
 /// The dead-letter store cannot be read or written.
 pub const DEAD_LETTERS_UNAVAILABLE: Code = Code::retry("dead-letters-unavailable");
 /// The dead-letter store does not exist, or the role is not allowed to use it.
-pub const DEAD_LETTERS_MISSING: Code = Code::retry("dead-letters-missing");
+pub const DEAD_LETTERS_MISSING: Code = Code::rejection("dead-letters-missing");
 /// Another relay has taken over the dead-letter store.
 pub const DEAD_LETTERS_TAKEN: Code = Code::retry("dead-letters-taken");
 /// The limit of dead letters is reached.
-pub const DEAD_LETTERS_FULL: Code = Code::retry("dead-letters-full");
+pub const DEAD_LETTERS_FULL: Code = Code::rejection("dead-letters-full");
 /// The stream holds events that are not part of the database's history.
 pub const STREAM_AHEAD: Code = Code::gap("stream-not-of-this-database");
 /// The address leads to another cluster than before.

@@ -13,7 +13,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use waljet_event::{History, Lsn, Position, Timestamp};
-use waljet_fault::{Fault, Hint};
+use waljet_fault::{Code, Fault, Hint};
 
 use self::lag::Lag;
 use crate::error::{CONNECTING, SLOT_ACTIVE, STALLED};
@@ -158,7 +158,7 @@ pub struct DeadLetterStatus {
 #[derive(Clone, Debug, Serialize)]
 pub struct FaultReport {
     /// The code, which has a section in `docs/reference/errors.md`.
-    pub code: &'static str,
+    pub code: Code,
     /// What is wrong, with the causes.
     pub message: String,
     /// How to fix it.
@@ -512,7 +512,7 @@ impl StatusTracker {
     /// Notes an event that cannot be published. Has no effect if it is repeated for the same event.
     pub(crate) fn sink_blocked(&self, fault: &Fault) {
         let mut state = self.lock();
-        let is_same_code = state.sink.fault.as_ref().is_some_and(|known| known.code == fault.code.name());
+        let is_same_code = state.sink.fault.as_ref().is_some_and(|known| known.code == fault.code);
         if std::mem::replace(&mut state.sink.state, ConnectionState::Blocked) != ConnectionState::Blocked
             || !is_same_code
         {
@@ -545,7 +545,7 @@ impl StatusTracker {
 
     /// Replaces the last fault, and adds a change to the list if the code is a different one.
     fn report(&self, part: RelayComponent, current: &mut Option<FaultReport>, fault: &Fault) {
-        let is_same_code = current.as_ref().is_some_and(|known| known.code == fault.code.name());
+        let is_same_code = current.as_ref().is_some_and(|known| known.code == fault.code);
         report(current, fault);
         if !is_same_code {
             self.changes.note(part, Some(fault.code.name()), fault.summary());
@@ -570,7 +570,7 @@ impl NotReady {
     fn of(what: &str, fault: &FaultReport, address: &str) -> Self {
         let address = if fault.message.contains(address) { String::new() } else { format!(" ({address})") };
         let reason = format!("{what}: {}{address} [{}]", fault.message, fault.code);
-        Self { code: fault.code, reason, hint: fault.hint.clone() }
+        Self { code: fault.code.name(), reason, hint: fault.hint.clone() }
     }
 }
 
@@ -614,10 +614,10 @@ fn not_ready(state: &State, [source, sink]: &[String; 2], now: Instant) -> Optio
 
 /// Replaces a component's fault. If the code is the same, the attempts and the duration continue.
 fn report(current: &mut Option<FaultReport>, fault: &Fault) {
-    let before = current.take().filter(|old| old.code == fault.code.name());
+    let before = current.take().filter(|old| old.code == fault.code);
     let since = before.as_ref().and_then(|old| old.since).unwrap_or_else(Instant::now);
     *current = Some(FaultReport {
-        code: fault.code.name(),
+        code: fault.code,
         message: fault.summary(),
         hint: fault.advice.clone(),
         attempts: before.map_or(0, |old| old.attempts) + 1,

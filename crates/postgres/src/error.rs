@@ -1,7 +1,7 @@
 //! The codes of this crate's faults (structured errors), their explanations for the manual, and helpers that build
 //! faults. `connect/server_error.rs` maps the errors of the server to these codes.
 //!
-//! After a `Code::retry`, the operation is repeated. After a `Code::halt`, the work stops.
+//! After a `Code::retry` or a `Code::outage`, the operation is repeated. After a `Code::halt`, the work stops.
 
 use std::{fmt, io};
 
@@ -21,13 +21,13 @@ use crate::sql::quote_ident;
 /// The connection options are not valid.
 pub(crate) const CONNECT_OPTIONS: Code = Code::halt("postgres-options");
 /// No address responded.
-pub const UNREACHABLE: Code = Code::retry("postgres-unreachable");
+pub const UNREACHABLE: Code = Code::outage("postgres-unreachable");
 /// The server starts, stops or recovers.
-pub const UNAVAILABLE: Code = Code::retry("postgres-unavailable");
+pub const UNAVAILABLE: Code = Code::outage("postgres-unavailable");
 /// The connection ended.
-pub const CONNECTION_LOST: Code = Code::retry("postgres-connection-lost");
+pub const CONNECTION_LOST: Code = Code::outage("postgres-connection-lost");
 /// The server sent nothing for too long.
-pub const SILENT: Code = Code::retry("postgres-silent");
+pub const SILENT: Code = Code::outage("postgres-silent");
 /// The address leads to a connection pooler instead of PostgreSQL.
 pub const POOLER: Code = Code::halt("postgres-pooler");
 /// The TLS session could not be started, or the server could not be verified.

@@ -5,10 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use waljet_fault::{Action, Code, Fault};
-use waljet_jetstream::error as nats;
+use waljet_fault::{Action, Fault};
 use waljet_job::{Failure, Shutdown, halt};
-use waljet_pipeline::error::{DEAD_LETTERS_FULL, DEAD_LETTERS_MISSING};
 use waljet_pipeline::{ConnectionState, PipelineStatus};
 
 use crate::assemble::{AssembledRelay, StatusViews};
@@ -21,23 +19,6 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a configuration error must last before a command stops. A NATS server that is starting or reloading can
 /// briefly report some of them.
 const CONFIGURATION_ERROR_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The faults that a relay retries, but that only a change of configuration can end.
-const CONFIGURATION_ERRORS: [Code; 13] = [
-    nats::AUTHENTICATION,
-    nats::TLS,
-    nats::PERMISSION,
-    nats::STREAM_MISSING,
-    nats::STREAM_SUBJECTS,
-    nats::STREAM_SEALED,
-    nats::STREAM_NO_ACK,
-    nats::STREAM_MIRROR,
-    nats::STREAM_NO_BATCHES,
-    nats::STREAM_NOT_ATOMIC,
-    nats::ACK_STREAM,
-    DEAD_LETTERS_MISSING,
-    DEAD_LETTERS_FULL,
-];
 
 /// What to do if the configuration of waljet or NATS prevents publishing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,7 +86,7 @@ pub(crate) async fn drive(
 fn lasting_configuration_error(status: PipelineStatus) -> Option<Fault> {
     // The dead-letter store can have a fault that blocks no event, so use only the fault that the status reports.
     let mut faults = status.sink.fault.into_iter().chain(status.dead_letters.fault);
-    let fault = faults.find(|fault| status.code.as_deref() == Some(fault.code))?;
+    let fault = faults.find(|fault| status.code.as_deref() == Some(fault.code.name()))?;
     // Wait if the fault is recent. Also wait while the sink is connecting and reading the stream back, because the
     // fault that it still shows may already be fixed.
     if fault.seconds < CONFIGURATION_ERROR_TIMEOUT.as_secs_f64() || status.sink.state == ConnectionState::Connecting {
@@ -113,8 +94,6 @@ fn lasting_configuration_error(status: PipelineStatus) -> Option<Fault> {
     }
     // With `dead_letter.order = "halt"`, an event that can never be published blocks all later ones.
     let is_blocked = status.sink.state == ConnectionState::Blocked;
-    let codes = nats::CODES.iter().chain(waljet_pipeline::error::CODES).map(|(code, _)| *code);
-    let blocking_codes = codes.filter(|code| is_blocked && code.action() == Action::DeadLetter);
-    let code = CONFIGURATION_ERRORS.into_iter().chain(blocking_codes).find(|code| code.name() == fault.code)?;
-    Some(halt(code, fault.message).with_advice(fault.hint))
+    let is_lasting = fault.code.is_rejection() || is_blocked && fault.code.action() == Action::DeadLetter;
+    is_lasting.then(|| halt(fault.code, fault.message).with_advice(fault.hint))
 }

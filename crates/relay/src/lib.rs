@@ -48,7 +48,6 @@ pub use options::{
     CheckpointOptions, CheckpointStore, DeadLetterStore, RelayOptions, Retention, RetentionMode, TimerMode,
     TracingOptions,
 };
-pub use readiness::is_outage;
 
 /// A boxed `Send` future. Like a [`Job`](waljet_job::Job), its code is compiled once, in this crate.
 pub type Call<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;

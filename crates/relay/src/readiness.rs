@@ -4,29 +4,9 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::time::Instant;
-use waljet_fault::{Code, Fault};
-use waljet_jetstream::error as nats;
-use waljet_postgres::error as postgres;
+use waljet_fault::Fault;
 
 use crate::assemble::FaultSummary;
-
-/// The faults of a server that cannot be reached. They say nothing about the relay's configuration.
-const OUTAGES: [Code; 8] = [
-    postgres::UNREACHABLE,
-    postgres::UNAVAILABLE,
-    postgres::CONNECTION_LOST,
-    postgres::SILENT,
-    nats::UNREACHABLE,
-    nats::DISCONNECTED,
-    nats::TIMEOUT,
-    nats::JETSTREAM_UNAVAILABLE,
-];
-
-/// Returns whether an error code means that a server cannot be reached.
-#[must_use]
-pub fn is_outage(code: &str) -> bool {
-    OUTAGES.iter().any(|outage| outage.name() == code)
-}
 
 /// The result of the latest checks. Clones share it.
 #[derive(Clone, Debug, Default)]

@@ -31,7 +31,6 @@ use crate::dead_letters::RelayDeadLetters;
 use crate::error::RETENTION;
 use crate::journal::{Expiry, Tables};
 use crate::readers::{PassedCheckpoints, Readers, sequence};
-use crate::readiness::is_outage;
 use crate::{Call, CheckpointStore, RelayOptions, RetentionMode};
 use crate::{checkpoint, journal};
 
@@ -125,7 +124,7 @@ pub(crate) async fn run(config: &RelayOptions, views: &StatusViews) -> Infallibl
                 schedule.repeat();
                 let fault = explain_foreign_key(fault);
                 // The relay's readiness already reports an outage.
-                if !is_outage(fault.code.name()) {
+                if !fault.code.is_outage() {
                     views.set_cleanup_fault(Some(without_row_values(&fault)));
                 }
                 // The cleanup is retried at each interval, but the same fault is logged only once.
@@ -229,7 +228,7 @@ async fn clean(config: &RelayOptions, state: &mut CleanupState, views: &StatusVi
         }
         // NATS has just responded, so the relay's readiness does not report a listing that gets no response.
         let expiry = expiry.map_err(|mut fault| {
-            if is_outage(fault.code.name()) {
+            if fault.code.is_outage() {
                 fault.code = RETENTION;
             }
             fault

@@ -9,7 +9,6 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tracing::info;
 use waljet_fault::{Action, Fault, Finding};
-use waljet_jetstream::error as nats;
 use waljet_pipeline::{aligned_interval, log_fault};
 use waljet_postgres::{SharedControlConnection, error as postgres};
 
@@ -75,13 +74,7 @@ impl StandbyReadiness {
 async fn rejected_login(config: &RelayOptions) -> Option<Fault> {
     let (database, broker) =
         tokio::join!(waljet_postgres::identify(&config.source.connect), waljet_jetstream::connect(&config.nats));
-    database.err().into_iter().chain(broker.err()).find(is_rejection)
-}
-
-/// Returns whether a server rejected the login, as opposed to being busy or down. The NATS codes count as rejections
-/// although a running relay retries them, which it does only because the server's configuration may be corrected.
-fn is_rejection(fault: &Fault) -> bool {
-    fault.action == Action::Halt || [nats::AUTHENTICATION, nats::PERMISSION, nats::TLS].contains(&fault.code)
+    database.err().into_iter().chain(broker.err()).find(Fault::is_rejection)
 }
 
 fn log_blocking_fault(fault: &Fault) {

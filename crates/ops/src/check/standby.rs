@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use waljet_config::Config;
 use waljet_deliver::PreparedSettings;
 use waljet_fault::{Action, Check, Fault, Finding};
-use waljet_jetstream::error::{AUTHENTICATION, PERMISSION};
+use waljet_jetstream::error::STREAM_MISSING;
+use waljet_pipeline::error::DEAD_LETTERS_MISSING;
 use waljet_postgres::error::SLOT_ACTIVE;
 use waljet_postgres::installation::catalog_version;
 use waljet_postgres::{Duty, SharedControlConnection};
@@ -81,7 +82,6 @@ fn is_conclusive(check: &Check) -> bool {
 /// Returns the fault of a check, if it will not go away without an operator.
 fn lasting_fault(check: Check) -> Option<Fault> {
     let Finding::Fault(fault) = check.finding else { return None };
-    // A running relay retries a rejected login or permission, but it takes an operator to correct them.
-    let is_rejection = [AUTHENTICATION, PERMISSION].contains(&fault.code);
-    (fault.action == Action::Halt || is_rejection).then_some(fault)
+    // A process that takes over creates a missing stream or store itself.
+    (fault.is_rejection() && ![STREAM_MISSING, DEAD_LETTERS_MISSING].contains(&fault.code)).then_some(fault)
 }

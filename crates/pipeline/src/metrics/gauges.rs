@@ -37,7 +37,7 @@ impl Metrics {
         ];
         for (end, fault) in ends {
             if let Some(fault) = fault {
-                self.failing.with_label_values(&[end, fault.code]).set(fault.seconds);
+                self.failing.with_label_values(&[end, fault.code.name()]).set(fault.seconds);
             }
         }
     }

@@ -27,7 +27,7 @@ use crate::error::RETENTION;
 use crate::metrics::RelayMetrics;
 use crate::process_state::{ProcessState, StatusSample};
 use crate::readers::CleanupBlocker;
-use crate::readiness::{CheckResult, is_outage};
+use crate::readiness::CheckResult;
 
 /// The state of a relay, for the admin endpoint, metrics and progress reports.
 pub struct StatusViews {
@@ -123,7 +123,7 @@ impl RelayStatus {
 
     /// Returns whether this relay is waiting because another relay holds the slot.
     pub fn is_standby(&self) -> bool {
-        self.stands_by || self.pipeline.source.fault.as_ref().is_some_and(|fault| fault.code == SLOT_ACTIVE.name())
+        self.stands_by || self.pipeline.source.fault.as_ref().is_some_and(|fault| fault.code == SLOT_ACTIVE)
     }
 }
 
@@ -310,11 +310,11 @@ impl StatusViews {
     /// failure to `status`.
     fn assess_standby(&self, status: &mut PipelineStatus) -> bool {
         let Some(source_fault) = status.source.fault.as_ref().map(|fault| fault.code) else { return false };
-        let is_slot_taken = source_fault == SLOT_ACTIVE.name();
+        let is_slot_taken = source_fault == SLOT_ACTIVE;
         match self.process.standby.result() {
             // The checks have passed, so this relay can take over if it only waits for the slot. An outage does not
             // count against it while there is another relay, since that one is affected too.
-            CheckResult::Passed(_) => is_slot_taken || is_outage(source_fault) && self.has_other_reader(),
+            CheckResult::Passed(_) => is_slot_taken || source_fault.is_outage() && self.has_other_reader(),
             CheckResult::Failed(FaultSummary { code, message, hint }) if is_slot_taken => {
                 let waiting = status.reason.take().unwrap_or_default();
                 status.reason = Some(format!("{waiting}; this standby could not take over: {message} [{code}]"));

@@ -8,9 +8,7 @@ use std::collections::BTreeMap;
 use futures_util::future::join_all;
 use tracing::{info, warn};
 use waljet_fault::{Fault, Hint};
-use waljet_jetstream::error::{
-    DISCONNECTED, JETSTREAM_UNAVAILABLE, PERMISSION, RESOURCES, STREAM_FULL, STREAM_LEADERLESS, TIMEOUT,
-};
+use waljet_jetstream::error::{PERMISSION, RESOURCES, STREAM_FULL};
 use waljet_jetstream::{ConsumerAdmin, ConsumerListing, ConsumerRecord, ConsumerReport, RecordedConsumer};
 use waljet_pipeline::error::REFILL;
 use waljet_pipeline::journal::{Cache, StreamState};
@@ -95,7 +93,7 @@ impl<'a> ConsumerRestore<'a> {
                     Ok(Placement::Positioned) => self.positioned.push(name.clone()),
                     Ok(Placement::AtBeginning(reason)) => self.at_beginning.push((name.clone(), reason)),
                     Ok(Placement::Impossible(reason)) => self.skipped.push(skip(name, lost, reason)),
-                    Err(fault) if is_transient(&fault) => return Err(fault),
+                    Err(fault) if fault.code.is_outage() => return Err(fault),
                     Err(fault) => self.skipped.push(skip(name, lost, fault.summary())),
                 }
             }
@@ -139,7 +137,7 @@ impl<'a> ConsumerRestore<'a> {
     /// `end`. Only a leader updates the record, so deleting the consumer in NATS would not help.
     pub(crate) fn explain_failed_fill(&self, fault: Fault, slot: &str, end: u64) -> Fault {
         // When its disk is full, nats-server turns JetStream off.
-        let may_be_full = is_transient(&fault) || [STREAM_FULL, RESOURCES].contains(&fault.code);
+        let may_be_full = fault.code.is_outage() || [STREAM_FULL, RESOURCES].contains(&fault.code);
         let slowest = self.record.consumers.iter().min_by_key(|(_, consumer)| consumer.ack_floor);
         let Some((name, consumer)) = slowest.filter(|(_, consumer)| may_be_full && consumer.ack_floor < end) else {
             return fault;
@@ -198,7 +196,7 @@ impl<'a> ConsumerRestore<'a> {
         for (name, lost) in &self.record.consumers {
             if let Some(ahead) = present.get(name).filter(|consumer| consumer.ack_floor > last_sequence) {
                 match self.admin.move_to(name, ahead, last_sequence + 1).await {
-                    Err(fault) if is_transient(&fault) => return Err(fault),
+                    Err(fault) if fault.code.is_outage() => return Err(fault),
                     Err(fault) => log_fault!(warn, fault, "durable consumer {name:?} may skip events"),
                     Ok(()) => {}
                 }
@@ -207,11 +205,6 @@ impl<'a> ConsumerRestore<'a> {
         }
         Ok(())
     }
-}
-
-/// Returns whether a request may succeed when it is repeated, as on a cluster that is still electing its leaders.
-fn is_transient(fault: &Fault) -> bool {
-    [DISCONNECTED, TIMEOUT, STREAM_LEADERLESS, JETSTREAM_UNAVAILABLE].contains(&fault.code)
 }
 
 fn warn_not_restored(consumer: &ConsumerReport) {

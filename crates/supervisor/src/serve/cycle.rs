@@ -35,7 +35,7 @@ use waljet_postgres::{RepairLock, SharedControlConnection};
 use waljet_relay::assemble::{Idle, StatusViews};
 use waljet_relay::journal::{self, Filled, StandbyStream};
 use waljet_relay::service::RelayService;
-use waljet_relay::{durables, gap, is_outage};
+use waljet_relay::{durables, gap};
 
 use super::state::StatusPublisher;
 use super::{APPLICATION_NAME, Context};
@@ -193,7 +193,7 @@ impl<'a> ServeCycle<'a> {
                     }
                     standby_state.rules.record_failed_poll();
                     // An outage affects the leader too, so it is no reason to replace a standby that passed its checks.
-                    let stays_ready = matches!(standby_state.last_check, Some(Ok(()))) && is_outage(fault.code.name());
+                    let stays_ready = matches!(standby_state.last_check, Some(Ok(()))) && fault.code.is_outage();
                     views.set_idle(if stays_ready { Idle::StandingBy } else { Idle::from(&fault) });
                     sleep(RENEW_INTERVAL).await;
                     self.create_missing_stream().await;

@@ -209,7 +209,7 @@ async fn a_failing_store_is_logged_once_and_so_is_its_return() {
             checkpoint_writer.report_failure(&Fault::new(code, "it failed"));
             log.assert_new(lines);
         }
-        assert_eq!(checkpoint_writer.status_tracker.status().checkpoint.fault.unwrap().code, code.name());
+        assert_eq!(checkpoint_writer.status_tracker.status().checkpoint.fault.unwrap().code, code);
     }
     checkpoint_writer.save_final().await;
     log.assert_new(&["checkpoint stored again"]);

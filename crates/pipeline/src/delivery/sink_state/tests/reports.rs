@@ -18,7 +18,7 @@ async fn a_repeated_failure_is_logged_once_and_so_is_its_end() {
         (Code::halt("denied"), &[]),
     ] {
         state.report_failure(&Fault::new(code, "the cause"));
-        assert_eq!(state.status_tracker.status().sink.fault.unwrap().code, code.name());
+        assert_eq!(state.status_tracker.status().sink.fault.unwrap().code, code);
         state.reopen(opened(Chain));
         log.assert_new(lines);
     }
