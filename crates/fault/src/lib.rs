@@ -20,7 +20,7 @@ pub use hint::Hint;
 pub use process::process_name;
 pub use remedy::{Invocation, Remedy, Runner, command};
 pub use repeats::Repeats;
-pub use text::{plain_output, plain_text, shell_operand, shell_option, shell_word};
+pub use text::{counted, plain_output, plain_text, shell_operand, shell_option, shell_word};
 
 /// The SQLSTATE with which PostgreSQL reports a missing privilege. It is here because not all crates that give a hint
 /// for it have the same driver.

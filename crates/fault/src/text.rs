@@ -1,7 +1,7 @@
-//! Escapes text from users before it is shown on a terminal or inserted into a shell command.
+//! Writes the values in messages: counts, and text from users, which is escaped for a terminal or a shell.
 
 use std::borrow::Cow;
-use std::fmt::Write as _;
+use std::fmt::{Display, Write as _};
 
 /// Returns whether a terminal interprets a character instead of showing it: a control character, a line separator, or
 /// a change of the writing direction.
@@ -92,6 +92,17 @@ pub fn shell_option(flag: &str, value: &str) -> String {
 pub fn shell_operand(value: &str) -> String {
     let end_of_flags = if value.starts_with('-') { "-- " } else { "" };
     format!("{end_of_flags}{}", shell_word(value))
+}
+
+/// Formats a count with a noun whose plural ends in "s".
+///
+/// ```
+/// assert_eq!([1, 2].map(|count| waljet_fault::counted(count, "lost event")), ["1 lost event", "2 lost events"]);
+/// ```
+#[must_use]
+pub fn counted(count: impl Display, noun: &str) -> String {
+    let count = count.to_string();
+    format!("{count} {noun}{}", if count == "1" { "" } else { "s" })
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use waljet_config::Config;
 use waljet_config::error::CONFIG_CONFLICT;
-use waljet_fault::{Action, Fault, hint, shell_option};
+use waljet_fault::{Action, Fault, counted, hint, shell_option};
 use waljet_job::{Failure, Job, Reporter, halt};
 use waljet_pipeline::{Columns, OutboxTable};
 use waljet_postgres::error::{PUBLICATION_MISSING, TABLE_MISSING};
@@ -48,7 +48,6 @@ pub use self::parts::{Parts, consumer, consumer_sql, webhook_tables, webhooks, w
 pub use self::roles::Roles;
 pub use self::upgrade::{unless_outdated, upgrade, upgrade_own_database};
 pub use self::warnings::warn_of_subscribers;
-use crate::problem::counted;
 use crate::proposed_columns::{self, Proposal};
 
 /// How the outbox is set up.

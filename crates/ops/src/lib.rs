@@ -57,7 +57,6 @@ use waljet_event::Timestamp;
 pub use json::{ExactJson, json_text};
 pub use outcome::{Caller, Effect, Operation, OperationOutcome};
 pub use part_status::PartStatus;
-pub use problem::counted;
 pub use redaction::Redaction;
 pub use type_filter::HOW_TO_ASK;
 

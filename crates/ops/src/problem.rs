@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use waljet_fault::hint::command;
-use waljet_fault::{Fault, Hint, Remedy, hint, plain_text};
+use waljet_fault::{Fault, Hint, Remedy, counted, hint, plain_text};
 use waljet_jetstream::error::{PERMISSION, TIMEOUT};
 use waljet_job::units::format_duration;
 use waljet_pipeline::error::{DEAD_LETTERS_UNAVAILABLE, JOURNAL};
@@ -119,11 +119,6 @@ pub(crate) fn late(lag_seconds: Option<f64>) -> Option<String> {
 pub(crate) fn late_after(limit: f64, lag_seconds: f64) -> Option<String> {
     let seconds = Some(lag_seconds).filter(|seconds| *seconds >= limit)?;
     Some(format!("its oldest event has waited for {}", format_duration(Duration::from_secs(seconds as u64))))
-}
-
-/// Formats a count with a noun whose plural ends in "s".
-pub fn counted(count: u64, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 pub(crate) fn events(count: u64) -> String {

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 use waljet_event::{Lsn, Timestamp, headers};
 use waljet_fault::hint::command;
-use waljet_fault::{Hint, hint};
+use waljet_fault::{Hint, counted, hint};
 use waljet_jetstream::Copier;
 use waljet_job::error::CONFIRMATION;
 use waljet_job::units::format_duration;
@@ -24,7 +24,6 @@ use waljet_relay::assemble::StatusViews;
 use waljet_relay::drive::RunOutcome;
 use waljet_relay::replay::{self, CopyIds, From, Omitted, PreparedReplay, Published, ReplayRequest};
 
-use crate::problem::counted;
 use crate::{HOW_TO_ASK, OperationOutcome};
 
 /// What a replay publishes, and where.

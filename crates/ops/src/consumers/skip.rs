@@ -15,7 +15,7 @@ use waljet_dispatch::store::{ConsumerTables, DeclarationRow};
 use waljet_event::{check_pattern, patterns_overlap};
 use waljet_fault::Remedy::StartDispatcher;
 use waljet_fault::hint::command;
-use waljet_fault::{Fault, hint, shell_operand};
+use waljet_fault::{Fault, counted, hint, shell_operand};
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_job::{halt, now};
 use waljet_stream::{Event, JournalEnd};
@@ -26,7 +26,7 @@ use super::polling::poll_declaration;
 use super::reader::report_of;
 use crate::error::{CONSUMER, NOT_CONFIRMED};
 use crate::history::{SKIP, history_entry};
-use crate::{Caller, Effect, Operation, OperationOutcome, counted};
+use crate::{Caller, Effect, Operation, OperationOutcome};
 
 /// How long to wait for the dispatcher's confirmation.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 use waljet_fault::hint::command;
-use waljet_fault::{Fault, Hint, hint, plain_text};
+use waljet_fault::{Fault, Hint, counted, hint, plain_text};
 use waljet_job::{Exit, Failure, halt};
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, Scope};
@@ -18,7 +18,7 @@ use super::{DeadLetterBackend, DeadLetters, Filter};
 use crate::error::DEAD_LETTER;
 use crate::history::history_entry;
 use crate::type_filter::{HOW_TO_ASK, check_type};
-use crate::{Caller, Effect, Operation, OperationOutcome, counted};
+use crate::{Caller, Effect, Operation, OperationOutcome};
 
 /// How often [`DeadLetters::wait`] reads the state of the dead letters.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -6,11 +6,10 @@
 
 use waljet_config::detected::table_text;
 use waljet_fault::hint::command;
-use waljet_fault::{Hint, Remedy, hint, shell_option, shell_word};
+use waljet_fault::{Hint, Remedy, counted, hint, shell_option, shell_word};
 use waljet_postgres::{ConnectOptions, SqlSession, TableName, TableSample};
 
 use super::mark::{self, SIDE_BY_SIDE};
-use crate::problem::counted;
 
 /// The replication slots that matter for the migration.
 #[derive(Debug)]

@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, HashSet};
 
 use waljet_config::Config;
 use waljet_event::headers::POSITION;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, counted};
 use waljet_jetstream::RecentMessage;
 use waljet_pipeline::AssemblerStep;
 
@@ -20,7 +20,6 @@ use super::pairing::Pairing;
 use super::plan::ConfigPlan;
 use super::secrets::masked;
 use super::values::{instant, members};
-use crate::problem::counted;
 
 /// The maximum number of streams, event types or names in one list.
 const MAX_LISTED: usize = 20;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use waljet_fault::Remedy::StartRelay;
 use waljet_fault::hint::command;
-use waljet_fault::{Fault, Hint, hint};
+use waljet_fault::{Fault, Hint, counted, hint};
 use waljet_job::{Exit, Failure, Job, Reporter, Shutdown, halt};
 use waljet_pipeline::diagnosis::Cause;
 use waljet_pipeline::error::{CHECKPOINT_MISSING, DROP_SLOT_WARNING, ROWS_IN_DOUBT};
@@ -27,7 +27,7 @@ use waljet_relay::{RelayOptions, checkpoint, takeover};
 use super::excluded_rows::warn_of_unsent;
 use super::warnings::warn_of_unread_slot;
 use super::{InitRequest, InitStep, StepReporter};
-use crate::problem::{counted, dead_letters};
+use crate::problem::dead_letters;
 use crate::slot;
 
 /// Publishes what is in the table, and creates the slot that continues from there.

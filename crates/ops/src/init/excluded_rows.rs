@@ -5,7 +5,7 @@
 //! rows, but a backfill applies its condition only once.
 
 use waljet_fault::hint::command;
-use waljet_fault::{Fault, Hint, hint};
+use waljet_fault::{Fault, Hint, counted, hint};
 use waljet_job::Reporter;
 use waljet_pipeline::error::DROP_SLOT_WARNING;
 use waljet_postgres::installation::backfill::{backfill_command, count_excluded};
@@ -13,7 +13,6 @@ use waljet_postgres::{TableName, TableSample};
 use waljet_relay::RelayOptions;
 
 use crate::detect::mark::{self, SIDE_BY_SIDE, SentMark};
-use crate::problem::counted;
 
 /// Warns about each table in which `condition` excludes unsent rows. If that cannot be checked, warns about that
 /// instead of failing, because the backfill does not depend on it.

@@ -8,7 +8,7 @@
 //! `has_own_broker` means that the stream is in the built-in NATS server of `waljet serve`.
 
 use waljet_fault::hint::command;
-use waljet_fault::{Action, Fault, Hint, hint};
+use waljet_fault::{Action, Fault, Hint, counted, hint};
 use waljet_job::{Failure, Job, Reporter, Trigger};
 use waljet_pipeline::Columns;
 use waljet_postgres::error::CATCH_UP;
@@ -18,7 +18,7 @@ use waljet_relay::{RelayOptions, gap};
 
 use super::backfill::{backfill, warn_of_superuser};
 use super::{InitRequest, StepReporter};
-use crate::problem::{Condition, Problem, SystemPart, counted};
+use crate::problem::{Condition, Problem, SystemPart};
 
 /// Returns whether the only outbox is the table that `waljet init` and `waljet schema` create.
 pub fn has_own_outbox(relay: &RelayOptions) -> bool {

@@ -14,7 +14,7 @@
 use waljet_config::Config;
 use waljet_fault::Remedy::{AcceptGap, CatchUp, ConfirmOriginal, Other};
 use waljet_fault::hint::command;
-use waljet_fault::{Action, Check, Fault, Finding, hint, shell_word};
+use waljet_fault::{Action, Check, Fault, Finding, counted, hint, shell_word};
 use waljet_jetstream::Copier;
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_job::{Exit, Failure, Job};
@@ -36,7 +36,7 @@ use super::servers::running_relay;
 use super::{Repair, RepairRequest, StepKind, names};
 use crate::admission::{Applicant, admit};
 use crate::error::MAY_BE_COPY;
-use crate::problem::{counted, explain_read_failure};
+use crate::problem::explain_read_failure;
 use crate::streams::Streams;
 use crate::{copy, served};
 

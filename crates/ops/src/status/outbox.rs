@@ -2,7 +2,7 @@
 //! cleanup, and dead letters. A failed read is ignored here, because an unreachable server is reported elsewhere.
 
 use tokio::time::timeout;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, counted};
 use waljet_pipeline::dead_letter::{DeadLetterRecord, DeadLetterState, Scope};
 use waljet_relay::RelayOptions;
 use waljet_relay::assemble::FaultSummary;
@@ -10,7 +10,6 @@ use waljet_relay::dead_letters::RelayDeadLetters;
 
 use super::ALL_HOSTS_TIMEOUT;
 use crate::overview::{self, Condition, Problem, SystemPart};
-use crate::problem::counted;
 
 /// Finds configured columns that were renamed or dropped. The command queries the catalog itself, so that an idle relay
 /// does not have to poll for this.

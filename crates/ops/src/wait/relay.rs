@@ -7,8 +7,8 @@ use tokio::time::Instant;
 use waljet_config::Config;
 use waljet_config::error::CONFIG_CONFLICT;
 use waljet_event::Lsn;
-use waljet_fault::Fault;
 use waljet_fault::hint::command;
+use waljet_fault::{Fault, counted};
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_job::halt;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
@@ -24,7 +24,6 @@ use waljet_relay::{CheckpointStore, RelayOptions};
 use super::report::Unfinished;
 use crate::dev_locks::HeldLocks;
 use crate::overview::SystemPart;
-use crate::problem::counted;
 use crate::streams::Streams;
 
 /// A watermark that separates the transactions committed before a moment from those committed later.

@@ -9,8 +9,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use waljet_config::Config;
 use waljet_fault::hint::command;
-use waljet_fault::{Hint, hint};
-use waljet_ops::counted;
+use waljet_fault::{Hint, counted, hint};
 use waljet_ops::trace::{self, EffectStep, Effects, EventNames, StepState};
 use waljet_postgres::installation::{Installation, Pending};
 

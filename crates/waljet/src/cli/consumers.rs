@@ -8,13 +8,14 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use waljet_config::{Config, typed_database};
 use waljet_event::Timestamp;
+use waljet_fault::counted;
 use waljet_job::{Exit, Failure};
+use waljet_ops::Caller;
 use waljet_ops::consumers::{
     self, BackfillRequest, ConsumerState, GapDecision, HandlerSummary, MoveRequest, PauseChange, PauseRequest,
     RewindRequest, SkipRequest,
 };
 use waljet_ops::servers::ServerAccess;
-use waljet_ops::{Caller, counted};
 
 use super::{Global, block_on, caller, effect, read_quietly, time};
 use crate::render::{labelled_lines, list_of, value_text};

@@ -5,8 +5,8 @@
 
 use clap::Args;
 use waljet_config::Inputs;
+use waljet_fault::counted;
 use waljet_job::{Exit, Failure};
-use waljet_ops::counted;
 use waljet_ops::repair::{Repair, RepairRequest};
 use waljet_ops::servers::Choice;
 use waljet_supervisor::repair::RepairCommand;

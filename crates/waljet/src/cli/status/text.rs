@@ -4,9 +4,8 @@
 //! A relay has two ends: its *source* reads from PostgreSQL, through a slot or by polling, and its *sink* publishes to
 //! NATS. The *checkpoint* is the relay's saved position, and a *gap* means that events may be missing.
 
-use waljet_fault::Hint;
+use waljet_fault::{Hint, counted};
 use waljet_job::units::human_bytes;
-use waljet_ops::counted;
 use waljet_ops::overview::{Condition, Problem, SystemPart};
 use waljet_ops::running_relay::{
     Checkpoint, Consumer, DeadLetters, RelayDetails, Retries, RunningRelay, SinkEnd, Slot,
