@@ -7,6 +7,7 @@
 
 #![forbid(unsafe_code)]
 
+mod ascii_json;
 pub mod filter;
 pub mod headers;
 mod lsn;
@@ -21,6 +22,7 @@ mod subject;
 mod subject_space;
 mod timestamp;
 
+pub use ascii_json::ascii_json;
 pub use lsn::Lsn;
 pub use ordering_key::OrderingKey;
 pub use pattern::{InvalidPattern, check_pattern, is_space, matches_pattern, patterns_overlap};

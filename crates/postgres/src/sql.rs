@@ -26,17 +26,7 @@ pub fn quote_literal(text: &str) -> String {
 
 /// Quotes JSON as a literal that a database of any encoding accepts.
 pub(crate) fn ascii_json_literal(json: &str) -> String {
-    if json.is_ascii() {
-        return quote_literal(json);
-    }
-    let mut ascii = String::new();
-    for unit in json.encode_utf16() {
-        match u8::try_from(unit) {
-            Ok(byte) if byte.is_ascii() => ascii.push(byte.into()),
-            _ => ascii.push_str(&format!("\\u{unit:04x}")),
-        }
-    }
-    quote_literal(&ascii)
+    quote_literal(&waljet_event::ascii_json(json))
 }
 
 /// Appends what [`quote_literal`] returns for the joined parts. A large text can come in parts, so that it is never in

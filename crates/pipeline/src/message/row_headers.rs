@@ -150,17 +150,7 @@ pub(crate) fn text_to_json(text: &str) -> Vec<u8> {
 fn ascii_json(value: &impl Serialize) -> Vec<u8> {
     // Texts always have a JSON form.
     let json = serde_json::to_string(value).unwrap_or_default();
-    let mut ascii = Vec::with_capacity(json.len());
-    for character in json.chars() {
-        match u8::try_from(character).ok().filter(u8::is_ascii) {
-            Some(byte) => ascii.push(byte),
-            None => character
-                .encode_utf16(&mut [0; 2])
-                .iter()
-                .for_each(|unit| ascii.extend(format!("\\u{unit:04x}").bytes())),
-        }
-    }
-    ascii
+    waljet_event::ascii_json(&json).as_bytes().to_vec()
 }
 
 /// Returns whether a text is allowed as the value of a header: it has no control characters, and so no line breaks.

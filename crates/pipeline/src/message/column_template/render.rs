@@ -5,7 +5,6 @@
 //! JSON value of the column's type, unless its `:text` or `:json` suffix says otherwise.
 
 use std::borrow::Cow;
-use std::fmt::Write as _;
 
 use bytes::Bytes;
 use waljet_pgoutput::Oid;
@@ -202,18 +201,8 @@ fn single_ascii_line(json: String) -> String {
     if waljet_event::headers::is_plain(&json) {
         return json;
     }
-    let mut line = String::with_capacity(json.len());
-    for character in json.trim_ascii().chars() {
-        match character {
-            // Escape the `?` of `=?`, which looks like the start of an encoded word and would get the header encoded.
-            '?' if line.ends_with('=') => line.push_str("\\u003f"),
-            ' '..='~' => line.push(character),
-            // In valid JSON, these occur only between tokens, so a blank can replace them. All other characters occur
-            // only in strings, where they can be escaped.
-            '\n' | '\r' | '\t' => line.push(' '),
-            // Writing to a String cannot fail.
-            _ => character.encode_utf16(&mut [0; 2]).iter().for_each(|unit| _ = write!(line, "\\u{unit:04x}")),
-        }
-    }
-    line
+    // In valid JSON, line breaks and tabs occur only between tokens, so a blank can replace them. `=?` looks like the
+    // start of an encoded word, and would get the header encoded.
+    let line = json.trim_ascii().replace(['\n', '\r', '\t'], " ").replace("=?", "=\\u003f").replace('\x7f', "\\u007f");
+    waljet_event::ascii_json(&line).into_owned()
 }
