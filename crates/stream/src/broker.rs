@@ -37,6 +37,7 @@ pub(crate) use self::evicted::EvictedReader;
 use self::store::{EmptyStore, StreamStore};
 use crate::archive::SharedArchive;
 use crate::gap::Seen;
+use crate::info::{StreamConfig, StreamCounters, StreamInfo};
 use crate::progress::ReadProgress;
 use crate::refill::{is_refilled, may_be_older_than};
 use crate::requests::micros;
@@ -75,52 +76,7 @@ pub struct Broker {
     known_evicted: Range<u64>,
 }
 
-/// The fields of a `STREAM.INFO` response that readers use.
-#[derive(Debug, Deserialize)]
-struct Info {
-    created: String,
-    config: Config,
-    state: State,
-}
-
-#[derive(Debug, Default, Deserialize)]
-struct Config {
-    #[serde(default)]
-    retention: String,
-    subject_transform: Option<Value>,
-    /// In nanoseconds. This and the next three are 0 or negative if there is no such limit.
-    #[serde(default)]
-    max_age: i64,
-    #[serde(default)]
-    max_msgs: i64,
-    #[serde(default)]
-    max_bytes: i64,
-    #[serde(default)]
-    max_msgs_per_subject: i64,
-    #[serde(default)]
-    metadata: Value,
-    #[serde(default)]
-    description: String,
-    sources: Option<Vec<Value>>,
-    subjects: Option<Vec<String>>,
-    /// The refill note according to the journal, for a relay that writes no notes into NATS.
-    #[serde(skip)]
-    note_of_journal: Option<RefillNote>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-struct State {
-    messages: u64,
-    bytes: u64,
-    first_seq: u64,
-    last_seq: u64,
-    last_ts: String,
-    #[serde(default)]
-    num_deleted: u64,
-    deleted: Option<Vec<u64>>,
-}
-
-impl Info {
+impl StreamInfo {
     /// Returns the sequence of the store's first message, or of its next one if it is empty. NATS reports 0 for a new
     /// stream.
     fn first(&self) -> u64 {
@@ -130,23 +86,14 @@ impl Info {
     /// Returns whether the stream merges several sources, or one source and direct publishers. A stream that a relay
     /// refills does not count, because a refill preserves the order.
     fn is_merged(&self) -> bool {
-        let Config { sources, subjects, .. } = &self.config;
+        let StreamConfig { sources, subjects, .. } = &self.config;
         let origins: BTreeSet<_> = sources
             .iter()
+            .filter_map(Value::as_array)
             .flatten()
             .map(|source| (source["name"].as_str(), source["external"]["api"].as_str()))
             .collect();
-        self.note().is_none() && origins.len() + usize::from(subjects.iter().flatten().next().is_some()) > 1
-    }
-
-    fn note(&self) -> Option<RefillNote> {
-        let Config { note_of_journal, metadata, description, .. } = &self.config;
-        note_of_journal.clone().or_else(|| RefillNote::find(metadata, description))
-    }
-
-    /// Returns when the first stream with these sequences was created.
-    fn history(&self) -> String {
-        self.note().and_then(|note| note.history).unwrap_or_else(|| self.created.clone())
+        self.note().is_none() && origins.len() + usize::from(!subjects.is_empty()) > 1
     }
 
     /// Returns whether this is the same stream as in `earlier`, and has not lost its newest messages since. A refilled
@@ -159,7 +106,7 @@ impl Info {
 
     /// Returns whether only `max_age` has removed messages, and only ones that were stored before `since`.
     fn has_lost_only_older(&self, since: i64, now: i64) -> bool {
-        let Self { created, config, state } = self;
+        let Self { created, config, state, .. } = self;
         let expired_before = now - config.max_age / 1000;
         // If a size or count limit had removed a recent message, the stream would still be full of newer ones.
         let has_capacity = |used: u64, limit: i64| limit <= 0 || used < limit.cast_unsigned() / 2;
@@ -172,7 +119,7 @@ impl Info {
     }
 }
 
-impl State {
+impl StreamCounters {
     /// Returns the deleted sequences, or `None` if the list is incomplete. nats-server 2.9 omits the sequences of a
     /// damaged file.
     fn complete_list(self) -> Option<Vec<u64>> {
@@ -290,7 +237,7 @@ impl Broker {
 
     /// Fails if the stream's subject transform moves wanted messages to subjects that the reader does not read. The
     /// reader would silently skip them.
-    fn check_transform(&self, config: &Config) -> Result<(), Fault> {
+    fn check_transform(&self, config: &StreamConfig) -> Result<(), Fault> {
         let Some((from, to)) = transformed(config.subject_transform.as_ref()) else { return Ok(()) };
         let is_read = |filter: &str| self.subjects.iter().any(|subject| overlap(subject, filter));
         if !is_read(from) || is_read(&to) {
@@ -329,23 +276,23 @@ impl Broker {
     }
 
     /// Reads the stream's information with its refill note, and updates `can_be_refilled`.
-    async fn info(&self) -> Result<Info, Refused> {
+    async fn info(&self) -> Result<StreamInfo, Refused> {
         let mut response = self.store.info(&self.stream, json!({})).await;
         if self.awaits_refill && matches!(response, Err(Refused::NotFound)) {
             sleep(RECHECK_DELAY).await;
             response = self.store.info(&self.stream, json!({})).await;
         }
         let mut info = response.map_err(|refused| self.retry_if_refillable(refused))?;
-        info.config.note_of_journal = self.note_of_journal(&info).await;
+        info.note_of_journal = self.note_of_journal(&info).await;
         self.can_be_refilled.store(info.note().is_some(), Ordering::Relaxed);
         Ok(info)
     }
 
     /// Reads the refill note from the journal. Call it after querying NATS. A refill registers a new stream in the
     /// journal before it stores anything, so in this order the note is never older than the state from NATS.
-    async fn note_of_journal(&self, Info { created, config, state }: &Info) -> Option<RefillNote> {
-        let allows_journal = config.retention == "limits" && config.max_msgs_per_subject <= 0;
-        self.journal.as_ref().filter(|_| allows_journal)?.note(&self.stream, created, state.last_seq).await
+    async fn note_of_journal(&self, info: &StreamInfo) -> Option<RefillNote> {
+        let journal = self.journal.as_ref().filter(|_| info.allows_journal())?;
+        journal.note(&self.stream, &info.created, info.state.last_seq).await
     }
 
     /// Makes a missing stream a retryable failure instead of a gap, if a relay will refill it. Any request may be the
@@ -443,7 +390,7 @@ impl Broker {
     }
 
     /// Reads the stream's information, and identifies both its last message and the one at `position`.
-    async fn read_snapshot(&self, position: StreamPosition) -> Result<(Info, Seen), Refused> {
+    async fn read_snapshot(&self, position: StreamPosition) -> Result<(StreamInfo, Seen), Refused> {
         let info = self.refilled_info(position).await?;
         let mut seen = self.basic_snapshot(&info, position).await?;
         self.identify_evicted(position, &mut seen).await?;
@@ -452,7 +399,7 @@ impl Broker {
     }
 
     /// Reads the stream's information, unless a reader at this position has to wait for a refill.
-    async fn refilled_info(&self, position: StreamPosition) -> Result<Info, Refused> {
+    async fn refilled_info(&self, position: StreamPosition) -> Result<StreamInfo, Refused> {
         let info = self.info().await?;
         self.check_refilled(&info, position).await?;
         if info.state.last_seq >= position.sequence || !self.can_be_refilled() {
@@ -467,7 +414,7 @@ impl Broker {
 
     /// Fails if a refill is pending: the stream ends too early, and no new message has taken any of the missing
     /// sequences.
-    async fn check_refilled(&self, info: &Info, position: StreamPosition) -> Result<(), Refused> {
+    async fn check_refilled(&self, info: &StreamInfo, position: StreamPosition) -> Result<(), Refused> {
         let (Some(note), last) = (info.note(), info.state.last_seq) else { return Ok(()) };
         if last >= position.sequence.max(note.until) {
             return Ok(());
@@ -481,7 +428,7 @@ impl Broker {
     }
 
     /// Builds the basic snapshot from `info`, and looks up the message at `position` in the store.
-    async fn basic_snapshot(&self, info: &Info, position: StreamPosition) -> Result<Seen, Refused> {
+    async fn basic_snapshot(&self, info: &StreamInfo, position: StreamPosition) -> Result<Seen, Refused> {
         self.check_transform(&info.config).map_err(|fault| Refused::failed(fault.summary()))?;
         let last = StreamPosition::new(info.state.last_seq, micros(&info.state.last_ts));
         // A reader at the end of the stream needs no request for its own message.
@@ -574,7 +521,7 @@ mod tests {
         let is_older = |config: Value, since: i64, now: i64| {
             let created = "2000-01-01T00:00:00Z";
             let state = json!({ "messages": 10, "bytes": 1000, "first_seq": 5, "last_seq": 14, "last_ts": created });
-            let info: Info =
+            let info: StreamInfo =
                 serde_json::from_value(json!({ "created": created, "config": config, "state": state })).unwrap();
             info.has_lost_only_older(since * SECOND, now * SECOND)
         };

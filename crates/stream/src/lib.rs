@@ -31,6 +31,7 @@ mod follow;
 pub mod gap;
 pub mod headers;
 mod inbox;
+pub mod info;
 mod journaled;
 mod message;
 mod note;

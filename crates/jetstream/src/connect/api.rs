@@ -22,6 +22,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use waljet_event::SubjectSpace;
 use waljet_fault::Fault;
+pub(crate) use waljet_stream::info::{ClusterInfo, StreamConfig, StreamInfo};
 use waljet_stream::response::{self, EncodedMessage, NO_STREAM, parse};
 use waljet_stream::{Part, RefillNote, Requests, Selection};
 
@@ -48,109 +49,6 @@ pub(crate) struct JetStreamApi {
     /// The subject prefix of the API, such as `$JS.API`.
     prefix: String,
     timeout: Duration,
-}
-
-/// The description of a stream, from `STREAM.INFO`.
-#[derive(Clone, Debug, Default, Deserialize)]
-pub(crate) struct StreamInfo {
-    pub(crate) config: StreamConfig,
-    #[serde(default)]
-    pub(crate) created: String,
-    pub(crate) state: StreamCounters,
-    pub(crate) cluster: Option<ClusterInfo>,
-}
-
-impl StreamInfo {
-    /// Returns the note in the stream's settings that says that a relay can refill the stream: after a data loss, it
-    /// republishes the lost events at their original sequences.
-    pub(crate) fn note(&self) -> Option<RefillNote> {
-        RefillNote::find(&self.config.metadata, &self.config.description)
-    }
-
-    /// Returns the creation time of the original stream. A stream that replaces a lost one and continues its sequences
-    /// reports the lost stream's time.
-    pub(crate) fn history(&self) -> String {
-        self.note().and_then(|note| note.history).unwrap_or_else(|| self.created.clone())
-    }
-
-    /// Returns whether the stream only ever removes its oldest messages. The journal (the relay's record of the event
-    /// at each sequence) requires this, because a refill would bring back messages that were removed from the middle.
-    pub(crate) fn allows_journal(&self) -> bool {
-        !self.removes_consumed() && self.config.max_msgs_per_subject <= 0
-    }
-
-    /// Returns whether the stream removes consumed messages.
-    pub(crate) fn removes_consumed(&self) -> bool {
-        !matches!(self.config.retention.as_str(), "" | "limits")
-    }
-}
-
-/// The settings that a publisher needs; durations are in nanoseconds.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct StreamConfig {
-    pub(crate) subjects: Vec<String>,
-    pub(crate) retention: String,
-    pub(crate) storage: String,
-    pub(crate) discard: String,
-    pub(crate) discard_new_per_subject: bool,
-    pub(crate) max_age: i64,
-    pub(crate) max_bytes: i64,
-    pub(crate) max_msgs: i64,
-    pub(crate) max_msgs_per_subject: i64,
-    pub(crate) max_msg_size: i64,
-    pub(crate) max_consumers: i64,
-    pub(crate) num_replicas: usize,
-    pub(crate) duplicate_window: i64,
-    /// The first sequence that the stream was created with.
-    pub(crate) first_seq: u64,
-    pub(crate) sealed: bool,
-    pub(crate) deny_purge: bool,
-    pub(crate) deny_delete: bool,
-    pub(crate) no_ack: bool,
-    pub(crate) allow_rollup_hdrs: bool,
-    pub(crate) allow_batched: bool,
-    pub(crate) allow_atomic: bool,
-    pub(crate) mirror: Option<Value>,
-    pub(crate) sources: Option<Value>,
-    pub(crate) republish: Option<Value>,
-    pub(crate) subject_transform: Option<Value>,
-    /// How long the server keeps a marker for a subject whose last message was removed; 0 if it writes none.
-    pub(crate) subject_delete_marker_ttl: i64,
-    pub(crate) persist_mode: Option<String>,
-    pub(crate) metadata: Value,
-    pub(crate) description: String,
-}
-
-/// The `state` of a stream: its sequences and sizes.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct StreamCounters {
-    pub(crate) messages: u64,
-    pub(crate) bytes: u64,
-    pub(crate) first_seq: u64,
-    pub(crate) last_seq: u64,
-    pub(crate) last_ts: String,
-    pub(crate) num_deleted: u64,
-    pub(crate) consumer_count: u64,
-}
-
-/// The servers that store a stream.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct ClusterInfo {
-    pub(crate) name: Option<String>,
-    pub(crate) leader: Option<String>,
-    pub(crate) leader_since: Option<String>,
-    pub(crate) replicas: Option<Vec<ReplicaInfo>>,
-}
-
-/// A server that follows the leader of a stream.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct ReplicaInfo {
-    pub(crate) name: String,
-    pub(crate) offline: bool,
 }
 
 impl JetStreamApi {
@@ -428,16 +326,8 @@ impl JetStreamApi {
 
     /// Reads the sequences between the stream's first and last one that were removed.
     pub(crate) async fn removed(&self, stream: &str) -> Result<Vec<u64>, ApiError> {
-        #[derive(Deserialize)]
-        struct Info {
-            state: DeletedSequences,
-        }
-        #[derive(Deserialize)]
-        struct DeletedSequences {
-            deleted: Option<Vec<u64>>,
-        }
         let body = json!({ "deleted_details": true }).to_string();
-        let info: Info = self.request(&format!("STREAM.INFO.{stream}"), body.into()).await?;
+        let info: StreamInfo = self.request(&format!("STREAM.INFO.{stream}"), body.into()).await?;
         Ok(info.state.deleted.unwrap_or_default())
     }
 

@@ -83,8 +83,8 @@ impl DedupTracker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::connect::api::{ClusterInfo, StreamConfig, StreamCounters};
     use crate::read::scan::front_removed;
+    use waljet_stream::info::{ClusterInfo, StreamConfig, StreamCounters};
 
     fn removed(begin: u64, first_seq: u64, last_seq: u64) -> bool {
         let messages = (last_seq + 1).saturating_sub(first_seq.max(1));

@@ -10,8 +10,9 @@ use std::sync::Arc;
 use waljet_event::headers::parse_commit_time;
 use waljet_event::{SubjectSpace, Timestamp};
 
+use super::Broker;
 use super::store::ReadOnlyStore;
-use super::{Broker, Info};
+use crate::info::StreamInfo;
 use crate::{Absences, Archive, Refused, Requests, stored_subjects};
 
 /// The sequence range and size of a stream at one moment.
@@ -60,10 +61,10 @@ impl Broker {
         broker.archive = requests.archive.clone().filter(|shared| shared.archive.stream() == name);
         broker.awaits_refill = false;
         broker.journal.clone_from(&requests.journal);
-        info.config.note_of_journal = broker.note_of_journal(&info).await;
+        info.note_of_journal = broker.note_of_journal(&info).await;
         // Keep the journal only if the refill note came from it. Otherwise the command does not need the database,
         // which may be down.
-        broker.journal.take_if(|_| info.config.note_of_journal.is_none());
+        broker.journal.take_if(|_| info.note_of_journal.is_none());
         let bounds = broker.bounds(info, after).await?;
         Ok((broker, bounds))
     }
@@ -93,7 +94,7 @@ impl Broker {
 
     /// Computes the bounds from `info` and the archive, and caches which sequences are evicted. `after` is as in
     /// `measure`.
-    async fn bounds(&mut self, info: Info, after: u64) -> Result<Bounds, Refused> {
+    async fn bounds(&mut self, info: StreamInfo, after: u64) -> Result<Bounds, Refused> {
         let (mut first, mut removed) = (info.first(), info.state.num_deleted);
         // Only if the message that follows `after` is no longer in NATS does the archive matter.
         if after < first - 1
@@ -115,7 +116,7 @@ impl Broker {
             removed,
             has_store: self.store.is_nats(),
             average_size: info.state.average_size(),
-            subjects: info.config.subjects.unwrap_or_default(),
+            subjects: info.config.subjects,
         })
     }
 }

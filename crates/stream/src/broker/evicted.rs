@@ -13,9 +13,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::{Broker, Info};
+use super::Broker;
 use crate::archive::first_id;
 use crate::gap::Seen;
+use crate::info::StreamInfo;
 use crate::requests::micros;
 use crate::selection::Detail;
 use crate::{Archive, Excerpt, Extent, Message, Part, Refused, StreamPosition};
@@ -172,7 +173,7 @@ impl Broker {
 
     /// Returns the first sequence whose message can be read. That is later than the floor if the outbox rows of the
     /// oldest events are already deleted, but the journal's cleanup has not raised the floor yet.
-    pub(super) async fn beginning(&self, info: &Info) -> Result<u64, Refused> {
+    pub(super) async fn beginning(&self, info: &StreamInfo) -> Result<u64, Refused> {
         let Some(mut evicted) = self.evicted_after(0).await? else { return Ok(info.first()) };
         // Usually the very first event still has its row, so the first query asks only for that one.
         let mut up_to = evicted.unread.start;
@@ -187,7 +188,7 @@ impl Broker {
 
     /// Returns the first retained sequence, as far as it matters to a reader at `after`. For a reader that keeps up,
     /// this never queries the archive.
-    pub(super) async fn floor(&self, info: &Info, after: u64) -> Result<u64, Refused> {
+    pub(super) async fn floor(&self, info: &StreamInfo, after: u64) -> Result<u64, Refused> {
         let first = info.first();
         // The store's first sequence is the answer if the reader needs nothing earlier, or the archive has nothing.
         if self.archive.as_ref().is_none_or(|shared| shared.floor.load(Relaxed).max(after + 1) >= first) {
@@ -198,7 +199,7 @@ impl Broker {
 
     /// Reads which sequences the archive covers, and caches its floor. Returns `None` if there is no archive, or if it
     /// describes an earlier stream of this name.
-    pub(super) async fn extent(&self, info: &Info) -> Result<Option<Extent>, Refused> {
+    pub(super) async fn extent(&self, info: &StreamInfo) -> Result<Option<Extent>, Refused> {
         let Some(shared) = &self.archive else { return Ok(None) };
         let extent = shared.archive.extent().await.map_err(Refused::of_archive)?;
         let extent = extent.filter(|extent| micros(&extent.history) == micros(&info.history()));

@@ -7,11 +7,11 @@
 use std::ops::RangeInclusive;
 
 use serde_json::json;
-
 use waljet_event::SequenceSearch;
 
-use super::{Broker, Info};
+use super::Broker;
 use crate::absences::{around, outside, within};
+use crate::info::StreamInfo;
 use crate::{Absences, Copies, Extent, Part, Refused, Selection, copies};
 
 /// The server lists removed sequences in one response, which must stay below `max_payload`.
@@ -22,7 +22,7 @@ const BATCH: u64 = 1000;
 impl Broker {
     /// Describes the sequences below the store for a reader at `after`. Returns the first retained sequence, extended
     /// downwards over any unwanted copies, and the ranges that were deleted before they were evicted.
-    pub(super) async fn before_store(&self, info: &Info, after: u64) -> Result<(u64, Vec<(u64, u64)>), Refused> {
+    pub(super) async fn before_store(&self, info: &StreamInfo, after: u64) -> Result<(u64, Vec<(u64, u64)>), Refused> {
         let mut first = info.first();
         let mut removed = Vec::new();
         if first <= after + 1 {
@@ -49,7 +49,7 @@ impl Broker {
 
     /// Returns the ranges that follow `after` in which messages were deleted from the middle of the stream. If the
     /// server can list the deletions, each range is one sequence.
-    pub(super) async fn removed(&self, info: &Info, after: u64) -> Result<Vec<(u64, u64)>, Refused> {
+    pub(super) async fn removed(&self, info: &StreamInfo, after: u64) -> Result<Vec<(u64, u64)>, Refused> {
         let (from, to) = ((after + 1).max(info.state.first_seq), info.state.last_seq);
         if info.state.num_deleted == 0 || from > to {
             return Ok(Vec::new());
@@ -101,7 +101,7 @@ impl Broker {
 
     /// Returns whether a message that matters is missing from `from..=to`, where `to` is the stream's last sequence. It
     /// compares counts: every sequence must either have a message, or have held an unwanted copy.
-    async fn lacks_any(&self, info: &Info, (from, to): (u64, u64)) -> Result<bool, Refused> {
+    async fn lacks_any(&self, info: &StreamInfo, (from, to): (u64, u64)) -> Result<bool, Refused> {
         // A new consumer tells how many messages there are from its start on.
         let all = [">".to_owned()];
         let selection = Selection { filters: &all, ..self.selection(from, Part::Headers) };
@@ -140,7 +140,7 @@ impl Broker {
     }
 
     /// Returns the sequences of the replay copies that this reader does not want.
-    async fn unwanted_copies(&self, info: &Info) -> Copies {
+    async fn unwanted_copies(&self, info: &StreamInfo) -> Copies {
         // If the journal cannot be read, go on without it: a database outage must not keep a reader from reporting a
         // gap.
         let absences = self.ask_journal(info).await.ok().flatten().unwrap_or_default();
@@ -148,7 +148,7 @@ impl Broker {
     }
 
     /// Returns the copies in the stream's note and in the journal, without those of the replays that the reader wants.
-    fn unwanted(&self, info: &Info, in_journal: Copies) -> Copies {
+    fn unwanted(&self, info: &StreamInfo, in_journal: Copies) -> Copies {
         let mut all = copies::noted(&info.config.metadata, &info.config.description);
         all.extend(in_journal);
         // Copies of an unknown replay (an empty name) may be wanted by any reader that wants some replay.
@@ -169,7 +169,7 @@ impl Broker {
     }
 
     /// Reads why sequences are empty, from the archive or else from the journal; `None` if neither knows the stream.
-    async fn ask_journal(&self, info: &Info) -> Result<Option<Absences>, Refused> {
+    async fn ask_journal(&self, info: &StreamInfo) -> Result<Option<Absences>, Refused> {
         if let Some(Extent { absences, .. }) = self.extent(info).await? {
             // With an archive, a repair restores nothing below the store's first sequence, so that counts as the floor.
             return Ok(Some(Absences { floor: absences.floor.max(info.first()), ..absences }));

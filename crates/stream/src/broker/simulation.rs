@@ -19,10 +19,11 @@ use waljet_event::filter::covers;
 use waljet_event::headers::{FIRST_STORED, MSG_ID, POSITION};
 use waljet_fault::Fault;
 
+use super::Broker;
 use super::store::{StoreFuture, StreamStore};
-use super::{Broker, Config, Info, State};
 use crate::archive::SharedArchive;
 use crate::gap::Gap;
+use crate::info::{StreamConfig, StreamCounters, StreamInfo};
 use crate::reader::Stream;
 use crate::{
     Absences, Archive, BROKER, Copies, Excerpt, Extent, Message, PackedHeaders, Refused, Selection, StreamPosition,
@@ -199,16 +200,24 @@ impl Simulation {
 }
 
 impl StreamStore for Simulation {
-    fn info<'a>(&'a self, _stream: &'a str, _options: Value) -> StoreFuture<'a, Info> {
+    fn info<'a>(&'a self, _stream: &'a str, _options: Value) -> StoreFuture<'a, StreamInfo> {
         Box::pin(self.ask_store(|servers| {
             let (first_seq, last_seq) = (servers.store_first, servers.last());
             let deleted: Vec<u64> = servers.deleted.range(first_seq..).copied().collect();
             let num_deleted = deleted.len() as u64;
             let messages = last_seq + 1 - first_seq - num_deleted;
-            Info {
+            StreamInfo {
                 created: CREATED.to_owned(),
-                config: Config { metadata: json!({ "waljet.journal": "on" }), ..Config::default() },
-                state: State { messages, first_seq, last_seq, num_deleted, deleted: Some(deleted), ..State::default() },
+                config: StreamConfig { metadata: json!({ "waljet.journal": "on" }), ..StreamConfig::default() },
+                state: StreamCounters {
+                    messages,
+                    first_seq,
+                    last_seq,
+                    num_deleted,
+                    deleted: Some(deleted),
+                    ..StreamCounters::default()
+                },
+                ..StreamInfo::default()
             }
         }))
     }

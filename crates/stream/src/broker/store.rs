@@ -13,7 +13,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
 
-use super::{Config, Info, State};
+use crate::info::{StreamConfig, StreamCounters, StreamInfo};
 use crate::{Archive, Cursor, Message, Part, RefillNote, Refused, Requests, Selection};
 
 pub(super) type StoreFuture<'a, T> = BoxFuture<'a, Result<T, Refused>>;
@@ -21,7 +21,7 @@ pub(super) type StoreFuture<'a, T> = BoxFuture<'a, Result<T, Refused>>;
 /// The JetStream operations that a reader needs.
 pub(super) trait StreamStore: Debug + Send + Sync {
     /// Reads the information about a stream, with the options of `STREAM.INFO`.
-    fn info<'a>(&'a self, stream: &'a str, options: Value) -> StoreFuture<'a, Info>;
+    fn info<'a>(&'a self, stream: &'a str, options: Value) -> StoreFuture<'a, StreamInfo>;
 
     /// Reads the first message of a selection.
     fn first<'a>(&'a self, selection: Selection<'a>) -> StoreFuture<'a, Option<Message>>;
@@ -43,7 +43,7 @@ pub(super) trait StreamStore: Debug + Send + Sync {
 }
 
 impl StreamStore for Requests {
-    fn info<'a>(&'a self, stream: &'a str, options: Value) -> StoreFuture<'a, Info> {
+    fn info<'a>(&'a self, stream: &'a str, options: Value) -> StoreFuture<'a, StreamInfo> {
         Box::pin(async move { self.send(&format!("STREAM.INFO.{stream}"), &options).await })
     }
 
@@ -73,16 +73,16 @@ pub(super) struct ReadOnlyStore {
 }
 
 impl ReadOnlyStore {
-    pub(super) async fn open(requests: Requests, stream: &str) -> Result<(Self, Info), Refused> {
+    pub(super) async fn open(requests: Requests, stream: &str) -> Result<(Self, StreamInfo), Refused> {
         let info = requests.info(stream, Value::Null).await?;
-        let removes_consumed = !matches!(info.config.retention.as_str(), "" | "limits");
+        let removes_consumed = info.removes_consumed();
         let was_small = info.state.bytes < requests.client().server_info().max_payload as u64 / 2;
         Ok((Self { requests, removes_consumed, was_small }, info))
     }
 }
 
 impl StreamStore for ReadOnlyStore {
-    fn info<'a>(&'a self, stream: &'a str, options: Value) -> StoreFuture<'a, Info> {
+    fn info<'a>(&'a self, stream: &'a str, options: Value) -> StoreFuture<'a, StreamInfo> {
         self.requests.info(stream, options)
     }
 
@@ -117,16 +117,17 @@ fn no_cursor<'a>() -> StoreFuture<'a, Cursor> {
 pub(super) struct EmptyStore(pub(super) Arc<dyn Archive>);
 
 impl StreamStore for EmptyStore {
-    fn info<'a>(&'a self, _stream: &'a str, _options: Value) -> StoreFuture<'a, Info> {
+    fn info<'a>(&'a self, _stream: &'a str, _options: Value) -> StoreFuture<'a, StreamInfo> {
         Box::pin(async move {
             let extent = self.0.extent().await.map_err(Refused::of_archive)?.ok_or(Refused::NotFound)?;
             // The archive belongs to a relay with a journal, so give the simulated settings that relay's refill note.
             let mut settings = json!({});
             RefillNote::set(Some(&RefillNote::default()), &mut settings, true);
-            Ok(Info {
+            Ok(StreamInfo {
                 created: extent.history,
-                config: Config { metadata: settings["metadata"].take(), ..Config::default() },
-                state: State { first_seq: extent.end + 1, last_seq: extent.end, ..State::default() },
+                config: StreamConfig { metadata: settings["metadata"].take(), ..StreamConfig::default() },
+                state: StreamCounters { first_seq: extent.end + 1, last_seq: extent.end, ..StreamCounters::default() },
+                ..StreamInfo::default()
             })
         })
     }
