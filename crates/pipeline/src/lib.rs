@@ -101,7 +101,7 @@ pub(crate) use message::route::RouteError;
 pub use message::route::{
     InvalidTemplate, Pattern, Route, Rule, Template, UnsafeToken, check_subject_filter, matches_pattern,
 };
-pub use message::{binary, cloud_event, row_headers};
+pub use message::{binary, cloud_event, foreign_json, row_headers};
 pub use metrics::{KnownGauge, LabelOptions, Metrics};
 pub use observer::{DeliveryReport, Observer};
 pub use options::{DEFAULT_DRAIN_TIMEOUT, PipelineOptions};

@@ -6,6 +6,7 @@ pub mod cloud_event;
 pub(crate) mod column_template;
 pub(crate) mod compose;
 pub(crate) mod event_id;
+pub mod foreign_json;
 pub(crate) mod header_lines;
 mod json;
 pub(crate) mod logical_message;

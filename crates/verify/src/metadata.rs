@@ -7,8 +7,9 @@
 use std::collections::BTreeSet;
 
 use waljet_event::headers;
+use waljet_pipeline::foreign_json;
 
-use super::digest::{self, header_lines};
+use super::digest::header_lines;
 use super::entry::{Header, Metadata};
 
 /// The maximum number of header names in one note.
@@ -22,7 +23,7 @@ impl Metadata {
             .filter(|(name, _)| *name == headers::MSG_ID || !is_internal(name))
             // A row does not have the time of its commit.
             .map(|(name, value)| (name, if name == "ce-time" { "" } else { value }))
-            .map(|(name, value)| Header { name: name.to_owned(), value: digest::of_header(value) });
+            .map(|(name, value)| Header { name: name.to_owned(), value: foreign_json::digest_of_header(value) });
         Self { subject: subject.map(|bytes| String::from_utf8_lossy(bytes).into_owned()), headers: headers.collect() }
     }
 }

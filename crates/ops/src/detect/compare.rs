@@ -12,11 +12,12 @@ use waljet_event::filter::covers;
 use waljet_event::headers::{AGGREGATE_ID, AGGREGATE_TYPE, EVENT_TYPE, MSG_ID, SCHEMA_VERSION, TENANT_ID, is_word};
 use waljet_fault::Fault;
 use waljet_jetstream::{ExistingStream, RecentMessage};
+use waljet_pipeline::foreign_json::{digest, digest_of_header};
 use waljet_pipeline::{AssemblerStep, OutboundMessage};
 
 use super::pairing::Pairs;
 use super::secrets::masked;
-use super::values::{instant, is_same, is_same_document, is_same_text, json};
+use super::values::{instant, is_same, json};
 
 /// The most differences that are listed.
 const MAX_DIFFERENCES: usize = 100;
@@ -164,7 +165,7 @@ impl Diff {
                 ([], _) if OWN_HEADERS.contains(&name) => continue,
                 ([], _) => ADDED,
                 (_, []) => NOT_FROM_THE_ROW,
-                ([old], [new]) if is_same_text(old, new) || is_same_document(old, new) => {
+                ([old], [new]) if digest_of_header(old) == digest_of_header(new) => {
                     self.is_reformatted = true;
                     continue;
                 }
@@ -184,9 +185,16 @@ impl Diff {
             return;
         }
         self.is_reformatted = true;
-        match json(old).zip(json(new)) {
-            Some((old, new)) => self.value("$", &old, &new),
-            None => self.add(MessagePart::Body, "$", "waljet would send other bytes"),
+        if digest(old) == digest(new) {
+            return;
+        }
+        let known = self.found.len();
+        if let Some((old, new)) = json(old).zip(json(new)) {
+            self.value("$", &old, &new);
+        }
+        // The bodies are not JSON, or differ only in digits that a parsed number does not keep.
+        if self.found.len() == known {
+            self.add(MessagePart::Body, "$", "waljet would send other bytes");
         }
     }
 
@@ -218,7 +226,7 @@ impl Diff {
 
 /// Describes how two different strings differ.
 fn changed_text(old: &str, new: &str) -> &'static str {
-    if is_same_document(old, new) {
+    if digest_of_header(old) == digest_of_header(new) {
         "the string would contain the same JSON with other spacing or another order of members"
     } else if instant(old).zip(instant(new)).is_some_and(|(old, new)| old.0.abs_diff(new.0) < 1_000_000) {
         "waljet would send the time with all its microseconds"

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 use waljet_event::filter::covers;
 use waljet_jetstream::RecentMessage;
+use waljet_pipeline::foreign_json::without_schema;
 use waljet_postgres::{SampledColumn, TableSample};
 
 use super::messages::StreamSample;
@@ -113,21 +114,10 @@ fn common_tokens<'a>(a: impl Iterator<Item = &'a str>, b: impl Iterator<Item = &
     a.zip(b).take_while(|(a, b)| a == b).count()
 }
 
-/// Returns the value without Kafka Connect's schema.
-fn without_schema(value: Value) -> Value {
-    match value {
-        Value::Object(mut members)
-            if members.len() == 2 && members.contains_key("schema") && members.contains_key("payload") =>
-        {
-            members.remove("payload").unwrap_or_default()
-        }
-        value => value,
-    }
-}
-
 /// Returns the text of the column that a converter has wrapped or quoted.
 fn unwrapped(text: &str) -> String {
-    match document(text).map(without_schema) {
+    let text = without_schema(text).unwrap_or(text);
+    match document(text) {
         Some(Value::String(inner)) => inner,
         Some(inner) => inner.to_string(),
         None => text.to_owned(),
@@ -136,6 +126,7 @@ fn unwrapped(text: &str) -> String {
 
 /// Detects a re-serialized payload: `jsonb` text has a space after each colon, but the JSON converter writes none.
 fn is_expanded(body: &[u8]) -> bool {
-    json(body).map(without_schema).is_some_and(|payload| payload.as_object().is_some_and(|members| !members.is_empty()))
+    let payload = str::from_utf8(body).ok().and_then(|body| json(without_schema(body).unwrap_or(body)));
+    payload.is_some_and(|payload| payload.as_object().is_some_and(|members| !members.is_empty()))
         && !body.windows(3).any(|three| three == b"\": ")
 }

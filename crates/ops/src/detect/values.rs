@@ -1,16 +1,14 @@
 //! Parses and compares values for `waljet config detect`, which guesses a configuration by matching the rows of an
 //! outbox table with the messages that another relay has published for them.
-//!
-//! That relay may write a value in another notation than PostgreSQL does, such as `1.0` for `1`, or a timestamp in
-//! another time zone. The comparisons here ignore these differences.
 
 use std::collections::BTreeMap;
+use std::mem::discriminant;
 
 use serde_json::value::RawValue;
 use serde_json::{Number, Value};
-use waljet_event::Timestamp;
-use waljet_event::headers::parse_commit_time;
 use waljet_pipeline::binary::decode_hex;
+pub(super) use waljet_pipeline::foreign_json::instant;
+use waljet_pipeline::foreign_json::{digest, digest_of_text};
 use waljet_postgres::SampledColumn;
 
 /// Returns the content of a column that holds a document as text or as `bytea`.
@@ -49,34 +47,15 @@ pub(super) fn members(json: &str) -> Option<Vec<(String, &str)>> {
     Some(members)
 }
 
-/// Parses a date with a time. Without an offset it is in UTC, as the relay assumes for a `timestamp` column.
-pub(super) fn instant(text: &str) -> Option<Timestamp> {
-    // A quick test before parsing: the text has a plausible length, and the two hyphens of `YYYY-MM-DD`.
-    let has_date = (16..=40).contains(&text.len()) && [4, 7].iter().all(|at| text.as_bytes()[*at] == b'-');
-    has_date.then(|| parse_commit_time(text).or_else(|| parse_commit_time(&format!("{text}Z"))))?
-}
-
 /// Returns whether two texts are equal, or name the same instant.
 pub(super) fn is_same_text(a: &str, b: &str) -> bool {
-    a == b || instant(a).is_some_and(|a| instant(b) == Some(a))
+    digest_of_text(a) == digest_of_text(b)
 }
 
-/// Returns whether two texts are [documents](document) with [equal](is_same) values.
-pub(super) fn is_same_document(a: &str, b: &str) -> bool {
-    document(a).zip(document(b)).is_some_and(|(a, b)| is_same(&a, &b))
-}
-
-/// Returns whether two JSON values are equal, apart from the notation of numbers and instants.
+/// Returns whether two JSON values are equal, apart from their notation.
 pub(super) fn is_same(a: &Value, b: &Value) -> bool {
-    match (a, b) {
-        (Value::String(a), Value::String(b)) => is_same_text(a, b),
-        (Value::Number(a), Value::Number(b)) => number_text(a) == number_text(b),
-        (Value::Array(a), Value::Array(b)) => a.len() == b.len() && a.iter().zip(b).all(|(a, b)| is_same(a, b)),
-        (Value::Object(a), Value::Object(b)) => {
-            a.len() == b.len() && a.iter().all(|(name, a)| b.get(name).is_some_and(|b| is_same(a, b)))
-        }
-        _ => a == b,
-    }
+    let of = |value: &Value| digest(value.to_string().as_bytes());
+    discriminant(a) == discriminant(b) && of(a) == of(b)
 }
 
 /// Returns one text for `1` and `1.0`. Integers keep all their digits.

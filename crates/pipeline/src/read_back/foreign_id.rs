@@ -8,10 +8,9 @@
 
 use std::borrow::Cow;
 
-use serde::Deserialize;
-use serde::de::IgnoredAny;
-use serde_json::value::RawValue;
 use waljet_event::headers;
+
+use crate::message::foreign_json::without_schema;
 
 /// The headers that can contain an event id, in order of precedence: those of NATS, Debezium's outbox event router,
 /// CloudEvents in NATS and in Kafka, and Watermill.
@@ -47,22 +46,9 @@ impl<'a> ForeignId<'a> {
     }
 }
 
-/// A value with its Kafka Connect schema.
-#[derive(Deserialize)]
-struct WithSchema<'a> {
-    #[serde(rename = "schema")]
-    _schema: IgnoredAny,
-    #[serde(borrow)]
-    payload: &'a RawValue,
-}
-
 /// Returns the content of a JSON string, or the string or number that is wrapped in a schema.
 fn unwrap_json(value: &str) -> Option<String> {
-    let json = match value.bytes().next()? {
-        b'"' => value,
-        b'{' => serde_json::from_str::<WithSchema<'_>>(value).ok()?.payload.get(),
-        _ => return None,
-    };
+    let json = if value.starts_with('"') { value } else { without_schema(value)? };
     match json.bytes().next()? {
         b'-' | b'0'..=b'9' => Some(json.to_owned()),
         _ => serde_json::from_str(json).ok(),

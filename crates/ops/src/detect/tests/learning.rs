@@ -187,12 +187,3 @@ fn tokens_ids_and_times_are_secret_and_ordinary_constants_are_not() {
     }
     assert!(!is_secret_name(&redaction(), "author"));
 }
-
-#[test]
-fn equal_json_ignores_the_notation_of_numbers_and_instants_but_no_digit() {
-    let is_same = |a: &str, b: &str| values::is_same(&values::json(a).unwrap(), &values::json(b).unwrap());
-    assert!(is_same(r#"[1.0, "2027-01-04T14:00:00.5+02:00"]"#, r#"[1, "2027-01-04T12:00:00.500000Z"]"#));
-    assert!(!is_same("9007199254740993", "9007199254740992"));
-    assert!(!is_same(r#""2027-01-04T12:00:00.123Z""#, r#""2027-01-04T12:00:00.123456Z""#));
-    assert!(!is_same(r#"{"a": null}"#, "{}"));
-}
