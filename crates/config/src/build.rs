@@ -166,7 +166,7 @@ pub(super) fn build(values: &Effective) -> Config {
         drain_timeout: values.duration("shutdown.drain_timeout"),
     };
     // The journal (the relay's record of published events) is kept only if it can be used to restore the stream.
-    relay.stream.has_journal = relay.why_no_refill().is_none();
+    relay.stream.has_journal = relay.why_no_journal().is_none();
     Config {
         dispatch: crate::dispatch::build(values, &relay),
         relay,

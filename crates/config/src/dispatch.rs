@@ -27,7 +27,7 @@ pub(crate) fn build(values: &Effective, relay: &RelayOptions) -> Dispatch {
         // The journal is the relay's record of published events, from which it can restore messages that NATS has lost
         // (a refill). If a refill is possible, the dispatcher reads the journal to learn whether a lost event will come
         // back.
-        journal: relay.why_no_refill().is_none().then(|| relay.source.connect.clone()),
+        journal: relay.why_no_journal().is_none().then(|| relay.source.connect.clone()),
         has_notes: relay.stream.notes,
         archive: waljet_relay::journal::archive(relay),
         nats: relay.nats.clone(),

@@ -54,10 +54,8 @@ pub fn of_process(config: &Config, worker_inbox: &str) -> OperationOutcome<Permi
     add(publish, "check the account", api.requests(&["INFO", "STREAM.NAMES"], ""));
     add(publish, "create the stream", api.requests(&["STREAM.CREATE.{}"], stream));
     add(publish, "read the stream", api.requests(&READ, stream));
-    if relay.why_no_refill().is_none() {
+    if relay.why_no_journal().is_none() {
         add(publish, "refill the stream", api.requests(&["STREAM.PURGE.{}", "STREAM.MSG.DELETE.{}"], stream));
-    } else if relay.why_no_journal().is_none() && relay.retention.stream {
-        add(publish, "remove expired events", api.requests(&["STREAM.PURGE.{}", "STREAM.MSG.DELETE.{}"], stream));
     }
     add(publish, "record, restore and move its durable consumers", api.requests(&DURABLE_CONSUMERS, stream));
     for other in &config.dispatch.options.streams {
@@ -218,7 +216,7 @@ mod tests {
         for verb in ["PURGE", "MSG.DELETE"] {
             let may = |settings, stream| may_publish(&process(settings), &format!("$JS.API.STREAM.{verb}.{stream}"));
             assert!(may("", "OUTBOX") && !may("checkpoint.journal = false", "OUTBOX"), "{verb}");
-            assert!(may("publisher.mode = 'lanes'\nretention.stream = true", "OUTBOX"), "{verb}");
+            assert!(may("publisher.mode = 'lanes'", "OUTBOX"), "{verb}");
             assert!(!may("dispatch.streams = ['SHIPPING']", "SHIPPING"), "{verb}");
         }
     }

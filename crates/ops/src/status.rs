@@ -220,7 +220,7 @@ async fn add_unsent_rows(relay: &RelayOptions, report: &mut StatusReport) {
 }
 
 /// Returns a hint on restoring throughput if the relay has fallen back to `serial` mode. The built-in server gets none:
-/// only a replay can cause the fallback there, and `lanes` mode would disable the journal that it needs.
+/// only a replay can cause the fallback there, and `waljet serve` rejects `lanes` mode.
 pub(crate) fn serial_mode_hint(relay: &RelayOptions, running: &RunningRelay) -> Option<Hint> {
     let (stream, mode) = (&running.details.nats.stream, running.details.sink.mode.as_deref());
     let has_fallen_back = mode == Some("serial") && relay.lane.mode == ModeChoice::Auto && !relay.lane.shared;
@@ -228,7 +228,7 @@ pub(crate) fn serial_mode_hint(relay: &RelayOptions, running: &RunningRelay) -> 
         Hint::from(format!(
             "the relay sends one message at a time, because another publisher or a replay has written to stream \
              {stream:?}; if that is too slow, set allow_batched on the stream (nats-server 2.14 or later), or set \
-             publisher.mode = \"lanes\", which keeps only the order of each aggregate, and has no journal"
+             publisher.mode = \"lanes\", which keeps only the order of each aggregate"
         ))
     })
 }

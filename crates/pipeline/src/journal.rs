@@ -31,6 +31,7 @@ mod attach;
 mod boundary;
 mod cache;
 mod catch_up;
+mod commit_order;
 mod comparison;
 mod completion;
 mod expiry;

@@ -140,13 +140,6 @@ impl HistoryRange {
         self.first.event.position.commit_lsn..=self.last.position.commit_lsn
     }
 
-    /// Returns whether an event reveals a restore from a disk snapshot, which keeps the timeline: it has an earlier
-    /// position than the last event, but a later commit time.
-    fn went_back(&self, event: &EventSample) -> bool {
-        event.position.at_or_before(&self.last.position)
-            && event.commit_time.0 > self.last.commit_time.0.saturating_add(COMMIT_SKEW)
-    }
-
     /// Returns whether this history continues an earlier one, as after a failover or an upgrade, so that both share old
     /// LSNs.
     fn descends_from(&self, earlier: &Self) -> bool {
@@ -167,6 +160,12 @@ impl HistoryRange {
     }
 }
 
+/// Returns whether an event reveals a restore from a disk snapshot, which keeps the timeline: it has an earlier position
+/// than the `last` event, but a later commit time.
+pub(crate) fn went_back(last: (&Position, Timestamp), (position, commit_time): (&Position, Timestamp)) -> bool {
+    position.at_or_before(last.0) && commit_time.0 > last.1.0.saturating_add(COMMIT_SKEW)
+}
+
 impl Locator {
     /// Begins without events.
     #[must_use]
@@ -185,7 +184,9 @@ impl Locator {
         let first_at_bound = (!self.bound.is_after(&event.position)).then_some(linked);
         let has_commit = event.position.commit_lsn == self.bound.lsn();
         let own = self.ranges.iter_mut().rfind(|range| range.last.position.history == event.position.history);
-        match own.filter(|range| !range.went_back(&event)) {
+        match own.filter(|range| {
+            !went_back((&range.last.position, range.last.commit_time), (&event.position, event.commit_time))
+        }) {
             Some(range) => {
                 range.first_at_bound = range.first_at_bound.or(first_at_bound);
                 range.has_commit |= has_commit;

@@ -51,6 +51,10 @@ pub trait Sink: Send {
         seen: Option<&StreamMark>,
     ) -> impl Future<Output = Result<Opened, Fault>> + Send;
 
+    /// Makes all later generations store their messages in the order of sending, so that none is in
+    /// [`PublisherMode::Lanes`]. A sink that never chooses that mode need not implement this.
+    fn keep_total_order(&mut self) {}
+
     /// Passes one message to the connection, without waiting for NATS. `token` counts from 0 in each generation.
     /// In [`PublisherMode::Atomic`], messages that belong together by their `placement` are stored together. The sink
     /// may hold them until it has the last one.

@@ -11,7 +11,7 @@ use std::time::Duration;
 use http::{HeaderMap, Uri};
 use waljet_event::Timestamp;
 use waljet_fault::{Fault, Invocation};
-use waljet_jetstream::{ModeChoice, NatsOptions, PublisherOptions, StreamOptions};
+use waljet_jetstream::{NatsOptions, PublisherOptions, StreamOptions};
 use waljet_pipeline::poll::PollOptions;
 use waljet_pipeline::recovery::InDoubt;
 use waljet_pipeline::{
@@ -98,11 +98,6 @@ impl RelayOptions {
             CheckpointStore::Nats | CheckpointStore::None => Some("checkpoint.store is not \"postgres\""),
             CheckpointStore::Postgres => None,
         }
-    }
-
-    /// Returns the setting that rules out a refill on any stream, if there is one.
-    pub fn why_no_refill(&self) -> Option<&'static str> {
-        self.why_no_journal().or((self.lane.mode == ModeChoice::Lanes).then_some("publisher.mode is \"lanes\""))
     }
 
     /// Returns how events become messages.

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use waljet_integration::formats::{Format, Shop, has_all, succeeds};
-use waljet_integration::{LIMIT, broker, newest, stored};
+use waljet_integration::{LIMIT, broker, newest, run_cli, stored};
 use waljet_testbed::{Program, STREAM, stored_ids};
 
 use super::shop::texts;
@@ -180,6 +180,27 @@ async fn the_journal_and_the_dead_letter_of_a_shared_stream_of_format_15_are_pub
     succeeds(&rig, "dead-letters retry 1 --wait 60s --reason test").await?;
     let message = jetstream.get_stream(STREAM).await?.get_raw_message(4).await?;
     assert_eq!(serde_json::from_slice::<Value>(&message.payload)?, json!({ "order": "bad", "row": 4 }));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_record_only_journal_of_lanes_mode_of_format_15_gets_its_sequences_and_allows_a_refill() -> Result<()> {
+    let mut rig = newest().await?;
+    let shop = Shop::new(&mut rig, Format::Fifteen).await?;
+    Shop::use_shared_stream(&mut rig)?;
+    shop.restore_both_servers(&rig, "shared-stream").await?;
+    rig.init().await?;
+    rig.start_relay()?;
+    shop.until(
+        "(SELECT stream = 'OUTBOX' FROM waljet.journal) AND (SELECT max(last_sequence) = 3 FROM waljet.journal_page)",
+    )
+    .await?;
+    rig.relay()?.terminate(LIMIT)?;
+    let before = stored_ids(&rig.nats.url(), STREAM).await?;
+    broker(&rig).await?.delete_stream(STREAM).await?;
+    let repaired = run_cli(&rig, &["repair", "--yes"]).await?;
+    ensure!(repaired.err.contains("3 events have their sequences again"), "{}{}", repaired.out, repaired.err);
+    assert_eq!(stored_ids(&rig.nats.url(), STREAM).await?, before);
     Ok(())
 }
 

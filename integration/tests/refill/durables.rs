@@ -289,7 +289,7 @@ async fn the_final_line_says_repaired_only_if_nothing_is_left_to_do() -> Result<
             Complication::NoRefill => {
                 stop(&mut rig).await?;
                 rig.init().await?;
-                rig.set("publisher.mode", "lanes")?;
+                edit_stream(&rig.nats.url(), |config| config.max_messages_per_subject = 100).await?;
                 rig.start_relay()?;
                 until_true(&rig, "(SELECT stream LIKE '% (record)' FROM waljet.journal)").await?;
             }

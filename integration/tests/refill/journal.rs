@@ -67,7 +67,7 @@ async fn check_says_which_setting_rules_out_a_refill() -> Result<()> {
     let mut rig = newest().await?;
     rig.init().await?;
     rig.set("publisher.mode", "lanes")?;
-    ensure!(good(&rig).await?.contains("at the old sequences, because publisher.mode is \"lanes\""));
+    ensure!(!good(&rig).await?.contains("cannot refill"));
     edit_stream(&rig.nats.url(), |config| config.max_messages_per_subject = 10).await?;
     ensure!(good(&rig).await?.contains("at the old sequences, because stream \"OUTBOX\" has a limit for each subject"));
     Ok(())

@@ -7,6 +7,7 @@ mod copies;
 mod durables;
 mod holes;
 mod journal;
+mod lanes;
 mod last_second;
 mod losses;
 mod messages;

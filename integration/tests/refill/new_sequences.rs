@@ -50,15 +50,15 @@ async fn stop_and_restore(rig: &mut Rig, backup: &std::path::Path) -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn check_and_status_report_the_journal_of_the_mode_in_use() -> Result<()> {
+async fn check_and_status_report_the_journal_that_the_streams_retention_allows() -> Result<()> {
     let mut rig = team_stream(Mode::Lanes, |_| {}).await?;
     let mut committed = Vec::new();
-    for (mode, expected, text) in [
-        ("auto", "record", "cannot refill the stream"),
-        ("serial", "refill", "can refill the stream"),
-        ("auto", "record", "because the relay publishes in lanes mode"),
+    for (limit, expected, text) in [
+        (-1, "refill", "can refill the stream"),
+        (100, "record", "has a limit for each subject"),
+        (-1, "refill", "can refill the stream"),
     ] {
-        rig.set("publisher.mode", mode)?;
+        edit_stream(&rig.nats.url(), |config| config.max_messages_per_subject = limit).await?;
         rig.start_relay()?;
         committed.extend(publish(&rig, 4).await?);
         assert_eq!(status(&rig).await?["journal"], expected);
@@ -239,7 +239,7 @@ async fn a_purge_that_the_relay_has_seen_is_no_loss_after_a_restart_of_nats() ->
     rig.start_relay()?;
     publish(&rig, 4).await?;
     broker(&rig).await?.get_stream(STREAM).await?.purge().filter("outbox.>").await?;
-    until_true(&rig, "SELECT servers = '' FROM waljet.journal").await?;
+    until_true(&rig, "SELECT NOT isempty(deleted) FROM waljet.journal").await?;
     // A new process must not forget the purge.
     rig.relay()?.terminate(LIMIT)?;
     rig.start_relay()?;

@@ -14,8 +14,8 @@ pub(super) fn expire_at_once(rig: &mut Rig) -> Result<()> {
     rig.set_raw("retention.stream", "true")
 }
 
-async fn retention_spares_the_payments(mode: Mode) -> Result<()> {
-    let mut rig = team_stream(mode, |_| {}).await?;
+async fn retention_spares_the_payments(limit_per_subject: i64) -> Result<()> {
+    let mut rig = team_stream(Mode::Lanes, |config| config.max_messages_per_subject = limit_per_subject).await?;
     expire_at_once(&mut rig)?;
     rig.start_relay()?;
     publish(&rig, 6).await?;
@@ -35,12 +35,12 @@ async fn retention_spares_the_payments(mode: Mode) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn retention_removes_only_the_relays_events_with_a_journal_that_can_refill() -> Result<()> {
-    retention_spares_the_payments(Mode::Serial).await
+    retention_spares_the_payments(-1).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn retention_removes_only_the_relays_events_with_a_record_only_journal() -> Result<()> {
-    retention_spares_the_payments(Mode::Lanes).await
+    retention_spares_the_payments(100).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -61,6 +61,8 @@ pub(crate) struct ModeChooser {
     stream: StreamTraits,
     /// The mode to use instead of `chain` if the stream is declared as shared; `None` if it is not.
     pub(crate) shared_fallback: Option<PublisherMode>,
+    /// Whether `serial` replaces `lanes`, because each message must get a certain sequence.
+    pub(crate) keeps_total_order: bool,
     /// Whether a replay publishes to the stream.
     pub(crate) replays: watch::Receiver<bool>,
 }
@@ -86,6 +88,7 @@ impl ModeChooser {
             batches_failed_at: None,
             stream: StreamTraits::default(),
             shared_fallback: None,
+            keeps_total_order: false,
             replays: watch::channel(false).1,
         }
     }
@@ -93,7 +96,7 @@ impl ModeChooser {
     /// Returns the mode of the next generation.
     pub(crate) fn next(&mut self, stream: StreamTraits, now: Instant) -> PublisherMode {
         self.stream = stream;
-        match self.choice {
+        let mode = match self.choice {
             ModeChoice::Atomic => PublisherMode::Atomic,
             ModeChoice::Fast => PublisherMode::Fast,
             ModeChoice::Chain if self.shared_fallback.is_some() => PublisherMode::Serial,
@@ -114,7 +117,8 @@ impl ModeChooser {
                 }
                 if self.fallen_back { PublisherMode::Serial } else { PublisherMode::Chain }
             }
-        }
+        };
+        if mode == PublisherMode::Lanes && self.keeps_total_order { PublisherMode::Serial } else { mode }
     }
 
     /// Records a fencing failure after `stored` messages. Repeated failures without progress imply another publisher.

@@ -55,6 +55,10 @@ impl Sink for JetStreamSink {
         })
     }
 
+    fn keep_total_order(&mut self) {
+        self.modes.keeps_total_order = true;
+    }
+
     async fn send(&mut self, token: u64, message: &Arc<OutboundMessage>, placement: Placement) -> Result<(), Fault> {
         self.yield_to_replay();
         let Some(generation) = &mut self.generation else { return Err(no_generation()) };

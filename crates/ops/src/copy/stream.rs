@@ -65,7 +65,7 @@ pub(super) async fn create(relay: &RelayOptions) -> Result<(), Fault> {
     let with_hint = |fault: Fault| if fault.code == STREAM_OVERLAP { fault.hint(OWN_STREAM_HINT) } else { fault };
     // The copy has inherited the original's journal (the index of published events). Pass empty settings, so that the
     // new stream is not marked as the successor of the stream that this journal describes.
-    let inherited = relay.why_no_refill().is_none().then(waljet_jetstream::InheritedSettings::default);
+    let inherited = relay.why_no_journal().is_none().then(waljet_jetstream::InheritedSettings::default);
     waljet_jetstream::init(&relay.nats, &relay.stream, inherited.as_ref()).await.map(drop).map_err(with_hint)
 }
 

@@ -44,7 +44,7 @@ pub async fn clear_after_reset(relay: &RelayOptions, reporter: &dyn Reporter) ->
 /// Returns whether a relay that has no slot or checkpoint yet can [begin] with a backfill. That requires waljet's own
 /// outbox table, a stream that has never had events, and a database that awaits its first start.
 pub async fn is_due(relay: &RelayOptions) -> Result<bool, Fault> {
-    if relay.outbox.tables.is_empty() || !has_own_outbox(relay) || relay.why_no_refill().is_some() {
+    if relay.outbox.tables.is_empty() || !has_own_outbox(relay) || relay.why_no_journal().is_some() {
         return Ok(false);
     }
     let client = waljet_jetstream::connect(&relay.nats).await?;

@@ -1,12 +1,11 @@
 //! Attaches a recorder to the stored *journal* (the index in PostgreSQL of which event has which stream sequence) when
 //! the stream is opened. It either continues that journal, or begins a new one of the right kind.
 //!
-//! A normal journal allows a *refill*: restoring lost messages at their old sequences. A *record-only* one, for `lanes`
-//! mode and unsuitable streams, only lists the events. The *head* is the journal's metadata: it covers the sequences
+//! A normal journal allows a *refill*: restoring lost messages at their old sequences. A *record-only* one, for streams
+//! that remove messages from their middle, only lists the events. The *head* is the journal's metadata: it covers the sequences
 //! from `floor` to `end`, in *pages*. A *gap* is the fault for events that may be missing from the stream.
 
 use tracing::{debug, info};
-use waljet_event::Timestamp;
 use waljet_fault::Fault;
 
 use super::comparison::{Relation, compare};
@@ -15,61 +14,23 @@ use super::record::lost_last_event;
 use super::recorder::{Notes, PAGE, Written};
 use super::republish::unfinished_repair;
 use super::{
-    Head, JournalChange, JournalStatus, Mismatch, Opening, PageSource, PageWriter, Recorder, StreamState, find_holes,
+    Boundary, Head, JournalChange, JournalStatus, Mismatch, Opening, PageSource, PageWriter, Recorder, StreamState,
 };
-use crate::StoredEvent;
 use crate::diagnosis::stream_went_back;
 
 /// The maximum number of unjournaled messages that delay the first checkpoint. A longer backlog is left to the
 /// background [upkeep](super::upkeep).
 const READ_AT_START: u64 = 16 * PAGE;
-/// How far a record-only journal's numbers may be ahead of the stream's sequences before it is rebuilt from the stream.
-const MAX_LEAD: u64 = 16 * PAGE;
 
 impl Recorder {
-    /// Remembers whether the relay publishes in `lanes` mode. Returns whether the journal can continue without being
-    /// attached again: it is of the right kind for that mode, or it is unavailable anyway.
-    pub(crate) fn suits(&self, has_lanes: bool) -> bool {
-        let mut notes = self.notes();
-        notes.has_lanes = has_lanes;
+    /// Returns whether the journal can continue without being attached again: it is of the right kind for the stream's
+    /// retention, or it is unavailable anyway.
+    pub(crate) fn is_attached(&self) -> bool {
+        let notes = self.notes();
         match notes.status {
             JournalStatus::Off => false,
             JournalStatus::Unavailable => true,
-            status => (status == JournalStatus::RecordOnly) == (has_lanes || notes.is_stream_unsuitable),
-        }
-    }
-
-    /// Looks for lost messages if the journal is about to change its kind, because that discards the evidence. `last`
-    /// is the last event that the stream has acknowledged, and `tail` the last one that it has now.
-    ///
-    /// # Errors
-    ///
-    /// A transient fault of a server, or the loss that was found.
-    pub(crate) async fn check_before_change(
-        &self,
-        has_lanes: bool,
-        (last, tail): (Option<StoredEvent>, Option<StoredEvent>),
-        now: Timestamp,
-    ) -> Result<(), Fault> {
-        let Some(event) = last.filter(|_| self.has_disk) else { return Ok(()) };
-        let (journal, stream) = (&*self.journal, &*self.stream);
-        let find_loss = async {
-            let is_affected = |head: &Head| head.is_record_only != has_lanes && head.end >= event.sequence;
-            let Some(head) = journal.head().await?.filter(is_affected) else { return Ok(None) };
-            let state = stream.state().await?;
-            if head.created != state.created {
-                return Ok(None);
-            }
-            if head.is_record_only {
-                return lost_last_event(journal, &head, (stream, &state), last, now).await;
-            }
-            let holes = find_holes(journal, stream, now).await?;
-            Ok(holes.map(|holes| holes.as_lost_end(tail).unwrap_or_else(|| holes.into_fault())))
-        };
-        match find_loss.await {
-            Ok(None) => Ok(()),
-            Ok(Some(loss)) => Err(loss),
-            Err(fault) => self.continue_without_journal(fault),
+            status => (status == JournalStatus::RecordOnly) == notes.is_stream_unsuitable,
         }
     }
 
@@ -94,17 +55,12 @@ impl Recorder {
             {
                 return Err(unfinished_repair(head));
             }
-            let was_record_only = stored.as_ref().is_some_and(|head| head.is_record_only);
-            let has_lanes = opening.has_lanes.unwrap_or(was_record_only);
-            let mut notes = Notes { has_lanes, is_stream_unsuitable: state.unsuitable.is_some(), ..Notes::default() };
+            let keeps_record = opening.is_catch_up && stored.as_ref().is_some_and(|head| head.is_record_only);
+            let mut notes = Notes { is_stream_unsuitable: state.unsuitable.is_some(), ..Notes::default() };
             // `up_to` is the sequence after which the recorder begins to write new pages.
-            let (head, up_to) = if has_lanes || notes.is_stream_unsuitable {
+            let (head, up_to) = if keeps_record || notes.is_stream_unsuitable {
                 notes.status = JournalStatus::RecordOnly;
                 let had_journal = stored.is_some();
-                // Discard a record-only journal that has outlived its stream, if it can be rebuilt. Its entry numbers
-                // are far ahead of the new stream's sequences, so they would never expire.
-                let can_rebuild = mismatch == Mismatch::IsGap && !notes.is_stream_unsuitable;
-                let stored = stored.filter(|head| !can_rebuild || head.end <= state.last + MAX_LEAD);
                 self.attach_record(stored, had_journal, &state, opening, &mut notes.record).await?
             } else {
                 let head = self.continue_or_begin(stored, &state, opening, mismatch).await?;
@@ -179,7 +135,10 @@ impl Recorder {
         mismatch: Mismatch,
     ) -> Result<Head, Fault> {
         let had_journal = stored.is_some();
-        if let Some(head) = stored.filter(|head| !head.is_record_only) {
+        if let Some(head) = stored {
+            if head.is_record_only {
+                return self.index_record(head, state, opening, mismatch).await;
+            }
             let relation = compare(&*self.journal, &head, &*self.stream, state).await?;
             if relation != Relation::Other && head.reach() > state.last && mismatch == Mismatch::IsGap {
                 let (name, last, reach) = (&state.name, state.last, head.reach());
@@ -199,6 +158,42 @@ impl Recorder {
             }
         }
         self.begin(Head { floor: state.first, ..Head::default() }, state, had_journal, opening.is_takeover).await
+    }
+
+    /// Replaces a record-only journal by a normal one, whose pages are then built from the stream. What the record
+    /// knows about older events stays, because only that keeps a catch-up from publishing them again.
+    async fn index_record(
+        &self,
+        record: Head,
+        state: &StreamState,
+        opening: Opening<'_>,
+        mismatch: Mismatch,
+    ) -> Result<Head, Fault> {
+        let (journal, stream) = (&*self.journal, &*self.stream);
+        let last_event = opening.known.and_then(|known| known.event);
+        let is_of_stream = record.created == state.created && last_event.is_none_or(|last| last.sequence <= record.end);
+        // Afterwards, only the record could have shown this loss.
+        if is_of_stream
+            && mismatch == Mismatch::IsGap
+            && let Some(gap) = lost_last_event(journal, &record, (stream, state), last_event, opening.now).await?
+        {
+            return Err(gap);
+        }
+        if !is_of_stream || record.history != state.history || record.lost_from.is_some() {
+            return self.begin(Head { floor: state.first, ..Head::default() }, state, true, opening.is_takeover).await;
+        }
+        // The record's floor is above the stream's first message if the messages in between are other publishers'.
+        let below_floor = state.first.max(record.floor.saturating_sub(PAGE))..=record.floor - 1;
+        let keeps_floor = (state.first + 1..=state.last + 1).contains(&record.floor)
+            && stream.entries(below_floor).await?.iter().all(|(entry, _)| entry.id.is_empty());
+        let floor = if keeps_floor { record.floor } else { state.first };
+        // The new pages lack the events whose messages were deleted, so the boundary has to cover their rows.
+        if let Some((boundary, _)) = journal.boundary().await? {
+            journal.change(JournalChange::Boundary(Some(Boundary { is_outdated: true, ..boundary }))).await?;
+        }
+        journal.change(JournalChange::Index(floor)).await?;
+        info!(floor, "the journal only recorded the events so far, and now gets their sequences from the stream");
+        Ok(Head { floor, end: floor - 1, is_record_only: false, plan: None, ..record })
     }
 
     /// Replaces the journal with an empty one of this floor and kind. If the relay takes over another publisher's

@@ -41,6 +41,9 @@ pub struct Boundary {
     pub except: BTreeSet<String>,
     /// The snapshot that a catch-up copied from the checkpoint before it replaced the checkpoint.
     pub inherited: Option<InheritedSnapshot>,
+    /// Whether the journal has dropped entries of rows beyond the limits, so that the limits must be read again.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_outdated: bool,
 }
 
 /// The limit of each table that allows one. The key names the table and its columns, so a limit is not applied after
@@ -122,7 +125,7 @@ impl Boundary {
     /// Any fault of the database.
     pub async fn is_due(journal: &dyn Journal) -> Result<bool, Fault> {
         let Some((boundary, floor)) = journal.boundary().await? else { return Ok(false) };
-        Ok(boundary.limits.is_none() || floor > boundary.settled_to + 1)
+        Ok(boundary.limits.is_none() || boundary.is_outdated || floor > boundary.settled_to + 1)
     }
 
     /// Reads the limits of the tables, and stores them once the checkpoint's snapshot shows all rows within them.
@@ -152,7 +155,7 @@ impl Boundary {
                 witness.is_none_or(|witness| later.visible.as_ref().is_some_and(|visible| visible.shows(witness)));
             if are_rows_published {
                 let except = servers.dead_letters_in_broker(&later).await?.into_iter().collect();
-                let drawn = Self { settled_to, limits: Some(limits), except, inherited: None };
+                let drawn = Self { settled_to, limits: Some(limits), except, inherited: None, is_outdated: false };
                 return journal.change(JournalChange::Boundary(Some(drawn))).await;
             }
             servers.checkpoint_changed().await;

@@ -40,7 +40,8 @@ impl Recorder {
             if !is_same_stream || has_unfinished_repair || !covers(&head, last.as_ref(), seen, confirmed) {
                 return Ok(None);
             }
-            self.attach_to(Opening { known: seen, confirmed, ..Opening::default() }, Mismatch::IsAccepted).await?;
+            let opening = Opening { is_catch_up: true, known: seen, confirmed, ..Opening::default() };
+            self.attach_to(opening, Mismatch::IsAccepted).await?;
             return self.write_and_read_head(state.last).await;
         }
         let seen_last = seen.map_or(0, |seen| seen.last_sequence);
@@ -87,7 +88,8 @@ impl Recorder {
         // The stream had no event of a relay before the catch-up, and has none after it.
         let is_takeover = now.event.is_none() && before.is_none_or(|before| before.event.is_none());
         // The source never resends the events of a catch-up, so all positions count as confirmed.
-        let opening = Opening { has_lanes: None, known: before, confirmed: Lsn(u64::MAX), is_takeover };
+        let opening =
+            Opening { is_catch_up: true, known: before, confirmed: Lsn(u64::MAX), is_takeover, ..Opening::default() };
         self.attach_to(opening, Mismatch::IsAccepted).await?;
         self.write_up_to(now.last_sequence).await
     }

@@ -1,6 +1,6 @@
 //! The parameters for attaching the journal (the index of published events in PostgreSQL) to a newly opened stream.
 
-use waljet_event::Lsn;
+use waljet_event::{Lsn, Timestamp};
 
 use crate::StreamMark;
 
@@ -16,12 +16,15 @@ pub(crate) enum Mismatch {
 /// What the caller knows about the stream and the publisher.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Opening<'a> {
-    /// Whether the relay publishes in `lanes` mode. With `None`, a stored journal keeps its kind.
-    pub(crate) has_lanes: Option<bool>,
+    /// Whether the caller is a catch-up, which publishes from the tables. A record-only journal then keeps its kind,
+    /// because a repeated catch-up needs all of its entries.
+    pub(crate) is_catch_up: bool,
     /// The last known state of the stream.
     pub(crate) known: Option<&'a StreamMark>,
     /// The position from which the source sends events again.
     pub(crate) confirmed: Lsn,
     /// Whether the relay has never stored an event in the stream.
     pub(crate) is_takeover: bool,
+    /// The current time, for the age of the events.
+    pub(crate) now: Timestamp,
 }

@@ -19,8 +19,6 @@ pub(super) struct PendingRecord {
     pub(super) sealed: usize,
     /// The last stored entry when the relay started. The source may resend the events up to this one.
     stored_last: Option<JournalEntry>,
-    /// The sequence of the last event that the stream has acknowledged.
-    pub(super) last_event: Option<u64>,
 }
 
 impl PendingRecord {

@@ -15,7 +15,7 @@ use waljet_fault::{Action, Fault};
 
 use super::{Journal, JournalChange, JournaledStream};
 use crate::error::REFILL;
-use crate::{Ack, Opened, OutboundMessage, Placement, PublisherMode, Sink};
+use crate::{Ack, Opened, OutboundMessage, Placement, Sink};
 
 /// The maximum number of bytes in flight, not counting the last message.
 const BYTES_IN_FLIGHT: usize = 8 * 1024 * 1024;
@@ -150,10 +150,10 @@ impl<'a, K: Sink> RefillPublisher<'a, K> {
         Ok(())
     }
 
-    /// Opens the sink. Fails if the stream does not end at the expected sequence, or the mode cannot keep the order.
+    /// Opens the sink. Fails if the stream does not end at the expected sequence.
     async fn open(&mut self) -> Result<(), Interruption> {
-        let Opened { last_sequence, max_in_flight, mode, .. } = open(self.sink).await?;
-        if last_sequence != self.reached || mode == PublisherMode::Lanes {
+        let Opened { last_sequence, max_in_flight, .. } = open(self.sink).await?;
+        if last_sequence != self.reached {
             return Err(Interruption::NotStored);
         }
         let max_in_flight = max_in_flight.max(1);

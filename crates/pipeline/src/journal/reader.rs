@@ -11,6 +11,7 @@ use std::vec;
 
 use waljet_fault::Fault;
 
+use super::commit_order::CommitOrder;
 use super::{Journal, JournalEntry, JournalPage, JournaledStream, Originals, PageSource, sequences};
 use crate::OutboundMessage;
 
@@ -37,6 +38,8 @@ pub struct JournalReader<'a> {
     read_back: Vec<RangeInclusive<u64>>,
     /// The entries whose rows are being read.
     pending_entries: Enumerate<vec::IntoIter<JournalEntry>>,
+    /// Set if the events are wanted in the order of their commits.
+    commit_order: Option<CommitOrder>,
 }
 
 #[derive(Debug)]
@@ -55,7 +58,22 @@ impl<'a> JournalReader<'a> {
         let (next, last) = range.into_inner();
         let pending_entries = Vec::new().into_iter().enumerate();
         let purpose = Purpose::Events(stream);
-        Self { journal, purpose, next: next.max(1), last, unknown: 0, read_back: Vec::new(), pending_entries }
+        Self {
+            journal,
+            purpose,
+            next: next.max(1),
+            last,
+            unknown: 0,
+            read_back: Vec::new(),
+            pending_entries,
+            commit_order: None,
+        }
+    }
+
+    /// Returns the events in the order of their commits, also where they have overtaken each other in `lanes` mode.
+    #[must_use]
+    pub fn in_commit_order(self) -> Self {
+        Self { commit_order: Some(CommitOrder::default()), ..self }
     }
 
     /// Prepares to read a range for a refill.
@@ -94,6 +112,15 @@ impl<'a> JournalReader<'a> {
     ///
     /// Any fault of a server.
     pub async fn next_entries(&mut self) -> Result<Option<Vec<JournalEntry>>, Fault> {
+        let next = self.read_pages().await?;
+        Ok(match &mut self.commit_order {
+            Some(order) => order.push(next),
+            None => next,
+        })
+    }
+
+    /// Reads the entries of the next pages.
+    async fn read_pages(&mut self) -> Result<Option<Vec<JournalEntry>>, Fault> {
         let range = self.next..=self.last;
         if range.is_empty() {
             return Ok(None);

@@ -1,6 +1,7 @@
 //! The record-only journal. The *journal* is the index of published events in PostgreSQL, and usually lets the relay
-//! *refill* a stream: restore lost messages at their old sequences. That is impossible in `lanes` mode, or if the
-//! stream removes messages from its middle, as a work queue does.
+//! *refill* a stream: restore lost messages at their old sequences. That is impossible if the stream removes
+//! messages from its middle, as a work queue does. A repair that publishes lost events at new sequences also leaves a
+//! record, which the next relay replaces.
 //!
 //! A record-only journal, or *record* for short, lists the published events in commit order. An event is added when it
 //! leaves the sink task's queue, so the record needs neither its sequence nor its message, which a consumer may already
@@ -11,9 +12,8 @@
 //! its message, but **no message has a higher sequence than the end of its page.** Code that only asks whether the
 //! journal has reached a sequence therefore works with either kind of journal.
 //!
-//! A record cannot show which messages the stream has lost in a crash of NATS. Instead, this module checks after each
-//! restart of NATS that the relay's last event is still there. `StreamState::servers` identifies the current run of
-//! NATS, so a new value means a restart.
+//! A record cannot show which messages the stream has lost in a crash of NATS. On a stream that removes no messages
+//! from its middle, [`lost_last_event`] at least shows whether the relay's last event is still there.
 //!
 //! The *head* is the journal's metadata: it covers the entries from `floor` to `end`. A *gap* is the fault for events
 //! that may be missing from the stream.
@@ -25,11 +25,11 @@ use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
 
 use super::floor::{first_younger, raise_floor};
-use super::recorder::{Compared, NOTED_PAGES, Written, is_full};
+use super::recorder::{NOTED_PAGES, Written, is_full};
 use super::removals::{first_within_limits, has_restarted, verified};
 use super::{
-    EntryOrigin, Head, Journal, JournalChange, JournalEntry, JournalPage, JournalStatus, JournaledStream, Mismatch,
-    Opening, PageSource, PageWriter, Recorder, StreamState,
+    EntryOrigin, Head, Journal, JournalChange, JournalEntry, JournalPage, JournalStatus, JournaledStream, Opening,
+    PageSource, PageWriter, Recorder, StreamState,
 };
 use crate::diagnosis::stream_went_back;
 use crate::{StoredEvent, StreamMark};
@@ -42,8 +42,7 @@ impl Recorder {
     /// `stream` is the last known state of the stream.
     pub(crate) fn record(&self, entries: impl Iterator<Item = (JournalEntry, Option<Timestamp>)>, stream: &StreamMark) {
         let pending = &mut self.notes().record;
-        pending.last_event = stream.event.map(|event| event.sequence);
-        let reached = stream.last_sequence.max(pending.last_event.unwrap_or(0));
+        let reached = stream.last_sequence.max(stream.event.map_or(0, |event| event.sequence));
         for (entry, row_time) in entries {
             if pending.is_stored(&entry) {
                 continue;
@@ -140,7 +139,9 @@ impl Recorder {
         if !covers(&head, last.as_ref(), known, confirmed) {
             return Ok(None);
         }
-        if !head.is_record_only || head.created != state.created || head.lost_from.is_some() {
+        // The stream may remove its last event at any time now, so forget the run of NATS in which it was seen.
+        let has_seen_last_event = head.servers.is_some() && state.unsuitable.is_some();
+        if !head.is_record_only || head.created != state.created || head.lost_from.is_some() || has_seen_last_event {
             let (stream, created) = (state.name.clone(), state.created.clone());
             self.journal.change(JournalChange::RecordOnly { stream, created, lost_from: None }).await?;
         }
@@ -150,74 +151,21 @@ impl Recorder {
         Ok(Some((head, last)))
     }
 
-    /// Checks that the stream still has the relay's `last` event, if NATS has restarted since the relay saw it there.
-    ///
-    /// # Errors
-    ///
-    /// A fault of a server, or the gap of a stream that has lost its newest messages.
-    pub(super) async fn check_last_event(
+    /// Removes the expired entries, if the stream has changed since the `previous` poll.
+    pub(super) async fn expire_record(
         &self,
-        last: Option<StoredEvent>,
-        mismatch: Mismatch,
+        previous: Option<&StreamState>,
+        state: &StreamState,
         now: Timestamp,
     ) -> Result<(), Fault> {
-        let mut compared = self.compared.lock().await;
-        let state = self.stream.state().await?;
-        self.notes().record.last_event = last.map(|event| event.sequence);
-        if compared.as_ref().is_some_and(|last| last.state.servers == state.servers) {
-            return Ok(());
-        }
-        let Some(head) = self.journal.head().await? else { return Ok(()) };
-        if mismatch == Mismatch::IsGap
-            && let Some(gap) = lost_last_event(&*self.journal, &head, (&*self.stream, &state), last, now).await?
-        {
-            return Err(gap);
-        }
-        let lacks_last_event = self.lacks_last_event(&state).await?;
-        let servers = servers_to_store(&state, lacks_last_event);
-        // Store this run of NATS as checked, unless NATS has restarted again during the check.
-        if head.servers.as_ref() != Some(&servers) && self.stream.state().await?.servers == state.servers {
-            self.journal.change(JournalChange::Holes(servers, Vec::new())).await?;
-        }
-        *compared = Some(Compared { lacks_last_event, ..Compared::new(state) });
-        Ok(())
-    }
-
-    /// Returns whether the stream lacks the relay's last event. Always `false` if it removes messages from its middle.
-    async fn lacks_last_event(&self, state: &StreamState) -> Result<bool, Fault> {
-        let last_event = self.notes().record.last_event.filter(|_| state.unsuitable.is_none());
-        let Some(sequence) = last_event else { return Ok(false) };
-        Ok(self.stream.entry_at(sequence).await?.is_none())
-    }
-
-    /// Removes the expired entries, and records whether the last event was deleted on purpose.
-    pub(super) async fn maintain_record(&self, state: &StreamState, now: Timestamp) -> Result<(), Fault> {
-        let mut compared = self.compared.lock().await;
-        // If NATS has restarted since the last comparison, wait until the sink task has checked the stream for losses.
-        let Some(previous) = compared.as_mut().filter(|previous| previous.state.servers == state.servers) else {
-            return Ok(());
-        };
         // A work queue changes with each consumed message, but its entries expire by age alone.
-        let has_changed = match state.removes_consumed {
-            true => state.last != previous.state.last,
-            false => (state.first, state.deleted) != (previous.state.first, previous.state.deleted),
-        };
-        let may_have_new_event = previous.lacks_last_event && state.last != previous.state.last;
-        if !has_changed && !may_have_new_event {
+        let watched = |state: &StreamState| if state.removes_consumed { state.last } else { state.first };
+        if previous.is_some_and(|previous| watched(previous) == watched(state)) {
             return Ok(());
         }
         let Some(head) = self.journal.head().await?.filter(|head| head.created == state.created) else { return Ok(()) };
         let floor = self.first_to_keep(&head, state, now).await?;
-        if floor > head.floor {
-            raise_floor(&*self.journal, floor).await?;
-        }
-        let lacks_last_event = self.lacks_last_event(state).await?;
-        if lacks_last_event != previous.lacks_last_event && self.stream.state().await?.servers == state.servers {
-            self.journal.change(JournalChange::Holes(servers_to_store(state, lacks_last_event), Vec::new())).await?;
-            previous.lacks_last_event = lacks_last_event;
-        }
-        previous.state = state.clone();
-        Ok(())
+        if floor > head.floor { raise_floor(&*self.journal, floor).await } else { Ok(()) }
     }
 
     /// Returns the new floor: the first entry that has not expired.
@@ -229,12 +177,6 @@ impl Recorder {
         let page = self.journal.pages(state.first, 0).await?.pop();
         Ok(page.map_or(head.end + 1, |page| page.first()).min(state.first))
     }
-}
-
-/// Returns the value to store in [`Head::servers`]. It identifies the current run of NATS if the stream has the relay's
-/// last event. Otherwise it is empty, so that the event's absence after a restart is not mistaken for a loss.
-fn servers_to_store(state: &StreamState, lacks_last_event: bool) -> String {
-    if lacks_last_event { String::new() } else { state.servers.clone() }
 }
 
 /// Returns a page without entries.
@@ -275,7 +217,8 @@ pub(super) async fn last_row_entry(journal: &dyn Journal, head: &Head) -> Result
 }
 
 /// Returns a gap if the stream has lost the relay's `last` event in a restart of NATS. After a power cut, the stream
-/// can keep its last sequence, so comparing it with the checkpoint does not show that loss.
+/// can keep its last sequence, so comparing it with the checkpoint does not show that loss. [`Head::servers`] is the
+/// run of NATS in which the event was seen. In a record of release 0.7.0, it is empty if the event was purged.
 pub(super) async fn lost_last_event(
     journal: &dyn Journal,
     head: &Head,

@@ -70,14 +70,6 @@ pub(super) struct Compared {
     pub(super) holes: Vec<RangeInclusive<u64>>,
     /// Before this time, a shared stream is not scanned for deleted messages again.
     pub(super) next_scan: Instant,
-    /// For a record-only journal: whether the relay's last event was removed on purpose.
-    pub(super) lacks_last_event: bool,
-}
-
-impl Compared {
-    pub(super) fn new(state: StreamState) -> Self {
-        Self { state, holes: Vec::new(), next_scan: Instant::now(), lacks_last_event: false }
-    }
 }
 
 /// How far the journal is written.
@@ -99,8 +91,6 @@ pub(super) struct Notes {
     pub(super) planned_to: u64,
     /// Whether a replay has published copies that the sink task has not seen.
     pub(super) has_new_copies: bool,
-    /// Whether the relay publishes in `lanes` mode.
-    pub(super) has_lanes: bool,
     /// Whether the stream's settings rule out a refill.
     pub(super) is_stream_unsuitable: bool,
     /// The buffered entries of a record-only journal.
@@ -241,14 +231,16 @@ impl Recorder {
     }
 
     /// Buffers entries for events that the stream has stored. An entry of a catch-up comes with the time of its row.
-    pub(crate) fn note(&self, entries: impl Iterator<Item = (JournalEntry, Option<Timestamp>)>) {
+    /// With `stay_together`, no page ends among them because it is full.
+    pub(crate) fn note(&self, entries: impl Iterator<Item = (JournalEntry, Option<Timestamp>)>, stay_together: bool) {
         let mut notes = self.notes();
         if notes.status != JournalStatus::On {
             return;
         }
-        for (entry, row_time) in entries {
+        for (index, (entry, row_time)) in entries.enumerate() {
             // A page of notes has consecutive sequences, so an entry after a skipped sequence begins a new page.
-            let continues = |page: &JournalPage| page.last() + 1 == entry.sequence && !is_full(page);
+            let has_space = |page: &JournalPage| !is_full(page) || stay_together && index > 0;
+            let continues = |page: &JournalPage| page.last() + 1 == entry.sequence && has_space(page);
             if !notes.pages.back().is_some_and(|writer| continues(writer.page())) {
                 if !notes.pages.is_empty() {
                     self.page_is_full.notify_one();
@@ -425,8 +417,7 @@ impl Recorder {
         }
         let before = {
             let mut notes = self.notes();
-            let unavailable =
-                Notes { status: JournalStatus::Unavailable, has_lanes: notes.has_lanes, ..Notes::default() };
+            let unavailable = Notes { status: JournalStatus::Unavailable, ..Notes::default() };
             std::mem::replace(&mut *notes, unavailable)
         };
         // At startup, the checks have already reported this.

@@ -27,7 +27,7 @@ use super::floor::first_younger;
 use super::publisher::{Interruption, RefillPublisher, open};
 use super::{Cache, Copies, Head, Journal, JournalChange, JournaledStream, Originals, StreamState, removals};
 use crate::error::REFILL;
-use crate::{Opened, PublisherMode, Sink};
+use crate::{Opened, Sink};
 
 /// How many batches of messages can wait for the publisher.
 const BATCHES: usize = 8;
@@ -116,7 +116,7 @@ pub enum RefillBlockReason {
     SequencesAreUsed,
     /// The stream is refilled, but NATS has also lost dead letters.
     DeadLettersAreLost,
-    /// The publisher mode or the stream's settings allow no refill, and the journal only records the events.
+    /// The stream's settings allow no refill, or the journal only records the events.
     RecordOnly,
     /// The lost sequences cannot be used again without a risk for the messages of other publishers.
     StreamIsShared,
@@ -147,7 +147,7 @@ impl fmt::Display for RefillBlockReason {
             Self::SequencesAreUsed => f.write_str("other messages may have taken the sequences of the lost ones"),
             Self::DeadLettersAreLost => f.write_str("NATS has lost dead letters, too, which the journal does not have"),
             Self::RecordOnly => {
-                f.write_str("its settings or the publisher mode do not allow restoring messages at their old sequences")
+                f.write_str("the journal only records which events were published, and not their sequences")
             }
             Self::StreamIsShared => {
                 f.write_str("restoring the old sequences would require removing messages of other publishers")
@@ -168,10 +168,8 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         options: RefillOptions,
         on_progress: &mut (dyn FnMut(RefillProgress) + Send),
     ) -> Result<Result<Refilled, RefillBlockReason>, Fault> {
-        let Opened { mode, tail, .. } = open(&mut self.sink).await?;
-        if mode == PublisherMode::Lanes {
-            return Ok(Err(RefillBlockReason::RecordOnly));
-        }
+        self.sink.keep_total_order();
+        let Opened { tail, .. } = open(&mut self.sink).await?;
         let mut refilled = Refilled::default();
         // The sequence at which the last attempt failed, and the number of failures there.
         let mut last_rejection = None;

@@ -18,6 +18,7 @@ use waljet_fault::Remedy::{AcceptGap, ReplaceStream};
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint};
 
+use super::commit_order::MAX_OVERTAKEN;
 use super::floor::{READ_BYTES, first_younger};
 use super::{
     Head, Journal, JournalChange, JournalEntry, JournalPage, JournaledStream, PageSource, StreamState, sequences,
@@ -101,10 +102,11 @@ impl Holes {
         holes.into_fault()
     }
 
-    /// Returns whether a source that resumes at `from` will resend one of the missing events. Only the page of the last
-    /// hole is searched.
+    /// Returns whether a source that resumes at `from` will resend one of the missing events. Only the holes at the end
+    /// are searched, as far back as events can overtake each other.
     pub(super) async fn are_sent_again(&self, journal: &dyn Journal, from: &Position) -> Result<bool, Fault> {
-        let pages = journal.pages(self.last_sequence, 0).await?;
+        let first = sequences::next(&self.sequences, self.last_sequence.saturating_sub(MAX_OVERTAKEN as u64));
+        let pages = journal.pages(first.unwrap_or(self.last_sequence), READ_BYTES).await?;
         Ok(pages.iter().filter_map(JournalPage::entries).flatten().any(
             |JournalEntry { sequence, position, .. }| {
                 let follows = position.history == from.history && from.at_or_before(&position);

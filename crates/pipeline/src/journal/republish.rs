@@ -1,5 +1,5 @@
 //! Repairs a stream that has lost messages, by publishing the lost events again at new sequences. This is the fallback
-//! for a *refill*, which restores them at their old sequences. A refill is impossible in the `lanes` publisher mode, or
+//! for a *refill*, which restores them at their old sequences. A refill is impossible if the journal is record-only, or
 //! if other publishers have used the lost sequences since.
 //!
 //! The *journal* is a table in PostgreSQL with one *entry* per published event, in stream order and grouped in *pages*.

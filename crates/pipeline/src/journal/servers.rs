@@ -125,7 +125,8 @@ pub enum JournalChange {
         /// The gap to remove from the checkpoint, unless it has another one by now.
         closed_gap: Option<crate::diagnosis::StoredGap>,
     },
-    /// Makes the journal [record-only](Head::is_record_only). The plan stays only for a repair.
+    /// Makes the journal [record-only](Head::is_record_only). The plan and [`Head::servers`] stay only for a
+    /// repair.
     RecordOnly {
         /// The name of the stream.
         stream: String,
@@ -134,6 +135,8 @@ pub enum JournalChange {
         /// Replaces [`Head::lost_from`].
         lost_from: Option<u64>,
     },
+    /// Makes a record-only journal a normal one with this floor, and removes the pages that reach the floor.
+    Index(u64),
     /// Ends a repair that has published the lost events again, and lets the relay's checkpoint continue with the
     /// stream.
     Republished {

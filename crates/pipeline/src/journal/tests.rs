@@ -2,6 +2,7 @@
 
 #![allow(clippy::single_range_in_vec_init, reason = "sets of sequences are lists of ranges")]
 
+mod records;
 mod refills;
 mod requests;
 
@@ -44,7 +45,7 @@ impl Backing for NoReaders {
 }
 
 /// Creates a cache so small that a refill stores two events in it.
-pub(crate) fn cache() -> Cache {
+fn cache() -> Cache {
     Cache::new(Capacity(16 * stored_size(&event(1))), NoReaders)
 }
 
@@ -82,7 +83,7 @@ impl TestServers {
     }
 
     pub(crate) fn note(&self, sequences: RangeInclusive<u64>) {
-        self.recorder.note(sequences.map(|sequence| (entry(sequence), None)));
+        self.recorder.note(sequences.map(|sequence| (entry(sequence), None)), false);
     }
 
     pub(crate) async fn recorded_to(&self) -> u64 {
@@ -359,9 +360,10 @@ fn origins_shapes_and_uuids_keep_their_stored_forms() {
 #[tokio::test(start_paused = true)]
 async fn a_page_is_limited_by_its_bytes_and_also_if_it_is_read_back() {
     let servers = TestServers::with(0).await;
-    servers
-        .recorder
-        .note((1..=3).map(|sequence| (JournalEntry { id: "x".repeat(128 * 1024).into(), ..entry(sequence) }, None)));
+    servers.recorder.note(
+        (1..=3).map(|sequence| (JournalEntry { id: "x".repeat(128 * 1024).into(), ..entry(sequence) }, None)),
+        false,
+    );
     servers.recorder.write_notes().await.unwrap();
     assert_eq!(servers.pages().await, [(1..=2, PageSource::Sent), (3..=3, PageSource::Sent)]);
 

@@ -22,8 +22,7 @@ use super::expiry::RefilledExpiry;
 use super::floor::{first_younger, raise_floor};
 use super::recorder::{Compared, PAGE};
 use super::{
-    Head, Holes, JournalChange, JournalStatus, Mismatch, Opening, Recorder, StreamState, accept_holes, removals,
-    sequences,
+    Head, Holes, JournalChange, JournalStatus, Mismatch, Recorder, StreamState, accept_holes, removals, sequences,
 };
 use crate::error::JOURNAL;
 use crate::{StoredEvent, log_fault};
@@ -52,6 +51,8 @@ struct UpkeepState {
     /// How many polls have found that the cache begins after the floor.
     cache_polls: u32,
     refilled: RefilledExpiry,
+    /// For a record-only journal: the stream when expired entries were last removed.
+    expired_at: Option<StreamState>,
 }
 
 impl Recorder {
@@ -65,10 +66,7 @@ impl Recorder {
             let result = match self.status() {
                 JournalStatus::On => self.poll(&mut known, clock()).await,
                 JournalStatus::RecordOnly => self.poll_record_only(&mut known, clock()).await,
-                JournalStatus::Unavailable if poll == POLLS_UNTIL_RETRY => {
-                    let opening = Opening { has_lanes: Some(self.notes().has_lanes), ..Opening::default() };
-                    self.attach_to(opening, Mismatch::IsAccepted).await
-                }
+                JournalStatus::Unavailable if poll == POLLS_UNTIL_RETRY => self.attach(Mismatch::IsAccepted).await,
                 JournalStatus::Unavailable | JournalStatus::Off => continue,
             };
             match result {
@@ -136,7 +134,9 @@ impl Recorder {
         if let Some(head) = &mut known.head {
             self.store_settings(head, &state).await?;
         }
-        self.maintain_record(&state, now).await
+        self.expire_record(known.expired_at.as_ref(), &state, now).await?;
+        known.expired_at = Some(state);
+        Ok(())
     }
 
     /// Stores the stream's settings if they have changed, so that a lost stream can be recreated with them.
@@ -150,24 +150,13 @@ impl Recorder {
         Ok(())
     }
 
-    /// Checks that the stream has not lost its newest events in a restart of NATS, if it is shared or its journal is
-    /// record-only. `last` is the last event that the stream has acknowledged, and `tail` the last one that it has now.
+    /// Checks that a shared stream has not lost its newest events in a restart of NATS. `tail` is the last event that
+    /// it has now.
     ///
     /// # Errors
     ///
     /// A transient fault of a server, or the gap.
-    pub(crate) async fn check_end(
-        &self,
-        (last, tail): (Option<StoredEvent>, Option<StoredEvent>),
-        mismatch: Mismatch,
-        now: Timestamp,
-    ) -> Result<(), Fault> {
-        if self.status() == JournalStatus::RecordOnly {
-            return self
-                .check_last_event(last, mismatch, now)
-                .await
-                .or_else(|fault| self.continue_without_journal(fault));
-        }
+    pub(crate) async fn check_end(&self, tail: Option<StoredEvent>, mismatch: Mismatch) -> Result<(), Fault> {
         let holes = self.holes.borrow().clone();
         let Some(holes) = holes else { return Ok(()) };
         let Some(gap) = holes.as_lost_end(tail) else { return Ok(()) };
@@ -282,7 +271,7 @@ impl Recorder {
         if !removed.is_empty() {
             self.journal.change(JournalChange::Deleted(removed)).await?;
         }
-        *compared = Some(Compared { holes, next_scan, ..Compared::new(state.clone()) });
+        *compared = Some(Compared { state: state.clone(), holes, next_scan });
         Ok(state)
     }
 

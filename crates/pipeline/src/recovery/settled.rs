@@ -102,7 +102,7 @@ impl<'a> JournalEvidence<'a> {
         known: Option<&Visible>,
         history: History,
     ) -> Result<ClassifiedRows, Fault> {
-        let Boundary { settled_to, limits, except, inherited } = self.boundary.clone();
+        let Boundary { settled_to, limits, except, inherited, .. } = self.boundary.clone();
         let limits = limits.map(|limits| backend.fit(limits));
         // Rows within the limits are settled, so do not even read them, unless the boundary lists exceptions.
         if let Some(limits) = limits.as_ref().filter(|_| known.is_none() && except.is_empty()) {

@@ -173,8 +173,16 @@ impl State {
             }
             (JournalChange::RecordOnly { created, lost_from, .. }, Some(head)) => {
                 (head.is_record_only, head.created, head.lost_from, head.refilled_to) = (true, created, lost_from, 0);
-                head.plan.take_if(|_| lost_from.is_none());
+                if lost_from.is_none() {
+                    (head.plan, head.servers) = (None, None);
+                }
                 head.holes.clear();
+            }
+            (JournalChange::Index(floor), Some(head)) => {
+                let Head { stream, created, history, settings, id_rules, .. } = std::mem::take(head);
+                *head = Head { stream, created, history, floor, settings, id_rules, ..Head::default() };
+                self.boundary.settled_to = self.boundary.settled_to.min(floor - 1);
+                self.pages.retain(|page| page.last() < floor);
             }
             (JournalChange::CutAfter(last, plan), Some(head)) => {
                 head.plan = plan;

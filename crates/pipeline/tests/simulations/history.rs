@@ -112,7 +112,6 @@ impl HistoryWorld {
         let fence = [Fence::ExpectedSequence, Fence::OneInFlight, Fence::OnePerKey][random.usize(..3)];
         // Not drawn, so that the seeds with known histories keep them.
         let has_journal = seed % 7 >= 5;
-        let fence = if has_journal && fence == Fence::OnePerKey { Fence::ExpectedSequence } else { fence };
         let broker = Broker::new(fence, BrokerFaults::default(), Duration::from_millis(500), random.u64(..));
         broker.refuse((0..5).map(|_| format!("event-{}", random.u32(1..170))).collect::<Vec<_>>());
         let database = SimulatedDatabase::new(transactions(&mut random), broker.clone(), SourceFaults::default(), seed);

@@ -87,7 +87,7 @@ impl PollingWorld {
         };
         let (server, failing) = (SharedServer::default(), chance(0.04));
         let own = Own::new(&mut server.lock().unwrap(), failing, random.fork());
-        let has_journal = seed % 2 == 1 && fence != Fence::OnePerKey;
+        let has_journal = seed % 2 == 1;
         Self {
             server,
             own: Arc::new(Mutex::new(own)),

@@ -149,12 +149,30 @@ impl RefillWorld {
     fn stream(&self) -> Vec<Option<String>> {
         self.servers.broker.by_sequence()
     }
+
+    /// Returns the events that must keep their sequences. In `lanes` mode, the source does not repeat their order, so
+    /// that holds only up to the checkpoint.
+    fn with_fixed_sequences(&self, fence: Fence) -> Vec<Option<String>> {
+        let mut stream = self.stream();
+        if fence == Fence::OnePerKey {
+            let checkpoint = self.servers.checkpoints.stored().and_then(|stored| stored.stream);
+            stream.truncate(checkpoint.map_or(0, |mark| mark.last_sequence as usize));
+        }
+        stream
+    }
 }
 
 /// Lets the stream lose messages at random times, with and without a crash of the relay. Returns what is wrong then.
 async fn simulate(seed: u64, prepare: fn(&RefillWorld)) -> Result<(), String> {
+    simulate_in(in_total_order(seed), seed, prepare).await
+}
+
+fn in_total_order(seed: u64) -> Fence {
+    [Fence::ExpectedSequence, Fence::OneInFlight, Fence::Atomic][seed as usize % 3]
+}
+
+async fn simulate_in(fence: Fence, seed: u64, prepare: fn(&RefillWorld)) -> Result<(), String> {
     let mut random = fastrand::Rng::with_seed(seed);
-    let fence = [Fence::ExpectedSequence, Fence::OneInFlight, Fence::Atomic][seed as usize % 3];
     let world = RefillWorld::new(fence, if random.bool() { 0.0 } else { 0.03 }, seed);
     let broker = &world.servers.broker;
     prepare(&world);
@@ -170,7 +188,7 @@ async fn simulate(seed: u64, prepare: fn(&RefillWorld)) -> Result<(), String> {
         if let Some(end) = ended {
             return Err(format!("the relay has ended: {end:?}"));
         }
-        seen.push(world.stream());
+        seen.push(world.with_fixed_sequences(fence));
         match random.u8(..8) {
             0 => broker.recreate(0),
             1 | 2 => broker.go_back(random.usize(1..40), 0),
@@ -215,6 +233,14 @@ async fn finish(world: &RefillWorld, seen: &[Vec<Option<String>>]) -> Result<(),
 fn whatever_the_stream_loses_and_whenever_relays_crash_each_event_keeps_its_sequence() {
     let failed = |seed| Some(format!("seed {seed}: {}", with_paused_clock(|| simulate(seed, |_| {})).err()?));
     let failures: Vec<_> = seeds(60).filter_map(failed).collect();
+    assert!(failures.is_empty(), "{} failures:\n{}", failures.len(), failures.join("\n"));
+}
+
+#[test]
+fn in_lanes_mode_each_event_up_to_the_checkpoint_keeps_its_sequence() {
+    let simulated = |seed| with_paused_clock(|| simulate_in(Fence::OnePerKey, seed, |_| {}));
+    let failures: Vec<_> =
+        seeds(40).filter_map(|seed| Some(format!("seed {seed}: {}", simulated(seed).err()?))).collect();
     assert!(failures.is_empty(), "{} failures:\n{}", failures.len(), failures.join("\n"));
 }
 

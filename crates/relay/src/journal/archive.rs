@@ -45,7 +45,7 @@ struct ExcerptRequest {
 /// Returns the archive, if the stream is in the built-in store of `waljet serve`.
 #[must_use]
 pub fn archive(config: &RelayOptions) -> Option<Arc<dyn Archive>> {
-    let is_cache = config.has_own_broker && config.why_no_refill().is_none();
+    let is_cache = config.has_own_broker && config.why_no_journal().is_none();
     is_cache.then(|| Arc::new(OutboxArchive::new(config)) as Arc<dyn Archive>)
 }
 

@@ -22,6 +22,8 @@ use super::{Expiry, OriginalMessages, holes, id_rules, table, usable_head};
 use crate::{Call, RelayOptions};
 
 const NAME: &str = "journal";
+const UNTIL_NEXT_START: &str =
+    "the relay has yet to read their sequences from the stream, which it does when it starts";
 const WITHOUT_NOTES: &str = "nats.notes is false, so only readers with access to the journal wait for a refill: after \
     a loss, another service's dispatcher and the Rust crate without a dispatcher stop at a gap";
 /// How many of the newest messages are sampled, and how many bytes of journal pages are read for the sample.
@@ -60,14 +62,9 @@ async fn check_stream(config: &RelayOptions) -> Result<Vec<Check>, Fault> {
     let state = stream.state().await?;
     let Some(journal) = table(config, None) else { return Ok(Vec::new()) };
     let head = usable_head(&journal).await?.filter(|head| head.stream == state.name);
-    // A refill is ruled out by the stream's settings, by the configuration, or by the publisher mode that the relay has
-    // chosen at its start. In `lanes` mode it writes a record-only journal, which lacks the stream's sequences.
-    let no_refill_reason = match (&state.unsuitable, config.why_no_refill()) {
-        (Some(setting), _) => Some(format!("stream {:?} has {setting}", state.name)),
-        (None, Some(setting)) => Some(setting.to_owned()),
-        (None, None) => {
-            head.as_ref().filter(|head| head.is_record_only).map(|_| "the relay publishes in lanes mode".to_owned())
-        }
+    let no_refill_reason = match &state.unsuitable {
+        Some(setting) => Some(format!("stream {:?} has {setting}", state.name)),
+        None => head.as_ref().filter(|head| head.is_record_only).map(|_| UNTIL_NEXT_START.to_owned()),
     };
     let mut checks = vec![match (&no_refill_reason, &head) {
         (Some(reason), _) => Check::good(NAME, format!("{}, because {reason}", JournalMode::Record.describe())),

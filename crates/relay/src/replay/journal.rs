@@ -259,9 +259,13 @@ impl JournalSnapshot {
 }
 
 impl Range {
+    fn reader(&self) -> JournalReader<'_> {
+        self.snapshot.reader(&self.sequences).in_commit_order()
+    }
+
     /// Counts the events without reading their rows, which takes a fraction of the time.
     pub(super) async fn count_entries(&self, config: &RelayOptions, reporter: &dyn Reporter) -> Result<Count, Fault> {
-        let (mut reader, mut count) = (self.snapshot.reader(&self.sequences), Count::default());
+        let (mut reader, mut count) = (self.reader(), Count::default());
         let mut show = progress(reporter, "counting", &self.sequences);
         while let Some(entries) = reader.next_entries().await? {
             for entry in entries.iter().filter(|entry| self.has(entry)) {
@@ -275,7 +279,7 @@ impl Range {
     /// Counts the events by reading their rows, and separately those whose rows were deleted. The aggregate of a
     /// deleted row is unknown, so it counts as gone even if `--aggregate` would not have selected it.
     pub(super) async fn count_rows(&self, config: &RelayOptions, reporter: &dyn Reporter) -> Result<Count, Fault> {
-        let (mut reader, mut outbox) = (self.snapshot.reader(&self.sequences), OriginalMessages::new(config));
+        let (mut reader, mut outbox) = (self.reader(), OriginalMessages::new(config));
         let (mut count, mut gone) = (Count::default(), 0);
         let mut show = progress(reporter, "counting", &self.sequences);
         while let Some((entry, message)) = reader.next_message(&mut outbox, &|entry| self.has(entry)).await? {
@@ -294,7 +298,7 @@ impl Range {
 
     /// Removes the ids of this range's events from `ids`.
     pub(super) async fn remove_ids(&self, ids: &mut HashSet<IdDigest>) -> Result<(), Fault> {
-        let mut reader = self.snapshot.reader(&self.sequences);
+        let mut reader = self.reader();
         while let Some(entries) = reader.next_entries().await? {
             for entry in entries {
                 ids.remove(&IdDigest::of(&entry.id));
@@ -307,7 +311,7 @@ impl Range {
     pub(super) fn read(self, config: RelayOptions, gone: Arc<AtomicU64>) -> EventSource {
         EventSource::start(|mut feed| {
             Box::pin(async move {
-                let (mut reader, mut outbox) = (self.snapshot.reader(&self.sequences), OriginalMessages::new(&config));
+                let (mut reader, mut outbox) = (self.reader(), OriginalMessages::new(&config));
                 while let Some((entry, message)) = reader.next_message(&mut outbox, &|entry| self.has(entry)).await? {
                     let Some(message) = message.map(Arc::new) else {
                         gone.fetch_add(1, Ordering::Relaxed);

@@ -23,7 +23,7 @@ pub(super) async fn take_over(base: &BaseSettings, database: &Served) -> Result<
     // `CHECKPOINT` is the slot name under which `waljet dev` saves its position.
     let mut dev_options = base.config.relay.clone();
     CHECKPOINT.clone_into(&mut dev_options.source.slot);
-    if dev_options.why_no_refill().is_some()
+    if dev_options.why_no_journal().is_some()
         || !database.has_only_checkpoint(CHECKPOINT).await?
         || !journal::covers_stream(&dev_options).await?
     {

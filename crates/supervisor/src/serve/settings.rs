@@ -14,6 +14,7 @@ use waljet_config::error::CONFIG_MISSING;
 use waljet_config::{Config, Effective, Inputs, ProcessCommand, Settings};
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
+use waljet_jetstream::ModeChoice;
 use waljet_job::{Failure, halt};
 use waljet_ops::consumers::database_name;
 use waljet_ops::error::SERVE;
@@ -162,7 +163,7 @@ impl BaseSettings {
         let relay = &self.config.relay;
         let mut rows_since = None;
         // Only an installation that `waljet serve` has created gets a cleanup by default.
-        if installed.created_at.is_some() && relay.why_no_refill().is_none() {
+        if installed.created_at.is_some() && relay.why_no_journal().is_none() {
             defaults.extend([("retention.stream", "true"), ("retention.keep", "7d")]);
             let keeps_for_readers = relay.retention.stream || !self.is_given("retention.stream");
             if installed.has_own_outbox && keeps_for_readers && !self.is_given("retention.mode") {
@@ -245,7 +246,9 @@ fn add_variables(settings: &mut Settings, given: &Effective) -> Result<(), Failu
 /// Rejects the settings with which the built-in store could not be refilled from PostgreSQL.
 fn require_refillable(relay: &RelayOptions) -> Result<(), Failure> {
     let reasons = [
-        relay.why_no_refill(),
+        relay.why_no_journal(),
+        // The search for evicted events among the journal's pages relies on the order of their commits.
+        (relay.lane.mode == ModeChoice::Lanes).then_some("publisher.mode is \"lanes\""),
         relay.outbox.message_prefix.as_ref().map(|_| "outbox.message_prefix is set, and logical messages have no rows"),
         (relay.dead_letter_store == DeadLetterStore::Nats).then_some("dead_letter.store is \"nats\""),
     ];

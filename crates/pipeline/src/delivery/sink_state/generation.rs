@@ -13,13 +13,14 @@
 use std::collections::VecDeque;
 
 use tokio::time::Instant;
-use waljet_event::{Lsn, Position};
+use waljet_event::{Lsn, Position, Timestamp};
 
 use super::in_flight::InFlightMessages;
 use super::slow_start::SlowStart;
 use crate::delivery::grouping::{Grouping, GroupingInput, Readiness};
 use crate::delivery::keys::KeyQueues;
 use crate::delivery::window::Window;
+use crate::journal::JournalEntry;
 use crate::{Missing, Opened, Placement, PublisherMode, StoredIds};
 
 /// The publishing state since the stream was last opened. Between two generations, the old state remains.
@@ -64,6 +65,8 @@ pub(crate) struct Generation {
     pub(super) is_in_group: bool,
     /// The entries whose future sequences were written to the journal in advance (the *plan*), in sending order.
     pub(super) planned: VecDeque<u64>,
+    /// In `lanes` mode, the journal entries of events that were stored ahead of an unacknowledged one.
+    pub(super) overtakers: Vec<(JournalEntry, Option<Timestamp>)>,
     /// Whether an entry was sent after the end of the last plan.
     pub(super) is_past_plan: bool,
     /// Whether an event was sent that an earlier generation had already sent: duplicates are expected then.
@@ -118,6 +121,7 @@ impl Generation {
             last_group_token: 0,
             is_in_group: false,
             planned: VecDeque::new(),
+            overtakers: Vec::new(),
             is_past_plan: false,
             sent_again: false,
             pace: Pace::Steady,

@@ -5,6 +5,7 @@
 //! resends them in the same order. That order is not repeatable for retried dead letters, for the rows of a catch-up
 //! (which publishes from the tables), or while the dead-letter store lacks a change. Before it sends such events, the
 //! sink task waits until nothing is in flight, and writes a *plan*: a write-ahead record of their future sequences.
+//! `lanes` mode has no repeatable order and no plans, so there only the written pages fix the sequence of an event.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use waljet_fault::Fault;
 
 use super::SinkState;
 use super::dead_letters::Handling;
+use super::generation::Generation;
 use crate::dead_letter::StoreRequest;
 use crate::delivery::window::WindowEntry;
 use crate::journal::{self, JournalStatus, Mismatch, Opening, PageSource, PageWriter, Recorder};
@@ -25,11 +27,11 @@ impl SinkState {
     /// the inner one may be retried. Returns `None` if the task is finished first.
     pub(crate) async fn attach_journal(&mut self, opened: &Opened) -> Result<Option<Result<(), Fault>>, Fault> {
         let Some(recorder) = self.recorder.clone() else { return Ok(Some(Ok(()))) };
-        let has_lanes = opened.mode == PublisherMode::Lanes;
         let is_same_stream = self.stream.as_ref().is_some_and(|known| known.created == opened.created);
-        let is_attached = recorder.suits(has_lanes) && is_same_stream && self.takeover.tail_checked;
+        let is_attached = recorder.is_attached() && is_same_stream && self.takeover.tail_checked;
         // After an accepted gap and in a catch-up, differences between journal and stream are expected.
-        let expects_differences = self.accept_gap || self.dead_letters.options.by_id;
+        let is_catch_up = self.dead_letters.options.by_id;
+        let expects_differences = self.accept_gap || is_catch_up;
         let last_stored_sequence = self.stream.as_ref().map_or(opened.last_sequence, |known| known.last_sequence);
         let resume = if expects_differences { None } else { Some((last_stored_sequence, self.publish_from())) };
         let now = (self.clock)();
@@ -52,35 +54,38 @@ impl SinkState {
                 // A record-only journal can continue only from a journal that has all earlier events.
                 if may_have_buffered_entries && recorder.status() == JournalStatus::RecordOnly {
                     recorder.write_up_to(last_stored_sequence).await?;
-                } else if may_have_buffered_entries && has_lanes {
-                    recorder.write_up_to(last_stored_sequence).await.ok();
                 }
-                if !expects_differences {
-                    recorder.check_before_change(has_lanes, (last_event, opened.tail), now).await?;
-                }
-                let opening = Opening { has_lanes: Some(has_lanes), known: known.as_ref(), confirmed, is_takeover };
+                let opening = Opening { is_catch_up, known: known.as_ref(), confirmed, is_takeover, now };
                 recorder.attach_to(opening, mismatch).await?;
             }
             recorder.check_holes(resume, lacks_last_event, now).await?;
-            recorder.check_end((last_event, opened.tail), mismatch, now).await
+            recorder.check_end(opened.tail, mismatch).await
         };
         self.run_while_receiving(Box::pin(attach)).await
     }
 
     /// Adds the acknowledged messages with these tokens to the journal, each with its stream sequence. Does nothing if
     /// the sequences cannot be derived from the acknowledgement.
-    pub(super) fn add_acknowledged_to_journal(&self, tokens: RangeInclusive<u64>, ack: Ack, now: Timestamp) {
+    pub(super) fn add_acknowledged_to_journal(&mut self, tokens: RangeInclusive<u64>, ack: Ack, now: Timestamp) {
         let (Some(recorder), Some(stream)) = (&self.recorder, &self.stream) else { return };
+        let Generation { mode, in_flight, overtakers, .. } = &mut self.generation;
         // The sequences are known only if the stream has grown by exactly the number of tokens. The comparison is
         // `ack.sequence - last_sequence == end - start + 1`, rearranged so that it cannot underflow.
-        if ack.duplicate || ack.sequence + tokens.start() != stream.last_sequence + tokens.end() + 1 {
-            return;
-        }
-        recorder.note(tokens.zip(stream.last_sequence + 1..).map_while(|(token, sequence)| {
-            let entry = self.window.get(self.generation.in_flight.entry_number(token)?)?;
+        let is_exact = !ack.duplicate && ack.sequence + tokens.start() == stream.last_sequence + tokens.end() + 1;
+        let entries = tokens.zip(stream.last_sequence + 1..).take_while(|_| is_exact).map_while(|(token, sequence)| {
+            let entry = self.window.get(in_flight.entry_number(token)?)?;
             let message = entry.message.as_ref()?;
             Some((journal::JournalEntry::of(message, entry.dead_letter.is_some(), sequence, now), row_time(message)))
-        }));
+        });
+        if *mode != PublisherMode::Lanes {
+            return recorder.note(entries, false);
+        }
+        // A page ends only with an event that has overtaken none. A journal that becomes record-only takes all events
+        // up to the position of its last entry as listed, and release 0.7.0 makes it so in this mode.
+        overtakers.extend(entries);
+        if in_flight.entry_number(ack.token) == Some(self.window.front()) {
+            recorder.note(overtakers.drain(..), true);
+        }
     }
 
     /// If the journal is record-only, adds the stored events that leave the window once entry `number` is done.
@@ -122,15 +127,12 @@ impl SinkState {
     /// If the stream lost events that came before a new dead letter, and the journal lacked them, the source would send
     /// them again. They would then be parked behind that dead letter, although they are older.
     ///
-    /// If the stream is a cache (the built-in store of `waljet serve`), commands treat the end of the journal as the
-    /// end of the stream, so a published dead letter must be in the journal before it is closed. A record-only journal
-    /// needs the same, since the source never resends a dead letter.
+    /// A published dead letter must be in the journal before it is closed, since the source never resends it. In
+    /// addition, if the stream is a cache (the built-in store of `waljet serve`), commands treat the end of the journal
+    /// as the end of the stream.
     pub(crate) fn write_journal_before(&self, job: &StoreRequest) -> impl Future<Output = Result<(), Fault>> + use<> {
-        let needs_flush = |recorder: &Arc<Recorder>| match job {
-            StoreRequest::Settle(..) => recorder.cache().is_some() || recorder.status() == JournalStatus::RecordOnly,
-            job => matches!(job, StoreRequest::Put(..)),
-        };
-        let recorder = self.recorder.clone().filter(needs_flush);
+        let recorder =
+            self.recorder.clone().filter(|_| matches!(job, StoreRequest::Put(..) | StoreRequest::Settle(..)));
         let last = self.last_sequence();
         async move {
             match recorder {
@@ -206,10 +208,12 @@ impl SinkState {
     }
 
     /// Returns whether the source could not resend this entry at the same point in the order, so that it needs a plan.
+    /// In `lanes` mode, the order is not known in advance.
     fn is_unrepeatable(&self, entry: &WindowEntry) -> bool {
-        entry.dead_letter.is_some()
-            || self.dead_letters.options.by_id
-            || self.dead_letters.in_transit.is_ahead_of_store()
+        self.generation.mode != PublisherMode::Lanes
+            && (entry.dead_letter.is_some()
+                || self.dead_letters.options.by_id
+                || self.dead_letters.in_transit.is_ahead_of_store())
     }
 
     pub(super) fn has_journal(&self) -> bool {

@@ -34,6 +34,8 @@ pub struct SimulatedSink {
     has_used_lanes: bool,
     /// How the current generation keeps the order.
     fence: Fence,
+    /// Whether it has one message in flight where the broker's fence would allow one for each key.
+    keeps_total_order: bool,
     /// Whether the connection broke at the last message.
     is_broken: bool,
     /// In `fast` mode: the messages that wait for the next batch, each with its token.
@@ -86,6 +88,7 @@ impl Broker {
             first_from: None,
             has_used_lanes: false,
             fence: Fence::Missing,
+            keeps_total_order: false,
             is_broken: false,
             queued: VecDeque::new(),
             generation: None,
@@ -203,7 +206,8 @@ impl SimulatedSink {
         }
         state.generations += 1;
         state.has_reordered |= state.fence == Fence::OnePerKey;
-        self.fence = state.fence;
+        let is_serial = self.keeps_total_order && state.fence == Fence::OnePerKey;
+        self.fence = if is_serial { Fence::OneInFlight } else { state.fence };
         self.has_used_lanes |= self.fence == Fence::OnePerKey;
         self.generation = Some(state.generations);
         (self.last_sequence, self.reached) = (mark.last_sequence, mark.last_sequence);
@@ -259,6 +263,10 @@ impl Sink for SimulatedSink {
             max_in_flight: if self.fence == Fence::OneInFlight { 1 } else { MAX_IN_FLIGHT },
             max_batch: if matches!(self.fence, Fence::Atomic | Fence::Torn) { MAX_BATCH } else { 1 },
         })
+    }
+
+    fn keep_total_order(&mut self) {
+        self.keeps_total_order = true;
     }
 
     async fn send(&mut self, token: u64, message: &Arc<OutboundMessage>, placement: Placement) -> Result<(), Fault> {

@@ -56,11 +56,3 @@ fn an_idle_relay_completes_a_journal_that_ends_before_the_checkpoint() {
         assert_eq!(with_paused_clock(|| simulate(seed)), Ok(()), "seed {seed}");
     }
 }
-
-/// With these seeds, the last event that survives the loss had overtaken earlier ones, so the journal lacks it.
-#[test]
-fn lost_events_are_published_again_if_the_stream_ends_with_an_unconfirmed_event() {
-    for seed in [612, 802, 1364] {
-        assert_eq!(with_paused_clock(|| simulate(seed)), Ok(()), "seed {seed}");
-    }
-}

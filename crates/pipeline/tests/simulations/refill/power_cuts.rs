@@ -7,16 +7,15 @@ use waljet_event::Timestamp;
 use waljet_pipeline::journal::find_holes;
 use waljet_pipeline::testing::Fence;
 
-use super::{EVENTS, RefillWorld, finish};
+use super::{EVENTS, RefillWorld, finish, in_total_order};
 use crate::seeds::{seeds, with_paused_clock};
 
 async fn has_holes(world: &RefillWorld) -> bool {
     find_holes(&world.journal, &world.servers.broker, Timestamp(0)).await.is_ok_and(|holes| holes.is_some())
 }
 
-async fn simulate(seed: u64) -> Result<(), String> {
+async fn simulate(fence: Fence, seed: u64) -> Result<(), String> {
     let mut random = fastrand::Rng::with_seed(seed);
-    let fence = [Fence::ExpectedSequence, Fence::OneInFlight, Fence::Atomic][seed as usize % 3];
     let world = RefillWorld::new(fence, if random.bool() { 0.0 } else { 0.03 }, seed);
     let (broker, mut seen) = (&world.servers.broker, Vec::new());
     broker.too_large((0..seed % 2 * 3).map(|_| format!("event-{}", random.u64(1..=EVENTS))));
@@ -29,7 +28,7 @@ async fn simulate(seed: u64) -> Result<(), String> {
             return Err(format!("the relay has ended: {end:?}"));
         }
         let repairs = random.bool() && has_holes(&world).await;
-        seen.push(world.stream());
+        seen.push(world.with_fixed_sequences(fence));
         if repairs {
             broker.recreate_for_refill();
         } else if random.u8(..3) == 0 {
@@ -67,7 +66,9 @@ fn cut_power(world: &RefillWorld, random: &mut fastrand::Rng) {
 
 #[test]
 fn each_hole_is_reported_and_each_event_keeps_its_sequence() {
-    let failed = |seed| Some(format!("seed {seed}: {}", with_paused_clock(|| simulate(seed)).err()?));
-    let failures: Vec<_> = seeds(30).filter_map(failed).collect();
+    let failed =
+        |(fence, seed)| Some(format!("{fence:?}, seed {seed}: {}", with_paused_clock(|| simulate(fence, seed)).err()?));
+    let runs = seeds(30).flat_map(|seed| [(in_total_order(seed), seed), (Fence::OnePerKey, seed)]);
+    let failures: Vec<_> = runs.filter_map(failed).collect();
     assert!(failures.is_empty(), "{} failures:\n{}", failures.len(), failures.join("\n"));
 }

@@ -16,7 +16,7 @@ use std::ops::RangeInclusive;
 use serde_json::json;
 use waljet_pipeline::journal::{Head, JournalChange, JournalPage};
 
-use super::{of_record, time};
+use super::{RECORD_SUFFIX, of_record, time};
 use crate::accepted_gaps::add_given_up;
 use crate::sql::{bytea, quote_literal};
 
@@ -91,10 +91,21 @@ pub(super) fn statements(slot: &str, change: &JournalChange) -> Vec<String> {
         JournalChange::RecordOnly { stream, created, lost_from } => {
             // A record-only journal allows no refill, so its column `refilled_to` is reused for `lost_from`.
             let (stream, created, first) = (of_record(stream), of_record(created), lost_from.unwrap_or(0));
-            let plan = if lost_from.is_some() { "plan" } else { "NULL" };
+            let cleared = if lost_from.is_some() { "" } else { ", plan = NULL, servers = NULL" };
             vec![set(format!(
-                "stream = {stream}, stream_created = {created}, refilled_to = {first}, plan = {plan}, holes = '{{}}'"
+                "stream = {stream}, stream_created = {created}, refilled_to = {first}, holes = '{{}}'{cleared}"
             ))]
+        }
+        JournalChange::Index(floor) => {
+            let plain = |column: &str| format!("{column} = replace({column}, '{RECORD_SUFFIX}', '')");
+            let columns = format!(
+                "{}, {}, floor = {floor}, below_floor_at = CASE WHEN floor = {floor} THEN below_floor_at END, \
+                 settled_to = least(settled_to, {floor} - 1), refilled_to = 0, plan = NULL, servers = NULL, \
+                 deleted = '{{}}', missing = '{{}}', holes = '{{}}', copies = '{{}}'",
+                plain("stream"),
+                plain("stream_created")
+            );
+            vec![set(columns), format!("{remove_pages} AND last_sequence >= {floor}")]
         }
         JournalChange::Republished { mark, closed_gap, servers } => {
             let event = mark.event.map_or_else(|| "NULL".to_owned(), |event| quote_literal(&event.to_string()));

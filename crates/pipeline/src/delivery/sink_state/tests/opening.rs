@@ -163,6 +163,19 @@ async fn the_journal_takes_sequences_only_from_acknowledgements_that_show_each_o
 }
 
 #[tokio::test(start_paused = true)]
+async fn in_lanes_mode_the_journal_has_each_sequence_and_never_ends_with_an_event_that_has_overtaken_another() {
+    let (mut state, journal, _sender) = journaled(&[10, 20, 30]).await;
+    state.generation.mode = Lanes;
+    (0..3).for_each(|number| state.record_sent(number, Placement::ALONE, Instant::now()));
+    for (token, sequence, written) in [(1, 1, &[][..]), (2, 2, &[]), (0, 3, &[(1, 20), (2, 30), (3, 10)])] {
+        state.store(token, sequence);
+        state.recorder.as_ref().unwrap().write_notes().await.unwrap();
+        let entries = journal.entries().into_iter().map(|entry| (entry.sequence, entry.position.commit_lsn.0));
+        assert_eq!(Vec::from_iter(entries), written);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_catch_up_plans_the_events_that_it_will_send_and_other_events_remove_the_plan() {
     let (mut state, journal, _sender) = journaled(&[10, 20, 30, 40, 50]).await;
     assert!(!state.needs_plan(0));
@@ -215,8 +228,8 @@ async fn only_a_catch_up_with_a_journal_knows_the_removed_messages() {
         };
         state.attach_journal(&opened).await.unwrap().unwrap().unwrap();
         state.receive([event(10)]);
-        assert_eq!(state.needs_plan(0), is_known && mode != Lanes);
         state.reopen(opened);
+        assert_eq!(state.needs_plan(0), is_known && mode != Lanes);
         assert_eq!(state.status_tracker.metrics.read_back_unsure.get(), u64::from(!is_known));
     }
 }
@@ -240,17 +253,10 @@ async fn a_plan_has_a_dead_letter_and_later_events_only_while_their_store_lacks_
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_journal_is_written_before_a_new_dead_letter_and_for_a_cache_before_a_closed_one() {
+async fn the_journal_is_written_before_a_dead_letter_is_added_or_closed() {
     let (put, settle) = (StoreRequest::Put(Vec::new(), Vec::new()), StoreRequest::Settle(Vec::new(), None));
-    // Each case has the request, whether the stream is a cache, and where the journal ends afterwards.
-    for (job, is_cache, end) in
-        [(&put, false, 1), (&settle, false, 0), (&settle, true, 1), (&StoreRequest::Decisions, true, 0)]
-    {
+    for (job, end) in [(&put, 1), (&settle, 1), (&StoreRequest::Decisions, 0)] {
         let (mut state, journal, _sender) = journaled(&[10]).await;
-        if is_cache {
-            let recorder = Arc::into_inner(state.recorder.take().unwrap()).unwrap();
-            state.recorder = Some(Arc::new(recorder.with_cache(crate::journal::tests::cache())));
-        }
         state.send_all();
         state.store(0, 1);
         state.write_journal_before(job).await.unwrap();
