@@ -170,9 +170,6 @@ def test_consumers_get_the_same_messages_through_the_switch_and_back(deletes_row
             publish_under_load(relay)
 
             guide.run(guide.take("dead-letters"))
-            pause, status = guide.take("pause").splitlines()
-            guide.run(pause)
-            relay.wait_until("to finish its events", lambda: re.search(r"in flight +0 of", guide.run(status)))
             assert relay.stop() == 0
             service.wait_for_events(100)
             guide.run(guide.take("offsets"))

@@ -13,6 +13,7 @@
 //! never replaces a later one ([`Replace::Earlier`](crate::Replace::Earlier)).
 
 pub(crate) mod checkpoint_writer;
+mod drain;
 pub(crate) mod grouping;
 pub(crate) mod history;
 pub(crate) mod keys;

@@ -402,7 +402,8 @@ pub const CODES: &[(Code, &str)] = &[
     (
         NOT_DRAINED,
         "The relay stopped while some events may not have been stored in the stream. Usually NATS did not acknowledge \
-         them within `shutdown.drain_timeout`. It also happens if the relay had not reached the database yet, and so \
+         them within `shutdown.drain_timeout`, or the current transaction was too large to be finished in that time. \
+         It also happens if the relay had not reached the database yet, and so \
          could not tell whether an earlier run left such events. Nothing is lost, because these events were not \
          confirmed to PostgreSQL. Start the relay again: it publishes those that are not in the stream.",
     ),

@@ -7,5 +7,6 @@ mod probes;
 mod replay;
 mod retries;
 mod status;
+mod stop;
 mod verify;
 mod wait;

@@ -312,7 +312,7 @@ pub(super) const KEYS: &[Key] = &[
         "shutdown.drain_timeout",
         ValueKind::Duration { min: "0s", max: "10m" },
         "4s",
-        "How long the relay waits for outstanding acknowledgements during shutdown. Keep it shorter than the grace \
-         period after which your process supervisor kills the process.",
+        "How long a relay that is stopped may take to finish its current transaction, and to wait for acknowledgements. \
+         Keep it shorter than the grace period after which your process supervisor kills the process.",
     ),
 ];

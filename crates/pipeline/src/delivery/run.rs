@@ -57,7 +57,7 @@ pub struct PipelineParts<S, K, C, D> {
 pub struct Stopped {
     /// The last confirmed position.
     pub confirmed: Option<Lsn>,
-    /// Whether all received events were stored.
+    /// Whether all received events were stored, and they end with a whole transaction.
     pub drained: bool,
 }
 
@@ -104,6 +104,8 @@ impl<S: ChangeSource, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C,
             waits_for_fix: options.endless,
             gap: None,
             resume: None,
+            drain: state.drain.clone(),
+            unfinished: None,
         };
         let sink_task = SinkTask {
             sink,
@@ -160,8 +162,8 @@ impl<S: ChangeSource, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C,
         self
     }
 
-    /// Runs until `stop` becomes true. Then it receives nothing more, waits up to the drain timeout for
-    /// acknowledgements, and confirms the result.
+    /// Runs until `stop` becomes true. Then it reads the rest of the current transaction, waits for the
+    /// acknowledgements, and confirms the result. The drain timeout limits both waits together.
     ///
     /// # Errors
     ///
@@ -211,7 +213,7 @@ impl<S: ChangeSource, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C,
             warn!(code = %fault.code, error = fault.summary(), "PostgreSQL may not have received the last confirmed \
                 position");
         }
-        let drained = result?;
+        let drained = result? && source_task.unfinished.is_none();
         if !drained {
             let fault = not_drained();
             warn!(code = %fault.code, "{fault}");

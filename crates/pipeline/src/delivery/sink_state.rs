@@ -35,6 +35,7 @@ use self::generation::Generation;
 use self::opening::Takeover;
 use self::slow_start::SlowStart;
 use crate::delivery::checkpoint_writer::SinkProgress;
+use crate::delivery::drain::DrainDeadline;
 use crate::delivery::grouping::{GroupingInput, Readiness};
 use crate::delivery::skipped::SkippedEvents;
 use crate::delivery::transaction::RefusedEvent;
@@ -83,7 +84,7 @@ pub(crate) struct SinkState {
     /// Tells the source task that another relay has taken over the dead letters.
     pause: Pause,
     clock: fn() -> Timestamp,
-    drain_timeout: Duration,
+    pub(crate) drain: DrainDeadline,
     /// Whether an operator has accepted a gap (possibly missing events). It applies to the first generation only.
     accept_gap: bool,
     /// See [`PipelineOptions::endless`].
@@ -153,7 +154,7 @@ impl SinkState {
             progress,
             pause: options.pause.clone(),
             clock: options.clock,
-            drain_timeout: options.drain_timeout,
+            drain: DrainDeadline::new(options.drain_timeout),
             accept_gap: options.accept_gap,
             endless: options.endless,
             omits_refused: options.republish.is_some(),
@@ -262,7 +263,7 @@ impl SinkState {
     /// drain.
     pub(crate) fn receive_items(&mut self, items: Option<Vec<SourceItem>>, now: Instant) -> Result<(), Fault> {
         let Some(items) = items else {
-            self.deadline = Some(now + self.drain_timeout);
+            self.deadline = Some(self.drain.start(now));
             self.withdraw_unfinished();
             return Ok(());
         };

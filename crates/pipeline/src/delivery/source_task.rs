@@ -16,6 +16,7 @@ use waljet_event::{Lsn, Timestamp};
 use waljet_fault::{Action, Fault};
 
 use crate::delivery::checkpoint_writer::CheckpointWriter;
+use crate::delivery::drain::DrainDeadline;
 use crate::delivery::replay::Republisher;
 use crate::delivery::replay_window::ReplayWindowTracker;
 use crate::delivery::sink_state::SourceItem;
@@ -60,6 +61,15 @@ pub(crate) struct SourceTask<S, C> {
     pub(crate) gap: Option<Fault>,
     /// Where the last connection resumed, with its history; `None` before the first.
     pub(crate) resume: Option<Confirmed>,
+    pub(crate) drain: DrainDeadline,
+    /// The commit LSN of the transaction of which the sink task has got only some events. A stop waits for the others:
+    /// another program that continues with the slot would publish the whole transaction again.
+    pub(crate) unfinished: Option<Lsn>,
+}
+
+/// Waits until a stop is requested, or nobody is left who could request it.
+async fn stop_requested(stop: &mut watch::Receiver<bool>) {
+    drop(stop.wait_for(|stop| *stop).await);
 }
 
 /// Waits for a takeover or a change of the pause state that the connection has not handled yet.
@@ -107,10 +117,18 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
         mut stop: watch::Receiver<bool>,
     ) -> Result<(), Fault> {
         loop {
+            // A finite source stops at once, because all of its rows may be one transaction.
+            let (drain, mut cut_off) = (self.waits_for_fix.then(|| self.drain.clone()), stop.clone());
+            let deadline = async {
+                stop_requested(&mut cut_off).await;
+                if let Some(drain) = drain {
+                    tokio::time::sleep_until(drain.start(Instant::now())).await;
+                }
+            };
             let ended = tokio::select! {
                 biased;
-                _ = stop.wait_for(|stop| *stop) => Ok(()),
-                ended = self.run_connection(&items) => ended,
+                () = deadline => Ok(()),
+                ended = self.run_connection(&items, stop.clone()) => ended,
             };
             let Err(fault) = ended else { return Ok(()) };
             self.checkpoint_writer.set_history_verified(false);
@@ -127,6 +145,8 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
             if fault.action == Action::Halt {
                 return Err(fault);
             }
+            // The relay that has taken the slot finishes the transaction.
+            self.unfinished.take_if(|_| fault.code == SLOT_ACTIVE);
             // The publication may omit rows meanwhile. Record that, so that a restart notices it.
             if self.source.skips() {
                 self.checkpoint_writer.mark_skipped().await;
@@ -135,18 +155,26 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
             self.status_tracker.source_waits(pause);
             tokio::select! {
                 biased;
-                _ = stop.wait_for(|stop| *stop) => return Ok(()),
+                () = stop_requested(&mut stop) => return Ok(()),
                 () = tokio::time::sleep(pause) => {}
             }
         }
     }
 
-    /// Runs one connection, until it is lost or the sink task has ended. A stop can cancel it at any point: events that
-    /// were read but not passed to the sink task were not confirmed either.
-    async fn run_connection(&mut self, items: &mpsc::Sender<Vec<SourceItem>>) -> Result<(), Fault> {
+    /// Runs one connection, until it is lost, the sink task has ended, or a stop finds it between transactions. It can
+    /// be cancelled at any point: events that were read but not passed to the sink task were not confirmed either.
+    async fn run_connection(
+        &mut self,
+        items: &mpsc::Sender<Vec<SourceItem>>,
+        mut stop: watch::Receiver<bool>,
+    ) -> Result<(), Fault> {
         // On its first connection, a process rereads what the slot retains, so it has no position to report yet.
         let knows_position = self.resume.is_some();
-        let connected = self.open_connection().await?;
+        let connected = tokio::select! {
+            biased;
+            () = stop_requested(&mut stop) => return Ok(()),
+            connected = self.open_connection() => connected?,
+        };
         if items.send(vec![connected]).await.is_err() {
             return Ok(());
         }
@@ -157,6 +185,8 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
         loop {
             tokio::select! {
                 biased;
+                // 0. A stop, as soon as the sink task has whole transactions.
+                () = stop_requested(&mut stop), if self.unfinished.is_none() => return Ok(()),
                 // 1. Report a confirmed position before reading more: the slot must not wait for a busy stream.
                 Ok(()) = self.confirmed.changed(), if verified => {
                     let confirmed = *self.confirmed.borrow_and_update();
@@ -179,7 +209,7 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
                 _ = replay_window_ticks.tick(), if self.replay_window.is_on() && verified => self.report_position(),
                 // 4. The stream itself; during a pause, only to the end of the transaction.
                 frame = self.source.next(), if !paused || self.assembler.in_transaction() => {
-                    self.handle_frames(frame?, items).await?;
+                    self.handle_frames(frame?, items, &stop).await?;
                     if !verified && self.assembler.known.is_verified() {
                         verified = true;
                         self.checkpoint_writer.set_history_verified(true);
@@ -198,7 +228,12 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
     }
 
     /// Handles a frame and all others that were received with it, and sends the resulting items as one batch.
-    async fn handle_frames(&mut self, first: Frame, items: &mpsc::Sender<Vec<SourceItem>>) -> Result<(), Fault> {
+    async fn handle_frames(
+        &mut self,
+        first: Frame,
+        items: &mpsc::Sender<Vec<SourceItem>>,
+        stop: &watch::Receiver<bool>,
+    ) -> Result<(), Fault> {
         let (mut next, mut received) = (Some(Ok(first)), Lsn::ZERO);
         let mut batch = ItemBatch { items: Vec::new(), sink_task: items };
         while let Some(frame) = next {
@@ -225,7 +260,20 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
             };
             match step {
                 Ok(AssemblerStep::Nothing) => {}
-                Ok(step) => self.handle_step(step, &mut batch).await,
+                Ok(step @ AssemblerStep::Commit(end_lsn)) => {
+                    self.unfinished.take_if(|commit_lsn| *commit_lsn <= end_lsn);
+                    self.handle_step(step, &mut batch).await;
+                    // Under load, the received frames rarely end with a commit.
+                    if self.unfinished.is_none() && *stop.borrow() {
+                        break;
+                    }
+                }
+                Ok(step) => {
+                    if self.waits_for_fix && matches!(step, AssemblerStep::Event(_) | AssemblerStep::Refused(_)) {
+                        self.unfinished = self.assembler.current_commit_lsn();
+                    }
+                    self.handle_step(step, &mut batch).await;
+                }
                 Err(fault) => {
                     // Send what was assembled so far: after the reconnect, the assembler skips these events as seen.
                     batch.flush().await;

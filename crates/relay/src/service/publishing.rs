@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::field::display;
 use tracing::{info, warn};
-use waljet_fault::{Action, Fault, Finding, Hint};
+use waljet_fault::{Action, Fault, Finding, Hint, counted};
 use waljet_jetstream::JetStreamSink;
 use waljet_job::error::ABORTED;
 use waljet_job::{Exit, Failure, Shutdown, halt};
@@ -183,7 +183,7 @@ fn require_confirmed(stopped: Stopped, views: &StatusViews) -> Result<(), Failur
         return if is_confirmed { Ok(()) } else { Err(stopped_before_connecting()) };
     }
     let events = Some(status.pipeline.window.events).filter(|events| *events > 0);
-    let events = events.map_or_else(|| "events".to_owned(), |events| format!("{events} events"));
+    let events = events.map_or_else(|| "events".to_owned(), |events| counted(events, "event"));
     let position = stopped
         .confirmed
         .map_or_else(|| "none was confirmed".to_owned(), |lsn| format!("all before {lsn} are confirmed"));

@@ -318,7 +318,7 @@ async fn a_stop_withdraws_an_unfinished_transaction_and_gives_the_others_a_limit
     state.receive_items(None, Instant::now()).unwrap();
     assert_eq!((state.window.len(), state.next_to_send()), (1, None));
     assert!(!state.is_finished() && !state.is_past_drain_deadline());
-    advance(state.drain_timeout).await;
+    advance(crate::DEFAULT_DRAIN_TIMEOUT).await;
     assert!(state.is_finished() && state.is_past_drain_deadline() && !state.is_drained());
 }
 

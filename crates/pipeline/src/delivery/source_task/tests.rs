@@ -84,6 +84,8 @@ async fn source_task(slot: u64) -> (Tested, watch::Sender<Requests>) {
         waits_for_fix: true,
         gap: None,
         resume: None,
+        drain: DrainDeadline::new(options.drain_timeout),
+        unfinished: None,
     };
     (source_task, sender)
 }
@@ -110,7 +112,8 @@ async fn a_keepalive_counts_only_between_transactions_and_after_the_proof_of_his
         let commit = change(SourceChange::Commit { commit_lsn: LAST.lsn, end_lsn: Lsn(85) });
         source_task.source.frames = [keepalive(60), begin, keepalive(90), commit, keepalive(95)].into();
         let (items, mut sink_task) = mpsc::channel(8);
-        assert_eq!(source_task.run_connection(&items).await.unwrap_err().message, "closed");
+        let (_running, stop) = watch::channel(false);
+        assert_eq!(source_task.run_connection(&items, stop).await.unwrap_err().message, "closed");
         let items: Vec<_> = std::iter::from_fn(|| sink_task.try_recv().ok()).flatten().collect();
         assert!(matches!(items[..], [SourceItem::Connected(..), SourceItem::Mark(Lsn(95))]), "{items:?}");
         assert_eq!(source_task.source.reports, reports);

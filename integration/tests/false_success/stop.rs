@@ -1,0 +1,38 @@
+//! A relay that exits with 0 has not stopped inside a transaction, whose first events another program would repeat.
+
+use anyhow::{Result, ensure};
+use waljet_integration::{LIMIT, PrintedFault, newest, slot_free, sql_on};
+use waljet_testbed::wait_for;
+
+const EVENTS: u64 = 10_000;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stopped_relay_finishes_its_transaction_or_says_that_it_has_not() -> Result<()> {
+    let mut rig = newest().await?;
+    // One message at a time, so that the signal arrives long before the end of the transaction.
+    rig.set("publisher.mode", "serial")?;
+    rig.init().await?;
+    let transaction = format!(
+        "INSERT INTO outbox (aggregate_type, aggregate_id, event_type)
+         SELECT 'order', '1', 'changed' FROM generate_series(1, {EVENTS})"
+    );
+    for (before, drain_timeout, finishes) in [(0, "100s", true), (EVENTS, "50ms", false)] {
+        rig.set("shutdown.drain_timeout", drain_timeout)?;
+        rig.start_relay()?;
+        rig.ready().await?;
+        sql_on(&rig, &transaction).await?;
+        wait_for("the first event", LIMIT, async || anyhow::Ok(rig.stored().await? > before)).await?;
+        let (exit, _) = rig.relay()?.terminate(LIMIT)?;
+        let is_whole = rig.stored().await? == before + EVENTS;
+        if exit.success() {
+            ensure!(is_whole, "the relay has stopped inside the transaction:\n{}", rig.log());
+        } else {
+            ensure!(!finishes, "{}", rig.log());
+            PrintedFault::find(&rig.log(), "not-drained")?;
+        }
+        slot_free(&rig).await?;
+    }
+    rig.start_relay()?;
+    rig.settle(LIMIT).await?;
+    rig.compare().await?.check()
+}
