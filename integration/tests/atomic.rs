@@ -135,8 +135,8 @@ async fn atomic_mode_waits_for_a_stream_that_allows_it() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn atomic_mode_says_that_the_broker_is_too_old() -> Result<()> {
     let mut rig = oldest().await?;
-    rig.set("publisher.mode", "atomic")?;
     rig.init().await?;
+    rig.set("publisher.mode", "atomic")?;
     rig.start_relay()?;
     not_ready_for(&rig, "stream-without-atomic-batches").await?;
     let check = rig.waljet(&["check"]).await?;

@@ -9,6 +9,7 @@
 //! backfill (`--backfill`, which reads the table directly) publishes them.
 
 mod backfill;
+mod can_start;
 mod changes;
 mod condition;
 mod excluded_rows;
@@ -42,6 +43,7 @@ use waljet_relay::retention::cleans_up;
 use waljet_relay::{CheckpointStore, DeadLetterStore, RelayOptions, gap, takeover};
 
 pub use self::backfill::backfill;
+pub use self::can_start::has_invalidated_slot;
 pub use self::changes::{ChangesOnlyReporter, Warnings};
 pub use self::outbox::{create_stream, is_stream_built_in};
 pub use self::parts::{Parts, consumer, consumer_sql, webhook_tables, webhooks, webhooks_sql};
@@ -139,7 +141,7 @@ pub fn init<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn 
         // From here on, `None` means that the slot existed already.
         let unsent = is_new_slot.then_some(unsent);
         let warnings = if relay.polls() {
-            warnings::of_polling(relay, options, roles, unsent).await?
+            warnings::of_polling(relay, options, request, unsent, reporter).await?
         } else {
             warnings::of_slot(relay, options, unsent).await?
         };
@@ -215,6 +217,12 @@ async fn check_and_create(
         // Otherwise both checks must pass. If both fail, the faults of the outbox check are reported.
         (slot_check, outbox_check) => outbox_check.and_then(|unsent| Ok((slot_check?, unsent))),
     };
+    let check_result = match check_result {
+        Ok(checked) if request.is_command => {
+            Box::pin(can_start::check(relay, request, reporter)).await.map(|()| checked)
+        }
+        other => other,
+    };
     let (slot_check, unsent) = check_result.inspect_err(|_: &Failure| {
         reporter.remark("nothing was created; fix this first, then repeat the command:");
     })?;
@@ -245,19 +253,6 @@ async fn check_and_create(
     }
     let is_new_slot = created?;
 
-    // Everything exists now. Warn about what may still keep the relay from working.
-    if is_new_slot
-        && !relay.polls()
-        && let Some(warning) = crate::slot::why_unreadable(relay).await
-    {
-        reporter.warn(&warning);
-    }
-    if request.is_command {
-        warnings::warn_of_unpublished_columns(relay, reporter).await;
-        if !request.without_stream {
-            warnings::warn_of_stream_conflicts(relay, reporter).await;
-        }
-    }
     warnings::warn_of_risks(relay, reporter).await;
     Ok(SetupResult { is_new_slot, unsent })
 }

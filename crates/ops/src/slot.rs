@@ -9,7 +9,7 @@ use serde::Serialize;
 use waljet_event::Lsn;
 use waljet_fault::Remedy::{CatchUp, Init, StartRelay};
 use waljet_fault::hint::command;
-use waljet_fault::{Fault, Hint, hint};
+use waljet_fault::{Fault, hint};
 use waljet_job::units::human_bytes;
 use waljet_job::{Reporter, halt};
 use waljet_pipeline::Confirmed;
@@ -80,7 +80,14 @@ pub fn create(relay: &RelayOptions, failover: Failover, wait: Duration) -> Opera
         let before = Box::pin(BeforeNewSlot::read(relay)).await;
         let state = slot::create(&relay.source.connect, &relay.source.slot, failover, wait).await?;
         let warning = Box::pin(before.compare(relay)).await;
-        let unreadable = why_unreadable(relay).await;
+        let unreadable = why_unreadable(relay).await.map(|Fault { message, advice, .. }| {
+            let (advice, drop) = (advice.unwrap_or_default(), command("slot drop --yes"));
+            hint!(
+                "{message}, and keeps all WAL until it is read; {} after you drop the slot ({DROP_SLOT_WARNING}): {}",
+                advice,
+                drop
+            )
+        });
         Ok(OperationOutcome::of(state)
             .remarks(warning.into_iter().chain(unreadable).map(|warning| hint!("warning: {}", warning))))
     })
@@ -231,15 +238,12 @@ impl Growth {
     }
 }
 
-/// Warns if a new slot cannot be read at this address. This is no error: the relay's own URL may bypass a pooler.
-pub(crate) async fn why_unreadable(relay: &RelayOptions) -> Option<Hint> {
-    let why = Box::pin(identify(&relay.source.connect)).await.err()?.summary();
-    Some(hint!(
-        "the slot cannot be read at this address, as behind a pooler ({why}), and keeps all WAL until it is read; let \
-         the relay connect to PostgreSQL directly, or set WALJET_POSTGRES__SOURCE=poll after you drop the slot \
-         ({DROP_SLOT_WARNING}): {}",
-        command("slot drop --yes")
-    ))
+/// Returns why a slot could not be read at this address, as behind a pooler.
+pub(crate) async fn why_unreadable(relay: &RelayOptions) -> Option<Fault> {
+    let fault = Box::pin(identify(&relay.source.connect)).await.err()?;
+    let message = format!("the slot cannot be read at this address, as behind a pooler ({})", fault.summary());
+    let advice = "let the relay connect to PostgreSQL directly, or set WALJET_POSTGRES__SOURCE=poll";
+    Some(halt(fault.code, message).hint(advice))
 }
 
 #[cfg(test)]

@@ -1,9 +1,12 @@
-//! `waljet init` says so if the relay cannot publish to an existing stream, and a backfill then changes nothing.
+//! A first `waljet init` fails if the relay could not publish afterwards, and a later one never fails a deployment.
 
 use anyhow::{Context, Result, ensure};
 use async_nats::jetstream::stream::Config;
-use waljet_integration::{broker, fails, newest, run_cli, sql_on, stream_config};
-use waljet_testbed::{Rig, STREAM, connect};
+use waljet_integration::{
+    LIMIT, broker, edit_stream, fails, insert, newest, oldest, run_cli, run_ends, slot_free, sql_on, stored,
+    stream_config, until_true,
+};
+use waljet_testbed::{Rig, STREAM, connect, wait_for};
 
 const BACKFILL: [&str; 2] = ["init", "--backfill"];
 
@@ -17,7 +20,7 @@ async fn with_one_row() -> Result<Rig> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_that_cannot_store_the_events_stops_a_backfill_and_is_a_warning_of_init() -> Result<()> {
+async fn a_stream_that_cannot_store_the_events_stops_a_first_init() -> Result<()> {
     let mut rig = with_one_row().await?;
     let (broker, database) = (broker(&rig).await?, connect(&rig.postgres.url()).await?);
     let fitting = || stream_config("outbox.>");
@@ -29,26 +32,19 @@ async fn a_stream_that_cannot_store_the_events_stops_a_backfill_and_is_a_warning
         (fitting(), "fast", "stream-without-batches"),
         (fitting(), "atomic", "stream-without-atomic-batches"),
     ];
-    for is_backfill in [true, false] {
-        for (stream, mode, code) in &conflicts {
-            // A stream can be sealed only by an update.
-            broker.create_stream(Config { sealed: false, ..stream.clone() }).await?;
-            broker.update_stream(stream).await?;
-            rig.set("publisher.mode", mode)?;
-            if is_backfill {
-                fails(&rig, &BACKFILL, 1, code).await?;
-                let created = "SELECT FROM pg_publication UNION ALL SELECT FROM pg_namespace WHERE nspname = 'waljet'";
-                ensure!(database.query(created, &[]).await?.is_empty(), "{code}: the database was changed");
-            } else {
-                let init = run_cli(&rig, &["init"]).await?;
-                ensure!(
-                    init.code == 0 && init.err.contains("warning: the relay cannot publish"),
-                    "{code}: {}",
-                    init.err
-                );
-            }
-            broker.delete_stream(STREAM).await?;
-        }
+    for (stream, mode, code) in &conflicts {
+        // A stream can be sealed only by an update.
+        broker.create_stream(Config { sealed: false, ..stream.clone() }).await?;
+        broker.update_stream(stream).await?;
+        rig.set("publisher.mode", mode)?;
+        fails(&rig, &BACKFILL, 1, code).await?;
+        sql_on(&rig, "ALTER TABLE outbox RENAME TO full_outbox; CREATE TABLE outbox (LIKE full_outbox)").await?;
+        fails(&rig, &["init"], 1, code).await?;
+        sql_on(&rig, "DROP TABLE outbox; ALTER TABLE full_outbox RENAME TO outbox").await?;
+        let created = "SELECT FROM pg_publication UNION ALL SELECT FROM pg_namespace WHERE nspname = 'waljet'
+            UNION ALL SELECT FROM pg_replication_slots";
+        ensure!(database.query(created, &[]).await?.is_empty(), "{code}: the database was changed");
+        broker.delete_stream(STREAM).await?;
     }
     Ok(())
 }
@@ -64,5 +60,51 @@ async fn the_hint_for_a_stream_with_a_narrower_filter_lets_the_backfill_finish()
     let backfill = run_cli(&rig, &BACKFILL).await?;
     ensure!(backfill.code == 0 && !backfill.err.contains("cannot publish"), "{}", backfill.err);
     assert_eq!(rig.stored().await?, 1);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_first_init_creates_no_slot_for_a_mode_that_the_server_lacks() -> Result<()> {
+    let mut rig = oldest().await?;
+    rig.set("publisher.mode", "fast")?;
+    fails(&rig, &["init"], 1, "stream-without-batches").await?;
+    until_true(&rig, "NOT EXISTS (SELECT FROM pg_replication_slots)").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backfill_with_a_dead_letter_fails_and_still_finishes() -> Result<()> {
+    let mut rig = with_one_row().await?;
+    sql_on(&rig, "INSERT INTO outbox (aggregate_id, event_type) VALUES ('2', E'a\\nb')").await?;
+    let backfill = run_cli(&rig, &["init", "--backfill", "--where", "true"]).await?;
+    ensure!(backfill.code == 3 && backfill.err.contains("1 dead letter"), "{}", backfill.err);
+    rig.init().await?;
+    rig.start_relay()?;
+    rig.ready().await?;
+    sql_on(&rig, "INSERT INTO outbox DEFAULT VALUES").await?;
+    stored(&rig, 2).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn once_a_relay_has_run_a_lost_slot_or_an_unfit_stream_does_not_fail_init() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.up().await?;
+    insert(&rig, 1..=1).await?;
+    rig.settle(LIMIT).await?;
+    rig.relay()?.terminate(LIMIT)?;
+    slot_free(&rig).await?;
+    rig.postgres.set(&[("max_slot_wal_keep_size", "0")]).await?;
+    let database = connect(&rig.postgres.url()).await?;
+    let is_invalidated = async || {
+        database.batch_execute("SELECT pg_logical_emit_message(false, 'x', 'x'), pg_switch_wal()").await?;
+        database.batch_execute("CHECKPOINT").await?;
+        database.query_opt("SELECT FROM pg_replication_slots WHERE wal_status = 'lost'", &[]).await
+    };
+    wait_for("the invalidation", LIMIT, is_invalidated).await?;
+    rig.init().await?;
+    run_ends(&mut rig, 4, "slot-invalidated").await?;
+
+    edit_stream(&rig.nats.url(), |stream| stream.no_ack = true).await?;
+    let init = run_cli(&rig, &["init"]).await?;
+    ensure!(init.code == 0 && init.err.contains("warning: the relay cannot publish"), "{}", init.err);
     Ok(())
 }

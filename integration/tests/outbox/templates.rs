@@ -2,7 +2,9 @@
 
 use anyhow::{Context, Result, ensure};
 use async_nats::Message;
-use waljet_integration::{LIMIT, good, newest, oldest, rig, run_cli, run_ends, settings, slot_free, sql_on};
+use waljet_integration::{
+    LIMIT, fails, good, newest, oldest, rig, run_cli, run_ends, settings, slot_free, sql_on, until_true,
+};
 use waljet_testbed::{Rig, SLOT};
 
 use super::{events, header, subjects};
@@ -157,10 +159,11 @@ async fn templates_express_the_default_envelope_of_debezium_and_name_a_missing_c
         &format!(r#"{{{schema},"payload":"{{column.payload:text}}","at":"{{column.created_at}}"}}"#),
     )?;
     rig.set_raw("headers.json", &format!(r#"['id: {{{schema},"payload":"{{column.id}}"}}', 'n: "{{column.nmae}}"']"#))?;
-    rig.init().await?;
-    let fault = run_ends(&mut rig, 3, "column-missing").await?;
+    let fault = fails(&rig, &["init"], 1, "column-missing").await?;
+    until_true(&rig, "NOT EXISTS (SELECT FROM pg_replication_slots)").await?;
     ensure!(format!("{fault:?}").contains("nmae"), "{fault:?}");
     sql_on(&rig, "ALTER TABLE outbox ADD nmae text DEFAULT 'Zoë'").await?;
+    rig.init().await?;
     rig.start_relay()?;
     let id = "018f6b1e-5c1d-7d2a-9a3e-3f1f0a6c2b11";
     let columns = "id, aggregate_type, aggregate_id, event_type, payload, created_at";
@@ -234,7 +237,7 @@ async fn with_row_from_before_the_column_was_published() -> Result<Rig> {
     sql_on(&rig, "INSERT INTO outbox (event_type) VALUES ('before')").await?;
     rig.set("outbox.body", r#"["{column.topic}"]"#)?;
     let init = run_cli(&rig, &["init"]).await?;
-    ensure!(init.code == 0 && init.err.contains("the relay will not start"), "{}", init.err);
+    ensure!(init.code == 0 && init.err.contains("the relay cannot publish"), "{}", init.err);
     let fault = run_ends(&mut rig, 3, "column-unpublished").await?;
     ensure!(fault.hint.contains("publish_generated_columns") && fault.hint.contains("repair"), "{fault:?}");
     sql_on(&rig, "ALTER PUBLICATION waljet SET (publish_generated_columns = stored)").await?;

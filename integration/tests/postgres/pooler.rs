@@ -4,7 +4,7 @@ use anyhow::{Context, Result, bail, ensure};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
-use waljet_integration::{LIMIT, found, newest, run_cli, run_ends, stored, until_true};
+use waljet_integration::{LIMIT, fails, found, newest, run_cli, run_ends, sql_on, stored, until_true};
 
 /// What the pooler does with replication connections.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -109,7 +109,11 @@ async fn a_pooler_is_recognised_by_check_and_ends_the_start() -> Result<()> {
     let url = rig.postgres.url_at(port);
     rig.set("postgres.url", &url)?;
     // Plain SQL passes, so that everything up to the replication connection looks well.
-    rig.init().await?;
+    fails(&rig, &["init"], 1, "postgres-pooler").await?;
+    // The relay of another role may have another address.
+    sql_on(&rig, "CREATE ROLE relay LOGIN").await?;
+    let init = run_cli(&rig, &["init", "--grant-to", "relay"]).await?;
+    ensure!(init.code == 0 && init.err.contains("as behind a pooler"), "{}", init.err);
     let reported = found(&rig, "postgres-pooler").await?.hints(&["connect to PostgreSQL directly, not to a pooler"]);
     ensure!(reported.causes.contains("unsupported startup parameter: replication"), "{reported:?}");
     run_ends(&mut rig, 3, "postgres-pooler").await?;
@@ -124,20 +128,16 @@ async fn a_pooler_is_recognised_by_check_and_ends_the_start() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_working_replication_command_init_warns_and_serve_polls() -> Result<()> {
+async fn without_a_working_replication_command_init_fails_and_serve_polls() -> Result<()> {
     for replication in [Replication::Ignored, Replication::Closed] {
         let mut rig = newest().await?;
         let (port, task) = pooler(rig.postgres.port(), replication).await?;
         rig.set("postgres.url", &rig.postgres.url_at(port))?;
-        for command in [&["init"][..], &["slot", "create"]] {
-            let created = run_cli(&rig, command).await?;
-            ensure!(
-                created.code == 0 && created.err.contains("another program): waljet slot drop --yes"),
-                "{}",
-                created.err
-            );
-            assert_eq!(run_cli(&rig, &["slot", "drop", "--yes"]).await?.code, 0);
-        }
+        let init = run_cli(&rig, &["init"]).await?;
+        ensure!(init.code == 1 && init.err.contains("WALJET_POSTGRES__SOURCE=poll"), "{}", init.err);
+        let slot = run_cli(&rig, &["slot", "create"]).await?;
+        ensure!(slot.code == 0 && slot.err.contains("another program): waljet slot drop --yes"), "{}", slot.err);
+        assert_eq!(run_cli(&rig, &["slot", "drop", "--yes"]).await?.code, 0);
         rig.start_relay_with(&["serve"])?;
         rig.ready().await?;
         waljet_integration::insert(&rig, 1..=3).await?;

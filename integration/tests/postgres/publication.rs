@@ -135,8 +135,8 @@ async fn rows_that_do_not_reach_the_wal_are_found_before_the_first_is_written() 
     let message = "rows of public.outbox do not reach the WAL: it is unlogged";
     let reported = fails(&rig, &["init"], 1, "table-kind").await?.says(&[message]);
     reported.hints(&["ALTER TABLE \"public\".\"outbox\" SET LOGGED;"]).fix(&rig).await?;
-    rig.init().await?;
     // The table is logged now, and its other faults are reported.
+    fails(&rig, &["init"], 1, "column-missing").await?;
     let printed = run_cli(&rig, &["check"]).await?;
     PrintedFault::find(&printed.out, "column-missing")?
         .says(&["table public.outbox lacks aggregate_type, aggregate_id"]);

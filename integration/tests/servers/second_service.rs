@@ -20,12 +20,12 @@ async fn a_new_installation_is_led_to_a_stream_of_its_own_and_the_first_relay_co
     connect(&far.url()).await?.batch_execute("CREATE DATABASE postgres2").await?;
 
     let same_server = [("check", 3), ("init", 0)];
-    let other_server = [("check", 3), ("init", 0), ("run", 4), ("status", 4), ("repair", 4), ("repair --yes", 4)];
+    let other_server = [("check", 3), ("init", 4), ("run", 4), ("status", 4), ("repair", 4), ("repair --yes", 4)];
     for (name, url, source, commands) in [
         ("near", database(&rig, "near").await?, "wal", &same_server[..]),
         ("near_polled", database(&rig, "near_polled").await?, "poll", &same_server[1..]),
         ("far", far.url(), "wal", &other_server[..]),
-        ("far_polled", format!("{}2", far.url()), "poll", &[("init", 0), ("repair --yes", 4)][..]),
+        ("far_polled", format!("{}2", far.url()), "poll", &[("init", 4)][..]),
     ] {
         let waljet = format!(
             "WALJET_ADMIN__LISTEN=off WALJET_POSTGRES__SOURCE={source} DATABASE_URL={url} waljet --slot {name}"
@@ -34,10 +34,10 @@ async fn a_new_installation_is_led_to_a_stream_of_its_own_and_the_first_relay_co
             let output = says(&terminal, &format!("{waljet} {command}"), *exit, &SETTINGS)?;
             ensure!(!output.contains("--yes --accept-gap"), "{name}, {command}: {output}");
         }
-        connect(&url).await?.batch_execute(EVENT).await?;
         let waljet = format!("WALJET_NATS__STREAM={name} WALJET_ROUTE__SUBJECT='{name}.{{event_type}}' {waljet}");
         terminal.run(&format!("{waljet} init"))?;
-        if source == "poll" {
+        connect(&url).await?.batch_execute(EVENT).await?;
+        if name == "near_polled" {
             // The first `init` could not rule out an earlier relay of this database, and has stored a gap.
             says(&terminal, &format!("{waljet} run"), 4, &["waljet repair --yes"])?;
             terminal.run(&format!("{waljet} repair --yes"))?;

@@ -50,7 +50,7 @@ pub fn backfill<'a>(
         let compare = exclude_unmatched_rows(relay, condition, reporter).await?;
         let mut run_result = Box::pin(publish(relay, request, compare, shutdown, reporter)).await;
         match &mut run_result {
-            Ok(Exit::Done) => {
+            Ok(Exit::Done | Exit::CheckFault) => {
                 unmark(&relay.source).await?;
                 reporter.advise(&hint!("next: {}", StartRelay));
             }
@@ -173,7 +173,7 @@ async fn publish(
     remove_mark(&relay.source.connect).await?;
     let kind = if relay.polls() { "checkpoint" } else { "slot" };
     reporter.step(InitStep::Created(&format!("{kind} {}", relay.source.slot)));
-    Ok(Exit::Done)
+    Ok(if letters.dead > 0 { Exit::CheckFault } else { Exit::Done })
 }
 
 /// Makes a hint suggest the command `again`. The default hints of a catch-up suggest `waljet repair`, which does not

@@ -6,8 +6,8 @@
 
 use futures_util::future::OptionFuture;
 use waljet_fault::Remedy::CatchUp;
-use waljet_fault::{Action, Fault, Runner, hint};
-use waljet_job::{Exit, Failure};
+use waljet_fault::{Fault, Runner, hint};
+use waljet_job::Failure;
 use waljet_postgres::installation::Installation;
 use waljet_postgres::{ExistingRows, ProvisionOptions, SharedControlConnection, StepOutcome, StepResult};
 use waljet_relay::checkpoint::RelayCheckpointStore;
@@ -16,7 +16,7 @@ use waljet_relay::new_slot::BeforeNewSlot;
 use waljet_relay::{RelayOptions, gap, journal};
 
 use super::warnings::warn_of;
-use super::{InitRequest, InitStep, StepReporter};
+use super::{InitRequest, InitStep, StepReporter, can_start};
 
 /// Checks that everything can be created, and changes nothing. Returns the tables with rows that a new slot will not
 /// send.
@@ -36,24 +36,7 @@ pub(super) async fn check(
         Err(faults) => (Vec::new(), faults),
     };
     faults.extend(nats.and_then(Result::err));
-    // A backfill (which publishes the existing rows) reads the table directly, so it would succeed even if the
-    // publication lacks columns. The relay could then not use the backfill's slot, so fail now.
-    if request.backfill && faults.is_empty() {
-        faults.extend(waljet_postgres::unpublished_columns(&relay.source).await?);
-    }
-    // Likewise, fail now if the settings of an existing stream would stop the backfill, or the relay after it.
-    if request.backfill && request.is_command && !request.without_stream && faults.is_empty() {
-        faults.extend(waljet_jetstream::stream_conflicts(&relay.nats, &relay.stream, relay.lane).await?);
-    }
-    // Events from another PostgreSQL cluster would stop the backfill only after everything has been created.
-    if request.backfill && !request.without_stream && faults.is_empty() {
-        faults.extend(gap::other_clusters_events(relay).await);
-    }
-    if faults.is_empty() {
-        return Ok(rows);
-    }
-    let gap = faults.iter().any(|fault| fault.action == Action::Gap);
-    Err(Failure { exit: if gap { Exit::Gap } else { Exit::Failed }, faults })
+    if faults.is_empty() { Ok(rows) } else { Err(can_start::failure(faults)) }
 }
 
 /// Creates the stream unless it exists. If the journal describes a lost stream, the new one is marked as its successor.
@@ -75,7 +58,7 @@ pub async fn is_stream_built_in(relay: &RelayOptions) -> bool {
 pub(super) async fn create(
     relay: &RelayOptions,
     options: &ProvisionOptions,
-    InitRequest { roles, without_stream, .. }: &InitRequest,
+    request @ InitRequest { roles, without_stream, .. }: &InitRequest,
     reporter: &dyn StepReporter,
 ) -> Result<bool, Failure> {
     let inherited = journal::for_new_stream(relay).await?;
@@ -87,6 +70,11 @@ pub(super) async fn create(
     let has_lost_stream = !relay.has_own_broker && inherited.as_ref().is_some_and(|lost| lost.note.until > 0);
     for done in streams {
         let is_new = report_nats_step(&done, reporter);
+        // Only a stream that exists shows whether its server supports the publisher mode.
+        if is_new && request.is_command {
+            Box::pin(can_start::stop_or_warn(relay, request, can_start::stream_conflicts(relay).await, reporter))
+                .await?;
+        }
         if is_new && has_lost_stream {
             if !relay.catches_up && !matches!(relay.invocation.runner, Runner::Dev) {
                 reporter.warn(&hint!(
@@ -114,6 +102,9 @@ pub(super) async fn create(
     let last_stored = if relay.polls() && !without_stream { gap::last_stored(relay).await? } else { None };
     let options = &ProvisionOptions { last_stored, ..options.clone() };
     let (mut is_new_slot, mut new_tables) = (false, Vec::new());
+    if request.is_command {
+        new_tables = Box::pin(can_start::check_with_tables(relay, options, request, reporter)).await?;
+    }
     let mut each = |done: &StepResult| {
         // The slot is the last step, so the value from the last call is the one that counts. It has to be last,
         // because it would skip rows that are written before both the table and the publication exist.

@@ -5,7 +5,7 @@
 
 use waljet_fault::hint::command;
 use waljet_fault::{Check, Fault, Finding, Hint, hint};
-use waljet_job::{Job, Reporter};
+use waljet_job::{Failure, Job, Reporter};
 use waljet_pipeline::error::{DROP_SLOT_WARNING, own_stream};
 use waljet_postgres::risks::{self, Risks};
 use waljet_postgres::{
@@ -13,7 +13,7 @@ use waljet_postgres::{
 };
 use waljet_relay::{RelayOptions, gap};
 
-use super::Roles;
+use super::{InitRequest, can_start};
 
 /// Advice for users of a poller: a backfill without `--where` would republish everything that it has sent.
 const WHERE_HINT: &str = "if another relay has sent some, a backfill needs --where with a condition for the others";
@@ -36,20 +36,6 @@ pub(super) fn warn_of<'a>(checks: impl IntoIterator<Item = &'a Check>, reporter:
         if let Finding::Warning { message, .. } = &check.finding {
             reporter.warn(&hint!("{message}; {}", check.advice.clone().unwrap_or_default()));
         }
-    }
-}
-
-/// Warns if the relay needs a column that the publication does not send.
-pub(super) async fn warn_of_unpublished_columns(relay: &RelayOptions, reporter: &dyn Reporter) {
-    if let Ok(Some(fault)) = waljet_postgres::unpublished_columns(&relay.source).await {
-        reporter.warn(&hint!("the relay will not start: {}; {}", fault.message, fault.advice.unwrap_or_default()));
-    }
-}
-
-/// Warns if the relay cannot publish to the stream as it is. `init` never changes the settings of an existing stream.
-pub(super) async fn warn_of_stream_conflicts(relay: &RelayOptions, reporter: &dyn Reporter) {
-    for fault in waljet_jetstream::stream_conflicts(&relay.nats, &relay.stream, relay.lane).await.unwrap_or_default() {
-        reporter.warn(&hint!("the relay cannot publish: {}; {}", fault.message, fault.advice.unwrap_or_default()));
     }
 }
 
@@ -123,23 +109,26 @@ pub(super) async fn of_slot(
     Ok(unsent.into_iter().map(warn).collect())
 }
 
-/// Returns the warnings for a polling relay: what prevents its start, and the rows that it will not publish.
+/// Reports what prevents the start of a polling relay, and returns the warnings about rows that it will not publish.
 pub(super) async fn of_polling(
     relay: &RelayOptions,
     options: &ProvisionOptions,
-    roles: &Roles,
+    request: &InitRequest,
     unsent: Option<Vec<ExistingRows>>,
-) -> Result<Vec<Hint>, Fault> {
+    reporter: &dyn Reporter,
+) -> Result<Vec<Hint>, Failure> {
+    let faults = waljet_postgres::polling_faults(&relay.source, request.roles.grant_to.as_deref()).await?;
+    // These conditions can be checked only after the grants, so the first `init` has already stored its checkpoint.
+    if request.is_command && unsent.is_some() && !faults.is_empty() {
+        return Err(can_start::failure(faults));
+    }
     let gap = if options.create_slot { gap::find(relay).await } else { None };
     let is_stream_used =
         unsent.is_some() && !relay.has_own_broker && matches!(gap::last_stored(relay).await, Ok(Some(_)));
     // With a gap, the relay does not start at all, so the gap is reported instead of the unsent rows.
     let unsent = if gap.is_none() { unsent.unwrap_or_default() } else { Vec::new() };
-    let faults = waljet_postgres::polling_faults(&relay.source, roles.grant_to.as_deref()).await?;
+    faults.iter().chain(&gap).for_each(|fault| can_start::warn(fault, reporter));
     let mut warnings = Vec::new();
-    for Fault { message, code, advice, .. } in faults.into_iter().chain(gap) {
-        warnings.push(hint!("the relay will not start: {message} [{code}]; {}", advice.unwrap_or_default()));
-    }
     for ExistingRows { table, .. } in unsent {
         warnings.push(hint!(
             "the rows that {table} has now will not be published; {WHERE_HINT}; to publish them, too: {}",

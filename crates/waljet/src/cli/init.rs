@@ -27,7 +27,8 @@ pub(crate) struct Init {
     /// Create a failover slot, which is synchronized to standby servers (PostgreSQL 17 and later)
     #[arg(long)]
     failover: bool,
-    /// Publish the rows that are already in the outbox table, in addition to new rows
+    /// Publish the rows that are already in the outbox table, in addition to new rows. The exit code is 3 if some
+    /// become dead letters
     #[arg(long, conflicts_with = "print")]
     backfill: bool,
     /// With `--backfill`: publish only the rows that match this SQL condition, such as `published_at IS NULL`. The
@@ -126,7 +127,9 @@ async fn relay(global: &Global, choice: Choice, request: &mut InitRequest) -> Re
     }
     // If the installation uses the built-in NATS server of `waljet serve`, that process creates the stream.
     request.without_stream = !needs_nats && Box::pin(init::is_stream_built_in(&config.relay)).await;
-    request.keeps_position = request.without_stream;
+    // A gap must not fail a deployment, whose relay may be about to repair it.
+    request.keeps_position =
+        request.without_stream || !request.backfill && Box::pin(init::has_invalidated_slot(&config.relay)).await;
     init::init(&config, request, terminal).await?;
     Ok(request.backfill.then_some(config))
 }

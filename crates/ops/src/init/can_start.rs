@@ -1,0 +1,109 @@
+//! Finds what would keep the relay from publishing after `waljet init`.
+//!
+//! A first `init` fails at such an obstacle, because a slot that nobody reads keeps all WAL. On an existing
+//! installation it only warns: deployments wait for `init`, and must still get their migrations.
+
+use waljet_fault::{Action, Fault, Remedy, hint};
+use waljet_job::{Exit, Failure, Reporter};
+use waljet_pipeline::error::CHECKPOINT_MISSING;
+use waljet_postgres::{ProvisionOptions, StepOutcome, StepResult, TableName};
+use waljet_relay::{CheckpointStore, RelayOptions, checkpoint, gap};
+
+use super::{InitRequest, StepReporter};
+use crate::slot;
+
+/// Checks the tables, the publication and the stream as they are. A read that fails is left to the step that needs it.
+pub(super) async fn check(relay: &RelayOptions, request: &InitRequest, reporter: &dyn Reporter) -> Result<(), Failure> {
+    let mut obstacles = waljet_postgres::missing_columns(&relay.source).await.unwrap_or_default();
+    if obstacles.is_empty() {
+        obstacles.extend(waljet_postgres::unpublished_columns(&relay.source).await.unwrap_or_default());
+    }
+    if !request.without_stream {
+        obstacles.extend(stream_conflicts(relay).await);
+        if request.backfill {
+            obstacles.extend(gap::other_clusters_events(relay).await);
+        }
+    }
+    if !relay.polls()
+        && matches!(slot::own(&relay.source).await, Ok(None))
+        && let Some(fault) = slot::why_unreadable(relay).await
+    {
+        // A relay with another role has another URL, which may bypass a pooler.
+        if request.roles.grant_to.is_some() { warn(&fault, reporter) } else { obstacles.push(fault) }
+    }
+    stop_or_warn(relay, request, obstacles, reporter).await
+}
+
+/// Checks what can be decided or repaired only once the tables exist, and creates them for that, but no slot. Returns
+/// the new tables.
+pub(super) async fn check_with_tables(
+    relay: &RelayOptions,
+    options: &ProvisionOptions,
+    request: &InitRequest,
+    reporter: &dyn StepReporter,
+) -> Result<Vec<TableName>, Failure> {
+    // A database that replaces another one takes over its stream with a repair, which needs the tables.
+    let foreign = if request.without_stream { None } else { gap::other_clusters_events(relay).await };
+    let mut new_tables = Vec::new();
+    // A template may use a column that the user has yet to add to a new table.
+    if foreign.is_some() || relay.tables().any(|(table, _)| !table.columns.in_templates.is_empty()) {
+        let mut each = |done: &StepResult| {
+            if done.outcome != StepOutcome::Existed {
+                new_tables.extend(done.table.clone());
+                reporter.step(done.into());
+            }
+        };
+        waljet_postgres::init(&ProvisionOptions { create_slot: false, ..options.clone() }, &mut each).await?;
+        let mut obstacles = Vec::from_iter(foreign);
+        if !new_tables.is_empty() {
+            obstacles.extend(waljet_postgres::missing_columns(&relay.source).await?);
+        }
+        stop_or_warn(relay, request, obstacles, reporter).await?;
+    }
+    Ok(new_tables)
+}
+
+/// Returns the settings of the stream with which the relay cannot publish.
+pub(super) async fn stream_conflicts(relay: &RelayOptions) -> Vec<Fault> {
+    waljet_jetstream::stream_conflicts(&relay.nats, &relay.stream, relay.lane).await.unwrap_or_default()
+}
+
+/// Fails with the obstacles, or only prints them if a relay has run before.
+pub(super) async fn stop_or_warn(
+    relay: &RelayOptions,
+    request: &InitRequest,
+    obstacles: Vec<Fault>,
+    reporter: &dyn Reporter,
+) -> Result<(), Failure> {
+    if obstacles.is_empty() || !request.backfill && has_run(relay).await {
+        obstacles.iter().for_each(|fault| warn(fault, reporter));
+        return Ok(());
+    }
+    Err(failure(obstacles))
+}
+
+/// Returns a failure with the exit code of a gap, if one of the faults is a gap.
+pub(super) fn failure(faults: Vec<Fault>) -> Failure {
+    let is_gap = faults.iter().any(|fault| fault.action == Action::Gap);
+    Failure { exit: if is_gap { Exit::Gap } else { Exit::Failed }, faults }
+}
+
+pub(super) fn warn(Fault { message, code, advice, .. }: &Fault, reporter: &dyn Reporter) {
+    reporter.warn(&hint!("the relay cannot publish: {message} [{code}]; {}", advice.clone().unwrap_or_default()));
+}
+
+/// Returns whether a relay has run before, and PostgreSQL has invalidated its slot since. Only a repair replaces it.
+pub async fn has_invalidated_slot(relay: &RelayOptions) -> bool {
+    !relay.polls()
+        && matches!(slot::own(&relay.source).await, Ok(Some(slot)) if slot.invalidated().is_some())
+        && has_run(relay).await
+}
+
+async fn has_run(relay: &RelayOptions) -> bool {
+    match checkpoint::load_as_owner(relay).await {
+        Ok(stored) if relay.checkpoint.store != CheckpointStore::None => stored.is_some(),
+        Err(fault) if fault.code == CHECKPOINT_MISSING && fault.remedy != Remedy::Grant => false,
+        // Without a checkpoint that can be read, only the slot tells.
+        _ => matches!(slot::own(&relay.source).await, Ok(Some(_))),
+    }
+}
