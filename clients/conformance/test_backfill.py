@@ -273,7 +273,7 @@ def test_a_backfill_that_cannot_read_its_events_is_a_problem_until_it_can() -> N
         shop.sql("REVOKE SELECT ON outbox FROM shop")
         shop.sql(ASK_FOR_EARLIER)
         shop.wait_for_rows("waljet.consumer_dispatch WHERE report -> 'is_search_stalled' = 'true'", 1)
-        assert "the backfill of order.changed cannot read" in shop.waljet("status")
+        assert "the backfill of order.changed cannot read" in shop.waljet("status", code=3)
         shop.sql("GRANT SELECT ON outbox TO shop")
         shop.wait_for_rows("waljet.consumer_event", 10)
         shop.wait_for_rows("waljet.consumer_dispatch WHERE report -> 'is_search_stalled' = 'false'", 1)

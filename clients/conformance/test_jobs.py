@@ -81,7 +81,7 @@ def test_the_commands_show_that_nothing_waits_for_a_passed_dead_letter() -> None
         assert (listed["dead_letters"], listed["waiting"], listed["behind_dead_letters"]) == (1, 1, 0)
         assert len(json.loads(waljet("dead-letters", "list", "--consumer", consumer.name, "--json"))) == 1
         assert dead.id not in waljet("trace", later.id)
-        assert "1 dead letter, and" not in (status := waljet("status"))
+        assert "1 dead letter, and" not in (status := waljet("status", code=3))
         assert dead.id in status
 
         gate.touch()

@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 from rig.consumer import Consumer, Event
-from rig.process import wait_for
+from rig.process import FLOWING_OR_STUCK, wait_for
 from rig.programs import registered
 from rig.serve import installed
 from rig.trial import PROGRAM, new_trial
@@ -32,7 +32,7 @@ def test_the_first_failure_is_shown_everywhere_without_a_second_attempt() -> Non
         wait_for("all rows", lambda: trial.service.sql("SELECT count(*) FROM waljet.consumer_event") == [(7,)])
         [listed] = json.loads(waljet("consumers", "--json"))
         assert [one["state"] for one in listed["handlers"] if one["types"] == [f"{name}.plain"]] == ["retrying"]
-        [failures] = json.loads(waljet("status", "--json"))["failures"]
+        [failures] = json.loads(waljet("status", "--json", code=FLOWING_OR_STUCK))["failures"]
         assert (len(failures["events"]), failures["more_events"]) == (5, 2)
         letters = json.loads(waljet("dead-letters", "list", "--consumer", name, "--limit", "2", "--json"))
         assert [letter.get("more") for letter in letters] == [None, 5]
@@ -132,4 +132,4 @@ def test_wait_and_dry_runs_know_which_events_of_the_stream_are_for_a_stopped_par
             """INSERT INTO waljet.target (name, url, events)
             SELECT 't' || n, 'https://acme.example/', '{order.paid;order.sent}' FROM generate_series(1, 51) n"""
         )
-        assert "more than these 50 targets have a wrong type" in waljet("status", "--json")
+        assert "more than these 50 targets have a wrong type" in waljet("status", "--json", code=3)

@@ -8,7 +8,7 @@ from typing import Any
 
 import psycopg
 import pytest
-from rig.process import Process, free_port, wait_for
+from rig.process import FLOWING_OR_STUCK, Process, free_port, wait_for
 from rig.proxy import Proxy
 from rig.serve import WORKER, Installation, Instance, installed
 from rig.servers import Nats, Postgres, body_of, program
@@ -154,11 +154,11 @@ def test_with_a_full_disk_the_relay_continues_and_timers_wait(form: str, source:
             shop.wait_for_rows("waljet.checkpoint WHERE stream_sequence >= 2", 1)
             relay.wait_until("to clean up", lambda: shop.count("outbox") == 0)
             assert shop.count("waljet.timer") == 1
-            wait_for("the problem", lambda: "outbox: the server at" in shop.waljet("status"))
+            wait_for("the problem", lambda: "outbox: the server at" in shop.waljet("status", code=FLOWING_OR_STUCK))
 
             set_read_only(shop.postgres, "off")
             shop.wait_for_rows("waljet.checkpoint WHERE stream_sequence = 3", 1)
-            assert READ_ONLY not in shop.waljet("status")
+            assert READ_ONLY not in shop.waljet("status", code=FLOWING_OR_STUCK)
 
 
 @pytest.mark.parametrize("source", ["wal", long("poll")])

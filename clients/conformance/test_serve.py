@@ -498,5 +498,5 @@ def test_status_counts_a_new_dead_letter_in_the_line_of_its_consumer(shop: Insta
     serve.wait_until("to cache the consumers", lambda: len(serve.status().get("consumers", [])) == 2)
     shop.sql("INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('order', '1', 'changed')")
     shop.wait_for_rows("waljet.consumer_event WHERE dead", 2)
-    status = shop.waljet("status", beside=serve)
+    status = shop.waljet("status", beside=serve, code=3)
     assert re.findall(r"in its database, (\d+) dead letter", status) == ["1", "1"], status

@@ -189,7 +189,7 @@ def test_each_command_gives_the_same_result_beside_the_process_elsewhere_and_wit
 
     shop.wait_for_rows("waljet.store_lease WHERE state::json #>> '{events,stored}' = '36'", 1)
     (_, near), (code, far) = wait_for("both to judge the age of events alike", lambda: both_statuses(shop, serve))
-    assert (code, far["ready"], far["state_age_seconds"] > 0, len(far["consumers"])) == (0, True, True, 2)
+    assert (code, far["ready"], far["state_age_seconds"] > 0, len(far["consumers"])) == (3, True, True, 2)
     assert all(near[member] == far[member] for member in ("ready", "events", "parts", "given_up"))
     assert without(OF_PROCESS, near["problems"]) == without(OF_PROCESS, far["problems"]) != []
     assert [call(shop, "status --probe live", place)[0] for place in (serve, None)] == [0, 3]

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from functools import partial
 
 import pytest
-from rig.process import wait_for
+from rig.process import FLOWING_OR_STUCK, wait_for
 from rig.serve import Installation, installed
 
 pytestmark = pytest.mark.independent
@@ -126,7 +126,8 @@ def test_operators_find_and_clear_what_waits_after_the_retention(shop: Installat
         wait_for(f"the events of {aggregate}", partial(is_traced, aggregate, expected))
 
     def wait_for_status(pattern: str) -> re.Match[str]:
-        return wait_for(pattern, lambda: re.search(pattern, shop.waljet("status"), re.MULTILINE))
+        status = partial(shop.waljet, "status", code=FLOWING_OR_STUCK)
+        return wait_for(pattern, lambda: re.search(pattern, status(), re.MULTILINE))
 
     discard = ["dead-letters", "discard", "--consumer", "billing", "--reason", "a test"]
     wait_for_status("^STUCK .*2 dead letters")

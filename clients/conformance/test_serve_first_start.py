@@ -10,7 +10,7 @@ from pathlib import Path
 
 import psycopg
 import pytest
-from rig.process import wait_for
+from rig.process import FLOWING_OR_STUCK, wait_for
 from rig.programs import CLIENTS
 from rig.serve import Installation, Instance, installed
 from rig.servers import Nats, program
@@ -46,7 +46,7 @@ def run_files(shop: Installation, *names: str) -> None:
 
 def said_of_rows(shop: Installation, serve: Instance) -> dict[str, str]:
     """Returns the problem or the remark that `waljet status` has about unsent rows."""
-    status, _ = json.JSONDecoder().raw_decode(shop.waljet("status", "--json", beside=serve))
+    status, _ = json.JSONDecoder().raw_decode(shop.waljet("status", "--json", beside=serve, code=FLOWING_OR_STUCK))
     lines = [("problem", f"{problem['what']}; {problem['hint']}") for problem in status["problems"]]
     lines += [("remark", remark) for remark in status["remarks"]]
     # On a busy machine, the command gives up the count.

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import psycopg
 import pytest
-from rig.process import wait_for
+from rig.process import FLOWING_OR_STUCK, wait_for
 from rig.programs import CLIENTS
 from rig.serve import Installation, Instance, installed
 
@@ -135,7 +135,7 @@ def test_a_reset_under_a_running_process_needs_at_most_a_deployment(shop: Instal
 def test_rows_that_are_loaded_after_the_reset_stay_unsent(shop: Installation, way: str) -> None:
     stop(shop, work(shop))
     shop.sql(RESETS.get(way, DROP_BOTH + BY_ORM) + UNREAD)
-    assert "1 row of public.outbox" in shop.waljet("status", beside=work(shop))
+    assert "1 row of public.outbox" in shop.waljet("status", beside=work(shop), code=FLOWING_OR_STUCK)
 
 
 @pytest.mark.long

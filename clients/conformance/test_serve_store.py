@@ -128,7 +128,7 @@ def test_it_keeps_what_a_crate_without_a_dispatcher_needs(shop: Installation) ->
     serve = without_workers(shop)
     wait_for_holder(serve, "crate", "no-dispatcher")
     assert serve.stored() == 6
-    assert 'consumer "crate" is behind' in shop.waljet("status", beside=serve)
+    assert 'consumer "crate" is behind' in shop.waljet("status", beside=serve, code=3)
     shop.waljet("consumers", "remove", "crate", "--yes", beside=serve)
     wait_for_eviction(serve)
 
@@ -147,7 +147,7 @@ def test_a_crate_that_begins_after_evicted_events_is_logged_with_a_repair(shop: 
     )
     [repair] = wait_for("the warning", lambda: re.findall(r"consumers rewind \S+ \S+ crate", serve.log.read_text()))
     assert KEEP_ALL in serve.log.read_text()
-    assert KEEP_ALL in shop.waljet("status", beside=serve)
+    assert KEEP_ALL in shop.waljet("status", beside=serve, code=3)
     shop.waljet(*repair.split(), "--yes")
     assert shop.count("waljet.consumer_position WHERE done_to = 0") == 1
 

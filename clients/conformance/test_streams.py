@@ -13,7 +13,7 @@ import pytest
 from nats.js.api import StreamSource
 from rig.consumer import Consumer, Event
 from rig.fleet import Member, started, working
-from rig.process import wait_for
+from rig.process import FLOWING_OR_STUCK, wait_for
 from rig.programs import Program, registered
 from rig.service import ROLE, Service
 
@@ -160,7 +160,7 @@ def test_a_consumer_of_merged_streams_is_warned_and_skips_nothing_after_a_refill
             )
         )
         dispatcher.start()
-        wait_for("the stored gap", lambda: "accept-gap" in service.waljet("status", code=0, **variables))
+        wait_for("the gap", lambda: "accept-gap" in service.waljet("status", code=FLOWING_OR_STUCK, **variables))
         accepted = service.waljet("consumers", "accept-gap", consumer.name, "--yes", "--json", code=0, **variables)
         assert json.loads(accepted)["repeated"] >= 1
         consumer.wait_for_effects(new)

@@ -41,7 +41,7 @@ def bring_up(company: Company) -> None:
     company.start_waljet("orders")
     worker = company.start("orders")
     worker.wait_until("to miss its stream", lambda: 'answers for stream "SHIPPING"' in worker.log.read_text())
-    wait_for("the problem", lambda: re.search("tracking.*SHIPPING", company.waljet("orders", "status")))
+    wait_for("the problem", lambda: re.search("tracking.*SHIPPING", company.waljet("orders", "status", 3)))
     company.run("shipping-init")
     company.start_waljet("shipping")
     company.start("shipping")

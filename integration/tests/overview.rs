@@ -137,11 +137,11 @@ async fn commands_follow_an_event_to_each_effect_and_name_what_is_stuck_in_any_p
         ensure!(waiting["hint"] == format!("waljet trace {AT_WORKER}"), "{waiting}");
         ensure!(traced(rig, AT_TARGET, &["done", "dead"]).await?["targets"][0]["attempts"] == 1);
 
-        for command in [&["status"][..], &["dead-letters", "list"]] {
+        for (command, code) in [(&["status"][..], 3), (&["dead-letters", "list"], 0)] {
             let printed = run_cli(rig, command).await?;
             let all = printed.out + &printed.err;
             ensure!(
-                printed.code == 0 && all.contains("consumer <i>billing: 1 dead letter, and 1 event waiting"),
+                printed.code == code && all.contains("consumer <i>billing: 1 dead letter, and 1 event waiting"),
                 "{all}"
             );
             ensure!(

@@ -177,7 +177,8 @@ async fn smallest_privileges(pair: &Pair, store: &str, place: Place, modes: &[&s
     }
     all_needed(&["NATS: seek"], &heard, in_nats).await?;
     log_in(&mut rig, "waljet_status", "status")?;
-    succeeds(&rig, &["status"]).await?;
+    // The relay is stopped. A missing permission would give 1.
+    ensure!(rig.waljet(&["status"]).await?.status.code() == Some(3));
     all_needed(&["NATS: status and tail"], &heard, in_nats).await?;
     succeeds(&rig, &["tail", "--count", "1"]).await?;
     succeeds(&rig, &["tail", "--since", "1h", "--subject", "outbox.order.*", "--count", "1"]).await?;

@@ -114,6 +114,14 @@ def keep_logs(logs: Iterable[Path]) -> Path | None:
     return kept
 
 
+# The exit codes of `waljet status`, for a test that reads its report while consumers are starting or stopping.
+FLOWING_OR_STUCK = (0, 3)
+
+
+def is_expected(ended: int, code: int | tuple[int, ...]) -> bool:
+    return ended in code if isinstance(code, tuple) else ended == code
+
+
 def run_patiently(arguments: Sequence[str], run: Callable[[], T]) -> T:
     """`waljet status` gives each server 3 s, which a busy machine can exceed. Only then is the command repeated."""
     for _ in range(3):

@@ -16,7 +16,7 @@ from typing import Any
 import nats
 import psycopg
 
-from .process import Process, free_port, run_patiently, wait_for, without_relay
+from .process import Process, free_port, is_expected, run_patiently, wait_for, without_relay
 from .programs import CLIENTS
 from .servers import Postgres, body_of, program, temporary_folder
 
@@ -181,7 +181,11 @@ class Installation:
         return instance
 
     def waljet(
-        self, *arguments: str, beside: Instance | None = None, code: int = 0, variables: Mapping[str, str] | None = None
+        self,
+        *arguments: str,
+        beside: Instance | None = None,
+        code: int | tuple[int, ...] = 0,
+        variables: Mapping[str, str] | None = None,
     ) -> str:
         """Runs a command in the folder of a process and without variables, or else on another machine."""
         command: list[str | Path] = [program("WALJET_PROGRAM"), *arguments]
@@ -194,7 +198,7 @@ class Installation:
             return process.wait(), process.out.read_text() + process.log.read_text()
 
         ended, output = run_patiently(arguments, run)
-        assert ended == code, output
+        assert is_expected(ended, code), output
         return output
 
     def add_target(self) -> None:

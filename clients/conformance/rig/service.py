@@ -10,7 +10,7 @@ from typing import Any
 
 import psycopg
 
-from .process import PATIENCE, Process, environment, free_port, run_patiently, without_relay
+from .process import PATIENCE, Process, environment, free_port, is_expected, run_patiently, without_relay
 from .servers import Nats, Pooler, Postgres, answers, program, temporary_folder
 
 ROLE = "worker"
@@ -80,11 +80,13 @@ class Service:
         cursor = self.connection.execute(statement.encode(), values)
         return cursor.fetchall() if cursor.description else []
 
-    def waljet(self, *arguments: str, code: int = 0, **variables: str) -> str:
+    def waljet(self, *arguments: str, code: int | tuple[int, ...] = 0, **variables: str) -> str:
         """Runs a command that has to end with `code`, and returns its output."""
         return self.run_waljet(*arguments, code=code, **variables).stdout
 
-    def run_waljet(self, *arguments: str, code: int = 0, **variables: str) -> subprocess.CompletedProcess[str]:
+    def run_waljet(
+        self, *arguments: str, code: int | tuple[int, ...] = 0, **variables: str
+    ) -> subprocess.CompletedProcess[str]:
         """Like `waljet`, but the result also has the standard error output."""
         run = functools.partial(
             subprocess.run,
@@ -96,7 +98,7 @@ class Service:
             timeout=PATIENCE,
         )
         result = run_patiently(arguments, run)
-        assert result.returncode == code, f"waljet {' '.join(arguments)}:\n{result.stdout}{result.stderr}"
+        assert is_expected(result.returncode, code), f"waljet {' '.join(arguments)}:\n{result.stdout}{result.stderr}"
         return result
 
     def crash_database(self) -> None:

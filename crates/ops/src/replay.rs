@@ -234,17 +234,18 @@ impl Replay {
             let unfinished = match (ended, events_left) {
                 (RunOutcome::Done, 0) => None,
                 (RunOutcome::Done, left) if plan.from == From::Journal => Some(hint!(
-                    "{left} events could not be published: they have expired meanwhile, or the stream does \
-                     not accept them"
+                    "{} could not be published: expired meanwhile, or rejected by the stream",
+                    counted(left, "event")
                 )),
-                (RunOutcome::Done, left) => Some(hint!("{left} events could not be published; the log says why")),
+                (RunOutcome::Done, left) => {
+                    Some(hint!("{} could not be published; the log says why", counted(left, "event")))
+                }
                 (RunOutcome::Stopped, _) => Some(to_continue),
             };
             plan.partial |= plan.rows_removed || unfinished.is_some() || dropped > 0;
-            let has_dropped_all = dropped > 0 && dropped == views.settled();
             let exit = match unfinished {
                 Some(_) => Exit::Failed,
-                None if plan.fails(is_strict) || has_dropped_all => Exit::CheckFault,
+                None if plan.fails(is_strict) || plan.is_known_to_lack_events() || dropped > 0 => Exit::CheckFault,
                 None => Exit::Done,
             };
             Ok(OperationOutcome {
@@ -287,24 +288,29 @@ impl ReplayPlan {
         ))
     }
 
-    /// Returns whether events are missing. Events that a stopped relay has not read do not count: it will publish them.
+    /// Returns whether events of the range certainly exist that the replay does not include.
+    fn is_known_to_lack_events(&self) -> bool {
+        self.rows_removed || self.refused + self.unpublished + self.omitted.ids + self.omitted.dead_letters > 0
+    }
+
+    /// Returns whether events may be missing. Those that a stopped relay has not read do not count: it will publish them.
     fn lacks_events(&self) -> bool {
-        self.rows_removed
-            || self.refused > 0
-            || self.unpublished > 0
+        self.is_known_to_lack_events()
             || self.may_precede_slot
             || Omitted { relay_at: None, ..self.omitted } != Omitted::default()
     }
 
-    /// Returns whether the replay must exit with a fault. If `is_strict`, any missing event causes that. Otherwise it
-    /// fails only if events are missing and there are none to publish.
+    /// Returns whether even a dry run must exit with a fault: events may be missing, and either the replay `is_strict`
+    /// or there are none to publish.
     fn fails(&self, is_strict: bool) -> bool {
         if is_strict { self.partial } else { self.events == 0 && self.lacks_events() }
     }
 
     /// Says which events of the range are not included, and how to get them.
     pub fn omissions(&self) -> Vec<Hint> {
-        let Omitted { ids, unchecked, expired, unknown, gaps, gaps_since, dead_letters, relay_at, .. } = self.omitted;
+        let Omitted {
+            ids, unchecked, expired, unknown, gaps, gaps_since, unread_periods, dead_letters, relay_at, ..
+        } = self.omitted;
         let mut all = Vec::from_iter(self.rows_removed.then(|| self.removed_rows_hint()));
         let source = self.from.name();
         all.extend((ids > 0).then(|| hint!("{ids} of the ids, which the {source} lacks: {}", command("trace ID"))));
@@ -340,6 +346,12 @@ impl ReplayPlan {
                 "any events of {} that the relay has continued without; the table may have their rows: {}",
                 counted(gaps, "accepted gap"),
                 command(format!("replay --since {since} --from table"))
+            )
+        }));
+        all.extend((unread_periods > 0).then(|| {
+            hint!(
+                "any events whose rows were deleted in {} in which no slot had them",
+                counted(unread_periods, "period")
             )
         }));
         all.extend((dead_letters > 0).then(|| {

@@ -8,6 +8,7 @@
 //! message lost from the middle of the stream. "Given-up" events are those of a gap that an operator has accepted.
 
 mod outbox;
+mod verdict;
 
 use std::time::Duration;
 
@@ -139,7 +140,7 @@ pub struct StreamSummary {
     pub server_version: String,
 }
 
-/// Asks for the state of the relay, and for the problems of all other components. These do not change the exit code.
+/// Asks for the state of the relay, and for the problems of all other components.
 pub fn status(config: &Config) -> Operation<'_, StatusReport> {
     Box::pin(async move {
         let source = &config.relay.source;
@@ -193,6 +194,10 @@ pub fn status(config: &Config) -> Operation<'_, StatusReport> {
         outcome.report.remarks.extend(consumers.iter().filter_map(remark_on_consumer));
         outcome.report.answer = match outcome.report.answer {
             StatusResponse::Relay(running) => {
+                // A standby has not loaded the dead letters.
+                if running.is_standby() {
+                    outcome.report.problems.extend(outbox::open_dead_letters(&config.relay).await);
+                }
                 outcome.report.remarks.extend(serial_mode_hint(&config.relay, &running));
                 // `waljet serve` leaves the consumers out of its stored status, because the database has them anyway.
                 let running =
@@ -201,7 +206,8 @@ pub fn status(config: &Config) -> Operation<'_, StatusReport> {
             }
             answer => answer,
         };
-        Ok(outcome)
+        let is_stuck = outcome.exit == Exit::Done && outcome.report.has_stuck_events();
+        Ok(outcome.shows_fault(is_stuck))
     })
 }
 

@@ -41,9 +41,7 @@ pub fn accepted_gaps(database: &ConnectOptions) -> BoxFuture<'_, Result<Vec<(Str
 /// the last time at which no event was missing, which may be NULL.
 #[must_use]
 pub fn add_given_up(gap: &str, events: Option<u64>, since: &str) -> String {
-    let micros = |time: &str| format!("(extract(epoch FROM {time}) * 1000000)::bigint");
-    // A row's timestamp precedes its commit, so the range of affected rows starts a minute earlier.
-    let (first, now) = (micros(&format!("({since}) - interval '1 minute'")), micros("now()"));
+    let (first, now) = period_since(since);
     // `- -10` removes the tenth element from the end, if there is one. `rows` is the time range of the affected rows.
     format!(
         "given_up = (given_up - -10) || jsonb_build_object('gave_up', {}, 'at', {now}, 'events', {}::bigint, \
@@ -51,6 +49,22 @@ pub fn add_given_up(gap: &str, events: Option<u64>, since: &str) -> String {
         quote_literal(gap),
         events.map_or_else(|| "NULL".to_owned(), |events| events.to_string()),
     )
+}
+
+/// Like [`add_given_up`], for a period whose events were read from the table. A repeated attempt replaces its note.
+pub(crate) fn add_unread(since: &str) -> String {
+    let (first, now) = period_since(since);
+    format!(
+        "given_up = (given_up - CASE WHEN given_up #> '{{-1,unread,0}}' = to_jsonb({first}) THEN -1 ELSE -10 END) \
+         || jsonb_build_object('unread', jsonb_build_array({first}, {now}))"
+    )
+}
+
+/// Returns SQL for the times of the rows that were committed between `since` and now, in microseconds.
+fn period_since(since: &str) -> (String, String) {
+    let micros = |time: &str| format!("(extract(epoch FROM {time}) * 1000000)::bigint");
+    // A row's timestamp precedes its commit, so the range of affected rows starts a minute earlier.
+    (micros(&format!("({since}) - interval '1 minute'")), micros("now()"))
 }
 
 /// Returns the notes of [`add_given_up`] in a table of schema `waljet`, the oldest first. There are none if the table

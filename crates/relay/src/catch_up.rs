@@ -103,6 +103,14 @@ pub fn prepare<'a>(
             owner.release().await;
             return recovery.map(|_| None);
         };
+        // The table lacks the events whose rows were deleted meanwhile, so a strict replay must know this period.
+        if let (stored, since) = recovery.since()
+            && stored > waljet_event::Lsn::ZERO
+            && let Some(journal) = crate::journal::table(config, None).filter(|_| !config.polls())
+            && let Err(fault) = journal.note_unread(since).await
+        {
+            waljet_pipeline::log_fault!(warn, fault, "the period without a slot is not recorded");
+        }
         let tables = servers.tables(&mut recovery, process)?;
         Ok(Some(PreparedCatchUp {
             recovery,

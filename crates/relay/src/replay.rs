@@ -176,6 +176,15 @@ pub fn prepare<'a>(
             let (removed, has_compared_all) = removed::count(relay, &found.request, found.survey.events).await;
             (found.removed, found.omitted.unchecked) = (removed, !has_compared_all);
         }
+        // The journal has counted these periods itself, and a range of LSNs that the slot holds has none.
+        let is_by_time = found.source() == From::Table || found.source() == From::Wal && request.from_lsn.is_none();
+        if is_by_time && request.named_events().is_none() {
+            match journal::count_unread_periods(relay, &request).await {
+                Ok(periods) => found.omitted.unread_periods = periods,
+                // A role that may not read the journal can still replay.
+                Err(_) => found.omitted.unchecked = true,
+            }
+        }
         // If the stream has no atomic batches, the automatic mode would keep only the order within each aggregate. Use
         // `serial` to keep the total order, unless the source is the table, which does not have that order anyway.
         if found.source() != From::Table

@@ -104,9 +104,12 @@ impl GroupComparison<'_> {
             EntryKind::Row | EntryKind::DroppedRow | EntryKind::RefusedRow if self.rows.contains(&entry) => return,
             EntryKind::Row | EntryKind::DroppedRow | EntryKind::RefusedRow => &mut self.rows,
             EntryKind::Message | EntryKind::Retried => &mut self.messages,
-            EntryKind::OtherRow | EntryKind::Copy | EntryKind::InSlot | EntryKind::DeadLetter | EntryKind::Edited => {
-                &mut self.explanations
-            }
+            EntryKind::OtherRow
+            | EntryKind::Copy
+            | EntryKind::InSlot
+            | EntryKind::DeadLetter
+            | EntryKind::Edited
+            | EntryKind::Discarded => &mut self.explanations,
         };
         if list.iter().filter(|other| other.kind == entry.kind).count() < MAX_ENTRIES_PER_KIND {
             list.push(entry);
@@ -199,6 +202,9 @@ impl GroupComparison<'_> {
             self.check_content(row, &copy);
         } else if row.kind() == EntryKind::DroppedRow {
             self.report.rows.dropped += 1;
+        } else if self.explanation(EntryKind::Discarded).is_some() && self.explanation(EntryKind::DeadLetter).is_none()
+        {
+            self.report.rows.discarded += 1;
         } else if row.kind() == EntryKind::RefusedRow && !self.report.other_relay
             || self.explanation(EntryKind::DeadLetter).is_some()
         {

@@ -77,10 +77,12 @@ pub(super) enum EntryKind {
     Copy = 6,
     /// An event that the relay has yet to publish from its slot.
     InSlot = 7,
-    /// A dead letter that is open or discarded, or was published with another id.
+    /// An open dead letter, or an event that waits behind one.
     DeadLetter = 8,
     /// A dead letter whose content an operator has changed.
     Edited = 9,
+    /// A dead letter that an operator has discarded, or has published with another id.
+    Discarded = 10,
 }
 
 /// The digests of the parts of a message.

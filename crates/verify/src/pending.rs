@@ -185,8 +185,10 @@ pub(super) async fn dead_letters(config: &RelayOptions, collector: &mut Collecto
 fn add_dead_letter_reasons(record: &DeadLetterRecord, collector: &mut Collector) -> Result<(), Fault> {
     let id = String::from_utf8_lossy(record.letter.event.id.as_deref().unwrap_or_default());
     let at = record.letter.at;
+    let is_closed = matches!(record.letter.state, DeadLetterState::Stored | DeadLetterState::Discarded);
+    let kind = if is_closed { EntryKind::Discarded } else { EntryKind::DeadLetter };
     if record.letter.state != DeadLetterState::Stored {
-        collector.reason(EntryKind::DeadLetter, &id, at)?;
+        collector.reason(kind, &id, at)?;
     }
     if record.history.iter().any(|entry| entry.did == "edit") {
         collector.reason(EntryKind::Edited, &id, at)?;
@@ -194,7 +196,7 @@ fn add_dead_letter_reasons(record: &DeadLetterRecord, collector: &mut Collector)
     // If an operator has edited the id, the row still has the original id, and no message has that id.
     let first_id_edit = record.history.iter().flat_map(|entry| &entry.changes).find(|change| change.field == "id");
     if let Some(original_id) = first_id_edit.and_then(|change| change.before.as_ref()) {
-        collector.reason(EntryKind::DeadLetter, original_id, at)?;
+        collector.reason(kind, original_id, at)?;
     }
     Ok(())
 }

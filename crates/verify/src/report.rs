@@ -1,8 +1,9 @@
 //! The result of `waljet verify`, which compares the outbox rows with the messages of a stream, as text and as JSON.
 //!
 //! A report has three kinds of findings. A *difference*, such as a missing or duplicated event, makes the command fail.
-//! So does a *doubt*: a reason why the comparison is inconclusive. A *note* only says what was not checked. With
-//! `--against`, the messages come from *another relay*, such as one that waljet is to replace.
+//! So does a *doubt*: a reason why the comparison is inconclusive. So does a row that is a dead letter. A *note* only
+//! says what was not checked. With `--against`, the messages come from *another relay*, such as one that waljet
+//! is to replace.
 
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -113,6 +114,7 @@ pub(super) struct RowCounts {
     pub(super) replayed: u64,
     pub(super) in_flight: u64,
     pub(super) dead_letters: u64,
+    pub(super) discarded: u64,
     pub(super) dropped: u64,
     pub(super) expired: u64,
     /// Rows that another relay may have published, in messages that cannot be recognized.
@@ -160,10 +162,13 @@ pub struct EventDifference {
 }
 
 impl VerifyReport {
-    /// Returns whether everything could be compared and there is no difference that can be repaired. Events of lost
-    /// commits are ignored: they stay in the stream, and would fail every comparison until they expire.
+    /// Returns whether everything could be compared, no row is a dead letter, and there is no difference that can be
+    /// repaired. Events of lost commits are ignored: they stay in the stream, and would fail every comparison until they
+    /// expire.
     pub fn is_ok(&self) -> bool {
-        self.differences() == self.count(Difference::LostCommit) && self.doubts.is_empty()
+        self.differences() == self.count(Difference::LostCommit)
+            && self.doubts.is_empty()
+            && self.rows.dead_letters == 0
     }
 
     /// Returns the number of differences.
@@ -268,6 +273,7 @@ impl VerifyReport {
             (self.rows.replayed, "stored as replayed copies"),
             (self.rows.in_flight, "in flight"),
             (self.rows.dead_letters, "dead letters or parked"),
+            (self.rows.discarded, "discarded"),
             (self.rows.dropped, "dropped by a rule"),
             (self.rows.expired, "expired"),
             (self.rows.unknown, "unknown"),
@@ -304,11 +310,16 @@ impl VerifyReport {
 
     /// Says why a comparison without differences does not show that the stream has every event, if that is so.
     fn limitation(&self) -> Option<String> {
-        let RowCounts { total, stored, replayed, in_flight, dead_letters, dropped, expired, .. } = self.rows;
+        let RowCounts { total, stored, replayed, in_flight, dead_letters, discarded, dropped, expired, .. } = self.rows;
         if total == dropped {
             return Some("nothing was compared: no row in this time span needs a message".to_owned());
         }
-        let absent = counts([(in_flight, "in flight"), (dead_letters, "dead letters or parked"), (expired, "expired")]);
+        let absent = counts([
+            (in_flight, "in flight"),
+            (dead_letters, "dead letters or parked"),
+            (discarded, "discarded"),
+            (expired, "expired"),
+        ]);
         let (matching, expected) = (stored + replayed, total - dropped);
         (!absent.is_empty())
             .then(|| format!("{matching} of {expected} events match their rows; not in the stream: {absent}"))

@@ -282,7 +282,10 @@ pub(crate) enum Command {
     ///
     /// The exit code is 3 if a check fails.
     Check(check::Check),
-    /// Show whether events are flowing, what is blocking them, the lag, and the state of the slot and the stream
+    /// Show whether events are flowing, what is blocking them, the lag, and the state of the slot and the stream.
+    ///
+    /// The exit code is 3 if no relay is publishing, or if the relay or a consumer of workers has dead letters or has
+    /// stopped. It is 4 if events may be missing from the stream.
     Status(status::StatusArgs),
     /// Recover from an incident: a lost stream or slot, a restored database, or stopped consumers or webhooks.
     ///
@@ -299,7 +302,9 @@ pub(crate) enum Command {
     /// Show, create, drop or advance the replication slot
     #[command(subcommand)]
     Slot(slot::Command),
-    /// Republish past events, marked as copies; the relay can keep running
+    /// Republish past events, marked as copies; the relay can keep running.
+    ///
+    /// The exit code is 3 if events of the range are known to be missing, or if NATS has dropped copies.
     Replay(replay::Replay),
     /// List, show, retry, edit or discard dead letters: events that could not be published, processed or delivered.
     ///
@@ -314,7 +319,7 @@ pub(crate) enum Command {
     Trace(trace::Trace),
     /// Compare the outbox tables with the stream, and list missing, duplicated, changed and reordered events.
     ///
-    /// The exit code is 3 if any difference is found.
+    /// The exit code is 3 if any difference is found, or if rows are dead letters or wait behind one.
     Verify(verify::Verify),
     /// Find a stream sequence by LSN, time or event id, and optionally start a durable JetStream consumer there
     Seek(seek::Seek),

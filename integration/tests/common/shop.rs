@@ -60,8 +60,12 @@ impl Shop {
 
     /// Runs a command that has to succeed, and returns all that it has printed.
     pub(crate) async fn run(&self, args: &[&str]) -> Result<String> {
+        self.ends_with(0, args).await
+    }
+
+    pub(crate) async fn ends_with(&self, code: i32, args: &[&str]) -> Result<String> {
         let output = run_cli(&self.rig, args).await?;
-        ensure!(output.code == 0, "{args:?}: {}{}", output.out, output.err);
+        ensure!(output.code == code, "{args:?}: {}{}", output.out, output.err);
         Ok(output.out + &output.err)
     }
 

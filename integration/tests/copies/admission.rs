@@ -163,9 +163,8 @@ async fn refusal(terminal: &Terminal, command: &str, code: &str) -> Result<Strin
         process.terminate(LIMIT)?;
     } else {
         let exit = process.wait(LIMIT).with_context(|| format!("{command}: {}", process.log()))?;
-        let is_refused = !exit.success() || command.starts_with("waljet status");
         ensure!(!command.starts_with("waljet status") || !process.log().contains("waljet init"), "{}", process.log());
-        ensure!(is_refused && process.log().contains(code), "{command}: {}", process.log());
+        ensure!(!exit.success() && process.log().contains(code), "{command}: {}", process.log());
     }
     Ok(process.log())
 }

@@ -60,7 +60,7 @@ async fn commands_and_the_log_show_any_text_of_a_row_and_a_terminal_acts_on_none
         (&["dead-letters", "show", "2", "--payload"], 0),
         (&["dead-letters", "show", ODD.split('\n').next().unwrap()], 2),
         (&["dead-letters", "show", "\u{202e}"], 2),
-        (&["status"], 0),
+        (&["status"], 3),
     ];
     for (args, expected) in commands {
         for form in [&[][..], &["--json"]] {

@@ -5,8 +5,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use waljet_integration::{
-    CliOutput, LIMIT, Readers, broker, edit_stream, insert, messages, newest, oldest, run_cli, server_time, slot_free,
-    sql_on, stored, until_true,
+    CliOutput, LIMIT, Readers, broker, edit_stream, insert, messages, newest, oldest, repair, run_cli, server_time,
+    slot_free, sql_on, stored, until_true, wal_end,
 };
 use waljet_testbed::{Rig, STREAM, connect, wait_for};
 
@@ -82,12 +82,45 @@ async fn a_replay_since_a_time_includes_the_rows_from_before_the_slot() -> Resul
     // The WAL is still used for a range that it covers, since only the WAL has deleted rows.
     sql_on(&rig, "DELETE FROM outbox WHERE seq = 6").await?;
     reports(&rig, &format!("--since {after_gap}"), 2, json!({ "from": "wal", "events": 1, "partial": false })).await?;
-    reports(&rig, &format!("--since {since} --yes"), 0, json!({ "from": "table", "published": 2 })).await?;
+    reports(&rig, &format!("--since {since} --yes"), 3, json!({ "from": "table", "published": 2, "removed": 1 }))
+        .await?;
 
     // Without a time column, the table cannot show what the slot lacks.
     rig.set("outbox.columns.created_at", "")?;
     let unknown = json!({ "from": "wal", "events": 1, "may_precede_slot": true });
     reports(&rig, &format!("--since {since} --strict"), 3, unknown).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_strict_replay_fails_for_a_period_without_a_slot() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.up().await?;
+    insert(&rig, 1..=3).await?;
+    rig.settle(LIMIT).await?;
+    stop_relay(&mut rig).await?;
+    sql_on(&rig, "SELECT pg_drop_replication_slot('waljet')").await?;
+    // Nothing shows that these events have ever existed.
+    insert(&rig, 4..=5).await?;
+    sql_on(&rig, "DELETE FROM outbox WHERE seq > 3").await?;
+    repair(&rig, &[]).await?;
+    rig.start_relay()?;
+    rig.ready().await?;
+    insert(&rig, 6..=6).await?;
+    let (since, lsn) = (server_time(&connect(&rig.postgres.url()).await?).await?, wal_end(&rig).await?);
+    insert(&rig, 7..=7).await?;
+    stored(&rig, 5).await?;
+
+    for range in ["--since 1h", "--from-lsn 0/0"] {
+        let partial = || json!({ "published": 5, "partial": true });
+        reports(&rig, &format!("{range} --yes"), 0, partial()).await?;
+        reports(&rig, &format!("{range} --strict --yes"), 3, partial()).await?;
+    }
+    for later in [format!("--since {since}"), format!("--from-lsn {lsn}")] {
+        reports(&rig, &format!("{later} --strict --yes"), 0, json!({ "published": 1, "partial": false })).await?;
+    }
+    let status: Value = serde_json::from_str(&run(&rig, "status --json").await?.out)?;
+    ensure!(status["given_up"] == json!([]), "no event is known to be lost: {status}");
+    Ok(())
 }
 
 /// Returns the `Nats-Msg-Id` of each copy of a run, which must be the id of its event.
@@ -105,8 +138,8 @@ async fn kept_ids(rig: &Rig, run: &str) -> Result<Vec<String>> {
 }
 
 /// Repeats a replay until the duplicate window has let all its copies pass.
-async fn until_none_is_dropped(rig: &Rig, arguments: &str) -> Result<()> {
-    let replay = async || reports(rig, arguments, 0, json!({ "duplicates": 0 })).await.map(Some);
+async fn until_none_is_dropped(rig: &Rig, arguments: &str, exit: i32) -> Result<()> {
+    let replay = async || reports(rig, arguments, exit, json!({ "duplicates": 0 })).await.map(Some);
     wait_for("a replay without duplicates", LIMIT, replay).await.map(drop)
 }
 
@@ -140,7 +173,7 @@ async fn only_published_events_are_copied_under_their_ids_and_dropped_copies_are
     }
     shorten_duplicate_window(&rig, Duration::from_millis(100)).await?;
     let (_, printed) = advice.split_once("publish them: waljet replay ").context("no command")?;
-    until_none_is_dropped(&rig, printed.lines().next().unwrap_or_default()).await?;
+    until_none_is_dropped(&rig, printed.lines().next().unwrap_or_default(), 0).await?;
     ensure!(kept_ids(&rig, "late").await? == published);
 
     // A dead letter, an event that is parked behind it, and one that waits for the relay.
@@ -152,10 +185,10 @@ async fn only_published_events_are_copied_under_their_ids_and_dropped_copies_are
     insert(&rig, 4..=4).await?;
     for (source, unpublished) in [("wal", 2), ("journal", 0), ("table", 2)] {
         let arguments = format!("--since 1h --from {source} --keep-ids --run {source} --yes");
-        until_none_is_dropped(&rig, &arguments).await?;
+        until_none_is_dropped(&rig, &arguments, 3).await?;
         // A resumed run recognizes its own copies, and not those of other runs.
         let resumed = json!({ "published": 0, "already_published": 3, "duplicates": 0, "unpublished": unpublished, "partial": true });
-        reports(&rig, &arguments, 0, resumed).await?;
+        reports(&rig, &arguments, 3, resumed).await?;
         ensure!(kept_ids(&rig, source).await? == published, "{source}");
     }
     let pending = ids(&client, "SELECT id::text FROM outbox ORDER BY seq DESC LIMIT 1").await?.concat();
@@ -165,7 +198,7 @@ async fn only_published_events_are_copied_under_their_ids_and_dropped_copies_are
     rig.start_relay()?;
     stored(&rig, 16).await?;
     let verified: Value = serde_json::from_str(&run(&rig, "verify --json").await?.out)?;
-    ensure!(verified["ok"] == true && verified["rows"]["stored"] == 4, "{verified}");
+    ensure!(verified["differences"] == json!([]) && verified["rows"]["stored"] == 4, "{verified}");
     reports(&rig, "--from-lsn 0/0 --from journal", 2, json!({ "events": 4 })).await.map(drop)
 }
 
@@ -197,7 +230,7 @@ async fn workers_and_webhooks_ignore_copies_with_the_original_ids() -> Result<()
     Readers::with_worker(&nats, &database, async {
         insert(&rig, 1..=2).await?;
         readers.have_all_rows(&rig).await?;
-        until_none_is_dropped(&rig, "--from-lsn 0/0 --keep-ids --run again --yes").await?;
+        until_none_is_dropped(&rig, "--from-lsn 0/0 --keep-ids --run again --yes", 0).await?;
         ensure!(kept_ids(&rig, "again").await?.len() == 2);
         insert(&rig, 3..=3).await?;
         ensure!(readers.have_all_rows(&rig).await?.len() == 3);

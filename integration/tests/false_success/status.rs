@@ -2,10 +2,13 @@
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use waljet_integration::{LIMIT, insert, newest, rig, run_cli, run_cli_with, sql_on, stored, until_true};
+use waljet_integration::{
+    LIMIT, insert, newest, not_ready_for, rig, run_cli, run_cli_with, sql_on, stored, until_true,
+};
 use waljet_testbed::{Rig, connect, wait_for};
 
 use crate::common::dead_letters::{REFUSED, does, wait_for_dead_letters};
+use crate::postgres::start_another;
 
 /// Waits until `status` has a problem with this text, or has none. Returns all problems.
 async fn until_problem(rig: &Rig, text: &str, is_expected: bool) -> Result<String> {
@@ -44,6 +47,48 @@ async fn status_shows_what_a_ready_relay_hides() -> Result<()> {
         until_problem(&rig, problem, false).await?;
     }
     Ok(())
+}
+
+/// Waits until `status` exits with this code, and requires its JSON in any case.
+async fn until_exit(rig: &Rig, env: &[(&str, &str)], code: i32, state: &str) -> Result<()> {
+    let exits = async || {
+        let status = run_cli_with(rig, env, &["status", "--json"]).await?;
+        assert!(serde_json::from_str::<Value>(&status.out).is_ok(), "{state}: {}", status.err);
+        ensure!(status.code == code, "{state}: exit code {}: {}", status.code, status.out);
+        Ok(true)
+    };
+    wait_for(state, LIMIT, exits).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_succeeds_only_while_events_reach_the_stream() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.init().await?;
+    until_exit(&rig, &[], 3, "before the first start").await?;
+    rig.start_relay()?;
+    rig.ready().await?;
+    let (standby, port) = start_another(&rig, &[])?;
+    wait_for("the standby", LIMIT, async || standby.log().contains("waiting to take over")).await?;
+    let listen = format!("127.0.0.1:{}", port.port());
+    let all_exit_with = async |rig: &Rig, code, state| {
+        // Ask the active relay, the standby, and the servers.
+        for env in [&[][..], &[("WALJET_ADMIN__LISTEN", &*listen)], &[("WALJET_ADMIN__LISTEN", "off")]] {
+            until_exit(rig, env, code, state).await.with_context(|| format!("{env:?}"))?;
+        }
+        anyhow::Ok(())
+    };
+    all_exit_with(&rig, 0, "publishing").await?;
+
+    sql_on(&rig, REFUSED).await?;
+    wait_for_dead_letters(&rig, 1, 0).await?;
+    all_exit_with(&rig, 3, "a dead letter").await?;
+    does(&rig, &["discard", "1", "--reason", "a test", "--yes"]).await?;
+    all_exit_with(&rig, 0, "a discarded dead letter").await?;
+
+    rig.nats.stop().await?;
+    insert(&rig, 1..=1).await?;
+    not_ready_for(&rig, "sink: ").await?;
+    until_exit(&rig, &[], 3, "without NATS").await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -10,11 +10,17 @@ async fn report(rig: &Rig, flags: &[&str]) -> Result<Value> {
     serde_json::from_str(&output.out).context(output.err)
 }
 
-/// Checks the last line, and that the output names a command. None of these states fails the comparison.
+/// Checks the last line, that the output names a command, and that only dead letters fail the comparison.
 async fn ends_with(rig: &Rig, result: &str, command: &str) -> Result<()> {
     let output = run_cli(rig, &["verify"]).await?;
     let line = output.out.lines().find_map(|line| line.strip_prefix("result")).unwrap_or_default();
-    ensure!(output.code == 0 && line.trim() == result && output.out.contains(command), "{}{}", output.out, output.err);
+    let code = if result.contains("dead letters") { 3 } else { 0 };
+    ensure!(
+        output.code == code && line.trim() == result && output.out.contains(command),
+        "{}{}",
+        output.out,
+        output.err
+    );
     let report = report(rig, &[]).await?;
     ensure!(report["complete"] == (result == "no differences"), "{report}");
     Ok(())
@@ -39,6 +45,10 @@ async fn the_result_names_the_events_that_are_not_in_the_stream() -> Result<()> 
     insert(&rig, 3..=3).await?;
     let result = "2 of 4 events match their rows; not in the stream: 1 in flight, 1 dead letters or parked";
     ends_with(&rig, result, "waljet status").await?;
+
+    // An operator has decided that this event is not needed.
+    ensure!(run_cli(&rig, &["dead-letters", "discard", "1", "--reason", "a test", "--yes"]).await?.code == 0);
+    ends_with(&rig, "2 of 4 events match their rows; not in the stream: 1 in flight, 1 discarded", "").await?;
 
     // A small comparison needs no temporary file.
     ensure!(run_cli_with(&rig, &[("TMPDIR", "/proc")], &["verify"]).await?.code == 0);

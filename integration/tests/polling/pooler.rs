@@ -27,10 +27,10 @@ async fn all_commands_work_through_a_pooler_and_leave_nothing_in_its_sessions() 
     );
     sql_on(&rig, &format!("{unfit}; {}", events("1", 1, 2))).await?;
     wait_for_count(&rig, "waljet.dead_letter WHERE open", 3).await?;
+    ensure!(run_cli(&rig, &["verify", "--since", "1h"]).await?.code == 3);
     for command in [
         "dead-letters list",
         "dead-letters show 1",
-        "verify --since 1h",
         "dead-letters edit 1 --set event_type=made --reason typo",
         "dead-letters retry 1",
         "retention",
@@ -53,7 +53,8 @@ async fn all_commands_work_through_a_pooler_and_leave_nothing_in_its_sessions() 
     fails(&rig, &["replay", "--from", "wal", "--from-lsn", "0/1"], 1, "replay").await?.says(&["no WAL"]);
     ensure!(done(&rig, &["status"]).await?.contains("polling"));
     rig.relay()?.terminate(LIMIT)?;
-    ensure!(done(&rig, &["status"]).await?.contains("no relay has the lease"));
+    let status = run_cli(&rig, &["status"]).await?;
+    ensure!(status.code == 3 && status.out.contains("no relay has the lease"), "{}", status.out);
 
     rig.set("retention.keep", "0s")?;
     rig.set("retention.interval", "1s")?;

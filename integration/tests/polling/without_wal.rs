@@ -1,7 +1,7 @@
 //! A server that refuses the functions of the WAL, as Aurora does.
 
 use anyhow::{Result, ensure};
-use waljet_integration::{LIMIT, copy, run_ends, sql_on, stored};
+use waljet_integration::{LIMIT, copy, run_cli, run_ends, sql_on, stored};
 use waljet_testbed::Rig;
 
 use super::{all_stored, done, events, polled, url, wait_for_count};
@@ -50,7 +50,8 @@ async fn all_commands_work_without_the_functions_and_when_they_come_and_go() -> 
     sql_on(&rig, &format!("{large}; {}", events("1", 13, 13))).await?;
     wait_for_count(&rig, "waljet.checkpoint, outbox WHERE pg_visible_in_snapshot(xid, snapshot::pg_snapshot)", 14)
         .await?;
-    ensure!(done(&rig, &["verify"]).await?.contains("13 stored, 1 dead letters or parked"));
+    let verified = run_cli(&rig, &["verify"]).await?;
+    ensure!(verified.code == 3 && verified.out.contains("13 stored, 1 dead letters or parked"), "{}", verified.out);
     done(&rig, &["replay", "--aggregate", "order/1", "--yes"]).await?;
     stored(&rig, 26).await?;
     done(&rig, &["retention", "--yes"]).await?;

@@ -47,7 +47,7 @@ async fn the_slot_of_a_former_primary_is_reported_until_a_copy_replaces_it() -> 
     let _sessions = (patroni(&rig.postgres).await?, patroni(&standby).await?);
     ensure!(remedy(&rig, "Patroni is connected").await?.contains("ignore_slots: [{name: waljet,"));
     let unread = format!("{UNREAD} 127.0.0.1:{}", standby.port());
-    ensure!(succeeds(&rig, &["status"]).await?.contains(&unread));
+    ensure!(run_cli(&rig, &["status"]).await?.out.contains(&unread));
     client.batch_execute(remedy(&rig, &unread).await?.rsplit(": ").next().context("a statement")?).await?;
     ensure!(remedy(&rig, "has no usable copy").await?.contains("sync_replication_slots = on"));
 

@@ -30,7 +30,7 @@ async fn status_names_the_gap(rig: &Rig, code: &str, repair: &str) -> Result<()>
 #[tokio::test(flavor = "multi_thread")]
 async fn status_fails_from_the_loss_of_a_stream_until_the_catch_up() -> Result<()> {
     let mut rig = delivered(3).await?;
-    assert_eq!(run_cli(&rig, &["status"]).await?.code, 0);
+    assert_eq!(run_cli(&rig, &["status"]).await?.code, 3, "no relay runs, and there is no gap");
     broker(&rig).await?.delete_stream(STREAM).await?;
     rig.init().await?;
     // No relay has noticed the loss yet.
@@ -43,7 +43,7 @@ async fn status_fails_from_the_loss_of_a_stream_until_the_catch_up() -> Result<(
     rig.settle(LIMIT).await?;
     until_true(&rig, "(SELECT gap IS NULL FROM waljet.checkpoint)").await?;
     rig.relay()?.terminate(LIMIT)?;
-    assert_eq!(run_cli(&rig, &["status"]).await?.code, 0);
+    assert_eq!(run_cli(&rig, &["status"]).await?.code, 3, "no relay runs, and there is no gap");
     Ok(())
 }
 
@@ -96,7 +96,8 @@ async fn another_database_behind_the_same_stream_is_a_gap_until_the_operator_say
     // Before there is a slot, the gap is reported as a missing slot.
     let position = format!("{old}:1:");
     run_ends(&mut rig, 4, "slot-missing").await?.says(&[&position]);
-    rig.init().await?;
+    fails(&rig, &["init"], 4, "stream-not-of-this-database").await?;
+    ensure!(run_cli(&rig, &["slot", "create"]).await?.code == 0);
     let client = connect(&other.url()).await?;
     let insert = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload) VALUES ('a', '1', 'e', '{}')";
     client.batch_execute(insert).await?;

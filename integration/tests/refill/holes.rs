@@ -171,7 +171,7 @@ async fn a_purge_beside_a_stopped_relay_is_no_hole_while_the_server_keeps_runnin
     let stream = broker(&rig).await?.get_stream(STREAM).await?;
     stream.purge().sequence(3).await?;
     stream.delete_message(5).await?;
-    assert_eq!(run_cli(&rig, &["status"]).await?.code, 0);
+    assert_eq!(run_cli(&rig, &["status"]).await?.code, 3, "no relay runs, and there is no gap");
     rig.start_relay()?;
     rig.ready().await?;
     until_true(&rig, "SELECT floor = 3 AND deleted = '{[5,5]}' AND given_up = '[]' FROM waljet.journal").await

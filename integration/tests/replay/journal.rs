@@ -19,7 +19,9 @@ async fn json(rig: &Rig, exit: i32, command: &str) -> Result<Value> {
 
 /// Publishes a replay. Returns its report, and the ids of the events that it has copied.
 async fn replay(rig: &Rig, range: &str) -> Result<(Value, Vec<String>)> {
-    let report = json(rig, 0, &format!("replay {range} --yes")).await?;
+    let output = run_cli(rig, &Vec::from_iter(format!("replay {range} --yes --json").split(' '))).await?;
+    let report: Value = serde_json::from_str(&output.out).context(output.err)?;
+    ensure!(output.code == if report["rows_removed"] == true { 3 } else { 0 }, "exit code {}: {report}", output.code);
     let end = format!(":replay:{}", report["run"].as_str().context("no name")?);
     Ok((report, copied(rig).await?.into_iter().filter(|copy| copy.id.ends_with(&end)).map(|copy| copy.of).collect()))
 }
@@ -186,7 +188,7 @@ async fn a_replay_counts_rows_that_are_gone_and_dead_letters_and_takes_rows_as_t
     let plan = json(&rig, 2, "replay --from-lsn 0/0").await?;
     ensure!(plan["events"] == 3 && plan["removed"] == 2 && plan["omitted"]["dead_letters"] == 1, "{plan}");
     let done = run_cli(&rig, &["replay", "--from-lsn", "0/0", "--yes"]).await?;
-    ensure!(done.code == 0 && done.err.contains("not included: 2 events whose rows are gone"), "{}", done.err);
+    ensure!(done.code == 3 && done.err.contains("not included: 2 events whose rows are gone"), "{}", done.err);
     ensure!(messages(&rig).await?[5..].last().is_some_and(|copy| copy.payload == "\"erased\""));
 
     for command in ["dead-letters edit 1 --set event_type=made --reason typo", "dead-letters retry 1"] {
@@ -200,7 +202,7 @@ async fn a_replay_counts_rows_that_are_gone_and_dead_letters_and_takes_rows_as_t
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_partial_replay_says_so_and_fails_if_it_is_strict_or_has_nothing() -> Result<()> {
+async fn a_partial_replay_says_so_and_fails() -> Result<()> {
     let mut rig = newest().await?;
     rig.up().await?;
     insert(&rig, 1..=3).await?;
@@ -222,7 +224,7 @@ async fn a_partial_replay_says_so_and_fails_if_it_is_strict_or_has_nothing() -> 
     all_end_with(" --strict --yes", 3, 2).await?;
     for range in ranges {
         let done = run_cli(&rig, &["replay", "--yes"].into_iter().chain(range.split(' ')).collect::<Vec<_>>()).await?;
-        ensure!(done.code == 0 && done.out.contains("partial  published only 2 events"), "{}{}", done.out, done.err);
+        ensure!(done.code == 3 && done.out.contains("partial  published only 2 events"), "{}{}", done.out, done.err);
     }
 
     sql_on(&rig, "DELETE FROM outbox").await?;

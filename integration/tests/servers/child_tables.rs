@@ -44,7 +44,7 @@ async fn lose_and_repair(rig: &Rig, start: &str, change: &str) -> Result<()> {
     not_ready(rig, "[table-kind]", LIMIT).await?;
     ensure!(process.log().contains("events are not published") && rig.stored().await? == 2, "{}", process.log());
     let (exit, checked) = terminal.try_run("waljet check")?;
-    let status: serde_json::Value = serde_json::from_str(&terminal.run("waljet status --json")?)?;
+    let status: serde_json::Value = serde_json::from_str(&says(&terminal, "waljet status --json", 3, &[])?)?;
     let hint = status["problems"][0]["hint"].as_str().with_context(|| status.to_string())?;
     ensure!(checked.contains(hint) && (exit == Some(3)) == change.contains(TRIGGER), "{checked}");
     process.terminate(LIMIT)?;
@@ -128,6 +128,6 @@ mod long {
         not_ready(&rig, "public.child", LIMIT).await?;
         insert(&rig, 4..=4).await?;
         stored(&rig, 4).await?;
-        says(&shell(&rig)?, "waljet status", 0, &["outbox: the slot never sends"]).map(drop)
+        says(&shell(&rig)?, "waljet status", 3, &["outbox: the slot never sends"]).map(drop)
     }
 }

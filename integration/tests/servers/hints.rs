@@ -60,6 +60,7 @@ async fn a_target_of_a_serve_without_a_master_key_is_a_problem() -> Result<()> {
 
     let mut serve = terminal.start("WALJET_DELIVER__MASTER_KEY=$(openssl rand -hex 32) waljet serve")?;
     until_true(&rig, "EXISTS (SELECT FROM waljet.delivery WHERE lease_until > now())").await?;
+    rig.ready().await?;
     ensure!(!terminal.run("waljet status")?.contains("master key"));
     serve.terminate(LIMIT).map(drop)
 }

@@ -24,7 +24,7 @@ async fn commands_that_read_take_the_only_slot_and_the_others_name_it() -> Resul
         ensure!(!output.contains("repair") && !output.contains("pg_drop"), "{output}");
     }
     relay.terminate(LIMIT)?;
-    says(&terminal, "waljet status", 0, &["my_slot"])?;
+    says(&terminal, "waljet status", 3, &["my_slot"])?;
     says(&terminal, "waljet check", 0, &[&format!("waljet run {FLAGS}")])?;
     // A named slot counts, and another stream is another installation.
     for command in ["waljet check --slot waljet", "WALJET_NATS__STREAM=OTHER waljet check"] {

@@ -51,7 +51,8 @@ async fn finds(rig: &Rig, args: &[&str], expected: &[(&str, u32)]) -> Result<Val
     found.sort();
     wanted.sort();
     ensure!(found == wanted, "{args:?}: expected {expected:?}, found {}", output.out);
-    ensure!(output.code == if expected.is_empty() { 0 } else { 3 }, "exit code {}", output.code);
-    ensure!(report["ok"] == expected.is_empty(), "{report}");
+    let is_ok = expected.is_empty() && report["rows"]["dead_letters"] == 0;
+    ensure!(output.code == if is_ok { 0 } else { 3 }, "exit code {}", output.code);
+    ensure!(report["ok"] == is_ok, "{report}");
     Ok(report)
 }

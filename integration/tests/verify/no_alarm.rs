@@ -97,7 +97,7 @@ async fn dead_letters_may_be_open_edited_late_or_discarded() -> Result<()> {
     succeeds(&rig, "dead-letters discard 3 --reason test --yes").await?;
     succeeds(&rig, "dead-letters retry 1 2 --wait 1m").await?;
     let report = finds(&rig, &[], &[]).await?;
-    assert!(report["rows"]["stored"] == 5 && report["rows"]["dead_letters"] == 3, "{report}");
+    assert!(["stored", "dead_letters", "discarded"].map(|count| &report["rows"][count]) == [5, 1, 2], "{report}");
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use waljet_integration::{LIMIT, newest};
+use waljet_integration::{LIMIT, newest, run_cli};
 use waljet_testbed::{Received, Reply, Rig, wait_for};
 
 use super::world::{OK, World, numbers};
@@ -61,7 +61,7 @@ async fn held_by(world: &World, names: &[&str]) -> Result<String> {
 
 async fn status_says(world: &World, texts: &[String]) -> Result<()> {
     let says = async || {
-        let status = world.waljet("status").await?.split_whitespace().collect::<Vec<_>>().join(" ");
+        let status = run_cli(&world.rig, &["status"]).await?.out.split_whitespace().collect::<Vec<_>>().join(" ");
         ensure!(texts.iter().all(|text| status.contains(text)), "{status}");
         anyhow::Ok(true)
     };

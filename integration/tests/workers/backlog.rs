@@ -98,7 +98,7 @@ async fn the_lag_includes_the_database_as_far_as_the_watcher_may_read_it() -> Re
     ensure!((600.0..3600.0).contains(&lag(rig, "watcher").await?));
     sql_on(rig, "UPDATE waljet.consumer_event SET published_at = now() - interval '1 h' WHERE number = 8").await?;
     ensure!((3600.0..7200.0).contains(&lag(rig, "watcher").await?));
-    let said = shop.run(&["status"]).await?;
+    let said = shop.ends_with(3, &["status"]).await?;
     ensure!(said.contains("consumer billing: its oldest event has waited for 1h"), "{said}");
 
     // With these grants, it also knows why events wait.

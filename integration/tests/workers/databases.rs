@@ -36,7 +36,8 @@ async fn a_database_that_is_down_keeps_nothing_from_one_with_several_hosts() -> 
         ("consumers resume billing", 0, "billing"),
         ("dead-letters list --consumer billing --json", 0, "["),
         (&format!("trace {id}"), 0, "billing"),
-        ("status", 0, "/down"),
+        ("status", 3, "/down"),
+        ("status", 3, "no: the relay works, but a dispatcher does not"),
         ("check", 3, "may dispatch"),
     ] {
         let output = run_cli_with(&shop.rig, &env, &command.split(' ').collect::<Vec<_>>()).await?;

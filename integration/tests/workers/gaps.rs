@@ -209,7 +209,7 @@ async fn events_that_were_given_up_stay_visible() -> Result<()> {
     ensure!(said.contains("misses up to 3 events, and may repeat no event"), "{said}");
     assert_eq!(rest(&shop, &mut billing, 6).await?, [5, 6]);
 
-    let status = shop.run(&["status"]).await?;
+    let status = run_cli(&shop.rig, &["status"]).await?.out;
     let is_shown = |line: &str| line.starts_with("given up ") && line.ends_with("without up to 3 events");
     ensure!(status.lines().any(is_shown), "{status}");
     let database = connect(&shop.rig.postgres.url()).await?;

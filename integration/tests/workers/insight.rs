@@ -41,7 +41,7 @@ async fn the_events_of_a_handler_are_counted_in_the_stream_and_in_the_database_t
             Ok(true)
         })
         .await?;
-        let status = shop.run(&["status"]).await?;
+        let status = shop.ends_with(3, &["status"]).await?;
         ensure!(status.starts_with("STUCK ") && status.contains("consumer billing: 1 dead letter"), "{status}");
         Ok(())
     };

@@ -140,7 +140,8 @@ async fn serves_a_whole_service(mut rig: Rig, worker_inbox: &str) -> Result<()> 
 
     until_metric(&rig, "cause=\"no worker\"} 1").await?;
     ensure!(status(&rig).await?["consumers"][0]["workers"] == 0);
-    ensure!(output_of(&rig, "status").await?.contains("consumer reminders: "));
+    let stuck = run_cli(&rig, &["status"]).await?;
+    ensure!(stuck.code == 3 && stuck.out.contains("consumer reminders: "), "{}{}", stuck.out, stuck.err);
     for command in LAST_COMMANDS {
         let done = async || output_of(&rig, command).await.map(|_| true);
         // After a rewind, the dispatcher needs a moment to report again that it has no workers.

@@ -11,6 +11,7 @@ use serde_json::{Map, Value};
 use waljet_config::Address;
 use waljet_fault::Hint;
 use waljet_pipeline::EventCounts;
+use waljet_pipeline::error::SLOT_ACTIVE;
 use waljet_pipeline::journal::{EvictionBlocker, Holes, JournalMode, LateReader};
 use waljet_relay::assemble::FaultSummary;
 use waljet_relay::readers::CleanupBlocker;
@@ -33,6 +34,13 @@ impl RunningRelay {
     /// Returns `None` if the text is not the status of a relay.
     pub fn parse(text: &str) -> Option<Self> {
         Some(Self { whole: serde_json::from_str(text).ok()?, ..serde_json::from_str(text).ok()? })
+    }
+
+    /// Returns whether the relay waits because another one is active.
+    #[must_use]
+    pub fn is_standby(&self) -> bool {
+        let source_fault = self.details.source.fault.as_ref();
+        self.details.stands_by || source_fault.is_some_and(|fault| fault.code == SLOT_ACTIVE.name())
     }
 
     /// Returns why the outbox is not cleaned up.

@@ -27,7 +27,7 @@ use waljet_pipeline::error::{DROP_SLOT_WARNING, JOURNAL};
 use waljet_pipeline::journal::{Boundary, Call, Copies, Head, Journal, JournalChange, JournalPage, PageSource};
 
 use crate::PolledDatabase;
-use crate::accepted_gaps::add_given_up;
+use crate::accepted_gaps::{add_given_up, add_unread};
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::lazy_connection::LazyConnection;
 use crate::connect::options::ConnectOptions;
@@ -36,6 +36,8 @@ use crate::connect::server_error::ServerError;
 use crate::connect::shared_connection::SharedControlConnection;
 use crate::error::{self, READ};
 use crate::sql::{bytea, quote_literal, timestamptz};
+
+type Periods = Vec<RangeInclusive<Timestamp>>;
 
 /// The tables in schema `waljet`, which `migrations/0030` creates.
 pub(crate) const JOURNAL_TABLES: [&str; 2] = ["journal", "journal_page"];
@@ -128,19 +130,36 @@ impl JournalTable {
         self.rows("note that events are given up", &sql).await.map(drop)
     }
 
-    /// Returns, for each accepted gap whose events the journal never had, the period in which their rows were inserted.
+    /// Records that no slot had the events from `since` until now, and that a catch-up reads them from the table. The
+    /// note has no `gave_up` member, so `waljet status` does not show it as a loss.
     ///
     /// # Errors
     ///
     /// Any fault of the connection.
-    pub async fn periods_given_up(&self) -> Result<Vec<RangeInclusive<Timestamp>>, Fault> {
+    pub async fn note_unread(&self, since: Timestamp) -> Result<(), Fault> {
+        let sql = format!("UPDATE waljet.journal SET {} WHERE slot = {}", add_unread(&timestamptz(since)), self.slot);
+        self.rows("note a period without a slot", &sql).await.map(drop)
+    }
+
+    /// Returns the periods in which rows were inserted that no slot has sent: first those of accepted gaps, and then
+    /// those that a catch-up has read from the table.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the connection.
+    pub async fn periods_without_slot(&self) -> Result<(Periods, Periods), Fault> {
         let sql = format!(
-            "SELECT note #>> '{{rows,0}}' AS first, note #>> '{{rows,1}}' AS last \
-             FROM waljet.journal, jsonb_array_elements(given_up) note WHERE slot = {}",
+            "SELECT kind, note -> kind ->> 0 AS first, note -> kind ->> 1 AS last \
+             FROM waljet.journal, jsonb_array_elements(given_up) note, unnest('{{rows,unread}}'::text[]) kind \
+             WHERE slot = {}",
             self.slot
         );
         let rows = self.rows("read which events were given up", &sql).await?;
-        Ok(rows.iter().filter_map(|row| Some(read_time(row, "first")?..=read_time(row, "last")?)).collect())
+        let of = |kind: &str| {
+            let rows = rows.iter().filter(|row| text(row, "kind") == kind);
+            rows.filter_map(|row| Some(read_time(row, "first")?..=read_time(row, "last")?)).collect()
+        };
+        Ok((of("rows"), of("unread")))
     }
 
     /// Returns a pair for each journal of the streams with this name: its `history` (the creation time of the first

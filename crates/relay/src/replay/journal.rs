@@ -54,6 +54,9 @@ pub struct Omitted {
     pub gaps: u64,
     /// The rows of the events in those gaps were inserted after this time.
     pub gaps_since: Option<Timestamp>,
+    /// The periods that may be within the range, in which no slot had the events. Those whose rows were deleted before
+    /// the table was read are unknown.
+    pub unread_periods: u64,
     /// The events of the range that wait among the relay's dead letters.
     pub dead_letters: u64,
     /// The relay has only reached this LSN, so it may still publish more events of the range.
@@ -172,8 +175,16 @@ impl JournalSnapshot {
         let has_end = has_relay_caught_up || end.is_some_and(|end| end.next.is_some());
         let expired = if has_beginning { 0 } else { first - 1 };
         let last_in_range = end.map_or(last, |end| end.previous);
-        let gaps = self.overlapping_gaps(request, begin.previous, last_in_range + 1..=last).await?;
+        let (mut gaps, mut unread) = self.journal.periods_without_slot().await?;
+        if gaps.len() + unread.len() > 0 {
+            // A period has no sequences, so it is compared with the commit times of the range's neighbours.
+            let before = self.first_commit_time(begin.previous..=begin.previous).await?.max(request.since);
+            let after = self.first_commit_time(last_in_range + 1..=last).await?.into_iter().chain(request.until).min();
+            gaps.retain(|period| overlaps(period, before, after));
+            unread.retain(|period| overlaps(period, before, after));
+        }
         let omitted = Omitted {
+            unread_periods: unread.len() as u64,
             gaps: gaps.len() as u64,
             gaps_since: gaps.iter().map(|gap| *gap.start()).min(),
             expired,
@@ -193,23 +204,6 @@ impl JournalSnapshot {
             omitted,
             precedes_stream: !has_beginning && expired == 0,
         })
-    }
-
-    /// Returns the accepted gaps that may lie within a range. A gap is a period and has no sequences, so it is compared
-    /// with the commit times of the range's neighbours: the event at `preceding`, and the first one in `following`.
-    async fn overlapping_gaps(
-        &self,
-        request: &ReplayRequest,
-        preceding: u64,
-        following: RangeInclusive<u64>,
-    ) -> Result<Vec<RangeInclusive<Timestamp>>, Fault> {
-        let mut gaps = self.journal.periods_given_up().await?;
-        if !gaps.is_empty() {
-            let before = self.first_commit_time(preceding..=preceding).await?.max(request.since);
-            let after = self.first_commit_time(following).await?.into_iter().chain(request.until).min();
-            gaps.retain(|gap| before.is_none_or(|at| at <= *gap.end()) && after.is_none_or(|at| at >= *gap.start()));
-        }
-        Ok(gaps)
     }
 
     /// Returns the sequence at which the search begins. That is the journal's first one, unless the stream reaches
@@ -382,6 +376,17 @@ impl Count {
     pub(super) fn end(&self) -> Option<Bound> {
         self.latest.map(|(_, last)| Bound::Position(Position { ordinal: last.ordinal.saturating_add(1), ..last }))
     }
+}
+
+/// Counts the periods without a slot that lie within the times of a request, for a replay from the table or the WAL.
+pub(super) async fn count_unread_periods(relay: &RelayOptions, request: &ReplayRequest) -> Result<u64, Fault> {
+    let Some(journal) = table(relay, None) else { return Ok(0) };
+    let (gaps, unread) = journal.periods_without_slot().await?;
+    Ok(gaps.iter().chain(&unread).filter(|period| overlaps(period, request.since, request.until)).count() as u64)
+}
+
+fn overlaps(period: &RangeInclusive<Timestamp>, since: Option<Timestamp>, until: Option<Timestamp>) -> bool {
+    since.is_none_or(|at| at <= *period.end()) && until.is_none_or(|at| at >= *period.start())
 }
 
 /// Starts a progress step, and returns a callback that takes the sequence reached so far.

@@ -62,8 +62,8 @@ pub(crate) struct Replay {
     /// specify the name and the range that it printed
     #[arg(long, value_name = "RUN")]
     run: Option<String>,
-    /// Exit with code 3 if any event in the range may be missing; the remaining events are still published. Without
-    /// this flag, the exit code is 3 only if all events are missing
+    /// Exit with code 3 also if events of the range only may be missing, as after a period without a slot. The
+    /// remaining events are still published
     #[arg(long)]
     strict: bool,
     /// Publish the events; without this flag, a dry run counts them

@@ -36,7 +36,7 @@ pub(super) fn text(status: &StatusReport, style: Style) -> String {
     rows.extend((status.ready == Some(false)).then(|| ("ready", "no".to_owned())));
     match &status.answer {
         StatusResponse::Relay(relay) => {
-            rows.extend(readiness(relay));
+            rows.extend(readiness(relay, status.has_failing_dispatcher()));
             rows.append(&mut other_problems);
             rows.extend(relay.details.consumers.iter().map(consumer));
             rows.extend(details(&relay.details));
@@ -62,7 +62,11 @@ pub(super) fn text(status: &StatusReport, style: Style) -> String {
     rows.extend(status.given_up.iter().map(|gap| ("given up", format!("{}: {gap}", gap.who()))));
     rows.extend(status.remarks.iter().map(|remark| ("remark", printed(remark))));
     let paint = |line: &str| match &status.answer {
-        StatusResponse::Relay(relay) if line.starts_with("ready ") && !relay.ready => style.red(line) + "\n",
+        StatusResponse::Relay(relay)
+            if line.starts_with("ready ") && (!relay.ready || status.has_failing_dispatcher()) =>
+        {
+            style.red(line) + "\n"
+        }
         StatusResponse::Relay(_) if line.starts_with("ready ") && status.problems.is_empty() => {
             style.green(line) + "\n"
         }
@@ -81,9 +85,10 @@ fn problem_lines(status: &StatusReport, problem: &Problem) -> Vec<StatusLine> {
 }
 
 /// Formats whether the relay is ready. Users see the source as "reading" and the sink as "publishing".
-fn readiness(RunningRelay { ready, details, .. }: &RunningRelay) -> Vec<StatusLine> {
+fn readiness(RunningRelay { ready, details, .. }: &RunningRelay, has_failing_dispatcher: bool) -> Vec<StatusLine> {
     let reason = value_text(&details.reason);
     let summary = match reason.split_once(": ") {
+        _ if *ready && has_failing_dispatcher => "no: the relay works, but a dispatcher does not".to_owned(),
         _ if details.stands_by => "yes: it stands by, and another process does the work".to_owned(),
         _ if *ready => "yes".to_owned(),
         Some(("source", what)) => format!("no: reading: {what}"),
@@ -292,7 +297,7 @@ slot          does not exist, or cannot be read
             let json =
                 json!({ "ready": false, "source": { "fault": { "code": code, "attempts": 9, "seconds": 12.0 } } });
             let relay = RunningRelay::parse(&json.to_string()).unwrap();
-            assert_eq!(readiness(&relay).last().unwrap().1, expected);
+            assert_eq!(readiness(&relay, false).last().unwrap().1, expected);
             let counts_dead_letters = details(&relay.details).iter().any(|(title, _)| *title == "dead letters");
             assert_eq!(counts_dead_letters, code != "slot-active");
         }
