@@ -47,7 +47,7 @@ pub use read::bulk::{StreamMessage, read_in_bulk};
 pub use read::durable::{DurableConsumer, StuckMessage, durable_consumers};
 pub use read::existing::{ExistingStream, existing_streams};
 pub use read::expiry::{Expiry, duplicate_window, expiry};
-pub use read::find::{SeekResult, SeekTarget, find_commit, find_event};
+pub use read::find::{SeekResult, SeekTarget, find_commit, find_event, find_time};
 pub use read::recent::{RecentMessage, StreamSampler};
 pub use read::removed::read_retained_range;
 pub use read::seek::{commits, consumer, ids_since, seek_consumer};

@@ -4,8 +4,8 @@
 use serde::Serialize;
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::hint::command;
-use waljet_fault::{Fault, Hint, hint};
-use waljet_jetstream::{SeekTarget, find_commit, find_event};
+use waljet_fault::{Fault, Hint, counted, hint};
+use waljet_jetstream::{SeekTarget, find_commit, find_event, find_time};
 use waljet_pipeline::error::POSITION_UNCLEAR;
 use waljet_relay::RelayOptions;
 use waljet_relay::journal::kept_events;
@@ -41,7 +41,7 @@ pub struct SeekPosition {
     pub stream: String,
     /// The sequence.
     pub sequence: u64,
-    /// The position of the event there; `None` after the last event.
+    /// The position of the event there; `None` after the last event, and at another publisher's message.
     pub position: Option<String>,
     /// The time of its commit.
     pub commit_time: Option<Timestamp>,
@@ -78,6 +78,7 @@ pub fn seek(relay: &RelayOptions, request: SeekRequest) -> Operation<'_, SeekPos
         let client = waljet_jetstream::connect(nats).await?;
         let events = kept_events(relay, &client, 0).await?;
         let found = match &request.target {
+            Landmark::Commit(SeekTarget::Time(time)) => Box::pin(find_time(&events, *time)).await?,
             Landmark::Commit(target) => find_commit(&events, *target).await?,
             Landmark::Event(id) => find_event(&events, id).await?,
         };
@@ -105,7 +106,7 @@ pub fn seek(relay: &RelayOptions, request: SeekRequest) -> Operation<'_, SeekPos
             let what = if to <= at {
                 format!("would get the messages from sequence {to} to {at} again")
             } else {
-                format!("would never get up to {} messages between sequence {at} and {to}", to - at - 1)
+                format!("would never get up to {} between sequence {at} and {to}", counted(to - at - 1, "message"))
             };
             request.effect.confirm(&format!("consumer {name:?} {what}, and its clients would have to bind again"))
         });

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use waljet_event::{Timestamp, headers, pasted};
 use waljet_fault::Remedy::StartRelay;
 use waljet_fault::{Action, Fault, hint};
-use waljet_jetstream::{SeekTarget, find_commit};
+use waljet_jetstream::find_time;
 use waljet_job::{Failure, Job, Reporter, Shutdown};
 use waljet_relay::RelayOptions;
 use waljet_relay::journal::kept_events;
@@ -195,7 +195,7 @@ impl Begin {
             }
             Self::Since(time) => {
                 events.measure(0).await?;
-                let found = find_commit(events, SeekTarget::Time(time)).await?;
+                let found = Box::pin(find_time(events, time)).await?;
                 Ok(if found.may_lack_earlier { 1 } else { found.sequence })
             }
         }

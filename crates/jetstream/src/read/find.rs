@@ -33,7 +33,7 @@ pub enum SeekTarget {
 pub struct SeekResult {
     /// The sequence to start at: all events before it are before the searched position.
     pub sequence: u64,
-    /// The position of the event at that sequence; `None` if the searched position is after the last event.
+    /// The position of the event at that sequence; `None` after the last event, and at another publisher's message.
     pub position: Option<Position>,
     /// When that event was committed.
     pub commit_time: Option<Timestamp>,
@@ -77,6 +77,29 @@ pub fn find_commit(stream: &Stream, target: SeekTarget) -> BoxFuture<'_, Result<
         let is_at_beginning = first.is_none_or(|first| found.sequence <= first.sequence);
         Ok(SeekResult { may_lack_earlier: all.start > 1 && is_at_beginning && !ignores_removed_events, ..found })
     })
+}
+
+/// Like [`find_commit`] with a time, but the messages of another publisher on the same subjects count too, by the time
+/// at which the stream stored them. They are the history from the relay that waljet has replaced.
+///
+/// # Errors
+///
+/// A request failed.
+pub async fn find_time(stream: &Stream, time: Timestamp) -> Result<SeekResult, Fault> {
+    let mut found = find_commit(stream, SeekTarget::Time(time)).await?;
+    let start = stream.last_before(time).await? + 1;
+    // Whatever the stream has removed before an older message is older still.
+    found.may_lack_earlier &= start <= stream.bounds.first;
+    let mut records = stream.records(start..found.sequence.max(start), Detail::Ids);
+    while let Some(message) = records.next_message().await? {
+        let own_headers = [headers::POSITION, headers::REPLAY, headers::MARKER_REASON];
+        // A refill stores a message with its original time, so the times in this range are not all later.
+        if message.position.stored_at >= time.0 && own_headers.iter().all(|name| message.headers.get(name).is_none()) {
+            records.close().await;
+            return Ok(SeekResult { sequence: message.position.sequence, position: None, commit_time: None, ..found });
+        }
+    }
+    Ok(found)
 }
 
 /// Finds the event with this id. It reads all ids until it finds the event: a stream has no index of them.

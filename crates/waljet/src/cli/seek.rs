@@ -71,6 +71,7 @@ fn text(location: &SeekPosition) -> String {
     let event = match (&location.position, location.commit_time) {
         (Some(position), Some(time)) => format!("{position}, committed {}", value_text(&time)),
         (Some(position), None) => position.clone(),
+        (None, _) if location.messages > 0 => "a message that waljet has not published".to_owned(),
         (None, _) => "none: this is after the last event".to_owned(),
     };
     let consumer = location.consumer.as_ref().map(|Placement { name, stood_at, placed }| match (stood_at, placed) {

@@ -17,7 +17,7 @@ use waljet_config::Config;
 use waljet_event::SequenceSearch;
 use waljet_event::{Timestamp, headers};
 use waljet_fault::{Fault, hint};
-use waljet_jetstream::{SeekTarget, find_commit};
+use waljet_jetstream::find_time;
 use waljet_job::Reporter;
 use waljet_relay::RelayOptions;
 use waljet_stream::reader::{Absence, Absent, Detail, Stream};
@@ -86,7 +86,7 @@ pub(super) async fn search(
         // With the built-in server, use the time of storing. A search by commit time would read thousands of ids from
         // PostgreSQL, possibly over a slow connection.
         Some(time) if relay.has_own_broker => stream.last_before(time).await? + 1,
-        Some(time) => find_commit(&stream, SeekTarget::Time(time)).await?.sequence,
+        Some(time) => Box::pin(find_time(&stream, time)).await?.sequence,
         None => all.start,
     };
     let start = start.clamp(all.start, all.end);
