@@ -18,6 +18,7 @@ mod report;
 mod shelf;
 mod skip;
 mod subscription;
+mod termination;
 mod tickets;
 mod type_range;
 mod waiting;
@@ -56,3 +57,8 @@ const BY_INDEX: &str = "SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmaps
 /// A consumer creates and upgrades them itself when it starts. If its role may not, run the script with the role that
 /// owns schema `waljet`, and then run the grants that are listed in the script's comments.
 pub const SCHEMA: &str = waljet_schema::CONSUMERS_SCRIPT;
+
+/// Joins values with commas.
+fn list(numbers: impl Iterator<Item = impl std::fmt::Display>) -> String {
+    numbers.map(|number| number.to_string()).collect::<Vec<_>>().join(",")
+}

@@ -11,8 +11,7 @@ use waljet_event::headers;
 use waljet_stream::{Event, StoredHead};
 
 use super::clean_up::is_between_rounds;
-use super::tickets::list;
-use super::{Backfill, BackfilledRows, OwnerToken, SkippedEvents};
+use super::{Backfill, BackfilledRows, OwnerToken, SkippedEvents, list};
 use crate::rules::Arrived;
 use crate::sql::{Connection, SqlError, base64};
 

@@ -12,8 +12,8 @@ use serde::Serialize;
 use serde_json::json;
 use waljet_schema::LOCK;
 
-use super::OwnerToken;
-use super::tickets::{end_transactions, list};
+use super::termination::end_transactions;
+use super::{OwnerToken, list};
 use crate::sql::{Connection, Row, SqlError, base64};
 
 /// Queries whether the role may use the table. That privilege is optional.

@@ -11,8 +11,7 @@ use waljet_fault::LOCK_NOT_AVAILABLE;
 use waljet_schema::journal::{IS_READABLE, WITHOUT_WAITING, end_of};
 use waljet_stream::JournalEnd;
 
-use super::OwnerToken;
-use super::tickets::list;
+use super::{OwnerToken, list};
 use crate::rules::{ASIDE, IdHash, MovedMark, Position};
 use crate::sql::{Connection, SqlError, base64};
 

@@ -19,8 +19,8 @@ use waljet_fault::hint::command;
 use waljet_fault::{Fault, LOCK_NOT_AVAILABLE, hint, process_name};
 use waljet_schema::{CONSUMERS, LOCK, State};
 
-use super::NO_FULL_SCAN;
-use super::tickets::{end_former, list};
+use super::termination::end_former;
+use super::{NO_FULL_SCAN, list};
 use crate::LOG;
 use crate::error::DATABASE;
 use crate::rules::{EventLocation, IdHash, LEASE, Opened, Position};

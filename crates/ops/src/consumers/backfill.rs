@@ -22,7 +22,7 @@ use waljet_job::{Reporter, halt, now};
 use super::Consumers;
 use super::location::{Location, locate_unless, succeed_unchanged};
 use super::polling::poll;
-use super::reader::report_of;
+use super::state::report_of;
 use crate::error::{CONSUMER, CONSUMER_IN_USE};
 use crate::problem::events;
 use crate::{Effect, Operation, OperationOutcome};

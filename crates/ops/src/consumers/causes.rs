@@ -6,7 +6,6 @@
 //! A consumer either has workers, to which a dispatcher hands its events, or is a service that reads the stream itself.
 //! `of_workers` is `None` for such a service. The `owner` is the process that currently runs the consumer.
 
-use serde::Serialize;
 use waljet_dispatch::backfill::repair_command;
 use waljet_dispatch::store::LateType;
 use waljet_dispatch::{Backfill, not_served_hint};
@@ -16,7 +15,7 @@ use waljet_fault::hint::command;
 use waljet_fault::{Hint, hint, shell_operand, shell_option, shell_word};
 
 use super::handlers::{HandlerState, HandlerSummary};
-use super::{ConsumerState, WorkersState};
+use super::state::{ConsumerState, WaitCause, WorkersState};
 use crate::problem::Condition::{self, Attention, Stuck};
 use crate::problem::{dead_letters, events};
 
@@ -34,26 +33,6 @@ pub(super) const TYPE_UNSURE: &str = "consumer-type-unsure";
 
 /// The name of the cause for events that were skipped before their handler existed. It delays no event.
 const SKIPPED: &str = "skipped events";
-
-/// One reason why events are waiting. It never contains event data.
-#[derive(Clone, Debug, Serialize)]
-pub struct WaitCause {
-    /// A word or two, such as `down`. Scripts and alerts rely on these.
-    pub cause: &'static str,
-    /// A sentence that describes the cause.
-    pub what: String,
-    /// What the operator can do.
-    pub hint: Option<Hint>,
-    /// The severity. `None` if the cause is normal as long as no event is late.
-    #[serde(skip)]
-    pub(crate) condition: Option<Condition>,
-    /// Whether `waljet dead-letters list` shows the events.
-    #[serde(skip)]
-    pub(crate) has_events: bool,
-    /// The types and patterns whose events are delayed. Empty if the cause applies to all types.
-    #[serde(skip)]
-    types: Vec<String>,
-}
 
 impl WaitCause {
     fn normal(cause: &'static str, what: impl Into<String>) -> Self {

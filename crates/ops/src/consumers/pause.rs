@@ -16,7 +16,7 @@ use super::Consumers;
 use super::causes::{ALL_TYPES, resume_command};
 use super::location::{Location, locate};
 use super::polling::poll_declaration;
-use super::reader::report_of;
+use super::state::report_of;
 use crate::error::{CONSUMER, NOT_CONFIRMED};
 use crate::{Operation, OperationOutcome};
 

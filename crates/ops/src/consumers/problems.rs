@@ -69,7 +69,8 @@ mod tests {
     use waljet_dispatch::store::{Pauses, Settings};
 
     use super::*;
-    use crate::consumers::{WorkersState, causes};
+    use crate::consumers::causes;
+    use crate::consumers::state::WorkersState;
     use crate::problem::Condition::Stuck;
     use crate::problem::LATE;
 

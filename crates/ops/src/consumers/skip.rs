@@ -23,7 +23,7 @@ use waljet_stream::{Event, JournalEnd};
 use super::Consumers;
 use super::location::{locate_unless, succeed_unchanged};
 use super::polling::poll_declaration;
-use super::reader::report_of;
+use super::state::report_of;
 use crate::error::{CONSUMER, NOT_CONFIRMED};
 use crate::history::{SKIP, history_entry};
 use crate::{Caller, Effect, Operation, OperationOutcome};

@@ -16,7 +16,8 @@ use waljet_postgres::ConnectOptions;
 use waljet_postgres::error::PRIVILEGE;
 
 use super::Consumers;
-use super::reader::{self, ConsumerState, WorkersState, database_name};
+use super::reader::{self, database_name};
+use super::state::{ConsumerState, WorkersState};
 use crate::cache::{Cache, RefreshSchedule, SampleReader};
 use crate::metrics::{Families, Metric};
 use crate::problem::explain_read_failure;

@@ -7,20 +7,18 @@
 //! `Counter::count` extends a `TypeIndex` of each stream, counts the waiting events in the database, and adds the two.
 //! It runs for every status sample, so each count has a short deadline, and a long backlog takes several counts.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::time::Duration;
 
-use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 use waljet_dispatch::store::{ConsumerRow, ConsumerTables, Unfinished};
 use waljet_dispatch::{RelativePosition, Subscription};
-use waljet_event::matches_pattern;
 use waljet_fault::Fault;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_stream::{Event, Message};
 
-use super::ConsumerState;
 use super::event_class::Classifier;
+use super::state::{ConsumerState, Unprocessed};
 use super::type_index::TypeIndex;
 use crate::streams::Streams;
 
@@ -32,46 +30,6 @@ const GRACE_PERIOD: Duration = Duration::from_millis(800);
 const BATCH_SIZE: u64 = 4096;
 /// The backoff after a rejected request. The permission may be missing permanently, and the servers log each attempt.
 const REJECTION_BACKOFF: Duration = Duration::from_secs(60);
-
-/// The counts of a consumer's unprocessed events, excluding dead letters. Scripts rely on the field names.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Unprocessed {
-    /// The total number of events.
-    pub events: u64,
-    /// The number of events for each declared type or pattern.
-    pub by_type: BTreeMap<String, u64>,
-    /// `false` if there may be more, because a long backlog was not read to its end.
-    pub is_complete: bool,
-}
-
-impl Unprocessed {
-    fn none(declared: &[String]) -> Self {
-        Self { events: 0, by_type: declared.iter().map(|pattern| (pattern.clone(), 0)).collect(), is_complete: true }
-    }
-
-    /// Adds events to the most specific pattern that matches their type. Returns whether any pattern matches.
-    fn add(&mut self, event_type: &str, events: u64) -> bool {
-        let matching = self.by_type.iter_mut().filter(|(pattern, _)| matches_pattern(pattern, event_type));
-        let Some((_, count)) = matching.max_by_key(|(pattern, _)| (!pattern.contains('*'), pattern.len())) else {
-            return false;
-        };
-        *count += events;
-        self.events += events;
-        true
-    }
-
-    /// Returns the events of some declared types together.
-    #[must_use]
-    pub fn of_types(&self, patterns: &[String]) -> u64 {
-        patterns.iter().filter_map(|pattern| self.by_type.get(pattern)).sum()
-    }
-
-    /// Formats a count, as a lower bound if counting is incomplete.
-    #[must_use]
-    pub fn text(&self, events: u64) -> String {
-        if self.is_complete { events.to_string() } else { format!("at least {events}") }
-    }
-}
 
 /// Identifies a stream by its name and creation time.
 type StreamIdentity = (String, i64);

@@ -23,7 +23,7 @@ use super::causes::ALL_TYPES;
 use super::gap::{GapAcceptance, GapDecision};
 use super::location::{Location, locate, locate_unless, succeed_unchanged};
 use super::polling::poll_declaration;
-use super::reader::report_of;
+use super::state::report_of;
 use crate::error::{CONSUMER, CONSUMER_IN_USE, NO_GAP};
 use crate::loss::LostEventCount;
 use crate::problem::explain_read_failure;
