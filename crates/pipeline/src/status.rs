@@ -586,14 +586,24 @@ fn not_ready(state: &State, [source, sink]: &[String; 2], now: Instant) -> Optio
     {
         return Some(NotReady::of(end, fault, address));
     }
+    // The sink connects only after it has taken over the dead letters. That commit waits for synchronous standbys.
+    let loads_dead_letters = state.source.state == ConnectionState::Open && state.sink.state == ConnectionState::Closed;
+    if let Some(fault) =
+        state.dead_letters.fault.as_ref().filter(|_| state.dead_letters.blocks_events || loads_dead_letters)
+    {
+        return Some(NotReady::of("dead letters", fault, ""));
+    }
+    if loads_dead_letters && state.dead_letters.store == "postgres" {
+        let reason = format!("dead letters: waiting for {source} [{CONNECTING}]");
+        let hint =
+            "pg_stat_activity shows what the server waits for: a lock, or a standby in synchronous_standby_names";
+        return Some(NotReady { code: CONNECTING.name(), reason, hint: Some(hint.into()) });
+    }
     let unconnected = || ends.iter().filter(|(_, _, at, _)| *at != ConnectionState::Open);
     if let Some((end, ..)) = unconnected().next() {
         let addresses: Vec<&str> = unconnected().map(|(_, address, ..)| address.as_str()).collect();
         let reason = format!("{end}: connecting to {} [{CONNECTING}]", addresses.join(" and "));
         return Some(NotReady { code: CONNECTING.name(), reason, hint: None });
-    }
-    if let Some(fault) = state.dead_letters.fault.as_ref().filter(|_| state.dead_letters.blocks_events) {
-        return Some(NotReady::of("dead letters", fault, ""));
     }
     // A checkpoint fault blocks confirmations, and so counts, only if a checkpoint was ever stored.
     if let Some(fault) = &state.checkpoint.fault

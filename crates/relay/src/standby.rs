@@ -17,23 +17,18 @@ use crate::readiness::{CheckResult, StandbyReadiness};
 use crate::service::RelayHandle;
 use crate::{RelayOptions, process_state};
 
-/// How often a standby that has passed the checks repeats its logins.
-const LOGIN_INTERVAL: Duration = Duration::from_secs(10);
+/// How often a standby that has passed the checks repeats them.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 impl StandbyReadiness {
     /// Records the result of the preflight checks, and returns the fault that would prevent a takeover.
     pub(crate) fn record_preflight<'a>(&self, preflight: &'a Preflight) -> Option<&'a Fault> {
-        // A standby expects the slot to be in use, and only the active relay can close a gap (a possible loss of
-        // events).
-        let blocking_fault = preflight.checks().find_map(|(_, check)| match &check.finding {
-            Finding::Fault(fault) if fault.code != postgres::SLOT_ACTIVE && fault.action != Action::Gap => Some(fault),
-            _ => None,
-        });
+        let blocking_fault = blocking_faults(preflight).next();
         self.record(blocking_fault);
         blocking_fault
     }
 
-    /// While the relay stands by, repeats all checks until they pass, and from then on only the logins.
+    /// While the relay stands by, repeats the checks: often while they fail, and less often once they pass.
     pub(crate) async fn keep_checking(&self, config: &RelayOptions, relay: &RelayHandle) -> Infallible {
         let (mut ticks, mut backoff) =
             (aligned_interval(process_state::SAMPLE_INTERVAL), process_state::SAMPLE_INTERVAL);
@@ -43,10 +38,12 @@ impl StandbyReadiness {
                 continue;
             }
             match self.result() {
-                CheckResult::Passed(at) if at.elapsed() >= LOGIN_INTERVAL => {
-                    let rejection = rejected_login(config).await;
-                    self.record(rejection.as_ref());
-                    rejection.iter().for_each(log_blocking_fault);
+                CheckResult::Passed(at) if at.elapsed() >= CHECK_INTERVAL => {
+                    // An outage affects the active relay too, so only a rejection counts from now on.
+                    let preflight = Preflight::make(config, &SharedControlConnection::default()).await;
+                    let rejection = blocking_faults(&preflight).find(|fault| fault.is_rejection());
+                    self.record(rejection);
+                    rejection.into_iter().for_each(log_blocking_fault);
                 }
                 CheckResult::Failed(previous_fault) => {
                     let preflight = Preflight::make(config, &SharedControlConnection::default()).await;
@@ -55,7 +52,7 @@ impl StandbyReadiness {
                         // each rejection.
                         Some(fault) if fault.code.name() == previous_fault.code => {
                             sleep(backoff).await;
-                            backoff = LOGIN_INTERVAL.min(backoff * 2);
+                            backoff = CHECK_INTERVAL.min(backoff * 2);
                         }
                         Some(fault) => log_blocking_fault(fault),
                         None => {
@@ -70,11 +67,13 @@ impl StandbyReadiness {
     }
 }
 
-/// Logs in for SQL, for replication (unless the relay polls) and to NATS. Returns the first rejection.
-async fn rejected_login(config: &RelayOptions) -> Option<Fault> {
-    let (database, broker) =
-        tokio::join!(waljet_postgres::identify(&config.source.connect), waljet_jetstream::connect(&config.nats));
-    database.err().into_iter().chain(broker.err()).find(Fault::is_rejection)
+/// Returns the faults that would prevent a takeover. A standby expects the slot to be in use, and only the active relay
+/// can close a gap (a possible loss of events).
+fn blocking_faults(preflight: &Preflight) -> impl Iterator<Item = &Fault> {
+    preflight.checks().filter_map(|(_, check)| match &check.finding {
+        Finding::Fault(fault) if fault.code != postgres::SLOT_ACTIVE && fault.action != Action::Gap => Some(fault),
+        _ => None,
+    })
 }
 
 fn log_blocking_fault(fault: &Fault) {
