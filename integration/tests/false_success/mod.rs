@@ -6,6 +6,7 @@ mod init;
 mod probes;
 mod replay;
 mod retries;
+mod seek;
 mod status;
 mod stop;
 mod verify;
