@@ -4,7 +4,7 @@ use std::os::unix::net::UnixDatagram;
 
 use anyhow::{Context, Result, ensure};
 use waljet_integration::{LIMIT, rig, run_cli, run_cli_with, sql_on};
-use waljet_testbed::{PortLease, Program, Proxy, Rig, http_get, http_send, wait_for};
+use waljet_testbed::{PortLease, Program, Proxy, Rig, STREAM, http_get, http_send, wait_for};
 
 use self::Expected::{Exited, NotReady, Publishing, StandingBy};
 use crate::postgres::start_another;
@@ -229,4 +229,21 @@ async fn a_standby_with_a_slot_is_ready_only_if_it_could_take_over() -> Result<(
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_that_polls_is_ready_only_if_it_could_take_over() -> Result<()> {
     check_all_states(true).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_notices_the_loss_of_a_permission_or_of_the_stream() -> Result<()> {
+    let deployment = Deployment::start(false).await?;
+    let (rig, mut second) = (&deployment.rig, deployment.second_relay(&[])?);
+    deployment.expect(&mut second, StandingBy("[slot-active]")).await?;
+    let denied = r#"secret, permissions: { publish: { deny: ["outbox.>"] } }"#;
+    rig.nats.reload(&nats_users(denied)).await?;
+    deployment.expect(&mut second, NotReady("[nats-permission]")).await?;
+    rig.nats.reload(&nats_users("secret")).await?;
+    deployment.expect(&mut second, StandingBy("[slot-active]")).await?;
+
+    // The active relay keeps its slot while it waits for the stream.
+    let client = async_nats::ConnectOptions::with_user_and_password("relay".into(), "secret".into());
+    async_nats::jetstream::new(client.connect(deployment.rig.nats.url()).await?).delete_stream(STREAM).await?;
+    deployment.expect(&mut second, NotReady("[stream-missing]")).await
 }

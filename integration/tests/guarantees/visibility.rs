@@ -101,7 +101,9 @@ async fn no_event_is_stored_or_confirmed_before_its_transaction_is_visible() -> 
     rig.relay()?.terminate(LIMIT)?;
     ensure!(rig.stored().await? == 1 && confirmed(&client).await? < end, "{}", rig.log());
 
+    // A start commits something too. NATS is not to blame for that wait.
     rig.start_relay()?;
+    not_ready_for(&rig, "synchronous_standby_names").await?;
     set_standby_names(&rig, "").await?;
     stalled.finished().await?;
     stored(&rig, 3).await?;
