@@ -24,10 +24,11 @@ use waljet_pipeline::{
 use waljet_postgres::{SharedConnection, SourceState};
 
 pub(crate) use self::reasons::Refilling;
-pub use self::reasons::{CatchingUp, FaultSummary, Idle};
+pub use self::reasons::{CatchingUp, Idle};
 pub use self::views::{RelayStatus, StatusViews};
 use crate::checkpoint::RelayCheckpointStore;
 use crate::dead_letters::RelayDeadLetters;
+pub use crate::fault_summary::FaultSummary;
 use crate::metrics::RelayMetrics;
 use crate::process_state::ProcessState;
 use crate::source::{FiniteSource, RelaySource};

@@ -25,6 +25,7 @@ pub mod drive;
 pub mod durables;
 pub mod error;
 pub mod existing_slot;
+mod fault_summary;
 pub mod gap;
 pub mod journal;
 mod metrics;

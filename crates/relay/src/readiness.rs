@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::time::Instant;
 use waljet_fault::Fault;
 
-use crate::assemble::FaultSummary;
+use crate::fault_summary::FaultSummary;
 
 /// The result of the latest checks. Clones share it.
 #[derive(Clone, Debug, Default)]

@@ -4,7 +4,6 @@
 
 use std::time::{Duration, Instant};
 
-use serde::{Deserialize, Serialize};
 use waljet_event::{Timestamp, headers};
 use waljet_fault::{Code, Fault, Hint};
 use waljet_job::units::human_bytes;
@@ -13,6 +12,8 @@ use waljet_pipeline::journal::RefillProgress;
 use waljet_pipeline::{Paused, PipelineStatus};
 use waljet_postgres::error::{CATCH_UP, SILENT};
 use waljet_postgres::{InvisibleTransaction, PublicationState, SlotState, SourceState};
+
+use crate::fault_summary::FaultSummary;
 
 /// The lag during a catch-up, which publishes missing events from the outbox table. Only the commit time of the first
 /// missing event is known.
@@ -118,24 +119,6 @@ pub(super) fn pause_reason(paused: &Paused, backlog: u64) -> (Option<String>, Op
 /// The database is queried about once a second, and counts as unresponsive after this long without a response. The
 /// readiness probe must report an unresponsive database within 10 s.
 const UNRESPONSIVE_THRESHOLD: Duration = Duration::from_secs(8);
-
-/// A fault as the status shows it. Scripts rely on the member names.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
-#[non_exhaustive]
-pub struct FaultSummary {
-    /// The error code.
-    pub code: String,
-    /// What is wrong.
-    pub message: String,
-    /// How to fix it.
-    pub hint: Option<Hint>,
-}
-
-impl From<&Fault> for FaultSummary {
-    fn from(fault: &Fault) -> Self {
-        Self { code: fault.code.to_string(), message: fault.summary(), hint: fault.advice.clone() }
-    }
-}
 
 /// Explains why a connected source delivers no events, and how to fix it.
 pub(super) fn source_stall(source: &SourceState, now: Instant, database: &str) -> Option<FaultSummary> {

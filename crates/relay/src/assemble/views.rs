@@ -22,8 +22,9 @@ use waljet_pipeline::{ConnectionState, EventCounts, PipelineStatus, RelayCompone
 use waljet_postgres::SourceState;
 use waljet_postgres::error::SLOT_ACTIVE;
 
-use super::reasons::{CatchingUp, FaultSummary, Idle, Refilling, pause_reason, source_stall};
+use super::reasons::{CatchingUp, Idle, Refilling, pause_reason, source_stall};
 use crate::error::RETENTION;
+use crate::fault_summary::FaultSummary;
 use crate::metrics::RelayMetrics;
 use crate::process_state::{ProcessState, StatusSample};
 use crate::readers::CleanupBlocker;
