@@ -116,7 +116,7 @@ async fn warned(rig: &Rig, status: &Value, unsure: u64, why: &str) -> Result<()>
     ensure!(metrics.contains(&format!("\nwaljet_read_back_unsure_events_total {unsure}\n")), "{metrics}");
     let shown = rig.waljet(&["status"]).await?;
     let shown = String::from_utf8_lossy(&shown.stdout).into_owned();
-    let expected = format!("; {unsure} events were sent without knowing");
+    let expected = format!("; {unsure} event");
     ensure!(shown.lines().any(|line| line.starts_with("not known ") && line.contains(&expected)), "{shown}");
     Ok(())
 }
@@ -158,7 +158,7 @@ async fn read_back(pair: &Pair) -> Result<()> {
     ensure!(seconds.context("no seconds")?.parse::<f64>()? > 0.0, "{metrics}");
     let shown = rig.waljet(&["status"]).await?;
     let shown = String::from_utf8_lossy(&shown.stdout).into_owned();
-    ensure!(shown.contains("200 messages in 1 read-backs and "), "{shown}");
+    ensure!(shown.contains("200 messages in 1 read-back and "), "{shown}");
     rig.compare().await?.check()
 }
 

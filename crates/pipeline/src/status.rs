@@ -13,7 +13,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use waljet_event::{History, Lsn, Position, Timestamp};
-use waljet_fault::{Code, Fault, Hint};
+use waljet_fault::{Code, Fault, Hint, counted};
 
 use self::lag::Lag;
 use crate::error::{CONNECTING, SLOT_ACTIVE, STALLED};
@@ -615,9 +615,8 @@ fn not_ready(state: &State, [source, sink]: &[String; 2], now: Instant) -> Optio
     let oldest = state.oldest_received?.max(state.last_progress);
     let waited = now.duration_since(oldest);
     (waited >= STALL_TIMEOUT).then(|| {
-        let (events, seconds) = (state.window.events, waited.as_secs());
-        let reason =
-            format!("sink: {events} events are waiting, and {sink} has acknowledged none for {seconds} s [{STALLED}]");
+        let (events, seconds) = (counted(state.window.events, "event"), waited.as_secs());
+        let reason = format!("sink: {events} in flight, and {sink} has acknowledged none for {seconds} s [{STALLED}]");
         NotReady { code: STALLED.name(), reason, hint: None }
     })
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use waljet_event::{Lsn, Timestamp};
-use waljet_fault::Fault;
+use waljet_fault::{Fault, counted};
 use waljet_job::Reporter;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::error::DEAD_LETTERS_MISSING;
@@ -164,7 +164,7 @@ pub(super) async fn earlier_rows(config: &RelayOptions, collector: &mut Collecto
         add_result?;
     }
     Ok((count > 0)
-        .then(|| format!("{count} rows are not compared: they are from before waljet init, and were left out")))
+        .then(|| format!("not compared: {} from before waljet init, which left them out", counted(count, "row"))))
 }
 
 /// Adds the dead letters.

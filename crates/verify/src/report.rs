@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use waljet_event::{Timestamp, headers};
 use waljet_fault::hint::command;
-use waljet_fault::{Hint, hint};
+use waljet_fault::{Hint, counted, hint};
 
 use super::entry::SortEntry;
 use super::metadata::MetadataChanges;
@@ -210,8 +210,9 @@ impl VerifyReport {
     pub(super) fn doubt_other_relay(&mut self) {
         if let count @ 1.. = self.rows.unknown {
             self.doubts.push(hint!(
-                "{count} rows would be dead letters with this configuration, and their messages may have subjects \
-                 that were not read: add those to route.subjects"
+                "{} would be dead letters with this configuration, and their messages may have subjects \
+                 that were not read: add those to route.subjects",
+                counted(count, "row")
             ));
         }
         let (missing, unexpected) = (self.count(Difference::Missing), self.count(Difference::Unexpected));
@@ -234,8 +235,10 @@ impl VerifyReport {
                 self.found[kind as usize] = (0, Vec::new());
             }
         } else if without_id > 0 && missing > 0 {
-            self.doubts
-                .push(hint!("cannot tell whether missing events are among the {without_id} messages without an id"));
+            self.doubts.push(hint!(
+                "cannot tell whether missing events are among the {} without an id",
+                counted(without_id, "message")
+            ));
         }
     }
 
@@ -272,7 +275,7 @@ impl VerifyReport {
             (self.rows.stored, "stored"),
             (self.rows.replayed, "stored as replayed copies"),
             (self.rows.in_flight, "in flight"),
-            (self.rows.dead_letters, "dead letters or parked"),
+            (self.rows.dead_letters, "dead-lettered or parked"),
             (self.rows.discarded, "discarded"),
             (self.rows.dropped, "dropped by a rule"),
             (self.rows.expired, "expired"),
@@ -316,13 +319,14 @@ impl VerifyReport {
         }
         let absent = counts([
             (in_flight, "in flight"),
-            (dead_letters, "dead letters or parked"),
+            (dead_letters, "dead-lettered or parked"),
             (discarded, "discarded"),
             (expired, "expired"),
         ]);
         let (matching, expected) = (stored + replayed, total - dropped);
-        (!absent.is_empty())
-            .then(|| format!("{matching} of {expected} events match their rows; not in the stream: {absent}"))
+        (!absent.is_empty()).then(|| {
+            format!("{matching} of {} match their rows; not in the stream: {absent}", counted(expected, "event"))
+        })
     }
 
     /// Returns what to do about the differences.

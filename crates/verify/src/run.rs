@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use waljet_event::{Lsn, SubjectSpace, Timestamp, headers};
 use waljet_fault::hint::command;
-use waljet_fault::{Action, Fault, Hint, hint};
+use waljet_fault::{Action, Fault, Hint, counted, hint};
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_jetstream::{Client, Expiry, StreamMessage, expiry, open_stream, read_in_bulk};
 use waljet_job::{Failure, Job, Reporter, halt};
@@ -136,7 +136,8 @@ async fn read_and_compare(
     }
     if let count @ 1.. = report.events_not_compared {
         note(&format!(
-            "{count} events were not compared: the built-in store has evicted them, and their rows are gone"
+            "not compared: {} that the built-in store has evicted, and whose rows are gone",
+            counted(count, "event")
         ));
     }
     if let Some(limit) = limits.cleaned_up.filter(|_| limits.cleaned_up > limits.expired && report.rows.expired > 0) {
@@ -458,7 +459,8 @@ impl VerifyRun<'_> {
                 "the subjects of the rows in it are not known, so events that this limit removed count as missing"
             };
             self.report.notes.push(format!(
-                "the stream keeps only the last {max_per_subject} messages of each subject: {consequence}"
+                "the stream keeps only the last {} of each subject: {consequence}",
+                counted(max_per_subject, "message")
             ));
         }
         if let Some(limit) = expiry.max_age.map(|age| before(now, age)).max(expiry.up_to) {

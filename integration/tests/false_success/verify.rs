@@ -14,7 +14,7 @@ async fn report(rig: &Rig, flags: &[&str]) -> Result<Value> {
 async fn ends_with(rig: &Rig, result: &str, command: &str) -> Result<()> {
     let output = run_cli(rig, &["verify"]).await?;
     let line = output.out.lines().find_map(|line| line.strip_prefix("result")).unwrap_or_default();
-    let code = if result.contains("dead letters") { 3 } else { 0 };
+    let code = if result.contains("dead-lettered") { 3 } else { 0 };
     ensure!(
         output.code == code && line.trim() == result && output.out.contains(command),
         "{}{}",
@@ -37,13 +37,13 @@ async fn the_result_names_the_events_that_are_not_in_the_stream() -> Result<()> 
 
     sql_on(&rig, "INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('a', '7', E'b\\nc')").await?;
     until_true(&rig, "EXISTS (SELECT FROM waljet.dead_letter)").await?;
-    let result = "2 of 3 events match their rows; not in the stream: 1 dead letters or parked";
+    let result = "2 of 3 events match their rows; not in the stream: 1 dead-lettered or parked";
     ends_with(&rig, result, "waljet dead-letters list").await?;
 
     rig.relay()?.terminate(LIMIT)?;
     slot_free(&rig).await?;
     insert(&rig, 3..=3).await?;
-    let result = "2 of 4 events match their rows; not in the stream: 1 in flight, 1 dead letters or parked";
+    let result = "2 of 4 events match their rows; not in the stream: 1 in flight, 1 dead-lettered or parked";
     ends_with(&rig, result, "waljet status").await?;
 
     // An operator has decided that this event is not needed.

@@ -51,7 +51,7 @@ async fn all_commands_work_without_the_functions_and_when_they_come_and_go() -> 
     wait_for_count(&rig, "waljet.checkpoint, outbox WHERE pg_visible_in_snapshot(xid, snapshot::pg_snapshot)", 14)
         .await?;
     let verified = run_cli(&rig, &["verify"]).await?;
-    ensure!(verified.code == 3 && verified.out.contains("13 stored, 1 dead letters or parked"), "{}", verified.out);
+    ensure!(verified.code == 3 && verified.out.contains("13 stored, 1 dead-lettered or parked"), "{}", verified.out);
     done(&rig, &["replay", "--aggregate", "order/1", "--yes"]).await?;
     stored(&rig, 26).await?;
     done(&rig, &["retention", "--yes"]).await?;

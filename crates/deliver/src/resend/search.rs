@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use waljet_event::headers::MARKER_REASON;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, counted};
 use waljet_stream::Event;
 use waljet_stream::reader::{Gap, Position, Stream};
 
@@ -107,7 +107,10 @@ impl EventSearch {
             Some(Ok(Some(found))) => return Ok(found),
             Some(Err(fault)) => return Err(fault),
             Some(Ok(None)) => "in the stream".to_owned(),
-            None => format!("among its last attempts and the last {} messages", kept_sequences.end - searched_from),
+            None => format!(
+                "among its last attempts and the last {}",
+                counted(kept_sequences.end - searched_from, "message")
+            ),
         };
         Err(Fault::new(
             EVENT,

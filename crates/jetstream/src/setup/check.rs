@@ -6,7 +6,7 @@ mod publisher_mode;
 use futures_util::future::BoxFuture;
 use waljet_fault::Remedy::Init;
 use waljet_fault::hint::command;
-use waljet_fault::{Action, Check, Fault, Finding, Hint, hint, shell_word};
+use waljet_fault::{Action, Check, Fault, Finding, Hint, counted, hint, shell_word};
 
 use crate::connect::api::{ClusterInfo, JetStreamApi, StreamInfo, nanos};
 use crate::connect::api_error::ApiError;
@@ -63,7 +63,7 @@ pub fn check<'a>(
         let state = &info.state;
         checks.push(Check::good(
             name,
-            format!("{} messages, {} bytes, last sequence {}", state.messages, state.bytes, state.last_seq),
+            format!("{}, {} bytes, last sequence {}", counted(state.messages, "message"), state.bytes, state.last_seq),
         ));
         checks.extend(subjects(&info, options, nats.inbox_prefix.as_deref()));
         checks.extend(overlaps(&api, options).await);
@@ -195,8 +195,11 @@ fn fullness(StreamInfo { config, state, .. }: &StreamInfo, stream: &str) -> Opti
     let is_full =
         reaches(config.max_msgs, state.messages + 1) || reaches(config.max_bytes, state.bytes + MIN_EVENT_BYTES);
     (is_full && config.discard == "new").then(|| {
-        let what =
-            format!("stream {stream:?} is at its limit with {} messages and {} bytes", state.messages, state.bytes);
+        let what = format!(
+            "stream {stream:?} is at its limit with {} and {} bytes",
+            counted(state.messages, "message"),
+            state.bytes
+        );
         let fault = Fault::acting(error::STREAM_FULL, Action::Retry, what);
         Check::fault("stream limits", fault.with_advice(error::remedy(error::STREAM_FULL, stream).map(Hint::from)))
     })
@@ -292,9 +295,9 @@ fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
         warn(
             "stream messages per subject",
             if config.discard_new_per_subject && config.discard == "new" {
-                format!("each subject stores only {max} events; later events wait, also on other subjects")
+                format!("each subject stores only {}; later events wait, also on other subjects", counted(max, "event"))
             } else {
-                format!("only the last {max} events of each subject are kept")
+                format!("each subject keeps only its last {}", counted(max, "event"))
             },
             edit("--max-msgs-per-subject=-1").into(),
         );

@@ -5,7 +5,7 @@
 
 use futures_util::future::BoxFuture;
 use serde_json::Value;
-use waljet_fault::{Check, Fault, Hint, shell_word};
+use waljet_fault::{Check, Fault, Hint, counted, shell_word};
 
 use crate::Client;
 use crate::connect::api::{JetStreamApi, StreamInfo};
@@ -35,7 +35,10 @@ pub fn check_for_readers<'a>(
         if (1..consumers).contains(&max) {
             let hint =
                 format!("create the stream with a max_consumers of {consumers} more than your own applications need");
-            checks.push(warning(format!("allows {max} consumers, and the deliverer needs {consumers}"), hint.into()));
+            checks.push(warning(
+                format!("allows {}, and the deliverer needs {consumers}", counted(max, "consumer")),
+                hint.into(),
+            ));
         }
         Ok(checks)
     })
@@ -54,7 +57,7 @@ fn skips_sequences(info: &StreamInfo, stream: &str) -> Option<(String, String)> 
     }
     let refuses_instead = config.discard_new_per_subject && config.discard == "new";
     (config.max_msgs_per_subject > 0 && !refuses_instead).then(|| {
-        let why = format!("keeps only {} messages of each subject", config.max_msgs_per_subject);
+        let why = format!("keeps only {} of each subject", counted(config.max_msgs_per_subject, "message"));
         (why, format!("nats stream edit {} --max-msgs-per-subject=-1", shell_word(stream)))
     })
 }

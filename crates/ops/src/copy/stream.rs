@@ -4,7 +4,7 @@
 //! recognized by their creation times, which the database has recorded.
 
 use waljet_event::Timestamp;
-use waljet_fault::{Fault, shell_operand};
+use waljet_fault::{Fault, counted, shell_operand};
 use waljet_jetstream::error::{STREAM_MISSING, STREAM_OVERLAP};
 use waljet_jetstream::{NatsOptions, open_stream};
 use waljet_job::halt;
@@ -29,7 +29,9 @@ pub(super) async fn check(relay: &RelayOptions, known_times: &[Timestamp], must_
     if must_be_new && stream.last > 0 {
         let remove = format!("nats stream rm {}", shell_operand(name));
         let hint = format!("{OWN_STREAM_HINT}; only if the stream is left from an earlier copy, remove it: {remove}");
-        return Err(refused(name, &format!("has stored {} messages, expected a new stream", stream.last)).hint(hint));
+        return Err(
+            refused(name, &format!("has stored {}, expected a new stream", counted(stream.last, "message"))).hint(hint)
+        );
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ use waljet_deliver::{PauseCause, TargetStatus};
 use waljet_event::Timestamp;
 use waljet_fault::Remedy::StartDeliverer;
 use waljet_fault::hint::command;
-use waljet_fault::{Hint, Runner, hint, shell_operand, shell_option};
+use waljet_fault::{Hint, Runner, counted, hint, shell_operand, shell_option};
 use waljet_jetstream::DurableConsumer;
 use waljet_job::now;
 use waljet_job::units::format_duration;
@@ -84,7 +84,7 @@ pub(crate) fn of_durable(consumer: &DurableConsumer, last_sequence: u64) -> Opti
         return Some(problem(Stuck, "ahead of the stream", what).hint(seek));
     }
     if let Some(stuck) = consumer.stuck_on {
-        let times = stuck.deliveries.map_or_else(|| "repeatedly".to_owned(), |times| format!("{times} times"));
+        let times = stuck.deliveries.map_or_else(|| "repeatedly".to_owned(), |times| counted(times, "time"));
         let what = format!(
             "the message at sequence {} was delivered {times}, and the consumer is behind by {}",
             stuck.sequence,
@@ -116,7 +116,7 @@ pub(super) fn of_webhooks(config: &Config, webhooks: &Webhooks, unread_since: Op
     let ends_with_problem = webhooks.targets.last().is_some_and(|last| of_target(&last.status).is_some());
     let unlisted = webhooks.target_count.saturating_sub(webhooks.targets.len() as u64);
     let unlisted_problem = (ends_with_problem && unlisted > 0).then(|| {
-        let what = format!("{unlisted} more targets are not listed, and may have problems, too");
+        let what = format!("the list omits {}, which may have problems, too", counted(unlisted, "more target"));
         Problem::new(SystemPart::Webhooks, "", Attention, "not listed", what).hint(command("targets list"))
     });
     let deliverer_problems = stopped.into_iter().chain(behind).chain(webhooks.loss.as_deref().map(of_loss));

@@ -18,7 +18,7 @@ use serde::Serialize;
 use waljet_config::Config;
 use waljet_event::Timestamp;
 use waljet_fault::hint::command;
-use waljet_fault::{Fault, Hint, hint};
+use waljet_fault::{Fault, Hint, counted, hint};
 use waljet_job::Reporter;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::error::DEAD_LETTERS_MISSING;
@@ -139,9 +139,10 @@ pub(super) async fn run(
         results.findings.all.iter().filter(|found| found.row.is_some() && found.message.is_none()).count();
     // Rows without a message cannot be paged through, so warn if there may be more of them.
     if !results.has_the_id() && rows_without_message >= request.limit {
-        results
-            .warnings
-            .push(hint!("only the newest {rows_without_message} rows of the outbox are listed; it may have more"));
+        results.warnings.push(hint!(
+            "the list has only the newest {} of the outbox; it may have more",
+            counted(rows_without_message, "row")
+        ));
     }
     // A timer that has fired during the search is listed only as an event.
     results.timers.retain(|timer| results.findings.get(&timer.names.id).is_none());
@@ -208,7 +209,11 @@ impl Results {
             Ok((with_id, mut of_aggregate)) => {
                 if of_aggregate.len() > *limit {
                     of_aggregate.truncate(*limit);
-                    self.warnings.push(hint!("only {limit} timers are listed; for all: {}", command("timers list")));
+                    self.warnings.push(hint!(
+                        "the list has only {}; for all: {}",
+                        counted(limit, "timer"),
+                        command("timers list")
+                    ));
                 }
                 self.id = with_id.as_ref().map(|timer| timer.names.id.clone());
                 self.timers = with_id.into_iter().chain(of_aggregate).collect();
@@ -284,8 +289,11 @@ impl Results {
             self.warnings.push(hint!("the dead letters could not be read: {}", explain_read_failure(&fault)));
         }
         if left_out > 0 {
-            self.warnings
-                .push(hint!("{left_out} more dead letters are not listed: {}", command("dead-letters list --all")));
+            self.warnings.push(hint!(
+                "the list omits {}: {}",
+                counted(left_out, "more dead letter"),
+                command("dead-letters list --all")
+            ));
         }
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use tokio_postgres::SimpleQueryRow;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, counted};
 use waljet_pipeline::error::DROP_SLOT_WARNING;
 
 use crate::connect::control_connection::ControlConnection;
@@ -47,7 +47,7 @@ pub(crate) async fn read(control: &ControlConnection, slot: &str) -> Result<Vec<
     let old = old_transactions(control, PREPARED_AGE_THRESHOLD, OPEN_AGE_THRESHOLD).await?;
     let mut all: Vec<WalHolder> = old.iter().take(MAX_REPORTED).map(OldTransaction::holder).collect();
     all.extend((old.len() > MAX_REPORTED).then(|| WalHolder {
-        what: format!("{} more transactions", old.len() - MAX_REPORTED),
+        what: counted(old.len() - MAX_REPORTED, "more transaction"),
         remedy: "the views pg_stat_activity and pg_prepared_xacts list them".to_owned(),
     }));
     let sql = format!(

@@ -315,7 +315,7 @@ fn consumer_table(all: &[ConsumerState]) -> String {
                 (None, _, None) => "-".to_owned(),
                 (None, Some(0), _) if consumer.waiting == 0 => "0".to_owned(),
                 (None, None | Some(0), Some(seconds)) => format!("{seconds:.0} s"),
-                (None, Some(messages), Some(seconds)) => format!("{messages} messages, {seconds:.0} s"),
+                (None, Some(messages), Some(seconds)) => format!("{}, {seconds:.0} s", counted(messages, "message")),
             };
             // NATS does not report which client reads a durable consumer.
             let (database, nobody) =
@@ -381,7 +381,7 @@ fn format_move(consumers::Move { name, from, to, left_behind, messages, moved }:
     labelled_lines([
         ("consumer", name.clone()),
         ("stream", stream),
-        ("left behind", left_behind.map_or("unknown".to_owned(), |messages| format!("{messages} unread messages"))),
+        ("left behind", left_behind.map_or("unknown".to_owned(), |messages| counted(messages, "unread message"))),
         ("messages", format!("{messages} to read, including those of other subjects")),
     ])
 }

@@ -6,6 +6,7 @@
 
 use clap::Args;
 use waljet_config::typed_database;
+use waljet_fault::counted;
 use waljet_job::{Exit, Failure};
 use waljet_ops::copy::{self, Scope, Separation};
 use waljet_ops::served;
@@ -82,8 +83,9 @@ fn separation_text(separation: &Separation) -> String {
     let Unfinished { relay, consumers, targets } = separation.removed_events;
     let counts = format!("{relay} of the relay, {consumers} of consumers and {targets} of targets");
     rows.push(("unfinished events", format!("{counts} {removed}")));
-    let skipped =
-        |rows| format!("all {rows} rows would be skipped, including those that are not published or processed yet");
+    let skipped = |rows| {
+        format!("{} would be skipped, including any that are not published or processed yet", counted(rows, "row"))
+    };
     rows.extend(separation.skipped_rows.filter(|rows| *rows > 0).map(|rows| ("outbox", skipped(rows))));
     if separation.done {
         rows.push(("other events", "are skipped, including those that were not published or processed yet".to_owned()));

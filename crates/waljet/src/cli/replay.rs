@@ -5,6 +5,7 @@ use std::num::NonZeroU32;
 
 use clap::{ArgGroup, Args};
 use waljet_event::Timestamp;
+use waljet_fault::counted;
 use waljet_job::units::human_bytes;
 use waljet_job::{Exit, Failure};
 use waljet_ops::replay::{self, Commit, ReplayPlan};
@@ -167,12 +168,15 @@ fn text(plan: &ReplayPlan, run: &str) -> String {
     rows.extend(plan.first.as_ref().map(|first| ("first", commit(first) + early_start_note)));
     rows.extend(plan.last.as_ref().map(|last| ("last", commit(last))));
     if plan.refused > 0 {
-        rows.push(("left out", format!("{} rows that can never be published", plan.refused)));
+        rows.push(("left out", format!("{} that can never be published", counted(plan.refused, "row"))));
     }
     rows.extend(plan.omissions().iter().map(|what| ("not included", printed(what))));
     rows.push(("to", format!("stream {}, subjects {}", plan.stream, plan.subjects)));
     rows.extend(plan.copied_to.iter().map(|copier| ("and to", copier.to_string())));
-    rows.push(("rate", plan.rate.map_or_else(|| "no limit".to_owned(), |rate| format!("{rate} events a second"))));
+    rows.push((
+        "rate",
+        plan.rate.map_or_else(|| "no limit".to_owned(), |rate| format!("{} a second", counted(rate, "event"))),
+    ));
     labelled_lines(rows)
 }
 

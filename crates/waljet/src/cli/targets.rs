@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::{ArgGroup, Args, Subcommand};
 use waljet_deliver::{Attempt, Cursor, PauseCause, Time};
 use waljet_event::Timestamp;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, counted};
 use waljet_job::{Exit, Failure};
 use waljet_ops::servers::ServerAccess;
 use waljet_ops::targets::{
@@ -173,7 +173,7 @@ pub(crate) fn run(global: &Global, args: &TargetsArgs) -> Result<Exit, Failure> 
         }
         Command::Resend { target, .. } => {
             global.print(block_on(targets.resend_dead(&target.name, caller()))?, json, |resent| {
-                format!("{} gets its {} dead letters again\n", plain_text(&resent.name), resent.dead_letters)
+                format!("{} gets its {} again\n", plain_text(&resent.name), counted(resent.dead_letters, "dead letter"))
             })
         }
         Command::AcceptKey { yes } => {
@@ -310,7 +310,11 @@ fn format_pause(Pause { name, waiting, .. }: &Pause) -> String {
 
 fn format_resend(Resend { name, messages, partial, .. }: &Resend) -> String {
     let partial = if *partial { "partial: some of these events may no longer be in the stream\n" } else { "" };
-    format!("{} gets its events among the last {messages} messages of the stream again\n{partial}", plain_text(name))
+    format!(
+        "{} gets its events among the last {} of the stream again\n{partial}",
+        plain_text(name),
+        counted(messages, "message")
+    )
 }
 
 fn format_key_acceptance(acceptance: &KeyAcceptance) -> String {

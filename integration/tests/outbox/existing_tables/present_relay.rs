@@ -25,7 +25,7 @@ async fn a_reader_learns_without_init_whether_events_are_lost_or_that_nobody_can
         ("", "", [3, 3, 0], "[]"),
         ("- - -", "", [3, 0, 3], "have no ids"),
         ("a b c", "", [3, 0, 3], "no message has the id of a row"),
-        ("1 - 3", "", [3, 1, 0], "among the 1 messages"),
+        ("1 - 3", "", [3, 1, 0], "among the 1 message "),
         ("1 3", "UPDATE outbox SET topic = 'others.x' WHERE id = 2", [3, 0, 1], "route.subjects"),
         ("1 2 3", "DELETE FROM outbox", [3, 0, 0], "deletes its rows"),
     ] {

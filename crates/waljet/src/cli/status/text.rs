@@ -106,7 +106,7 @@ fn readiness(RunningRelay { ready, details, .. }: &RunningRelay, has_failing_dis
             rows.push(("standby", format!("has waited {seconds:.0} s to take over")));
         } else {
             let next = next_attempt_seconds.map(|next| format!(", again in {next:.1} s")).unwrap_or_default();
-            rows.push(("retries", format!("{end} failed {attempts} times in {seconds:.0} s{next}")));
+            rows.push(("retries", format!("{end} failed {} in {seconds:.0} s{next}", counted(attempts, "time"))));
         }
     }
     rows
@@ -177,11 +177,15 @@ fn consumer(Consumer { name, lag_seconds, waiting, dead_letters }: &Consumer) ->
 
 /// Formats the statistics of read-backs, in which the relay reads the stream to learn which events are already stored.
 fn read_back(SinkEnd { read_back: last, read_backs: all, .. }: &SinkEnd) -> Vec<StatusLine> {
-    let read = format!("{} messages in {} read-backs and {:.1} s", all.messages, all.count, all.seconds);
+    let read =
+        format!("{} in {} and {:.1} s", counted(all.messages, "message"), counted(all.count, "read-back"), all.seconds);
     let unknown = last.as_ref().and_then(|last| last.missing.as_ref()).filter(|_| all.unsure > 0).map(|missing| {
-        ("not known", format!("{missing}; {} events were sent without knowing whether they are stored", all.unsure))
+        (
+            "not known",
+            format!("{missing}; {} sent without knowing whether the stream has them", counted(all.unsure, "event")),
+        )
     });
-    [("read back", format!("{read}, {} events found", all.found))].into_iter().chain(unknown).collect()
+    [("read back", format!("{read}, {} found", counted(all.found, "event")))].into_iter().chain(unknown).collect()
 }
 
 fn checkpoint(store: &str, confirmed_lsn: Option<&String>, fault: Option<&Retries>) -> StatusLine {
@@ -275,7 +279,7 @@ lag           16 B, 2.5 s, oldest unacknowledged 1.2 s
 in flight     3 of 1024 events, 2.0 KiB of 8.0 MiB
 events        7 stored since start, 1 already stored
 read back     12 messages in 2 read-backs and 1.2 s, 4 events found
-not known     messages were removed; 3 events were sent without knowing whether they are stored
+not known     messages were removed; 3 events sent without knowing whether the stream has them
 checkpoint    postgres, position 0/10
 dead letters  0 open at the relay
 slot          does not exist, or cannot be read
