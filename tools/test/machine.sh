@@ -129,6 +129,7 @@ obstacle() {
     movable-time-zones) can_hide_time_zones || echo "this PostgreSQL has its own time zones, or cannot be moved" ;;
     pg_*) [ -x "$WALJET_PG_BIN/$1" ] || echo "this PostgreSQL has no $1" ;;
     small-disk) can_mount 2>/dev/null || echo "the kernel does not let users mount a small disk" ;;
+    network-namespace) unshare --net ip link >/dev/null 2>&1 || echo "only root can create a network namespace, with unshare and ip" ;;
     installed-*) command -v "${1#installed-}" >/dev/null || echo "there is no ${1#installed-}" ;;
     # Any other failure, such as a recipe that does not compile, has to fail its tests.
     *) with_progress "fetching what the recipes in $1 need" fetch_recipes "$1" || [ $? != 77 ] ||

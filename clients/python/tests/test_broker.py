@@ -64,28 +64,34 @@ def test_the_login_in_a_url_is_decoded(
         server.kill()
 
 
-@pytest.mark.parametrize(("scheme", "warnings"), [("nats", 0), ("tls", 1)])
-def test_plain_text_in_spite_of_the_url_is_logged(
-    scheme: str, warnings: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize(
+    ("urls", "has_context", "is_refused"),
+    [
+        ("nats://{0}", False, False),
+        ("tls://{0}", False, True),
+        ("nats://{0},tls://{0}", False, True),
+        ("nats://{0}", True, True),
+    ],
+)
+def test_a_server_without_tls_gets_no_login_if_tls_is_configured(
+    urls: str, has_context: bool, is_refused: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     server = Nats(tmp_path, program("WALJET_NATS_SERVER"))
-    # Since 2.17, nats-py itself refuses such a server.
-    refusal = "secure connection not available"
+    options: dict[str, object] = {"servers": urls.format(server.url.removeprefix("nats://"))}
+    if has_context:
+        options["tls"] = ssl.create_default_context()
 
     async def connect() -> None:
-        broker = Broker("w", server.url.replace("nats", scheme, 1), ignore)
+        broker = Broker("w", options, ignore)
         connecting = asyncio.create_task(broker.stay_connected())
-        async with asyncio.timeout(PATIENCE):
-            while not broker.connected and refusal not in caplog.text:
-                assert not connecting.done()
-                await asyncio.sleep(0.01)
+        await until(lambda: broker.connected or connecting.done() or "secure connection not available" in caplog.text)
+        assert not connecting.done() and broker.connected != is_refused
         await broker.close()
 
     try:
         asyncio.run(connect())
     finally:
         server.kill()
-    assert caplog.text.count("is not encrypted") + caplog.text.count(refusal) == warnings
 
 
 def test_the_log_says_when_the_server_is_back(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

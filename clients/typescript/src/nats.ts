@@ -19,14 +19,19 @@ export function connectionOptions(
   log: Pick<Log, "info">,
 ): ConnectionOptions {
   const { servers, ...given }: ConnectionOptions = typeof nats === "string" ? {} : (nats ?? {});
-  if (servers) return { ...DEFAULTS, ...given, servers };
+  if (servers) return { ...DEFAULTS, ...given, ...tlsOf([servers].flat(), given), servers };
   if (given.port) return { ...DEFAULTS, ...given };
   const text = (typeof nats === "string" && nats) || process.env.NATS_URL || localServer(log);
   const urls = text.split(",").map((server) => parseUrl(server.trim()));
   // The client takes neither a login nor TLS from a URL, as the clients of other languages do.
   const login = given.user || given.token || given.authenticator ? {} : loginOf(urls);
-  const tls = urls.some((url) => url.protocol === "tls:") ? { tls: {} } : {};
-  return { ...DEFAULTS, ...login, ...tls, ...given, servers: urls.map((url) => url.host) };
+  const tls = tlsOf(urls.map(String), given);
+  return { ...DEFAULTS, ...login, ...given, ...tls, servers: urls.map((url) => url.host) };
+}
+
+/** Requires TLS for all servers if any URL asks for it. */
+function tlsOf(urls: string[], given: ConnectionOptions): ConnectionOptions {
+  return urls.some((url) => /^\s*tls:\/\//i.test(url)) ? { tls: given.tls ?? {} } : {};
 }
 
 function localServer(log: Pick<Log, "info">): string {

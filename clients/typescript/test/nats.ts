@@ -29,6 +29,14 @@ test("options of NATS that name no server are added to NATS_URL", (t) => {
   }
 });
 
+test("a tls:// URL requires TLS wherever it is given", () => {
+  for (const nats of ["nats://a:1,tls://b:1", { servers: "tls://a:1" }, { servers: ["a:1", "tls://b:1"], tls: null }]) {
+    assert.deepEqual(connectionOptions(nats, log).tls, {});
+  }
+  assert.deepEqual(connectionOptions({ servers: "tls://a:1", tls: { caFile: "ca" } }, log).tls, { caFile: "ca" });
+  assert.equal(connectionOptions({ servers: "nats://a:1" }, log).tls, undefined);
+});
+
 test("the server of waljet dev counts only if no other is named", (t) => {
   for (const [folder, text] of Object.entries({ dev: '{"nats_url": "nats://dev:1"}', "dev/billing": "null" })) {
     mkdirSync(join(scratch, folder, ".waljet"), { recursive: true });

@@ -380,17 +380,19 @@ const SERVICE_NAME: &str = "service.name";
 
 /// Builds `[nats]`.
 fn build_nats(values: &Effective) -> NatsOptions {
+    let tls = TlsOptions {
+        required: values.bool("nats.tls.required"),
+        first: values.bool("nats.tls.first"),
+        ca_file: values.path("nats.tls.ca"),
+        cert_file: values.path("nats.tls.cert"),
+        key_file: values.path("nats.tls.key"),
+    };
     NatsOptions {
         servers: values.urls("nats.url"),
         servers_file: values.file("nats.url"),
         auth: build_auth(values),
-        tls: TlsOptions {
-            required: values.bool("nats.tls.required"),
-            first: values.bool("nats.tls.first"),
-            ca_file: values.path("nats.tls.ca"),
-            cert_file: values.path("nats.tls.cert"),
-            key_file: values.path("nats.tls.key"),
-        },
+        // The built-in server listens only on loopback, and has no certificate.
+        tls: if values.has_own_nats { TlsOptions::default() } else { tls },
         domain: values.text_if("nats.domain"),
         api_prefix: values.text_if("nats.api_prefix"),
         inbox_prefix: values.text_if("nats.inbox_prefix"),

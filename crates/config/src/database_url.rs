@@ -61,7 +61,7 @@ impl DatabaseUrl {
         let Ok(given) = Conninfo::parse(&text) else { return Ok(Self { text, ignored: Vec::new() }) };
 
         let (address, query) = split_at_query(rest);
-        let (mut options, ignored) = libpq_options(query, &given);
+        let (mut options, ignored) = libpq_options(query, &given, url.starts_with("jdbc:"));
         for name in ["user", "host"].into_iter().filter(|name| given.get(name).is_none()) {
             let encoded = |value: String| format!("{name}={}", utf8_percent_encode(&value, NON_ALPHANUMERIC));
             options.extend(default(name, &given).map(encoded));
@@ -96,12 +96,13 @@ fn split_at_query(rest: &str) -> (&str, &str) {
 }
 
 /// Returns the libpq options as `name=value` (the last occurrence of a name wins), and the names of ignored options.
-fn libpq_options(query: &str, given: &Conninfo) -> (Vec<String>, Vec<String>) {
+fn libpq_options(query: &str, given: &Conninfo, is_jdbc: bool) -> (Vec<String>, Vec<String>) {
     let (mut options, mut ignored) = (Vec::new(), Vec::new());
     let mode = |value: &str| format!("sslmode={}", ssl_mode(value));
     for (name, value) in query.split('&').filter_map(|option| option.split_once('=')) {
         match &*percent_decode_str(name).decode_utf8_lossy() {
-            // node-postgres and asyncpg have this option. It is put first, so that a later `sslmode` overrides it.
+            // JDBC, node-postgres and asyncpg have this option. It is put first, so that `sslmode` overrides it.
+            "ssl" if is_jdbc && value.eq_ignore_ascii_case("true") => options.insert(0, mode("verify-full")),
             "ssl" => options.insert(0, mode(value)),
             "sslmode" => options.push(mode(value)),
             // Prisma's option. `strict` is translated after the loop, and the other value needs nothing.
@@ -196,6 +197,9 @@ mod tests {
             ("sslaccept=accept_invalid_certs", SslMode::Prefer),
         ] {
             assert_eq!(options(&format!("postgres://u@h/d?{query}")).unwrap().ssl_mode, mode, "{query}");
+        }
+        for (query, mode) in [("ssl=true", SslMode::VerifyFull), ("sslmode=require&ssl=true", SslMode::Require)] {
+            assert_eq!(options(&format!("jdbc:postgresql://h/d?{query}")).unwrap().ssl_mode, mode, "{query}");
         }
         assert_eq!(options("postgres://u@h/d?sslcert=ca.pem").unwrap().ssl_root_cert, Some("ca.pem".into()));
     }

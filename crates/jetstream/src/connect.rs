@@ -6,7 +6,7 @@ pub(crate) mod api;
 pub(crate) mod api_error;
 pub(crate) mod client;
 pub(crate) mod credentials;
-mod encryption;
+pub(crate) mod encryption;
 pub(crate) mod raw_connection;
 pub(crate) mod stored;
 pub(crate) mod version;

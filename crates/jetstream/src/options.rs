@@ -188,7 +188,7 @@ pub enum Auth {
 /// Encryption.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsOptions {
-    /// Whether to reject a server without encryption.
+    /// Whether to reject a server without encryption even if no file and no address asks for TLS.
     pub required: bool,
     /// Whether to start encryption before the server's first message (`handshake_first` on the server).
     pub first: bool,

@@ -13,6 +13,7 @@ use crate::connect::api::{JetStreamApi, nanos};
 use crate::connect::api_error::ApiError;
 use crate::connect::client::{addresses, connect};
 use crate::connect::credentials::Credentials;
+use crate::connect::encryption;
 use crate::connect::version::{Version, version};
 use crate::error;
 use crate::options::NatsOptions;
@@ -63,7 +64,7 @@ impl TestStream {
         let client = connect(nats).await?;
         let servers = addresses(nats, &[])?;
         let server = servers.first().ok_or_else(|| Fault::new(error::OPTIONS, "nats.url names no server"))?;
-        if client.server_info().tls_required || nats.tls.required || nats.tls.first {
+        if client.server_info().tls_required || encryption::is_required(nats, &servers) || nats.tls.first {
             let what = format!("{} requires TLS, but the test has to inspect the consumer's traffic", nats.describe());
             return Err(Fault::new(error::OPTIONS, what).hint(USE_TEST_SERVER_HINT));
         }

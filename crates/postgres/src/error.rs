@@ -473,6 +473,15 @@ pub(crate) fn unbound() -> Fault {
     )
 }
 
+/// Returns the fault for a server on another machine that asks for the password in clear text without TLS.
+pub(crate) fn exposed_password() -> Fault {
+    let what = "the server asks for the password in clear text, but the connection to it is not encrypted";
+    Fault::new(TLS, what).hint(
+        "set ssl = on on the server, or use scram-sha-256 in pg_hba.conf; if the network is trusted, set \
+         sslmode=disable",
+    )
+}
+
 /// Returns the fault for a confirmed LSN that the server's WAL does not contain, as after a restore.
 #[must_use]
 pub(crate) fn wal_behind(confirmed: Confirmed, server: &Identity) -> Fault {

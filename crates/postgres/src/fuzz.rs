@@ -8,7 +8,7 @@ use waljet_pgoutput::ReplicationMessage;
 
 use crate::connect::options::ConnectOptions;
 use crate::connect::server_error::ServerError;
-use crate::connect::wire::Wire;
+use crate::connect::wire::{Channel, Wire};
 use crate::error;
 
 /// A timeout that never expires, since all input is already in memory.
@@ -20,7 +20,9 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
 ///
 /// The fault that the relay would report.
 pub async fn session(received: &[u8], options: &ConnectOptions) -> Result<(), Fault> {
-    let mut wire = Wire::start(join(received, sink()), options, &options.endpoints()[0], None, LOGIN_TIMEOUT).await?;
+    let mut wire =
+        Wire::start(join(received, sink()), options, &options.endpoints()[0], Channel::default(), LOGIN_TIMEOUT)
+            .await?;
     wire.query("ask", "SELECT 1").await?;
     wire.copy_both("start", "START_REPLICATION").await?;
     loop {

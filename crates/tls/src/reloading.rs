@@ -17,10 +17,7 @@ use crate::{PreparedTls, SettingNames, TlsSettings, Verify};
 
 impl TlsSettings<'_> {
     /// Like `prepare_for`, but the result reads the files again in each handshake.
-    ///
-    /// The result sets `verified` whenever it accepts a server certificate. This helps with a client library that does
-    /// not report whether it uses TLS.
-    pub fn prepare_reloading(&self, hosts: &[&str], verified: Arc<AtomicBool>) -> Result<PreparedTls, Fault> {
+    pub fn prepare_reloading(&self, hosts: &[&str]) -> Result<PreparedTls, Fault> {
         let PreparedTls { mut config, explainer } = self.prepare_for(hosts)?;
         let provider = Arc::clone(config.crypto_provider());
         let files = Arc::new(ReloadingFiles {
@@ -32,7 +29,6 @@ impl TlsSettings<'_> {
             signatures: Verifier::new(self, Arc::clone(&provider), hosts)?,
             provider,
             asked: Arc::clone(&explainer.asked),
-            verified,
         });
         config.dangerous().set_certificate_verifier(files.clone());
         config.client_auth_cert_resolver = files;
@@ -55,8 +51,6 @@ struct ReloadingFiles {
     signatures: Verifier,
     /// Set when the server asks for a client certificate.
     asked: Arc<AtomicBool>,
-    /// Whether the last server certificate was accepted.
-    verified: Arc<AtomicBool>,
 }
 
 impl ReloadingFiles {
@@ -91,9 +85,7 @@ impl ServerCertVerifier for ReloadingFiles {
         let hosts: Vec<&str> = self.hosts.iter().map(String::as_str).collect();
         let verifier = Verifier::new(&self.session(), Arc::clone(&self.provider), &hosts);
         let verifier = verifier.map_err(|fault| Error::General(fault.summary()))?;
-        let result = verifier.verify_server_cert(certificate, intermediates, name, ocsp, now);
-        self.verified.store(result.is_ok(), Ordering::Relaxed);
-        result
+        verifier.verify_server_cert(certificate, intermediates, name, ocsp, now)
     }
 
     fn verify_tls12_signature(

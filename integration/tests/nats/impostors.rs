@@ -12,11 +12,10 @@ use tokio::time::timeout;
 use tokio_postgres::NoTls;
 use waljet_consumer::{Database, Nats};
 use waljet_integration::{LIMIT, insert, newest, oldest, run_cli, run_cli_with};
-use waljet_testbed::{Authority, Rig, wait_for};
+use waljet_testbed::{Authority, Rig};
 
 use crate::postgres::tls_server;
 
-const PLAIN_TEXT: &str = "is not encrypted, although TLS is configured";
 const GREETING: &[u8] = b"INFO {\"max_payload\":1000}\r\n";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -39,7 +38,6 @@ async fn an_announced_server_gets_no_login_of_the_program_without_tls() -> Resul
         rig.relay()?.kill()?;
     }
     ensure!(wrong.is_empty(), "a login in plain text: {wrong:?}");
-    ensure!(!rig.log().contains(PLAIN_TEXT), "{}", rig.log());
     Ok(())
 }
 
@@ -71,8 +69,8 @@ async fn a_relay_moves_to_an_announced_server_that_has_tls() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn plain_text_beside_a_setting_of_tls_works_with_a_warning() -> Result<()> {
-    let (mut rig, authority) = (newest().await?, Authority::create()?);
+async fn any_setting_of_tls_requires_tls() -> Result<()> {
+    let (rig, authority) = (newest().await?, Authority::create()?);
     ensure!(run_cli(&rig, &["init", "--with", "dispatch"]).await?.code == 0);
     let secure = Mock::with_tls(&rig, &authority, &[]).await?;
     let broken = Mock::start(|_| async { Ok(()) }).await?;
@@ -80,7 +78,7 @@ async fn plain_text_beside_a_setting_of_tls_works_with_a_warning() -> Result<()>
     let (mixed, upgraded) =
         (format!("tls://{},{}", broken.address, rig.nats.url()), format!("nats://{}", secure.address));
     let (url, ca) = ("WALJET_NATS__URL", ("WALJET_NATS__TLS__CA", ca.as_str()));
-    for (settings, warns) in [
+    for (settings, is_refused) in [
         (vec![], false),
         (vec![ca], true),
         (vec![("WALJET_NATS__TLS__CERT", cert.as_str()), ("WALJET_NATS__TLS__KEY", key.as_str())], true),
@@ -88,17 +86,15 @@ async fn plain_text_beside_a_setting_of_tls_works_with_a_warning() -> Result<()>
         (vec![(url, upgraded.as_str()), ca], false),
     ] {
         let checked = run_cli_with(&rig, &settings, &["check"]).await?;
-        ensure!(checked.code == 0 && checked.out.contains(PLAIN_TEXT) == warns, "{settings:?}: {}", checked.out);
+        ensure!((checked.code != 0) == is_refused, "{settings:?}: {}", checked.out);
     }
-    rig.set("nats.tls.ca", ca.1)?;
-    // A dispatcher has only connections of the client library.
-    rig.start_relay_with(&["dispatch"])?;
-    wait_for("the warning", LIMIT, async || rig.log().contains(PLAIN_TEXT)).await?;
-    rig.relay()?.kill()?;
-    rig.start_relay()?;
-    rig.ready().await?;
-    ensure!(rig.log().matches(PLAIN_TEXT).count() == 2, "each process warns once: {}", rig.log());
-    Ok(())
+    // The same holds for the crate.
+    let database = || Database::new(&rig.postgres.url(), NoTls);
+    let plain = Nats::new(rig.nats.url());
+    for nats in [plain.clone().authorities(ca.1), plain.clone().identity(&cert, &key), Nats::new(&mixed)] {
+        ensure!(Box::pin(waljet_consumer::connect(nats, database()?)).await.is_err());
+    }
+    Ok(Box::pin(waljet_consumer::connect(plain, database()?)).await.map(drop)?)
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -104,40 +104,58 @@ async fn an_sql_connection_reads_only_a_limited_amount_before_the_login() -> Res
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_root_certificate_without_effect_works_with_a_warning() -> Result<()> {
+async fn a_root_certificate_requires_tls_unless_sslmode_says_otherwise() -> Result<()> {
     let mut rig = newest().await?;
     rig.init().await?;
     let authority = Authority::create()?;
     let (ca, url) = (authority.path("ca.crt").display().to_string(), rig.postgres.url());
     let separator = if url.contains('?') { '&' } else { '?' };
-    for (mode, warns) in [("", true), ("&sslmode=prefer", true), ("&sslmode=allow", true), ("&sslmode=disable", false)]
+    for (mode, code, warns) in
+        [("", 3, false), ("&sslmode=prefer", 0, true), ("&sslmode=allow", 0, true), ("&sslmode=disable", 0, false)]
     {
         rig.set("postgres.url", &format!("{url}{separator}sslrootcert={ca}{mode}"))?;
         let checked = run_cli(&rig, &["check"]).await?;
         let has_warning = checked.out.contains("sslrootcert has no effect");
-        ensure!(checked.code == 0 && has_warning == warns, "{mode}: {}{}", checked.out, checked.err);
+        ensure!(checked.code == code && has_warning == warns, "{mode}: {}{}", checked.out, checked.err);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_root_certificate_in_the_home_directory_is_verified_as_libpq_does() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.init().await?;
+    let (ours, other) = (Authority::create()?, Authority::create()?);
+    let home = ours.path("home").display().to_string();
+    std::fs::create_dir_all(format!("{home}/.postgresql"))?;
+    std::fs::copy(ours.path("ca.crt"), format!("{home}/.postgresql/root.crt"))?;
+    for mode in ["require", "verify-ca", "verify-full"] {
+        for (signer, code) in [(&ours, 0), (&other, 3)] {
+            let tls = tls_server(signer, &["postgresql"])?;
+            let _mock = Mock::start(&mut rig, &tls, &format!("sslmode={mode}"), None).await?;
+            let checked = run_cli_with(&rig, &[("HOME", home.as_str())], &["check"]).await?;
+            let is_refused = checked.out.contains("not signed by a trusted authority");
+            ensure!(checked.code == code && is_refused == (code != 0), "{mode}: {}{}", checked.out, checked.err);
+        }
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tls_that_verifies_less_than_libpq_works_with_a_warning() -> Result<()> {
-    const WARNINGS: [&str; 3] = ["anybody's public certificate", "~/.postgresql/root.crt", "confirmed with ALPN"];
+    const WARNINGS: [&str; 2] = ["anybody's public certificate", "confirmed with ALPN"];
     let mut rig = newest().await?;
     rig.init().await?;
     let authority = Authority::create()?;
     let with_alpn = tls_server(&authority, &["postgresql"])?;
     let without_alpn = tls_server(&authority, &[])?;
-    let [ca, home, empty_home] = ["ca.crt", "home", "empty"].map(|name| authority.path(name).display().to_string());
-    std::fs::create_dir_all(format!("{home}/.postgresql"))?;
-    std::fs::copy(&ca, format!("{home}/.postgresql/root.crt"))?;
-    for (options, home, tls, expected) in [
-        ("sslmode=verify-ca".to_owned(), &empty_home, &with_alpn, Some(WARNINGS[0])),
-        (format!("sslmode=verify-ca&sslrootcert={ca}"), &empty_home, &with_alpn, None),
-        ("sslmode=verify-full".to_owned(), &empty_home, &with_alpn, None),
-        ("sslmode=require".to_owned(), &home, &with_alpn, Some(WARNINGS[1])),
-        (format!("sslmode=require&sslrootcert={ca}"), &home, &with_alpn, None),
-        ("sslmode=require".to_owned(), &empty_home, &without_alpn, Some(WARNINGS[2])),
+    let [ca, home] = ["ca.crt", "home"].map(|name| authority.path(name).display().to_string());
+    for (options, tls, expected) in [
+        ("sslmode=verify-ca".to_owned(), &with_alpn, Some(WARNINGS[0])),
+        (format!("sslmode=verify-ca&sslrootcert={ca}"), &with_alpn, None),
+        ("sslmode=verify-full".to_owned(), &with_alpn, None),
+        (format!("sslmode=require&sslrootcert={ca}"), &with_alpn, None),
+        ("sslmode=require".to_owned(), &without_alpn, Some(WARNINGS[1])),
     ] {
         let _mock = Mock::start(&mut rig, tls, &options, None).await?;
         // The variable makes the authority one of those that the machine trusts.
@@ -149,7 +167,7 @@ async fn tls_that_verifies_less_than_libpq_works_with_a_warning() -> Result<()> 
     let _mock = Mock::start(&mut rig, &without_alpn, "sslmode=require", None).await?;
     rig.start_relay()?;
     rig.ready().await?;
-    ensure!(rig.log().matches(WARNINGS[2]).count() == 1, "{}", rig.log());
+    ensure!(rig.log().matches(WARNINGS[1]).count() == 1, "{}", rig.log());
     Ok(())
 }
 

@@ -135,7 +135,7 @@ async fn protections_that_the_environment_demands_in_vain_are_named_by_check_and
     }
     let verified = jdbc(rig.postgres.port(), "ssl=true");
     let out = run_cli_with(&rig, &[("DATABASE_URL", verified.as_str())], &["check"]).await?.out;
-    ensure!(out.contains("JDBC verifies the server's name"), "{out}");
+    ensure!(out.contains("does not offer TLS"), "{out}");
     Ok(())
 }
 

@@ -25,6 +25,18 @@ DEFAULTS = {
 }
 
 
+class _EncryptedClient(Client):
+    """Sends no login without TLS. Before 2.17, the client starts TLS only if the server's greeting demands it."""
+
+    def _connect_command(self) -> bytes:
+        # The client has no public hook between the greeting and the login.
+        scheme = self._current_server.uri.scheme if self._current_server else ""
+        has_tls = scheme == "wss" or (scheme != "ws" and self._server_info.get("tls_required"))
+        if not has_tls and not getattr(self, "_transport_encrypted", False):
+            raise nats.errors.Error("secure connection not available: TLS is configured, so let the server require it")
+        return super()._connect_command()
+
+
 class Broker:
     def __init__(self, name: str, options: str | Mapping[str, Any] | None, receive: Callable[[Msg], Awaitable[None]]):
         given = {"servers": options} if isinstance(options, str) else dict(options or {})
@@ -37,8 +49,9 @@ class Broker:
         callbacks = {"error_cb": self._log, "reconnected_cb": self._log_connection}
         self._options: dict[str, Any] = {**DEFAULTS, "name": name, **callbacks, **given, "servers": servers}
         self._name, self._receive = name, receive
-        self._expects_tls = not given.get("tls_handshake_first") and (bool(given.get("tls")) or "tls://" in str(urls))
-        self._client = Client()
+        needs_tls = not given.get("tls_handshake_first") and (given.get("tls") or "tls://" in str(urls).lower())
+        self._new_client = _EncryptedClient if needs_tls else Client
+        self._client: Client = self._new_client()
         self._inbox = ""
         self._last_error = ""
         self._connecting: asyncio.Task[Any] | None = None
@@ -64,7 +77,7 @@ class Broker:
                 await asyncio.sleep(1)
                 if self._client.is_reconnecting:
                     _abort_former_connection(self._client)
-            self._client, self._inbox = Client(), ""
+            self._client, self._inbox = self._new_client(), ""
 
     async def send(self, subject: str, body: bytes) -> None:
         try:
@@ -99,14 +112,6 @@ class Broker:
         if self._last_error:
             self._last_error = ""
             log(logging.WARNING, self._name, "NATS: connected again")
-        if self._expects_tls and _is_plain_text(self._client):
-            # One warning is enough.
-            self._expects_tls = False
-            log(
-                logging.WARNING,
-                self._name,
-                "NATS: the connection is not encrypted, although TLS is configured; let the server require TLS",
-            )
 
 
 def _abort_former_connection(client: Client) -> None:
@@ -116,14 +121,6 @@ def _abort_former_connection(client: Client) -> None:
     with contextlib.suppress(AttributeError):
         if transport._io_writer.is_closing():
             transport._bare_io_writer.transport.abort()
-
-
-def _is_plain_text(client: Client) -> bool:
-    """Before 2.17, the client starts TLS only if the greeting demands it. No public attribute shows the result."""
-    if getattr(client, "_transport_encrypted", False):
-        return False
-    is_websocket = client.connected_url is not None and client.connected_url.scheme == "wss"
-    return not is_websocket and not getattr(client, "_server_info", {}).get("tls_required")
 
 
 def _local_server(consumer: str) -> str:

@@ -39,7 +39,8 @@ pub(super) const KEYS: &[Key] = &[
     unset(
         "postgres.sslmode",
         ValueKind::Choice(&["disable", "allow", "prefer", "require", "verify-ca", "verify-full"]),
-        "Whether the connection is encrypted, and how the server's certificate is verified. Defaults to `prefer`.",
+        "Whether the connection is encrypted, and how the server's certificate is verified. Defaults to `prefer`, \
+         or to `verify-ca` if `sslrootcert` names a file, or to `verify-full` if it is `system`.",
     ),
     unset(
         "postgres.sslnegotiation",
@@ -50,8 +51,8 @@ pub(super) const KEYS: &[Key] = &[
     unset(
         "postgres.sslrootcert",
         ValueKind::Path,
-        "The CA certificates for verifying the server's certificate. If this is `system` or is not set, waljet uses \
-         the system's trust store.",
+        "The CA certificates for verifying the server's certificate. With `system`, waljet uses the system's trust \
+         store. The default is `~/.postgresql/root.crt` if that file exists, and otherwise the system's trust store.",
     ),
     unset("postgres.sslcert", ValueKind::Path, "The client certificate."),
     unset("postgres.sslkey", ValueKind::Path, "The private key of the client certificate."),

@@ -65,7 +65,12 @@ pub(super) const KEYS: &[Key] = &[
         ValueKind::Text,
         "The prefix for reply subjects, if the NATS user is not allowed to subscribe to `_INBOX.>`.",
     ),
-    key("nats.tls.required", ValueKind::Bool, "false", "Rejects connections without TLS."),
+    key(
+        "nats.tls.required",
+        ValueKind::Bool,
+        "false",
+        "Rejects connections without TLS. A `tls://` URL, `ca` and `cert` each have the same effect.",
+    ),
     key(
         "nats.tls.first",
         ValueKind::Bool,

@@ -2,8 +2,6 @@
 //!
 //! They cause only warnings, because the variables may be intended for another program or another role.
 
-use waljet_postgres::SslMode;
-
 use super::of_database_url;
 use crate::database_url::{DATABASE_URL, exported};
 use crate::{Address, Config};
@@ -43,14 +41,6 @@ impl Config {
         if has_option("channelBinding=require") && !connect.requires_channel_binding() {
             let message = "DATABASE_URL has channelBinding=require, but waljet ignores this option";
             ignored.push((message.to_owned(), REQUIRE_BINDING.to_owned()));
-        }
-        if url.contains("jdbc:")
-            && has_option("ssl=true")
-            && !has_option("sslmode=")
-            && connect.ssl_mode == SslMode::Require
-        {
-            let message = "DATABASE_URL has ssl=true, with which JDBC verifies the server's name, but waljet does not";
-            ignored.push((message.to_owned(), REQUIRE_TLS.to_owned()));
         }
         ignored
     }

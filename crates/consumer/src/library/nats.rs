@@ -38,7 +38,8 @@ pub struct Nats {
 impl Nats {
     /// Names the server, or several ones with commas between them. A URL can have a user and a password, or a token.
     ///
-    /// If all URLs begin with `tls://`, each connection needs TLS, also one to another server of the cluster.
+    /// If any URL begins with `tls://`, each connection needs TLS, also one to another server of the cluster. So it does
+    /// with [`authorities`](Self::authorities) or an [`identity`](Self::identity).
     #[must_use]
     pub fn new(url: impl Into<String>) -> Self {
         Self {
@@ -123,8 +124,6 @@ impl Nats {
         if let Some(seed) = self.nkey {
             options = options.nkey(seed.trim().to_owned());
         }
-        // Without `tls_optional`, the TLS configuration alone would make TLS mandatory.
-        options = if self.tls_first { options.tls_first() } else { options.tls_optional() };
         // A cluster announces IP addresses, which the certificates of its servers may contain instead of a common name.
         options = options.verify_discovered_servers_by_ip();
         if let Some(prefix) = self.inbox_prefix {
@@ -134,6 +133,13 @@ impl Nats {
         options = options.tls_client_config(tls::config(self.authorities.as_deref(), self.identity).map_err(failed)?);
         let urls: Result<Vec<ServerAddr>, _> = self.url.split(',').map(|url| url.trim().parse()).collect();
         let urls = urls.map_err(|error| failed(error.into()))?;
+        let needs_tls = has_certificates || urls.iter().any(ServerAddr::tls_required);
+        options = match (self.tls_first, needs_tls) {
+            (true, _) => options.tls_first(),
+            (false, true) => options.require_tls(true),
+            // Otherwise the TLS configuration alone would make TLS mandatory.
+            (false, false) => options.tls_optional(),
+        };
         // The client ignores the login in a URL.
         let decoded = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
         options = match urls.iter().find_map(|url| Some((url.username()?, url.password()))) {
@@ -144,29 +150,24 @@ impl Nats {
         // The server's greeting lists the other servers of the cluster. If it comes before TLS, anybody on the network
         // can add an address, and the client would send its login there in plain text. So that list is ignored, and
         // `add_announced_servers` adds the servers after connecting, with the right scheme.
-        let expects_tls = has_certificates || urls.iter().any(ServerAddr::tls_required);
-        let distrusts_greeting = expects_tls && !self.tls_first && !urls.iter().any(ServerAddr::is_websocket);
+        let distrusts_greeting = needs_tls && !self.tls_first && !urls.iter().any(ServerAddr::is_websocket);
         if distrusts_greeting {
             options = options.ignore_discovered_servers();
         }
         let client = options.connect(urls.clone()).await.map_err(|error| failed(error.into()))?;
         if distrusts_greeting {
-            if !client.server_info().tls_required && !urls.iter().all(ServerAddr::tls_required) {
-                tracing::warn!("TLS is configured for NATS, but plain text is allowed; begin each URL with tls://");
-            }
             add_announced_servers(&client, urls).await;
         }
         Ok(Requests::new(client, &self.api_prefix))
     }
 }
 
-/// Lets the client reconnect to the other servers of the cluster. They need TLS if this server or a URL asks for it.
+/// Lets the client reconnect to the other servers of the cluster. They need TLS, as this one does.
 async fn add_announced_servers(client: &Client, mut urls: Vec<ServerAddr>) {
     let info = client.server_info();
-    let scheme = if info.tls_required || urls.iter().any(ServerAddr::tls_required) { "tls" } else { "nats" };
     for url in &info.connect_urls {
         let host = url.split_once("://").map_or(url.as_str(), |(_, host)| host);
-        urls.extend(format!("{scheme}://{host}").parse::<ServerAddr>().ok());
+        urls.extend(format!("tls://{host}").parse::<ServerAddr>().ok());
     }
     let _ = tokio::time::timeout(SERVER_LIST_TIMEOUT, client.set_server_pool(urls)).await;
 }

@@ -14,7 +14,7 @@ use std::error::Error;
 use std::future::ready;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_nats::connection::State;
@@ -131,9 +131,9 @@ impl ApiConnection {
                 connect = connect.max_reconnects(servers.len().max(1));
             }
             // Unless the TLS handshake comes first, the server sends its `INFO` in plain text, so the servers that it
-            // advertises could be forged, and async-nats would log in to them without TLS. If TLS is expected, keep
+            // advertises could be forged, and async-nats would log in to them without TLS. If TLS is required, keep
             // async-nats from adding them by itself. They are added below instead.
-            let distrusts_advertised_servers = encryption::is_expected(options, &servers) && !options.tls.first;
+            let distrusts_advertised_servers = encryption::is_required(options, &servers) && !options.tls.first;
             if distrusts_advertised_servers {
                 connect = connect.ignore_discovered_servers();
             }
@@ -202,7 +202,7 @@ pub(crate) fn addresses(options: &NatsOptions, advertised: &[String]) -> Result<
     let mut servers: Vec<ServerAddr> = listed.into_iter().map(address).collect::<Result<_, _>>()?;
     // A cluster advertises addresses without a scheme. They must not turn off the encryption that the configured ones
     // ask for.
-    let needs_tls = options.tls.required || servers.iter().any(ServerAddr::tls_required);
+    let needs_tls = encryption::is_required(options, &servers);
     for server in advertised {
         let parsed = if needs_tls { address(&with_tls(server)) } else { address(server) };
         servers.push(parsed?);
@@ -223,17 +223,11 @@ fn address(server: &str) -> Result<ServerAddr, Fault> {
 fn connect_options(options: &NatsOptions, servers: &[ServerAddr]) -> Result<(ConnectOptions, FailureExplainer), Fault> {
     // Report unreadable credentials now; they are read again for each connection.
     Credentials::read(options, servers)?.into_auth(b"")?;
-    let is_encrypted = Arc::new(AtomicBool::new(false));
-    let PreparedTls { config, explainer } = tls_session(options, Arc::clone(&is_encrypted))?;
+    let PreparedTls { config, explainer } = tls_session(options)?;
+    let needs_tls = encryption::is_required(options, servers);
     let login_options = options.clone();
-    let initial_servers = servers.to_vec();
     let connect = ConnectOptions::with_auth_callback(move |nonce| {
-        // This callback runs at each login. Each TLS handshake sets `is_encrypted`, and each login resets it. So if it
-        // is not set, no handshake preceded this login, and the credentials are sent in plain text.
-        if !is_encrypted.swap(false, Ordering::Relaxed) {
-            encryption::warn_of_plain_text(&login_options, &initial_servers);
-        }
-        // The addresses are read again, too: they may be in a file, and contain the login.
+        // This runs at each login. The addresses are read again, too: they may be in a file, and contain the login.
         let credentials =
             addresses(&login_options, &[]).and_then(|servers| Credentials::read(&login_options, &servers));
         let auth = credentials.and_then(|credentials| credentials.into_auth(&nonce));
@@ -244,13 +238,13 @@ fn connect_options(options: &NatsOptions, servers: &[ServerAddr]) -> Result<(Con
         .connection_timeout(options.connect_timeout)
         .request_timeout(Some(options.connect_timeout))
         .ping_interval(options.ping_interval)
-        .require_tls(options.tls.required)
+        .require_tls(needs_tls)
         // Our verifier also accepts the configured names for an advertised address; see `tls_session`.
         .verify_discovered_servers_by_ip()
         .tls_client_config(config);
     if options.tls.first {
         connect = connect.tls_first();
-    } else if !options.tls.required {
+    } else if !needs_tls {
         // Otherwise the TLS configuration alone would make TLS mandatory.
         connect = connect.tls_optional();
     }
@@ -269,8 +263,8 @@ const NAMES: SettingNames = SettingNames {
 };
 
 /// Builds the TLS configuration from the certificate and key files. The connection that publishes (`raw_connection`)
-/// uses it, too. Each TLS handshake sets `verified`, which tells the caller that the connection is encrypted.
-pub(crate) fn tls_session(options: &NatsOptions, verified: Arc<AtomicBool>) -> Result<PreparedTls, Fault> {
+/// uses it, too.
+pub(crate) fn tls_session(options: &NatsOptions) -> Result<PreparedTls, Fault> {
     let tls = &options.tls;
     let identity = match (&tls.cert_file, &tls.key_file) {
         (Some(certificate), Some(key)) => Some((certificate.as_path(), key.as_path())),
@@ -286,7 +280,7 @@ pub(crate) fn tls_session(options: &NatsOptions, verified: Arc<AtomicBool>) -> R
     let servers = addresses(options, &[])?;
     let hosts: Vec<&str> =
         servers.iter().map(ServerAddr::host).filter(|host| host.parse::<IpAddr>().is_err()).collect();
-    session.prepare_reloading(&hosts, verified)
+    session.prepare_reloading(&hosts)
 }
 
 /// Converts an error of a connection attempt.

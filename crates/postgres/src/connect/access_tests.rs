@@ -20,8 +20,12 @@ use crate::error::{AUTHENTICATION, CONNECT_OPTIONS, TLS, UNREACHABLE};
 const ROLES: &str = "
     CREATE ROLE scram LOGIN REPLICATION PASSWORD 'p:\\ä'; CREATE ROLE word LOGIN REPLICATION PASSWORD 'p';
     CREATE ROLE clear LOGIN REPLICATION PASSWORD 'p'; CREATE ROLE certificate LOGIN REPLICATION;
+    CREATE ROLE nearby LOGIN REPLICATION PASSWORD 'p';
     SET password_encryption = 'md5'; CREATE ROLE old LOGIN REPLICATION PASSWORD 'p'";
-const HBA: [&str; 9] = [
+const HBA: [&str; 12] = [
+    "host all nearby 127.0.0.1/32 password",
+    "host all word 192.0.2.1/32 password",
+    "host all clear 192.0.2.1/32 scram-sha-256",
     "hostssl all scram 127.0.0.1/32 scram-sha-256",
     "hostssl all scram ::1/128 scram-sha-256",
     "hostssl all word 127.0.0.1/32 password",
@@ -59,6 +63,10 @@ struct TestServer {
 
 impl TestServer {
     async fn start() -> Self {
+        Self::listening_on("127.0.0.1, ::1").await
+    }
+
+    async fn listening_on(addresses: &str) -> Self {
         let (ours, others) = (Authority::create().unwrap(), Authority::create().unwrap());
         ours.issue("server", "server", &["DNS:db.test", "IP:127.0.0.1"], Validity::InForce).unwrap();
         let mut options = PostgresOptions::new(&Pair::with_tls().unwrap());
@@ -66,7 +74,7 @@ impl TestServer {
             ("ssl", "on"),
             ("ssl_ca_file", "ca.crt"),
             ("ssl_crl_file", "ca.crl"),
-            ("listen_addresses", "127.0.0.1, ::1"),
+            ("listen_addresses", addresses),
             ("unix_socket_directories", "."),
         ];
         options.settings = settings.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
@@ -176,6 +184,8 @@ async fn each_encryption_and_each_proof_is_what_was_asked_for_or_says_why_not() 
             format!("{scram} sslmode=verify-ca {other}"),
             tls(&["certificate of db.test is not signed by a trusted authority", "ca.crt", "set sslrootcert to"]),
         ),
+        (format!("{scram} {ca}"), ENCRYPTED),
+        (format!("{scram} {other}"), tls(&["not signed by a trusted authority"])),
         (format!("{scram} sslmode=require {other}"), tls(&["not signed by a trusted authority"])),
         (format!("{scram} sslrootcert=system"), tls(&["expected one of the authorities that this machine trusts"])),
         (
@@ -234,7 +244,40 @@ async fn each_encryption_and_each_proof_is_what_was_asked_for_or_says_why_not() 
     server.postgres.set(&[("ssl", "off")]).await.unwrap();
     let without = tls(&["db.test does not offer TLS, but sslmode requires it", "set ssl = on"]);
     server.expect(&format!("{scram} sslmode=require"), without).await;
+    server.expect(&format!("user=clear password=p {ca}"), tls(&["does not offer TLS", "sslrootcert"])).await;
     server.expect("user=clear password=p sslmode=prefer", CLEAR).await;
+}
+
+/// The test starts itself again in a network namespace of its own, where an address other than loopback is available.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs servers"]
+async fn a_clear_text_password_leaves_the_machine_only_encrypted_or_with_sslmode_disable() {
+    const INSIDE: &str = "WALJET_TEST_IN_NAMESPACE";
+    if std::env::var_os(INSIDE).is_none() {
+        let script = "ip link set lo up && ip address add 192.0.2.1/32 dev lo && exec \"$@\"";
+        let mut again = Command::new("unshare");
+        again.args(["--net", "sh", "-c", script, "sh"]).arg(std::env::current_exe().unwrap());
+        let output = again.args(["--ignored", "a_clear_text_password_leaves_"]).env(INSIDE, "1").output().unwrap();
+        let printed = [output.stdout, output.stderr].concat();
+        let printed = String::from_utf8_lossy(&printed);
+        assert!(printed.contains("1 passed"), "{printed}");
+        return;
+    }
+    let server = TestServer::listening_on("127.0.0.1, 192.0.2.1").await;
+    let remote = "hostaddr=192.0.2.1 user=word password=p";
+    for mode in ["", "sslmode=allow"] {
+        server.expect(&format!("{remote} {mode}"), ENCRYPTED).await;
+    }
+    server.postgres.set(&[("ssl", "off")]).await.unwrap();
+    let logins = || server.postgres.log().matches("password authentication failed").count();
+    for mode in ["", "sslmode=allow", "sslmode=prefer"] {
+        // The server would log this wrong password if it arrived.
+        server.expect(&format!("{remote} password=q {mode}"), tls(&["in clear text", "sslmode=disable"])).await;
+    }
+    assert_eq!(logins(), 0);
+    server.expect(&format!("{remote} sslmode=disable"), CLEAR).await;
+    server.expect(&format!("{remote} user=clear"), CLEAR).await;
+    server.expect("user=nearby password=p", CLEAR).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,7 +1,8 @@
 //! Hands an established connection to tokio-postgres, and limits what it reads before the login has succeeded.
 //!
 //! The driver buffers a message of any announced size, and any number of notices. The peer is untrusted until the login
-//! has succeeded.
+//! has succeeded. The driver also sends the password in clear text to any server that asks for it, and has no option
+//! against that, so this stream can refuse to write it.
 
 use std::io;
 use std::pin::Pin;
@@ -9,26 +10,39 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 
+use bytes::BytesMut;
+use postgres_protocol::message::frontend::password_message;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 use tokio_postgres::{Client, Config, Connection};
 
 use crate::connect::dial::ServerSocket;
+use crate::connect::login::PASSWORD_WITHHELD;
 
 /// How many bytes the server may send during the login. PostgreSQL sends about one KiB.
 const MAX_LOGIN_BYTES: usize = 256 * 1024;
 
 /// The driver's side of a connection.
-#[derive(Debug)]
 pub(super) struct ClientStream {
     stream: ServerSocket,
     is_logged_in: Arc<AtomicBool>,
     login_bytes: usize,
+    /// The message that would contain the password in clear text, if it must not be sent.
+    withheld: Option<BytesMut>,
 }
 
 impl ClientStream {
     pub(super) fn new(stream: ServerSocket) -> Self {
-        Self { stream, is_logged_in: Arc::default(), login_bytes: 0 }
+        Self { stream, is_logged_in: Arc::default(), login_bytes: 0, withheld: None }
+    }
+
+    /// Makes the login fail instead of sending this password in clear text.
+    pub(super) fn withholding(self, password: Option<&[u8]>) -> Self {
+        let message = |password| {
+            let mut message = BytesMut::new();
+            password_message(password, &mut message).ok().map(|()| message)
+        };
+        Self { withheld: password.and_then(message), ..self }
     }
 
     /// Logs in, and then lifts the limit.
@@ -60,6 +74,12 @@ impl AsyncRead for ClientStream {
 
 impl AsyncWrite for ClientStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        // During the login, the driver flushes each message, so a message begins a write.
+        if !self.is_logged_in.load(Ordering::Relaxed)
+            && self.withheld.as_ref().is_some_and(|message| buf.starts_with(message))
+        {
+            return Poll::Ready(Err(io::Error::other(PASSWORD_WITHHELD)));
+        }
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }
 

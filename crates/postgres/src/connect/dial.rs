@@ -24,7 +24,7 @@ use crate::connect::server_error::ServerError;
 use crate::connect::silent_hosts::note_attempt;
 use crate::connect::steps::Steps;
 use crate::connect::tls;
-use crate::connect::wire::Wire;
+use crate::connect::wire::{Channel, Wire};
 use crate::error;
 use crate::error::{AUTHENTICATION, TLS, UNREACHABLE};
 
@@ -89,7 +89,7 @@ where
                 }
             }
             result => {
-                if let (Ok(_), Some(fault)) = (&result, rejected.filter(|fault| fault.code == TLS)) {
+                if let (Ok(_), Some(fault)) = (&result, rejected.filter(|fault| fault.code == TLS && !used_tls)) {
                     let hint = fault.printed_hint().map(display);
                     tracing::warn!(
                         server = %endpoint, error = fault.summary(), hint,
@@ -107,8 +107,11 @@ impl Wire<ServerSocket> {
     /// Opens a session for replication at one address.
     pub(crate) async fn connect(options: &ConnectOptions, endpoint: &Endpoint) -> Result<Self, Fault> {
         open_session(options, endpoint, |stream| async move {
-            let end_point = stream.server_end_point();
-            let mut wire = Wire::start(stream, options, endpoint, end_point, HANDSHAKE_TIMEOUT).await?;
+            let channel = Channel {
+                certificate_digest: stream.server_end_point(),
+                exposes_password: stream.exposes_password(options),
+            };
+            let mut wire = Wire::start(stream, options, endpoint, channel, HANDSHAKE_TIMEOUT).await?;
             wire.ask_for_keepalives(ReadPattern::Paused);
             Ok(wire)
         })
@@ -241,7 +244,8 @@ async fn start_tls(
             b'S' => {}
             b'N' if encryption == Encryption::IfOffered => return Ok((ServerSocket::Tcp(tcp), None)),
             b'N' => {
-                return Err(Fault::new(TLS, format!("{host} does not offer TLS, but sslmode requires it"))
+                let setting = if options.ssl_root_cert.is_some() { "sslmode or sslrootcert" } else { "sslmode" };
+                return Err(Fault::new(TLS, format!("{host} does not offer TLS, but {setting} requires it"))
                     .hint("set ssl = on on the server; if the network is trusted, set sslmode=prefer"));
             }
             response => {
@@ -307,6 +311,12 @@ impl ServerSocket {
             Self::Tls(stream) => Some(stream.get_ref().0.get_ref()),
             Self::Unix(_) => None,
         }
+    }
+
+    /// Returns whether a clear-text password would leave this machine unencrypted, without the user having chosen that.
+    pub(crate) fn exposes_password(&self, options: &ConnectOptions) -> bool {
+        let is_local = self.address().is_some_and(|address| address.to_canonical().is_loopback());
+        matches!(self, Self::Tcp(_)) && !is_local && options.ssl_mode != SslMode::Disable
     }
 
     /// Returns the digest of the server's certificate, which binds a login to this TLS session.

@@ -11,10 +11,13 @@ use crate::connect::conninfo::Conninfo;
 use crate::connect::options::{ConnectOptions, Endpoint};
 use crate::connect::server_error::{at_login, from_client};
 use crate::connect::url_list::split_urls;
-use crate::error::{AUTHENTICATION, AUTHENTICATION_METHOD, METHODS, invalid, unbound};
+use crate::error::{AUTHENTICATION, AUTHENTICATION_METHOD, METHODS, exposed_password, invalid, unbound};
 
 /// The default socket directories of PostgreSQL and of distributions. A password file calls them `localhost`.
 const DEFAULT_SOCKET_DIRECTORIES: [&str; 3] = ["/tmp", "/var/run/postgresql", "/run/postgresql"];
+
+/// The text of the I/O error with which a connection refuses to send the password in clear text.
+pub(super) const PASSWORD_WITHHELD: &str = "password withheld";
 
 /// Role and password.
 pub(crate) struct Login {
@@ -114,6 +117,7 @@ pub(crate) fn from_login(context: &str, login: &Login, error: tokio_postgres::Er
     let why = Error::source(&error).map(ToString::to_string).unwrap_or_default();
     match why.as_str() {
         "password missing" => login.missing(),
+        PASSWORD_WITHHELD => exposed_password(),
         "server did not use channel binding" => unbound(),
         "unsupported authentication method" | "unsupported SASL mechanism" => {
             Fault::new(AUTHENTICATION_METHOD, format!("could not {context}")).cause(error).hint(METHODS)

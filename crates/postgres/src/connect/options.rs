@@ -315,17 +315,24 @@ impl ConnectOptions {
         Ok(())
     }
 
-    /// Rejects combinations that are less secure than they look, as libpq does.
+    /// Enforces the authority that the options name, and rejects combinations that are less secure than they look.
     fn require_verification(&mut self, conninfo: &Conninfo) -> Result<(), Fault> {
-        if conninfo.get("sslrootcert") == Some(SYSTEM) && self.ssl_mode != SslMode::VerifyFull {
-            if let Some(mode) = conninfo.get("sslmode") {
+        match (conninfo.get("sslrootcert"), conninfo.get("sslmode")) {
+            (Some(SYSTEM), None) => self.ssl_mode = SslMode::VerifyFull,
+            (Some(SYSTEM), Some(mode)) if self.ssl_mode != SslMode::VerifyFull => {
                 let what = format!("sslrootcert=system: expected sslmode=verify-full, found {mode:?}");
                 return Err(invalid(what).hint(
                     "anybody can get a certificate of a public authority for another name, \
                     so the name must be verified",
                 ));
             }
-            self.ssl_mode = SslMode::VerifyFull;
+            // With libpq's default, `prefer`, an impostor would only have to offer no TLS.
+            (Some(_), None) => self.ssl_mode = SslMode::VerifyCa,
+            (None, _) if self.ssl_mode >= SslMode::Require => {
+                let of_libpq = std::env::home_dir().map(|home| home.join(".postgresql/root.crt"));
+                self.ssl_root_cert = of_libpq.filter(|file| file.exists());
+            }
+            _ => {}
         }
         let weak = matches!(self.ssl_mode, SslMode::Disable | SslMode::Allow | SslMode::Prefer);
         if self.ssl_negotiation == SslNegotiation::Direct && weak {
@@ -601,6 +608,14 @@ mod tests {
         );
         assert!(mode("host=a user=u sslnegotiation=direct").is_err());
         assert_eq!(mode("host=a user=u sslnegotiation=direct sslmode=require"), Ok(SslMode::Require));
+    }
+
+    #[test]
+    fn an_authority_is_enforced_unless_sslmode_says_otherwise() {
+        let mode = |text: &str| ConnectOptions::parse(&format!("host=a user=u {text}")).unwrap().ssl_mode;
+        assert_eq!(mode("sslrootcert=ca.pem"), SslMode::VerifyCa);
+        assert_eq!(mode("sslrootcert=ca.pem sslmode=disable"), SslMode::Disable);
+        assert_eq!(mode(""), SslMode::Prefer);
     }
 
     #[test]

@@ -70,7 +70,7 @@ impl ConnectOptions {
     }
 }
 
-/// Warns if `sslrootcert` is set but has no effect. That does not depend on whether the server offers TLS.
+/// Warns if an explicit `sslmode` leaves `sslrootcert` without effect, whether or not the server offers TLS.
 pub(crate) fn warn_of_unused_root_cert(options: &ConnectOptions, host: &str) {
     if options.ssl_root_cert.is_some() && matches!(options.ssl_mode, SslMode::Prefer | SslMode::Allow) {
         warn(
@@ -89,17 +89,11 @@ fn warn(message: String, hint: &'static str) {
 
 /// Warns about a session that libpq would have rejected, or verified more strictly.
 fn warn_of_weaknesses(options: &ConnectOptions, host: &str, stream: &Encrypted) {
-    let has_libpq_root = || std::env::home_dir().is_some_and(|home| home.join(".postgresql/root.crt").exists());
-    match (options.ssl_mode, &options.ssl_root_cert) {
-        (SslMode::VerifyCa, None) => warn(
+    if options.ssl_mode == SslMode::VerifyCa && options.ssl_root_cert.is_none() {
+        warn(
             format!("sslmode=verify-ca without sslrootcert accepts anybody's public certificate for {host}"),
             "set sslmode=verify-full, or name your own authority in sslrootcert",
-        ),
-        (SslMode::Require, None) if has_libpq_root() => warn(
-            format!("the certificate of {host} is not verified: waljet does not read ~/.postgresql/root.crt by itself"),
-            "name that file in sslrootcert",
-        ),
-        _ => {}
+        );
     }
     // rustls rejects a protocol that was not offered, but accepts a server that chooses none.
     if options.ssl_negotiation == SslNegotiation::Direct && stream.get_ref().1.alpn_protocol().is_none() {

@@ -67,17 +67,25 @@ pub(crate) struct Wire<S> {
     optional_statements: Vec<String>,
 }
 
+/// What a login has to know about the connection.
+#[derive(Debug, Default)]
+pub(crate) struct Channel {
+    /// The digest of the server's certificate, for channel binding.
+    pub(crate) certificate_digest: Option<Vec<u8>>,
+    /// Whether the password must not be sent in clear text.
+    pub(crate) exposes_password: bool,
+}
+
 /// One row of text values.
 pub(crate) type TextRow = Vec<Option<String>>;
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
-    /// Starts a session with `replication=database`. Returns after the first `ReadyForQuery`. `certificate_digest` is
-    /// for channel binding, and `limit` is the timeout.
+    /// Starts a session with `replication=database`. Returns after the first `ReadyForQuery`. `limit` is the timeout.
     pub(crate) async fn start(
         stream: S,
         options: &ConnectOptions,
         endpoint: &Endpoint,
-        certificate_digest: Option<Vec<u8>>,
+        channel: Channel,
         limit: Duration,
     ) -> Result<Self, Fault> {
         let frames = Frames::before_login();
@@ -92,7 +100,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         };
         let login = Login::at(endpoint, options)?;
         let context = format!("connect to {endpoint}");
-        let started = timeout(limit, wire.start_up(options, &login, &context, certificate_digest)).await;
+        let started = timeout(limit, wire.start_up(options, &login, &context, channel)).await;
         started.map_err(|_| error::timed_out(&context, limit))?.map_err(at_login)?;
         Ok(wire)
     }
@@ -102,7 +110,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         options: &ConnectOptions,
         login: &Login,
         context: &str,
-        certificate_digest: Option<Vec<u8>>,
+        channel: Channel,
     ) -> Result<(), Fault> {
         let mut parameters = vec![
             ("user", login.user.as_str()),
@@ -116,7 +124,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
             parameters.push(("options", options));
         }
         send(&mut self.stream, |to| startup_message(parameters, to)).await.map_err(unwritten)?;
-        self.authenticate(login, context, options.channel_binding, certificate_digest).await?;
+        self.authenticate(login, context, options.channel_binding, channel).await?;
         self.frames.allow_large_messages();
         let (mut version, mut encoding) = (String::new(), String::new());
         loop {
@@ -176,7 +184,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         login: &Login,
         context: &str,
         binding: ChannelBinding,
-        certificate_digest: Option<Vec<u8>>,
+        channel: Channel,
     ) -> Result<(), Fault> {
         let password = || login.password.as_deref().ok_or_else(|| login.missing());
         let (method, data) = self.read_request(context).await?;
@@ -185,6 +193,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
                 return Err(error::unbound());
             }
             request::OK => return Ok(()),
+            request::CLEARTEXT_PASSWORD if channel.exposes_password && login.password.is_some() => {
+                return Err(error::exposed_password());
+            }
             request::CLEARTEXT_PASSWORD => self.send_password(password()?).await?,
             request::MD5_PASSWORD => {
                 let salt =
@@ -193,7 +204,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
                 self.send_password(hash.as_bytes()).await?;
             }
             request::SASL => {
-                let (mechanism, channel) = choose_mechanism(&data, binding, certificate_digest)?;
+                let (mechanism, channel) = choose_mechanism(&data, binding, channel.certificate_digest)?;
                 let mut scram = ScramSha256::new(password()?, channel);
                 let first = |to: &mut _| sasl_initial_response(mechanism, scram.message(), to);
                 send(&mut self.stream, first).await.map_err(unwritten)?;
@@ -400,7 +411,9 @@ mod tests {
             std::future::pending::<()>().await;
         });
         let options = ConnectOptions::parse(url).unwrap();
-        Wire::start(client, &options, &options.endpoints()[0], None, Duration::from_secs(1)).await.map(|_| ())
+        Wire::start(client, &options, &options.endpoints()[0], Channel::default(), Duration::from_secs(1))
+            .await
+            .map(|_| ())
     }
 
     const OK: &[u8] = b"R\0\0\0\x08\0\0\0\0S\0\0\0\x08a\0b\0K\0\0\0\x0c\0\0\0\x01\0\0\0\x02Z\0\0\0\x05I";

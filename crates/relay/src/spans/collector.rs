@@ -3,7 +3,6 @@
 //! See the OTLP specification 1.x, "OTLP/HTTP Response": retryable statuses, partial success and `Retry-After`.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -71,7 +70,7 @@ impl Collector {
         // Where nothing is encrypted, no file is read.
         let authorities = options.ca_file.as_deref().filter(|_| options.endpoint.scheme_str() == Some("https"));
         let session = TlsSettings { verify: Verify::Name, authorities, identity: None, names: &NAMES };
-        let config = session.prepare_reloading(&[], Arc::default())?.config;
+        let config = session.prepare_reloading(&[])?.config;
         let connector = HttpsConnectorBuilder::new().with_tls_config(config).https_or_http().enable_http1().build();
         Ok(Self {
             client: Client::builder(TokioExecutor::new()).build(connector),

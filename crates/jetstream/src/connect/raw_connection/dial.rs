@@ -21,7 +21,7 @@ use super::protocol::{self, ServerMessage};
 use crate::connect::client;
 use crate::connect::client::addresses;
 use crate::connect::credentials::Credentials;
-use crate::connect::encryption::warn_of_plain_text;
+use crate::connect::encryption;
 use crate::error;
 use crate::options::NatsOptions;
 
@@ -90,14 +90,12 @@ async fn log_in(
     if wanted.is_some_and(|name| name != info.server_name) {
         return Err(client::unreachable(options, "it is another server"));
     }
-    if !options.tls.first && (options.tls.required || info.tls_required || server.tls_required()) {
+    let needs_tls = server.tls_required() || encryption::is_required(options, &addresses(options, &[])?);
+    if !options.tls.first && (needs_tls || info.tls_required) {
         (connection, explainer) = start_tls(options, server, connection).await?;
     }
-    if !connection.is_encrypted {
-        warn_of_plain_text(options, &addresses(options, &[])?);
-    }
     let auth = credentials.clone().into_auth(info.nonce.as_bytes())?;
-    let login = Login::new(options, server, &auth);
+    let login = Login::new(options, needs_tls, &auth);
     connection.apply_server_info(&info);
     connection.server_name.clone_from(&info.server_name);
     // Serializing strings and booleans cannot fail.
@@ -146,7 +144,7 @@ async fn start_tls(
     if !connection.input.is_empty() {
         return Err(client::tls(options, "the server sent unexpected data before the TLS handshake"));
     }
-    let PreparedTls { config, explainer } = client::tls_session(options, Arc::default())?;
+    let PreparedTls { config, explainer } = client::tls_session(options)?;
     let name = ServerName::try_from(server.host().to_owned()).map_err(|error| client::tls(options, error))?;
     match TlsConnector::from(Arc::new(config)).connect(name, connection.stream).await {
         Ok(session) => {
@@ -188,11 +186,11 @@ struct Login<'a> {
 }
 
 impl<'a> Login<'a> {
-    fn new(options: &'a NatsOptions, server: &ServerAddr, auth: &'a Auth) -> Self {
+    fn new(options: &'a NatsOptions, tls_required: bool, auth: &'a Auth) -> Self {
         Self {
             verbose: false,
             pedantic: false,
-            tls_required: options.tls.required || server.tls_required(),
+            tls_required,
             name: &options.name,
             lang: "rust",
             version: env!("CARGO_PKG_VERSION"),

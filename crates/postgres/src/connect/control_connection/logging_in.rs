@@ -144,7 +144,9 @@ impl ControlConnection {
         };
         let context = format!("connect to {endpoint}");
         let endpoint = endpoint.at(stream.address());
-        let (client, mut connection) = timeout(HANDSHAKE_TIMEOUT, ClientStream::new(stream).log_in(&config))
+        let withheld = login.password.as_deref().filter(|_| stream.exposes_password(options));
+        let stream = ClientStream::new(stream).withholding(withheld);
+        let (client, mut connection) = timeout(HANDSHAKE_TIMEOUT, stream.log_in(&config))
             .await
             .map_err(|_| error::timed_out(&context, HANDSHAKE_TIMEOUT))?
             .map_err(|error| hint_connect(from_login(&context, &login, error), options.dbname(), &login.user))?;
