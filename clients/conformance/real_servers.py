@@ -8,6 +8,7 @@ import functools
 import os
 import shutil
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from rig.pages import block_of
@@ -46,6 +47,32 @@ def test_twenty_switchovers_and_failovers_of_patroni_need_nobody(mode: str) -> N
             patroni.check_slots()
         checks.ends_well(site)
         patroni.check_report()
+
+
+@both_modes
+def test_commits_wait_while_strict_patroni_has_no_standby(mode: str) -> None:
+    with new_site("strict", mode) as site, ThreadPoolExecutor() as pool:
+        patroni = Patroni(site)
+        patroni.edit_config("ignore_slots")
+        patroni.require_synchronous_standby()
+        site.install(patroni.url)
+        checks.has_recovered(site)
+        site.sql("CREATE TABLE unpublished (n int)")
+
+        site.note("the only standby is lost")
+        patroni.standby.crash()
+        commits = [pool.submit(site.sql, "INSERT INTO unpublished VALUES (1)"), pool.submit(site.publish)]
+        try:
+            patroni.wait_for_standby_names("*")
+            wait_for("the relay's report", lambda: "synchronous-standby-wildcard" in site.try_waljet("status")[1])
+            wait_for("the relay to disconnect", lambda: not patroni.primary.sql(checks.READ_SLOTS))
+            assert not any(commit.done() for commit in commits), "a commit has succeeded without a standby"
+        finally:
+            patroni.standby.process.start()
+        for commit in commits:
+            commit.result()
+        checks.has_recovered(site)
+        checks.ends_well(site)
 
 
 # The index takes up to five minutes, so three machines share the ten cuts. Right after the index, no reader has saved a

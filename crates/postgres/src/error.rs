@@ -76,6 +76,8 @@ pub(crate) const SLOT_TWO_PHASE: Code = Code::halt("slot-two-phase");
 pub(crate) const SLOT_WAITS: Code = Code::retry("slot-waits-for-standby");
 /// A committed transaction is not visible yet, so its events wait.
 pub(crate) const TRANSACTION_NOT_VISIBLE: Code = Code::retry("transaction-not-visible");
+/// PostgreSQL would count the relay as a synchronous standby, so it does not stream.
+pub(crate) const SYNCHRONOUS_STANDBY: Code = Code::retry("synchronous-standby-wildcard");
 /// An old transaction delays the creation of the slot.
 pub(crate) const SLOT_BLOCKED: Code = Code::retry("slot-blocked");
 /// A step waits for an open transaction that has written to the outbox.
@@ -336,6 +338,14 @@ pub const CODES: &[(Code, &str)] = &[
          usually waiting for a synchronous standby: `pg_stat_activity` then shows the wait event `SyncRep` for the \
          session with this `backend_xid`. Start the standby, or remove it from `synchronous_standby_names`. To \
          publish without waiting, set `postgres.wait_until_visible = false`.",
+    ),
+    (
+        SYNCHRONOUS_STANDBY,
+        "`synchronous_standby_names` contains `*`, which also matches the relay. PostgreSQL would report commits as \
+         replicated as soon as the relay has confirmed them, although the relay stores no copy of the database. So the \
+         relay does not stream, and its slot retains WAL. It continues by itself when the setting changes. List the \
+         standbys by name. In strict synchronous mode, Patroni sets `*` until a standby is available again. If the \
+         setting has to stay, set `postgres.source = \"poll\"`.",
     ),
     (
         SLOT_BLOCKED,

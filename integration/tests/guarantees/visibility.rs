@@ -5,8 +5,8 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_postgres::Client;
 use waljet_integration::{
-    LIMIT, confirmed, found_warning, not_ready_for, options, run_cli, settings, sql_on, status, stored, until_true,
-    walsender,
+    LIMIT, confirmed, found_warning, not_ready_for, options, run_cli, run_cli_with, settings, sql_on, status, stored,
+    until_true, walsender,
 };
 use waljet_testbed::{Pair, Rig, connect, wait_for};
 
@@ -138,14 +138,14 @@ async fn every_kind_of_transaction_waits(pair: &Pair) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_commit_hangs_if_the_relay_becomes_a_synchronous_standby() -> Result<()> {
+async fn no_commit_hangs_if_the_relay_is_named_as_a_synchronous_standby() -> Result<()> {
     let (rig, client) = start(&Pair::newest()?, true).await?;
     let stalled = StalledCommit::new(&rig, EVENT, false).await?;
     stalled.reported(&rig).await?;
-    set_standby_names(&rig, "*").await?;
+    set_standby_names(&rig, "waljet").await?;
     stalled.finished().await?;
     client.batch_execute("SET synchronous_commit = on").await?;
-    for names in ["*", "FIRST 1 (absent, \"Waljet\")"] {
+    for names in ["waljet, *", "FIRST 1 (absent, \"Waljet\")"] {
         set_standby_names(&rig, names).await?;
         timeout(LIMIT, client.batch_execute(EVENT)).await.context("the commit hangs")??;
     }
@@ -153,12 +153,49 @@ async fn no_commit_hangs_if_the_relay_becomes_a_synchronous_standby() -> Result<
     rig.ready().await?;
 
     logged(&rig, NOT_WAITING).await?;
-    found_warning(&rig, NOT_WAITING, "list the standbys by name").await?;
+    found_warning(&rig, NOT_WAITING, "set another application_name").await?;
     let printed = run_cli(&rig, &["status"]).await?.out;
     ensure!(printed.contains(NOT_WAITING), "{printed}");
     set_standby_names(&rig, "").await?;
     logged(&rig, "the relay waits until transactions are visible again").await?;
     ensure!(!run_cli(&rig, &["status"]).await?.out.contains(NOT_WAITING));
+    Ok(())
+}
+
+/// As under Patroni in strict mode: commits wait for a lost standby, and then the setting becomes `*`.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_relay_releases_no_commit_as_a_wildcard_standby_and_resumes_by_itself() -> Result<()> {
+    const CODE: &str = "synchronous-standby-wildcard";
+    const WAITING: &str = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+    for wait_until_visible in [true, false] {
+        let (mut rig, client) = start(&Pair::newest()?, wait_until_visible).await?;
+        let stalled = StalledCommit::new(&rig, "INSERT INTO orders VALUES ('')", false).await?;
+        // The relay has confirmed the waiting commit, so any further status would release it.
+        let end: i64 = client.query_one("SELECT (pg_current_wal_insert_lsn() - '0/0')::bigint", &[]).await?.get(0);
+        client.batch_execute(EVENT).await?;
+        wait_for("the confirmation", LIMIT, async || anyhow::Ok(confirmed(&client).await? > end)).await?;
+        set_standby_names(&rig, "*").await?;
+        client.batch_execute(EVENT).await?;
+        not_ready_for(&rig, CODE).await.with_context(|| rig.log())?;
+        until_true(&rig, "NOT EXISTS (SELECT FROM pg_replication_slots WHERE active)").await?;
+
+        // Neither stopping nor starting sends a status, and a deployment's `init` passes.
+        rig.relay()?.terminate(LIMIT)?;
+        let checked = run_cli(&rig, &["check"]).await?;
+        ensure!(checked.code == 3 && checked.out.contains(CODE), "{}", checked.out);
+        let url = rig.postgres.url();
+        let again = run_cli_with(&rig, &[("WALJET_POSTGRES__URL", url.as_str())], &["init"]).await?;
+        ensure!(again.code == 0, "{}", again.err);
+        rig.start_relay()?;
+        not_ready_for(&rig, CODE).await.with_context(|| rig.log())?;
+        client.batch_execute(EVENT).await?;
+        ensure!(client.query_one(WAITING, &[]).await?.get::<_, i64>(0) == 1, "the commit was released");
+
+        set_standby_names(&rig, "").await?;
+        stalled.finished().await?;
+        stored(&rig, 3).await?;
+        rig.ready().await?;
+    }
     Ok(())
 }
 

@@ -126,7 +126,7 @@ async fn a_relay_that_commits_would_wait_for_is_warned_about() -> Result<()> {
     rig.init().await?;
     rig.postgres.set(&[("synchronous_standby_names", "standby, waljet")]).await?;
     let warning = "matches this relay's application_name \"waljet\": commits may wait for it";
-    found_warning(&rig, warning, "list the standbys by name").await?;
+    found_warning(&rig, warning, "set another application_name").await?;
     rig.postgres.set(&[("synchronous_standby_names", "")]).await?;
     ensure!(!good(&rig).await?.contains("commits may wait"));
     Ok(())

@@ -95,8 +95,18 @@ class Patroni:
 
     def edit_config(self, key: str) -> None:
         """Applies the block of the page that has this key."""
-        file = self._site.folder / f"{key}.yml"
-        file.write_text(block_of(FAILOVER_PAGE, key, "yaml"))
+        self._apply(key, block_of(FAILOVER_PAGE, key, "yaml"))
+
+    def require_synchronous_standby(self) -> None:
+        self._apply("strict", "synchronous_mode: true\nsynchronous_mode_strict: true\n")
+        self.wait_for_standby_names(self.standby.name)
+
+    def wait_for_standby_names(self, names: str) -> None:
+        wait_for(f"the standbys {names}", lambda: self.primary.sql("SHOW synchronous_standby_names") == [(names,)])
+
+    def _apply(self, name: str, settings: str) -> None:
+        file = self._site.folder / f"{name}.yml"
+        file.write_text(settings)
         command = tools.patroni("patronictl"), "--config-file", self.primary.config
         administer(self._site.folder / "patronictl", *command, "edit-config", "--apply", file, "--force")
 

@@ -106,7 +106,7 @@ impl ReplaySource {
         let values = Values { messages: options.messages != Messages::Off, ..Values::default() };
         commands::start(&mut wire, &name, &options.publication, values, from).await?;
         let start_options =
-            SessionStart { start: from, reported: Lsn::ZERO, read_budget: options.read_budget, timeouts };
+            SessionStart { start: from, reported: Lsn::ZERO, read_budget: options.read_budget, timeouts, guard: None };
         // A replay does not verify the publication, so every position counts as verified.
         let (verification, verification_receiver) =
             watch::channel(VerificationStatus { verified_lsn: Lsn(u64::MAX), stopping: false, is_decoding: false });

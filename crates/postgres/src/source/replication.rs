@@ -22,6 +22,7 @@ pub(crate) mod session;
 mod slot_tracker;
 pub(crate) mod standby_names;
 pub(crate) mod state;
+pub(crate) mod status_guard;
 pub(crate) mod visibility;
 mod walsender;
 
@@ -54,7 +55,8 @@ use crate::source::replication::server_position::ServerPosition;
 use crate::source::replication::session::{ReplicationSession, SessionStart, SessionTimeouts, WatcherReports};
 use crate::source::replication::slot_tracker::SlotTracker;
 use crate::source::replication::state::SourceState;
-use crate::source::replication::visibility::{VisibilityBarrier, VisibilityProbe};
+use crate::source::replication::status_guard::StatusGuard;
+use crate::source::replication::visibility::{VisibilityBarrier, VisibilityProbe, note_standby_names};
 use crate::source::replication::walsender::Walsender;
 use crate::sql::quote_literal;
 
@@ -142,6 +144,7 @@ impl ReplicationSource {
         // Check the publication. Comparing it with the previous connection's sample shows whether it was changed in
         // between, so that the server may have skipped rows.
         let position = ServerPosition::read(&control, &options, &self.state).await?;
+        note_standby_names(&self.state, &position.standby_names, options.connect.application_name(), &options)?;
         let (sample, published) = CatalogSample::read(&control, &options, position.wal_end, &self.state, None).await?;
         let mut comparison = SampleComparison::Waiting;
         self.verifier.send_modify(|verifier| comparison = verifier.compare(&sample));
@@ -252,16 +255,15 @@ impl ReplicationSource {
         let (snapshot_sender, snapshots) = channel::channel(None);
         let (end_sender, end) = mpsc::channel(1);
         let replaced = control.replaced();
-        let barrier = self.options.wait_until_visible.then(|| {
-            VisibilityBarrier::new(VisibilityProbe {
-                options: self.options.clone(),
-                control: self.control.clone(),
-                endpoint: control.endpoint.clone(),
-                server_started: control.started.clone(),
-                application_name: wire.application_name.clone(),
-                state: self.state.clone(),
-            })
+        let probe = Arc::new(VisibilityProbe {
+            options: self.options.clone(),
+            control: self.control.clone(),
+            endpoint: control.endpoint.clone(),
+            server_started: control.started.clone(),
+            application_name: wire.application_name.clone(),
+            state: self.state.clone(),
         });
+        let barrier = self.options.wait_until_visible.then(|| VisibilityBarrier::new(Arc::clone(&probe)));
         let watcher = PublicationWatcher {
             options: self.options.clone(),
             control: Some(control),
@@ -287,8 +289,8 @@ impl ReplicationSource {
                 () = watcher.run() => {}
             }
         };
-        let start_options =
-            SessionStart { start, reported: self.reported, read_budget: self.options.read_budget, timeouts };
+        let (read_budget, guard) = (self.options.read_budget, Some(StatusGuard(probe)));
+        let start_options = SessionStart { start, reported: self.reported, read_budget, timeouts, guard };
         ReplicationSession::start(wire, start_options, self.relations.clone(), verification_receiver)
             .with_watcher(watching, WatcherReports { snapshots, end, state: self.watch() })
             .with_visibility_barrier(barrier)

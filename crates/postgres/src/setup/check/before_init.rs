@@ -151,8 +151,9 @@ pub(crate) async fn check_slot(
     if found.is_none() {
         checks.extend(slot_checks::check_slot_capacity(&settings));
     }
-    // If the slot exists, no remaining step needs the REPLICATION attribute.
-    checks.retain(|check| found.is_none() || check.name != server::ROLE);
+    // If the slot exists, no remaining step needs the REPLICATION attribute. And a deployment must not fail during an
+    // outage of the standbys, after which the relay continues by itself.
+    checks.retain(|check| found.is_none() || ![server::ROLE, server::STANDBY_NAMES].contains(&&*check.name));
     let last_reason = checks.iter_mut().rfind(|check| why_no_slot(check).is_some());
     if let Some(Check { finding: Finding::Fault(fault), .. }) = last_reason {
         suggest_polling(fault);

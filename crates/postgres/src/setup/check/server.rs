@@ -12,7 +12,7 @@ use crate::connect::row::{flag, text};
 use crate::error::{PRIVILEGE, STANDBY, VERSION, WAL_LEVEL};
 use crate::options::SourceOptions;
 use crate::setup::findings::result;
-use crate::source::replication::standby_names;
+use crate::source::replication::standby_names::{self, StandbyNames};
 use crate::sql::quote_ident;
 
 /// The oldest supported version. Since PostgreSQL 14, the server sends keepalives while it skips a large transaction.
@@ -28,6 +28,8 @@ const SHORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The check of the role's attributes.
 pub(super) const ROLE: &str = "role";
+/// The check of the synchronous standbys.
+pub(super) const STANDBY_NAMES: &str = "synchronous_standby_names";
 
 /// The settings that are checked, from `pg_settings`.
 pub(super) struct Settings {
@@ -183,21 +185,23 @@ fn sender_timeout(settings: &Settings) -> Check {
     Check::warning(NAME, what, "ALTER SYSTEM SET wal_sender_timeout = '60s'; SELECT pg_reload_conf();")
 }
 
-/// Warns if the relay counts as a synchronous standby. Each commit then waits for the relay, even while NATS is
-/// unavailable.
+/// Fails if the relay would count as a synchronous standby by accident. Warns if the setting names it: each commit then
+/// waits for the relay, even while NATS is unavailable. On a standby, the setting has no effect.
 fn synchronous(control: &ControlConnection, settings: &Settings, options: &SourceOptions) -> Option<Check> {
-    let names = settings.text("synchronous_standby_names");
+    let names = Some(settings.text(STANDBY_NAMES)).filter(|_| !control.standby)?;
     let ours = options.connect.application_name();
-    if !standby_names::matches(names, ours) {
-        return None;
+    match StandbyNames::allowing_stream(names, ours) {
+        Ok(StandbyNames::Relay) => {}
+        Ok(_) => return None,
+        Err(fault) => return Some(Check::fault(STANDBY_NAMES, fault)),
     }
-    let consequence = if options.wait_until_visible && !control.standby {
+    let consequence = if options.wait_until_visible {
         ", so it does not wait until transactions are visible, and an event can arrive before its rows"
     } else {
         ""
     };
     Some(Check::warning(
-        "synchronous_standby_names",
+        STANDBY_NAMES,
         format!("{names:?} matches this relay's application_name {ours:?}: commits may wait for it{consequence}"),
         standby_names::HINT,
     ))

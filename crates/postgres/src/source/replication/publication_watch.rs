@@ -228,8 +228,8 @@ impl PublicationWatcher {
         };
         let ServerPosition { wal_end, snapshot, standby, standby_names } =
             ServerPosition::read(control, &self.options, &self.state).await?;
-        if self.options.wait_until_visible {
-            note_standby_names(&self.state, &standby_names, &self.application_name);
+        if let Err(fault) = note_standby_names(&self.state, &standby_names, &self.application_name, &self.options) {
+            self.end_session(Some(fault));
         }
         let (flushed, slot) = {
             let state = self.state.borrow();

@@ -19,6 +19,7 @@ use postgres_protocol::message::backend::{
 use postgres_protocol::message::frontend::{CopyData, copy_done, terminate};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Remedy::{CatchUp, Init};
@@ -34,6 +35,7 @@ use crate::source::replication::batch::{Budget, FRAME_OVERHEAD, FrameBatch, Rece
 use crate::source::replication::pacing::{Read, ReadPacing};
 use crate::source::replication::publication_watch::VerificationStatus;
 use crate::source::replication::receive_buffer::ReceiveBuffer;
+use crate::source::replication::status_guard::StatusGuard;
 
 /// The shortest time between two status updates that report a new position.
 const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
@@ -61,6 +63,8 @@ pub(crate) struct ReaderOptions {
     pub(crate) ping_after: Duration,
     /// If nothing arrives for this time, the connection ends.
     pub(crate) dead_after: Duration,
+    /// Decides whether a status may contain positions.
+    pub(crate) guard: Option<StatusGuard>,
 }
 
 /// The request to report a last position and to close the connection.
@@ -90,6 +94,8 @@ pub(crate) struct SocketReader<S> {
     positions: Positions,
     clock: ReaderTimers,
     pacing: ReadPacing,
+    /// The guard's query, while a status waits for it. Frames are read meanwhile.
+    guarding: JoinSet<Result<bool, Fault>>,
 }
 
 /// The positions that were received, forwarded and reported.
@@ -103,6 +109,8 @@ struct Positions {
     forwarded: Lsn,
     /// The last position that was reported as flushed.
     reported: Lsn,
+    /// The last position that a status had to leave out. It is no reason for another status.
+    withheld: Lsn,
     /// Whether the server has requested a status that was not sent yet.
     reply_wanted: bool,
 }
@@ -157,6 +165,7 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> SocketReader<S> {
                 disconnect_at: None,
             },
             pacing,
+            guarding: JoinSet::new(),
             options,
         }
     }
@@ -199,6 +208,7 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> SocketReader<S> {
                 // 1. Closing is first: the caller does not take frames any more.
                 closing = &mut self.closing => return Ok(closing.ok()),
                 // 2. Reporting a position must not wait for a busy stream.
+                Some(allowed) = self.guarding.join_next() => self.send_periodic_status(allowed.unwrap_or(Ok(false))?).await?,
                 changed = self.flushed.changed() => if changed.is_err() { return Ok(None) },
                 // 3. A newly verified LSN may allow forwarding an earlier keepalive.
                 changed = self.verification.changed() => match changed {
@@ -393,27 +403,52 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> SocketReader<S> {
             return Err(Fault::new(SILENT, message));
         }
         let since_last_status = now.duration_since(self.clock.last_status);
-        let has_progress = self.flushed_position() > self.positions.reported;
+        let has_progress = self.has_progress();
         let due = since_last_status >= self.options.feedback_interval
             || (has_progress && since_last_status >= MIN_PROGRESS_INTERVAL)
             || (self.positions.reply_wanted && (has_progress || since_last_status >= MIN_REPLY_INTERVAL));
-        if !due {
+        if !due || !self.guarding.is_empty() {
             return Ok(());
         }
-        let ping = silent >= self.options.ping_after
-            && self.clock.last_ping.is_none_or(|last_ping| now.duration_since(last_ping) >= self.options.ping_after);
+        match self.needed_guard() {
+            Some(guard) => drop(self.guarding.spawn(guard.allows_positions())),
+            None => self.send_periodic_status(true).await?,
+        }
+        Ok(())
+    }
+
+    fn needed_guard(&self) -> Option<StatusGuard> {
+        self.options.guard.as_ref().filter(|guard| guard.is_needed()).cloned()
+    }
+
+    fn has_progress(&mut self) -> bool {
+        self.flushed_position() > self.positions.reported.max(self.positions.withheld)
+    }
+
+    /// Sends a status, which requests a reply if the server has been silent.
+    async fn send_periodic_status(&mut self, has_positions: bool) -> Result<(), Fault> {
+        if self.ended.is_some() {
+            return Ok(());
+        }
+        let (now, ping_after) = (Instant::now(), self.options.ping_after);
+        let ping = now.duration_since(self.clock.last_received) >= ping_after
+            && self.clock.last_ping.is_none_or(|last_ping| now.duration_since(last_ping) >= ping_after);
         if ping {
             self.clock.last_ping = Some(now);
         }
-        self.send_status(ping).await
+        self.send_status(ping, has_positions).await
     }
 
-    async fn send_status(&mut self, reply_requested: bool) -> Result<(), Fault> {
-        let flushed = self.flushed_position();
+    async fn send_status(&mut self, reply_requested: bool, has_positions: bool) -> Result<(), Fault> {
+        let (mut written, mut flushed) = (self.positions.received, self.flushed_position());
+        if !has_positions {
+            self.positions.withheld = flushed;
+            (written, flushed) = (Lsn::ZERO, Lsn::ZERO);
+        }
         debug_assert!(flushed <= self.positions.received);
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
         let status = StandbyStatusUpdate {
-            written: self.positions.received,
+            written,
             flushed,
             applied: flushed,
             client_time: Timestamp::from_unix_micros(i64::try_from(now.as_micros()).unwrap_or(i64::MAX)),
@@ -434,17 +469,21 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> SocketReader<S> {
 
     /// Returns the earliest time at which a status, a timeout or the end of a pause is due.
     fn next_wake_time(&mut self, may_read: bool) -> Instant {
+        let interval = if self.positions.reply_wanted {
+            MIN_REPLY_INTERVAL
+        } else if self.has_progress() {
+            MIN_PROGRESS_INTERVAL
+        } else {
+            self.options.feedback_interval
+        };
         let clock = &self.clock;
-        let mut wake = clock.last_status + self.options.feedback_interval;
-        if self.positions.reply_wanted {
-            wake = wake.min(clock.last_status + MIN_REPLY_INTERVAL);
-        }
+        // A status that waits for the guard is not due again.
+        let since = if self.guarding.is_empty() { clock.last_status } else { Instant::now() };
+        let mut wake = since + interval.min(self.options.feedback_interval);
         if may_read {
             wake = wake.min(clock.last_received + self.options.dead_after);
         }
-        wake = [clock.disconnect_at, self.pacing.next_update()].into_iter().flatten().fold(wake, Instant::min);
-        let progress_at = clock.last_status + MIN_PROGRESS_INTERVAL;
-        if self.flushed_position() > self.positions.reported { wake.min(progress_at) } else { wake }
+        [clock.disconnect_at, self.pacing.next_update()].into_iter().flatten().fold(wake, Instant::min)
     }
 
     /// Reports the last position, waits until the server has processed it, and ends the stream.
@@ -456,7 +495,12 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> SocketReader<S> {
         let last = flushed.max(*self.flushed.borrow());
         // Replace the receiver with a constant, so that the final status reports this position.
         self.flushed = watch::channel(last).1;
-        self.send_status(true).await?;
+        // Without positions in this status, the caller moves the slot with SQL.
+        let has_positions = match self.needed_guard() {
+            Some(guard) => guard.allows_positions().await?,
+            None => true,
+        };
+        self.send_status(true, has_positions).await?;
         let reply = timeout(CLOSE_TIMEOUT, self.skip_until(b'k')).await;
         let _ = timeout(CLOSE_TIMEOUT, self.end_stream()).await;
         match reply {

@@ -50,8 +50,13 @@ fn rig(limit: usize) -> ReaderFixture {
         verification: verification_receiver,
         closing: closing_receiver,
     };
-    let options =
-        ReaderOptions { start: Lsn(1), feedback_interval: SECOND, ping_after: SECOND * 5, dead_after: SECOND * 10 };
+    let options = ReaderOptions {
+        start: Lsn(1),
+        feedback_interval: SECOND,
+        ping_after: SECOND * 5,
+        dead_after: SECOND * 10,
+        guard: None,
+    };
     tokio::spawn(SocketReader::new(client, Frames::default(), options, channels).run());
     ReaderFixture { server, batches, budget, flushed, verification, closing: Some(closing) }
 }

@@ -32,6 +32,7 @@ use crate::source::replication::reader::{CloseRequest, ReaderChannels, ReaderOpt
 use crate::source::replication::relations::Relations;
 use crate::source::replication::savepoints::SavepointCheck;
 use crate::source::replication::state::SourceState;
+use crate::source::replication::status_guard::StatusGuard;
 use crate::source::replication::visibility::{VisibilityBarrier, VisibilityWait};
 use crate::source::replication::walsender::Walsender;
 
@@ -42,7 +43,7 @@ const MAX_QUEUED_BATCHES: usize = 256;
 const MAX_DECODED_AGAIN: u64 = 256 * 1024 * 1024;
 
 /// Start options of a session.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct SessionStart {
     /// Where the stream starts.
     pub(crate) start: Lsn,
@@ -51,6 +52,8 @@ pub(crate) struct SessionStart {
     /// How many bytes of received frames may wait.
     pub(crate) read_budget: usize,
     pub(crate) timeouts: SessionTimeouts,
+    /// `None` in a replay, which reports no position as flushed and so never counts as a standby.
+    pub(crate) guard: Option<StatusGuard>,
 }
 
 /// What the watcher of a session reports.
@@ -113,7 +116,7 @@ impl ReaderHandle {
         start_options: SessionStart,
         verification: watch::Receiver<VerificationStatus>,
     ) -> Self {
-        let SessionStart { start, reported, read_budget, timeouts } = start_options;
+        let SessionStart { start, reported, read_budget, timeouts, guard } = start_options;
         let (batch_sender, batches) = mpsc::channel(MAX_QUEUED_BATCHES);
         let (flushed, flushed_receiver) = watch::channel(reported);
         let (closing, closing_receiver) = oneshot::channel();
@@ -130,6 +133,7 @@ impl ReaderHandle {
             feedback_interval: timeouts.feedback_interval,
             ping_after: timeouts.dead_after / 2,
             dead_after: timeouts.dead_after,
+            guard,
         };
         let mut task = JoinSet::new();
         task.spawn(async move {
@@ -152,7 +156,7 @@ impl ReplicationSession {
         verification: watch::Receiver<VerificationStatus>,
     ) -> Self {
         Self {
-            reader: ReaderHandle::spawn(ready(Ok(wire)), start_options, verification.clone()),
+            reader: ReaderHandle::spawn(ready(Ok(wire)), start_options.clone(), verification.clone()),
             current: Vec::new().into_iter(),
             unverified: None,
             barrier: None,
@@ -257,6 +261,7 @@ impl ReplicationSession {
                     self.reader.budget.release(batch.bytes);
                     self.current = batch.frames.into_iter();
                 }
+                Some(Err(fault)) if fault.code == error::SYNCHRONOUS_STANDBY => return Err(fault),
                 Some(Err(fault)) => {
                     let Some(fallback) = self.changes.in_progress.as_ref().and_then(InProgress::interrupted) else {
                         return Err(fault);
@@ -359,7 +364,7 @@ impl ReplicationSession {
         let wire = Box::pin(walsender.replace(start, move || drop(old_reader_receiver)));
         let new = ReaderHandle::spawn(
             wire,
-            SessionStart { start, reported, ..self.start_options },
+            SessionStart { start, reported, ..self.start_options.clone() },
             self.verification.clone(),
         );
         drop(old_reader_sender.send(std::mem::replace(&mut self.reader, new)));

@@ -31,10 +31,13 @@ pub struct SourceState {
     /// The transaction whose events have been waiting for several seconds, because other sessions cannot see it yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub invisible_transaction: Option<InvisibleTransaction>,
-    /// `synchronous_standby_names`, if it matches the relay and so keeps it from waiting until transactions are
+    /// `synchronous_standby_names`, if it names the relay and so keeps it from waiting until transactions are
     /// visible.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub matching_standby_names: Option<String>,
+    /// Whether commits wait for synchronous standbys other than the relay.
+    #[serde(skip)]
+    pub has_other_standbys: bool,
     /// Why there is no control connection.
     pub control_fault: Option<String>,
     /// When this was read, in seconds since 1970.

@@ -30,9 +30,9 @@ use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::Endpoint;
 use crate::connect::row::{parsed, text};
 use crate::connect::shared_connection::SharedControlConnection;
-use crate::error::{self, CONNECTION_LOST};
+use crate::error::{self, CONNECTION_LOST, SYNCHRONOUS_STANDBY};
 use crate::options::{Messages, SourceOptions};
-use crate::source::replication::standby_names;
+use crate::source::replication::standby_names::{self, StandbyNames};
 use crate::source::replication::state::{InvisibleTransaction, SourceState};
 
 /// How many queries are sent without a pause. The committing backend is usually just about to finish, and the shortest
@@ -58,9 +58,9 @@ pub(crate) struct VisibilityBarrier {
 }
 
 impl VisibilityBarrier {
-    pub(crate) fn new(probe: VisibilityProbe) -> Self {
+    pub(crate) fn new(probe: Arc<VisibilityProbe>) -> Self {
         let (snapshot, unrelated_tables) = (VisibilitySnapshot::default(), HashSet::new());
-        Self { probe: Arc::new(probe), snapshot, unchecked: None, unrelated_tables }
+        Self { probe, snapshot, unchecked: None, unrelated_tables }
     }
 
     /// Starts a wait if this change is the first event of a transaction that may still be invisible.
@@ -69,7 +69,7 @@ impl VisibilityBarrier {
         match change {
             &SourceChange::Begin { xid: Xid(xid), commit_lsn, .. } => {
                 let transaction = InvisibleTransaction { xid, commit_lsn };
-                // If the relay may itself be the synchronous standby, the commit is waiting for the relay's
+                // If the relay is named as a synchronous standby, the commit may be waiting for the relay's
                 // confirmation. Do not wait then: it would deadlock, and even one query would delay the commit.
                 let must_wait = !self.snapshot.is_visible(transaction)
                     && self.probe.state.borrow().matching_standby_names.is_none();
@@ -132,7 +132,7 @@ pub(crate) struct VisibilityProbe {
 }
 
 /// The response to one query.
-struct ProbeResult {
+pub(super) struct ProbeResult {
     snapshot: VisibilitySnapshot,
     /// Whether commits may be waiting for the relay itself.
     may_be_synchronous_standby: bool,
@@ -149,6 +149,7 @@ impl VisibilityProbe {
         loop {
             let ProbeResult { snapshot, may_be_synchronous_standby } = match self.read_snapshot().await {
                 Ok(result) => result,
+                Err(fault) if fault.code == SYNCHRONOUS_STANDBY => return Err(fault),
                 // The commit may be waiting for this relay, so do not hold the event back.
                 Err(_) if self.state.borrow().matching_standby_names.is_some() => {
                     return Ok(VisibilitySnapshot::default());
@@ -177,8 +178,8 @@ impl VisibilityProbe {
     }
 
     /// Queries the server over the control connection. If that connection is lost or busy, also uses a temporary one (a
-    /// hedged request).
-    async fn read_snapshot(&self) -> Result<ProbeResult, Fault> {
+    /// hedged request). Fails if `synchronous_standby_names` does not allow the relay to stream.
+    pub(super) async fn read_snapshot(&self) -> Result<ProbeResult, Fault> {
         let mut shared = pin!(async {
             let closed = || error::lost("read a snapshot", io::ErrorKind::NotConnected.into());
             self.query_snapshot(&*self.control.current().ok_or_else(closed)?).await
@@ -186,14 +187,17 @@ impl VisibilityProbe {
         let temporary = async {
             self.query_snapshot(&ControlConnection::connect_to(&self.options.connect, &self.endpoint).await?).await
         };
-        match timeout(BUSY_TIMEOUT, &mut shared).await {
-            Ok(Ok(result)) => Ok(result),
-            Ok(Err(_)) => temporary.await,
-            Err(_) => select_ok([shared.boxed(), temporary.boxed()]).await.map(|(result, _)| result),
-        }
+        let (snapshot, names) = match timeout(BUSY_TIMEOUT, &mut shared).await {
+            Ok(Ok(result)) => result,
+            Ok(Err(_)) => temporary.await?,
+            Err(_) => select_ok([shared.boxed(), temporary.boxed()]).await?.0,
+        };
+        let names = note_standby_names(&self.state, &names, &self.application_name, &self.options)?;
+        Ok(ProbeResult { snapshot, may_be_synchronous_standby: names == StandbyNames::Relay })
     }
 
-    async fn query_snapshot(&self, control: &ControlConnection) -> Result<ProbeResult, Fault> {
+    /// Returns a snapshot, and `synchronous_standby_names`.
+    async fn query_snapshot(&self, control: &ControlConnection) -> Result<(VisibilitySnapshot, String), Fault> {
         // The snapshot is that of the statement, so it is older than the WAL position.
         const SQL: &str = "SELECT pg_current_snapshot() AS snapshot, \
             CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_insert_lsn() END AS lsn, \
@@ -204,10 +208,7 @@ impl VisibilityProbe {
         let row = control.repeated("read a snapshot", "", &[SQL]).await?.pop();
         let row = row.ok_or_else(|| error::protocol("it sent no snapshot"))?;
         let snapshot = VisibilitySnapshot::parse(text(&row, "snapshot"), parsed(&row, "lsn")?);
-        Ok(ProbeResult {
-            snapshot: snapshot.ok_or_else(|| error::protocol("it sent an invalid snapshot"))?,
-            may_be_synchronous_standby: standby_names::matches(text(&row, "names"), &self.application_name),
-        })
+        Ok((snapshot.ok_or_else(|| error::protocol("it sent an invalid snapshot"))?, text(&row, "names").to_owned()))
     }
 }
 
@@ -231,14 +232,27 @@ impl Drop for LongWaitReport<'_> {
 }
 
 /// Records the current `synchronous_standby_names`, and logs when it suspends or resumes the waiting.
-pub(crate) fn note_standby_names(state: &watch::Sender<SourceState>, names: &str, application_name: &str) {
-    let matching = standby_names::matches(names, application_name).then(|| names.to_owned());
+///
+/// # Errors
+///
+/// The setting does not allow the relay to stream.
+pub(crate) fn note_standby_names(
+    state: &watch::Sender<SourceState>,
+    setting: &str,
+    application_name: &str,
+    options: &SourceOptions,
+) -> Result<StandbyNames, Fault> {
+    let result = StandbyNames::allowing_stream(setting, application_name);
+    let names = result.as_ref().map_or(StandbyNames::Wildcard, |names| *names);
+    let matching = (names == StandbyNames::Relay && options.wait_until_visible).then(|| setting.to_owned());
+    let has_others = matches!(names, StandbyNames::Others | StandbyNames::Wildcard);
+    state.send_if_modified(|state| std::mem::replace(&mut state.has_other_standbys, has_others) != has_others);
     if state.borrow().matching_standby_names == matching {
-        return;
+        return result;
     }
     if matching.is_some() {
         tracing::warn!(
-            synchronous_standby_names = names,
+            synchronous_standby_names = setting,
             application_name,
             hint = standby_names::HINT,
             "the relay can be chosen as a synchronous standby, so it does not wait until transactions are visible"
@@ -247,4 +261,5 @@ pub(crate) fn note_standby_names(state: &watch::Sender<SourceState>, names: &str
         tracing::info!("the relay waits until transactions are visible again");
     }
     state.send_modify(|state| state.matching_standby_names = matching);
+    result
 }

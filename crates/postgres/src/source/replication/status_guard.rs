@@ -1,0 +1,42 @@
+//! Keeps the relay's status updates from releasing commits that wait for a synchronous standby.
+//!
+//! A session cannot opt out of `synchronous_standby_names = '*'`, and any update with a position releases the commits
+//! before that position. Patroni changes the setting to `*` just when commits are waiting for a lost standby, so a poll
+//! of the setting would come too late. While the server has synchronous standbys, the setting is therefore read before
+//! each update. An update without positions is always harmless, and keeps the connection alive if that read fails.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::timeout;
+use waljet_fault::Fault;
+
+use crate::error::SYNCHRONOUS_STANDBY;
+use crate::source::replication::visibility::VisibilityProbe;
+
+/// How long an update waits for the setting.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Decides whether a status update may contain positions.
+#[derive(Clone, Debug)]
+pub(crate) struct StatusGuard(pub(crate) Arc<VisibilityProbe>);
+
+impl StatusGuard {
+    /// Returns whether the next update has to wait for [`allows_positions`](Self::allows_positions).
+    pub(crate) fn is_needed(&self) -> bool {
+        self.0.state.borrow().has_other_standbys
+    }
+
+    /// Reads the setting. Returns `false` if that is not possible.
+    ///
+    /// # Errors
+    ///
+    /// The relay has to disconnect without another update.
+    pub(crate) async fn allows_positions(self) -> Result<bool, Fault> {
+        match timeout(READ_TIMEOUT, Box::pin(self.0.read_snapshot())).await {
+            Ok(Ok(_)) => Ok(true),
+            Ok(Err(fault)) if fault.code == SYNCHRONOUS_STANDBY => Err(fault),
+            Ok(Err(_)) | Err(_) => Ok(false),
+        }
+    }
+}
