@@ -187,5 +187,7 @@ def test_detect_first_proposes_each_other_slot_and_its_steps_keep_the_events_of_
 
     *_, init, run = steps = next_commands(team, steps[1].removeprefix("waljet config detect"))
     assert not any("config detect" in step for step in steps), steps
+    # The other slot could be that of a subscriber of all tables.
+    team.sql("SELECT pg_drop_replication_slot('audit')")
     team.run(init)
     team.start(run).wait_until("to publish the deleted row", lambda: team.published() == [1, 2, 3, in_slot])

@@ -6,6 +6,7 @@ mod child_tables;
 mod choice;
 mod existing_slot;
 mod hints;
+mod rejected;
 mod roles;
 mod second_service;
 mod status;

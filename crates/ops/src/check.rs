@@ -18,7 +18,7 @@ use waljet_deliver::error::SETTINGS;
 use waljet_fault::Remedy::StartRelay;
 use waljet_fault::{Action, Check, Code, Finding, Hint};
 use waljet_postgres::error::{COLUMN_MISSING, SLOT_MISSING};
-use waljet_postgres::{Duty, SharedControlConnection, risks, subscribers};
+use waljet_postgres::{Duty, SharedControlConnection, risks};
 use waljet_relay::preflight::Preflight;
 use waljet_tls::Weakness;
 
@@ -145,7 +145,6 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
             preflight.postgres.splice(1..1, admission_check);
             let other_tables = Box::pin(OtherTables::find(config)).await.ok().flatten();
             preflight.postgres.extend(other_tables.map(|tables| tables.warning()));
-            preflight.postgres.extend(subscribers::check(&source.connect, Some(source)).await.unwrap_or_default());
             match risks::read(source).await {
                 Ok(risks) => preflight.postgres.extend(risks.problems.into_iter().chain(risks.remarks)),
                 Err(fault) => preflight.postgres.push(Check::warning("slot", fault.summary(), "repeat the command")),

@@ -19,6 +19,7 @@ mod parts;
 pub(crate) mod relay_alone;
 mod roles;
 mod slot;
+pub mod subscribers;
 mod timers;
 mod upgrade;
 mod warnings;
@@ -37,7 +38,7 @@ use waljet_postgres::provision::TableForm;
 use waljet_postgres::slot::{DEFAULT_CREATE_TIMEOUT, LONG_CREATE_TIMEOUT};
 use waljet_postgres::{
     ExistingRows, Failover, Grant, ProvisionOptions, ProvisionTable, StepOutcome, StepResult, TableName, relay_grants,
-    standby, subscribers,
+    standby,
 };
 use waljet_relay::retention::cleans_up;
 use waljet_relay::{CheckpointStore, DeadLetterStore, RelayOptions, gap, takeover};
@@ -49,7 +50,6 @@ pub use self::outbox::{create_stream, is_stream_built_in};
 pub use self::parts::{Parts, consumer, consumer_sql, webhook_tables, webhooks, webhooks_sql};
 pub use self::roles::Roles;
 pub use self::upgrade::{unless_outdated, upgrade, upgrade_own_database};
-pub use self::warnings::warn_of_subscribers;
 use crate::proposed_columns::{self, Proposal};
 
 /// How the outbox is set up.
@@ -223,11 +223,14 @@ async fn check_and_create(
         }
         other => other,
     };
+    let check_result = match check_result {
+        Ok(checked) => Box::pin(subscribers::check(config, request)).await.map(|()| checked),
+        failed => failed,
+    };
     let (slot_check, unsent) = check_result.inspect_err(|_: &Failure| {
         reporter.remark("nothing was created; fix this first, then repeat the command:");
     })?;
 
-    warn_of_subscribers(&options.connect, Some(&relay.source), reporter).await?;
     if request.is_command {
         Box::pin(upgrade::finish(&options.connect, reporter)).await?;
     }
@@ -276,7 +279,7 @@ pub async fn is_relay_complete(relay: &RelayOptions) -> Result<bool, Fault> {
 /// Runs the rest of [`init`] when [the relay is already set up](is_relay_complete): the other parts, and the warnings.
 pub fn beside_relay<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn StepReporter) -> Job<'a, ()> {
     Box::pin(async move {
-        warn_of_subscribers(&config.relay.source.connect, Some(&config.relay.source), reporter).await?;
+        Box::pin(subscribers::check(config, request)).await?;
         create_parts(config, request, reporter).await?;
         warnings::warn_of_risks(&config.relay, reporter).await;
         Ok(())
@@ -319,7 +322,7 @@ async fn create_parts(config: &Config, request: &InitRequest, reporter: &dyn Ste
 /// The request does not fit the configuration.
 pub fn sql(config: &Config, request: &InitRequest) -> Result<String, Failure> {
     let relay = &config.relay;
-    let mut text = format!("{}\n\n", subscribers::WARNING_SQL);
+    let mut text = format!("{}\n\n", waljet_postgres::subscribers::WARNING_SQL);
     let options = request.options(relay)?;
     for statement in waljet_postgres::plan(&options) {
         text.push_str(&format!("-- {}\n{}\n\n", statement.what, statement.sql.trim_end()));

@@ -183,6 +183,11 @@ pub(crate) fn of_consumer() -> String {
     install_or_upgrade(INBOX) + &install_or_upgrade(CONSUMERS)
 }
 
+/// Writes the statement for a service that sends webhooks.
+pub(crate) fn of_webhooks() -> String {
+    install_or_upgrade(WEBHOOKS)
+}
+
 /// Writes the statement for a service that sets timers.
 pub(crate) fn of_timers() -> String {
     install_or_upgrade(TIMERS)

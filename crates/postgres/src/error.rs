@@ -108,6 +108,8 @@ pub const POLL_SEQUENCE: Code = Code::halt("poll-sequence");
 pub(crate) const POLL_DELETE: Code = Code::halt("poll-delete");
 /// A mapped column is not sent, or cannot be used.
 pub(crate) const COLUMN_UNPUBLISHED: Code = Code::halt("column-unpublished");
+/// New tables or columns would stop a PostgreSQL subscriber.
+pub const SUBSCRIBER: Code = Code::halt("postgres-subscriber");
 /// The publication does not contain the table.
 pub(crate) const PUBLICATION_TABLE: Code = Code::halt("publication-table");
 /// The publication does not publish inserts.
@@ -346,6 +348,14 @@ pub const CODES: &[(Code, &str)] = &[
          relay does not stream, and its slot retains WAL. It continues by itself when the setting changes. List the \
          standbys by name. In strict synchronous mode, Patroni sets `*` until a standby is available again. If the \
          setting has to stay, set `postgres.source = \"poll\"`.",
+    ),
+    (
+        SUBSCRIBER,
+        "A publication `FOR ALL TABLES` or `FOR TABLES IN SCHEMA` would include the tables or columns that waljet has \
+         to create, and a slot exists through which a PostgreSQL subscriber may read it. A subscriber stops at the \
+         first change to a table or column that it lacks, so waljet has not created them. Run the SQL that the hint \
+         names on each subscriber, and then on this database as the role that runs `waljet init`. If the slot's reader \
+         is not PostgreSQL, run the SQL only on this database.",
     ),
     (
         SLOT_BLOCKED,

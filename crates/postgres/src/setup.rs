@@ -9,6 +9,7 @@ pub(crate) mod grant;
 pub(crate) mod held_back;
 mod init_lock;
 pub(crate) mod install;
+mod managed;
 pub(crate) mod message_limit;
 mod part;
 pub(crate) mod polling;

@@ -150,6 +150,25 @@ async fn a_standby_that_events_wait_for_is_named_and_holds_up_no_shutdown() -> R
     rig.compare().await?.check()
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_slot_is_a_failover_slot_if_events_are_to_wait_for_a_standby() -> Result<()> {
+    let rig = waljet_integration::newest().await?;
+    let client = connect(&rig.postgres.url()).await?;
+    client.batch_execute("SELECT pg_create_physical_replication_slot('standby')").await?;
+    rig.postgres.set(&[("synchronized_standby_slots", "standby")]).await?;
+    for (command, has_patroni) in [(&["init", "--backfill"][..], false), (&["init"], false), (&["init"], true)] {
+        client.batch_execute(if has_patroni { "SET application_name = 'Patroni'" } else { "" }).await?;
+        let output = rig.waljet(command).await?;
+        ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+        let sql = "SELECT failover FROM pg_replication_slots WHERE slot_name = $1";
+        ensure!(client.query_one(sql, &[&SLOT]).await?.get::<_, bool>(0) != has_patroni, "{command:?}");
+        waljet_integration::slot_free(&rig).await?;
+        client.batch_execute(&format!("SELECT pg_drop_replication_slot('{SLOT}')")).await?;
+        client.batch_execute("DELETE FROM waljet.checkpoint").await?;
+    }
+    Ok(())
+}
+
 /// Otherwise a failover could lose the dead letter, although the copy of the slot is already past its event.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_letter_waits_for_a_standby_whose_slot_name_is_quoted() -> Result<()> {

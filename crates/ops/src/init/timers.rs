@@ -104,6 +104,6 @@ async fn report_blocker(relay: &RelayOptions, text: &Hint, reporter: &dyn StepRe
 }
 
 /// Returns the table into which this relay moves timers.
-fn outbox(relay: &RelayOptions) -> Option<TableName> {
+pub(super) fn outbox(relay: &RelayOptions) -> Option<TableName> {
     relay.timers()?.outbox.map(|(name, _)| name)
 }

@@ -5,30 +5,16 @@
 
 use waljet_fault::hint::command;
 use waljet_fault::{Check, Fault, Finding, Hint, hint};
-use waljet_job::{Failure, Job, Reporter};
+use waljet_job::{Failure, Reporter};
 use waljet_pipeline::error::{DROP_SLOT_WARNING, own_stream};
 use waljet_postgres::risks::{self, Risks};
-use waljet_postgres::{
-    ConnectOptions, ExistingRows, Failover, MANY_ROWS, ProvisionOptions, SourceOptions, slot, subscribers,
-};
+use waljet_postgres::{ExistingRows, Failover, MANY_ROWS, ProvisionOptions, SourceOptions, slot};
 use waljet_relay::{RelayOptions, gap};
 
 use super::{InitRequest, can_start};
 
 /// Advice for users of a poller: a backfill without `--where` would republish everything that it has sent.
 const WHERE_HINT: &str = "if another relay has sent some, a backfill needs --where with a condition for the others";
-
-/// Warns about publications whose subscribers would break on waljet's tables. Call this before creating any table.
-pub fn warn_of_subscribers<'a>(
-    database: &'a ConnectOptions,
-    relay: Option<&'a SourceOptions>,
-    reporter: &'a dyn Reporter,
-) -> Job<'a, ()> {
-    Box::pin(async move {
-        warn_of(&subscribers::check(database, relay).await?, reporter);
-        Ok(())
-    })
-}
 
 /// Prints the warnings among these checks.
 pub(super) fn warn_of<'a>(checks: impl IntoIterator<Item = &'a Check>, reporter: &dyn Reporter) {

@@ -20,6 +20,7 @@ use crate::error::{PRIVILEGE, protocol};
 use crate::options::TableName;
 use crate::setup::init_lock::begin_with_init_lock;
 use crate::setup::slot::DEFAULT_CREATE_TIMEOUT;
+use crate::setup::subscribers;
 use crate::sql::{quote_ident, quote_literal};
 
 const READ_VERSION: &str = "read the version of schema waljet";
@@ -118,7 +119,7 @@ pub(crate) async fn outdated(control: &ControlConnection) -> Result<Vec<Part>, F
 ///
 /// # Errors
 ///
-/// [`SCHEMA_OLDER`] if the role may not upgrade it, or any fault of the connection.
+/// [`SCHEMA_OLDER`] if the role may not upgrade it, `SUBSCRIBER` if that would stop a subscriber, or any fault of the connection.
 pub async fn upgrade_part(connect: &ConnectOptions, part: Part) -> Result<StepResult, Fault> {
     Box::pin(upgrade(&connect.acquire().await?.into_connection(), part)).await
 }
@@ -137,6 +138,9 @@ pub(super) async fn install<F: Future<Output = Result<(), Fault>>>(
     what: &str,
     begin: impl Fn() -> F,
 ) -> Result<StepResult, Fault> {
+    if state(control, part).await?.is_older() {
+        Box::pin(subscribers::check_upgrade(control, part)).await?;
+    }
     let mut retries = 0;
     loop {
         begin().await?;

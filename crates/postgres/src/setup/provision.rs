@@ -12,7 +12,7 @@ use waljet_event::Position;
 use waljet_fault::Remedy::Init;
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint};
-use waljet_schema::{MARK_OUTBOX, OWN_RELATIONS, RELAY, private_statement, relations_of};
+use waljet_schema::{MARK_OUTBOX, OWN_RELATIONS, RELAY, dollar_quoted, private_statement, relations_of};
 
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
@@ -223,6 +223,50 @@ pub fn plan(options: &ProvisionOptions) -> Vec<Statement> {
         add(StepKind::Slot, format!("slot {}", options.slot), sql);
     }
     plan
+}
+
+/// Returns the tables that [`init`] creates if they are missing. Of each group of tables, only one is named.
+#[must_use]
+pub fn tables(options: &ProvisionOptions) -> Vec<TableName> {
+    plan(options).iter().filter_map(|step| step.table(options)).collect()
+}
+
+/// Returns the SQL that creates or upgrades only the tables of the [`plan`]. It can be repeated, and it also runs on a
+/// subscriber.
+#[must_use]
+pub fn tables_sql(options: &ProvisionOptions) -> String {
+    let write = |step: &Statement| {
+        let sql = match (step.table(options), step.kind) {
+            (Some(table), _) => {
+                let create =
+                    format!("BEGIN IF {} IS NULL THEN EXECUTE {}; END IF; END", table.oid(), dollar_quoted(&step.sql));
+                format!("DO {};", dollar_quoted(&create))
+            }
+            (None, StepKind::Upgrades) => step.sql.clone(),
+            (None, StepKind::Schema(index)) => {
+                // `IF NOT EXISTS` needs the privilege even if the schema exists.
+                let name = quote_literal(&quote_ident(&options.tables[index].name.schema));
+                let create = format!("BEGIN IF to_regnamespace({name}) IS NULL THEN {} END IF; END", step.sql);
+                format!("DO {};", dollar_quoted(&create))
+            }
+            (None, _) => return None,
+        };
+        Some(format!("-- {}\n{}\n\n", step.what, sql.trim_end()))
+    };
+    plan(options).iter().filter_map(write).collect()
+}
+
+impl Statement {
+    /// Returns the first table that the step creates.
+    fn table(&self, options: &ProvisionOptions) -> Option<TableName> {
+        match self.kind {
+            StepKind::Table(index) => Some(options.tables[index].name.clone()),
+            StepKind::Checkpoint => CHECKPOINT_TABLE.parse().ok(),
+            StepKind::DeadLetters => DEAD_LETTER_TABLE.parse().ok(),
+            StepKind::Rounds => ROUND_TABLE.parse().ok(),
+            _ => None,
+        }
+    }
 }
 
 /// Creates missing objects, and reports each step to `each` as soon as it is done. Existing objects are checked and not

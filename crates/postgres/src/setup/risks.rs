@@ -9,6 +9,7 @@ use waljet_fault::{Check, Fault};
 
 use self::child_tables::ChildTables;
 use crate::options::SourceOptions;
+use crate::setup::managed::has_patroni;
 use crate::setup::{polling, slot};
 
 /// What `init`, `check` and `status` report.
@@ -37,7 +38,7 @@ pub fn read(options: &SourceOptions) -> BoxFuture<'_, Result<Risks, Fault>> {
         }
         let has_patroni_copy = other_hosts::check(&control, options, slot.as_ref(), &mut risks).await;
         if !polls {
-            if patroni::is_connected(&control).await? {
+            if has_patroni(&control).await? {
                 risks.remarks.push(patroni::check(&control, options, slot.as_ref(), has_patroni_copy));
             }
             for children in ChildTables::read(&control, options).await? {

@@ -27,6 +27,7 @@ use crate::error;
 use crate::error::{SLOT_ACTIVE, SLOT_ADVANCE, SLOT_MISSING, SLOT_NAME, UNSUPPORTED};
 use crate::setup::held_back;
 use crate::setup::held_back::WalHolder;
+use crate::setup::managed::has_patroni;
 use crate::sql::{quote_ident, quote_literal};
 
 /// How long creating a slot on a standby may take. It needs up to two reports of the primary's open transactions, and a
@@ -146,10 +147,24 @@ pub(crate) fn catch_up_key(name: &str) -> String {
 /// Whether a slot is copied to standbys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failover {
-    /// The slot is not copied.
+    /// The slot is not copied, unless the server is set up to hold events back until a standby has them.
     Off,
     /// Standbys copy it (PostgreSQL 17 and later).
     On,
+}
+
+impl Failover {
+    /// Returns what a new slot needs on this server. `synchronized_standby_slots` applies only to failover slots, so
+    /// with another slot, the relay would publish commits that a failover loses. Patroni copies slots itself, and does
+    /// not advance a failover slot. A standby cannot have one.
+    async fn on(self, control: &ControlConnection) -> Result<Self, Fault> {
+        if self == Self::On || control.version < 170_000 || control.standby {
+            return Ok(self);
+        }
+        let sql = "SELECT WHERE current_setting('synchronized_standby_slots') <> ''";
+        let is_set = !control.rows("read synchronized_standby_slots", sql).await?.is_empty();
+        Ok(if is_set && !has_patroni(control).await? { Self::On } else { Self::Off })
+    }
 }
 
 pub(crate) async fn create_with(
@@ -163,6 +178,7 @@ pub(crate) async fn create_with(
         let message = format!("failover slots need PostgreSQL 17, found {}", control.version_text);
         return Err(Fault::new(UNSUPPORTED, message).hint("create the slot without failover, or upgrade PostgreSQL"));
     }
+    let failover = failover.on(control).await?;
     let context = format!("create slot {name:?}");
     let pid = parsed(&control.row("read the session's pid", "SELECT pg_backend_pid() AS pid").await?, "pid")?;
     let wait = if control.standby { STANDBY_CREATE_TIMEOUT } else { wait };
@@ -193,18 +209,18 @@ pub enum SlotLifetime {
 }
 
 /// Returns the replication command that creates a slot and exports a snapshot of the transactions before it.
-pub(crate) fn export_command(slot: &SlotLifetime, version: u32) -> String {
+pub(crate) async fn export_command(slot: &SlotLifetime, control: &ControlConnection) -> Result<String, Fault> {
     let (name, failover) = match slot {
-        SlotLifetime::Kept(name, failover) => (quote_ident(name), *failover),
+        SlotLifetime::Kept(name, failover) => (quote_ident(name), failover.on(control).await?),
         SlotLifetime::Temporary => (format!("{} TEMPORARY", temporary_name("catch_up")), Failover::Off),
     };
-    match failover {
+    Ok(match failover {
         Failover::On => format!("CREATE_REPLICATION_SLOT {name} LOGICAL pgoutput (SNAPSHOT 'export', FAILOVER true)"),
-        Failover::Off if version >= 150_000 => {
+        Failover::Off if control.version >= 150_000 => {
             format!("CREATE_REPLICATION_SLOT {name} LOGICAL pgoutput (SNAPSHOT 'export')")
         }
         Failover::Off => format!("CREATE_REPLICATION_SLOT {name} LOGICAL pgoutput EXPORT_SNAPSHOT"),
-    }
+    })
 }
 
 /// The number of random letters in the name of a temporary slot.

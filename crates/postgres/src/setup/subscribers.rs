@@ -1,87 +1,123 @@
-//! Finds other publications that automatically include every new table, and so also waljet's tables.
+//! Keeps waljet from breaking the replication of a publication that includes every new table.
 //!
-//! A logical replication subscriber stops at the first change to a table that it lacks. The publisher cannot see which
-//! tables a subscriber has, so this is only ever a warning.
+//! A subscriber stops at the first change to a table or column that it lacks, and its slot then retains WAL. The
+//! publisher cannot see which tables a subscriber has. So waljet creates none of them itself while a subscriber may
+//! exist, and continues once the operator has run its SQL on both sides.
 
 use futures_util::future::BoxFuture;
-use waljet_fault::{Check, Fault, shell_option};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, Hint, hint};
+use waljet_schema::{Part, RELAY, TIMERS, WEBHOOKS};
 
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
-use crate::connect::row::{flag, text};
-use crate::options::{SourceOptions, TableName};
+use crate::connect::row::{optional, text};
+use crate::error::SUBSCRIBER;
+use crate::options::TableName;
 use crate::sql::quote_literal;
 
-/// The warning as SQL, for the output of `waljet init --print`, which does not connect to a database.
+/// A warning for the output of `waljet init --print`, which does not connect to a database.
 pub const WARNING_SQL: &str =
-    "-- A subscriber of a publication FOR ALL TABLES stops if it lacks these tables: waljet check names the repair.
+    "-- A subscriber of a publication FOR ALL TABLES stops if it lacks these tables: see waljet init --tables-only.
 DO $$ DECLARE found_name name; BEGIN
     FOR found_name IN SELECT pubname FROM pg_catalog.pg_publication WHERE puballtables LOOP
         RAISE WARNING 'publication % is for all tables: create the new tables on its subscribers, too', found_name;
     END LOOP;
 END $$;";
 
-const DUMP: &str = "pg_dump --schema-only --no-owner --no-privileges";
+const CONTEXT: &str = "look for subscribers of all tables";
 
-/// Returns a warning for each such publication. `relay` is `None` if only the tables of other components are set up.
+/// Fails if one of these tables is still to be created, and a subscriber may get its changes. `own_slot` is the slot of
+/// the relay, and `print` is the command that prints the SQL for the tables.
 pub fn check<'a>(
     database: &'a ConnectOptions,
-    relay: Option<&'a SourceOptions>,
-) -> BoxFuture<'a, Result<Vec<Check>, Fault>> {
+    tables: &'a [TableName],
+    own_slot: Option<&'a str>,
+    print: Hint,
+) -> BoxFuture<'a, Result<(), Fault>> {
     Box::pin(async move {
         let control = database.acquire().await?;
-        let outbox: Vec<&TableName> = relay.iter().flat_map(|relay| &relay.tables).map(|table| &table.name).collect();
-        // The SQL condition that publication `p` includes every table of a schema.
-        let includes = |schema: &str| {
-            if control.version < 150_000 {
-                return "p.puballtables".to_owned();
-            }
+        // A table that the role may not create is either optional, or reported by another check.
+        let is_new = |table: &TableName| {
             format!(
-                "(p.puballtables OR EXISTS (SELECT FROM pg_publication_namespace JOIN pg_namespace n ON n.oid = pnnspid
-                    WHERE pnpubid = p.oid AND nspname = {}))",
-                quote_literal(schema)
+                " OR {} AND {} IS NULL AND coalesce((SELECT has_schema_privilege(oid, 'CREATE') FROM pg_namespace \
+                 WHERE nspname = {}), has_database_privilege(current_database(), 'CREATE'))",
+                includes(&control, &table.schema),
+                table.oid(),
+                quote_literal(&table.schema)
             )
         };
-        let includes_ours = includes("waljet");
-        // An outbox table matters only if it does not exist yet, so that subscribers cannot have it either.
-        let new_outbox: String =
-            outbox.iter().map(|table| format!(" OR {} AND {} IS NULL", includes(&table.schema), table.oid())).collect();
-        // The relay's own publication is reported only if another slot exists, through which a subscriber may read it.
-        let (publication, slot) =
-            relay.filter(|relay| relay.polled.is_none()).map_or(("", ""), |relay| (&*relay.publication, &*relay.slot));
-        let sql = format!(
-            "SELECT pubname, {includes_ours} AS has_own FROM pg_publication p WHERE ({includes_ours}{new_outbox})
-                AND (pubname <> {} OR EXISTS (SELECT FROM pg_replication_slots
-                    WHERE database = current_database() AND plugin = 'pgoutput' AND NOT temporary AND slot_name <> {}))
-            ORDER BY 1",
-            quote_literal(publication),
-            quote_literal(slot)
-        );
-        let rows = control.rows("look for publications of all tables", &sql).await?;
+        let condition = format!("NOT pg_is_in_recovery() AND (false{})", tables.iter().map(is_new).collect::<String>());
+        let found = find(&control, &condition, own_slot).await?;
         control.keep_open();
-        Ok(rows
-            .iter()
-            .map(|row| warning(text(row, "pubname"), &outbox, flag(row, "has_own").then_some("waljet")))
-            .collect())
+        found.map_or(Ok(()), |found| Err(refusal(&found, "tables", &print)))
     })
 }
 
-/// Returns the warning for one publication, with the `pg_dump` commands that create the tables on a subscriber.
-/// `schema` is set if the publication also includes the tables of schema `waljet`.
-fn warning(publication: &str, outbox: &[&TableName], schema: Option<&str>) -> Check {
-    let tables = outbox.iter().map(|table| (format!("table {table}"), shell_option("--table", &table.quoted())));
-    let schema = schema.map(|name| (format!("the tables of schema {name:?}"), format!("--schema={name}")));
-    let (names, flags): (Vec<String>, Vec<String>) = tables.chain(schema).unzip();
-    let copy = |flag: &String| format!("{DUMP} {flag} \"$DATABASE_URL\" | psql \"$SUBSCRIBER_URL\"");
-    Check::warning(
-        "subscribers",
-        format!(
-            "publication {publication:?} includes every new table, and so also {}: a subscriber that \
-             lacks one of these tables stops at the first change to it",
-            names.join(" and ")
-        ),
-        format!(
-            "once they exist here, create the missing ones on each subscriber, which then continues by itself: {}",
-            flags.iter().map(copy).collect::<Vec<_>>().join("; ")
-        ),
+/// Fails if a subscriber may get the changes of a part that is about to be upgraded.
+pub(super) async fn check_upgrade(control: &ControlConnection, part: Part) -> Result<(), Fault> {
+    let print = match part.name {
+        name if name == RELAY.name => "init --print --tables-only",
+        name if name == TIMERS.name => "schema timers",
+        name if name == WEBHOOKS.name => "schema webhooks",
+        _ => "schema consumer",
+    };
+    let what = format!("tables and columns of the upgrade of part {}", part.name);
+    let found = find(control, &includes(control, "waljet"), None).await?;
+    found.map_or(Ok(()), |found| Err(refusal(&found, &what, &command(print))))
+}
+
+/// Returns the SQL condition that publication `p` includes every table of a schema.
+fn includes(control: &ControlConnection, schema: &str) -> String {
+    if control.version < 150_000 {
+        return "p.puballtables".to_owned();
+    }
+    format!(
+        "(p.puballtables OR EXISTS (SELECT FROM pg_publication_namespace JOIN pg_namespace n ON n.oid = pnnspid \
+         WHERE pnpubid = p.oid AND nspname = {}))",
+        quote_literal(schema)
     )
+}
+
+/// Describes a publication that meets the condition, and how a subscriber may read it.
+///
+/// A slot does not record its publications or its reader, so each `pgoutput` slot counts unless something shows that it
+/// is Debezium's or a relay's, or that it reads other publications. Since PostgreSQL 16, the slot can also be on a
+/// standby, where it is not visible.
+async fn find(control: &ControlConnection, condition: &str, own_slot: Option<&str>) -> Result<Option<String>, Fault> {
+    let sql = format!(
+        "WITH slots AS (SELECT * FROM pg_replication_slots \
+           WHERE database = current_database() AND plugin = 'pgoutput' AND NOT temporary) \
+         SELECT pubname, slot_name FROM pg_publication p, LATERAL ( \
+           SELECT slot_name FROM slots LEFT JOIN pg_stat_activity a ON a.pid = active_pid \
+           WHERE slot_name NOT IN ('waljet', {own}) AND slot_name !~ 'debezium|^dbz' \
+             AND coalesce(a.application_name, '') !~* '^(debezium|waljet)' \
+             AND NOT coalesce(a.query ~ '^START_REPLICATION.*[)]$' AND strpos(lower(a.query), lower(pubname)) = 0, false) \
+           UNION ALL SELECT NULL WHERE {decodes} AND NOT EXISTS (SELECT FROM slots) AND pubname <> 'waljet' \
+             AND EXISTS (SELECT FROM pg_replication_slots WHERE slot_type = 'physical')) readers \
+         WHERE pubname <> 'dbz_publication' AND {condition} ORDER BY 1, 2",
+        own = quote_literal(own_slot.unwrap_or_default()),
+        decodes = control.version >= 160_000,
+    );
+    let rows = control.rows(CONTEXT, &sql).await?;
+    if rows.is_empty() {
+        return Ok(None);
+    }
+    // The table may not exist yet, or may be closed to this role. Then no further slot is known to be a relay's.
+    let relays = control.rows(CONTEXT, "SELECT slot FROM waljet.checkpoint").await.unwrap_or_default();
+    let found = rows.iter().find(|row| relays.iter().all(|relay| text(relay, "slot") != text(row, "slot_name")));
+    Ok(found.map(|row| {
+        let slot = optional(row, "slot_name").map_or("a slot on a standby".to_owned(), |name| format!("slot {name:?}"));
+        format!("publication {:?} includes every new table, and may be read through {slot}", text(row, "pubname"))
+    }))
+}
+
+fn refusal(found: &str, missing: &str, print: &Hint) -> Fault {
+    const PSQL: &str = "psql -1 -v ON_ERROR_STOP=1 -f waljet.sql";
+    Fault::new(SUBSCRIBER, format!("{found}: a PostgreSQL subscriber would stop, because it lacks waljet's {missing}"))
+        .hint(hint!(
+            "run waljet's SQL on each subscriber, if there is one, then on this database, and repeat the command: {} \
+             >waljet.sql && {PSQL} \"$SUBSCRIBER_URL\" && {PSQL} \"$DATABASE_URL\"",
+            print
+        ))
 }

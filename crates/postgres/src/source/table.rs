@@ -565,7 +565,7 @@ async fn create_slot(
     wire.ask_for_keepalives(ReadPattern::Prompt);
     // The limit for locks also applies to the wait for older transactions.
     wire.query(&context, &format!("SET lock_timeout = {limit}")).await?;
-    let sql = slot::export_command(&options.slot, control.version);
+    let sql = slot::export_command(&options.slot, control).await?;
     wire.cancel_when_closed();
     let creation = Creation { options: &options.connect, control, pid: wire.pid, context: &context };
     let rows = creation.run(wire.query_within(&context, &sql, options.wait + Duration::from_secs(5))).await?;

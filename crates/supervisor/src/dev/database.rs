@@ -129,6 +129,7 @@ impl<'a> DevDatabase<'a> {
         let request = InitRequest { backfill, has_sent_rows, without_index: true, ..InitRequest::default() };
         init::init(config, &request, reporter).await?;
         for database in &config.dispatch.options.databases {
+            init::subscribers::check_consumer(database, Some(&source.slot)).await?;
             init::unless_outdated(init::consumer(database, &Roles::default(), reporter).await)?;
         }
         let mut is_stream_own = owner != StreamOwner::Other;

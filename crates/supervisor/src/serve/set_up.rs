@@ -174,6 +174,7 @@ impl SetUp<'_> {
             init::webhook_tables(&config.relay.source.connect, reporter).await?;
         }
         for other in config.dispatch.options.databases.iter().filter(|_| config.dispatch.names_databases) {
+            init::subscribers::check_consumer(other, Some(&config.relay.source.slot)).await?;
             init::unless_outdated(init::consumer(other, &Roles::default(), reporter).await)?;
         }
         Ok(())

@@ -21,10 +21,15 @@ pub(crate) struct Init {
     /// the database name from `postgres.url`
     #[arg(long)]
     print: bool,
+    /// With `--print`: print only the SQL that creates or upgrades tables, to run on a database and on its PostgreSQL
+    /// subscribers
+    #[arg(long, requires = "print", conflicts_with_all = ["deliver", "consumer", "grant_to", "producer", "failover"])]
+    tables_only: bool,
     /// Create the outbox table partitioned by `created_at`
     #[arg(long)]
     partitioned: bool,
-    /// Create a failover slot, which is synchronized to standby servers (PostgreSQL 17 and later)
+    /// Create a failover slot, which is synchronized to standby servers (PostgreSQL 17 and later). This is the default if
+    /// `synchronized_standby_slots` is set on a primary without Patroni
     #[arg(long)]
     failover: bool,
     /// Publish the rows that are already in the outbox table, in addition to new rows. The exit code is 3 if some
@@ -96,10 +101,11 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
     // Set up either the webhook tables alone (`--deliver`) or the relay. With `--print`, only print the SQL.
     match (args.deliver, args.print) {
         (true, true) => print_verbatim(&init::webhooks_sql(&choice.config, &request.roles))?,
+        (false, true) if args.tables_only => print_verbatim(&init::subscribers::tables_sql(&choice.config, &request)?)?,
         (false, true) => print_verbatim(&init::sql(&choice.config, &request)?)?,
         (true, false) => {
             let config = block_on(resolve_own_database(global, choice))?;
-            block_on(init::warn_of_subscribers(&config.relay.source.connect, None, terminal))?;
+            block_on(async { Ok::<_, Failure>(init::subscribers::check_webhooks(&config).await?) })?;
             block_on(reporting_waits(terminal, init::webhooks(&config, &request.roles, terminal)))?;
             print_note(&format!("next: {}", global.invocation().remedy(StartDeliverer)));
         }
@@ -162,7 +168,7 @@ fn consumer(global: &Global, args: &Init, roles: &Roles) -> Result<(), Failure> 
     };
     let terminal = &global.terminal();
     block_on(async {
-        init::warn_of_subscribers(&database, None, terminal).await?;
+        init::subscribers::check_consumer(&database, None).await?;
         reporting_waits(terminal, init::consumer(&database, roles, terminal)).await
     })
 }

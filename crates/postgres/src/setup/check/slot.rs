@@ -10,7 +10,7 @@ use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::flag;
 use crate::error::{SLOTS_EXHAUSTED, TOO_MANY_CONNECTIONS};
 use crate::options::SourceOptions;
-use crate::setup::risks::patroni;
+use crate::setup::managed::has_patroni;
 use crate::setup::slot::SlotState;
 use crate::setup::{slot, slot_order};
 use crate::sql::quote_literal;
@@ -118,7 +118,7 @@ async fn failover(control: &ControlConnection, state: &SlotState) -> Result<Opti
         return Ok(None);
     }
     // Patroni copies slots itself, and has its own check.
-    if patroni::is_connected(control).await? {
+    if has_patroni(control).await? {
         return Ok(None);
     }
     let (name, version) = (&state.name, &control.version_text);

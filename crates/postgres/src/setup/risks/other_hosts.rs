@@ -13,12 +13,13 @@ use waljet_event::Lsn;
 use waljet_fault::{Check, Fault};
 use waljet_pipeline::error::DROP_SLOT_WARNING;
 
-use super::{Risks, patroni};
+use super::Risks;
 use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::Endpoint;
 use crate::connect::row::parsed;
 use crate::error::timed_out;
 use crate::options::SourceOptions;
+use crate::setup::managed::has_patroni;
 use crate::setup::slot::{self, SlotState};
 use crate::sql::quote_literal;
 
@@ -119,7 +120,7 @@ async fn is_advanced_by_patroni(
     let Some((at, own_at)) = slot.confirmed_flush.zip(own.and_then(|own| own.confirmed_flush)) else {
         return Ok(false);
     };
-    if !other.standby || slot.failover == Some(true) || !patroni::is_connected(other).await? {
+    if !other.standby || slot.failover == Some(true) || !has_patroni(other).await? {
         return Ok(false);
     }
     let row = other.row("read the last restartpoint", "SELECT redo_lsn FROM pg_control_checkpoint()").await?;

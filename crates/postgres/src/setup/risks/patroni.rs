@@ -2,18 +2,11 @@
 //! so waljet cannot check it.
 
 use waljet_fault::Remedy::Init;
-use waljet_fault::{Check, Fault, hint};
+use waljet_fault::{Check, hint};
 
 use crate::connect::control_connection::ControlConnection;
 use crate::options::SourceOptions;
 use crate::setup::slot::SlotState;
-
-/// Returns whether Patroni has a session in the server. Every role can see the names of all sessions.
-pub(crate) async fn is_connected(control: &ControlConnection) -> Result<bool, Fault> {
-    let sql =
-        "SELECT 1 FROM pg_stat_activity WHERE application_name IN ('Patroni', 'Patroni heartbeat', 'Patroni restapi')";
-    Ok(!control.rows("look for Patroni", sql).await?.is_empty())
-}
 
 /// Returns the check that names the entry of Patroni's configuration that keeps it from dropping the slot. `has_copy`
 /// says whether a standby has what looks like Patroni's copy.
