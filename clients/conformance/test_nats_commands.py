@@ -42,6 +42,7 @@ VALUES = {
     "--max-msg-size": "512KiB",
     "--max-msgs": "1000",
     "--max-msgs-per-subject": "1000",
+    "--replicas": "3",
     "--stream": "OUTBOX",
     "--subject": "outbox.order.changed",
     "--subjects": "other.>,more.>",

@@ -61,7 +61,10 @@ pub(super) fn build(values: &Effective) -> Config {
         stream: StreamOptions {
             stream: values.text("nats.stream"),
             subject_space: route.subject_space(),
-            replicas: values.size("nats.replicas"),
+            replicas: values
+                .is_set("nats.replicas")
+                .then(|| values.size("nats.replicas"))
+                .or(values.has_own_nats.then_some(1)),
             duplicate_window: values.duration("nats.duplicate_window"),
             max_age: Some(values.duration("nats.max_age")).filter(|age| !age.is_zero()),
             max_bytes: Some(values.number("nats.max_bytes")).filter(|bytes| *bytes > 0),

@@ -28,7 +28,6 @@ pub(crate) fn build(values: &Effective, relay: &RelayOptions) -> Dispatch {
         // (a refill). If a refill is possible, the dispatcher reads the journal to learn whether a lost event will come
         // back.
         journal: relay.why_no_journal().is_none().then(|| relay.source.connect.clone()),
-        has_notes: relay.stream.notes,
         archive: waljet_relay::journal::archive(relay),
         nats: relay.nats.clone(),
         stream: relay.stream.stream.clone(),

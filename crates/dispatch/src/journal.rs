@@ -35,9 +35,8 @@ struct OutboxDatabase {
     connect: ConnectOptions,
     /// When a query last timed out. Locked during a query.
     timed_out_at: Mutex<Option<Instant>>,
-    /// The name of the relay's stream, if its refill notes have to come from the journal. `None` if the relay writes
-    /// them into the stream's settings.
-    stream_without_notes: Option<String>,
+    /// The name of the relay's stream.
+    stream: String,
     /// The last note that was looked up.
     cached: Mutex<Option<CachedNote>>,
 }
@@ -49,7 +48,8 @@ struct CachedNote {
     created: String,
     /// Whether the stream had not assigned any sequence yet.
     is_unused: bool,
-    note: RefillNote,
+    /// `None` if no journal describes the stream.
+    note: Option<RefillNote>,
     /// `None` if the note cannot change.
     expires_at: Option<Instant>,
 }
@@ -61,7 +61,7 @@ impl DispatcherOptions {
         Some(Arc::new(OutboxDatabase {
             connect: self.journal.clone()?,
             timed_out_at: Mutex::default(),
-            stream_without_notes: (!self.has_notes).then(|| self.stream.clone()),
+            stream: self.stream.clone(),
             cached: Mutex::default(),
         }))
     }
@@ -78,7 +78,7 @@ impl Journal for OutboxDatabase {
 
     fn note<'a>(&'a self, stream: &'a str, created: &'a str, last: u64) -> BoxFuture<'a, Option<RefillNote>> {
         Box::pin(async move {
-            if self.stream_without_notes.as_deref() != Some(stream) {
+            if self.stream != stream {
                 return None;
             }
             let mut cached = self.cached.lock().await;
@@ -90,26 +90,28 @@ impl Journal for OutboxDatabase {
                 && earlier.is_unused == is_unused
                 && earlier.expires_at.is_none_or(|time| Instant::now() < time)
             {
-                return Some(earlier.note.clone());
+                return earlier.note.clone();
             }
             let response =
                 self.query(Box::pin(async move { self.journal_table().lineage(stream, created).await })).await;
             let (note, may_change) = match response {
                 // The journal began with another stream, so this one may be a refill.
-                Ok(Some(head)) if head.history != created => (note_of_later_stream(head, created, last), true),
-                // This is the original stream, or it has no journal. It continues no other stream.
-                Ok(_) => (RefillNote::default(), false),
+                Ok(Some(head)) if head.history != created => (Some(note_of_later_stream(head, created, last)), true),
+                // This is the original stream, which continues no other.
+                Ok(Some(_)) => (Some(RefillNote::default()), false),
+                // Nothing shows that a relay would refill the stream, so a reader must not wait for that.
+                Ok(None) => (None, true),
                 // The journal is unreachable, but consumers in other databases have to continue. Use the last note if
                 // the stream already had messages then, and otherwise an empty one. Without a note, a reader recognizes
                 // the stream by the last message that it has read, as long as the stream retains it.
                 Err(_) => {
                     let verified = earlier.filter(|earlier| !earlier.is_unused);
-                    (verified.map(|earlier| earlier.note.clone()).unwrap_or_default(), true)
+                    (verified.map_or_else(|| Some(RefillNote::default()), |earlier| earlier.note.clone()), true)
                 }
             };
             let expires_at = may_change.then(|| Instant::now() + NOTE_TTL);
             *cached = Some(CachedNote { created: created.to_owned(), is_unused, note: note.clone(), expires_at });
-            Some(note)
+            note
         })
     }
 }

@@ -66,8 +66,6 @@ pub struct DispatcherOptions {
     /// The database of the outbox, if its relay may have a journal. The journal records the stream's state at any past
     /// time.
     pub journal: Option<ConnectOptions>,
-    /// Whether the relay writes refill notes into the settings of its stream. If not, readers query the journal.
-    pub has_notes: bool,
     /// Supplies the events that the store of `stream` has evicted, if that store is a cache.
     pub archive: Option<Arc<dyn Archive>>,
     /// The NATS server with the stream and the workers.

@@ -4,7 +4,8 @@
 //! publishes the same events again at their original sequences. A sequence whose event cannot be restored is skipped
 //! with a *filler*: an empty placeholder message that is deleted immediately.
 //!
-//! Readers learn about refills from *notes*, which the relay writes into the stream's metadata or description.
+//! Readers learn about refills from *notes*, which the relay writes into the stream's metadata or description. It
+//! changes only a stream that already has its note. Any other stream may be declared by a service.
 
 mod purge;
 
@@ -95,13 +96,17 @@ impl StreamOfJournal {
         Self { is_built_in: true, ..self }
     }
 
-    /// Returns whether the stream has the note that tells readers that a relay can refill it.
+    /// Returns whether waljet has created the stream, and so may change its settings.
     ///
     /// # Errors
     ///
     /// A request failed.
-    pub async fn has_note(&self) -> Result<bool, Fault> {
-        Ok(self.api()?.state(self.name()).await?.note().is_some())
+    pub async fn is_own(&self) -> Result<bool, Fault> {
+        Ok(self.owns(&self.api()?.state(self.name()).await?))
+    }
+
+    fn owns(&self, info: &StreamInfo) -> bool {
+        self.is_built_in || self.options.notes && info.note().is_some()
     }
 
     /// After a refill, restores the lost stream's [settings](StreamState::settings) that would have blocked the refill,
@@ -109,23 +114,24 @@ impl StreamOfJournal {
     ///
     /// # Errors
     ///
-    /// The user may not update the stream, `nats.notes` forbids it, or a request failed.
+    /// The user may not update the stream, the stream is not waljet's own, or a request failed.
     pub async fn finish_settings(&self, lost: &Map<String, Value>) -> Result<(), Fault> {
         let mut deferred = edits::after_refill(lost);
-        if !self.options.notes {
-            // The service may have created the new stream with all of them.
-            let (_, present) = self.api()?.state_and_settings(self.name()).await?;
-            deferred.retain(|name, value| present[name] != *value);
+        if deferred.is_empty() {
+            return Ok(());
         }
+        // The service may have created the new stream with all of them.
+        let (info, present) = self.api()?.state_and_settings(self.name()).await?;
+        deferred.retain(|name, value| present[name] != *value);
         if deferred.is_empty() {
             return Ok(());
         }
         let hint =
             format!("set them with nats stream edit {}: {}", shell_word(self.name()), Value::from(deferred.clone()));
-        if !self.options.notes {
+        if !self.owns(&info) {
             let what = format!(
                 "the stream was recreated after a loss, but some of the settings of stream {:?} were not restored, \
-                 because nats.notes is false, which forbids the relay to edit the stream",
+                 because the relay edits only a stream that has its note",
                 self.name()
             );
             return Err(Fault::new(REFILL, what).hint(hint));
@@ -207,7 +213,7 @@ impl JournaledStream for StreamOfJournal {
                 false => "a limit for each subject".to_owned(),
             });
             let accepts_events = check_accepts(&info, self.name(), &self.options.subject_space).is_ok();
-            let find_edits = if self.options.notes { edits::of } else { edits::of_service };
+            let find_edits = if self.owns(&info) { edits::of } else { edits::of_service };
             Ok(StreamState {
                 name: self.name().to_owned(),
                 created: info.created.clone(),
@@ -405,17 +411,14 @@ impl JournaledStream for StreamOfJournal {
 
     fn announce_copies<'a>(&'a self, copies: &'a Copies) -> Call<'a, ()> {
         Box::pin(async move {
-            if !self.options.notes {
-                return Ok(());
-            }
             let api = self.api()?;
             let note = |settings: &mut Value| note_copies(copies, settings, api.has_metadata());
             // Update the stream only if the note would change. `waljet init` has usually written it already, and the
             // user may lack the permission for updates.
-            let (_, present) = api.state_and_settings(self.name()).await?;
+            let (info, present) = api.state_and_settings(self.name()).await?;
             let mut wanted = present.clone();
             note(&mut wanted);
-            if wanted == present {
+            if wanted == present || !self.owns(&info) {
                 return Ok(());
             }
             let noted = api.on_new_connection().await.edit(self.name(), note).await;
@@ -425,7 +428,7 @@ impl JournaledStream for StreamOfJournal {
 
     fn announce<'a>(&'a self, continues: Option<(&'a str, u64)>) -> Call<'a, ()> {
         Box::pin(async move {
-            if !self.options.notes {
+            if !self.is_own().await? {
                 return Ok(());
             }
             let note = continues.map(|(history, until)| RefillNote { history: Some(history.to_owned()), until });

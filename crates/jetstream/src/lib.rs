@@ -20,6 +20,7 @@
 #![forbid(unsafe_code)]
 
 mod connect;
+mod declared;
 mod durables;
 pub mod error;
 mod journal;
@@ -33,6 +34,7 @@ pub mod test_stream;
 
 pub use async_nats::Client;
 pub use connect::client::connect;
+pub use declared::point_to_declaration;
 pub use durables::{
     ConsumerAdmin, ConsumerListing, ConsumerRecord, ConsumerReport, MAX_RECORDED_CONSUMERS, RecordedConsumer,
 };

@@ -207,8 +207,8 @@ pub struct StreamOptions {
     pub stream: String,
     /// The subjects that events are routed to, such as `outbox.>`.
     pub subject_space: SubjectSpace,
-    /// How many servers store it.
-    pub replicas: usize,
+    /// How many servers store it; `None` for three if the cluster can place them, and otherwise one.
+    pub replicas: Option<usize>,
     /// How long the server remembers message ids.
     pub duplicate_window: Duration,
     /// How long messages are kept; `None` means without limit.
@@ -222,11 +222,11 @@ pub struct StreamOptions {
     pub row_headers: bool,
     /// Whether transactions are stored as a whole ([`ModeChoice::Atomic`]). The stream must allow it.
     pub atomic: bool,
-    /// Whether waljet may write notes for its readers into the stream's metadata or description. A service that
-    /// declares the stream at each start fails if the configuration was changed.
+    /// Whether waljet may write notes for its readers into the metadata or description of a stream that it creates.
+    /// It never changes another stream: a service that declares that stream at each start would fail.
     pub notes: bool,
     /// Whether the relay is configured to keep a journal: a record of the event at each sequence, from which it can
-    /// restore lost messages. If `notes` is off, the stream itself does not show this.
+    /// restore lost messages. A stream without a note does not show this.
     pub has_journal: bool,
 }
 
@@ -238,7 +238,7 @@ impl Default for StreamOptions {
         Self {
             stream: "OUTBOX".to_owned(),
             subject_space: "outbox.>".into(),
-            replicas: 1,
+            replicas: None,
             duplicate_window: DEFAULT_DUPLICATE_WINDOW,
             max_age: None,
             max_bytes: None,

@@ -283,7 +283,10 @@ impl Broker {
             response = self.store.info(&self.stream, json!({})).await;
         }
         let mut info = response.map_err(|refused| self.retry_if_refillable(refused))?;
-        info.note_of_journal = self.note_of_journal(&info).await;
+        // The relay writes no note into a stream that it did not create.
+        if info.note().is_none() {
+            info.note_of_journal = self.note_of_journal(&info).await;
+        }
         self.can_be_refilled.store(info.note().is_some(), Ordering::Relaxed);
         Ok(info)
     }

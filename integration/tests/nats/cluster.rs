@@ -34,6 +34,28 @@ async fn events_go_directly_to_the_leader_of_the_stream() -> Result<()> {
     rig.compare().await?.check()
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_stream_and_its_buckets_get_three_replicas_if_three_servers_can_hold_them() -> Result<()> {
+    for (pair, servers, replicas) in [(Pair::newest()?, 3, 3), (Pair::newest()?, 2, 1), (Pair::oldest()?, 1, 1)] {
+        let mut rig = Rig::start(options(&pair)?).await?;
+        let cluster =
+            if servers > 1 { Some(NatsCluster::start(NatsOptions::new(&pair), servers).await?) } else { None };
+        let url = cluster.as_ref().map_or_else(|| rig.nats.url(), NatsCluster::url);
+        rig.use_broker(&url)?;
+        rig.set("dead_letter.store", "nats")?;
+        rig.init().await?;
+        let nodes = cluster.as_ref().map_or(std::slice::from_ref(&rig.nats), NatsCluster::nodes);
+        let list: serde_json::Value = waljet_integration::jetstream_at(&nodes[0].url())
+            .await?
+            .request("STREAM.LIST", &serde_json::json!({}))
+            .await?;
+        let found: Vec<_> =
+            list["streams"].as_array().into_iter().flatten().map(|info| &info["config"]["num_replicas"]).collect();
+        ensure!(found.len() == 2 && found.iter().all(|count| **count == replicas), "{servers} servers: {list}");
+    }
+    Ok(())
+}
+
 mod long {
     use super::*;
 
@@ -102,6 +124,7 @@ mod long {
         let cluster = NatsCluster::start(NatsOptions::new(&pair), 3).await?;
         let mut rig = Rig::start(options(&pair)?).await?;
         rig.use_broker(&cluster.url())?;
+        rig.set_raw("nats.replicas", "1")?;
         rig.up().await?;
         insert(&rig, 1..=10).await?;
         rig.settle(LIMIT).await?;

@@ -191,9 +191,7 @@ async fn a_stream_that_cannot_be_created_is_reported_with_the_reason_and_one_tha
     rig.ready().await?;
     insert(&rig, 1..=3).await?;
     stored(&rig, 3).await?;
-    let mut after = broker.get_stream(STREAM).await?.cached_info().config.clone();
-    // It only gets the note that tells readers about the journal.
-    assert_eq!(after.metadata.remove("waljet.journal").as_deref(), Some("on"));
+    let after = broker.get_stream(STREAM).await?.cached_info().config.clone();
     assert_eq!(before, after);
     Ok(())
 }

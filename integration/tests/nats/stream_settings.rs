@@ -62,7 +62,7 @@ async fn a_short_duplicate_window_is_a_warning_and_no_fault() -> Result<()> {
     replace(&rig, Config { duplicate_window: Duration::from_secs(30), ..stream_config("outbox.>") }).await?;
     let out = good(&rig).await?;
     assert!(out.contains("NATS remembers message ids for 30s, which is shorter than a restart may take"), "{out}");
-    assert!(out.contains("hint: nats stream edit OUTBOX --dupe-window=2m"), "{out}");
+    assert!(out.contains("it will no longer start: nats stream edit OUTBOX --dupe-window=2m"), "{out}");
     broker(&rig).await?.update_stream(stream_config("outbox.>")).await?;
     let out = good(&rig).await?;
     assert!(!out.contains("remembers message ids"), "{out}");

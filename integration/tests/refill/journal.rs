@@ -110,16 +110,11 @@ mod long {
         ensure!(good(&rig).await?.contains("off, because checkpoint.journal is false"));
         rig.relay()?.terminate(LIMIT)?;
         rig.set_raw("checkpoint.journal", "true")?;
-        found_warning(&rig, "does not tell its readers that it can be refilled", "waljet init").await?;
         rig.up().await?;
         insert(&rig, 1..=3).await?;
         until_true(&rig, &is_complete(70_003)).await.with_context(|| rig.log())?;
         let checked = good(&rig).await?;
-        ensure!(
-            checked.contains("can refill the stream; it has messages 1 to 70003")
-                && !checked.contains("tell its readers"),
-            "{checked}"
-        );
+        ensure!(checked.contains("can refill the stream; it has messages 1 to 70003"), "{checked}");
 
         rig.relay()?.terminate(LIMIT)?;
         lose_disk(&rig.nats).await?;

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use waljet_integration::formats::succeeds;
-use waljet_integration::{LIMIT, broker, good, insert, newest, oldest, repair, run_cli, until_true};
+use waljet_integration::{LIMIT, broker, good, insert, newest, oldest, repair, run_cli, run_cli_with, until_true};
 use waljet_testbed::{Pair, Rig, STREAM, wait_for};
 
 use super::losses::{SMALL_FILES, by_sequence, cut_power, damage_first_file, lose_disk, until_holes, until_journaled};
@@ -21,19 +21,19 @@ async fn start_service(rig: &Rig, verb: &str) -> Result<()> {
 
 async fn service_keeps_starting(mut rig: Rig) -> Result<()> {
     start_service(&rig, "CREATE").await?;
-    let report = run_cli(&rig, &["init"]).await?.err;
-    let (_, undo) = report.split_once("set nats.notes = false, and run: waljet ").with_context(|| report.clone())?;
-    ensure!(start_service(&rig, "CREATE").await.is_err(), "the reported change was not made");
-    rig.set_raw("nats.notes", "false")?;
-    succeeds(&rig, undo.lines().next().context("no command")?).await?;
-    start_service(&rig, "CREATE").await.context("after the undo")?;
+    rig.init().await?;
+    start_service(&rig, "CREATE").await.context("after init")?;
+    let configured = run_cli_with(&rig, &[("WALJET_NATS__MAX_AGE", "1h")], &["check"]).await?.out;
+    let texts = ["nats.max_age is 3600s", "make the following change in that service", "--max-age=3600s"];
+    ensure!(texts.iter().all(|text| configured.contains(text)), "{configured}");
     let checked = good(&rig).await?;
     ensure!(checked.contains("only readers with access to the journal"), "{checked}");
-    ensure!(!checked.contains("tell its readers") && !checked.contains("can destroy"), "{checked}");
+    ensure!(!checked.contains("can destroy"), "{checked}");
 
     rig.up().await?;
     insert(&rig, 1..=3).await?;
     until_journaled(&rig, 3).await?;
+    start_service(&rig, "CREATE").await.context("beside a relay")?;
     start_service(&rig, "UPDATE").await?;
     // A refill would note these copies in the stream.
     succeeds(&rig, "replay --from-lsn 0/0 --yes").await?;
@@ -56,13 +56,40 @@ async fn service_keeps_starting(mut rig: Rig) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_service_creates_its_stream_after_the_printed_undo_and_after_each_refill() -> Result<()> {
+async fn a_service_creates_its_stream_after_init_and_after_each_refill() -> Result<()> {
     Box::pin(service_keeps_starting(newest().await?)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_service_keeps_creating_its_stream_on_the_oldest_servers() -> Result<()> {
     Box::pin(service_keeps_starting(oldest().await?)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_relay_that_has_filled_the_stream_of_a_service_points_to_its_declaration() -> Result<()> {
+    let mut rig = newest().await?;
+    let settings = json!({ "name": STREAM, "subjects": ["outbox.>"], "max_msgs": 2, "discard": "new" });
+    let _: Value = broker(&rig).await?.request(format!("STREAM.CREATE.{STREAM}"), &settings).await?;
+    rig.up().await?;
+    insert(&rig, 1..=3).await?;
+    let is_hint = |line: &str| line.contains("stream-full") && line.contains("change in that service");
+    wait_for("the hint", LIMIT, async || rig.log().lines().any(is_hint)).await.with_context(|| rig.log())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn init_removes_its_note_on_request() -> Result<()> {
+    let mut rig = newest().await?;
+    let has_note = async |rig: &Rig| {
+        anyhow::Ok(
+            broker(rig).await?.get_stream(STREAM).await?.cached_info().config.metadata.contains_key("waljet.journal"),
+        )
+    };
+    rig.init().await?;
+    ensure!(has_note(&rig).await?);
+    rig.set_raw(NO_NOTES.0, NO_NOTES.1)?;
+    rig.init().await?;
+    ensure!(!has_note(&rig).await?);
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -130,5 +157,5 @@ async fn only_the_journal_tells_a_refilled_stream_from_another_one_when_all_even
         ensure!(status.contains("consumer-stream-recreated"), "{status}");
         Ok(())
     };
-    Box::pin(Shop::open_with(&Pair::newest()?, false, &[NO_NOTES]).await?.with_readers(test)).await
+    Box::pin(Shop::open_with(&Pair::newest()?, false, &[]).await?.with_readers(test)).await
 }

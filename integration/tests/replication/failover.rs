@@ -152,7 +152,7 @@ async fn a_standby_that_events_wait_for_is_named_and_holds_up_no_shutdown() -> R
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_slot_is_a_failover_slot_if_events_are_to_wait_for_a_standby() -> Result<()> {
-    let rig = waljet_integration::newest().await?;
+    let rig = newest().await?;
     let client = connect(&rig.postgres.url()).await?;
     client.batch_execute("SELECT pg_create_physical_replication_slot('standby')").await?;
     rig.postgres.set(&[("synchronized_standby_slots", "standby")]).await?;

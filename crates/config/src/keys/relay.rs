@@ -21,14 +21,14 @@ pub(super) const KEYS: &[Key] = &[
         "nats.notes",
         ValueKind::Bool,
         "true",
-        "Whether waljet may record in the stream's configuration that it can restore lost messages (a refill). Disable \
-         this if [your service sets up the stream](install.md#a-stream-that-your-service-creates).",
+        "Whether a stream that waljet has created gets a note that lost messages can be restored (a refill). \
+         [A stream that your service has created](install.md#a-stream-that-your-service-creates) is never changed.",
     ),
-    key(
+    unset(
         "nats.replicas",
         ValueKind::Integer { min: 1, max: 5 },
-        "1",
-        "For a stream that `waljet init` creates: the number of replicas.",
+        "For a stream that `waljet init` creates: the number of replicas. Defaults to 3 if three servers of a cluster \
+         can hold the stream, and otherwise to 1.",
     ),
     key(
         "nats.duplicate_window",

@@ -24,7 +24,7 @@ use waljet_event::SubjectSpace;
 use waljet_fault::Fault;
 pub(crate) use waljet_stream::info::{ClusterInfo, StreamConfig, StreamInfo};
 use waljet_stream::response::{self, EncodedMessage, NO_STREAM, parse};
-use waljet_stream::{Part, RefillNote, Requests, Selection};
+use waljet_stream::{Part, Requests, Selection};
 
 use crate::connect::api_error::{ApiError, request_fault, timeout_fault};
 use crate::connect::client::{ApiConnection, ConnectionEvents, ConnectionOrigin, Reconnect};
@@ -186,11 +186,6 @@ impl JetStreamApi {
             ApiError::Other(Fault::new(error::DISCONNECTED, format!("no response on {subject:?}")).cause(error))
         })?;
         Ok(parse::<Value>(&response.payload).map(drop)?)
-    }
-
-    /// Writes the note about refills into the settings of a stream, or removes it. All other settings stay.
-    pub(crate) async fn set_note(&self, stream: &str, note: Option<&RefillNote>) -> Result<(), ApiError> {
-        self.edit(stream, |settings| RefillNote::set(note, settings, self.has_metadata())).await
     }
 
     /// Changes some settings of a stream.

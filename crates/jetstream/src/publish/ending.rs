@@ -42,7 +42,7 @@ impl JetStreamSink {
         let Some(generation) = &mut self.generation else {
             return Rejection { token: None, fault: no_generation() };
         };
-        let (token, fault) = match (reason, &mut generation.ending) {
+        let (token, mut fault) = match (reason, &mut generation.ending) {
             (Some((token, fault)), _) => (token, fault),
             (None, Some(GenerationEnd::Known { token, fault, fence })) => {
                 if *fence {
@@ -57,6 +57,9 @@ impl JetStreamSink {
             }
             (None, _) => (None, no_generation()),
         };
+        if self.is_declared {
+            crate::declared::amend(&mut fault);
+        }
         self.end_generation(&fault);
         Rejection { token, fault }
     }

@@ -67,6 +67,8 @@ pub struct JetStreamSink {
     pub(crate) barrier: StreamCheckBarrier,
     /// Whether the server writes markers to the stream for removed messages.
     pub(crate) markers: bool,
+    /// Whether the stream lacks waljet's note, so that a service may declare it.
+    pub(crate) is_declared: bool,
     /// The size limit of any server between the relay and the stream.
     pub(crate) path_limit: PathLimit,
     /// How long the server certainly remembers the ids of removed messages.
@@ -114,6 +116,7 @@ impl JetStreamSink {
             generation: None,
             barrier: StreamCheckBarrier::new(barrier::BarrierOptions::default(), Instant::now()),
             markers: false,
+            is_declared: false,
             path_limit: PathLimit::default(),
             dedup: DedupTracker::default(),
             doubt: false,

@@ -51,6 +51,7 @@ impl JetStreamSink {
         if generation.mode == PublisherMode::Serial {
             (generation.max_in_flight, opened.max_in_flight) = (self.publisher.window, self.publisher.window);
         }
+        self.is_declared = info.note().is_none();
         // If the server writes delete markers, they take sequences between the relay's messages. Fencing (the expected
         // last sequence in each batch) would then fail, so turn it off.
         self.markers = info.config.subject_delete_marker_ttl > 0;

@@ -3,6 +3,8 @@
 
 mod publisher_mode;
 
+use std::time::Duration;
+
 use futures_util::future::BoxFuture;
 use waljet_fault::Remedy::Init;
 use waljet_fault::hint::command;
@@ -12,6 +14,7 @@ use crate::connect::api::{ClusterInfo, JetStreamApi, StreamInfo, nanos};
 use crate::connect::api_error::ApiError;
 use crate::connect::client::{ApiConnection, Reconnect};
 use crate::connect::version::version;
+use crate::declared::point_to_declaration;
 use crate::options::{DEFAULT_DUPLICATE_WINDOW, NatsOptions, PublisherOptions, StreamOptions};
 use crate::publish::limits;
 use crate::setup::permission;
@@ -70,14 +73,48 @@ pub fn check<'a>(
         checks.push(publisher_mode::check(&server.version, &info, options, publisher));
         checks.extend(settings(&info, options));
         checks.push(replicas(&info, options));
+        checks.extend(differences(&info, options));
         checks.extend(fullness(&info, &options.stream));
         if !info.config.no_ack && !info.config.sealed {
             for filter in options.subject_space.filters() {
                 checks.push(permission::check(&server.version, nats, filter).await);
             }
         }
+        if info.note().is_none() {
+            checks.iter_mut().for_each(point_to_declaration);
+        }
         checks
     })
+}
+
+/// Warns of each configured setting that the stream does not have. They apply only when the stream is created.
+fn differences(StreamInfo { config, .. }: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
+    let seconds = |age: Duration| format!("{}s", age.as_secs_f64());
+    let limit = |is_limited: bool, value: String| if is_limited { value } else { "no limit".to_owned() };
+    let compared = [
+        ("max_age", options.max_age.map(seconds), limit(config.max_age > 0, seconds(nanos(config.max_age)))),
+        (
+            "max_bytes",
+            options.max_bytes.map(|bytes| bytes.to_string()),
+            limit(config.max_bytes > 0, config.max_bytes.to_string()),
+        ),
+        ("replicas", options.replicas.map(|count| count.to_string()), config.num_replicas.to_string()),
+    ];
+    let warn = |(key, wanted, found): (&str, Option<String>, String)| {
+        let (stream, wanted) = (&options.stream, wanted.filter(|wanted| *wanted != found)?);
+        let name = shell_word(stream);
+        let edit = match key {
+            "max_age" => format!("nats stream edit {name} --max-age={wanted}"),
+            "max_bytes" => format!("nats stream edit {name} --max-bytes={wanted}"),
+            _ => format!("nats stream edit {name} --replicas={wanted}"),
+        };
+        Some(Check::warning(
+            "stream configuration",
+            format!("nats.{key} is {wanted}, but applies only to a new stream, and stream {stream:?} has {found}"),
+            format!("correct nats.{key}, or run: {edit}"),
+        ))
+    };
+    compared.into_iter().filter_map(warn).collect()
 }
 
 /// Returns the settings of an existing stream that keep a relay with these options from publishing to it. This needs
@@ -98,6 +135,9 @@ pub fn stream_conflicts<'a>(
         let mut checks = subjects(&info, options, nats.inbox_prefix.as_deref());
         checks.push(publisher_mode::check(&api.server().version, &info, options, publisher));
         checks.extend(settings(&info, options));
+        if info.note().is_none() {
+            checks.iter_mut().for_each(point_to_declaration);
+        }
         let conflict = |check: Check| match check.finding {
             Finding::Fault(fault) => Some(fault),
             Finding::Good(_) | Finding::Warning { .. } => None,
@@ -347,9 +387,8 @@ fn replicas(info: &StreamInfo, options: &StreamOptions) -> Check {
     }
     let raise_replicas = format!("nats stream edit {} --replicas=3", shell_word(stream));
     // With a journal in PostgreSQL (an index of the published events), the relay can refill the stream: it republishes
-    // the events that NATS has lost. With `nats.notes`, a note in the stream's settings says whether there is a
-    // journal.
-    let can_refill = info.allows_journal() && if options.notes { info.note().is_some() } else { options.has_journal };
+    // the events that NATS has lost.
+    let can_refill = info.allows_journal() && options.has_journal;
     let loss = if can_refill {
         "after a power failure, the relay has to publish the lost events again"
     } else {
@@ -446,6 +485,16 @@ mod tests {
         assert_eq!(warnings(StreamConfig { max_bytes: 1, ..default() }), ["stream discard"]);
         assert!(warnings(StreamConfig { max_bytes: 1, discard: "new".into(), ..default() }).is_empty());
         assert_eq!(warnings(StreamConfig { allow_rollup_hdrs: true, ..default() }), ["stream rollup"]);
+    }
+
+    #[test]
+    fn only_a_configured_setting_that_differs_is_reported() {
+        let stream = info(StreamConfig { max_age: 60_000_000_000, max_bytes: -1, ..StreamConfig::default() });
+        let count = |options: StreamOptions| differences(&stream, &options).len();
+        let (default, minutes) = (StreamOptions::default, |count: u64| Some(Duration::from_secs(60 * count)));
+        assert_eq!(count(default()), 0);
+        assert_eq!(count(StreamOptions { max_age: minutes(1), replicas: Some(3), ..default() }), 0);
+        assert_eq!(count(StreamOptions { max_age: minutes(2), max_bytes: Some(1), replicas: Some(1), ..default() }), 3);
     }
 
     #[test]

@@ -17,6 +17,14 @@ const NEVER_INHERITED: [&str; 7] =
 /// Settings that are restored only after a refill: they would keep it from skipping sequences, or use up its sequences.
 const AFTER_REFILL: [&str; 3] = ["deny_purge", "deny_delete", "sources"];
 
+/// The entry that marks the edits of a stream that waljet did not create. It names no setting, so it is never applied.
+const DECLARED: &str = "waljet.declared";
+
+/// Returns whether these are the edits of a stream that waljet did not create.
+pub(crate) fn is_declared(edits: &Map<String, Value>) -> bool {
+    edits.contains_key(DECLARED)
+}
+
 /// Returns the edits: the settings of a stream that differ from the planned ones.
 pub(crate) fn of(mut actual: Value, planned: &Value) -> Map<String, Value> {
     // waljet keeps two notes in the settings: that a refill is possible, and where replays have stored their copies.
@@ -44,6 +52,7 @@ pub(crate) fn of_service(actual: Value, planned: &Value) -> Map<String, Value> {
     let mut edits: Map<String, Value> =
         edited.map(|name| (name.to_owned(), json!({ "planned": planned[name], "actual": actual[name] }))).collect();
     edits.extend(of(actual, planned));
+    edits.insert(DECLARED.to_owned(), json!({ "planned": true, "actual": true }));
     edits
 }
 

@@ -25,6 +25,8 @@ use crate::options::{NatsOptions, StreamOptions};
 
 /// The JetStream error for a stream whose replicas the cluster cannot place.
 const NO_SUITABLE_PEERS: u64 = 10005;
+/// The JetStream error of a cluster without a leader, which says nothing about the number of replicas.
+const JETSTREAM_IS_BUSY: u64 = 10008;
 /// How long to wait for the servers of a cluster that has just started. They report at least every ten seconds.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(15);
 const PLACEMENT_RETRY_INTERVAL: Duration = Duration::from_millis(250);
@@ -43,7 +45,7 @@ pub struct StreamSettings {
     /// `new` if there is a size limit: a full stream rejects new events, which then wait in the database. It does not
     /// remove old ones that nobody may have read.
     pub discard: &'static str,
-    /// How many servers store it.
+    /// How many servers store it, unless `init` finds that three can.
     pub num_replicas: usize,
     /// In nanoseconds; 0 means without limit.
     pub max_age: u64,
@@ -76,7 +78,7 @@ pub fn plan(options: &StreamOptions, version: Option<Version>) -> StreamSettings
         retention: "limits",
         storage: "file",
         discard: if options.max_bytes.is_some() { "new" } else { "old" },
-        num_replicas: options.replicas.max(1),
+        num_replicas: options.replicas.unwrap_or(1),
         max_age: options.max_age.map_or(0, nanos),
         max_bytes: options.max_bytes.map_or(-1, |bytes| i64::try_from(bytes).unwrap_or(i64::MAX)),
         max_msgs: -1,
@@ -144,8 +146,8 @@ pub fn check_init<'a>(nats: &'a NatsOptions, options: &'a StreamOptions) -> BoxF
 
 /// Creates the stream if it does not exist. `inherited` is `None` for a relay without a journal.
 ///
-/// In an existing stream, only the [`RefillNote`] is added or removed. Many installations lack the permission for this,
-/// so a failure is not an error: `waljet check` reports a missing note.
+/// An existing stream is not changed, except that a [`RefillNote`] is removed if it no longer applies. Many
+/// installations lack the permission for this, so a failure is not an error.
 pub fn init<'a>(
     nats: &'a NatsOptions,
     options: &'a StreamOptions,
@@ -158,28 +160,14 @@ pub fn init<'a>(
             None => create(&api, options, inherited).await.map(|(outcome, text)| (outcome, text.map(Hint::from)))?,
             Some(info) => {
                 let is_wanted = options.notes && inherited.is_some() && info.allows_journal();
-                let warning = match (info.note(), is_wanted) {
-                    (None, true) => add_note(&api, name).await,
-                    // A failed removal is worth a warning only if the configuration forbids notes.
-                    (Some(_), false) => remove_note(&api, name).await.filter(|_| !options.notes),
-                    _ => None,
-                };
+                let is_obsolete = info.note().is_some() && !is_wanted;
+                // A failed removal is worth a warning only if the configuration forbids notes.
+                let warning = if is_obsolete { remove_note(&api, name).await.filter(|_| !options.notes) } else { None };
                 (InitOutcome::Existed, warning)
             }
         };
         Ok(vec![InitResult { what: format!("stream {name:?}"), outcome, warning }])
     })
-}
-
-/// Adds the refill note to an existing stream. Returns a warning for the operator if the stream was changed.
-async fn add_note(api: &JetStreamApi, name: &str) -> Option<Hint> {
-    api.set_note(name, Some(&RefillNote::default())).await.ok()?;
-    let setting = if api.has_metadata() { "metadata" } else { "description" };
-    Some(hint!(
-        "stream {name:?} was changed: its {setting} now has the note waljet.journal, so a service that creates the \
-         stream at each start will fail; to undo this, set nats.notes = false, and run: {}",
-        Init
-    ))
 }
 
 /// Removes the refill note from an existing stream. Returns a warning if that fails.
@@ -201,12 +189,14 @@ async fn create(
     inherited: Option<&InheritedSettings>,
 ) -> Result<(InitOutcome, Option<String>), Fault> {
     let (name, planned) = (&options.stream, planned(api, options));
+    // The replacement of a service's stream has to match the service's declaration, too.
+    let is_declared = inherited.is_some_and(|lost| edits::is_declared(&lost.settings));
     let create = |mut settings: Value| async move {
-        if let Some(InheritedSettings { note, copies, .. }) = inherited.filter(|_| options.notes) {
+        if let Some(InheritedSettings { note, copies, .. }) = inherited.filter(|_| options.notes && !is_declared) {
             RefillNote::set(Some(note), &mut settings, api.has_metadata());
             note_copies(copies, &mut settings, api.has_metadata());
         }
-        retry_placement(PLACEMENT_TIMEOUT, || api.create_stream(name, &settings)).await
+        create_replicated(api, name, &settings, options.replicas.is_none() && !is_declared).await
     };
     let edited = inherited.map(|lost| edits::apply(&lost.settings, &planned)).filter(|edited| *edited != planned);
     let mut created = create(edited.clone().unwrap_or_else(|| planned.clone())).await;
@@ -235,6 +225,25 @@ async fn create(
         Err(ApiError::Broker { err_code, description }) => Err(refused(api, options, err_code, &description).await),
         Err(error) => Err(error.fault(&format!("create stream {name:?}"), name)),
     }
+}
+
+/// Creates a stream. With `chooses_replicas`, a stream that would have one replica gets three if NATS accepts that.
+/// Only the attempt shows whether it does: the connected server may be a leaf node, and the account may have limits.
+pub(crate) async fn create_replicated(
+    api: &JetStreamApi,
+    name: &str,
+    settings: &Value,
+    chooses_replicas: bool,
+) -> Result<(), ApiError> {
+    if chooses_replicas && settings["num_replicas"] == 1 {
+        let mut replicated = settings.clone();
+        replicated["num_replicas"] = 3.into();
+        match retry_placement(PLACEMENT_TIMEOUT, || api.create_stream(name, &replicated)).await {
+            Err(ApiError::Broker { err_code, .. }) if err_code != JETSTREAM_IS_BUSY => {}
+            result => return result,
+        }
+    }
+    retry_placement(PLACEMENT_TIMEOUT, || api.create_stream(name, settings)).await
 }
 
 /// Repeats `create` while the cluster reports an offline peer.
@@ -280,7 +289,7 @@ async fn refused(api: &JetStreamApi, options: &StreamOptions, err_code: u64, des
             "a server of the NATS cluster is offline; start it, and run this command again".into(),
         ),
         NO_SUITABLE_PEERS | 10074 => {
-            let replicas = options.replicas;
+            let replicas = options.replicas.unwrap_or(1);
             (
                 error::STREAM_CREATE,
                 hint!("{replicas} replicas need as many JetStream servers in one cluster: set nats.replicas lower"),
@@ -293,7 +302,7 @@ async fn refused(api: &JetStreamApi, options: &StreamOptions, err_code: u64, des
                 .into(),
         ),
         // JetStream is not enabled, or is temporarily unavailable.
-        10039 | 10076 | 10008 => {
+        10039 | 10076 | JETSTREAM_IS_BUSY => {
             (error::JETSTREAM_UNAVAILABLE, error::remedy(error::JETSTREAM_UNAVAILABLE, name).unwrap_or_default().into())
         }
         _ => (

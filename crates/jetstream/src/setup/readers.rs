@@ -40,6 +40,9 @@ pub fn check_for_readers<'a>(
                 hint.into(),
             ));
         }
+        if info.note().is_none() {
+            checks.iter_mut().for_each(crate::declared::point_to_declaration);
+        }
         Ok(checks)
     })
 }

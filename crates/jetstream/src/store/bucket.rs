@@ -17,7 +17,7 @@ use crate::connect::api::JetStreamApi;
 use crate::connect::api_error::ApiError;
 use crate::options::{NatsOptions, StreamOptions};
 use crate::publish::limits;
-use crate::setup::provision::{InitOutcome, InitResult};
+use crate::setup::provision::{InitOutcome, InitResult, create_replicated};
 use crate::{error, read};
 
 /// How long a write waits for its acknowledgement.
@@ -73,7 +73,7 @@ impl Bucket {
             "storage": "file",
             "discard": "new",
             "max_msgs_per_subject": 1,
-            "num_replicas": options.replicas,
+            "num_replicas": options.replicas.unwrap_or(1),
             "allow_rollup_hdrs": true,
             "deny_delete": true,
             "allow_direct": true,
@@ -81,7 +81,8 @@ impl Bucket {
         if api.find_stream("read the bucket", &stream).await?.is_some() {
             return Ok(InitResult { what, outcome: InitOutcome::Existed, warning: None });
         }
-        api.create_stream(&stream, &settings).await.map_err(|error| error.fault("create the bucket", &stream))?;
+        let created = create_replicated(&api, &stream, &settings, options.replicas.is_none()).await;
+        created.map_err(|error| error.fault("create the bucket", &stream))?;
         Ok(InitResult { what, outcome: InitOutcome::Created, warning: None })
     }
 

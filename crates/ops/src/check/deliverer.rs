@@ -78,7 +78,8 @@ async fn retention(config: &Config) -> Result<Check, Fault> {
         return Ok(Check::good(RETENTION, what));
     }
     let hint = format!(
-        "raise the stream's max_age (nats stream edit {} --max-age {}) or its size limit, or lower deliver.max_outage",
+        "raise the stream's max_age (nats stream edit {} --max-age {}) or its size limit, or lower deliver.max_outage; \
+         if a service declares the stream, change it there",
         shell_word(stream),
         format_duration(max_outage)
     );

@@ -150,9 +150,6 @@ impl<'a> ConfigPlan<'a> {
     /// Returns the settings for a stream that exists.
     fn stream_settings(&self, stream: &ExistingStream) -> Vec<Setting> {
         let mut all = vec![Setting::new("nats.stream", stream.name.as_str())];
-        // Keep the relay from writing its notes into the stream's metadata. A service that sets up its stream at each
-        // start would fail, because the settings would differ from its own.
-        all.extend((!stream.has_note).then(|| Setting::new("nats.notes", false)));
         let has_keys = self.tables.iter().all(|table| table.columns.key.is_some());
         let result = format!("With this setting, {}.", order_and_speed(stream, has_keys));
         all.push(Setting::new("publisher.shared", true).doubt_if(!stream.takes_batches, result));

@@ -6,8 +6,7 @@
 //! readers to wait for a refill.
 
 use waljet_event::Timestamp;
-use waljet_fault::Remedy::Init;
-use waljet_fault::{Action, Check, Fault, hint, shell_word};
+use waljet_fault::{Action, Check, Fault, shell_word};
 use waljet_jetstream::StreamOfJournal;
 use waljet_jetstream::error::PERMISSION;
 use waljet_job::units::format_duration;
@@ -24,8 +23,8 @@ use crate::{Call, RelayOptions};
 const NAME: &str = "journal";
 const UNTIL_NEXT_START: &str =
     "the relay has yet to read their sequences from the stream, which it does when it starts";
-const WITHOUT_NOTES: &str = "nats.notes is false, so only readers with access to the journal wait for a refill: after \
-    a loss, another service's dispatcher and the Rust crate without a dispatcher stop at a gap";
+const WITHOUT_NOTES: &str = "waljet keeps no note in this stream, so only readers with access to the journal wait for \
+    a refill: after a loss, another service's dispatcher and the Rust crate without a dispatcher stop at a gap";
 /// How many of the newest messages are sampled, and how many bytes of journal pages are read for the sample.
 const SAMPLE_MESSAGES: u64 = 1000;
 const SAMPLE_BYTES: usize = 512 * 1024;
@@ -75,20 +74,9 @@ async fn check_stream(config: &RelayOptions) -> Result<Vec<Check>, Fault> {
     if no_refill_reason.is_some() {
         return Ok(checks);
     }
-    if !config.stream.notes {
+    let is_own = stream.is_own().await?;
+    if !is_own {
         checks.push(Check::good(NAME, WITHOUT_NOTES));
-    } else if !stream.has_note().await? {
-        let message = format!(
-            "stream {:?} does not tell its readers that it can be refilled: after a loss, some of them stop until they \
-             are restarted",
-            state.name
-        );
-        let hint = hint!(
-            "{}, as a NATS user that may update the stream; but if your service sets up the stream, set \
-             nats.notes = false",
-            Init
-        );
-        checks.push(Check::warning(NAME, message, hint));
     }
     checks.extend(holes(config).await?.map(|holes| Check::warning(NAME, holes.describe(), holes.hint)));
     checks.extend(check_row_retention(config, &state));
@@ -101,6 +89,9 @@ async fn check_stream(config: &RelayOptions) -> Result<Vec<Check>, Fault> {
         }
         // Other checks report a missing table or column.
         Err(_) => {}
+    }
+    if !is_own {
+        checks.iter_mut().for_each(waljet_jetstream::point_to_declaration);
     }
     Ok(checks)
 }

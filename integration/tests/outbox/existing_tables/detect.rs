@@ -73,7 +73,7 @@ async fn the_printed_commands_publish_what_a_poller_has_left_in_a_partitioned_ta
     {
         assert!(printed.err.contains(part), "{part}: {}", printed.err);
     }
-    for part in ["notes = false", "shared = true", "allow_batched", "\"lanes\"", "others.>", "id_prefix"] {
+    for part in ["shared = true", "allow_batched", "\"lanes\"", "others.>", "id_prefix"] {
         assert!(printed.out.contains(part), "{part}: {}", printed.out);
     }
     assert!(
