@@ -240,6 +240,45 @@ async fn an_event_that_has_overtaken_the_last_confirmed_one_is_skipped_beyond_th
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_event_that_has_overtaken_the_last_confirmed_one_is_skipped_after_batches_were_enabled() -> Result<()> {
+    // The previous release changes the row, but not its watermark. Here that one would hide the event.
+    let outdated = "UPDATE waljet.checkpoint SET low_watermark = stream_sequence || ' 00000000'";
+    for change in ["", outdated] {
+        let (mut rig, _proxy) = after_an_overtaking().await?;
+        sql_on(&rig, change).await?;
+        edit_stream(&rig.nats.url(), |config| config.allow_batch_publish = true).await?;
+        rig.set("publisher.mode", "auto")?;
+        let status = restart_and_settle(&mut rig).await?;
+        assert_eq!(status["sink"]["mode"], "fast");
+        rig.compare().await?.check_by_key()?;
+        skipped(&rig, &status, 1)?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_start_reads_none_of_what_others_have_published_while_the_relay_was_idle() -> Result<()> {
+    for store in ["postgres", "nats"] {
+        let (mut rig, _proxy) = rig(&Pair::newest()?, |config| config.subjects.push("billing.>".into())).await?;
+        rig.set("checkpoint.store", store)?;
+        rig.set("publisher.mode", "lanes")?;
+        rig.up().await?;
+        commit_singly(&connect(&rig.postgres.url()).await?, EVENTS).await?;
+        rig.settle(LIMIT).await?;
+        let broker = broker(&rig).await?;
+        for _ in 0..20 {
+            let acks = future::try_join_all((0..100).map(|_| broker.publish("billing.paid", "".into()))).await?;
+            future::try_join_all(acks.into_iter().map(IntoFuture::into_future)).await?;
+        }
+        rig.relay()?.terminate(LIMIT)?;
+        rig.start_relay()?;
+        rig.ready().await?;
+        assert_eq!(status(&rig).await?["sink"]["read_backs"]["messages"], 0, "{store}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_event_that_has_overtaken_the_last_confirmed_one_is_skipped_after_a_lost_slot() -> Result<()> {
     let (rig, _proxy) = after_an_overtaking().await?;
     slot_free(&rig).await?;

@@ -26,6 +26,8 @@ pub struct Checkpoint {
     pub last_commit: Option<LastCommit>,
     /// The last known state of the stream; `None` if the relay has not read it yet.
     pub stream: Option<StreamMark>,
+    /// The [low watermark](Self::watermark), as it is stored.
+    pub low_watermark: Option<String>,
     /// All rows that are visible in this snapshot are stored; `None` if no snapshot was taken yet. If the slot is lost,
     /// a recovery has to check only the other rows.
     pub visible: Option<Visible>,
@@ -37,11 +39,60 @@ pub struct Checkpoint {
     pub at: Timestamp,
 }
 
+/// The low watermark of a [`Checkpoint`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SavedWatermark {
+    /// No event that the checkpoint does not confirm is stored at or before this sequence.
+    pub sequence: u64,
+    /// Whether its relay has stopped without sending any such event. The next one clears this before it sends.
+    pub is_final: bool,
+}
+
+/// Ends the text of a [final](SavedWatermark::is_final) watermark.
+const FINAL: &str = " final";
+
 impl Checkpoint {
     /// Creates a checkpoint with only a position.
     #[must_use]
     pub fn new(confirmed: Confirmed, at: Timestamp) -> Self {
-        Self { confirmed, last_commit: None, stream: None, visible: None, publication: None, gap: None, at }
+        Self {
+            confirmed,
+            last_commit: None,
+            stream: None,
+            low_watermark: None,
+            visible: None,
+            publication: None,
+            gap: None,
+            at,
+        }
+    }
+
+    /// Returns the low watermark. It is void if the position or the stream was changed without it, as by a repair or by
+    /// release 0.7.0.
+    #[must_use]
+    pub fn watermark(&self) -> Option<SavedWatermark> {
+        let text = self.low_watermark.as_deref()?;
+        let (sequence, checksum) = text.trim_end_matches(FINAL).split_once(' ')?;
+        let watermark = SavedWatermark { sequence: sequence.parse().ok()?, is_final: text.ends_with(FINAL) };
+        (self.checksum()? == checksum).then_some(watermark)
+    }
+
+    /// Sets the low watermark for the present position and stream.
+    #[must_use]
+    pub(crate) fn with_watermark(self, watermark: Option<SavedWatermark>) -> Self {
+        let low_watermark = watermark.zip(self.checksum()).map(|(SavedWatermark { sequence, is_final }, checksum)| {
+            format!("{sequence} {checksum}{}", if is_final { FINAL } else { "" })
+        });
+        Self { low_watermark, ..self }
+    }
+
+    /// Returns the FNV-1a hash of what a watermark depends on. The values themselves would make a save write more than
+    /// [`Checkpoints::own_wal`].
+    fn checksum(&self) -> Option<String> {
+        let (Confirmed { history, lsn }, stream) = (self.confirmed, self.stream.as_ref()?);
+        let text = format!("{history} {lsn} {} {} {}", stream.stream, stream.created, stream.last_sequence);
+        let hash = text.bytes().fold(0x811c_9dc5, |hash: u32, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
+        Some(format!("{hash:08x}"))
     }
 
     /// Returns whether it records a gap with this cause.
@@ -98,6 +149,12 @@ pub trait Checkpoints: Send + Sync {
     /// that database, and always matches its rows.
     fn in_database(&self) -> bool {
         false
+    }
+
+    /// Returns when the database last started, if it may then have been restored together with this store. `None` also
+    /// if another relay publishes to the same stream, because its events would look like lost ones.
+    fn last_start(&self) -> impl Future<Output = Option<Timestamp>> + Send {
+        ready(None)
     }
 
     /// Reads the checkpoint of the slot.
@@ -165,6 +222,22 @@ mod tests {
         assert_eq!(permits(at(1, Some("a")), at(2, None)), Err(GAP_PENDING));
         assert_eq!(permits(at(1, Some("a")), at(2, Some("b"))), Ok(true));
         assert!(Replace::Anything.permits(&at(2, Some("a")), &at(1, None)).is_ok_and(|permitted| permitted));
+    }
+
+    #[test]
+    fn a_watermark_is_void_once_the_position_or_the_stream_has_changed_without_it() {
+        let confirmed = Confirmed { history: History { system_id: 1, timeline: 1 }, lsn: Lsn(8) };
+        let watermark = Some(SavedWatermark { sequence: 5, is_final: true });
+        let saved = Checkpoint { stream: "S a 7".parse().ok(), ..Checkpoint::new(confirmed, Timestamp(0)) };
+        let saved = saved.with_watermark(watermark);
+        assert_eq!(Checkpoint { at: Timestamp(1), ..saved.clone() }.watermark(), watermark);
+        assert_eq!(
+            Checkpoint { confirmed: Confirmed { lsn: Lsn(16), ..confirmed }, ..saved.clone() }.watermark(),
+            None
+        );
+        for stream in ["S a 8", "S b 7", "OTHER a 7", ""] {
+            assert_eq!(Checkpoint { stream: stream.parse().ok(), ..saved.clone() }.watermark(), None, "{stream}");
+        }
     }
 
     #[test]

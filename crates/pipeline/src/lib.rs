@@ -68,7 +68,7 @@ mod tick;
 
 pub use as_text::as_text;
 pub use changes::{RelayComponent, StatusChange, StatusHistory};
-pub use checkpoint::{Checkpoint, Checkpoints, NoCheckpoints, Replace};
+pub use checkpoint::{Checkpoint, Checkpoints, NoCheckpoints, Replace, SavedWatermark};
 pub(crate) use dead_letter::WaitingCounts;
 pub use dead_letter::{
     DeadLetter, DeadLetterOptions, DeadLetterOrder, DeadLetterOutcome, DeadLetterState, DeadLetters, KnownDeadLetters,
@@ -107,7 +107,7 @@ pub use observer::{DeliveryReport, Observer};
 pub use options::{DEFAULT_DRAIN_TIMEOUT, PipelineOptions};
 pub use pause::{Pause, Paused};
 pub(crate) use read_back::ReadBacks;
-pub use read_back::{Missing, ReadBack};
+pub use read_back::{LowWatermark, Missing, ReadBack};
 pub use repeats::FailureLog;
 pub use retry::{Backoff, RetryOptions};
 pub use sink::{Ack, Opened, Placement, PublisherMode, Rejection, Sink, StoredIds};

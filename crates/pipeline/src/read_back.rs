@@ -1,9 +1,10 @@
 //! Says which events are already stored. Before it publishes, the sink reads the end of the stream (the *read-back*),
 //! and the relay skips the events that it finds. So deduplication does not depend on JetStream's duplicate window.
 //!
+//! - `watermark` tracks the sequence up to which the stream has no unconfirmed event.
 //! - `search` decides which sequences to read, and `collector` turns their headers into the set of stored events.
 //! - `lookups` searches the stream for particular events.
-//! - Both read through a [`HeaderReader`], which the NATS adapter and the simulated broker implement.
+//! - All reading goes through a [`HeaderReader`], which the NATS adapter and the simulated broker implement.
 
 mod collector;
 mod foreign_id;
@@ -11,6 +12,7 @@ mod headers;
 mod lookups;
 mod reader;
 mod search;
+pub(crate) mod watermark;
 
 use std::fmt;
 use std::time::Duration;
@@ -23,6 +25,7 @@ pub use self::headers::StoredHeaders;
 pub use self::lookups::{find_after, find_dead_letters, find_recent, read_copies};
 pub use self::reader::{HeaderReader, MAX_IDS, MAX_REORDERING, OnHeaders, ReadLimits, StreamExtent};
 pub use self::search::{FOREIGN_SEARCH_LIMIT, ReadBackScope, read_back};
+pub use self::watermark::LowWatermark;
 use crate::as_text;
 
 /// How the sink recognizes an event among the stored messages, so that it does not publish the event again.
@@ -64,6 +67,12 @@ pub struct ReadBack {
     /// If information is missing: the stream still has every message that it has stored since this time.
     #[serde(skip)]
     pub complete_since: Option<Timestamp>,
+    /// The position after all events that the stream has stored; `None` if the read-back could not see all of them.
+    #[serde(skip)]
+    pub stored_before: Option<Position>,
+    /// When the stream's last event was committed, according to its header.
+    #[serde(skip)]
+    pub tail_commit_time: Option<Timestamp>,
     /// Whether others publish to the stream, so that a known id may be that of their message.
     #[serde(skip)]
     pub has_other_publishers: bool,

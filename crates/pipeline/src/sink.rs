@@ -11,7 +11,7 @@ use waljet_event::{Lsn, Position};
 use waljet_fault::Fault;
 
 use crate::dead_letter::LetterSearch;
-use crate::{IdDigest, OutboundMessage, ReadBack, StoredEvent, StreamMark};
+use crate::{IdDigest, LowWatermark, OutboundMessage, ReadBack, StoredEvent, StreamMark};
 
 /// An ordered publisher to one stream. Its messages cannot overtake each other.
 ///
@@ -35,7 +35,8 @@ pub trait Sink: Send {
     ///
     /// `from` is the position of the first event that is not confirmed as stored. The stream is read back from there,
     /// by event id, so that no event is stored twice, however long ago it was first stored. `seen` is the last known
-    /// state of the stream, from this relay or an earlier one.
+    /// state of the stream, from this relay or an earlier one. `low_watermark` applies if the stream still has the
+    /// creation time in `seen`.
     ///
     /// # Errors
     ///
@@ -49,6 +50,7 @@ pub trait Sink: Send {
         &mut self,
         from: &Position,
         seen: Option<&StreamMark>,
+        low_watermark: Option<LowWatermark>,
     ) -> impl Future<Output = Result<Opened, Fault>> + Send;
 
     /// Makes all later generations store their messages in the order of sending, so that none is in

@@ -3,6 +3,7 @@
 
 mod bucket;
 
+use waljet_event::Timestamp;
 use waljet_fault::{Action, Check, Fault};
 use waljet_pipeline::poll::PollCheckpoints;
 use waljet_pipeline::recovery::{PassStore, after_advance};
@@ -114,6 +115,10 @@ impl Checkpoints for RelayCheckpointStore {
 
     fn in_database(&self) -> bool {
         forward!(self, [Postgres, Nats, Poll, Pass, None], store => store.in_database())
+    }
+
+    async fn last_start(&self) -> Option<Timestamp> {
+        forward!(self, [Postgres, Nats, Poll, Pass, None], store => boxed(store.last_start()).await)
     }
 
     async fn load(&self) -> Result<Option<Checkpoint>, Fault> {

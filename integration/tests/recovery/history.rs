@@ -105,17 +105,55 @@ async fn a_database_that_went_back_is_a_gap_with_the_checkpoint_in_jetstream_too
     database_goes_back_under_a_relay(&Pair::oldest()?, "nats").await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_database_that_went_back_while_no_relay_ran_is_a_gap_by_what_the_stream_keeps() -> Result<()> {
-    let mut rig = durable(&Pair::newest()?, "nats").await?;
+/// `window` is the number of events that the relay can hold. If it is small, the source cannot reach the position of
+/// the last lost event before the relay publishes.
+async fn database_goes_back_while_no_relay_runs(store: &str, window: u32) -> Result<()> {
+    let mut rig = durable(&Pair::newest()?, store).await?;
+    rig.set_raw("window.max_events", &window.to_string())?;
     let kept = publish_after_a_copy(&mut rig).await?;
     rig.relay()?.terminate(LIMIT)?;
     take_database_back(&rig, &kept).await?;
+    // A real restore takes longer than a commit can.
+    sql_on(&rig, "SELECT pg_sleep(1)").await?;
     insert(&rig, 101..=300).await?;
+    sql_on(&rig, "CREATE TABLE filler AS SELECT generate_series(1, 20000)").await?;
     run_ends(&mut rig, 4, "database-changed").await?.hints(&["waljet repair --yes"]);
+    assert_eq!(rig.stored().await?, 60, "an event was published");
+    slot_free(&rig).await?;
+    run_ends(&mut rig, 4, "gap-pending").await?;
     slot_free(&rig).await?;
     rig.start_relay_with(&["run", "--catch-up"])?;
     complete(&rig, 40).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_database_that_went_back_while_no_relay_ran_is_a_gap_by_what_the_stream_keeps() -> Result<()> {
+    database_goes_back_while_no_relay_runs("nats", 4096).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_disk_snapshot_that_has_the_checkpoint_is_a_gap_before_anything_is_published() -> Result<()> {
+    database_goes_back_while_no_relay_runs("postgres", 4096).await?;
+    database_goes_back_while_no_relay_runs("postgres", 4).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unconfirmed_event_is_no_lost_commit_if_its_row_was_deleted() -> Result<()> {
+    let mut rig = durable(&Pair::newest()?, "postgres").await?;
+    rig.set("checkpoint.interval", "1m")?;
+    rig.start_relay()?;
+    rig.ready().await?;
+    insert(&rig, 21..=30).await?;
+    stored(&rig, 30).await?;
+    rig.relay()?.kill()?;
+    sql_on(&rig, "DELETE FROM outbox").await?;
+    rig.postgres.kill().await?;
+    rig.postgres.start_again().await?;
+    rig.start_relay()?;
+    insert(&rig, 31..=31).await?;
+    stored(&rig, 31).await?;
+    ensure!(rig.log().contains("\"found\":10,"), "the events were confirmed:\n{}", rig.log());
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -95,6 +95,7 @@ impl ModeChooser {
 
     /// Returns the mode of the next generation.
     pub(crate) fn next(&mut self, stream: StreamTraits, now: Instant) -> PublisherMode {
+        self.note_batches(stream.batches);
         self.stream = stream;
         let mode = match self.choice {
             ModeChoice::Atomic => PublisherMode::Atomic,
@@ -119,6 +120,18 @@ impl ModeChooser {
             }
         };
         if mode == PublisherMode::Lanes && self.keeps_total_order { PublisherMode::Serial } else { mode }
+    }
+
+    /// Notes whether the stream accepts batches. Failures from before they were enabled say nothing about them.
+    pub(crate) fn note_batches(&mut self, are_accepted: bool) {
+        if !std::mem::replace(&mut self.stream.batches, are_accepted) {
+            self.batches_failed_at = None;
+        }
+    }
+
+    /// Returns whether a generation in `mode` must end, because the stream no longer accepts its batches.
+    pub(crate) fn has_lost_batches(&self, mode: PublisherMode) -> bool {
+        mode == PublisherMode::Fast && !self.stream.batches
     }
 
     /// Records a fencing failure after `stored` messages. Repeated failures without progress imply another publisher.
@@ -350,6 +363,7 @@ mod tests {
         let now = Instant::now();
         let with = StreamTraits { batches: true, ..OWN };
         let mut modes = ModeChooser::new(ModeChoice::Auto);
+        assert_eq!(modes.next(with, now), PublisherMode::Fast);
         modes.batches_ended(error::STREAM_NO_BATCHES, 0, now);
         assert_eq!(modes.next(with, now), PublisherMode::Chain);
         assert_eq!(modes.next(StreamTraits { shared: true, ..with }, now), PublisherMode::Lanes);

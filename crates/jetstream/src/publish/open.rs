@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout};
 use waljet_event::{Position, SubjectSpace};
 use waljet_fault::{Action, Fault};
 use waljet_pipeline::read_back::{ReadBackScope, read_back, read_copies};
-use waljet_pipeline::{Missing, Opened, PublisherMode, ReadBack, StreamMark, StreamSample};
+use waljet_pipeline::{LowWatermark, Missing, Opened, PublisherMode, ReadBack, StreamMark, StreamSample};
 
 use crate::connect::api::{JetStreamApi, StreamInfo, nanos};
 use crate::connect::client::{ApiConnection, Reconnect, addresses};
@@ -47,6 +47,7 @@ impl JetStreamSink {
         &mut self,
         from: &Position,
         seen: Option<&StreamMark>,
+        low_watermark: Option<LowWatermark>,
     ) -> Result<Opened, Fault> {
         // When events are matched by id, every read-back starts where the first generation did: any event from there on
         // may already be stored, even if that generation failed.
@@ -72,7 +73,6 @@ impl JetStreamSink {
         let started_at = *self.first_sequence.get_or_insert(info.state.last_seq);
         let shared = is_replay || self.publisher.shared || has_foreign_subjects(&info, &self.stream.subject_space);
         let mode = self.choose_mode(&info, shared)?;
-        self.has_used_lanes |= mode == PublisherMode::Lanes;
         let StreamOptions { stream, subject_space, .. } = &self.stream;
         let seen = seen.filter(|seen| seen.stream == *stream);
         let matching = self.publisher.matching;
@@ -84,7 +84,7 @@ impl JetStreamSink {
             // lost messages, and has reused their sequences for later events.
             first: if tail.sequence >= self.history_end { self.history_end } else { 0 },
             compares_subjects: self.publisher.shared && info.config.subject_transform.is_none(),
-            may_be_reordered: self.has_used_lanes,
+            low_watermark: low_watermark.filter(|_| seen.is_some_and(|seen| seen.created == info.created)),
             ..tail.scope()
         };
         // Later read-backs need not search the messages that predate the relay's takeover of the stream.
@@ -175,6 +175,7 @@ impl JetStreamSink {
             read_back: ReadBack {
                 messages: tail.messages_read + read_back.messages,
                 took: began.elapsed(),
+                tail_commit_time: tail.commit_time,
                 has_other_publishers: may_have_other_publishers,
                 removes_at_once,
                 ..read_back

@@ -14,7 +14,8 @@ use waljet_event::Position;
 use waljet_fault::{Action, Fault, hint};
 use waljet_pipeline::dead_letter::LetterSearch;
 use waljet_pipeline::{
-    Ack, IdDigest, Opened, OutboundMessage, Placement, PublisherMode, Rejection, Sink, StreamMark, read_back,
+    Ack, IdDigest, LowWatermark, Opened, OutboundMessage, Placement, PublisherMode, Rejection, Sink, StreamMark,
+    read_back,
 };
 
 use crate::connect::api::{JetStreamApi, StreamInfo};
@@ -33,9 +34,14 @@ use crate::read::scan::HeaderScan;
 use crate::{error, subject};
 
 impl Sink for JetStreamSink {
-    async fn open(&mut self, from: &Position, seen: Option<&StreamMark>) -> Result<Opened, Fault> {
+    async fn open(
+        &mut self,
+        from: &Position,
+        seen: Option<&StreamMark>,
+        low_watermark: Option<LowWatermark>,
+    ) -> Result<Opened, Fault> {
         self.discard_generation();
-        let opened = match self.open_generation(from, seen).await {
+        let opened = match self.open_generation(from, seen, low_watermark).await {
             Ok(opened) => self.start_barrier(opened).await,
             failed => failed,
         };
@@ -174,7 +180,7 @@ impl JetStreamSink {
                     let idle =
                         generation.in_flight.is_empty() && !self.barrier.needs_check() && !generation.is_verifying();
                     if let Some(mode) = self.modes.faster_mode(generation.mode, Instant::now()).filter(|_| idle) {
-                        let what = format!("{mode} mode is usable again: switching back to it");
+                        let what = format!("{mode} mode is usable now: switching to it");
                         let fault = Fault::new(error::MODE_CHANGE, what);
                         generation.ending = Some(GenerationEnd::known(None, fault));
                         continue;

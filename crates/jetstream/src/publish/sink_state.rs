@@ -79,8 +79,6 @@ pub struct JetStreamSink {
     /// The number of generations so far; it is a part of their reply subjects.
     pub(crate) generations: u64,
     pub(crate) modes: ModeChooser,
-    /// Whether any generation has chosen `lanes` mode, whose events may still be unconfirmed after the mode has changed.
-    pub(crate) has_used_lanes: bool,
     /// The information that atomic mode keeps between generations.
     pub(crate) atomic: atomic::AtomicModeState,
     /// Publishes the status snapshot.
@@ -97,7 +95,6 @@ impl JetStreamSink {
         modes.shared_fallback = publisher.shared_fallback();
         Self {
             modes,
-            has_used_lanes: false,
             nats,
             stream,
             publisher,

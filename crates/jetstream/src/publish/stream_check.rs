@@ -15,11 +15,11 @@ use crate::connect::raw_connection::{InboxMessage, OutgoingMessage, RawConnectio
 use crate::error;
 use crate::options::Matching;
 use crate::publish::atomic::AtomicUnits;
-use crate::publish::barrier;
 use crate::publish::barrier::{ACK_COALESCING_WINDOW, BarrierOptions, CheckOutcome, StreamCheckBarrier};
 use crate::publish::fast::FastBatches;
 use crate::publish::generation::{Generation, GenerationEnd};
 use crate::publish::sink_state::{JetStreamSink, no_generation};
+use crate::publish::{barrier, fast};
 
 /// The timeout for a size probe, which may be a large request on a slow connection.
 const SIZE_PROBE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -87,6 +87,14 @@ impl JetStreamSink {
             Ok(CheckOutcome::Same) => {}
             Ok(CheckOutcome::Read { sequence, reply }) => self.request_message(sequence, &reply),
             Ok(CheckOutcome::Now(info)) => {
+                // If batches were enabled, the sink switches to them as soon as nothing is in flight.
+                let version = self.watch.borrow().server_version.clone().unwrap_or_default();
+                let unsupported = fast::unsupported(&version, &info, &self.stream.stream);
+                self.modes.note_batches(unsupported.is_none());
+                if let Some((why, _)) = unsupported.filter(|_| self.modes.has_lost_batches(generation.mode)) {
+                    let fault = Fault::new(error::MODE_CHANGE, format!("leaving fast mode: {why}"));
+                    generation.ending.get_or_insert(GenerationEnd::known(None, fault));
+                }
                 // Update the snapshot without waking its readers.
                 self.watch.send_if_modified(|watch| {
                     watch.update_from(&info);

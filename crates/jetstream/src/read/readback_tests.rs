@@ -11,7 +11,7 @@ use waljet_pipeline::read_back::{
     HeaderReader, MAX_REORDERING, ReadBackScope, find_after, find_dead_letters, find_recent, read_back, read_copies,
 };
 use waljet_pipeline::testing::letter_search;
-use waljet_pipeline::{IdDigest, Missing, ReadBack, StoredIds};
+use waljet_pipeline::{IdDigest, LowWatermark, Missing, ReadBack, StoredIds};
 use waljet_testbed::{Nats, NatsOptions as ServerOptions, Pair};
 
 use super::removed::read_retained_range;
@@ -42,6 +42,8 @@ struct ServerFixture {
     client: Client,
     api: JetStreamApi,
     stream: jetstream::stream::Stream,
+    /// The low watermark for read-backs.
+    watermark: Option<u64>,
 }
 
 impl ServerFixture {
@@ -55,7 +57,7 @@ impl ServerFixture {
         context.set_timeout(DEFAULT_CONNECT_TIMEOUT * 10);
         let stream = context.create_stream(config).await.unwrap();
         let api = JetStreamApi::on_client(&client, &options, DEFAULT_CONNECT_TIMEOUT * 10);
-        let server = Self { _nats: nats, options, client, api, stream };
+        let server = Self { _nats: nats, options, client, api, stream, watermark: None };
         server.publish(events, None).await;
         server
     }
@@ -83,7 +85,8 @@ impl ServerFixture {
 
     async fn read(&self, from: u64, matching: Matching) -> (StoredIds, ReadBack) {
         let (info, tail) = info_and_tail(&self.api, STREAM, &SPACE.into()).await.unwrap();
-        let scope = ReadBackScope { from: position(from), matching, ..tail.scope() };
+        let low_watermark = self.watermark.map(|sequence| LowWatermark { from: position(from), sequence });
+        let scope = ReadBackScope { from: position(from), matching, low_watermark, ..tail.scope() };
         read_back(&mut self.scan(&info), scope).await.unwrap()
     }
 
@@ -103,9 +106,11 @@ impl ServerFixture {
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn a_read_back_finds_later_events_and_dead_letters_and_no_copies() {
-    let server = ServerFixture::with(1..=4).await;
+    let mut server = ServerFixture::with(1..=4).await;
     assert_eq!(server.read_back(3, Matching::Position).await, (placed(3..=4), None));
     assert_eq!(server.read_back(3, Matching::Id).await, ([id(3), id(4)].into(), None));
+    assert_eq!(server.cost(5).await, 4);
+    server.watermark = Some(4);
     assert_eq!(server.cost(5).await, 0);
     server.publish([0], Some(headers::DEAD_LETTER)).await;
     assert_eq!((server.read_back(5, Matching::Position).await, server.cost(5).await), (([id(0)].into(), None), 1));
@@ -132,7 +137,7 @@ async fn only_an_event_on_the_same_timeline_can_have_overtaken_the_tail() {
     server.publish([1, 4, 2], None).await;
 
     let (info, tail) = info_and_tail(&server.api, STREAM, &SPACE.into()).await.unwrap();
-    let scope = ReadBackScope { from: position(3), matching: Matching::Id, may_be_reordered: true, ..tail.scope() };
+    let scope = ReadBackScope { from: position(3), matching: Matching::Id, ..tail.scope() };
     let (stored, _) = read_back(&mut server.scan(&info), scope).await.unwrap();
     assert_eq!(stored.ids, [id(4)].into());
 }
@@ -163,6 +168,18 @@ async fn a_removed_message_matters_unless_an_event_before_the_position_follows_i
         (info.state.num_deleted, info.config.max_msgs_per_subject) = (deleted, limit);
         assert_eq!(server.scan(&info).last_deleted().await.unwrap(), expected);
     }
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn with_a_watermark_exactly_the_later_messages_matter_in_whichever_order_they_are() {
+    let mut server = ServerFixture::with([1, 2, 5, 3]).await;
+    server.watermark = Some(2);
+    assert_eq!((server.read_back(4, Matching::Position).await, server.cost(4).await), ((placed([5]), None), 2));
+    server.stream.purge().sequence(3).await.unwrap();
+    assert_eq!(server.read_back(4, Matching::Position).await.1, None);
+    server.stream.purge().sequence(4).await.unwrap();
+    assert_eq!(server.read_back(4, Matching::Position).await.1, Some(Missing::Between));
 }
 
 #[tokio::test]

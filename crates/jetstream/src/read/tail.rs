@@ -38,6 +38,8 @@ pub struct Tail {
     pub position: Option<Position>,
     /// The event's stream sequence; 0 if there is no such event.
     pub sequence: u64,
+    /// When the event was committed, according to its header.
+    pub(crate) commit_time: Option<Timestamp>,
     /// Whether the stream's last message came from another publisher.
     pub other_publisher: bool,
     /// Whether the stream's last message is a copy that a replay published.
@@ -270,5 +272,11 @@ async fn locate(
 /// Returns the tail that consists of this message, if the message has a WAL position.
 fn as_tail(stored: &StoredHeaders) -> Option<Tail> {
     let sequence = stored.sequence;
-    stored.position.map(|position| Tail { position: Some(position), sequence, marked: sequence, ..Tail::default() })
+    stored.position.map(|position| Tail {
+        position: Some(position),
+        sequence,
+        commit_time: stored.commit_time,
+        marked: sequence,
+        ..Tail::default()
+    })
 }

@@ -41,6 +41,7 @@ struct StoredCheckpoint {
     #[serde(default)]
     stream_sequence: u64,
     stream_event: Option<String>,
+    low_watermark: Option<String>,
     last_commit: Option<String>,
     snapshot: Option<String>,
     snapshot_after: Option<String>,
@@ -162,6 +163,7 @@ impl StoredCheckpoint {
             stream_created: stream.map(|stream| stream.created.clone()),
             stream_sequence: stream.map_or(0, |stream| stream.last_sequence),
             stream_event: stream.and_then(|stream| stream.event).map(|event| event.to_string()),
+            low_watermark: checkpoint.low_watermark.clone(),
             last_commit: checkpoint.last_commit.map(|commit| commit.to_string()),
             snapshot: checkpoint.visible.as_ref().map(|visible| visible.snapshot.clone()),
             snapshot_after: checkpoint.visible.as_ref().map(|visible| visible.after.to_string()),
@@ -182,6 +184,7 @@ impl StoredCheckpoint {
             confirmed: Confirmed { history, lsn },
             last_commit: self.last_commit.as_ref().and_then(|commit| commit.parse().ok()),
             stream: stream.map(|(stream, created)| StreamMark { stream, created, last_sequence, event }),
+            low_watermark: self.low_watermark.clone(),
             visible: self.snapshot.clone().zip(after).map(|(snapshot, after)| Visible { snapshot, after }),
             publication: self.publication.clone(),
             gap: self.gap.as_deref().map(Into::into),
@@ -221,8 +224,16 @@ mod tests {
         for stream in [Some(stream), None] {
             let (visible, publication) = (visible.clone(), Some("16385:-7".into()));
             let last_commit = Some(LastCommit { lsn: Lsn(5), at });
-            let checkpoint =
-                Checkpoint { confirmed, last_commit, stream, visible, publication, gap: Some("why".into()), at };
+            let checkpoint = Checkpoint {
+                confirmed,
+                last_commit,
+                stream,
+                low_watermark: Some("5 0badcafe".into()),
+                visible,
+                publication,
+                gap: Some("why".into()),
+                at,
+            };
             assert_eq!(StoredCheckpoint::of(&checkpoint).checkpoint(), Some(checkpoint));
         }
     }
@@ -239,6 +250,7 @@ mod tests {
             confirmed: Confirmed { history, lsn: Lsn(1) },
             last_commit: None,
             stream: None,
+            low_watermark: None,
             visible: None,
             publication: None,
             gap: None,

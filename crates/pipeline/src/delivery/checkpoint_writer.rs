@@ -34,8 +34,8 @@ use crate::diagnosis::StoredGap;
 use crate::error::{CHECKPOINT_UNSAVED, DATABASE_CHANGED, GAP_PENDING, OTHER_CLUSTER, STREAM_AHEAD};
 use crate::journal::Recorder;
 use crate::{
-    Backoff, Checkpoint, Checkpoints, Confirmed, LastCommit, PipelineOptions, Replace, RetryOptions, SnapshotAtLsn,
-    StatusTracker, checkpoint, log_fault,
+    Backoff, Checkpoint, Checkpoints, Confirmed, LastCommit, PipelineOptions, Replace, RetryOptions, SavedWatermark,
+    SnapshotAtLsn, StatusTracker, checkpoint, log_fault,
 };
 
 /// The timeout of a save that must not delay the end of the process or of a connection.
@@ -124,7 +124,10 @@ impl<C: Checkpoints> CheckpointWriter<C> {
         let progress = self.progress.borrow().clone();
         self.release_without_save(&progress);
         let knows_stream = self.lock().saved().is_some_and(|saved| !progress.has_other_stream_than(saved));
-        if knows_stream && *self.released.borrow() >= progress.confirmed.map(|confirmed| confirmed.lsn) {
+        if knows_stream
+            && !progress.is_final
+            && *self.released.borrow() >= progress.confirmed.map(|confirmed| confirmed.lsn)
+        {
             return;
         }
         if let Err(error) = with_save_timeout(self.save(&progress)).await {
@@ -219,6 +222,17 @@ impl<C: Checkpoints> CheckpointWriter<C> {
             Err(fault) => self.continue_without(fault)?,
         }
         Ok(())
+    }
+
+    /// Records that events may be sent again, if the checkpoint says that none were. Should that fail, and should this
+    /// relay then crash, its successor may take an event that was consumed for a dead letter. That loses nothing.
+    pub(crate) async fn reopen(&self) {
+        let Some(saved) = self.lock().saved().cloned() else { return };
+        let Some(watermark) = saved.watermark().filter(|watermark| watermark.is_final) else { return };
+        let reopened = saved.with_watermark(Some(SavedWatermark { is_final: false, ..watermark }));
+        if with_save_timeout(self.store.save(&reopened, Replace::Earlier)).await.is_ok() {
+            self.record_saved(reopened);
+        }
     }
 
     /// Counts a new connection, and discards cached snapshots: transaction ids are not comparable across clusters or

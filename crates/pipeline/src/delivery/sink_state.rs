@@ -15,9 +15,11 @@ pub(crate) mod dead_letters;
 mod generation;
 mod in_flight;
 mod journal;
+mod lost_commit;
 mod opening;
 mod returning;
 mod slow_start;
+mod watermark;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -41,6 +43,7 @@ use crate::delivery::skipped::SkippedEvents;
 use crate::delivery::transaction::RefusedEvent;
 use crate::delivery::window::{EntryRejection, Window, WindowBudget};
 use crate::journal::{CreditSource, Recorder, stored_size};
+use crate::read_back::watermark::Watermarks;
 use crate::status::StatusTracker;
 use crate::{
     ChangeSource, Checkpoint, FailureLog, Identity, Observer, Opened, OutboundMessage, Pause, PipelineOptions,
@@ -58,6 +61,10 @@ const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(30);
 pub(crate) enum SourceItem {
     /// A new connection, with the checkpoint that was stored before it.
     Connected(Box<Identity>, Option<Box<Checkpoint>>),
+    /// The database last started at this time, and may then have been restored together with the checkpoint.
+    Started(Timestamp),
+    /// A rule has dropped an event of the transaction with this commit LSN.
+    Dropped(Lsn),
     /// An event.
     Message(Arc<OutboundMessage>),
     /// An event that cannot be published.
@@ -95,6 +102,8 @@ pub(crate) struct SinkState {
     identity: Option<Identity>,
     /// The last known state of the stream.
     stream: Option<StreamMark>,
+    /// Up to which sequences that stream has no unconfirmed events.
+    watermarks: Watermarks,
     /// What is known since this relay took over the slot.
     takeover: Takeover,
     /// Everything committed before this position is stored, according to the checkpoint.
@@ -160,6 +169,7 @@ impl SinkState {
             omits_refused: options.republish.is_some(),
             identity: None,
             stream: None,
+            watermarks: Watermarks::default(),
             takeover: Takeover::default(),
             checkpoint: None,
             deadline: None,
@@ -232,7 +242,8 @@ impl SinkState {
     ) -> Result<Option<Result<Opened, Fault>>, Fault> {
         let published = self.dead_letters.in_transit.published.as_ref().filter(|_| !self.accept_gap);
         let seen = StreamMark::latest(self.stream.as_ref(), published);
-        self.run_while_receiving(sink.open(from, seen.as_ref())).await
+        let low_watermark = seen.as_ref().and_then(|seen| self.low_watermark(&seen.created));
+        self.run_while_receiving(sink.open(from, seen.as_ref(), low_watermark)).await
     }
 
     /// Returns whether the source has ended, and the window is empty or the drain timeout has expired.
@@ -270,6 +281,7 @@ impl SinkState {
         for item in items {
             self.admit_item(item, now)?;
         }
+        self.check_tail_commit()?;
         self.publish_progress();
         Ok(())
     }
@@ -293,6 +305,8 @@ impl SinkState {
                 self.window.admit_refused(*event, now);
             }
             SourceItem::Mark(lsn) => self.window.add_mark(lsn),
+            SourceItem::Started(at) => self.suspect_restore(at),
+            SourceItem::Dropped(commit_lsn) => self.takeover.commits.note_dropped(commit_lsn),
             SourceItem::Connected(identity, stored) => self.handle_connection(*identity, stored)?,
         }
         Ok(())
@@ -347,7 +361,7 @@ impl SinkState {
     pub(crate) fn record_sent(&mut self, number: u64, placement: Placement, now: Instant) {
         let mut again = false;
         if let Some(entry) = self.window.get_mut(number) {
-            self.skipped.sent(entry, self.takeover.wal_end, self.clock, &self.status_tracker);
+            self.skipped.sent(entry, self.takeover.sent_before(), self.clock, &self.status_tracker);
             if self.credit_source.is_some() {
                 self.credit = self.credit.saturating_sub(entry.message.as_deref().map_or(0, stored_size));
             }

@@ -83,6 +83,7 @@ impl<K: Sink, D: DeadLetters> SinkTask<K, D> {
             }
             let Some(opened) = self.open_generation().await? else { break };
             self.state.wait_for_tail(&opened).await?;
+            self.state.wait_for_tail_commit(&opened).await?;
             // Another relay had the slot, and may have moved events to the dead letters.
             if !self.state.knows_dead_letters() {
                 continue;
@@ -112,6 +113,7 @@ impl<K: Sink, D: DeadLetters> SinkTask<K, D> {
             }
         }
         self.state.skipped.log_skipped();
+        self.state.finish_watermark();
         self.state.status_tracker.sink_state(ConnectionState::Closed);
         Ok(self.state.is_drained())
     }

@@ -170,12 +170,17 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
     ) -> Result<(), Fault> {
         // On its first connection, a process rereads what the slot retains, so it has no position to report yet.
         let knows_position = self.resume.is_some();
+        let connect = async {
+            let connected = self.open_connection().await?;
+            let started = self.checkpoint_writer.store.last_start().await.map(SourceItem::Started);
+            Ok::<_, Fault>([connected].into_iter().chain(started).collect())
+        };
         let connected = tokio::select! {
             biased;
             () = stop_requested(&mut stop) => return Ok(()),
-            connected = self.open_connection() => connected?,
+            connected = connect => connected?,
         };
-        if items.send(vec![connected]).await.is_err() {
+        if items.send(connected).await.is_err() {
             return Ok(());
         }
         let mut replay_window_ticks = tokio::time::interval(self.replay_window.poll_interval());
@@ -297,7 +302,7 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
             }
             AssemblerStep::Dropped(_) => {
                 self.status_tracker.metrics.ignored.with_label_values(&[DROPPED]).inc();
-                None
+                self.assembler.current_commit_lsn().map(SourceItem::Dropped)
             }
             AssemblerStep::Seen => {
                 // In a replay of a range, the event may be outside the range.

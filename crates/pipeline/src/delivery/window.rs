@@ -1,6 +1,6 @@
 //! The sliding window of events that are not yet known to be stored, in commit order.
 //!
-//! [`Window`] tracks the low watermark: the position below which everything is stored, and which may be confirmed.
+//! [`Window`] tracks the position below which everything is stored, and which may be confirmed.
 //! [`WindowBudget`] bounds the window by events and bytes, and so applies backpressure to the source task.
 
 use std::collections::VecDeque;
@@ -98,8 +98,8 @@ impl WindowEntry {
 /// Which id NATS reported as a duplicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum KnownId {
-    /// The id of this event.
-    Its,
+    /// The id of this event, which the message at this sequence has.
+    Its(u64),
     /// The id of any event in its batch.
     OneOfBatch,
 }

@@ -319,6 +319,7 @@ mod tests {
             confirmed: Confirmed { history: history(1), lsn: Lsn(lsn) },
             last_commit: None,
             stream: Some(mark(5)),
+            low_watermark: None,
             visible: Some(Visible { snapshot: "7:9:".into(), after: Lsn(3) }),
             publication: Some("16384:a".into()),
             gap: gap.map(|code| StoredGap::new("why", code)),

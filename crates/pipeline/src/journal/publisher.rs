@@ -49,7 +49,7 @@ impl From<Fault> for Interruption {
 /// Opens the stream without reading anything back. A refill needs only the stream's last sequence to know where to
 /// continue.
 pub(super) async fn open(sink: &mut impl Sink) -> Result<Opened, Fault> {
-    sink.open(&Position { commit_lsn: Lsn(u64::MAX), ..Position::default() }, None).await
+    sink.open(&Position { commit_lsn: Lsn(u64::MAX), ..Position::default() }, None, None).await
 }
 
 /// Sends steps to a sink, and checks the sequence of each acknowledgement.

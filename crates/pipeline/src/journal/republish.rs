@@ -95,7 +95,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         // at the first sequence, so that the sink reads the whole stream and not only the newest messages.
         let event = last_known.and_then(|mark| mark.event).map(|event| StoredEvent { sequence: state.first, ..event });
         let beginning = StreamMark { last_sequence: 0, event, ..current_mark };
-        let opened = self.sink.open(&Position::default(), Some(&beginning)).await?;
+        let opened = self.sink.open(&Position::default(), Some(&beginning), None).await?;
         // An interrupted repair has stored where the loss began. Take the earlier of the two starts, since the stream
         // may have lost even older events since.
         let found_now = first_lost(self.journal, (&head, &state), &opened, checkpoint, now).await?;
@@ -188,7 +188,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
                 Err(fault) if fault.code == SAME_ID => {
                     counts.duplicates += 1;
                     token = 0;
-                    self.sink.open(&Position::default(), None).await?;
+                    self.sink.open(&Position::default(), None, None).await?;
                 }
                 Err(fault) => return Err(explain_rejection(&entry, fault)),
             }

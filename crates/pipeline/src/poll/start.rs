@@ -150,6 +150,7 @@ impl LeaseClaim {
             confirmed: Confirmed { history: self.history, lsn },
             last_commit: None,
             stream: Some(stream),
+            low_watermark: None,
             visible: Some(Visible { snapshot, after: lsn }),
             publication: Some(POLLED.to_owned()),
             gap: None,

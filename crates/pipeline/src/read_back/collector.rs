@@ -6,7 +6,8 @@ use std::collections::{BinaryHeap, HashSet, VecDeque};
 use waljet_event::{History, Position};
 
 use super::headers::StoredHeaders;
-use super::reader::{ReadLimits, StreamExtent};
+use super::reader::{MAX_IDS, ReadLimits, StreamExtent};
+use super::watermark::after;
 use super::{Matching, Missing};
 use crate::{IdDigest, StoredIds};
 
@@ -18,6 +19,7 @@ pub(super) struct IdCollector {
     /// If set, the events of other clusters and timelines count as before `from`.
     pub(super) only_history: Option<History>,
     max_ids: usize,
+    max_without_position: usize,
     max_reordering: usize,
     pub(super) ids: HashSet<IdDigest>,
     /// The most recent ids without a usable position. The flag is `true` for messages from a relay, such as another
@@ -29,6 +31,10 @@ pub(super) struct IdCollector {
     latest: BinaryHeap<Reverse<ByPosition>>,
     /// The sequence of the last event before the position where publishing resumes.
     pub(super) before: Option<u64>,
+    /// A sequence up to which no wanted event was ever stored, in whichever order the events are.
+    pub(super) floor: Option<u64>,
+    /// The position after the latest event that was read.
+    end: Position,
     /// The first event after the position where publishing resumes.
     first: Option<Position>,
     /// How many events before the resume position were read.
@@ -62,12 +68,15 @@ impl IdCollector {
             matching,
             only_history: None,
             max_ids,
+            max_without_position: MAX_IDS,
             max_reordering,
             ids: HashSet::new(),
             without_position: VecDeque::new(),
             dropped_relay_ids: false,
             latest: BinaryHeap::new(),
             before: None,
+            floor: None,
+            end: from,
             first: None,
             earlier: 0,
             leading_foreign: 0,
@@ -84,6 +93,9 @@ impl IdCollector {
     pub(super) fn add_message(&mut self, message: &StoredHeaders) {
         self.has_relay_message |= message.position.is_some() || message.unreadable || message.copy.is_some();
         self.leading_foreign += u64::from(!self.has_relay_message);
+        if let Some(position) = message.position.or(message.late).filter(|position| self.end.at_or_before(position)) {
+            self.end = after(position);
+        }
         let Some(position) = message.position else {
             // During a catch-up, the stream is the only evidence that a dead letter was published.
             if self.matching == Matching::Id && message.late.is_some() {
@@ -91,7 +103,7 @@ impl IdCollector {
                 return;
             }
             self.without_position.extend(message.id.map(|id| (id, message.unreadable)));
-            if self.without_position.len() > self.max_ids {
+            if self.without_position.len() > self.max_without_position {
                 self.dropped_relay_ids |= self.without_position.pop_front().is_some_and(|(_, is_of_relay)| is_of_relay);
             }
             return;
@@ -126,20 +138,24 @@ impl IdCollector {
     }
 
     /// Returns why the result is incomplete, if a wanted event may have been stored and then removed.
-    pub(super) fn missing(&self, extent: StreamExtent, last_deleted: u64) -> Option<Missing> {
-        if self.dropped_relay_ids {
-            return Some(Missing::Unplaced);
+    pub(super) fn missing(&self, extent: StreamExtent, last_deleted: u64, has_tail: bool) -> Option<Missing> {
+        // Without a watermark, only the last earlier event shows where the wanted ones begin.
+        let floor = self.floor.or(self.before);
+        let lacks_oldest = extent.has_removed_oldest && floor.is_none_or(|floor| floor + 1 < extent.first);
+        let lacks_others = last_deleted > floor.unwrap_or(0);
+        match self.first {
+            _ if self.dropped_relay_ids => Some(Missing::Unplaced),
+            _ if !lacks_oldest && !lacks_others => None,
+            _ if !has_tail => Some(Missing::Everything),
+            Some(first) if !lacks_others && self.before.is_none() => Some(Missing::Before(first)),
+            _ => Some(Missing::Between),
         }
-        // No earlier event is left in the stream, so the removed oldest messages may have included wanted events.
-        if self.before.is_none() && extent.has_removed_oldest {
-            return Some(self.first.map_or(Missing::Everything, Missing::Before));
-        }
-        let has_no_events = self.before.is_none() && self.first.is_none();
-        (last_deleted > self.before.unwrap_or(0)).then_some(if has_no_events {
-            Missing::Everything
-        } else {
-            Missing::Between
-        })
+    }
+
+    /// Returns the position after all events that were read, unless there may be others: reading has stopped early, or
+    /// a message without a position may contain one.
+    pub(super) fn end(&self) -> Option<Position> {
+        (!self.is_full() && self.without_position.is_empty()).then_some(self.end)
     }
 
     /// Returns the result. If reading has stopped early, an unread event may be stored after up to a window of later

@@ -1,27 +1,28 @@
-//! Decides which sequences a read-back reads. The *tail* is the relay's last event in the stream.
+//! Decides which sequences a read-back reads: those from the [low watermark](super::LowWatermark) to the *tail*, the
+//! relay's last event in the stream. After a clean stop, there are none.
 //!
-//! An exponential search backwards from the tail, followed by a binary search, finds where to start reading:
+//! If there is no watermark, or it is far behind, a search by position finds a later start:
 //!
 //! ```text
-//!   first_seq …… probe ………… probe …… probe … tail        positions increase along the stream,
+//!   watermark …… probe ………… probe …… probe … tail        positions increase along the stream,
 //!                  ▲ before `from`: start after it          except within a window
 //!                  └─ headers of all messages from here to the tail ─► ids
 //! ```
 //!
-//! In `lanes` mode, only the events of each key are in order, so up to a full window of later events may be stored
-//! before an event. The read therefore starts one full window of the relay's events earlier, no matter how many
-//! messages from other publishers are among them.
+//! Any earlier relay may have used `lanes` mode, in which up to a full window of later events is stored before an
+//! event. So the read starts one full window of the relay's events before the result of that search, no matter how
+//! many messages from other publishers are among them, and also if the tail is before `from`.
 
 use std::ops::{ControlFlow, RangeInclusive};
 
 use tokio::time::Instant;
-use waljet_event::Position;
+use waljet_event::{Lsn, Position};
 use waljet_fault::Fault;
 
 use super::collector::IdCollector;
 use super::headers::StoredHeaders;
 use super::reader::{HeaderReader, find_lower_bound};
-use super::{Matching, Missing, ReadBack};
+use super::{LowWatermark, Matching, Missing, ReadBack};
 use crate::{IdDigest, StoredEvent, StoredIds};
 
 /// How many messages of other publishers are searched for the relay's events where none is known to exist. A command
@@ -31,7 +32,7 @@ pub const FOREIGN_SEARCH_LIMIT: u64 = 9_800;
 /// What a read-back looks for, and what the sink already knows about the stream.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReadBackScope<'a> {
-    /// The first position whose event is wanted.
+    /// The first position whose event is wanted. With the highest possible LSN, none is.
     pub from: Position,
     /// How events are recognized.
     pub matching: Matching,
@@ -48,8 +49,8 @@ pub struct ReadBackScope<'a> {
     pub first: u64,
     /// Whether a message without a position is an event only if it has the event's subject.
     pub compares_subjects: bool,
-    /// Whether later events may have overtaken the tail, as they can in `lanes` mode.
-    pub may_be_reordered: bool,
+    /// The low watermark, if one is known for this stream.
+    pub low_watermark: Option<LowWatermark>,
 }
 
 /// Reads which events at or after a position are stored, and reports whether any may have been removed.
@@ -62,32 +63,32 @@ pub async fn read_back(
     scope: ReadBackScope<'_>,
 ) -> Result<(StoredIds, ReadBack), Fault> {
     let (began, extent) = (Instant::now(), reader.extent());
+    let floor = scope.low_watermark.map(|watermark| watermark.sequence).filter(|sequence| *sequence <= extent.last);
     let first = extent.first.max(scope.first).max(1);
     let mut collected = IdCollector::new(scope.from, scope.matching, reader.limits());
-    // Positions from another cluster or timeline are not comparable. In that case, the pipeline checks the tail first.
-    if scope.tail.is_some_and(|tail| scope.from.at_or_before(&tail.position)) {
-        collected = search_and_collect(reader, first, &collected, &scope).await?;
-    } else if let Some(foreign_ids) = scope.foreign_ids {
+    collected.floor = floor;
+    let tail_sequence = scope.tail.map_or(0, |tail| tail.sequence);
+    match (scope.tail, scope.foreign_ids) {
+        (Some(tail), _) if floor < Some(tail.sequence) && scope.from.commit_lsn != Lsn(u64::MAX) => {
+            // If the tail is before `from`, a wanted event can only have overtaken it. A higher position on another
+            // timeline is then that of an event which a restore has lost, and its id may have been reused.
+            collected.only_history = (!scope.from.at_or_before(&tail.position)).then_some(tail.position.history);
+            collected = search_and_collect(reader, first.max(floor.unwrap_or(0) + 1), &collected, &scope).await?;
+        }
         // The relay has no event in the stream yet, but a former publisher may have sent the same ids.
-        for (id, id_with_subject) in foreign_ids {
-            collected.add_foreign_id(if scope.compares_subjects { *id_with_subject } else { *id });
+        (None, Some(foreign_ids)) => {
+            for (id, id_with_subject) in foreign_ids {
+                collected.add_foreign_id(if scope.compares_subjects { *id_with_subject } else { *id });
+            }
         }
-    } else {
-        // The tail is before `from`, so an event to publish is in the stream only if it has overtaken the tail. A higher
-        // position on another timeline is that of an event which a restore has lost, and its id may have been reused.
-        if let Some(tail) = scope.tail.filter(|_| scope.may_be_reordered) {
-            let mut empty = collected.clone();
-            empty.only_history = Some(tail.position.history);
-            collected.ids = search_and_collect(reader, first, &empty, &scope).await?.ids;
+        // A message with an id and no readable position may be an event, too. The watermark says nothing about it.
+        _ if scope.last_candidate > tail_sequence => {
+            collect(reader, first.max(tail_sequence + 1)..=scope.last_candidate, &mut collected, &scope).await?;
         }
-        collected.before = scope.tail.map(|tail| tail.sequence);
-        // A message with an id and an unreadable position may be an event of another version of the relay.
-        let after_tail = collected.before.unwrap_or(0) + 1;
-        if scope.last_candidate >= after_tail {
-            collect(reader, after_tail.max(first)..=scope.last_candidate, &mut collected, &scope).await?;
-        }
+        _ => {}
     }
-    let missing = collected.missing(extent, reader.last_deleted().await?);
+    let missing = collected.missing(extent, reader.last_deleted().await?, scope.tail.is_some());
+    let stored_before = collected.end().filter(|_| missing.is_none());
     let complete_since = match missing {
         Some(Missing::Everything | Missing::Before(_)) => reader.complete_since().await?,
         _ => None,
@@ -100,6 +101,7 @@ pub async fn read_back(
         missing,
         first_sequence: extent.first,
         complete_since,
+        stored_before,
         ..ReadBack::default()
     };
     Ok((stored, read_back))
@@ -130,6 +132,7 @@ async fn search_and_collect(
             && collected.leading_foreign >= FOREIGN_SEARCH_LIMIT
             && scope.known.is_none_or(|known| start < known.sequence);
         if start == first || collected.earlier >= max_reordering || predates_relay {
+            collected.floor = collected.floor.map(|floor| if start == first { floor } else { start - 1 });
             return Ok(collected);
         }
         lookback = lookback.saturating_mul(4);

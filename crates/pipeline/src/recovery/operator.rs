@@ -79,6 +79,7 @@ mod tests {
             confirmed: at(1, 100),
             last_commit: Some(LastCommit { lsn: Lsn(90), at: Timestamp(1) }),
             stream: None,
+            low_watermark: None,
             visible: Some(Visible { snapshot: "5:5:".to_owned(), after: Lsn::ZERO }),
             publication: Some("outbox".to_owned()),
             gap: None,

@@ -45,7 +45,8 @@ impl Checkpoints for PassStore {
     }
 
     async fn save(&self, checkpoint: &Checkpoint, _: Replace) -> Result<(), Fault> {
-        self.lock().stream.clone_from(&checkpoint.stream);
+        let mut stored = self.lock();
+        (stored.stream, stored.low_watermark) = (checkpoint.stream.clone(), None);
         Ok(())
     }
 }

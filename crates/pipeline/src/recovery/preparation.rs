@@ -354,6 +354,7 @@ impl InitialState {
         let pending = Checkpoint {
             last_commit: None,
             stream: if is_accepted { stream.clone() } else { still_valid.stream.clone() },
+            low_watermark: None,
             visible: known.cloned(),
             gap: Some(StoredGap::unfinished_catch_up(kept.is_some(), catch_up.history == DatabaseHistory::Lost)),
             ..still_valid
@@ -371,8 +372,10 @@ impl InitialState {
         self.reused_ids(catch_up).check(backend, known).await?;
         let uncertainty = self.check_order(backend, known, &settled).await?;
         let confirmed = Confirmed { lsn: Lsn::ZERO, ..pending.confirmed };
-        let pass_store =
-            PassStore::new(backend.store().name(), Checkpoint { confirmed, gap: None, stream, ..pending.clone() });
+        // If the last relay has sent nothing after its checkpoint, the first pass knows whose id a duplicate has.
+        let watermark = self.stored.as_ref().and_then(Checkpoint::watermark).filter(|_| !is_accepted);
+        let start = Checkpoint { confirmed, gap: None, stream, ..pending.clone() }.with_watermark(watermark);
+        let pass_store = PassStore::new(backend.store().name(), start);
         let rows = KnownRows { settled, dead_letters: backend.open_dead_letters(known).await? };
         Ok(Recovery { snapshot, kept, pending, pass_store, publication: server.publication.clone(), rows, uncertainty })
     }

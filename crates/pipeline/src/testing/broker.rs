@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use waljet_event::{Position, Timestamp};
+use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::{Action, Code, Fault};
 
 pub use self::sink::{MAX_IN_FLIGHT, SimulatedSink};
@@ -388,6 +388,13 @@ impl Broker {
     #[must_use]
     pub fn contains(&self, id: &str) -> bool {
         self.lock().stream.iter().any(|record| record.id == id)
+    }
+
+    /// Returns an event at or before a sequence that a position does not confirm, even if the stream has removed it.
+    pub(super) fn unconfirmed_up_to(&self, sequence: u64, confirmed: Lsn) -> Option<String> {
+        let state = self.lock();
+        let is_unconfirmed = |record: &&StoredMessage| record.position.is_some_and(|at| at.commit_lsn >= confirmed);
+        state.stream.iter().take(sequence as usize).find(is_unconfirmed).map(|record| record.id.clone())
     }
 
     /// Returns whether the stream contains an event, or has lost it.

@@ -5,9 +5,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use waljet_event::Lsn;
+use waljet_event::{Lsn, Timestamp};
 use waljet_fault::{Action, Code, Fault};
 
+use super::Broker;
 use crate::checkpoint::{Checkpoint, Checkpoints, Replace};
 use crate::database_went_back;
 
@@ -30,6 +31,8 @@ struct State {
     went_back: usize,
     /// An injected bug: the store keeps only positions, and drops everything that identifies their history.
     numbers_only: bool,
+    /// The stream against which each saved watermark is checked.
+    broker: Option<Broker>,
     failing: f64,
     responses_lost: bool,
     writes_refused: bool,
@@ -47,6 +50,7 @@ impl MemoryCheckpoints {
             rows: None,
             went_back: 0,
             numbers_only: false,
+            broker: None,
             failing,
             responses_lost: false,
             writes_refused: false,
@@ -60,6 +64,13 @@ impl MemoryCheckpoints {
     #[must_use]
     pub fn in_the_database(self) -> Self {
         self.lock().rows = Some(Vec::new());
+        self
+    }
+
+    /// Makes each save assert that the stream has no unconfirmed event up to the low watermark.
+    #[must_use]
+    pub fn checked_against(self, broker: &Broker) -> Self {
+        self.lock().broker = Some(broker.clone());
         self
     }
 
@@ -167,6 +178,10 @@ impl State {
     }
 
     fn write(&mut self, checkpoint: &Checkpoint, replace: Replace) -> Result<(), Fault> {
+        if let Some((broker, watermark)) = self.broker.as_ref().zip(checkpoint.watermark()) {
+            let hidden = broker.unconfirmed_up_to(watermark.sequence, checkpoint.confirmed.lsn);
+            assert_eq!(hidden, None, "an unconfirmed event is below the watermark of {checkpoint:?}");
+        }
         if self.stored.as_ref().map_or(Ok(true), |stored| replace.permits(stored, checkpoint))? {
             let mut checkpoint = checkpoint.clone();
             checkpoint.last_commit.take_if(|_| self.in_database());
@@ -194,6 +209,11 @@ impl Checkpoints for MemoryCheckpoints {
 
     fn in_database(&self) -> bool {
         self.lock().in_database()
+    }
+
+    async fn last_start(&self) -> Option<Timestamp> {
+        // Any connection may follow a restart.
+        self.lock().rows.is_some().then_some(Timestamp(i64::MAX))
     }
 
     async fn load(&self) -> Result<Option<Checkpoint>, Fault> {

@@ -96,7 +96,7 @@ impl EffortWorld {
         self.relay(self.until_stored(events)).await;
         self.database.forget(Lsn(1));
         // The messages in flight arrive.
-        self.broker.sink().open(&"1:1:0/1:0".parse().unwrap(), None).await.unwrap();
+        self.broker.sink().open(&"1:1:0/1:0".parse().unwrap(), None, None).await.unwrap();
         self.broker.stored().len() as u64
     }
 

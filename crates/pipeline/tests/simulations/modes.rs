@@ -1,5 +1,6 @@
 //! Seeded runs in which the publisher mode changes, on the relay's own stream and on a shared one. Each relay is killed
-//! while the stream is full, so that events which have overtaken others are left unconfirmed.
+//! while the stream is full, so that events which have overtaken others are left unconfirmed. Further runs have a
+//! work queue whose other publisher uses the same ids, and a database that is restored together with its checkpoint.
 //!
 //! `WALJET_SIM_SEEDS=5000` runs more seeds, `WALJET_SIM_SEED=7` repeats one.
 
@@ -9,11 +10,13 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use waljet_event::Lsn;
+use waljet_fault::Fault;
+use waljet_pipeline::error::DATABASE_CHANGED;
 use waljet_pipeline::testing::{
     Broker, BrokerFaults, Fence, MemoryCheckpoints, MemoryDeadLetters, SimulatedDatabase, SimulatedTransaction,
     SourceFaults, key, options, status_tracker,
 };
-use waljet_pipeline::{DeadLetterOrder, Pipeline, WindowOptions};
+use waljet_pipeline::{DeadLetterOrder, DeadLetterState, Pipeline, WindowOptions};
 
 use crate::seeds::{seeds, with_paused_clock};
 
@@ -55,13 +58,17 @@ impl World {
         let database = SimulatedDatabase::new(transactions, broker.clone(), SourceFaults::default(), seed);
         let dead_letters = MemoryDeadLetters::new(0.0, Duration::from_millis(3), seed);
         database.set_dead_letters(dead_letters.clone(), []);
-        let checkpoints = MemoryCheckpoints::new(0.0, seed);
+        let checkpoints = MemoryCheckpoints::new(0.0, seed).checked_against(&broker);
         let checkpoints = if random.bool() { checkpoints.in_the_database() } else { checkpoints };
         Self { broker, database, checkpoints, dead_letters, random }
     }
 
     /// Runs a relay until `script` ends. Then it is stopped, or else killed.
     async fn relay(&self, is_stopped: bool, script: impl Future<Output = ()>) {
+        self.try_relay(is_stopped, script).await.unwrap();
+    }
+
+    async fn try_relay(&self, is_stopped: bool, script: impl Future<Output = ()>) -> Result<(), Fault> {
         let mut options = options();
         options.window.max_events = self.random.clone().usize(1..=MAX_WINDOW);
         options.dead_letters.order = DeadLetterOrder::Pass;
@@ -77,8 +84,8 @@ impl World {
         };
         tokio::select! {
             biased;
-            result = pipeline.run(stopped) => assert!(result.unwrap().drained),
-            () = end => {}
+            result = pipeline.run(stopped) => result.map(|stopped| assert!(stopped.drained)),
+            () = end => Ok(()),
         }
     }
 
@@ -136,7 +143,77 @@ async fn change_modes(seed: u64, is_shared: bool) -> Vec<String> {
         broker.heal();
     }
     world.relay(true, sleep(Duration::from_secs(90))).await;
-    world.violations(&HashSet::new())
+    let mut violations = world.violations(&HashSet::new());
+    // After a clean stop, nothing is left to read back.
+    let (saved, tail) = (world.checkpoints.stored().unwrap().watermark(), world.broker.mark().event.unwrap());
+    violations.extend(
+        saved.is_none_or(|saved| saved.sequence < tail.sequence).then(|| format!("{saved:?} is before {tail}")),
+    );
+    violations
+}
+
+/// The consumer of a work queue removes messages in any order. While no relay runs after a clean stop, another
+/// publisher takes the ids of some new events. Exactly those must become dead letters.
+async fn share_a_work_queue(seed: u64) -> Vec<String> {
+    let mut world = World::new(seed, Duration::from_secs(3600));
+    let (broker, mut taken) = (world.broker.clone(), HashSet::new());
+    broker.share();
+    broker.remove_consumed();
+    let consume = async |time: Duration, mut random: fastrand::Rng| {
+        for _ in 0..time.as_millis() / 50 {
+            sleep(Duration::from_millis(50)).await;
+            let last = broker.mark().last_sequence;
+            let sequence = random.u64(last.saturating_sub(8)..=last);
+            broker.remove(if random.bool() { 1..=sequence } else { sequence..=sequence });
+        }
+    };
+    for _ in 0..8 {
+        let random = &mut world.random;
+        broker.set_fence(SHARED_MODES[random.usize(..SHARED_MODES.len())]);
+        let (is_stopped, life) = (random.bool(), Duration::from_millis(random.u64(2_000..5_000)));
+        let consumer = consume(life, random.fork());
+        world.relay(is_stopped, consumer).await;
+        if is_stopped {
+            let ledger = world.database.ledger();
+            let unsent = ledger.iter().filter(|id| !broker.contains(id) && !taken.contains(*id));
+            for id in Vec::from_iter(unsent.take(6).filter(|_| world.random.bool())) {
+                let sequence = broker.publish_foreign(id).unwrap();
+                broker.remove(sequence..=sequence);
+                taken.insert(id.clone());
+            }
+        }
+        sleep(Duration::from_secs(4)).await;
+    }
+    world.relay(true, sleep(Duration::from_secs(90))).await;
+    // As long as NATS knows the id, a retry must not count as stored either.
+    let dead_letters = || world.dead_letters.in_state(&[DeadLetterState::Dead]);
+    dead_letters().into_iter().for_each(|(number, _)| world.dead_letters.retry(number));
+    world.relay(true, sleep(Duration::from_secs(120))).await;
+    let dead: HashSet<_> = dead_letters().into_iter().map(|(_, id)| id).collect();
+    let mut violations = world.violations(&dead);
+    violations.extend(dead.difference(&taken).map(|id| format!("{id} is a false dead letter")));
+    violations
+}
+
+/// The database goes back to a snapshot that has the checkpoint, and writes as much WAL again.
+async fn restore_a_snapshot(seed: u64) -> Vec<String> {
+    let mut world = World::new(seed, DUPLICATE_WINDOW);
+    world.checkpoints = world.checkpoints.in_the_database();
+    world.broker.set_fence(OWN_MODES[world.random.usize(..OWN_MODES.len())]);
+    let mut life = || Duration::from_millis(world.random.u64(2_000..8_000));
+    let (first, second) = (life(), life());
+    world.relay(seed.is_multiple_of(2), sleep(first)).await;
+    let (snapshot, wal_end) = (world.checkpoints.backup(), world.database.wal_end());
+    let slot = world.database.slot_confirmed();
+    world.relay(seed.is_multiple_of(3), sleep(second)).await;
+    world.database.go_back(wal_end);
+    world.database.forget(slot);
+    world.checkpoints.restore(&snapshot);
+    let stored = world.broker.by_sequence();
+    let code = world.try_relay(true, sleep(Duration::from_secs(20))).await.err().map(|fault| fault.code);
+    let has_gap = world.checkpoints.stored().unwrap().gap.is_some();
+    let is_right = code == Some(DATABASE_CHANGED) && has_gap && world.broker.by_sequence() == stored;
+    Vec::from_iter((!is_right).then(|| format!("ended with {code:?}; gap stored: {has_gap}")))
 }
 
 fn check<F: Future<Output = Vec<String>>>(run: impl Fn(u64) -> F + Sync) {
@@ -153,4 +230,14 @@ fn after_any_change_of_mode_each_event_is_stored_once_and_in_the_order_of_its_ke
 #[test]
 fn after_any_change_of_mode_a_shared_stream_has_each_event_once_and_in_the_order_of_its_key() {
     check(|seed| change_modes(seed, true));
+}
+
+#[test]
+fn on_a_work_queue_exactly_the_events_whose_ids_were_taken_become_dead_letters() {
+    check(share_a_work_queue);
+}
+
+#[test]
+fn a_stored_event_whose_commit_a_snapshot_has_lost_is_a_gap_before_anything_is_published() {
+    check(restore_a_snapshot);
 }

@@ -13,8 +13,8 @@ use waljet_pipeline::testing::{
     status_tracker,
 };
 use waljet_pipeline::{
-    Ack, IdDigest, Missing, NoCheckpoints, NoDeadLetters, Opened, OutboundMessage, Pipeline, PipelineParts, Placement,
-    ReadBack, Rejection, Sink, StreamMark, WindowOptions,
+    Ack, IdDigest, LowWatermark, Missing, NoCheckpoints, NoDeadLetters, Opened, OutboundMessage, Pipeline,
+    PipelineParts, Placement, ReadBack, Rejection, Sink, StreamMark, WindowOptions,
 };
 
 /// Far longer than a loop may stop before the relay counts as not alive.
@@ -24,9 +24,14 @@ const SLOW_OPEN_DELAY: Duration = Duration::from_secs(300);
 struct Slow(SimulatedSink);
 
 impl Sink for Slow {
-    async fn open(&mut self, from: &Position, seen: Option<&StreamMark>) -> Result<Opened, Fault> {
+    async fn open(
+        &mut self,
+        from: &Position,
+        seen: Option<&StreamMark>,
+        low_watermark: Option<LowWatermark>,
+    ) -> Result<Opened, Fault> {
         tokio::time::sleep(SLOW_OPEN_DELAY).await;
-        let opened = self.0.open(from, seen).await?;
+        let opened = self.0.open(from, seen, low_watermark).await?;
         let read_back = ReadBack {
             messages: 7,
             found: 0,

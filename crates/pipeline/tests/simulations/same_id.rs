@@ -14,8 +14,8 @@ use waljet_pipeline::testing::{
     SourceFaults, options, status_tracker,
 };
 use waljet_pipeline::{
-    Ack, DeadLetterState, IdDigest, NoCheckpoints, Opened, OutboundMessage, Pipeline, PipelineParts, Placement,
-    ReadBack, Rejection, Sink, StoredIds, StreamMark, WindowOptions,
+    Ack, DeadLetterState, IdDigest, LowWatermark, NoCheckpoints, Opened, OutboundMessage, Pipeline, PipelineParts,
+    Placement, ReadBack, Rejection, Sink, StoredIds, StreamMark, WindowOptions,
 };
 
 /// One transaction a second.
@@ -133,8 +133,13 @@ fn read_back_once(sink: SimulatedSink, ids: HashSet<IdDigest>) -> impl Sink {
 }
 
 impl<F: FnMut(Opened) -> Opened + Send + 'static> Sink for OnOpen<F> {
-    async fn open(&mut self, from: &Position, seen: Option<&StreamMark>) -> Result<Opened, Fault> {
-        self.0.open(from, seen).await.map(&mut self.1)
+    async fn open(
+        &mut self,
+        from: &Position,
+        seen: Option<&StreamMark>,
+        low_watermark: Option<LowWatermark>,
+    ) -> Result<Opened, Fault> {
+        self.0.open(from, seen, low_watermark).await.map(&mut self.1)
     }
 
     async fn send(&mut self, token: u64, message: &Arc<OutboundMessage>, placement: Placement) -> Result<(), Fault> {

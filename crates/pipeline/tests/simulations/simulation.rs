@@ -145,7 +145,7 @@ async fn run(seed: u64, fence: Fence, order: Option<DeadLetterOrder>) -> RunViol
     let share = if order.is_some() { [1, 8][random.usize(..2)] } else { 0 };
     let unpublishable = Unpublishable::new(share, &committed, fence, &mut random);
     unpublishable.put(&database, &broker, &dead_letters);
-    let checkpoints = MemoryCheckpoints::new(failing, random.u64(..));
+    let checkpoints = MemoryCheckpoints::new(failing, random.u64(..)).checked_against(&broker);
 
     // Faults and crashes for a while, and then neither, until everything must be stored.
     let troubled = Instant::now() + Duration::from_secs(60);

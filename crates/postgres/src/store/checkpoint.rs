@@ -95,7 +95,7 @@ impl CheckpointTable {
         let is_current = self.last_seen_row().map_or_else(|| "true".to_owned(), KnownRow::is_current_or_later);
         let sql = format!(
             "SELECT system_id, timeline, confirmed_lsn, stream, stream_created, stream_sequence, \
-             stream_event, snapshot, snapshot_after, publication, \
+             stream_event, low_watermark, snapshot, snapshot_after, publication, \
              gap, (extract(epoch FROM updated_at) * 1000000)::bigint AS at, {is_current} AS kept \
              FROM {CHECKPOINT_TABLE} old WHERE slot = {}",
             quote_literal(&self.slot)
@@ -103,7 +103,7 @@ impl CheckpointTable {
         let rows = control.rows("read the checkpoint", &sql).await.map_err(|fault| self.explain_table_error(fault))?;
         let Some(found) = rows.first() else { return Ok(None) };
         let is_current = flag(found, "kept");
-        let found = checkpoint(found)?;
+        let found = Checkpoint { low_watermark: optional(found, "low_watermark"), ..checkpoint(found)? };
         if !is_current {
             // Report the rollback only once, and trust the stored row from now on.
             let seen = self.lock_last_seen().take().map_or(Lsn::ZERO, |seen| seen.confirmed.lsn);
@@ -115,7 +115,7 @@ impl CheckpointTable {
     }
 
     /// Reads the checkpoint as the owner of its table. `waljet init` may run as a superuser, and even reading a table
-    /// can run code of its owner.
+    /// can run code of its owner. The result has no low watermark, because the table may not be migrated yet.
     pub fn load_as_owner(&self) -> BoxFuture<'_, Result<Option<Checkpoint>, Fault>> {
         Box::pin(async move {
             let control = self.connect.acquire().await?;
@@ -226,14 +226,15 @@ impl CheckpointTable {
         };
         format!(
             "INSERT INTO {CHECKPOINT_TABLE} AS old (slot, system_id, timeline, confirmed_lsn, stream, stream_created, \
-               stream_sequence, snapshot, snapshot_after, publication, gap, updated_at, stream_event) \
+               stream_sequence, snapshot, snapshot_after, publication, gap, updated_at, stream_event, low_watermark) \
              VALUES ({slot}, {system_id}, {timeline}, '{lsn}', {name}, \
-               {created}, {sequence}, {snapshot}, {after}, {publication}, {gap}, now(), {event}) \
+               {created}, {sequence}, {snapshot}, {after}, {publication}, {gap}, now(), {event}, {watermark}) \
              ON CONFLICT (slot) DO UPDATE SET system_id = EXCLUDED.system_id, timeline = EXCLUDED.timeline, \
              confirmed_lsn = EXCLUDED.confirmed_lsn, stream = EXCLUDED.stream, \
              stream_created = EXCLUDED.stream_created, \
              stream_sequence = EXCLUDED.stream_sequence, snapshot = EXCLUDED.snapshot, \
              snapshot_after = EXCLUDED.snapshot_after, publication = EXCLUDED.publication, \
+             low_watermark = EXCLUDED.low_watermark, \
              gap = EXCLUDED.gap, updated_at = EXCLUDED.updated_at, stream_event = EXCLUDED.stream_event{where_clause} \
              RETURNING (extract(epoch FROM updated_at) * 1000000)::bigint AS at",
             slot = quote_literal(&self.slot),
@@ -241,6 +242,7 @@ impl CheckpointTable {
             created = literal(stream.map(|stream| stream.created.as_str())),
             snapshot = literal(visible.map(|visible| visible.snapshot.as_str())),
             after = visible.map_or_else(|| "NULL".to_owned(), |visible| format!("'{}'", visible.after)),
+            watermark = literal(checkpoint.low_watermark.as_deref()),
             publication = literal(checkpoint.publication.as_deref()),
             event = literal(stream.and_then(|stream| stream.event).map(|event| event.to_string()).as_deref()),
             gap = literal(checkpoint.gap.as_deref()),
@@ -259,6 +261,17 @@ impl Checkpoints for CheckpointTable {
 
     fn in_database(&self) -> bool {
         true
+    }
+
+    async fn last_start(&self) -> Option<Timestamp> {
+        let sql = format!(
+            "SELECT (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint AS at FROM {CHECKPOINT_TABLE} own \
+             WHERE slot = {} AND NOT EXISTS (SELECT FROM {CHECKPOINT_TABLE} WHERE slot <> own.slot AND stream = own.stream)",
+            quote_literal(&self.slot)
+        );
+        // After a failure, the source reconnects, and asks again.
+        let rows = self.control.current()?.rows("read when the server started", &sql).await.ok()?;
+        text(rows.first()?, "at").parse().ok().map(Timestamp::from_unix_micros)
     }
 
     async fn load(&self) -> Result<Option<Checkpoint>, Fault> {
@@ -321,7 +334,16 @@ pub(crate) fn checkpoint(row: &SimpleQueryRow) -> Result<Checkpoint, Fault> {
     };
     let at = Timestamp::from_unix_micros(text(row, "at").parse().map_err(error::protocol)?);
     let (publication, gap) = (optional(row, "publication"), optional(row, "gap").map(Into::into));
-    Ok(Checkpoint { confirmed: Confirmed { history, lsn }, last_commit: None, stream, visible, publication, gap, at })
+    Ok(Checkpoint {
+        confirmed: Confirmed { history, lsn },
+        last_commit: None,
+        stream,
+        low_watermark: None,
+        visible,
+        publication,
+        gap,
+        at,
+    })
 }
 
 /// Returns the fault for a standby, which accepts no writes.
@@ -355,6 +377,7 @@ mod tests {
             confirmed,
             last_commit: None,
             stream: Some(stream),
+            low_watermark: Some("5 0badcafe".into()),
             visible: None,
             publication: None,
             gap: None,
@@ -386,7 +409,10 @@ mod tests {
     #[test]
     fn the_last_event_of_the_stream_is_written() {
         let sql = table().upsert_sql(&example(), Replace::Earlier);
-        assert!(sql.contains("updated_at, stream_event) VALUES") && sql.contains("now(), '7 1:1:0/5:2') ON"), "{sql}");
+        assert!(
+            sql.contains("stream_event, low_watermark) VALUES") && sql.contains("'7 1:1:0/5:2', '5 0badcafe') ON"),
+            "{sql}"
+        );
         assert!(sql.contains("stream_event = EXCLUDED.stream_event WHERE"), "{sql}");
     }
 

@@ -269,33 +269,81 @@ async fn one_message_on_the_relays_own_subjects_hides_no_dropped_event_in_fast_m
     only_taken_ids_are_dead_letters(&rig, 2_000, &[1_990]).await
 }
 
-async fn ids_that_consumed_messages_have_taken_are_dead_letters(allow_batch_publish: bool) -> Result<()> {
-    let work_queue = Config { retention: RetentionPolicy::WorkQueue, ..shared_stream(allow_batch_publish) };
+/// What the relay does while another publisher takes the ids.
+#[derive(Clone, Copy, PartialEq)]
+enum Meanwhile {
+    Runs,
+    IsStopped,
+    LosesItsSlot,
+}
+
+async fn ids_that_consumed_messages_have_taken_are_dead_letters(batches: bool, relay: Meanwhile) -> Result<()> {
+    let work_queue = Config { retention: RetentionPolicy::WorkQueue, ..shared_stream(batches) };
     let mut rig = numbered_outbox(work_queue).await?;
+    sql_on(&rig, "ALTER TABLE outbox ADD seq bigint GENERATED ALWAYS AS IDENTITY").await?;
+    rig.set("outbox.columns.sequence", "seq")?;
     rig.up().await?;
+    commit(&rig, 1, 1).await?;
+    stored(&rig, 1).await?;
+    if relay != Meanwhile::Runs {
+        rig.relay()?.terminate(LIMIT)?;
+    }
     let stream = broker(&rig).await?.get_stream(STREAM).await?;
     let consumer =
         stream.create_consumer(pull::Config { durable_name: Some("all".into()), ..Default::default() }).await?;
     let mut messages = consumer.messages().await?;
-    for id in ["2", "3", "5"] {
+    for id in ["3", "4", "6"] {
         publish(&rig, "billing.paid", id).await?;
+    }
+    for _ in 0..4 {
         let message = messages.next().await.context("no message")??;
         message.double_ack().await.map_err(|error| anyhow::anyhow!(error))?;
     }
     stored(&rig, 0).await?;
-    commit(&rig, 1, 6).await?;
+    commit(&rig, 2, 7).await?;
+    if relay == Meanwhile::LosesItsSlot {
+        slot_free(&rig).await?;
+        sql_on(&rig, "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots").await?;
+    }
+    if relay != Meanwhile::Runs {
+        rig.start_relay_with(&["run", "--catch-up"])?;
+    }
     wait_for_dead_letters(&rig, 3, 0).await?;
-    stored(&rig, 3).await
+    stored(&rig, 3).await?;
+    // NATS still knows the id, and that is no evidence for the event.
+    does(&rig, &["retry", "1"]).await?;
+    wait_for("the retry", LIMIT, async || rig.log().contains("the retry of a dead letter failed")).await?;
+    wait_for_dead_letters(&rig, 3, 0).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ids_that_consumed_messages_have_taken_are_dead_letters_in_fast_mode() -> Result<()> {
-    ids_that_consumed_messages_have_taken_are_dead_letters(true).await
+    ids_that_consumed_messages_have_taken_are_dead_letters(true, Meanwhile::Runs).await?;
+    ids_that_consumed_messages_have_taken_are_dead_letters(true, Meanwhile::IsStopped).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ids_that_consumed_messages_have_taken_are_dead_letters_in_lanes_mode() -> Result<()> {
-    ids_that_consumed_messages_have_taken_are_dead_letters(false).await
+    ids_that_consumed_messages_have_taken_are_dead_letters(false, Meanwhile::Runs).await?;
+    ids_that_consumed_messages_have_taken_are_dead_letters(false, Meanwhile::IsStopped).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ids_that_consumed_messages_have_taken_are_dead_letters_in_a_catch_up() -> Result<()> {
+    ids_that_consumed_messages_have_taken_are_dead_letters(false, Meanwhile::LosesItsSlot).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_running_relay_notices_when_batches_are_enabled_or_disabled() -> Result<()> {
+    let mut rig = numbered_outbox(shared_stream(false)).await?;
+    rig.up().await?;
+    for (id, (batches, mode)) in (1..).zip([(true, "fast"), (false, "lanes"), (true, "fast")]) {
+        edit_stream(&rig.nats.url(), |config| config.allow_batch_publish = batches).await?;
+        wait_for(mode, LIMIT, async || anyhow::Ok(status(&rig).await?["sink"]["mode"] == mode)).await?;
+        commit(&rig, id, id).await?;
+        stored(&rig, id).await?;
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -98,6 +98,7 @@ impl TailSearch {
             }
             if stored.position.is_some() {
                 (self.tail.position, self.tail.sequence) = (stored.position, stored.sequence);
+                self.tail.commit_time = stored.commit_time;
             }
             if self.messages <= LIMIT {
                 let digest = |compares_subjects| stored.foreign_digest(&message.subject, compares_subjects);

@@ -17,7 +17,7 @@ use waljet_event::{Lsn, Timestamp};
 
 use super::schedule::Due;
 use super::snapshots::SnapshotTracker;
-use crate::{Checkpoint, Confirmed, FailureLog, LastCommit, Replace, StreamMark};
+use crate::{Checkpoint, Confirmed, FailureLog, LastCommit, LowWatermark, Replace, SavedWatermark, StreamMark};
 
 /// How many bytes of WAL an idle relay's position must advance to be saved without delay. The threshold exists because
 /// each save writes WAL itself, up to a little more than a page.
@@ -39,11 +39,26 @@ pub(crate) struct SinkProgress {
     pub(crate) last_commit: Option<LastCommit>,
     /// The last known state of the stream.
     pub(crate) stream: Option<StreamMark>,
+    /// The low watermark of that stream.
+    pub(crate) low_watermark: Option<LowWatermark>,
+    /// Whether the sink task has ended, and no relay has sent an event after `confirmed`.
+    pub(crate) is_final: bool,
     /// How many source connections the sink task has seen.
     pub(crate) connections: u64,
 }
 
 impl SinkProgress {
+    /// Returns the low watermark to save with a checkpoint.
+    fn watermark_of(&self, next: &Checkpoint) -> Option<SavedWatermark> {
+        let last_sequence = next.stream.as_ref()?.last_sequence;
+        if self.is_final && self.confirmed == Some(next.confirmed) {
+            return Some(SavedWatermark { sequence: last_sequence, is_final: true });
+        }
+        // A loss of messages is detected only up to the last sequence, and new events would take their sequences.
+        let watermark = self.low_watermark.filter(|watermark| watermark.applies_from(next.confirmed.lsn))?;
+        Some(SavedWatermark { sequence: watermark.sequence.min(last_sequence), is_final: false })
+    }
+
     /// Returns whether the known state of the stream differs from the saved one, for example by new events.
     pub(super) fn has_other_stream_than(&self, saved: &Checkpoint) -> bool {
         self.stream.is_some() && self.stream != saved.stream
@@ -175,13 +190,15 @@ impl State {
             confirmed: resume(Some(confirmed), saved)?,
             last_commit: progress.last_commit.or_else(|| saved?.last_commit),
             stream: progress.stream.clone().or_else(|| saved?.stream.clone()),
+            low_watermark: None,
             visible,
             publication: self.publication(),
             gap: None,
             at,
         };
         let replace = if self.gap == GapState::Accepted { Replace::Anything } else { Replace::Earlier };
-        Some((next, replace))
+        let watermark = progress.watermark_of(&next);
+        Some((next.with_watermark(watermark), replace))
     }
 
     /// Notes that `next` is about to be sent to the store.

@@ -2,7 +2,7 @@
 //! rejected it.
 //!
 //! Each event waits as a numbered *entry* in the *window*, the queue of unacknowledged events. When the oldest entries
-//! leave the window, the confirmed position (the low watermark) advances, and is passed to the checkpoint writer.
+//! leave the window, the confirmed position advances, and is passed to the checkpoint writer.
 //!
 //! An acknowledgement refers to its message by a *token*, which counts the messages of one *generation*. A generation
 //! lasts from opening the stream until the first failure. Each one begins with a *read-back*, which reads the stream to
@@ -17,7 +17,7 @@ use prometheus::local::LocalHistogram;
 use tokio::time::Instant;
 use tracing::field::display;
 use tracing::{debug, error, info, trace, warn};
-use waljet_event::{Position, Timestamp};
+use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::{Action, Fault};
 
 pub(super) use self::same_id::same_id;
@@ -26,6 +26,7 @@ use super::slow_start::SlowStart;
 use crate::delivery::window::{KnownId, WindowEntry};
 use crate::metrics::ByLabel;
 use crate::observer::report;
+use crate::read_back::watermark::after;
 use crate::status::StatusTracker;
 use crate::{Ack, Confirmed, PublisherMode, Rejection, StoredEvent, error};
 
@@ -85,7 +86,7 @@ impl SinkState {
                 return;
             }
             // Otherwise end the generation, so that the next read-back shows which event the stream has.
-            if self.end_generation_to_verify(first_token..=ack.token) {
+            if self.end_generation_to_verify(first_token..=ack.token, ack.sequence) {
                 return;
             }
         }
@@ -97,6 +98,9 @@ impl SinkState {
         let mut last_stored = None;
         for token in first_token..=ack.token {
             last_stored = self.mark_stored(token, ack, (instant, timestamp)).or(last_stored);
+        }
+        if !ack.duplicate {
+            self.watermark_acknowledged(ack, in_flight_before - self.generation.in_flight.len());
         }
         // Slow start: each stored message raises the limit on the messages in flight.
         if !ack.duplicate || self.generation.has_independent_messages() {
@@ -139,6 +143,8 @@ impl SinkState {
         self.free_key(number);
         if let Some(entry) = self.window.get_mut(number) {
             entry.done = true;
+            // The message of a retried dead letter has its original position.
+            self.watermarks.extend_to(after(entry.message.as_ref().map_or(entry.position, |message| message.position)));
             self.latencies.observe(&self.status_tracker, entry, duplicate, now);
             if let Some(observer) = &self.observer {
                 report(&**observer, entry, now);
@@ -174,7 +180,7 @@ impl SinkState {
             // The event was sent, and NATS reported a duplicate for it (`KnownId::Its`) or for its batch.
             Some((entry, known)) => {
                 let now = (Instant::now(), (self.clock)());
-                self.latencies.observe(&self.status_tracker, entry, known == KnownId::Its, now);
+                self.latencies.observe(&self.status_tracker, entry, known != KnownId::OneOfBatch, now);
             }
             // NATS has reported no duplicate for the event, so it counts as skipped.
             None => {
@@ -252,7 +258,8 @@ impl SinkState {
     }
 
     /// Passes the window's confirmed position to the checkpoint writer, if it has advanced.
-    pub(super) fn publish_progress(&self) {
+    pub(super) fn publish_progress(&mut self) {
+        self.watermarks.advance(&self.resume_from(), self.window.confirmed().unwrap_or(Lsn::ZERO));
         let Some(lsn) = self.window.confirmed() else { return };
         let Some(history) = self.identity.as_ref().map(|identity| identity.history) else { return };
         let raised = self.progress.send_if_modified(|progress| {
@@ -260,6 +267,10 @@ impl SinkState {
             if raise {
                 progress.confirmed = Some(Confirmed { history, lsn });
                 progress.last_commit = self.window.last_commit().or(progress.last_commit);
+                let created = self.stream.as_ref().map(|stream| &stream.created);
+                let is_same_stream = progress.stream.as_ref().is_none_or(|reported| Some(&reported.created) == created);
+                progress.low_watermark =
+                    self.watermarks.confirmed().filter(|_| is_same_stream && self.identifies_by_position());
                 if let (Some(reported), Some(stream)) = (&mut progress.stream, &self.stream) {
                     reported.last_sequence = stream.last_sequence;
                     reported.event = stream.event;

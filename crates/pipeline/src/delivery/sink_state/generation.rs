@@ -281,10 +281,10 @@ impl Generation {
         self.may_be_removed(position) && !self.has_stored && (!self.has_skipped || is_before_tail)
     }
 
-    /// Returns whether the stream has removed the message with this sequence in `lanes` mode. Messages overtake each
-    /// other in that mode, so the positions of the remaining events do not show which event the removed one was.
-    pub(super) fn was_removed_out_of_order(&self, sequence: u64) -> bool {
-        self.mode == PublisherMode::Lanes && self.missing.is_some() && sequence < self.first_sequence
+    /// Returns whether the stream has removed the message with this sequence, which may have been an unconfirmed event.
+    /// The positions of the remaining events do not show that, because any earlier relay may have used `lanes` mode.
+    pub(super) fn has_removed(&self, sequence: u64) -> bool {
+        self.missing.is_some() && sequence < self.first_sequence
     }
 
     /// Returns whether the stream may have contained an event at this position that was removed later.

@@ -16,6 +16,7 @@ use waljet_fault::{Fault, hint};
 
 use super::SinkState;
 use super::generation::Generation;
+use super::lost_commit::CommitCheck;
 use crate::diagnosis::other_cluster;
 use crate::{
     Checkpoint, Confirmed, Identity, Opened, PublisherMode, StoredEvent, StreamMark, database_went_back, error,
@@ -37,6 +38,17 @@ pub(super) struct Takeover {
     pub(super) last_admitted: Option<Position>,
     /// Whether the stream's last event was compared with the database's history.
     pub(super) tail_checked: bool,
+    /// If the last relay has stopped without sending an unconfirmed event: the stream's last sequence at that time.
+    pub(super) stopped_at: Option<u64>,
+    /// Verifies that the database still has the commit of the stream's last event.
+    pub(super) commits: CommitCheck,
+}
+
+impl Takeover {
+    /// Returns a position from which on no earlier relay has sent an unconfirmed event.
+    pub(super) fn sent_before(&self) -> Lsn {
+        if self.stopped_at.is_some() { Lsn::ZERO } else { self.wal_end }
+    }
 }
 
 impl SinkState {
@@ -55,6 +67,9 @@ impl SinkState {
         let handed_over = identity.handed_over;
         if self.identity.is_none() || handed_over {
             self.takeover = Takeover { wal_end: identity.wal_end, ..Takeover::default() };
+            let own = stored.as_deref().filter(|checkpoint| identity.includes(checkpoint.confirmed));
+            self.takeover.commits = CommitCheck::after(own.map(|own| own.confirmed.lsn.max(identity.slot_confirmed)));
+            self.adopt_watermark(own);
         }
         if let Some(last) = self.takeover.last_admitted.filter(|last| !identity.covers(last)) {
             let Identity { history, wal_end, .. } = identity;
@@ -158,8 +173,10 @@ impl SinkState {
         let mut read_back = opened.read_back.clone();
         let expired_tail = self.expired_tail(&opened);
         // If the stream is empty but its last event came before the first one to publish, it has removed only confirmed
-        // events. That does not follow in `lanes` mode, where a later event may have overtaken the last one.
+        // events, unless a later event has overtaken the last one. A watermark shows that; without one, only the mode
+        // is a sign of it.
         let lacks_only_confirmed = *mode != PublisherMode::Lanes
+            && self.low_watermark(&opened.created).is_none()
             && expired_tail.is_some_and(|last| !self.publish_from().at_or_before(&last.position));
         // Removed messages do not matter if they were all confirmed, or if a catch-up (which publishes from the tables,
         // by id) has looked them up in the journal of published events.
@@ -188,11 +205,15 @@ impl SinkState {
             self.dead_letters.in_transit.published = Some(mark.clone());
             self.dead_letters.in_transit.mark_to_store = Some(mark.clone());
         }
+        self.watermark_opened(&opened);
         match &mut self.stream {
             Some(known) => known.learn(&mark),
             None => self.stream = Some(mark),
         }
-        self.progress.send_modify(|progress| progress.stream.clone_from(&self.stream));
+        self.watermarks.advance(&self.publish_from(), self.window.confirmed().unwrap_or(Lsn::ZERO));
+        let low_watermark = self.watermarks.confirmed().filter(|_| self.identifies_by_position());
+        self.progress
+            .send_modify(|progress| (progress.stream, progress.low_watermark) = (self.stream.clone(), low_watermark));
         self.begin_from = None;
         self.dead_letters.open.recall();
         self.generation = Generation::new(opened, self.checkpoint, &self.window);

@@ -349,7 +349,7 @@ impl SinkState {
     /// Puts a dead letter into the window, after everything that is there.
     fn requeue_dead_letter(&mut self, number: u64, dead_letter: &DeadLetter) {
         if self.dead_letters.in_transit.known_ids.remove(&number) {
-            return self.handle_duplicate_retry(number);
+            return self.handle_duplicate_retry(number, dead_letter.reason == SAME_ID.name());
         }
         let message = match self.message_of(dead_letter) {
             Ok(message) => message,
@@ -383,9 +383,9 @@ impl SinkState {
     }
 
     /// Handles a retried dead letter that NATS reported as a duplicate, but that was not found in the stream. If the
-    /// stream has removed nothing, another event has its id, and the retry fails.
-    fn handle_duplicate_retry(&mut self, dead_letter: u64) {
-        if self.generation.missing.is_none() {
+    /// stream has removed nothing, or if the id was taken before, another event has it, and the retry fails.
+    fn handle_duplicate_retry(&mut self, dead_letter: u64, was_id_taken: bool) {
+        if self.generation.missing.is_none() || was_id_taken {
             return self.retry_failed(dead_letter, &same_id());
         }
         // The stream may have stored the dead letter and removed it since, so count it as stored.

@@ -160,7 +160,7 @@ async fn only_the_end_of_a_fast_batch_confirms_it_and_silence_causes_a_read_back
 
 #[test]
 fn a_duplicate_confirms_nothing_until_the_stream_shows_its_event() {
-    for (token, known, counts) in [(0, KnownId::Its, [0, 1, 0]), (1, KnownId::OneOfBatch, [1, 0, 0])] {
+    for (token, known, counts) in [(0, KnownId::Its(LAST), [0, 1, 0]), (1, KnownId::OneOfBatch, [1, 0, 0])] {
         let mut state = queue_of(&[10, 20]);
         state.reopen(opened(Fast));
         state.report_duplicate(token, LAST);
@@ -206,15 +206,12 @@ fn a_duplicate_needs_no_read_back_only_if_the_last_one_has_shown_that_its_messag
     let front = Some(Missing::Before(at(20)));
     assert!(is_confirmed(Chain, front, 10, LAST) && is_confirmed(Chain, Some(Missing::Between), 30, LAST));
     assert!(!is_confirmed(Chain, None, 10, LAST) && !is_confirmed(Chain, front, 10, LAST + 1));
-    assert!(!is_confirmed(Chain, front, 20, 39));
-    // In `lanes` mode, a former relay may have stored it before earlier events, unless it was committed after the
-    // takeover.
-    assert!(is_confirmed(Lanes, front, 20, 39));
-    assert!(
-        !is_confirmed(Lanes, front, 20, 40)
-            && !is_confirmed(Lanes, None, 20, 39)
-            && !is_confirmed(Lanes, front, 100, 39)
-    );
+    // A former relay may have stored it before earlier events, unless it was committed after the takeover.
+    for mode in [Chain, Lanes] {
+        assert!(is_confirmed(mode, front, 20, 39));
+        assert!(!is_confirmed(mode, front, 20, 40) && !is_confirmed(mode, None, 20, 39));
+        assert!(!is_confirmed(mode, front, 100, 39) && !is_confirmed(mode, Some(Missing::Between), 100, 39));
+    }
 }
 
 #[test]
@@ -264,6 +261,7 @@ async fn a_refused_event_is_tried_again_later_unless_a_replay_omits_it() {
     state.reopen(opened(Chain));
     assert_eq!(state.handle_rejection(Rejection { token: Some(0), fault: too_large() }).action, Action::Retry);
     assert_eq!(state.window.get(0).unwrap().refusal.as_ref().unwrap().retry_at, Instant::now() + REJECTED_RETRY_DELAY);
+    state.window.get_mut(0).unwrap().known_id = Some(KnownId::Its(LAST));
     assert!(state.handle_shared_id(0) && state.confirmed_lsn().is_none());
     state.omits_refused = true;
     assert!(state.reject_entry(0, too_large()) && state.confirmed_lsn() == Some(11));

@@ -65,6 +65,7 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
         if stored.is_none() {
             self.checkpoint_writer.save_initial(begun, self.accept_gap).await?;
         }
+        self.checkpoint_writer.reopen().await;
         // The operator accepted only the gaps detected so far.
         self.accept_gap = false;
         self.handled_takeovers = takeovers;

@@ -10,7 +10,7 @@ use waljet_event::Position;
 use waljet_fault::Fault;
 
 use crate::journal::{EntryOrigin, JournalEntry, JournalReader, JournalStatus, Recorder};
-use crate::{IdDigest, Missing, Opened};
+use crate::{IdDigest, Opened};
 
 /// The maximum number of ids to add, about 5 MB. The next read-back adds the rest.
 const MAX_IDS: usize = 1 << 17;
@@ -21,7 +21,7 @@ impl Recorder {
     pub(crate) async fn add_evicted(&self, opened: &mut Opened, from: Position, by_id: bool) -> Result<(), Fault> {
         let Some(cache) = self.cache.as_ref().filter(|_| self.status() == JournalStatus::On) else { return Ok(()) };
         let from = if by_id { *cache.first_read_back_from.get_or_init(|| from) } else { from };
-        if !matches!(opened.read_back.missing, Some(Missing::Everything | Missing::Before(_))) {
+        if opened.read_back.missing.is_none() || opened.read_back.first_sequence <= 1 {
             return Ok(());
         }
         let is_wanted = |JournalEntry { position, .. }: &JournalEntry| {

@@ -233,7 +233,12 @@ impl Scripted {
 }
 
 impl Sink for Scripted {
-    async fn open(&mut self, from: &Position, _: Option<&StreamMark>) -> Result<Opened, Fault> {
+    async fn open(
+        &mut self,
+        from: &Position,
+        _: Option<&StreamMark>,
+        _: Option<crate::LowWatermark>,
+    ) -> Result<Opened, Fault> {
         assert_eq!(from.commit_lsn, Lsn(u64::MAX), "a refill reads nothing back");
         Ok(self.opened.clone())
     }

@@ -55,7 +55,7 @@ fn an_event_from_the_table_is_identified_by_its_id_alone() {
 
 #[test]
 fn ids_without_a_position_count_within_the_limit() {
-    let mut collected = IdCollector { max_ids: 2, ..collector(100) };
+    let mut collected = IdCollector { max_ids: 2, max_without_position: 2, ..collector(100) };
     let id = |text: &str| Some(IdDigest::of(text));
     for text in ["a", "b"] {
         collected.add_message(&StoredHeaders { id: id(text), unreadable: true, ..StoredHeaders::default() });
@@ -106,7 +106,7 @@ fn the_events_around_the_resume_position_are_noted() {
 fn a_catch_up_keeps_each_published_dead_letter_beyond_the_limit() {
     for (matching, is_late, kept) in [(Matching::Id, true, 1), (Matching::Id, false, 0), (Matching::Position, true, 0)]
     {
-        let mut collected = IdCollector { matching, max_ids: 0, ..collector(100) };
+        let mut collected = IdCollector { matching, max_without_position: 0, ..collector(100) };
         let (id, late) = (Some(id_at(1)), is_late.then(|| position(1)));
         collected.add_message(&StoredHeaders { id, late, ..StoredHeaders::default() });
         assert_eq!(collected.finish().ids.len(), kept);

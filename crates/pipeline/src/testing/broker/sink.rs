@@ -20,8 +20,8 @@ use super::{Broker, Fence, PendingPublish, SimulatedMessage, State, fault};
 use crate::dead_letter::LetterSearch;
 use crate::read_back::{self, HeaderReader, Matching, ReadBackScope};
 use crate::{
-    Ack, IdDigest, Opened, OutboundMessage, Placement, PublisherMode, ReadBack, Rejection, Sink, StoredIds, StreamMark,
-    StreamSample,
+    Ack, IdDigest, LowWatermark, Opened, OutboundMessage, Placement, PublisherMode, ReadBack, Rejection, Sink,
+    StoredIds, StreamMark, StreamSample,
 };
 
 /// A sink of a [`Broker`].
@@ -31,7 +31,6 @@ pub struct SimulatedSink {
     matching: Matching,
     /// Where the first generation began. If events are identified by their ids, each read-back begins there.
     first_from: Option<Position>,
-    has_used_lanes: bool,
     /// How the current generation keeps the order.
     fence: Fence,
     /// Whether it has one message in flight where the broker's fence would allow one for each key.
@@ -86,7 +85,6 @@ impl Broker {
             broker: self.clone(),
             matching: Matching::Position,
             first_from: None,
-            has_used_lanes: false,
             fence: Fence::Missing,
             keeps_total_order: false,
             is_broken: false,
@@ -208,7 +206,6 @@ impl SimulatedSink {
         state.has_reordered |= state.fence == Fence::OnePerKey;
         let is_serial = self.keeps_total_order && state.fence == Fence::OnePerKey;
         self.fence = if is_serial { Fence::OneInFlight } else { state.fence };
-        self.has_used_lanes |= self.fence == Fence::OnePerKey;
         self.generation = Some(state.generations);
         (self.last_sequence, self.reached) = (mark.last_sequence, mark.last_sequence);
         (self.in_flight, self.duplicates, self.is_broken) = (0, 0, false);
@@ -227,7 +224,12 @@ impl SimulatedSink {
 }
 
 impl Sink for SimulatedSink {
-    async fn open(&mut self, from: &Position, seen: Option<&StreamMark>) -> Result<Opened, Fault> {
+    async fn open(
+        &mut self,
+        from: &Position,
+        seen: Option<&StreamMark>,
+        low_watermark: Option<LowWatermark>,
+    ) -> Result<Opened, Fault> {
         self.generation = None;
         let first_from = *self.first_from.get_or_insert(*from);
         let mut reader = self.reader().await;
@@ -237,7 +239,7 @@ impl Sink for SimulatedSink {
             matching: self.matching,
             tail: mark.event,
             last_candidate: reader.extent().last,
-            may_be_reordered: self.has_used_lanes,
+            low_watermark: low_watermark.filter(|_| seen.is_some_and(|seen| seen.created == mark.created)),
             ..ReadBackScope::default()
         };
         let (stored, read_back) = read_back::read_back(&mut reader, scope).await?;
@@ -256,6 +258,7 @@ impl Sink for SimulatedSink {
             tail: mark.event,
             stored: if self.fence == Fence::Blind { StoredIds::default() } else { stored },
             read_back: ReadBack {
+                tail_commit_time: mark.event.map(|tail| state.stream[tail.sequence as usize - 1].commit_time),
                 has_other_publishers: state.is_shared,
                 removes_at_once: state.removes_consumed,
                 ..read_back

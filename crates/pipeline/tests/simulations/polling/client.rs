@@ -43,6 +43,7 @@ impl Own {
             confirmed: Confirmed { history: server.history(), lsn },
             last_commit: None,
             stream: None,
+            low_watermark: None,
             visible: Some(Visible { snapshot: server.snapshot().to_string(), after: lsn }),
             publication: Some(POLLED.to_owned()),
             gap: None,

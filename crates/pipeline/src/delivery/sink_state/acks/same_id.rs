@@ -12,10 +12,11 @@
 //!
 //! A stream that removes messages, such as a work queue, may have neither of the two events. Then:
 //!
-//! - The event normally counts as stored. If the last read-back has already shown the removal, the generation
-//!   continues. Otherwise every event that is resent after a restart would cost a read-back.
-//! - The event becomes a dead letter if the id must belong to another publisher: the stream has other publishers, the
-//!   id is not a UUID, and no relay can have sent the event before.
+//! - The event becomes a dead letter if the message with its id cannot be the event itself: that message is below the
+//!   low watermark, or no relay has sent the event before. A UUID is exempt, because nobody reuses one by chance. The
+//!   message is then from the relay that waljet replaces, or from a commit that a failover has lost.
+//! - Otherwise it counts as stored. If the last read-back has already shown the removal, the generation continues.
+//!   Every event that is resent after a restart would otherwise cost a read-back.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -66,7 +67,7 @@ impl SinkState {
 
     /// Returns whether a read-back can tell two events with the same id apart by their positions. It cannot in a
     /// replay, or if the events are read from the table.
-    fn identifies_by_position(&self) -> bool {
+    pub(in crate::delivery::sink_state) fn identifies_by_position(&self) -> bool {
         !self.omits_refused && !self.dead_letters.options.by_id
     }
 
@@ -75,15 +76,13 @@ impl SinkState {
     pub(super) fn count_as_stored_if_removed(&mut self, ack: Ack) -> bool {
         let Some(number) = self.generation.in_flight.entry_number(ack.token) else { return false };
         let Some(entry) = self.window.get(number).filter(|entry| entry.dead_letter.is_none()) else { return false };
-        // This process, or a relay that had the slot before it, may have sent the event already.
-        let may_be_repeated = entry.attempts > 1 || entry.position.commit_lsn < self.takeover.wal_end;
         let position = entry.position;
         // The acknowledgement of a duplicate has the sequence of the earlier message with that id.
         let was_read_back = ack.sequence <= self.generation.opened_at;
         let read_back_shows_removal = was_read_back && self.generation.still_may_be_removed(&position);
-        let sequence_shows_removal = may_be_repeated && self.generation.was_removed_out_of_order(ack.sequence);
+        let sequence_shows_removal = self.may_be_repeated(entry) && self.generation.has_removed(ack.sequence);
         let is_removed = self.identifies_by_position()
-            && !self.is_id_of_another_publisher(entry)
+            && !self.is_id_taken(entry, KnownId::Its(ack.sequence))
             && (read_back_shows_removal || sequence_shows_removal);
         if is_removed {
             self.generation.in_flight.mark_stored(ack.token);
@@ -97,15 +96,15 @@ impl SinkState {
     }
 
     /// After a duplicate, ends the generation so that the next read-back shows which messages are stored. Returns
-    /// `false`, and does nothing, if events are identified by their ids alone.
-    pub(super) fn end_generation_to_verify(&mut self, tokens: RangeInclusive<u64>) -> bool {
-        if !self.identifies_by_position() {
+    /// `false`, and does nothing, if events are identified by their ids alone, and nobody else can have used the id.
+    pub(super) fn end_generation_to_verify(&mut self, tokens: RangeInclusive<u64>, sequence: u64) -> bool {
+        let known = if tokens.start() == tokens.end() { KnownId::Its(sequence) } else { KnownId::OneOfBatch };
+        let first = self.generation.in_flight.entry_number(*tokens.start()).and_then(|number| self.window.get(number));
+        let is_foreign_id = first.is_some_and(|entry| self.is_id_taken(entry, known));
+        if !self.identifies_by_position() && !is_foreign_id {
             return false;
         }
         debug!("NATS reported a duplicate: checking whether the stream has the event");
-        let known = if tokens.start() == tokens.end() { KnownId::Its } else { KnownId::OneOfBatch };
-        let first = self.generation.in_flight.entry_number(*tokens.start()).and_then(|number| self.window.get(number));
-        let is_foreign_id = first.is_some_and(|entry| self.is_id_of_another_publisher(entry));
         self.generation.is_draining |= is_foreign_id && self.generation.mode == PublisherMode::Lanes;
         // A draining generation still receives the acknowledgements in flight, so several duplicates may be reported.
         // But the next read-back looks only for the message of the last one. So unless another publisher has taken the
@@ -152,22 +151,39 @@ impl SinkState {
     /// Handles an event that NATS reported as a duplicate but that is not in the stream. Returns whether the event is
     /// still in the window.
     pub(crate) fn handle_shared_id(&mut self, number: u64) -> bool {
-        let Some(entry) = self.window.get_mut(number) else { return false };
-        entry.known_id = None;
+        let Some(known) = self.window.get_mut(number).and_then(|entry| entry.known_id.take()) else { return true };
+        let Some(entry) = self.window.get(number) else { return false };
         let position = entry.position;
-        let is_foreign_id = self.window.get(number).is_some_and(|entry| self.is_id_of_another_publisher(entry));
-        if is_foreign_id || !self.generation.may_be_removed(&position) {
-            return !self.reject_entry(number, same_id());
+        let may_be_removed = self.generation.may_be_removed(&position)
+            || matches!(known, KnownId::Its(sequence) if self.generation.has_removed(sequence));
+        if may_be_removed && !self.is_id_taken(entry, known) {
+            self.count_as_stored(number, position);
+            return false;
         }
-        self.count_as_stored(number, position);
-        false
+        // The event may have overtaken those that are left. Send it again, to learn which message has its id.
+        let is_unclear = known == KnownId::OneOfBatch && self.generation.missing.is_some();
+        is_unclear || !self.reject_entry(number, same_id())
     }
 
-    /// Returns whether a duplicate must be another publisher's message, even if the stream no longer has that message.
-    /// No relay can have sent the event before if this was its first attempt, and it was committed after this relay
-    /// took over the slot.
-    fn is_id_of_another_publisher(&self, entry: &WindowEntry) -> bool {
-        self.may_collide(entry) && entry.attempts == 1 && entry.position.commit_lsn >= self.takeover.wal_end
+    /// Returns whether this process, or a relay that had the slot before it, may have sent the event before.
+    fn may_be_repeated(&self, entry: &WindowEntry) -> bool {
+        entry.attempts > 1 || entry.position.commit_lsn < self.takeover.sent_before()
+    }
+
+    /// Returns whether the message with an event's id must be another one, even if the stream no longer has it.
+    fn is_id_taken(&self, entry: &WindowEntry, known: KnownId) -> bool {
+        let is_original = entry.dead_letter.is_none() && !self.omits_refused;
+        let (KnownId::Its(sequence), Some(message), true) = (known, &entry.message, is_original) else { return false };
+        let is_another = if self.identifies_by_position() {
+            // Old servers report sequence 0 for a message that no consumer was interested in.
+            let watermark = self.watermarks.at(&entry.position);
+            !self.may_be_repeated(entry)
+                || watermark.is_some_and(|watermark| (1..=watermark.sequence).contains(&sequence))
+        } else {
+            // A catch-up may also send events that were confirmed.
+            entry.attempts == 1 && self.takeover.stopped_at.is_some_and(|last| sequence > last)
+        };
+        is_another && !message.has_uuid()
     }
 
     /// Returns whether another publisher may use the same id.

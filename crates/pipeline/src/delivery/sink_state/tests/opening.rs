@@ -95,7 +95,12 @@ impl Sink for HasAllAt {
     async fn find_recent(&mut self, ids: &HashSet<IdDigest>) -> Result<HashMap<IdDigest, Position>, Fault> {
         Ok(ids.iter().map(|id| (*id, self.0)).collect())
     }
-    async fn open(&mut self, _: &Position, _: Option<&StreamMark>) -> Result<Opened, Fault> {
+    async fn open(
+        &mut self,
+        _: &Position,
+        _: Option<&StreamMark>,
+        _: Option<crate::LowWatermark>,
+    ) -> Result<Opened, Fault> {
         unreachable!()
     }
     async fn send(&mut self, _: u64, _: &Arc<OutboundMessage>, _: Placement) -> Result<(), Fault> {
@@ -118,7 +123,7 @@ impl Sink for HasAllAt {
 #[tokio::test]
 async fn only_a_duplicate_uuid_from_a_lost_commit_is_the_same_event() {
     const UUID: &str = "0198c0de-0000-4000-8000-00000000abcd";
-    let (lost, known) = (Position { history: History { system_id: 6, ..HISTORY }, ..at(5) }, Some(KnownId::Its));
+    let (lost, known) = (Position { history: History { system_id: 6, ..HISTORY }, ..at(5) }, Some(KnownId::Its(LAST)));
     for (id, known_id, stored, is_same) in
         [(UUID, known, lost, true), (UUID, known, at(5), false), (UUID, None, lost, false), ("1", known, lost, false)]
     {
@@ -139,7 +144,7 @@ async fn journaled(commits: &[u64]) -> (SinkState, MemoryJournal, mpsc::Sender<V
     let broker = Broker::new(Fence::ExpectedSequence, BrokerFaults::default(), Duration::ZERO, 0);
     let journal = MemoryJournal::new(&MemoryCheckpoints::new(0.0, 0), 0.0, 0);
     let (mut state, (sender, items)) = (queue_of(commits), mpsc::channel(1));
-    let opened = broker.sink().open(&at(0), None).await.unwrap();
+    let opened = broker.sink().open(&at(0), None, None).await.unwrap();
     (state.items, state.recorder) = (items, Some(Arc::new(Recorder::new(journal.clone(), broker))));
     assert!(!state.has_journal());
     state.attach_journal(&opened).await.unwrap().unwrap().unwrap();

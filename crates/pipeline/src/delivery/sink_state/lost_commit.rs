@@ -1,0 +1,126 @@
+//! Detects a database that was restored together with its slot and its checkpoint, as from a disk snapshot.
+//!
+//! Nothing in such a database shows the restore, and it soon has as much WAL as before. But the stream's last event
+//! (the *tail*) is then after the checkpoint. After a crash of the relay, the slot sends that transaction again, even if
+//! its rows were deleted. After a restore, the slot passes its position without sending it.
+//!
+//! New events may reuse the ids of the lost ones, so nothing is published until the source has reached the tail.
+
+use tokio::time::sleep;
+use waljet_event::{Lsn, Position, Timestamp};
+use waljet_fault::Fault;
+
+use super::SinkState;
+use super::opening::RECHECK_INTERVAL;
+use crate::delivery::window::WindowEntry;
+use crate::{Opened, database_went_back};
+
+/// How many transactions with dropped events are remembered. With more, the check is abandoned.
+const MAX_DROPPED: usize = 1 << 17;
+
+/// A commit takes its time before it takes its place in the WAL, so the two orders differ by up to this many
+/// microseconds.
+const COMMIT_TIME_TOLERANCE: i64 = 1_000_000;
+
+/// The state of the check, since this relay took over the slot.
+#[derive(Debug, Default)]
+pub(super) struct CommitCheck {
+    /// The slot sends all transactions from here on; `None` if there is nothing to check any more.
+    from: Option<Lsn>,
+    /// When the database last started, which it must have done after the tail's commit.
+    started: Option<Timestamp>,
+    /// The tail, with its commit time, until the source has reached it.
+    expected: Option<(Position, Option<Timestamp>)>,
+    /// The transactions whose events a rule has dropped. That rule may be newer than the tail.
+    dropped: Vec<Lsn>,
+}
+
+impl CommitCheck {
+    /// Prepares the check for a relay that resumes at the position of a checkpoint.
+    pub(super) fn after(checkpoint: Option<Lsn>) -> Self {
+        Self { from: checkpoint, ..Self::default() }
+    }
+
+    pub(super) fn note_dropped(&mut self, commit_lsn: Lsn) {
+        if self.dropped.len() == MAX_DROPPED {
+            *self = Self::default();
+        } else if self.from.is_some() && self.dropped.last() != Some(&commit_lsn) {
+            self.dropped.push(commit_lsn);
+        }
+    }
+}
+
+impl SinkState {
+    /// Notes when the database last started. A polling source compares its rounds with the stream itself.
+    pub(super) fn suspect_restore(&mut self, started: Timestamp) {
+        self.takeover.commits.started =
+            (!self.source_checks_stream && self.identifies_by_position()).then_some(started);
+    }
+
+    /// At the first opening, waits until the source has sent the tail's transaction, if a restore may have lost it.
+    pub(crate) async fn wait_for_tail_commit(&mut self, opened: &Opened) -> Result<(), Fault> {
+        if self.takeover.tail_checked {
+            return Ok(());
+        }
+        let Some((tail, time)) = self.unverified_tail(opened) else {
+            self.takeover.commits = CommitCheck::default();
+            return Ok(());
+        };
+        self.takeover.commits.expected = Some((tail, time));
+        self.check_tail_commit()?;
+        let is_full = |state: &Self| state.items.is_empty() && state.budget.is_full();
+        while self.takeover.commits.expected.is_some() && self.deadline.is_none() && !is_full(self) {
+            self.run_while_receiving(sleep(RECHECK_INTERVAL)).await?;
+        }
+        // The source cannot get further before events leave the window. But an event that precedes the tail in the WAL
+        // cannot have been committed long after it.
+        let is_newer = |entry: &WindowEntry| {
+            time.is_some_and(|time| entry.commit_time.0 > time.0.saturating_add(COMMIT_TIME_TOLERANCE))
+                && !opened.stored.contains(entry)
+        };
+        if self.takeover.commits.expected.is_some() && self.received_events().any(is_newer) {
+            return Err(lost(tail));
+        }
+        Ok(())
+    }
+
+    /// Fails if the source has passed the tail without sending its transaction.
+    pub(super) fn check_tail_commit(&mut self) -> Result<(), Fault> {
+        let Some((tail, time)) = self.takeover.commits.expected else { return Ok(()) };
+        let is_reached = self.window.last_mark() > tail.commit_lsn
+            || self.takeover.last_admitted.is_some_and(|last| last.commit_lsn >= tail.commit_lsn);
+        if !is_reached {
+            return Ok(());
+        }
+        // A new transaction can have the same LSN, but not the same time.
+        let is_tail = |entry: &WindowEntry| {
+            entry.position.commit_lsn == tail.commit_lsn && time.is_none_or(|time| time == entry.commit_time)
+        };
+        let dropped = std::mem::take(&mut self.takeover.commits).dropped;
+        if dropped.contains(&tail.commit_lsn) || self.received_events().any(is_tail) { Ok(()) } else { Err(lost(tail)) }
+    }
+
+    /// Returns the tail with its commit time, if the slot must send it. A tail from another timeline, or past the end
+    /// of the WAL, needs no wait: `check_tail` judges it.
+    fn unverified_tail(&self, opened: &Opened) -> Option<(Position, Option<Timestamp>)> {
+        let CommitCheck { from, started, .. } = self.takeover.commits;
+        let (tail, server, time) = (opened.tail?, self.identity.as_ref()?, opened.read_back.tail_commit_time);
+        let position = tail.position;
+        let is_sent_by_slot = position.history == server.history
+            && (from?..server.wal_end).contains(&position.commit_lsn)
+            && !position.is_from_table()
+            && !position.is_polled();
+        // The checkpoint knows the tail if an earlier relay has checked it, or if an operator has accepted its loss.
+        let is_known = self.stream.as_ref().is_some_and(|seen| seen.includes(&opened.created, tail));
+        (is_sent_by_slot && !is_known && time < Some(started?)).then_some((position, time))
+    }
+
+    fn received_events(&self) -> impl Iterator<Item = &WindowEntry> {
+        let entries = (self.window.front()..self.window.end()).filter_map(|number| self.window.get(number));
+        entries.filter(|entry| entry.dead_letter.is_none())
+    }
+}
+
+fn lost(tail: Position) -> Fault {
+    database_went_back(&format!("the last event in the stream is at {tail}, and the database no longer has its commit"))
+}
