@@ -3,6 +3,7 @@
 //! When NATS loses a stream, it also loses the stream's consumers. So the relay keeps a backup of their settings and
 //! ack floors (`record`), and a repair restores them or tells the operator what to do (`report`).
 
+mod muting;
 mod record;
 mod report;
 
@@ -13,7 +14,7 @@ use serde_json::value::RawValue;
 use tokio::time::{sleep, timeout};
 use waljet_fault::Fault;
 
-pub use self::record::{ConsumerRecord, MAX_RECORDED_CONSUMERS, RecordedConsumer};
+pub use self::record::{ConsumerRecord, MAX_RECORDED_CONSUMERS, PARKED, RecordedConsumer};
 pub use self::report::ConsumerReport;
 use crate::connect::api::JetStreamApi;
 use crate::connect::api::consumers::{ConsumerList, not_described};
@@ -52,14 +53,6 @@ pub struct ConsumerListing {
     pub last_sequence: u64,
 }
 
-impl ConsumerListing {
-    /// Returns whether the stream has no messages.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.first_sequence > self.last_sequence
-    }
-}
-
 impl ConsumerAdmin {
     /// Connects to NATS.
     pub fn connect<'a>(nats: &'a NatsOptions, stream: &'a str) -> BoxFuture<'a, Result<Self, Fault>> {
@@ -85,7 +78,13 @@ impl ConsumerAdmin {
             let consumers = described.into_iter().filter_map(RecordedConsumer::if_durable).collect();
             // Read last, so that a stream that was replaced during the listing shows its new creation time.
             let info = self.api.state(&self.stream).await?;
-            let mut record = ConsumerRecord { stream_created: info.created, is_truncated: false, consumers };
+            let mut record = ConsumerRecord {
+                stream_created: info.created,
+                is_truncated: false,
+                before_journal: 0,
+                limits: Some([info.config.max_bytes, info.config.max_msgs].map(|limit| u64::try_from(limit).ok())),
+                consumers,
+            };
             record.truncate(limit);
             let (first_sequence, last_sequence) = (info.state.first_seq.max(1), info.state.last_seq);
             Ok(ConsumerListing { record, unavailable, first_sequence, last_sequence })
@@ -133,7 +132,7 @@ impl ConsumerAdmin {
 
     /// Creates the consumer with its own settings. Returns `false` if its service has just created it with others.
     pub async fn create(&self, name: &str, consumer: &RecordedConsumer) -> Result<bool, Fault> {
-        match self.api.create_if_missing(&self.stream, name, &consumer.settings()).await {
+        match self.api.declare(&self.stream, name, &consumer.settings(), "create").await {
             Ok(()) => Ok(true),
             Err(ApiError::Broker { err_code: CONSUMER_EXISTS, .. }) => Ok(false),
             Err(error) => Err(error.fault("create the consumer", &self.stream)),

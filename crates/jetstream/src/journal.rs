@@ -223,6 +223,7 @@ impl JournaledStream for StreamOfJournal {
                 deleted: state.num_deleted,
                 bytes: state.bytes,
                 max_age: Some(nanos(config.max_age)).filter(|age| !age.is_zero()),
+                max_bytes: u64::try_from(config.max_bytes).ok().filter(|limit| *limit > 0),
                 is_full: is_full(&info, api.server().max_payload as u64),
                 servers: self.servers(&api, &info),
                 settings: accepts_events.then(|| find_edits(settings, &planned(&api, &self.options))),
@@ -390,6 +391,18 @@ impl JournaledStream for StreamOfJournal {
                 self.delete_fillers(&api, &sequences).await?;
             }
             Ok(())
+        })
+    }
+
+    fn copy_to_end(&self, sequence: u64) -> Call<'_, Option<u64>> {
+        Box::pin(async move {
+            let api = self.api()?;
+            let config = api.state(self.name()).await?.config;
+            // The stored subject of a transformed message is not one to which it could be published.
+            if config.deny_delete || config.subject_transform.is_some() {
+                return Ok(None);
+            }
+            api.publish_again(self.name(), sequence).await.map_err(self.failed("move an event behind its predecessors"))
         })
     }
 

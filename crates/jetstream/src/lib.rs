@@ -36,7 +36,7 @@ pub use async_nats::Client;
 pub use connect::client::connect;
 pub use declared::point_to_declaration;
 pub use durables::{
-    ConsumerAdmin, ConsumerListing, ConsumerRecord, ConsumerReport, MAX_RECORDED_CONSUMERS, RecordedConsumer,
+    ConsumerAdmin, ConsumerListing, ConsumerRecord, ConsumerReport, MAX_RECORDED_CONSUMERS, PARKED, RecordedConsumer,
 };
 pub use error::CODES;
 pub use journal::StreamOfJournal;
@@ -60,7 +60,7 @@ pub use setup::copiers::{Copier, copiers};
 pub use setup::edits::removes_consumed;
 pub use setup::provision::{InheritedSettings, InitOutcome, InitResult, check_init, init, plan};
 pub use setup::readers::check_for_readers;
-pub use setup::refill::{check_capacity_for_refill, check_for_refill};
+pub use setup::refill::check_for_refill;
 pub use setup::removal::delete_stream;
 pub use store::checkpoint::{CHECKPOINT_BUCKET, CheckpointBucket};
 pub use store::dead_letter::{DEAD_LETTER_BUCKET, DeadLetterBucket};

@@ -14,7 +14,7 @@ mod servers;
 use serde::{Serialize, Serializer};
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, Remedy, hint};
-use waljet_jetstream::{ConsumerRecord, ConsumerReport, Copier};
+use waljet_jetstream::{ConsumerReport, Copier};
 use waljet_job::Exit;
 use waljet_pipeline::error::STREAM_AHEAD;
 use waljet_pipeline::recovery::Missing;
@@ -128,9 +128,6 @@ pub struct Repair {
     /// Whether a database restore may have brought back timers whose events are already in the stream.
     #[serde(skip)]
     may_repeat_timers: bool,
-    /// The record of the durable consumers from before the steps.
-    #[serde(skip)]
-    consumer_record: Option<ConsumerRecord>,
     /// Whether the stream may have had durable consumers that are not in that record.
     #[serde(skip)]
     loses_consumers: bool,
@@ -144,6 +141,9 @@ pub struct Losses {
     pub all: Vec<Hint>,
     /// Whether some events are known not to come back, or a gap has to be accepted.
     pub loses_events: bool,
+    /// What the steps have done with the recorded consumers, if they have come to them.
+    #[serde(skip)]
+    consumers: Option<Vec<ConsumerReport>>,
 }
 
 impl Losses {

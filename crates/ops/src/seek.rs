@@ -4,11 +4,11 @@
 use serde::Serialize;
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::hint::command;
-use waljet_fault::{Fault, Hint, counted, hint};
+use waljet_fault::{Action, Fault, Hint, counted, hint};
 use waljet_jetstream::{SeekTarget, find_commit, find_event, find_time};
 use waljet_pipeline::error::POSITION_UNCLEAR;
-use waljet_relay::RelayOptions;
 use waljet_relay::journal::kept_events;
+use waljet_relay::{RelayOptions, durables};
 
 use crate::{Effect, Operation, OperationOutcome};
 
@@ -116,8 +116,20 @@ pub fn seek(relay: &RelayOptions, request: SeekRequest) -> Operation<'_, SeekPos
         } else {
             None
         };
+        let record_warning = if confirmed.is_ok() { update_record(relay).await } else { None };
         start.consumer = Some(Placement { name, stood_at, placed: confirmed.is_ok() });
-        Ok(OperationOutcome::of(start).remarks(warning.into_iter().chain(filter_warning)).and(confirmed))
+        let warnings = [warning, filter_warning, record_warning];
+        Ok(OperationOutcome::of(start).remarks(warnings.into_iter().flatten()).and(confirmed))
+    })
+}
+
+/// Records the new position, so that the repair of a lost stream does not restore the old one. Returns a warning if the
+/// old one may stay recorded.
+async fn update_record(relay: &RelayOptions) -> Option<Hint> {
+    let fault = durables::record_once(relay).await.err()?;
+    // Without the tables or the privileges, there may be no record at all.
+    (fault.action != Action::Halt).then(|| {
+        hint!("warning: a repair restores the consumer's new position only after a relay has run: {}", fault.summary())
     })
 }
 

@@ -57,6 +57,9 @@ pub trait Sink: Send {
     /// [`PublisherMode::Lanes`]. A sink that never chooses that mode need not implement this.
     fn keep_total_order(&mut self) {}
 
+    /// Makes all later generations send their messages without a header of the sink's own, even if that is slower.
+    fn omit_fencing_header(&mut self) {}
+
     /// Passes one message to the connection, without waiting for NATS. `token` counts from 0 in each generation.
     /// In [`PublisherMode::Atomic`], messages that belong together by their `placement` are stored together. The sink
     /// may hold them until it has the last one.

@@ -34,7 +34,7 @@ pub(crate) use self::cache::capacity;
 pub(crate) use self::checks::check_access;
 pub use self::checks::checks;
 pub use self::expiry::Expiry;
-pub use self::loss::{Restore, how_to_restore, is_stream_replaced};
+pub use self::loss::{Restore, floor, foreign_messages, how_to_restore, is_stream_replaced};
 pub(crate) use self::loss::{count_lost_events, detect_lost_tail};
 pub(crate) use self::originals::OriginalMessages;
 pub(crate) use self::rows::Tables;

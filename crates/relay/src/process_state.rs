@@ -5,11 +5,12 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use serde::Serialize;
 use waljet_event::Timestamp;
+use waljet_jetstream::ConsumerReport;
 use waljet_job::now;
 use waljet_pipeline::{Pause, Paused, RelayComponent, StatusChange, StatusHistory};
 
@@ -35,6 +36,20 @@ pub struct ProcessState {
     started: Timestamp,
     /// When durable consumers were last restored after NATS had lost the stream, as a `Timestamp`; 0 if never.
     consumers_restored_at: Arc<AtomicI64>,
+    restored: Arc<Mutex<Restored>>,
+}
+
+/// What the repair of a stream has found out only while it ran.
+#[derive(Clone, Debug, Default)]
+pub struct Restored {
+    /// The events that have a row, and that the stream still lacks.
+    pub not_stored: u64,
+    /// The events that a limit of the stream has removed again.
+    pub evicted: u64,
+    /// The events that are stored ahead of their predecessors.
+    pub out_of_order: u64,
+    /// What has become of the recorded consumers. `None` if the repair has not come to them.
+    pub consumers: Option<Vec<ConsumerReport>>,
 }
 
 impl Default for ProcessState {
@@ -46,6 +61,7 @@ impl Default for ProcessState {
             samples: Arc::default(),
             started: now(),
             consumers_restored_at: Arc::default(),
+            restored: Arc::default(),
         }
     }
 }
@@ -93,6 +109,10 @@ impl ProcessState {
 
     pub(crate) fn consumers_restored_at(&self) -> Timestamp {
         Timestamp(self.consumers_restored_at.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn restored(&self) -> MutexGuard<'_, Restored> {
+        self.restored.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Remembers a sample.

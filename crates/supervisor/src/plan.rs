@@ -76,6 +76,11 @@ pub(crate) trait Cycle {
         Box::pin(ready(Ok(Waited::MayLead)))
     }
 
+    /// Completes when the user's command may start, although [`stand_by`](Self::stand_by) is still running.
+    fn admits_command(&self) -> LocalBoxFuture<'_, ()> {
+        Box::pin(ready(()))
+    }
+
     /// Runs while the process is the leader, and renews its lease. Completes when the parts must stop using the
     /// database.
     fn watch<'a>(

@@ -127,7 +127,8 @@ impl RepairCommand<'_> {
     /// Runs a relay until it has caught up. Accepts its gap instead only if the request allows that, and the catch-up
     /// itself says that it cannot close it.
     async fn catch_up(&self, relay: &RelayOptions, lock: &RepairLock, losses: &mut Losses) -> Result<(), Failure> {
-        let Err(mut failure) = service::repair(relay, OnGap::CatchUp, self.reporter).await else { return Ok(()) };
+        let repaired = service::repair(relay, OnGap::CatchUp, self.reporter).await;
+        let Err(mut failure) = repaired.map(|restored| losses.add_restored(restored)) else { return Ok(()) };
         let Some(refusal) = failure.faults.last_mut() else { return Err(failure) };
         // The operator has confirmed that the other cluster is the original, so only the gap is left to decide.
         if refusal.code == OTHER_CLUSTER && self.request.is_original {
@@ -146,7 +147,7 @@ impl RepairCommand<'_> {
         repair::replace_lost_slot(relay).await?;
         // Creating the slot may have waited very long for open transactions, so check that the lock is still held.
         lock.check().await?;
-        service::repair(relay, OnGap::Accept, self.reporter).await
+        service::repair(relay, OnGap::Accept, self.reporter).await.map(drop)
     }
 
     async fn serve(&self) -> Result<Serve, Failure> {

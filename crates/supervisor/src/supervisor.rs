@@ -110,8 +110,18 @@ impl<'a> Supervisor<'a> {
             self.plan.installation.set_up().await
         });
         let Some(cycle) = self.during(LifecycleState::SettingUp, set_up).await? else { return Ok(()) };
+        let start_command = async {
+            cycle.admits_command().await;
+            self.start_command();
+            pending::<Infallible>().await
+        };
+        let stood_by = tokio::select! {
+            biased;
+            never = start_command => match never {},
+            stood_by = self.during(LifecycleState::StandingBy, self.stand_by(&*cycle)) => stood_by,
+        };
         self.start_command();
-        let ended = match self.during(LifecycleState::StandingBy, self.stand_by(&*cycle)).await {
+        let ended = match stood_by {
             Ok(Some(parts)) => Box::pin(self.lead(&*cycle, &parts)).await,
             other => other.map(drop),
         };

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::header::{NATS_EXPECTED_LAST_SEQUENCE, NATS_EXPECTED_STREAM};
-use async_nats::{Client, HeaderMap, Request};
+use async_nats::{Client, HeaderMap, Request, Subscriber};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde::Deserialize;
@@ -181,11 +181,48 @@ impl JetStreamApi {
         headers.insert(waljet_event::headers::FILLER, "true");
         headers.insert(NATS_EXPECTED_STREAM, stream);
         headers.insert(NATS_EXPECTED_LAST_SEQUENCE, (sequence - 1).to_string());
-        let request = Request::new().headers(headers).timeout(Some(self.timeout));
+        self.publish::<Value>(subject, headers, Bytes::new()).await.map(drop)
+    }
+
+    /// Publishes the message at `sequence` once more, and returns its new sequence. `None` if NATS has not stored it.
+    pub(crate) async fn publish_again(&self, stream: &str, sequence: u64) -> Result<Option<u64>, ApiError> {
+        #[derive(Deserialize)]
+        struct Ack {
+            seq: u64,
+            #[serde(default)]
+            duplicate: bool,
+        }
+        let Some(message) = self.get(stream, &json!({ "seq": sequence })).await? else { return Ok(None) };
+        // NATS remembers an id for the duplicate window, even if its message is deleted. To the server, a tab before the
+        // value makes it another id, while clients skip the tab like any whitespace after a header's colon.
+        for indent in ["", "\t"] {
+            let mut headers = HeaderMap::new();
+            for (name, value) in waljet_stream::headers::parse(&message.headers()?) {
+                if name == waljet_event::headers::MSG_ID {
+                    headers.append(name, format!("{indent}{value}"));
+                } else if !name.starts_with("Nats-Expected-") && !name.starts_with("Nats-Batch-") {
+                    headers.append(name, value);
+                }
+            }
+            let ack: Ack = self.publish(&message.subject, headers, message.body()?.into()).await?;
+            if !ack.duplicate {
+                return Ok(Some(ack.seq));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn publish<T: DeserializeOwned>(
+        &self,
+        subject: &str,
+        headers: HeaderMap,
+        body: Bytes,
+    ) -> Result<T, ApiError> {
+        let request = Request::new().headers(headers).payload(body).timeout(Some(self.timeout));
         let response = self.client.send_request(subject.to_owned(), request).await.map_err(|error| {
             ApiError::Other(Fault::new(error::DISCONNECTED, format!("no response on {subject:?}")).cause(error))
         })?;
-        Ok(parse::<Value>(&response.payload).map(drop)?)
+        Ok(parse(&response.payload)?)
     }
 
     /// Changes some settings of a stream.
@@ -351,9 +388,9 @@ impl JetStreamApi {
         self.command(&format!("CONSUMER.DURABLE.CREATE.{stream}.{name}"), body.into()).await
     }
 
-    /// Creates a durable or named consumer. It does not change the settings of an existing one.
-    pub(crate) async fn create_if_missing(&self, stream: &str, name: &str, config: &Value) -> Result<(), ApiError> {
-        let body = json!({ "stream_name": stream, "config": config, "action": "create" }).to_string();
+    /// Declares a durable or named consumer. With the action `create`, it does not change an existing one.
+    pub(crate) async fn declare(&self, stream: &str, name: &str, config: &Value, action: &str) -> Result<(), ApiError> {
+        let body = json!({ "stream_name": stream, "config": config, "action": action }).to_string();
         let subject = match config.get("durable_name") {
             Some(_) => format!("CONSUMER.DURABLE.CREATE.{stream}.{name}"),
             // The name is in the settings. Unlike the subject that includes it, this one needs no further permission.
@@ -366,6 +403,26 @@ impl JetStreamApi {
     pub(crate) async fn reset_consumer(&self, stream: &str, name: &str, sequence: u64) -> Result<(), ApiError> {
         let body = json!({ "seq": sequence }).to_string();
         self.command(&format!("CONSUMER.RESET.{stream}.{name}"), body.into()).await
+    }
+
+    /// Waits for a consumer's messages as a client would, until the subscription ends. `config` are its settings.
+    pub(crate) async fn listen(&self, stream: &str, name: &str, config: &Value) -> Result<Subscriber, ApiError> {
+        let listen = async {
+            let Some(subject) = config["deliver_subject"].as_str().map(str::to_owned) else {
+                let (inbox, next) =
+                    (self.client.new_inbox(), format!("{}.CONSUMER.MSG.NEXT.{stream}.{name}", self.prefix));
+                let subscriber = self.client.subscribe(inbox.clone()).await?;
+                let pull = json!({ "batch": 1, "group": config["priority_groups"][0] });
+                self.client.publish_with_reply(next, inbox, pull.to_string().into()).await?;
+                return Ok(subscriber);
+            };
+            Ok::<_, async_nats::Error>(match config["deliver_group"].as_str() {
+                Some(group) => self.client.queue_subscribe(subject, group.to_owned()).await?,
+                None => self.client.subscribe(subject).await?,
+            })
+        };
+        let failed = |cause| Fault::new(error::DISCONNECTED, format!("could not subscribe to {name:?}: {cause}"));
+        listen.await.map_err(|cause| ApiError::Other(failed(cause)))
     }
 
     /// Deletes a consumer.

@@ -43,23 +43,22 @@ impl ConsumerReport {
         Self { obstacle: Some(obstacle), action: Some(action.into()), ..Self::restored(name, consumer) }
     }
 
-    /// Describes a consumer whose position means nothing in the new stream.
+    /// Describes a consumer that waljet cannot create on a stream that keeps only what a consumer waits for.
     #[must_use]
-    pub fn without_position(stream: &str, name: &str, consumer: &RecordedConsumer, removes_consumed: bool) -> Self {
-        if removes_consumed {
-            // Deleting a consumer would remove the messages that wait for it.
-            let obstacle = "the stream removes consumed messages, so its events cannot be restored".to_owned();
-            let action = "start the service before any replay, so that it creates its consumer as usual; it must skip \
-                the ids that it has processed";
-            return Self { obstacle: Some(obstacle), action: Some(action.into()), ..Self::restored(name, consumer) };
-        }
+    pub fn needs_its_service(name: &str, consumer: &RecordedConsumer, obstacle: String) -> Self {
+        let action = "start the service before any replay, so that it creates its consumer as usual";
+        Self { obstacle: Some(obstacle), action: Some(action.into()), ..Self::restored(name, consumer) }
+    }
+
+    /// Describes a consumer whose position means nothing in the repaired stream.
+    #[must_use]
+    pub fn without_position(stream: &str, name: &str, consumer: &RecordedConsumer, obstacle: String) -> Self {
         let action = hint!(
             "{}; then start the service with deliver_policy \"all\", and let it skip the ids that it has processed; \
              to skip older events instead: {}",
             removal(stream, name),
             command(format!("seek --time TIME --consumer {} --yes", shell_word(name)))
         );
-        let obstacle = "the events cannot be restored at their original sequences, so they get new ones".to_owned();
         Self { obstacle: Some(obstacle), action: Some(action), ..Self::restored(name, consumer) }
     }
 }

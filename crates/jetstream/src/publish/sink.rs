@@ -65,6 +65,11 @@ impl Sink for JetStreamSink {
         self.modes.keeps_total_order = true;
     }
 
+    fn omit_fencing_header(&mut self) {
+        self.publisher.shared = true;
+        self.modes.shared_fallback = Some(waljet_pipeline::PublisherMode::Serial);
+    }
+
     async fn send(&mut self, token: u64, message: &Arc<OutboundMessage>, placement: Placement) -> Result<(), Fault> {
         self.yield_to_replay();
         let Some(generation) = &mut self.generation else { return Err(no_generation()) };

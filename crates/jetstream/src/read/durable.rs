@@ -53,7 +53,7 @@ pub struct StuckMessage {
 #[serde(default)]
 pub(crate) struct ConsumerInfo<C = ConsumerConfig> {
     pub(crate) name: String,
-    created: String,
+    pub(crate) created: String,
     pub(crate) config: C,
     delivered: SequenceInfo,
     ack_floor: SequenceInfo,
@@ -64,6 +64,7 @@ pub(crate) struct ConsumerInfo<C = ConsumerConfig> {
     num_redelivered: u64,
     num_waiting: u64,
     push_bound: bool,
+    pub(crate) paused: bool,
 }
 
 #[derive(Default, Deserialize)]
@@ -120,7 +121,7 @@ pub async fn durable_consumers(
         }
         let oldest = first_waiting.into_iter().min();
         let last_active_at = info.delivered.last_active.as_ref().unwrap_or(&info.created);
-        let has_client = info.num_waiting > 0 || info.push_bound;
+        let has_client = info.has_client();
         consumers.push(DurableConsumer {
             subjects,
             position,
@@ -150,6 +151,11 @@ impl<C> ConsumerInfo<C> {
     /// Returns how many messages are not delivered yet, or not acknowledged.
     pub(crate) fn waiting(&self) -> u64 {
         self.num_pending + self.num_ack_pending
+    }
+
+    /// Returns whether a client is waiting for its messages.
+    pub(crate) fn has_client(&self) -> bool {
+        self.num_waiting > 0 || self.push_bound
     }
 
     /// Returns the sequence up to which all its messages are acknowledged.

@@ -42,7 +42,20 @@ pub(super) async fn check(
 /// Creates the stream unless it exists. If the journal describes a lost stream, the new one is marked as its successor.
 pub async fn create_stream(relay: &RelayOptions) -> Result<Vec<waljet_jetstream::InitResult>, Fault> {
     let inherited = journal::for_new_stream(relay).await?;
-    waljet_jetstream::init(&relay.nats, &relay.stream, inherited.as_ref()).await
+    let created = waljet_jetstream::init(&relay.nats, &relay.stream, inherited.as_ref()).await?;
+    restore_interest(relay, inherited.as_ref()).await?;
+    Ok(created)
+}
+
+/// Recreates the consumers of a lost stream that keeps only the events for which a consumer waits.
+async fn restore_interest(
+    relay: &RelayOptions,
+    lost: Option<&waljet_jetstream::InheritedSettings>,
+) -> Result<(), Fault> {
+    if lost.is_some_and(|lost| waljet_jetstream::removes_consumed(&lost.settings)) {
+        waljet_relay::durables::create_interest(relay).await?;
+    }
+    Ok(())
 }
 
 /// Returns whether the stream is in the built-in server of `waljet serve`. Returns `false` if the database is
@@ -65,7 +78,9 @@ pub(super) async fn create(
     let streams = if *without_stream {
         Vec::new()
     } else {
-        waljet_jetstream::init(&relay.nats, &relay.stream, inherited.as_ref()).await?
+        let created = waljet_jetstream::init(&relay.nats, &relay.stream, inherited.as_ref()).await?;
+        restore_interest(relay, inherited.as_ref()).await?;
+        created
     };
     let has_lost_stream = !relay.has_own_broker && inherited.as_ref().is_some_and(|lost| lost.note.until > 0);
     for done in streams {

@@ -14,7 +14,7 @@
 use waljet_config::Config;
 use waljet_fault::Remedy::{AcceptGap, CatchUp, ConfirmOriginal, Other};
 use waljet_fault::hint::command;
-use waljet_fault::{Action, Check, Fault, Finding, counted, hint, shell_word};
+use waljet_fault::{Action, Fault, Finding, counted, hint};
 use waljet_jetstream::Copier;
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_job::{Exit, Failure, Job};
@@ -39,10 +39,6 @@ use crate::error::MAY_BE_COPY;
 use crate::problem::explain_read_failure;
 use crate::streams::Streams;
 use crate::{copy, served};
-
-/// The journal lists only this relay's events, so no repair restores anything else.
-const FOREIGN_MESSAGES: &str =
-    "any lost messages of other publishers, including those of a relay that you used before this one";
 
 /// A caveat for a catch-up. The journal is written together with the checkpoint, so after a crash only the stream shows
 /// which later events were published.
@@ -238,7 +234,6 @@ impl Repair {
                 self.losses
                     .all
                     .push("any messages of other publishers in the stream, and the copies of replays".into());
-                self.warn_of_low_capacity(relay).await?;
             }
             None => {}
         }
@@ -254,12 +249,11 @@ impl Repair {
         // sequence that needs no restoring.
         let mut intact_to = if needs_new_stream { 0 } else { Streams::new(config).end(name).await? };
         match journal::how_to_restore(relay).await? {
-            Restore::Refill if relay.lane.shared => self.losses.all.push(FOREIGN_MESSAGES.into()),
             Restore::Refill => {}
             Restore::Republish { after } => {
                 // Other publishers may have used the sequences of the lost events.
                 intact_to = intact_to.min(after);
-                self.report_affected_readers(config, needs_new_stream).await;
+                self.report_affected_readers();
             }
             Restore::Undecidable(fault) => {
                 self.uses_new_sequences = true;
@@ -267,6 +261,7 @@ impl Repair {
                 return Ok(());
             }
         }
+        Box::pin(self.count_foreign_messages(relay, intact_to)).await?;
         match journal::without_rows(relay, intact_to).await? {
             Some(0) => {}
             Some(count) => self.losses.push_certain(hint!(
@@ -285,46 +280,13 @@ impl Repair {
     }
 
     /// Reports the readers that are affected if the lost events get new sequences.
-    async fn report_affected_readers(&mut self, config: &Config, is_stream_new: bool) {
+    fn report_affected_readers(&mut self) {
         self.uses_new_sequences = true;
-        self.losses.all.push(FOREIGN_MESSAGES.into());
         self.repeats.push(
-            "the lost events keep their ids, but get new sequences: a reader that has received them gets them again, \
-             and a worker's effects happen only once if it has the inbox option"
+            "the lost events keep their ids, but get new sequences: a reader that the repair does not position gets \
+             them again, and a worker's effects happen only once if it has the inbox option"
                 .into(),
         );
-        if is_stream_new {
-            return;
-        }
-        match Streams::new(config).durable_consumers(&config.relay.stream.stream).await {
-            Ok(all) => {
-                self.unchecked
-                    .extend(all.unread.iter().map(|why| hint!("the durable consumers of the stream: {}", why)));
-                self.repeats.extend(all.consumers.iter().map(|durable| {
-                    let (name, last) = (&durable.name, all.last_sequence);
-                    hint!(
-                        "durable consumer {name:?} may get the lost events again, or may skip newer ones if it had \
-                     passed sequence {last}; to move it: {}",
-                        command(format!("seek --time TIME --consumer {} --yes", shell_word(name)))
-                    )
-                }));
-            }
-            Err(fault) => {
-                self.unchecked.push(hint!("the durable consumers of the stream: {}", explain_read_failure(&fault)));
-            }
-        }
-    }
-
-    /// Adds a possible loss if a recreated stream would be too small for the refill.
-    async fn warn_of_low_capacity(&mut self, relay: &RelayOptions) -> Result<(), Fault> {
-        let check = waljet_jetstream::check_capacity_for_refill(&relay.nats, &relay.stream.stream).await?;
-        if let Some(Check { finding: Finding::Warning { message, .. }, advice: Some(raise), .. }) = check {
-            self.losses.all.push(hint!(
-                "{message}; the new stream gets the limit that a running relay has last seen, so first: {}",
-                raise
-            ));
-        }
-        Ok(())
     }
 
     /// Estimates, for a dry run, how many rows the catch-up would publish.

@@ -1,16 +1,17 @@
-//! Reports what `waljet repair` does to NATS's durable consumers, which are lost when a stream is recreated.
+//! Reports what `waljet repair` does to the subscribers of a stream that has lost messages: to NATS's durable
+//! consumers, and to the messages that no repair can bring back.
 //!
-//! The relay keeps a record of their settings and positions, and restores them after a refill (storing the lost events
-//! at their old sequences, from the journal: its index of published events). This file predicts the result from that
-//! record before the repair, and verifies it against NATS afterwards.
+//! The relay keeps a record of the consumers' settings and positions. This file predicts the result from that record
+//! before the repair, and reports the actual one afterwards.
 
 use waljet_fault::hint::command;
-use waljet_fault::{Action, Fault, Hint, hint};
-use waljet_jetstream::{ConsumerAdmin, ConsumerRecord, ConsumerReport, MAX_RECORDED_CONSUMERS};
-use waljet_relay::journal::Restore;
-use waljet_relay::{RelayOptions, durables, journal};
+use waljet_fault::{Action, Fault, Hint, counted, hint};
+use waljet_jetstream::{ConsumerAdmin, ConsumerReport, MAX_RECORDED_CONSUMERS};
+use waljet_relay::durables::Outlook;
+use waljet_relay::process_state::Restored;
+use waljet_relay::{RelayOptions, durables, journal, takeover};
 
-use super::{Repair, StepKind};
+use super::{Losses, Repair, StepKind};
 use crate::problem::explain_read_failure;
 
 const NOT_RECORDED_TEXT: &str =
@@ -18,12 +19,59 @@ const NOT_RECORDED_TEXT: &str =
 const NOT_RESTORED_TEXT: &str = "it is not at its recorded position; restoring it needs the NATS permissions for \
     CONSUMER.DURABLE.CREATE and CONSUMER.RESET";
 
+impl Losses {
+    /// Adds what the steps have found out only while they ran.
+    pub fn add_restored(&mut self, Restored { not_stored, evicted, out_of_order, consumers }: Restored) {
+        let replay = || command("replay --since TIME --yes");
+        if not_stored > 0 {
+            let events = counted(not_stored, "event");
+            self.push_certain(hint!("{events} that the stream still lacks; to publish copies: {}", replay()));
+        }
+        if evicted > 0 {
+            let events = counted(evicted, "restored event");
+            self.push_certain(hint!("{events} that the stream's limits removed; raise them, then: {}", replay()));
+        }
+        if out_of_order > 0 {
+            self.push_certain(hint!(
+                "the order of {} that arrived ahead of the restored ones, and could not be moved behind them",
+                counted(out_of_order, "event")
+            ));
+        }
+        self.consumers = consumers;
+    }
+}
+
 impl Repair {
+    /// Counts the lost messages after the sequence `intact_to` that the relay's journal does not have.
+    pub(super) async fn count_foreign_messages(&mut self, relay: &RelayOptions, intact_to: u64) -> Result<(), Fault> {
+        let (record, floor) = (durables::recorded_if_any(relay).await?, journal::floor(relay).await?);
+        if let Some(record) = record.filter(|record| record.before_journal > 0 && intact_to + 1 < floor) {
+            let loss = hint!(
+                "up to {} from before the journal, such as those of a relay that you used before this one",
+                counted(record.before_journal.min(floor - 1 - intact_to), "message")
+            );
+            // A consumer that had not passed them will never get them.
+            self.losses.loses_events |= record.consumers.values().any(|consumer| consumer.ack_floor + 1 < floor);
+            self.losses.all.push(loss);
+        }
+        match journal::foreign_messages(relay, intact_to).await? {
+            0 if relay.lane.shared || self.uses_new_sequences => self.losses.all.push(
+                "any lost messages of other publishers, including those of a relay that you used before this one"
+                    .into(),
+            ),
+            0 => {}
+            count => self.losses.all.push(hint!("at least {} of other publishers", counted(count, "message"))),
+        }
+        Ok(())
+    }
+
     /// Predicts what happens to the consumers of a stream that has lost messages.
     pub(super) async fn plan_durable_consumers(&mut self, relay: &RelayOptions) -> Result<(), Fault> {
         let creates_stream = self.steps.iter().any(|step| step.kind == StepKind::CreateStream);
         let deletes_stream = self.steps.iter().any(|step| step.kind == StepKind::DeleteStream);
         let stream = &relay.stream.stream;
+        let outlook = Outlook { keeps_sequences: !self.uses_new_sequences, deletes_stream };
+        self.durable_consumers = durables::forecast(relay, outlook).await?;
         if !creates_stream && !journal::is_stream_replaced(relay).await? {
             return Ok(());
         }
@@ -52,75 +100,49 @@ impl Repair {
             }
             (None, Ok(_)) => {}
         }
-        let Ok(record) = record else { return Ok(()) };
-        // A recorded position is a sequence, so it stays valid only if the events get their old sequences back.
-        let keeps_sequences = !self.uses_new_sequences && journal::covers_stream(relay).await?;
-        // Whether the stream's retention policy removes messages once they are consumed.
-        let removes_consumed =
-            !keeps_sequences && matches!(journal::how_to_restore(relay).await?, Restore::Undecidable(_));
-        let reports = record.consumers.iter().map(|(name, lost)| match admin.restore_blocker(lost) {
-            _ if !keeps_sequences => ConsumerReport::without_position(stream, name, lost, removes_consumed),
-            Some(obstacle) => ConsumerReport::needs_start_sequence(stream, name, lost, obstacle),
-            None => ConsumerReport::restored(name, lost),
-        });
-        self.durable_consumers = reports.collect();
-        self.consumer_record = Some(record);
+        if record.is_ok()
+            && let Some(seconds) = durables::uncertainty(relay).await?
+        {
+            self.loses_consumers = true;
+            self.losses.all.push(hint!(
+                "the record of the durable consumers is uncertain, because it is {seconds} s older than the relay's last \
+                 checkpoint: a consumer may repeat the events of that time, and a newer one is missing; to set a \
+                 position: {}",
+                command("seek --time TIME --consumer NAME --yes")
+            ));
+        }
         Ok(())
     }
 
-    /// Checks that the consumers of a rebuilt stream are restored as recorded. This also works in a later run of
-    /// `waljet repair`, until a relay has overwritten the record.
+    /// Replaces the prediction by what the steps have done. A later run of `waljet repair` still names the consumers
+    /// that are missing, until a relay has overwritten the record.
     pub(super) async fn verify_durable_consumers(&mut self, relay: &RelayOptions) {
-        if let Err(fault) = self.compare_with_record(relay).await {
-            self.durable_consumers.retain(|consumer| consumer.obstacle.is_some());
+        if let Some(reports) = self.losses.consumers.take() {
+            self.durable_consumers = reports;
+        } else if self.durable_consumers.is_empty()
+            && let Err(fault) = self.compare_with_record(relay).await
+        {
             self.unchecked.push(hint!("whether the durable consumers are restored: {}", explain_read_failure(&fault)));
         }
     }
 
-    /// Reports for each recorded consumer whether NATS has it at its recorded position again.
+    /// Reports the recorded consumers that the stream which has replaced theirs still lacks.
     async fn compare_with_record(&mut self, relay: &RelayOptions) -> Result<(), Fault> {
         let stream = &relay.stream.stream;
-        let stored = durables::recorded_if_any(relay).await?;
-        // If the record is gone, the journal has started afresh, and the events have new sequences.
-        let keeps_sequences = stored.is_some() && !journal::is_record_only(relay).await?;
-        // Prefer the record that this run has read before its steps. A later run has only the stored record.
-        let was_planned = self.consumer_record.is_some();
-        let record = self.consumer_record.take().or(stored).filter(|record| !record.consumers.is_empty());
-        let Some(ConsumerRecord { stream_created, mut consumers, .. }) = record else { return Ok(()) };
-        let state = waljet_relay::takeover::stream_state(relay).await?;
-        // If the stream is still the one in the record, no consumer was lost.
-        if !was_planned && state.created == stream_created {
+        let record = durables::recorded_if_any(relay).await?.filter(|record| !record.consumers.is_empty());
+        let Some(record) = record else { return Ok(()) };
+        // A recorded position means nothing once the events have new sequences.
+        if journal::is_record_only(relay).await?
+            || takeover::stream_state(relay).await?.created == record.stream_created
+        {
             return Ok(());
         }
         let admin = ConsumerAdmin::connect(&relay.nats, stream).await?;
         let present = admin.list_all().await?.consumers;
-        // A running service may have recreated a consumer that NATS cannot move, and read the refilled stream from the
-        // start. Such a consumer needs no restoring any more, so only report that it got its events twice.
-        consumers.retain(|name, lost| {
-            let has_read_again = present.get(name).is_some_and(|existing| {
-                existing.continues(lost)
-                    && existing.start_sequence() <= lost.ack_floor
-                    && admin.restore_blocker(existing).is_some()
-            });
-            if has_read_again && was_planned {
-                let floor = lost.ack_floor;
-                self.repeats.push(
-                    format!("durable consumer {name:?} has received its events up to sequence {floor} again").into(),
-                );
-            }
-            !has_read_again
-        });
-        let reports = consumers.iter().map(|(name, lost)| match present.get(name) {
-            _ if !keeps_sequences => ConsumerReport::without_position(stream, name, lost, state.removes_consumed),
-            Some(existing) if existing.continues(lost) => ConsumerReport::restored(name, lost),
-            existing => {
-                let obstacle =
-                    admin.restore_blocker(existing.unwrap_or(lost)).unwrap_or_else(|| NOT_RESTORED_TEXT.to_owned());
-                ConsumerReport::needs_start_sequence(stream, name, lost, obstacle)
-            }
-        });
-        // A later run reports only the consumers that still need an operator.
-        self.durable_consumers = reports.filter(|consumer| was_planned || consumer.obstacle.is_some()).collect();
+        for (name, lost) in record.consumers.iter().filter(|(name, _)| !present.contains_key(*name)) {
+            let obstacle = admin.restore_blocker(lost).unwrap_or_else(|| NOT_RESTORED_TEXT.to_owned());
+            self.durable_consumers.push(ConsumerReport::needs_start_sequence(stream, name, lost, obstacle));
+        }
         Ok(())
     }
 

@@ -46,8 +46,6 @@ use crate::log_fault;
 pub struct Cache {
     capacity: Capacity,
     database: Box<dyn Backing>,
-    /// Whether a refill also stores recent events that no reader needs.
-    has_history: bool,
     /// The messages before this sequence were evicted, as opposed to deleted by a user.
     evicted_before: AtomicU64,
     /// Whether the sink task should evict even if it is idle.
@@ -190,7 +188,6 @@ impl Cache {
         Self {
             capacity,
             database: Box::new(database),
-            has_history: true,
             evicted_before: AtomicU64::new(0),
             is_crowded: AtomicBool::new(false),
             holder: watch::Sender::new(None),
@@ -201,12 +198,6 @@ impl Cache {
             known_embedded: OnceLock::new(),
             first_read_back_from: OnceLock::new(),
         }
-    }
-
-    /// Makes a refill store only the newest event, and those that a reader can get only from the stream.
-    #[must_use]
-    pub fn without_history(self) -> Self {
-        Self { has_history: false, ..self }
     }
 
     /// Watches which reader keeps the cache above its limit.

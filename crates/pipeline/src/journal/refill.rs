@@ -23,11 +23,14 @@ use waljet_fault::{Fault, hint};
 
 use self::walk::Walk;
 use super::comparison::{Relation, compare, valid_plan};
-use super::floor::first_younger;
 use super::publisher::{Interruption, RefillPublisher, open};
-use super::{Cache, Copies, Head, Journal, JournalChange, JournaledStream, Originals, StreamState, removals};
+use super::room::{Room, first_unexpired};
+use super::{
+    Cache, Copies, Head, Journal, JournalChange, JournalReader, JournaledStream, Originals, Remains, StreamState,
+    removals,
+};
 use crate::error::REFILL;
-use crate::{Opened, Sink};
+use crate::Sink;
 
 /// How many batches of messages can wait for the publisher.
 const BATCHES: usize = 8;
@@ -169,10 +172,12 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         on_progress: &mut (dyn FnMut(RefillProgress) + Send),
     ) -> Result<Result<Refilled, RefillBlockReason>, Fault> {
         self.sink.keep_total_order();
-        let Opened { tail, .. } = open(&mut self.sink).await?;
+        // The stream's requests use the sink's connection.
+        open(&mut self.sink).await?;
         let mut refilled = Refilled::default();
         // The sequence at which the last attempt failed, and the number of failures there.
         let mut last_rejection = None;
+        let mut measured = self.cache.is_some().then_some(Room::AllHeaders);
         loop {
             let Some(head) = self.journal.head().await? else { return Ok(Err(RefillBlockReason::NoJournal)) };
             self.stream.remove_fillers().await?;
@@ -181,15 +186,14 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
                 Ok(is_new) => is_new,
                 Err(block_reason) => return Ok(Err(block_reason)),
             };
-            // In a shared stream, give up if too many sequences would have to be skipped one by one, or if the newest
-            // events are lost but their sequences are used up.
-            if state.is_shared {
-                let holes = removals::find_holes(self.journal, self.stream, options.now).await?;
-                let skips_many = state.is_empty() && head.floor > state.last + MAX_SKIPPED_IN_SHARED;
-                if skips_many || holes.is_some_and(|holes| holes.as_lost_end(tail).is_some()) {
-                    return Ok(Err(RefillBlockReason::StreamIsShared));
-                }
+            if let Some(reason) = obstacle_of_sharing((self.journal, &head), (self.stream, &state), options.now).await?
+            {
+                return Ok(Err(reason));
             }
+            let room = match measured {
+                Some(room) => room,
+                None => *measured.insert(self.make_room(&head, &state, options.now).await?),
+            };
             refilled.has_changed |= head.created != state.created || head.reach() > state.last;
             (refilled.stream, refilled.created) = (state.name.clone(), state.created.clone());
             // One rejection may be caused by a late message of an earlier attempt. After two at the same sequence, the
@@ -202,7 +206,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
             // planned may never have fitted; the relay will make it a dead letter.
             let needs_former_limit =
                 |sequence| options.policy != RefillPolicy::OwnBroker && sequence <= head.end.max(options.confirmed);
-            let attempt = Attempt { options, is_new, unstorable };
+            let attempt = Attempt { options, is_new, unstorable, room };
             match self.attempt((&head, &state), attempt, &mut refilled, on_progress).await {
                 Ok(ended) => return Ok(ended.map(|()| refilled)),
                 Err(Interruption::Fault(fault)) => return Err(fault),
@@ -218,8 +222,8 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         }
     }
 
-    /// Stores the events of the journal in a spare stream, to which no relay publishes yet. It changes nothing in the
-    /// database. `confirmed` is the last sequence of the checkpoint. The inner error says why no refill is possible.
+    /// Stores the events up to the sequence `confirmed` in a spare stream, to which no relay publishes yet. It changes
+    /// nothing in the database. The inner error says why no refill is possible.
     ///
     /// # Errors
     ///
@@ -231,6 +235,15 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
     ) -> Result<Result<(), RefillBlockReason>, Fault> {
         let options = RefillOptions { confirmed, policy: RefillPolicy::OwnBroker, stands_by: true, now };
         Ok(self.run(options, on_progress).await?.map(drop))
+    }
+
+    /// Finds out which headers fit into the stream, and tells the sink.
+    async fn make_room(&mut self, head: &Head, state: &StreamState, now: Timestamp) -> Result<Room, Fault> {
+        let room = Box::pin(Room::measure((self.journal, head), state, &mut self.originals, now)).await?;
+        if room == Room::NoHeader {
+            self.sink.omit_fencing_header();
+        }
+        Ok(room)
     }
 
     /// Checks whether the stream can be refilled. The inner result is `true` for a recreated stream, `false` for the
@@ -267,12 +280,10 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         // On a standby, the journal belongs to the active relay, and is only read.
         let writes_journal = !attempt.options.stands_by;
         let plan = if writes_journal { valid_plan(head, self.stream, state).await? } else { None };
-        let end = plan.as_ref().map_or(head.end, |plan| plan.last()).max(attempt.options.confirmed);
+        let journaled = if writes_journal { plan.as_ref().map_or(head.end, |plan| plan.last()) } else { 0 };
+        let end = journaled.max(attempt.options.confirmed);
         // Do not restore messages that the stream's age limit would have removed by now.
-        let floor = match state.max_age {
-            Some(age) => first_younger(self.journal, head, age, attempt.options.now).await?,
-            None => head.floor,
-        };
+        let floor = first_unexpired(self.journal, head, state, attempt.options.now).await?;
         if attempt.is_new {
             // If the journal lacks pages, leave the new stream untouched: a catch-up from the tables has to fill it.
             if let Some(missing) = self.journal.last_missing(head.end).await?.filter(|missing| *missing.end() >= floor)
@@ -392,4 +403,56 @@ struct Attempt {
     is_new: bool,
     /// A sequence whose message the stream rejects.
     unstorable: Option<u64>,
+    room: Room,
+}
+
+/// Returns whether a repair can give the lost events of a stream their old sequences.
+///
+/// # Errors
+///
+/// Any fault of a server.
+pub async fn can_refill(
+    journal: &dyn Journal,
+    head: &Head,
+    stream: &dyn JournaledStream,
+    now: Timestamp,
+) -> Result<bool, Fault> {
+    let state = stream.state().await?;
+    if head.is_record_only
+        || state.unsuitable.is_some()
+        || compare(journal, head, stream, &state).await? == Relation::Other
+        || obstacle_of_sharing((journal, head), (stream, &state), now).await?.is_some()
+    {
+        return Ok(false);
+    }
+    let mut reader = JournalReader::for_refill(journal, None, head.floor.max(state.last + 1)..=head.end);
+    while let Some(entries) = reader.next_entries().await? {
+        if entries.iter().any(|entry| entry.id.is_empty()) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Returns what prevents the refill of a stream that has other publishers.
+async fn obstacle_of_sharing(
+    (journal, head): (&dyn Journal, &Head),
+    (stream, state): (&dyn JournaledStream, &StreamState),
+    now: Timestamp,
+) -> Result<Option<RefillBlockReason>, Fault> {
+    if !state.is_shared {
+        return Ok(None);
+    }
+    let is_replaced = head.created != state.created;
+    let Remains { intact_to, tail, .. } = Remains::read((journal, head), (stream, state), is_replaced).await?;
+    // An event that was in flight during the loss has taken the sequence of another publisher's message.
+    if state.last < head.end && tail.is_some_and(|tail| tail.sequence > intact_to) {
+        return Ok(Some(RefillBlockReason::SequencesAreUsed));
+    }
+    // Too many sequences would have to be skipped one by one, or the newest events are lost but their sequences are
+    // used up.
+    let skips_many = state.is_empty() && head.floor > state.last + MAX_SKIPPED_IN_SHARED;
+    let holes = removals::find_holes(journal, stream, now).await?;
+    let is_blocked = skips_many || holes.is_some_and(|holes| holes.as_lost_end(tail).is_some());
+    Ok(is_blocked.then_some(RefillBlockReason::StreamIsShared))
 }

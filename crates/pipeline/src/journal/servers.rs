@@ -196,6 +196,8 @@ pub struct StreamState {
     pub bytes: u64,
     /// How long it keeps a message.
     pub max_age: Option<Duration>,
+    /// The most bytes that it keeps.
+    pub max_bytes: Option<u64>,
     /// Whether it is at a limit of size or count, at which it removes its oldest messages.
     pub is_full: bool,
     /// Identifies the current run of the stream's leader. While it is unchanged, no power cut has affected the stream.
@@ -273,6 +275,12 @@ pub trait JournaledStream: PurgeableStream {
 
     /// Advances the stream past these sequences without leaving a message at them. They must be its next ones.
     fn leave_empty(&self, range: RangeInclusive<u64>) -> Call<'_, ()>;
+
+    /// Stores the message at a sequence once more, although the stream remembers its id. Returns the sequence of the
+    /// copy, or `None` if it has made none, for example because the original could not be deleted afterwards.
+    fn copy_to_end(&self, _sequence: u64) -> Call<'_, Option<u64>> {
+        Box::pin(async { Ok(None) })
+    }
 
     /// Deletes the placeholder messages that an interrupted call of [`leave_empty`](Self::leave_empty) has left.
     fn remove_fillers(&self) -> Call<'_, ()>;

@@ -126,7 +126,10 @@ impl RefillWorld {
             Err(block_reason) if self.republishes && block_reason.allows_new_sequences() => {
                 refill.sink = broker.sink_by_id();
                 let options = (block_reason, self.policy, Timestamp(0));
-                Ok(refill.republish(servers, options, &mut |_| {}).await?.map(|()| 0))
+                match refill.republish(servers, options, &mut |_| {}).await? {
+                    Ok(done) => Ok(refill.finish_republishing(servers, &done).await?.map(|()| 0)),
+                    Err(block_reason) => Ok(Err(block_reason)),
+                }
             }
             refilled => Ok(refilled),
         }

@@ -1,100 +1,104 @@
-//! Recreates the recorded durable consumers on a new stream before the refill (which stores the messages that NATS has
-//! lost at their old sequences), so that no consumer receives a message that it has already acknowledged.
+//! Puts the recorded durable consumers where [`place`] wants them, so that none receives an event that it has already
+//! acknowledged when the lost events are stored again.
 //!
-//! The steps are `prepare`, `position_consumers`, and then `finish`, or `abandon` if the refill has stopped.
+//! `position` comes before the first event is stored. It [parks](PARKED) the consumers whose sequence is not known yet,
+//! or that would receive a refill's placeholders. Afterwards, `release` or `move_to_new_sequences` lets them continue,
+//! and `abandon` does so if the repair has failed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use tracing::{info, warn};
 use waljet_fault::{Fault, Hint};
 use waljet_jetstream::error::{PERMISSION, RESOURCES, STREAM_FULL};
-use waljet_jetstream::{ConsumerAdmin, ConsumerListing, ConsumerRecord, ConsumerReport, RecordedConsumer};
+use waljet_jetstream::{ConsumerReport, PARKED, RecordedConsumer};
+use waljet_job::now;
 use waljet_pipeline::error::REFILL;
-use waljet_pipeline::journal::{Cache, StreamState};
-use waljet_pipeline::log_fault;
+use waljet_pipeline::journal::{
+    JournaledStream, Obstacle, Originals, Placement, Refill, RefillProgress, Republication, Sequences, StreamState,
+    foreign_subjects, place,
+};
+use waljet_pipeline::{Sink, log_fault};
 use waljet_postgres::sql::quote_literal;
 
+use super::survey::{Outlook, Survey};
 use crate::RelayOptions;
 
 /// How many consumers are restored at once. In a cluster, each has to wait for the election of its leader.
 const BATCH_SIZE: usize = 32;
 
-/// Where a consumer has been put, with the reason if that is not its recorded position.
-enum Placement {
-    Positioned,
-    AtBeginning(String),
-    Impossible(String),
+/// The consumers of a stream that is being repaired.
+pub(crate) struct ConsumerRestore<'a> {
+    survey: Survey<'a>,
+    /// The consumers that this repair has moved.
+    moved: BTreeSet<String>,
+    /// The names of the muted consumers of the built-in store, by their ack floors.
+    muted: BTreeMap<u64, Vec<String>>,
+    /// Why a consumer is not restored, where that has turned out only during the repair.
+    failures: BTreeMap<String, String>,
 }
 
-/// The consumers of a stream that is being rebuilt.
-pub(crate) struct ConsumerRestore<'a> {
-    stream: &'a str,
-    /// Whether the stream is in the built-in store of `waljet serve`, which is rebuilt at each start.
-    is_built_in: bool,
-    admin: ConsumerAdmin,
-    /// The consumers of the lost stream, as recorded in PostgreSQL.
-    record: ConsumerRecord,
-    /// The consumers that are at their recorded position.
-    positioned: Vec<String>,
-    /// The consumers that NATS cannot move, and that begin where the built-in store begins, each with the reason.
-    at_beginning: Vec<(String, String)>,
-    /// The consumers that could not be restored, each with the reason.
-    skipped: Vec<ConsumerReport>,
+/// What [`ConsumerRestore::position`] has done with a consumer.
+enum Step {
+    Nothing,
+    Moved,
+    Muted,
 }
 
 impl<'a> ConsumerRestore<'a> {
-    /// Reads the record. Returns `None` if there is no consumer to restore.
-    pub(crate) async fn prepare(config: &'a RelayOptions) -> Result<Option<Self>, Fault> {
-        let stream = &*config.stream.stream;
-        let Some(record) = super::recorded_if_any(config).await? else {
-            // The built-in store is rebuilt at each start, usually without any such consumer.
-            if !config.has_own_broker {
-                warn!(code = %REFILL, stream, "there is no record of durable consumers, so none is restored");
-            }
-            return Ok(None);
-        };
-        if record.consumers.is_empty() {
-            return Ok(None);
-        }
-        let admin = ConsumerAdmin::connect(&config.nats, stream).await?;
-        let (positioned, at_beginning, skipped) = Default::default();
-        Ok(Some(Self { stream, is_built_in: config.has_own_broker, admin, record, positioned, at_beginning, skipped }))
+    /// Returns `None` if there is no consumer to restore.
+    pub(crate) async fn prepare(config: &'a RelayOptions, keeps_sequences: bool) -> Result<Option<Self>, Fault> {
+        let survey = Box::pin(Survey::take(config, Outlook::of_stream(keeps_sequences))).await?;
+        let (moved, muted, failures) = Default::default();
+        Ok(survey.map(|survey| Self { survey, moved, muted, failures }))
     }
 
-    /// Creates the missing consumers, and moves each to its recorded position. Idempotent.
+    pub(crate) fn sequences(&self) -> Sequences {
+        self.survey.loss.sequences
+    }
+
+    /// Plans for the old sequences although the journal lacks pages. Their events may have expired.
+    pub(crate) fn expect_old_sequences(&mut self) {
+        self.survey.loss.sequences = Sequences::Old;
+    }
+
+    /// Returns whether a consumer will be muted, during which its service must not declare it.
+    pub(crate) fn mutes_any(&self) -> bool {
+        self.survey.record.consumers.iter().any(|(name, lost)| self.needs_muting(name, lost))
+    }
+
+    /// Only the built-in store is filled in stages: no other publisher interferes there, and no operator attends.
+    fn needs_muting(&self, name: &str, lost: &RecordedConsumer) -> bool {
+        let Survey { config, loss, .. } = &self.survey;
+        config.has_own_broker
+            && loss.sequences == Sequences::Old
+            && matches!(place(&self.survey.facts(name, lost), loss), Placement::Repeats(_, Obstacle::Immovable(_)))
+    }
+
+    /// Creates the missing consumers, and moves, parks or mutes them. Idempotent.
     ///
     /// # Errors
     ///
-    /// NATS is unavailable. A consumer that NATS rejects is only reported, since the events matter more.
-    pub(crate) async fn position_consumers(&mut self) -> Result<(), Fault> {
-        let lost = Vec::from_iter(&self.record.consumers);
-        let skip = |name, lost, why| ConsumerReport::needs_start_sequence(self.stream, name, lost, why);
-        let present = match self.admin.list(usize::MAX).await {
-            Ok(present) => present,
-            Err(fault) if fault.code == PERMISSION => {
-                self.skipped.extend(lost.iter().map(|(name, lost)| skip(name, lost, fault.summary())));
-                return Ok(());
-            }
-            Err(fault) => return Err(fault),
-        };
+    /// NATS is unavailable. A consumer that a shared server rejects is only reported, since the events matter more.
+    pub(crate) async fn position(&mut self) -> Result<(), Fault> {
+        let lost = Vec::from_iter(&self.survey.record.consumers);
         let (mut rest, mut batch_size) = (&lost[..], BATCH_SIZE);
         while !rest.is_empty() {
             let (batch, later) = rest.split_at(batch_size.min(rest.len()));
-            let placements = join_all(batch.iter().map(|(name, lost)| self.position(name, lost, &present))).await;
+            let steps = join_all(batch.iter().map(|(name, lost)| self.position_one(name, lost))).await;
             // Of several denied requests, only one may learn the reason, while the others time out.
-            if batch.len() > 1 && placements.iter().any(|one| one.as_ref().is_err_and(|fault| fault.code == PERMISSION))
-            {
+            if batch.len() > 1 && steps.iter().any(|one| one.as_ref().is_err_and(|fault| fault.code == PERMISSION)) {
                 batch_size = 1;
                 continue;
             }
-            for (&(name, lost), placement) in batch.iter().zip(placements) {
-                match placement {
-                    Ok(Placement::Positioned) => self.positioned.push(name.clone()),
-                    Ok(Placement::AtBeginning(reason)) => self.at_beginning.push((name.clone(), reason)),
-                    Ok(Placement::Impossible(reason)) => self.skipped.push(skip(name, lost, reason)),
+            for (&(name, lost), step) in batch.iter().zip(steps) {
+                match step {
+                    Ok(Step::Nothing) => {}
+                    Ok(Step::Moved) => drop(self.moved.insert(name.clone())),
+                    Ok(Step::Muted) => self.muted.entry(lost.ack_floor).or_default().push(name.clone()),
                     Err(fault) if fault.code.is_outage() => return Err(fault),
-                    Err(fault) => self.skipped.push(skip(name, lost, fault.summary())),
+                    Err(fault) if self.needs_muting(name, lost) => return Err(self.cannot_position(name, fault)),
+                    Err(fault) => drop(self.failures.insert(name.clone(), fault.summary())),
                 }
             }
             rest = later;
@@ -102,43 +106,167 @@ impl<'a> ConsumerRestore<'a> {
         Ok(())
     }
 
-    /// Creates or moves one consumer, unless it already continues the lost one.
-    async fn position(
-        &self,
-        name: &str,
-        lost: &RecordedConsumer,
-        present: &ConsumerListing,
-    ) -> Result<Placement, Fault> {
-        // A service that has recreated its consumer keeps the settings that it has now.
-        let existing = present.record.consumers.get(name);
-        // The first message that the consumer has not acknowledged, and that the stream can have.
-        let start_sequence = present.first_sequence.max(lost.ack_floor + 1);
-        match (existing, self.admin.restore_blocker(existing.unwrap_or(lost))) {
-            (Some(existing), _) if existing.continues(lost) => {}
-            (Some(existing), None) => self.admin.move_to(name, existing, start_sequence).await?,
-            (None, None) => self.admin.create_at(name, lost, start_sequence).await?,
-            // No operator attends a restart. In an empty stream, a consumer of any deliver policy skips nothing.
-            (Some(_), Some(reason)) if self.is_built_in => return Ok(Placement::AtBeginning(reason)),
-            (None, Some(reason)) if self.is_built_in && present.is_empty() => {
-                self.admin.create(name, lost).await?;
-                return Ok(Placement::AtBeginning(reason));
+    async fn position_one(&self, name: &str, lost: &RecordedConsumer) -> Result<Step, Fault> {
+        let Survey { admin, present, state, loss, .. } = &self.survey;
+        let (existing, current, facts) =
+            (present.get(name), self.survey.current(name, lost), self.survey.facts(name, lost));
+        let move_after = async |ack_floor: u64| {
+            let next = state.first.max(ack_floor + 1);
+            match existing {
+                Some(existing) => admin.move_to(name, existing, next).await?,
+                None => admin.create_at(name, lost, next).await?,
             }
-            (_, Some(reason)) => return Ok(Placement::Impossible(reason)),
+            Ok(Step::Moved)
+        };
+        // The refill of a shared stream stores a placeholder for each message of another publisher.
+        let hides_placeholders = state.is_shared && loss.sequences == Sequences::Old && facts.immovable.is_none();
+        match place(&facts, loss) {
+            Placement::AsItIs => {
+                if hides_placeholders && move_after(PARKED + facts.reached).await.is_ok() {
+                    return Ok(Step::Moved);
+                }
+                if existing.is_none() {
+                    let is_renumbered = loss.sequences == Sequences::Consumed;
+                    admin
+                        .create(name, &if is_renumbered { lost.without_start_sequence() } else { lost.clone() })
+                        .await?;
+                }
+                Ok(Step::Nothing)
+            }
+            Placement::AtOldSequence if hides_placeholders => move_after(PARKED + lost.ack_floor).await,
+            Placement::AtOldSequence => move_after(lost.ack_floor).await,
+            Placement::AtNewSequence => move_after(PARKED + loss.intact_to).await,
+            Placement::Repeats(..) if !self.needs_muting(name, lost) => Ok(Step::Nothing),
+            // An earlier pass over this store has positioned it.
+            Placement::Repeats(..) if state.last >= lost.ack_floor && existing.is_some_and(|it| !it.is_muted()) => {
+                Ok(Step::Nothing)
+            }
+            Placement::Repeats(_, obstacle) if state.last > lost.ack_floor.max(loss.floor - 1) => {
+                Err(Fault::new(REFILL, format!("the store already has later events, and {obstacle}")))
+            }
+            Placement::Repeats(..) => admin.mute(name, current).await.map(|()| Step::Muted),
         }
-        Ok(Placement::Positioned)
     }
 
-    /// Lets a cache begin at the first event that a reader needs, if a consumer will receive all that it contains.
-    pub(crate) fn adapt(&self, cache: Option<Cache>) -> Option<Cache> {
-        cache.map(|cache| if self.at_beginning.is_empty() { cache } else { cache.without_history() })
+    /// Fills the built-in store up to the ack floor of each muted consumer in turn, and lets it continue there.
+    pub(crate) async fn fill_for_muted<K: Sink, O: Originals>(
+        &self,
+        refill: &mut Refill<'_, K, O>,
+        on_progress: &mut (dyn FnMut(RefillProgress) + Send),
+    ) -> Result<(), Fault> {
+        let Survey { admin, record, .. } = &self.survey;
+        for (ack_floor, names) in &self.muted {
+            // If the refill is blocked, so is the one that follows, which reports why.
+            let _ = Box::pin(refill.fill_spare((*ack_floor, now()), on_progress)).await?;
+            let last = refill.stream.state().await?.last;
+            let unmute = async |name: &String| {
+                let consumer = self.survey.current(name, &record.consumers[name]);
+                admin.unmute(name, consumer, last).await.map_err(|fault| self.cannot_position(name, fault))
+            };
+            for batch in names.chunks(BATCH_SIZE) {
+                try_join_all(batch.iter().map(&unmute)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Lets the parked consumers continue after a refill.
+    pub(crate) async fn release(&self) -> Result<(), Fault> {
+        self.move_present(|_, consumer| consumer.parked_at()).await
+    }
+
+    /// Moves each parked consumer to its first unacknowledged event, or to an earlier message of another publisher.
+    pub(crate) async fn move_to_new_sequences(&mut self, done: &Republication) -> Result<(), Fault> {
+        let Survey { stream, record, loss, state, .. } = &self.survey;
+        let new_floor = |lost: &RecordedConsumer| done.new_ack_floor(lost.ack_floor).unwrap_or(loss.intact_to);
+        let last = record.consumers.values().map(new_floor).max().unwrap_or(0);
+        let foreign = Box::pin(foreign_subjects(stream, state.first.max(loss.intact_to + 1)..=last)).await?;
+        let mut floors = BTreeMap::new();
+        for (name, lost) in record.consumers.iter().filter(|(name, _)| self.moved.contains(*name)) {
+            let (matches, floor) = (self.survey.current(name, lost).matcher(), new_floor(lost));
+            let skipped =
+                Vec::from_iter(foreign.iter().filter(|(subject, first)| **first <= floor && matches(subject)));
+            let first_skipped = skipped.iter().map(|(_, first)| **first).min();
+            floors.insert(name.clone(), first_skipped.map_or(floor, |first| first - 1));
+            if first_skipped.is_some() {
+                let subjects = skipped.into_iter().map(|(subject, _)| subject.clone()).collect();
+                self.failures.insert(name.clone(), Obstacle::ForeignMessages(subjects).to_string());
+            }
+        }
+        self.move_present(|name, consumer| consumer.parked_at().map(|at| floors.get(name).copied().unwrap_or(at))).await
+    }
+
+    /// Moves back the consumers that are ahead of the last intact event, since other messages may get the sequences
+    /// after it.
+    pub(crate) async fn abandon(&self) -> Result<(), Fault> {
+        let Some(now) = Box::pin(Survey::take(self.survey.config, Outlook::of_stream(false))).await? else {
+            return self.release().await;
+        };
+        let (intact_to, last) = (now.loss.intact_to, now.state.last);
+        self.move_present(|name, consumer| {
+            // An earlier, interrupted attempt may have moved consumers too.
+            let is_ahead = consumer.ack_floor > last || self.moved.contains(name) && consumer.ack_floor > intact_to;
+            is_ahead.then(|| consumer.parked_at().unwrap_or(consumer.ack_floor).min(intact_to))
+        })
+        .await
+    }
+
+    /// Moves back the consumers that [`position`](Self::position) has left alone, if they are beyond the stream's end.
+    pub(crate) async fn rewind_others(&self) -> Result<(), Fault> {
+        let Survey { state, loss, .. } = &self.survey;
+        let is_ahead = |name: &str, it: &RecordedConsumer| it.ack_floor > state.last && !self.moved.contains(name);
+        self.move_present(|name, consumer| is_ahead(name, consumer).then_some(loss.intact_to)).await
+    }
+
+    /// Gives each consumer in NATS the ack floor that `ack_floor` returns for it, if any.
+    async fn move_present(
+        &self,
+        ack_floor: impl Fn(&str, &RecordedConsumer) -> Option<u64> + Send + Sync,
+    ) -> Result<(), Fault> {
+        let admin = &self.survey.admin;
+        let present = match admin.list(usize::MAX).await {
+            Err(fault) if fault.code == PERMISSION => return Ok(()),
+            listing => listing?.record.consumers,
+        };
+        let moves: Vec<_> = present.iter().filter_map(|(name, it)| Some((name, it, ack_floor(name, it)?))).collect();
+        for batch in moves.chunks(BATCH_SIZE) {
+            let moved = join_all(batch.iter().map(|(name, it, floor)| admin.move_to(name, it, floor + 1))).await;
+            for ((name, ..), moved) in batch.iter().zip(moved) {
+                match moved {
+                    Err(fault) if fault.code.is_outage() => return Err(fault),
+                    Err(fault) => log_fault!(warn, fault, "durable consumer {name:?} may skip events"),
+                    Ok(()) => {}
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the fault that keeps the built-in store from being used, since a consumer would get its history again.
+    fn cannot_position(&self, name: &str, cause: Fault) -> Fault {
+        if cause.code.is_outage() {
+            return cause;
+        }
+        let what = format!("durable consumer {name:?} would receive acknowledged events again from the built-in store");
+        Fault::new(REFILL, what).hint(self.how_to_give_up(name)).cause(cause)
+    }
+
+    /// Only a leader updates the record, so deleting the consumer in NATS would not help.
+    fn how_to_give_up(&self, name: &str) -> String {
+        format!(
+            "give up the consumer and its position: UPDATE waljet.journal SET durable_consumers = \
+             (durable_consumers::jsonb #- ARRAY['consumers', {}])::text WHERE slot = {}",
+            quote_literal(name),
+            quote_literal(&self.survey.config.source.slot)
+        )
     }
 
     /// Names the slowest consumer in a fault that may mean that the built-in store has no space for its events up to
-    /// `end`. Only a leader updates the record, so deleting the consumer in NATS would not help.
-    pub(crate) fn explain_failed_fill(&self, fault: Fault, slot: &str, end: u64) -> Fault {
+    /// `end`.
+    pub(crate) fn explain_failed_fill(&self, fault: Fault, end: u64) -> Fault {
         // When its disk is full, nats-server turns JetStream off.
         let may_be_full = fault.code.is_outage() || [STREAM_FULL, RESOURCES].contains(&fault.code);
-        let slowest = self.record.consumers.iter().min_by_key(|(_, consumer)| consumer.ack_floor);
+        let slowest = self.survey.record.consumers.iter().min_by_key(|(_, consumer)| consumer.ack_floor);
         let Some((name, consumer)) = slowest.filter(|(_, consumer)| may_be_full && consumer.ack_floor < end) else {
             return fault;
         };
@@ -148,62 +276,44 @@ impl<'a> ConsumerRestore<'a> {
         );
         let hint = format!(
             "if the store is out of space, give the temporary directory (TMPDIR) more, and raise nats.max_bytes if it \
-             is set; or give up the consumer and its position: UPDATE waljet.journal SET durable_consumers = \
-             (durable_consumers::jsonb #- ARRAY['consumers', {}])::text WHERE slot = {}",
-            quote_literal(name),
-            quote_literal(slot)
+             is set; or {}",
+            self.how_to_give_up(name)
         );
         Fault::acting(REFILL, fault.action, what).hint(hint).cause(fault)
     }
 
     /// Returns whether the stream has its old sequences again, up to the position of each consumer.
     pub(crate) fn is_reached_by(&self, stream: &StreamState) -> bool {
-        self.record.consumers.values().all(|consumer| consumer.ack_floor <= stream.last)
+        self.survey.record.consumers.values().all(|consumer| consumer.ack_floor <= stream.last)
     }
 
-    /// Returns whether [`position_consumers`](Self::position_consumers) has run.
-    pub(crate) fn has_positioned(&self) -> bool {
-        !(self.positioned.is_empty() && self.at_beginning.is_empty() && self.skipped.is_empty())
-    }
-
-    /// Logs the result, after the stream was refilled. Returns whether any consumer was restored.
-    pub(crate) fn finish(self) -> bool {
-        let (stream, consumers) = (self.stream, self.positioned.len());
+    /// Logs and returns what has become of the consumers, once the events are stored.
+    pub(crate) fn finish(self) -> Vec<ConsumerReport> {
+        let Self { survey, failures, .. } = &self;
+        let reports = survey.record.consumers.iter().filter_map(|(name, lost)| match failures.get(name) {
+            Some(why) => Some(survey.unrestored(name, lost, why.clone())),
+            None if self.needs_muting(name, lost) => Some(ConsumerReport::restored(name, lost)),
+            None => survey.report(name, lost),
+        });
+        let reports = Vec::from_iter(reports);
+        let stream = &survey.config.stream.stream;
+        let consumers = reports.iter().filter(|report| report.obstacle.is_none()).count();
         if consumers > 0 {
             info!(stream, consumers, "durable consumers were restored at their recorded positions");
         }
-        if self.record.is_truncated {
+        if survey.record.is_truncated {
             warn!(code = %REFILL, stream, "some durable consumers were not recorded, and are not restored");
         }
-        for (consumer, error) in &self.at_beginning {
-            let what = "a durable consumer begins at the first event of the built-in store, and may get events again";
-            warn!(code = %REFILL, stream, consumer, error, "{what}");
-        }
-        self.skipped.iter().for_each(warn_not_restored);
-        consumers + self.at_beginning.len() > 0
+        reports.iter().filter(|report| report.obstacle.is_some()).for_each(warn_not_restored);
+        reports
     }
 
-    /// Abandons the restore because the refill stopped at the current end of `stream`. Later sequences may be assigned
-    /// to other events, so any consumer positioned beyond the end is moved back.
-    pub(crate) async fn abandon(self, stream: &StreamState) -> Result<(), Fault> {
-        let last_sequence = stream.last;
-        // An earlier, interrupted attempt may have positioned consumers too, so ask NATS instead of `self.positioned`.
-        let present = match self.admin.list_all().await {
-            Ok(present) => present.consumers,
-            Err(fault) if fault.code == PERMISSION => BTreeMap::new(),
-            Err(fault) => return Err(fault),
-        };
-        for (name, lost) in &self.record.consumers {
-            if let Some(ahead) = present.get(name).filter(|consumer| consumer.ack_floor > last_sequence) {
-                match self.admin.move_to(name, ahead, last_sequence + 1).await {
-                    Err(fault) if fault.code.is_outage() => return Err(fault),
-                    Err(fault) => log_fault!(warn, fault, "durable consumer {name:?} may skip events"),
-                    Ok(()) => {}
-                }
-            }
-            warn_not_restored(&ConsumerReport::without_position(self.stream, name, lost, stream.removes_consumed));
+    /// Like [`finish`](Self::finish), if only a catch-up from the tables can bring the events back.
+    pub(crate) fn finish_without_sequences(mut self) -> Vec<ConsumerReport> {
+        if self.sequences() != Sequences::Consumed {
+            self.survey.loss.sequences = Sequences::Unknown;
         }
-        Ok(())
+        self.finish()
     }
 }
 

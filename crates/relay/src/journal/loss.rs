@@ -43,7 +43,11 @@ pub fn how_to_restore(config: &RelayOptions) -> Call<'_, Result<Restore, Fault>>
             Ok(state) => {
                 let tail =
                     waljet_jetstream::read_tail(&client, &config.nats, &state.name, &config.stream.subject_space);
-                (state.removes_consumed, can_refill(&journal, &head, &stream).await?, tail.await?.sequence)
+                (
+                    state.removes_consumed,
+                    can_refill(&journal, &head, &stream, waljet_job::now()).await?,
+                    tail.await?.sequence,
+                )
             }
             // The new stream gets the settings of the lost one.
             Err(fault) if fault.code == STREAM_MISSING => {
@@ -55,6 +59,23 @@ pub fn how_to_restore(config: &RelayOptions) -> Call<'_, Result<Restore, Fault>>
             return Ok(Restore::Undecidable(consumed_or_lost(&journal, &head).await?));
         }
         Ok(if can_refill { Restore::Refill } else { Restore::Republish { after } })
+    })
+}
+
+/// Counts the lost messages after the sequence `after` that were not this relay's events, as far as the journal knows.
+pub fn foreign_messages(config: &RelayOptions, after: u64) -> Call<'_, Result<u64, Fault>> {
+    Box::pin(async move {
+        let Some(journal) = table(config, None) else { return Ok(0) };
+        let Some(head) = usable_head(&journal).await?.filter(|head| !head.is_record_only) else { return Ok(0) };
+        journal::count_foreign(&journal, &head, after).await
+    })
+}
+
+/// Returns the first sequence that the journal covers; 1 without a journal.
+pub fn floor(config: &RelayOptions) -> Call<'_, Result<u64, Fault>> {
+    Box::pin(async move {
+        let Some(journal) = table(config, None) else { return Ok(1) };
+        Ok(usable_head(&journal).await?.map_or(1, |head| head.floor))
     })
 }
 

@@ -10,7 +10,7 @@
 use waljet_fault::Fault;
 use waljet_jetstream::{JetStreamSink, StreamOfJournal};
 use waljet_job::now;
-use waljet_pipeline::journal::{Cache, Head, Journal, JournaledStream, Refill, RefillBlockReason, RefillProgress};
+use waljet_pipeline::journal::{Head, Journal, JournaledStream, Refill, RefillBlockReason, RefillProgress};
 use waljet_postgres::{ConnectOptions, JournalTable};
 
 use super::cache::cache;
@@ -61,7 +61,7 @@ impl<'a> StandbyStream<'a> {
             return Ok(if self.is_used { Filled::Outdated } else { Filled::UpToDate });
         }
         self.is_used |= head.end > 0;
-        self.store(&head, cache(self.config), on_progress).await
+        self.store(&head, None, on_progress).await
     }
 
     /// Returns whether durable consumers are recorded, so that a takeover needs [`Self::fill_with_consumers`].
@@ -88,7 +88,7 @@ impl<'a> StandbyStream<'a> {
             return Ok(Filled::Outdated);
         }
         let config = self.config;
-        let (head, consumers) = tokio::try_join!(self.journal.head(), ConsumerRestore::prepare(config))?;
+        let (head, consumers) = tokio::try_join!(self.journal.head(), self.consumers())?;
         let head = head.filter(|head| head.stream == config.stream.stream);
         let Some((head, mut consumers)) = head.zip(consumers) else { return Ok(Filled::UpToDate) };
         let client = waljet_jetstream::connect(&config.nats).await?;
@@ -98,37 +98,55 @@ impl<'a> StandbyStream<'a> {
             stream.announce(Some((&head.history, head.end))).await?;
         }
         self.is_used = true;
-        consumers.position_consumers().await?;
+        consumers.position().await?;
         let positioned_at = now();
-        let filled = self.store(&head, consumers.adapt(cache(config)), on_progress).await;
-        if filled.map_err(|fault| consumers.explain_failed_fill(fault, &config.source.slot, head.end))?
-            == Filled::Outdated
-        {
+        let filled = self.store(&head, Some(&consumers), on_progress).await;
+        if filled.map_err(|fault| consumers.explain_failed_fill(fault, head.end))? == Filled::Outdated {
             return Ok(Filled::Outdated);
         }
-        let state = stream.state().await?;
-        if !consumers.is_reached_by(&state) {
-            consumers.abandon(&state).await?;
-        } else if consumers.finish() {
+        if consumers.is_reached_by(&stream.state().await?) {
+            consumers.finish();
             process.note_consumers_restored(positioned_at);
+        } else {
+            consumers.abandon().await?;
         }
         Ok(Filled::UpToDate)
+    }
+
+    /// Returns whether [`Self::fill_with_consumers`] will change a consumer's filter for a while. A service that declares
+    /// its consumer meanwhile would undo that, and receive acknowledged events again.
+    ///
+    /// # Errors
+    ///
+    /// A fault of a server.
+    pub async fn mutes_consumers(&self) -> Result<bool, Fault> {
+        Ok(self.has_durable_consumers().await? && self.consumers().await?.is_some_and(|all| all.mutes_any()))
+    }
+
+    async fn consumers(&self) -> Result<Option<ConsumerRestore<'a>>, Fault> {
+        let mut consumers = ConsumerRestore::prepare(self.config, true).await?;
+        consumers.iter_mut().for_each(ConsumerRestore::expect_old_sequences);
+        Ok(consumers)
     }
 
     /// Stores the events up to the end of the journal.
     async fn store(
         &mut self,
         head: &Head,
-        cache: Option<Cache>,
+        consumers: Option<&ConsumerRestore<'_>>,
         on_progress: &mut (dyn FnMut(RefillProgress) + Send),
     ) -> Result<Filled, Fault> {
         let (config, journal) = (self.config, &self.journal);
         let sink = JetStreamSink::new(config.nats.clone(), config.stream.clone(), config.lane);
         let stream = sink.stream_of_journal().of_built_in_server();
-        let mut refill = Refill { journal, stream: &stream, sink, originals: OriginalMessages::new(config), cache };
+        let (originals, cache) = (OriginalMessages::new(config), cache(config));
+        let mut refill = Refill { journal, stream: &stream, sink, originals, cache };
         // The journal is not empty, so rows will be needed: connect to their tables in the background now.
         if head.end >= head.floor {
             refill.originals.open_ahead(head.id_rules.clone());
+        }
+        if let Some(consumers) = consumers {
+            Box::pin(consumers.fill_for_muted(&mut refill, on_progress)).await?;
         }
         let filled = Box::pin(refill.fill_spare((head.end, now()), on_progress)).await?;
         let state = stream.state().await?;

@@ -89,8 +89,13 @@ impl RelayService<'_> {
         }
         let timers = Box::pin(timers::until_stop(config, &control, &relay.views, shutdown.clone()));
         let boundary = Box::pin(boundary::run(config, relay.pipeline.source().shared_connection(), &relay.views));
+        // Do not record while the stream has a hole (a lost message in its middle). Consumers skip the hole, and its
+        // repair needs the positions that they had before.
+        let views = &relay.views;
+        let is_complete = || views.is_reading() && views.sink.borrow().connected && views.holes().is_none();
+        let complete_to = || views.checkpoint().stream_sequence.filter(|_| is_complete());
         let consumers =
-            Box::pin(durables::recording::run(config, relay.pipeline.source().shared_connection(), &relay.views));
+            Box::pin(durables::recording::run(config, relay.pipeline.source().shared_connection(), complete_to));
         let replays = relay.pipeline.source().replays().clone();
         let handshake =
             replays.acknowledge_requests(&config.source, relay.views.sink.clone(), || relay.views.is_reading());

@@ -18,6 +18,7 @@ use waljet_postgres::{PolledDatabase, RepairLock, SharedControlConnection, SqlSe
 
 use super::{OnGap, RelayService, with_heartbeat};
 use crate::assemble::{Gap, StatusViews, assemble};
+use crate::process_state::Restored;
 use crate::{RelayOptions, checkpoint};
 
 /// How often to poll the progress of a repair.
@@ -41,7 +42,7 @@ pub(super) enum RepairTarget {
 
 /// Runs a relay, without timers and cleanup, until everything committed so far is stored. The caller must hold the
 /// [`RepairLock`]. If the job is dropped, a gap that is not closed yet stays pending.
-pub fn repair<'a>(config: &'a RelayOptions, on_gap: OnGap, reporter: &'a dyn Reporter) -> Job<'a, ()> {
+pub fn repair<'a>(config: &'a RelayOptions, on_gap: OnGap, reporter: &'a dyn Reporter) -> Job<'a, Restored> {
     Box::pin(async move {
         let service = RelayService {
             repair_target: Some(RepairTarget::read(config).await?),
@@ -50,7 +51,9 @@ pub fn repair<'a>(config: &'a RelayOptions, on_gap: OnGap, reporter: &'a dyn Rep
         // A shutdown signal that never fires: the caller stops a repair by dropping it.
         let (_, mut never) = Trigger::new();
         tokio::select! {
-            ended = service.publish_and_catch_up(&mut never, None, reporter) => ended,
+            ended = service.publish_and_catch_up(&mut never, None, reporter) => {
+                ended.map(|()| service.process.restored().clone())
+            }
             fault = service.until_stuck() => Err(fault.into()),
         }
     })

@@ -18,6 +18,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{debug, info, warn};
 use waljet_config::Settings;
@@ -60,6 +61,8 @@ pub(super) struct ServeCycle<'a> {
     has_lease: Cell<bool>,
     /// Whether this process writes its status to the database, for `waljet status` on other machines.
     publishes_status: Cell<bool>,
+    /// Notified when the user's command may connect to NATS.
+    admits_command: Notify,
 }
 
 /// The state of a process while it stands by.
@@ -109,6 +112,10 @@ impl Cycle for ServeCycle<'_> {
         })
     }
 
+    fn admits_command(&self) -> LocalBoxFuture<'_, ()> {
+        Box::pin(self.admits_command.notified())
+    }
+
     fn watch<'a>(
         &'a self,
         relay: &'a RelayService<'a>,
@@ -148,6 +155,7 @@ impl<'a> ServeCycle<'a> {
             location: context.base.location(),
             has_lease: Cell::new(false),
             publishes_status: Cell::new(false),
+            admits_command: Notify::new(),
         }
     }
 
@@ -177,7 +185,16 @@ impl<'a> ServeCycle<'a> {
         };
         let mut last_logged_code = None;
         views.set_idle(Idle::Filling(RefillProgress::default()));
+        let holds_command = match &standby_state.standby_stream {
+            Some(stream) => Box::pin(stream.mutes_consumers()).await.unwrap_or(false),
+            None => false,
+        };
         loop {
+            // A service declares its consumers when it starts, which must not happen while they are muted. So it starts
+            // after the takeover, unless the lease is still held when that of a killed process would have ended.
+            if !holds_command || standby_state.since.elapsed() > STORE_LEASE + RENEW_INTERVAL {
+                self.admits_command.notify_one();
+            }
             match Box::pin(self.poll_lease(&mut standby_state)).await {
                 Ok(Some(waited)) => return waited,
                 Ok(None) => {

@@ -30,8 +30,7 @@ impl Cache {
         lost: RangeInclusive<u64>,
         spare: Option<&StreamState>,
     ) -> Result<Option<u64>, Fault> {
-        let newest =
-            if self.has_history { self.start_of_newest_part(journal, originals, &lost).await? } else { *lost.end() };
+        let newest = self.start_of_newest_part(journal, originals, &lost).await?;
         // If only the newest part of the lost sequences fits, begin there. Otherwise only a full spare stream is cut,
         // down to its last message.
         let first = match spare {

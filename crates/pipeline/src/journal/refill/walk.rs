@@ -16,6 +16,7 @@ use super::{Attempt, RefillBlockReason, RefillPolicy};
 use crate::OutboundMessage;
 use crate::journal::page::shape;
 use crate::journal::publisher::RefillStep;
+use crate::journal::room::Room;
 use crate::journal::{Head, Journal, JournalEntry, JournalPage, JournalReader, Originals, PageSource, StreamState};
 
 /// The limits of a batch for the publisher, in messages and in bytes.
@@ -184,10 +185,12 @@ impl<'a> Walk<'a> {
         self.leave_empty_up_to(entry.sequence - 1);
         self.counts.events += 1;
         self.counts.different += u64::from(entry.shape != 0 && entry.shape != shape(&message));
-        if self.time.0 != entry.stored_at {
-            self.time = (entry.stored_at, headers::commit_time(entry.stored_at).unwrap_or_default());
+        if self.attempt.room == Room::AllHeaders {
+            if self.time.0 != entry.stored_at {
+                self.time = (entry.stored_at, headers::commit_time(entry.stored_at).unwrap_or_default());
+            }
+            message.headers = message.headers.with(headers::FIRST_STORED, &self.time.1);
         }
-        message.headers = message.headers.with(headers::FIRST_STORED, &self.time.1);
         self.batch_bytes += message.size();
         self.batch.push(RefillStep::Store(Arc::new(message)));
         self.queued_to = entry.sequence;

@@ -196,6 +196,14 @@ impl JournaledStream for Broker {
         })
     }
 
+    fn copy_to_end(&self, sequence: u64) -> Call<'_, Option<u64>> {
+        self.request(move |state| {
+            let Some(message) = state.stream.get(sequence as usize - 1).cloned() else { return Ok(None) };
+            state.stream.push(message);
+            Ok(Some(state.stream.len() as u64))
+        })
+    }
+
     fn remove_fillers(&self) -> Call<'_, ()> {
         self.request(|_| Ok(()))
     }

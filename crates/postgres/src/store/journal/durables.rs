@@ -22,6 +22,23 @@ impl JournalTable {
         Ok(rows.first().and_then(|row| optional(row, "durable_consumers")))
     }
 
+    /// Returns for how many seconds after the record was written the relay went on storing events. `None` if the record
+    /// has no time. The checkpoint's own time would not do: it also advances while no event is stored.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the connection.
+    pub async fn durable_consumers_lag(&self) -> Result<Option<i64>, Fault> {
+        let sql = format!(
+            "SELECT extract(epoch FROM (SELECT p.stored_at FROM waljet.journal_page p \
+                 WHERE p.slot = j.slot AND p.stored_at IS NOT NULL ORDER BY p.last_sequence DESC LIMIT 1) \
+             - j.durable_consumers_at)::bigint AS lag FROM waljet.journal j WHERE j.slot = {}",
+            self.slot
+        );
+        let rows = self.rows("read the age of the recorded consumers", &sql).await?;
+        Ok(rows.first().and_then(|row| optional(row, "lag")?.parse().ok()))
+    }
+
     /// Replaces the record with the consumers of the stream that was created at `stream_created`.
     ///
     /// Returns `false`, and keeps the old record, if the relay's checkpoint says that events are missing, or belongs to
@@ -32,7 +49,8 @@ impl JournalTable {
     /// Any fault of the connection.
     pub async fn store_durable_consumers(&self, json: &str, stream_created: &str) -> Result<bool, Fault> {
         let sql = format!(
-            "UPDATE waljet.journal j SET durable_consumers = {} FROM waljet.checkpoint c \
+            "UPDATE waljet.journal j SET durable_consumers = {}, durable_consumers_at = now() \
+             FROM waljet.checkpoint c \
              WHERE j.slot = {} AND c.slot = j.slot AND c.gap IS NULL AND c.stream_created = {} RETURNING true",
             ascii_json_literal(json),
             self.slot,
