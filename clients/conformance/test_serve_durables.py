@@ -11,6 +11,7 @@ from typing import Any
 
 import nats
 import pytest
+from nats.js.api import ConsumerConfig, DeliverPolicy
 from rig.process import wait_for
 from rig.serve import Installation, Instance, installed
 from rig.servers import program
@@ -179,9 +180,10 @@ def test_a_graceful_stop_records_a_new_consumer_and_its_last_acknowledgement(sho
     assert "billing" not in request(restart(shop, serve), "CONSUMER.NAMES.OUTBOX")["consumers"]
 
 
-def test_the_subscriber_of_a_standby_gets_only_what_the_leader_has_left(shop: Installation) -> None:
+@pytest.mark.parametrize("policy", ["all", "new"])
+def test_the_subscriber_of_a_standby_gets_only_what_the_leader_has_left(shop: Installation, policy: str) -> None:
     serve = lead(shop.serve(()))
-    declare(serve, BILLING)
+    declare(serve, BILLING | {"deliver_policy": policy})
     place(shop, 10)
     wait_for("the consumer", lambda: "billing" in recorded(shop))
     standby = shop.serve(("--", "sh", "-c", 'printf %s "$NATS_URL" >url; exec sleep 600'))
@@ -190,7 +192,8 @@ def test_the_subscriber_of_a_standby_gets_only_what_the_leader_has_left(shop: In
 
     async def subscribe_and_deploy() -> list[int]:
         async with await nats.connect(str(url)) as client:
-            subscription = await client.jetstream().pull_subscribe("outbox.>", durable="billing")
+            config = ConsumerConfig(deliver_policy=DeliverPolicy(policy))
+            subscription = await client.jetstream().pull_subscribe("outbox.>", durable="billing", config=config)
             first = asyncio.create_task(subscription.fetch(1, timeout=120))
             await asyncio.to_thread(place, shop, 10)
             await asyncio.to_thread(receive, serve, 15)
@@ -210,19 +213,9 @@ def test_a_standby_replaces_a_store_that_begins_after_a_new_consumer(shop: Insta
     assert receive(lead(standby), 2) == [6, 7]
 
 
-def test_a_consumer_that_nats_cannot_move_skips_nothing(shop: Installation) -> None:
-    serve = lead(shop.serve(()))
-    place(shop, 10)
-    declare(serve, BILLING | {"deliver_policy": "new"})
-    place(shop, 5)
-    assert receive(serve, 2) == [11, 12]
-    serve = restart(shop, restart(shop, serve))
-    assert info(serve)["config"]["deliver_policy"] == "new"
-    assert receive(serve, 3) == [13, 14, 15]
-
-
-def test_no_consumer_skips_an_event_on_an_old_server(shop: Installation) -> None:
-    shop.variables["PATH"] = f"{program('WALJET_OLD_NATS_SERVER').parent}:/usr/bin:/bin"
+@pytest.mark.parametrize("server", ["WALJET_NATS_SERVER", "WALJET_OLD_NATS_SERVER"])
+def test_each_kind_of_consumer_continues_at_its_position_on_any_server(shop: Installation, server: str) -> None:
+    shop.variables["PATH"] = f"{program(server).parent}:/usr/bin:/bin"
 
     def start() -> Instance:
         serve = shop.serve(())
@@ -230,23 +223,41 @@ def test_no_consumer_skips_an_event_on_an_old_server(shop: Installation) -> None
         return serve
 
     serve = start()
-    positions = {"billing": 20, "audit": 300, "newest": 30, "named": 40}
+    positions = {"billing": 20, "audit": 300, "newest": 30, "last": 1200, "each": 30, "named": 40}
     declare(serve, BILLING)
     declare(serve, BILLING | {"durable_name": "audit", "filter_subject": "outbox.order.>"})
     declare(serve, BILLING | {"durable_name": "newest", "deliver_policy": "new"})
+    declare(serve, BILLING | {"durable_name": "last", "deliver_policy": "last"})
+    per_subject = {"deliver_policy": "last_per_subject", "filter_subject": "outbox.>"}
+    declare(serve, BILLING | {"durable_name": "each"} | per_subject)
     named = {"name": "named", "inactive_threshold": 3600 * 10**9}
     declare(serve, named | {"ack_policy": "explicit", "max_ack_pending": 5000})
+    declare(serve, BILLING | {"durable_name": "pushed", "deliver_policy": "new", "deliver_subject": "pushed"})
     place(shop, 1200)
     for name, position in positions.items():
         receive(serve, position, name)
-    wait_for("the positions", lambda: recorded(shop) == positions)
+
+    async def receive_pushed(count: int) -> list[int]:
+        sequences = []
+        async with await nats.connect(serve.nats_url()) as client:
+            subscription = await client.subscribe("pushed")
+            for _ in range(count):
+                message = await subscription.next_msg(timeout=60)
+                await message.ack_sync(timeout=60)
+                sequences.append(message.metadata.sequence.stream)
+        return sequences
+
+    asyncio.run(receive_pushed(1200))
+    wait_for("the positions", lambda: recorded(shop) == positions | {"pushed": 1200})
+    settings = {name: info(serve, name)["config"] for name in positions}
     for _ in range(2):
         assert serve.stop() == 0
         serve = start()
     place(shop, 5)
-    # This server cannot set a position, so all begin with the slowest one.
-    for name in positions:
-        assert receive(serve, 1185, name) == list(range(21, 1206)), name
+    for name, position in positions.items():
+        assert info(serve, name)["config"] == settings[name]
+        assert receive(serve, 1205 - position, name) == list(range(position + 1, 1206)), name
+    assert asyncio.run(receive_pushed(1)) == [1201]
 
 
 def test_a_position_is_raised_only_past_events_that_the_consumer_does_not_want(shop: Installation) -> None:

@@ -35,15 +35,23 @@ pub fn forecast(config: &RelayOptions, outlook: Outlook) -> Call<'_, Result<Vec<
     })
 }
 
-/// Names the recorded consumers that a repair cannot position, so that they would receive acknowledged events again.
-pub fn unpositioned(config: &RelayOptions, keeps_sequences: bool) -> Call<'_, Result<Vec<String>, Fault>> {
+/// Names the recorded consumers that would receive acknowledged events again if the lost events got these sequences.
+/// If the journal or the stream does not allow them, it assumes the best that is possible.
+pub fn unpositioned(config: &RelayOptions, sequences: Sequences) -> Call<'_, Result<Vec<String>, Fault>> {
     Box::pin(async move {
+        let keeps_sequences = sequences == Sequences::Old;
         // The refill of the built-in store can position any consumer.
         if config.has_own_broker && keeps_sequences {
             return Ok(Vec::new());
         }
-        let reports = forecast(config, Outlook::of_stream(keeps_sequences)).await?;
-        Ok(reports.into_iter().filter(|report| report.obstacle.is_some()).map(|report| report.name).collect())
+        let Some(mut survey) = Survey::take(config, Outlook::of_stream(keeps_sequences)).await? else {
+            return Ok(Vec::new());
+        };
+        if sequences == Sequences::Unknown && survey.loss.sequences != Sequences::Consumed {
+            survey.loss.sequences = sequences;
+        }
+        let reports = survey.record.consumers.iter().filter_map(|(name, lost)| survey.report(name, lost));
+        Ok(reports.filter(|report| report.obstacle.is_some()).map(|report| report.name).collect())
     })
 }
 

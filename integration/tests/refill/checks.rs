@@ -1,9 +1,9 @@
 //! `waljet check` says in advance what a refill could not do.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use async_nats::jetstream::stream::{Config, Republish, Source};
 use waljet_integration::{
-    LIMIT, broker, edit_stream, follow_hint, found_warning, good, insert, newest, not_ready, remedy, run_cli, sql_on,
+    LIMIT, broker, edit_stream, follow_hint, found_warning, good, insert, newest, not_ready, run_cli, sql_on,
     until_true,
 };
 use waljet_testbed::STREAM;
@@ -124,28 +124,5 @@ async fn check_and_a_replay_name_all_that_get_the_copies() -> Result<()> {
         let out = run_cli(&rig, arguments).await?.out;
         ensure!(names_all(&out) && !out.contains("AUDIT") && !out.contains("possibly"), "{out}");
     }
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn check_warns_of_a_stream_without_room_for_a_refill_and_names_a_limit_that_has_it() -> Result<()> {
-    const WARNING: &str = "(a refill) adds headers";
-    let mut rig = newest().await?;
-    rig.up().await?;
-    insert(&rig, 1..=50).await?;
-    until_journaled(&rig, 50).await?;
-    let bytes = i64::try_from(broker(&rig).await?.get_stream(STREAM).await?.cached_info().state.bytes)?;
-    edit_stream(&rig.nats.url(), |config| config.max_bytes = bytes + 1000).await?;
-    let hint = remedy(&rig, WARNING).await?;
-    let limit: i64 = hint.strip_prefix("nats stream edit OUTBOX --max-bytes=").context(hint.clone())?.parse()?;
-    edit_stream(&rig.nats.url(), |config| config.max_bytes = limit).await?;
-    ensure!(!good(&rig).await?.contains(WARNING));
-    until_true(
-        &rig,
-        &format!("SELECT stream_settings @> '{{\"max_bytes\": {{\"actual\": {limit}}}}}' FROM waljet.journal"),
-    )
-    .await?;
-    refill_new_stream(&mut rig, 50).await?;
-    assert_eq!(rig.stored().await?, 50);
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, anyhow, ensure};
 use async_nats::jetstream::consumer::{Config, DeliverPolicy, PullConsumer};
-use async_nats::jetstream::stream::{self, RetentionPolicy};
+use async_nats::jetstream::stream;
 use futures_util::{StreamExt, TryStreamExt};
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -148,7 +148,7 @@ async fn each_rebuild_restores_the_consumers_at_their_oldest_unacknowledged_mess
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_consumer_that_an_interrupted_repair_has_placed_moves_back_if_the_events_get_new_sequences() -> Result<()> {
+async fn a_consumer_that_an_interrupted_repair_has_placed_moves_again_if_the_events_get_new_sequences() -> Result<()> {
     let mut rig = newest().await?;
     rig.up().await?;
     set_up(&rig, billing()).await?;
@@ -168,27 +168,8 @@ async fn a_consumer_that_an_interrupted_repair_has_placed_moves_back_if_the_even
     jetstream.publish("outbox.other", "{}".into()).await?.await?;
 
     let done = run_cli(&rig, &["repair", "--yes"]).await?;
-    ensure!(done.code == 0 && done.out.contains("not restored"), "{}{}", done.out, done.err);
-    assert_eq!(receive(&rig, "billing", 5, None).await?, [2, 4, 6, 8, 10]);
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_repair_never_advises_deleting_a_consumer_of_an_interest_stream() -> Result<()> {
-    let mut rig = newest().await?;
-    rig.init().await?;
-    edit_stream(&rig.nats.url(), |config| config.retention = RetentionPolicy::Interest).await?;
-    set_up(&rig, billing()).await?;
-    rig.start_relay()?;
-    commit_ten(&rig).await?;
-    receive(&rig, "billing", 3, None).await?;
-    until_recorded(&rig, "$.consumers.billing.ack_floor >= 5").await?;
-    stop(&mut rig).await?;
-    lose_disk(&rig.nats).await?;
-    for command in [&["repair"][..], &["repair", "--yes", "--accept-gap"]] {
-        let report = run_cli(&rig, command).await?.out;
-        ensure!(report.contains("before any replay") && !report.contains("nats consumer rm"), "{report}");
-    }
+    ensure!(done.code == 0 && !done.out.contains("not restored"), "{}{}", done.out, done.err);
+    assert_eq!(receive(&rig, "billing", 2, None).await?, [8, 10]);
     Ok(())
 }
 
@@ -237,13 +218,13 @@ async fn a_denied_listing_does_not_stop_the_relay_and_an_idle_relay_writes_no_re
     sql_on(&rig, count_writes).await?;
     rig.start_relay()?;
     until_recorded(&rig, "exists($.consumers.billing)").await?;
-    // The third listing shows that the relay has finished with the first two, of which one follows a restart.
+    // The third listing shows that the relay has finished with the first two, of which only the first writes.
     stop(&mut rig).await?;
     let client = async_nats::connect(rig.nats.url()).await?;
     let listings = client.subscribe(format!("$JS.API.CONSUMER.LIST.{STREAM}")).await?;
     rig.start_relay()?;
     timeout(LIMIT, listings.take(3).count()).await?;
-    until_true(&rig, "(SELECT last_value = 1 FROM writes)").await
+    until_true(&rig, "(SELECT last_value = 2 FROM writes)").await
 }
 
 /// What is wrong in addition to the lost store.

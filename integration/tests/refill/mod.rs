@@ -19,6 +19,7 @@ mod repair;
 mod rows;
 mod settings;
 mod shop;
+mod subscribers;
 mod team_stream;
 mod whole_machine;
 mod without_notes;

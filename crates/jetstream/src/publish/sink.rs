@@ -67,7 +67,7 @@ impl Sink for JetStreamSink {
 
     fn omit_fencing_header(&mut self) {
         self.publisher.shared = true;
-        self.modes.shared_fallback = Some(waljet_pipeline::PublisherMode::Serial);
+        self.modes.shared_fallback = Some(PublisherMode::Serial);
     }
 
     async fn send(&mut self, token: u64, message: &Arc<OutboundMessage>, placement: Placement) -> Result<(), Fault> {

@@ -36,7 +36,6 @@ use super::servers::running_relay;
 use super::{Repair, RepairRequest, StepKind, names};
 use crate::admission::{Applicant, admit};
 use crate::error::MAY_BE_COPY;
-use crate::problem::explain_read_failure;
 use crate::streams::Streams;
 use crate::{copy, served};
 

@@ -29,8 +29,8 @@ use super::{
     Cache, Copies, Head, Journal, JournalChange, JournalReader, JournaledStream, Originals, Remains, StreamState,
     removals,
 };
-use crate::error::REFILL;
 use crate::Sink;
+use crate::error::REFILL;
 
 /// How many batches of messages can wait for the publisher.
 const BATCHES: usize = 8;

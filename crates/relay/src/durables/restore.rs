@@ -15,8 +15,8 @@ use waljet_jetstream::{ConsumerReport, PARKED, RecordedConsumer};
 use waljet_job::now;
 use waljet_pipeline::error::REFILL;
 use waljet_pipeline::journal::{
-    JournaledStream, Obstacle, Originals, Placement, Refill, RefillProgress, Republication, Sequences, StreamState,
-    foreign_subjects, place,
+    Obstacle, Originals, Placement, Refill, RefillProgress, Republication, Sequences, StreamState, foreign_subjects,
+    place,
 };
 use waljet_pipeline::{Sink, log_fault};
 use waljet_postgres::sql::quote_literal;
