@@ -103,7 +103,7 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
             let summary = preflight.summary(false, |name| with.command(name));
             return Ok(OperationOutcome::of(Checks { results, summary }).shows_fault(true));
         }
-        preflight.compare_checkpoint(&config.relay).await;
+        preflight.add_diagnosis(&config.relay).await;
         // The built-in NATS server of a `waljet serve` that runs elsewhere cannot be checked from here.
         let mut is_running = false;
         if config.servers.is_store_elsewhere {

@@ -39,7 +39,7 @@ use waljet_postgres::error::{COLUMN_MISSING, TABLE_MISSING};
 use waljet_postgres::existing_slot::{self, Configured};
 use waljet_postgres::installation::Installation;
 use waljet_postgres::{ConnectOptions, SourceOptions, TableName, TableSample, event_tables, outbox_tables};
-use waljet_relay::{RelayOptions, gap};
+use waljet_relay::{RelayOptions, observe};
 
 use self::columns::Essentials;
 pub(crate) use self::compare::MessageComparison;
@@ -116,7 +116,7 @@ pub fn detect<'a>(choice: &'a Choice, named: &'a [TableName]) -> Job<'a, Operati
             // Look for another relay's events only if the sample suggests any. In a stream without events of
             // waljet, that search would read thousands of messages for nothing.
             let may_conflict = samples.iter().any(|of| of.stream.name == existing.name && of.may_have_waljet_events());
-            if may_conflict && let Some(conflict) = gap::other_clusters_events(&proposed).await {
+            if may_conflict && let Some(conflict) = observe::other_databases_events(&proposed).await {
                 let what = format!("{} [{}]", conflict.message, conflict.code);
                 lines.push(format!("warning: the relay would not start: {what}; give it subjects of its own"));
                 let doubt = format!("The relay would not start: {what}. Give it subjects that no other relay uses.");

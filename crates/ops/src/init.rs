@@ -41,7 +41,7 @@ use waljet_postgres::{
     standby,
 };
 use waljet_relay::retention::cleans_up;
-use waljet_relay::{CheckpointStore, DeadLetterStore, RelayOptions, gap, takeover};
+use waljet_relay::{CheckpointStore, DeadLetterStore, RelayOptions, observe, takeover};
 
 pub use self::backfill::backfill;
 pub use self::can_start::has_invalidated_slot;
@@ -272,7 +272,7 @@ pub async fn is_relay_complete(relay: &RelayOptions) -> Result<bool, Fault> {
     Ok(relay.checkpoint.store == CheckpointStore::Postgres
         && relay.dead_letter_store == DeadLetterStore::Postgres
         && relay.outbox.message_prefix.is_none()
-        && (relay.has_own_broker || gap::last_stored(relay).await.is_ok())
+        && (relay.has_own_broker || observe::last_stored(relay).await.is_ok())
         && is_complete(&relay.source).await?)
 }
 

@@ -122,6 +122,9 @@ pub struct Repair {
     /// Whether a refill is pending, so that the gaps of consumers and webhooks cannot be assessed yet.
     #[serde(skip)]
     pub awaits_refill: bool,
+    /// Whether the plan says that the lost events get their old sequences. The steps must then do just that.
+    #[serde(skip)]
+    pub keeps_sequences: bool,
     /// Whether the lost events are restored at different sequences than before.
     #[serde(skip)]
     uses_new_sequences: bool,
@@ -236,7 +239,14 @@ impl Repair {
                 )
             })
         };
-        let exit = if has_steps_left || !faults.is_empty() { Exit::Gap } else { Exit::Done };
+        let has_harmed = self.losses.loses_events || self.needs_service_changes() || self.loses_consumers;
+        let exit = if has_steps_left || !faults.is_empty() {
+            Exit::Gap
+        } else if has_harmed && request.effect.is_confirmed() && !request.accepts_gap {
+            Exit::CheckFault
+        } else {
+            Exit::Done
+        };
         let notes =
             [request.is_original.then_some(AFTER_RESTORE), self.may_repeat_timers.then_some(TIMERS_AFTER_RESTORE)];
         OperationOutcome {

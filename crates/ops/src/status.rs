@@ -22,10 +22,11 @@ use waljet_fault::{Check, Fault, Finding, Hint, Remedy, hint};
 use waljet_jetstream::ModeChoice;
 use waljet_jetstream::error::UNREACHABLE;
 use waljet_job::Exit;
+use waljet_pipeline::diagnosis::{Fact, diagnose};
 use waljet_pipeline::poll::LeaseStore;
-use waljet_postgres::error::SLOT_MISSING;
 use waljet_postgres::{CatchUpLock, PolledDatabase, SlotState, risks, slot};
-use waljet_relay::{RelayOptions, checkpoint, gap, journal};
+use waljet_relay::RelayOptions;
+use waljet_relay::observe::{Depth, add_holes, observe};
 
 use crate::consumers::causes::{DEAD_LETTERS, RETRYING};
 use crate::consumers::failed_events::{FailedEventKind, FailedEventLister};
@@ -304,22 +305,19 @@ pub fn relay_status(config: &Config) -> Operation<'_, StatusReport> {
             Err(why) if config.servers.is_store_elsewhere => return Ok(Box::pin(without_serve(config, &why)).await),
             Err(why) => why,
         };
-        let (servers, blocker, gap, stream_loss, stored, holes) = tokio::join!(
+        let read_facts = async {
+            let mut facts = observe(&config.relay, Depth::Losses).await;
+            (add_holes(&config.relay, &mut facts).await, facts)
+        };
+        let (servers, blocker, (holes, facts)) = tokio::join!(
             ask_servers(&config.relay, stream_state(&config.relay)),
             blocking_session(&config.relay),
-            gap::pending(&config.relay),
-            gap::stream_loss(&config.relay),
-            checkpoint::load(&config.relay),
-            journal::holes(&config.relay)
+            read_facts
         );
         let FromServers { answer, no_relay_problem, faults } = servers;
 
-        // If the checkpoint cannot be read, a missing slot is no proof of a gap: the slot may never have existed,
-        // because the relay polls, or because the stream's events come from another relay.
-        let is_checkpoint_hidden = stored.as_ref().is_err_and(|fault| fault.remedy == Remedy::Grant);
-        let gap = gap.filter(|gap| !(is_checkpoint_hidden && gap.code == SLOT_MISSING));
-        let mut problems = Vec::from_iter(gap.or(stream_loss).map(gap_problem));
-        problems.extend(holes.iter().flatten().map(overview::of_holes));
+        let mut problems = Vec::from_iter(diagnose(&facts).into_gap().map(gap_problem));
+        problems.extend(holes.as_ref().map(overview::of_holes));
         let has_gap = !problems.is_empty();
         let ready = (blocker.is_some() || no_relay_problem.is_some()).then_some(false);
         // A relay would only stop at the gap again, so do not advise starting it yet.
@@ -331,12 +329,12 @@ pub fn relay_status(config: &Config) -> Operation<'_, StatusReport> {
         }
 
         // Without a checkpoint and without NATS, this is probably a new installation.
-        let is_new = matches!(stored, Ok(None)) && faults.iter().any(|fault| fault.code == UNREACHABLE);
+        let is_new = matches!(facts.checkpoint, Fact::Absent) && faults.iter().any(|fault| fault.code == UNREACHABLE);
         let new = is_new.then_some("no relay has a checkpoint here yet; waljet serve starts a NATS server of its own");
         // If the role may not read the checkpoint or the holes, say that this status cannot rule out a gap.
-        let read_faults = stored.err().into_iter().chain(holes.err());
-        for Fault { message, advice: hint, .. } in read_faults.filter(|fault| fault.remedy == Remedy::Grant) {
-            let what = format!("gaps cannot be seen: {message}");
+        let read_faults = facts.checkpoint.fault().into_iter().chain(facts.holes.fault());
+        for Fault { message, advice, .. } in read_faults.filter(|fault| fault.remedy == Remedy::Grant) {
+            let (what, hint) = (format!("gaps cannot be seen: {message}"), advice.clone());
             problems
                 .push(Problem { hint, ..Problem::new(SystemPart::Relay, "", Condition::Unknown, "not seen", what) });
         }

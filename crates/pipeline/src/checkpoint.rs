@@ -11,7 +11,7 @@ use std::future::{Future, ready};
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
 
-use crate::diagnosis::{Cause, StoredGap};
+use crate::diagnosis::stored_gap::{Cause, StoredGap};
 use crate::{Confirmed, LastCommit, StreamMark, Visible, pending_gap};
 
 /// Up to which position all events are stored, and in which stream.

@@ -332,7 +332,8 @@ pub const CODES: &[(Code, &str)] = &[
         "NATS has lost messages, and the relay did not restore them automatically. The message says why. Usually the \
          stream was recreated, or the outbox rows of some lost events were deleted. In those cases, run `waljet repair \
          --yes` to allow the restore. In the other cases, the same command republishes the lost events at new \
-         sequences. See [Repair](recovery.md#the-repair-command).",
+         sequences. If the message names a durable consumer, that consumer would receive acknowledged events again, \
+         so stop its service, and read the dry run first. See [Repair](recovery.md#the-repair-command).",
     ),
     (
         POSITION_UNCLEAR,

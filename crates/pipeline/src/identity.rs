@@ -5,6 +5,9 @@ use std::str::FromStr;
 
 use waljet_event::{History, Lsn, Position, Timestamp};
 
+/// A polling relay stores this marker in its checkpoint instead of the publication's settings.
+pub const POLLED: &str = "poll";
+
 /// Up to which position everything is stored, with the history that the position belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Confirmed {

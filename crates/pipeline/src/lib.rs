@@ -20,9 +20,10 @@
 //!    recent WAL for replays.
 //!
 //! In addition, the [`journal`] notes the sequence of each event, and refills a stream that has lost messages.
-//! [`recovery`] decides what a catch-up (publishing missing events from the tables), a backfill and an automatic repair
-//! publish, and what happens to the slot. [`clean_up`] decides whether stored rows may be deleted. [`poll`] is the
-//! source for a database without a slot.
+//! [`diagnosis`] finds out what is damaged, and plans its repair. [`recovery`] has the main loop that executes the
+//! plan, and decides what a catch-up (publishing missing events from the tables) and a backfill publish, and what
+//! happens to the slot. [`clean_up`] decides whether stored rows may be deleted. [`poll`] is the source for a database
+//! without a slot.
 //!
 //! The invariants:
 //!
@@ -74,7 +75,6 @@ pub use dead_letter::{
     DeadLetter, DeadLetterOptions, DeadLetterOrder, DeadLetterOutcome, DeadLetterState, DeadLetters, KnownDeadLetters,
     NoDeadLetters, OpenDeadLetter,
 };
-pub use delivery::history::database_went_back;
 pub use delivery::replay::{
     EventPositions, PublishedEvents, ReplaySelection, Republish, Survey, SurveyedEvent, survey,
 };
@@ -83,7 +83,8 @@ pub use delivery::run::{Pipeline, PipelineParts, Stopped};
 pub(crate) use delivery::transaction::RefusedEvent;
 pub use delivery::transaction::{Assembler, AssemblerStep, Operation};
 pub use delivery::window::{DEFAULT_MAX_EVENTS, WindowOptions};
-pub use diagnosis::{BrokerView, StoredEvent, StreamMark, StreamSample, compare_stream, pending_gap};
+pub use diagnosis::gap::database_went_back;
+pub use diagnosis::{BrokerView, StoredEvent, StreamMark, StreamSample, pending_gap};
 pub use id_digest::{IdDigest, KnownRows};
 pub use identity::{Confirmed, Identity, LastCommit, Resume};
 pub use message::column_template::{ColumnTemplate, ColumnTemplateError, HeaderTemplate};

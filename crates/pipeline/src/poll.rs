@@ -24,8 +24,10 @@ mod start;
 
 pub use reader::PollOptions;
 pub use servers::{
-    LEASE, LeaseClaim, LeaseStore, POLLED, Range, Round, RoundRecording, RowPage, Section, StreamStateReader, Tables,
-    Wanted, keep_lease,
+    LEASE, LeaseClaim, LeaseStore, Range, Round, RoundRecording, RowPage, Section, StreamStateReader, Tables, Wanted,
+    keep_lease,
 };
 pub use source::{PollCheckpoints, PollSource};
-pub use start::{compare_checkpoint, never_started};
+pub use start::never_started;
+
+pub use crate::identity::POLLED;

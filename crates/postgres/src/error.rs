@@ -5,14 +5,10 @@
 
 use std::{fmt, io};
 
-use waljet_event::History;
-use waljet_fault::Remedy::CatchUp;
-use waljet_fault::{Code, Fault, Hint, hint};
-pub(crate) use waljet_pipeline::diagnosis::{other_cluster, slot_moved};
+use waljet_fault::{Code, Fault, Hint};
 pub use waljet_pipeline::error::{
     CATCH_UP, PUBLICATION_MISSING, SLOT_ACTIVE, SLOT_INVALIDATED, SLOT_MISSING, SLOT_MOVED, WAL_BEHIND, WAL_REMOVED,
 };
-use waljet_pipeline::{Confirmed, Identity};
 pub(crate) use waljet_schema::SCHEMA_NEWER;
 pub use waljet_schema::SCHEMA_OLDER;
 
@@ -504,19 +500,6 @@ pub(crate) fn exposed_password() -> Fault {
 
 /// Returns the fault for a confirmed LSN that the server's WAL does not contain, as after a restore.
 #[must_use]
-pub(crate) fn wal_behind(confirmed: Confirmed, server: &Identity) -> Fault {
-    let Confirmed { history, lsn } = confirmed;
-    let Identity { history: History { timeline, .. }, wal_end, .. } = server;
-    let message = format!(
-        "{lsn} was confirmed on timeline {}, but the server is on timeline {timeline} with WAL up to {wal_end}: it was \
-         restored, or lost WAL in a failover",
-        history.timeline
-    );
-    Fault::new(WAL_BEHIND, message)
-        .hint(hint!("run {} to publish the events that the database has and the stream lacks", CatchUp))
-        .asking_for(CatchUp)
-}
-
 /// Returns the fault for a connection option that is not valid.
 pub(crate) fn invalid(message: impl Into<String>) -> Fault {
     Fault::new(CONNECT_OPTIONS, message)

@@ -74,7 +74,7 @@ pub use setup::install::{
     SCHEMA_CHECK, StepOutcome, StepResult, outdated_parts, owner_below_superuser, ownership_warning, upgrade_part,
 };
 pub use setup::message_limit::note_message_limit;
-pub use setup::polling::{give_up_deleting, polling_faults, polling_gap};
+pub use setup::polling::{give_up_deleting, polling_faults};
 pub use setup::provision::{ProvisionOptions, ProvisionTable, init, plan};
 pub use setup::publication::{are_same_tables, columns};
 pub use setup::slot::{Failover, SlotLifetime, SlotState};

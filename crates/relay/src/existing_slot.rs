@@ -14,7 +14,7 @@ use waljet_postgres::error::PUBLICATION_MISSING;
 use waljet_postgres::existing_slot::{Configured, ExistingSlot, inspect};
 use waljet_postgres::{SourceOptions, unread_events};
 
-use crate::{Call, CheckpointStore, RelayOptions, checkpoint, gap};
+use crate::{Call, CheckpointStore, RelayOptions, checkpoint, observe};
 
 /// Returns the hint for a slot that cannot send its events: recreate it, and backfill from the table.
 pub fn recreate_slot_hint() -> Hint {
@@ -48,7 +48,7 @@ pub fn assess_slot(relay: &RelayOptions) -> Call<'_, Result<SlotDecision, Fault>
         let (has_run, known_fingerprint) = match checkpoint::load_as_owner(relay).await {
             Ok(Some(stored)) => (true, stored.publication),
             Ok(None) if relay.checkpoint.store == CheckpointStore::None => {
-                (matches!(gap::last_stored(relay).await, Ok(Some(_))), None)
+                (matches!(observe::last_stored(relay).await, Ok(Some(_))), None)
             }
             Ok(None) => (false, None),
             // The role of `init` may lack the privilege to read the checkpoint. So assume that a relay has run, unless

@@ -16,6 +16,7 @@ mod expiry;
 mod loss;
 mod originals;
 pub(crate) mod refill;
+mod retained;
 mod rows;
 mod spare;
 
@@ -37,6 +38,7 @@ pub use self::expiry::Expiry;
 pub use self::loss::{Restore, floor, foreign_messages, how_to_restore, is_stream_replaced};
 pub(crate) use self::loss::{count_lost_events, detect_lost_tail};
 pub(crate) use self::originals::OriginalMessages;
+use self::retained::RetainedWal;
 pub(crate) use self::rows::Tables;
 pub use self::spare::{Filled, StandbyStream};
 use crate::{Call, RelayOptions, RetentionMode, checkpoint};
@@ -139,8 +141,8 @@ pub fn accept_holes(config: &RelayOptions) -> Call<'_, Result<(), Fault>> {
     })
 }
 
-/// Counts the events after the sequence `after` whose outbox rows are gone, so that a repair could not restore them.
-/// `None` if the journal does not cover all published events, so that they cannot be counted.
+/// Counts the events after the sequence `after` that neither the outbox nor the retained WAL has, so that a repair
+/// could not restore them. `None` if the journal does not cover all published events, so that they cannot be counted.
 pub fn without_rows(config: &RelayOptions, after: u64) -> Call<'_, Result<Option<u64>, Fault>> {
     Box::pin(async move {
         let Some(journal) = table(config, None) else { return Ok(None) };
@@ -149,9 +151,10 @@ pub fn without_rows(config: &RelayOptions, after: u64) -> Call<'_, Result<Option
             return Ok(None);
         }
         let mut reader = JournalReader::new(&journal, None, head.floor.max(after + 1)..=head.end);
-        let (mut tables, mut count) = (Tables::new(config), 0);
+        let (mut tables, wal, mut count) = (Tables::new(config), RetainedWal::find(config).await?, 0);
         while let Some(mut entries) = reader.next_entries().await? {
             entries.retain(|entry| entry.origin == EntryOrigin::Row && !head.is_deleted(entry.sequence));
+            entries.retain(|entry| !wal.as_ref().is_some_and(|wal| wal.has(entry)));
             count += tables.exist(&entries).await?.into_iter().filter(|exists| !exists).count() as u64;
         }
         Ok(Some(count + reader.unknown()))

@@ -6,15 +6,17 @@
 
 use waljet_fault::{Action, Check, Code, Fault, Finding, Hint, Remedy, hint};
 use waljet_jetstream::error::STREAM_MISSING;
-use waljet_pipeline::error::{CHECKPOINT_MISSING, DEAD_LETTERS_MISSING, SAME_ID};
+use waljet_pipeline::diagnosis::{Authority, Diagnosis, Flags, Step, Verdict, diagnose, plan};
+use waljet_pipeline::error::{CHECKPOINT_MISSING, DEAD_LETTERS_MISSING, SAME_ID, SLOT_INVALIDATED};
 use waljet_postgres::error::{PRIVILEGE, PUBLICATION_MISSING, SCHEMA_OLDER, SLOT_MISSING, TABLE_MISSING};
 use waljet_postgres::{CLEAN_UP, SCHEMA_CHECK, SharedConnection, SharedControlConnection, TableName, check_clean_up};
 
 use crate::checkpoint::RelayCheckpointStore;
 use crate::dead_letters::RelayDeadLetters;
+use crate::observe::{Depth, add_restoration, observe};
 use crate::retention::cleans_up;
 use crate::{Call, CheckpointStore, DeadLetterStore, RelayOptions};
-use crate::{existing_slot, gap, journal};
+use crate::{existing_slot, journal};
 
 /// The codes for missing objects that `waljet init` creates.
 const MADE_BY_INIT: [Code; 6] =
@@ -64,26 +66,41 @@ impl Preflight {
             nats.retain(|check| !config.has_own_broker || !matches!(check.finding, Finding::Warning { .. }));
             existing_slot::correct_advice(config, &mut postgres).await;
             hint_at_init(&mut postgres);
-            gap::mark_lost_slot(config, &mut postgres).await;
-            gap::mark_lost_stream(config, &mut nats).await;
+            Box::pin(explain_missing(config, &mut postgres, &mut nats)).await;
             let strict = downgrade_to_warnings(&mut postgres);
             Self { postgres, nats, deliver: Vec::new(), strict }
         })
     }
 
-    /// Compares the slot with the stored checkpoint, for `waljet check`; a relay does so when it starts. Also turns the
-    /// warnings that are listed in `strict` back into faults.
-    pub async fn compare_checkpoint(&mut self, config: &RelayOptions) {
+    /// Adds the gaps that a relay would find when it starts, for `waljet check`. Also turns the warnings in `strict`
+    /// back into faults.
+    pub async fn add_diagnosis(&mut self, config: &RelayOptions) {
         for check in self.strict.drain(..) {
             if let Some(downgraded) = self.postgres.iter_mut().find(|other| other.name == check.name) {
                 *downgraded = check;
             }
         }
-        if let Some(fault) = gap::find(config).await {
-            self.postgres.push(Check::fault("gap", fault));
-        } else if let Some(fault) = gap::other_clusters_events(config).await {
-            self.nats.push(Check::fault("stream events", fault));
+        let mut facts = observe(config, Depth::Losses).await;
+        if diagnose(&facts).stream.fault().is_some() {
+            Box::pin(add_restoration(config, &mut facts)).await;
         }
+        let diagnosis = diagnose(&facts);
+        let authority = if config.catches_up { Authority::Setting } else { Authority::Nobody };
+        let steps = plan(&diagnosis, Flags { authority, ..Flags::default() }).steps;
+        let is_refilled = diagnosis.restoration.is_some() && steps == [Step::Refill];
+        let Diagnosis { database, source, stream, .. } = diagnosis;
+        for gap in [source, database].into_iter().filter_map(Verdict::into_fault) {
+            if find_fault(&mut self.postgres, &[gap.code]).is_none() {
+                self.postgres.push(Check::fault("gap", gap));
+            }
+        }
+        self.nats.extend(stream.into_fault().map(|gap| match is_refilled {
+            true => {
+                let hint = hint!("the relay restores the lost messages by itself: {}", Remedy::StartRelay);
+                Check::warning("stream events", format!("{} [{}]", gap.message, gap.code), hint)
+            }
+            false => Check::fault("stream events", gap),
+        }));
     }
 
     /// Returns all checks, each with the name of its server.
@@ -161,6 +178,41 @@ fn is_outdated(check: &Check) -> bool {
 
 fn is_outdated_relay(check: &Check) -> bool {
     check.name == SCHEMA_CHECK && is_outdated(check)
+}
+
+/// Tells a slot, a checkpoint or a stream that was lost from one that never existed, and corrects its fault.
+async fn explain_missing(config: &RelayOptions, postgres: &mut [Check], nats: &mut [Check]) {
+    let position: &[_] = if config.polls() { &[CHECKPOINT_MISSING] } else { &[SLOT_MISSING, SLOT_INVALIDATED] };
+    // With polling, a fault with a cause means that the tables are not set up for it yet.
+    let position = find_fault(postgres, position).filter(|fault| !config.polls() || fault.cause.is_none());
+    let stream = find_fault(nats, &[STREAM_MISSING]);
+    if position.is_none() && stream.is_none() {
+        return;
+    }
+    let diagnosis = diagnose(&observe(config, Depth::Positions).await);
+    if let Some((fault, gap)) =
+        position.zip(diagnosis.source.into_fault()).filter(|(fault, gap)| fault.code == gap.code)
+    {
+        *fault = gap;
+    }
+    match (stream, diagnosis.stream) {
+        (Some(fault), Verdict::StreamMissing) => {
+            fault.set_advice(Some(hint!(
+                "the stream existed before, so check nats.url; if NATS has lost it, this shows how to rebuild it: {}",
+                hint::command("repair")
+            )));
+            fault.remedy = Remedy::CatchUp;
+        }
+        (Some(fault), Verdict::NotSetUp) => fault.set_advice(Some(Remedy::Init.into())),
+        _ => {}
+    }
+}
+
+fn find_fault<'a>(checks: &'a mut [Check], codes: &[Code]) -> Option<&'a mut Fault> {
+    checks.iter_mut().find_map(|check| match &mut check.finding {
+        Finding::Fault(fault) if codes.contains(&fault.code) => Some(fault),
+        _ => None,
+    })
 }
 
 /// Checks the stores that are in the database, over the `shared` connection.

@@ -198,7 +198,7 @@ pub fn prepare<'a>(
             // If the stream has lost events, it must be repaired first. Otherwise NATS would drop the restored events
             // as duplicates of these copies, and workers and webhooks, which ignore copies, would never get them.
             if config.stream.stream == relay.stream.stream
-                && let Some(loss) = crate::gap::stream_loss(relay).await
+                && let Some(loss) = crate::observe::stream_loss(relay).await
             {
                 return Err(loss);
             }

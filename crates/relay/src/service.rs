@@ -1,8 +1,5 @@
-//! The relay's main loop, for the lifetime of a process. It publishes events until it finds a gap (events that may be
-//! missing from the stream). If it is allowed to, it repairs the gap in up to two steps, and then resumes:
-//!
-//! 1. A refill restores the messages that NATS has lost, from the journal (PostgreSQL's index of published events).
-//! 2. A catch-up publishes the remaining missing events from the outbox table.
+//! The relay, for the lifetime of a process. It runs the [main loop](waljet_pipeline::recovery::main_loop), which
+//! publishes events and repairs gaps, against the real servers, and shows the status of each step.
 
 mod catching_up;
 mod notify;
@@ -15,21 +12,30 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use waljet_fault::Fault;
-use waljet_job::{Failure, Job, Reporter, Shutdown};
+use tokio::time::sleep;
+use tracing::info;
+use waljet_fault::{Action, Fault};
+use waljet_job::{Exit, Failure, Job, Reporter, Shutdown};
 use waljet_pipeline::aligned_interval;
+use waljet_pipeline::diagnosis::{Authority, Facts, Flags, Step};
 use waljet_pipeline::error::NOT_DRAINED;
-use waljet_pipeline::recovery::{CatchUps, Policy};
+use waljet_pipeline::recovery::{LoopOptions, Refilled, Relay, main_loop};
+use waljet_postgres::SharedControlConnection;
 
 pub use self::publishing::stopped_before_connecting;
-use self::refilling::RefillOutcome;
 use self::repairing::RepairTarget;
 pub use self::repairing::repair;
-use crate::assemble::{Gap, StatusViews, assemble};
+use crate::assemble::{Gap, Refilling, StatusViews, assemble};
 use crate::drive::RunOutcome;
+use crate::observe::{Depth, add_restoration, observe};
 use crate::process_state::{self, ProcessState};
 use crate::spans::Traces;
 use crate::{CheckpointStore, RelayOptions};
+
+/// The pause between a failed refill and the next one.
+const REFILL_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The pause between a failed catch-up and the next one.
+const CATCH_UP_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// What the operator has asked for at the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -41,6 +47,8 @@ pub enum OnGap {
     Accept,
     /// Publish the missing events from the table.
     CatchUp,
+    /// The same, although no operator has seen the gap, as in `waljet serve`. See [`Authority::Setting`].
+    CatchUpUnattended,
 }
 
 /// A shared handle to the status of the current relay. A catch-up and the run that follows it are separate relays.
@@ -74,6 +82,8 @@ pub struct RelayService<'a> {
     has_started: AtomicBool,
     /// The position at which to stop, if this relay runs for `waljet repair`.
     repair_target: Option<RepairTarget>,
+    /// Whether the plan of `waljet repair` has said that the lost events get their old sequences.
+    keeps_sequences: bool,
     process: ProcessState,
     handle: RelayHandle,
 }
@@ -84,7 +94,15 @@ impl<'a> RelayService<'a> {
         let process = ProcessState::default();
         process.note(format!("waljet {} started", env!("CARGO_PKG_VERSION")));
         let handle = RelayHandle(Arc::new(Mutex::new(assemble(config, Gap::Refuse, &process)?.views)));
-        Ok(Self { config, on_gap, has_started: AtomicBool::new(false), repair_target: None, process, handle })
+        Ok(Self {
+            config,
+            on_gap,
+            has_started: AtomicBool::new(false),
+            repair_target: None,
+            keeps_sequences: false,
+            process,
+            handle,
+        })
     }
 
     /// Reports the relay as idle while `other` runs. `other` gives the reason through [`StatusViews::set_idle`].
@@ -117,70 +135,146 @@ impl<'a> RelayService<'a> {
         })
     }
 
-    /// The main loop. Returns after a shutdown, or with a failure that may not or cannot be repaired.
+    /// Runs the main loop. Returns after a shutdown, or with a failure that may not or cannot be repaired.
     async fn publish_and_catch_up(
         &self,
         shutdown: &mut Shutdown,
         traces: Option<&Traces>,
         reporter: &dyn Reporter,
     ) -> Result<(), Failure> {
-        let is_first_start = !self.has_started.swap(true, Ordering::Relaxed);
-        let mut gap = if self.on_gap == OnGap::Accept && is_first_start { Gap::Accept } else { Gap::Refuse };
-        // `CatchUps` decides from the faults of a failed run whether a refill or a catch-up may follow.
-        let mut catch_ups = CatchUps::new(self.policy());
-        if self.accepts_move() {
-            catch_ups = catch_ups.accepting_copy();
-        }
-        loop {
-            let Err(mut failure) = Box::pin(self.publish(gap, traces, shutdown)).await else { return Ok(()) };
-            // --accept-gap is about what was found at the start only.
-            gap = Gap::Refuse;
-            if Box::pin(self.wait_for_other_repair(&failure, shutdown)).await? {
-                if shutdown.has_begun() {
-                    return Ok(());
-                }
-                continue;
-            }
-            // Why a refill was not possible. It is reported only if no catch-up closes the gap.
-            let mut refill_refusal = None;
-            if self.config.why_no_journal().is_none() && catch_ups.needs_refill(&failure.faults) {
-                match Box::pin(self.refill(shutdown, reporter)).await? {
-                    // The stream is whole again, but the gap has another cause too, so go on to the catch-up.
-                    RefillOutcome::Complete if !CatchUps::is_closed_by_refill(&failure.faults) => {}
-                    RefillOutcome::Complete | RefillOutcome::ByAnotherRelay => continue,
-                    RefillOutcome::Impossible(why) => refill_refusal = why,
-                    RefillOutcome::Undecidable(fault) => {
-                        failure.faults.push(fault);
-                        return Err(failure);
-                    }
-                    RefillOutcome::Stopped => return Err(stopped_during_fault("refill")),
-                }
-            }
-            let may_catch_up = catch_ups.begins(&failure.faults);
-            failure.faults.extend(refill_refusal);
-            if !may_catch_up {
-                return Err(failure);
-            }
-            if Box::pin(self.catch_up(failure.faults, &mut catch_ups, shutdown, reporter)).await? == RunOutcome::Stopped
-            {
-                return Err(stopped_during_fault("catch-up"));
-            }
-        }
+        let options = LoopOptions {
+            stream: self.config.stream.stream.clone(),
+            flags: self.flags(),
+            has_journal: self.config.why_no_journal().is_none(),
+            max_attempts: if self.repair_target.is_some() { repairing::MAX_ATTEMPTS } else { u32::MAX },
+        };
+        let mut process = Process { service: self, shutdown, traces, reporter, last_fault: None, is_new_gap: false };
+        let faults = match Box::pin(main_loop(&mut process, &options)).await {
+            Ok(faults) => faults,
+            Err(ended) => return ended,
+        };
+        let is_gap = faults.iter().any(|fault| fault.action == Action::Gap);
+        Err(Failure { exit: if is_gap { Exit::Gap } else { Exit::Failed }, faults })
     }
 
-    /// Returns whether a catch-up may follow the database to another cluster. Only a checkpoint that moved with the
-    /// database proves that it is the same one.
-    fn accepts_move(&self) -> bool {
-        self.on_gap == OnGap::CatchUp && self.config.checkpoint.store == CheckpointStore::Postgres
-    }
-
-    /// Returns which gaps a catch-up may repair: any, or only those that a changed publication has caused.
-    fn policy(&self) -> Policy {
-        if self.on_gap == OnGap::CatchUp || self.config.catches_up { Policy::Any } else { Policy::Publication }
+    /// Returns what this relay may repair.
+    fn flags(&self) -> Flags {
+        let authority = match self.on_gap {
+            OnGap::CatchUp => Authority::Operator,
+            OnGap::CatchUpUnattended => Authority::Setting,
+            _ if self.config.catches_up => Authority::Setting,
+            _ => Authority::Nobody,
+        };
+        // Only a checkpoint that has moved with the database proves that it is the same one.
+        let accepts_move = matches!(self.on_gap, OnGap::CatchUp | OnGap::CatchUpUnattended)
+            && self.config.checkpoint.store == CheckpointStore::Postgres;
+        Flags { authority, accepts_move, keeps_sequences: self.keeps_sequences, ..Flags::default() }
     }
 }
 
-fn stopped_during_fault(repair: &str) -> Failure {
+/// The I/O of the main loop.
+struct Process<'a> {
+    service: &'a RelayService<'a>,
+    shutdown: &'a mut Shutdown,
+    traces: Option<&'a Traces>,
+    reporter: &'a dyn Reporter,
+    /// What the status shows while a refill is repeated.
+    last_fault: Option<Refilling>,
+    /// Whether no catch-up has logged the current gap yet.
+    is_new_gap: bool,
+}
+
+impl Process<'_> {
+    /// Runs a part of a refill, and shows the relay as refilling meanwhile.
+    async fn refilling<T>(&mut self, part: impl AsyncFnOnce(&StatusViews) -> T) -> Result<T, Result<(), Failure>> {
+        let RelayService { config, process, handle, .. } = self.service;
+        let views = assemble(config, Gap::Refuse, process).map_err(|fault| Err(fault.into()))?.views;
+        views.set_refilling(self.last_fault.clone().unwrap_or_default());
+        handle.set_current(&views);
+        self.until_shutdown(Step::Refill, with_heartbeat(&views, part(&views))).await
+    }
+
+    async fn until_shutdown<T>(&mut self, step: Step, work: impl Future<Output = T>) -> Result<T, Result<(), Failure>> {
+        tokio::select! {
+            biased;
+            () = self.shutdown.draining() => Err(Err(stopped_during_fault(step))),
+            output = work => Ok(output),
+        }
+    }
+}
+
+impl Relay for Process<'_> {
+    type End = Result<(), Failure>;
+
+    async fn publish(&mut self) -> Result<Vec<Fault>, Self::End> {
+        let service = self.service;
+        (self.last_fault, self.is_new_gap) = (None, true);
+        loop {
+            // --accept-gap is about what was found at the start only.
+            let is_first_start = !service.has_started.swap(true, Ordering::Relaxed);
+            let gap = if service.on_gap == OnGap::Accept && is_first_start { Gap::Accept } else { Gap::Refuse };
+            let Err(failure) = Box::pin(service.publish(gap, self.traces, self.shutdown)).await else {
+                return Err(Ok(()));
+            };
+            match Box::pin(service.wait_for_other_repair(&failure, self.shutdown)).await {
+                Ok(true) if self.shutdown.has_begun() => return Err(Ok(())),
+                Ok(true) => {}
+                Ok(false) if failure.exit == Exit::Gap => return Ok(failure.faults),
+                Ok(false) => return Err(Err(failure)),
+                Err(fault) => return Err(Err(fault.into())),
+            }
+        }
+    }
+
+    async fn observe(&mut self) -> Result<Facts, Self::End> {
+        let config = self.service.config;
+        let read = async |_: &StatusViews| {
+            let mut facts = observe(config, Depth::Losses).await;
+            Box::pin(add_restoration(config, &mut facts)).await;
+            facts
+        };
+        self.refilling(read).await
+    }
+
+    async fn refill(&mut self, may_republish: bool) -> Result<Refilled, Self::End> {
+        let (service, reporter) = (self.service, self.reporter);
+        self.refilling(async |views| Box::pin(service.refill_once(may_republish, views, reporter)).await).await
+    }
+
+    async fn catch_up(&mut self, gap: &[Fault]) -> Result<Result<(), Vec<Fault>>, Self::End> {
+        if std::mem::take(&mut self.is_new_gap) {
+            self.service.announce_catch_up(gap);
+        }
+        match Box::pin(self.service.catch_up(self.shutdown, self.reporter)).await {
+            Ok(RunOutcome::Stopped) => Err(Err(stopped_during_fault(Step::CatchUp))),
+            Ok(RunOutcome::Done) => Ok(Ok(())),
+            Err(failure) => Ok(Err(failure.faults)),
+        }
+    }
+
+    async fn pause(&mut self, step: Step, fault: &Fault) -> Result<bool, Self::End> {
+        if step == Step::Refill {
+            let (last_fault, hint) = (Some((fault.code, fault.summary())), fault.advice.clone());
+            self.last_fault = Some(Refilling { last_fault, hint, ..Refilling::default() });
+            return self.refilling(async |_| sleep(REFILL_RETRY_DELAY).await).await.map(|()| false);
+        }
+        self.until_shutdown(step, sleep(CATCH_UP_RETRY_DELAY)).await?;
+        // A message that NATS has lost from the middle of the stream can block every attempt, until an operator runs
+        // `waljet repair`. If that command is running now, it replaces the stream, so leave the work to it.
+        Ok(self.service.running_repair_fault(&SharedControlConnection::default()).await.is_some())
+    }
+
+    async fn stand_by(&mut self, step: Step, fault: &Fault) -> Result<(), Self::End> {
+        if step == Step::Refill {
+            info!(code = %fault.code, error = fault.summary(), "the repair waits for another relay");
+        }
+        let (service, views) = (self.service, self.service.handle.views());
+        self.until_shutdown(step, with_heartbeat(&views, service.stand_by(&views, Some(fault)))).await
+    }
+}
+
+fn stopped_during_fault(step: Step) -> Failure {
+    let repair = if step == Step::Refill { "refill" } else { "catch-up" };
     let what = format!("stopped in the middle of a {repair}: some events are not published yet");
     Fault::new(NOT_DRAINED, what).hint(format!("nothing is lost: the next start repeats the {repair}")).into()
 }

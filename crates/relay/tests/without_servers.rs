@@ -4,14 +4,11 @@
 
 use serde_json::{Value, json};
 use waljet_event::Timestamp;
-use waljet_fault::{Action, Check, Fault, Finding};
 use waljet_job::now;
 use waljet_pipeline::Paused;
-use waljet_postgres::error::SLOT_NAME;
 use waljet_relay::RelayOptions;
 use waljet_relay::assemble::{CatchingUp, Gap, assemble};
 use waljet_relay::error::REPLAY;
-use waljet_relay::gap::mark_lost_slot;
 use waljet_relay::process_state::ProcessState;
 use waljet_relay::replay::routed;
 
@@ -83,15 +80,6 @@ fn metrics_that_are_known_at_once_are_reported_at_once() {
     ] {
         assert!(names.iter().any(|found| found == name), "{name} is missing among {names:?}");
     }
-}
-
-#[tokio::test]
-async fn other_faults_are_left_alone_without_asking_the_broker() {
-    let config = options();
-    let mut checks = [Check::fault("slot", Fault::new(SLOT_NAME, "as it was"))];
-    mark_lost_slot(&config, &mut checks).await;
-    let Finding::Fault(fault) = &checks[0].finding else { unreachable!("it was a fault") };
-    assert_eq!((fault.action, fault.message.as_str()), (Action::Halt, "as it was"));
 }
 
 #[test]

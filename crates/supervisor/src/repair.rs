@@ -85,7 +85,7 @@ impl RepairCommand<'_> {
         for copier in &plan.copiers {
             self.reporter.warn(&hint!("the refill may repeat events for {copier}"));
         }
-        let (count, losses) = (plan.steps.len(), &mut plan.losses);
+        let (count, keeps_sequences, losses) = (plan.steps.len(), plan.keeps_sequences, &mut plan.losses);
         for (index, step) in plan.steps.iter_mut().enumerate() {
             // If this process lost its lock meanwhile, another one may have made the plan obsolete.
             lock.check().await?;
@@ -101,10 +101,10 @@ impl RepairCommand<'_> {
                     init::init(config, &request, &ChangesOnlyReporter(self.reporter)).await?;
                 }
                 StepKind::CatchUp if relay.has_own_broker => {
-                    let catch_up = async |relay: &RelayOptions| self.catch_up(relay, lock, &mut *losses).await;
+                    let catch_up = async |relay: &RelayOptions| self.catch_up((relay, false), lock, &mut *losses).await;
                     Box::pin(self.serve().await?.with_own_store(relay, self.reporter, catch_up)).await?;
                 }
-                StepKind::CatchUp => self.catch_up(relay, lock, losses).await?,
+                StepKind::CatchUp => self.catch_up((relay, keeps_sequences), lock, losses).await?,
                 // Nothing to do here. With the built-in store, its setup creates the publication. Consumers and
                 // webhooks are continued afterwards, by `repair_readers`.
                 StepKind::CreatePublication | StepKind::ContinueConsumer | StepKind::ContinueWebhooks => {}
@@ -126,8 +126,13 @@ impl RepairCommand<'_> {
 
     /// Runs a relay until it has caught up. Accepts its gap instead only if the request allows that, and the catch-up
     /// itself says that it cannot close it.
-    async fn catch_up(&self, relay: &RelayOptions, lock: &RepairLock, losses: &mut Losses) -> Result<(), Failure> {
-        let repaired = service::repair(relay, OnGap::CatchUp, self.reporter).await;
+    async fn catch_up(
+        &self,
+        (relay, keeps_sequences): (&RelayOptions, bool),
+        lock: &RepairLock,
+        losses: &mut Losses,
+    ) -> Result<(), Failure> {
+        let repaired = service::repair(relay, OnGap::CatchUp, keeps_sequences, self.reporter).await;
         let Err(mut failure) = repaired.map(|restored| losses.add_restored(restored)) else { return Ok(()) };
         let Some(refusal) = failure.faults.last_mut() else { return Err(failure) };
         // The operator has confirmed that the other cluster is the original, so only the gap is left to decide.
@@ -147,7 +152,7 @@ impl RepairCommand<'_> {
         repair::replace_lost_slot(relay).await?;
         // Creating the slot may have waited very long for open transactions, so check that the lock is still held.
         lock.check().await?;
-        service::repair(relay, OnGap::Accept, self.reporter).await.map(drop)
+        service::repair(relay, OnGap::Accept, false, self.reporter).await.map(drop)
     }
 
     async fn serve(&self) -> Result<Serve, Failure> {

@@ -9,8 +9,9 @@ use waljet_event::{Lsn, Timestamp};
 use waljet_fault::{Fault, counted};
 use waljet_job::Reporter;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
+use waljet_pipeline::diagnosis::check_polling;
 use waljet_pipeline::error::DEAD_LETTERS_MISSING;
-use waljet_pipeline::poll::{LeaseStore, Tables, compare_checkpoint};
+use waljet_pipeline::poll::{LeaseStore, Tables};
 use waljet_pipeline::{Checkpoint, Checkpoints, DeadLetterState, ReplaySelection, SurveyedEvent, survey};
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::installation::earlier_rows::EarlierRows;
@@ -99,7 +100,7 @@ pub(super) async fn in_tables(config: &RelayOptions, wait: Duration, collector: 
     let current_snapshot = database.snapshot().await?;
     let checkpoint = loop {
         let Some(checkpoint) = database.load().await? else { return Ok(()) };
-        let Ok(stored) = compare_checkpoint(&checkpoint, history) else { return Ok(()) };
+        let Ok(stored) = check_polling(&checkpoint, history) else { return Ok(()) };
         if !database.has_rows_between(stored, &current_snapshot).await? {
             return Ok(());
         }

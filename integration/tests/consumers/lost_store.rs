@@ -46,7 +46,7 @@ async fn write_events(database: &Client) -> Result<()> {
 }
 
 /// Returns the killed services, and the report of the repair.
-async fn lose_and_repair(rig: &mut Rig) -> Result<(Vec<Program>, Value)> {
+async fn lose_and_repair(rig: &mut Rig, code: i32) -> Result<(Vec<Program>, Value)> {
     let mut services =
         SERVICES.map(|service| start(rig, service, "before", &[])).into_iter().collect::<Result<Vec<_>>>()?;
     let have_history = "(SELECT count(*) = 6 FROM waljet.journal, jsonb_each(durable_consumers::jsonb -> 'consumers')
@@ -61,7 +61,7 @@ async fn lose_and_repair(rig: &mut Rig) -> Result<(Vec<Program>, Value)> {
     rig.relay()?.kill()?;
     slot_free(rig).await?;
     let done = run_cli(rig, &["repair", "--yes", "--json"]).await?;
-    ensure!(done.code == 0, "{}{}", done.out, done.err);
+    ensure!(done.code == code, "{}{}", done.out, done.err);
     rig.start_relay()?;
     rig.ready().await?;
     Ok((services, serde_json::from_str(&done.out)?))
@@ -73,7 +73,7 @@ async fn survive(mut rig: Rig, needs_changes: bool) -> Result<()> {
     let database = connect(&rig.postgres.url()).await?;
     let (services, report) = tokio::select! {
         failed = write_events(&database) => return failed,
-        repaired = Box::pin(lose_and_repair(&mut rig)) => repaired?,
+        repaired = Box::pin(lose_and_repair(&mut rig, if needs_changes { 3 } else { 0 })) => repaired?,
     };
     let orders = database.query("SELECT id::text FROM outbox WHERE aggregate_type = 'order'", &[]).await?;
     let orders: HashSet<String> = orders.iter().map(|row| row.get(0)).collect();

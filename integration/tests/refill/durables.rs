@@ -188,7 +188,7 @@ async fn on_an_old_server_the_printed_change_lets_a_service_continue() -> Result
     let done = run_cli(&rig, &["repair", "--yes"]).await?;
     let is_complete =
         ["incomplete", "cannot set a consumer's position", "\"max_waiting\":7", "nats consumer rm OUTBOX billing"];
-    ensure!(done.code == 0 && is_complete.iter().all(|part| done.out.contains(part)), "{}{}", done.out, done.err);
+    ensure!(done.code == 3 && is_complete.iter().all(|part| done.out.contains(part)), "{}{}", done.out, done.err);
     assert_eq!(broker(&rig).await?.get_stream(STREAM).await?.cached_info().state.consumer_count, 0);
     let (_, rest) = done.out.split_once("\"by_start_sequence\" and opt_start_seq ").context(done.out.clone())?;
     let start_sequence = rest.split(' ').next().unwrap_or_default().parse()?;
@@ -299,7 +299,8 @@ async fn the_final_line_says_repaired_only_if_nothing_is_left_to_do() -> Result<
         ensure!(plan.code == 4 && plan.out.contains(in_plan), "{}{}", plan.out, plan.err);
         let done = run_cli(&rig, &["repair", "--yes"]).await?;
         let is_honest = done.err.lines().last().is_some_and(|line| line.starts_with(final_line));
-        ensure!(done.code == 0 && is_honest && done.out.contains(in_report), "{}{}", done.out, done.err);
+        let code = if [NEEDS_CHANGE, NO_RECORD].contains(&final_line) { 3 } else { 0 };
+        ensure!(done.code == code && is_honest && done.out.contains(in_report), "{}{}", done.out, done.err);
 
         // A second look must not find a clean slate while a listed consumer or event is still waiting.
         let again: Value = serde_json::from_str(&run_cli(&rig, &["repair", "--json"]).await?.out)?;

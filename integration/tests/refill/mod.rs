@@ -4,6 +4,7 @@ mod between_requests;
 mod checks;
 mod cleanup;
 mod copies;
+mod diagnosis;
 mod durables;
 mod holes;
 mod journal;

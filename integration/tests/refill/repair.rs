@@ -254,7 +254,7 @@ async fn the_dry_run_names_what_is_in_the_way_deleted_lost_and_repeated_and_no_t
     sql_on(&rig, timer).await?;
     let done = run_cli(&rig, &printed).await?;
     let is_honest = done.out.starts_with("incomplete") && done.err.contains("2 lost messages cannot be restored");
-    ensure!(done.code == 0 && is_honest && !done.err.contains("repaired:"), "{}{}", done.out, done.err);
+    ensure!(done.code == 3 && is_honest && !done.err.contains("repaired:"), "{}{}", done.out, done.err);
     assert_eq!(rig.stored().await?, 8);
     until_true(&rig, "EXISTS (SELECT FROM waljet.timer)").await?;
     rig.start_relay()?;

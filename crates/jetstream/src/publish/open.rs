@@ -290,9 +290,8 @@ impl JetStreamSink {
     /// Reads the state and the tail, and compares them with the last known state.
     async fn read_state(&self, api: &JetStreamApi, seen: Option<&StreamMark>) -> Result<(StreamInfo, Tail), Fault> {
         let (name, space) = (&self.stream.stream, &self.stream.subject_space);
-        // If the last known state is of another stream, the configuration was changed, and there is nothing to compare.
-        let seen = seen.filter(|seen| seen.stream == *name);
-        let known = seen.and_then(|seen| seen.event);
+        // The sequences of a stream with another name may mean something else.
+        let known = seen.filter(|seen| seen.stream == *name).and_then(|seen| seen.event);
         let (mut info, mut tail) = tail::info_and_tail_since(api, name, space, known).await?;
         if let Some(seen) = seen {
             for pause in StreamMark::PAUSES {
@@ -316,10 +315,10 @@ impl JetStreamSink {
         seen: &StreamMark,
         (info, tail): (&StreamInfo, &Tail),
     ) -> Result<(), Fault> {
-        let (stream, created) = (seen.stream.clone(), info.created.clone());
+        let (stream, created) = (self.stream.stream.clone(), info.created.clone());
         let now = StreamMark { stream, created, last_sequence: info.state.last_seq, event: tail.event() };
         let found = match seen.event_to_verify(&now) {
-            Some(event) => tail::read_event(api, &seen.stream, event.sequence).await?,
+            Some(event) => tail::read_event(api, &now.stream, event.sequence).await?,
             None => None,
         };
         seen.check(&StreamSample { now, found, has_removed: front_removed(info) })

@@ -7,7 +7,7 @@ use waljet_fault::{Action, Fault, Remedy, hint};
 use waljet_job::{Exit, Failure, Reporter};
 use waljet_pipeline::error::CHECKPOINT_MISSING;
 use waljet_postgres::{ProvisionOptions, StepOutcome, StepResult, TableName};
-use waljet_relay::{CheckpointStore, RelayOptions, checkpoint, gap};
+use waljet_relay::{CheckpointStore, RelayOptions, checkpoint, observe};
 
 use super::{InitRequest, StepReporter};
 use crate::slot;
@@ -21,7 +21,7 @@ pub(super) async fn check(relay: &RelayOptions, request: &InitRequest, reporter:
     if !request.without_stream {
         obstacles.extend(stream_conflicts(relay).await);
         if request.backfill {
-            obstacles.extend(gap::other_clusters_events(relay).await);
+            obstacles.extend(observe::other_databases_events(relay).await);
         }
     }
     if !relay.polls()
@@ -43,7 +43,7 @@ pub(super) async fn check_with_tables(
     reporter: &dyn StepReporter,
 ) -> Result<Vec<TableName>, Failure> {
     // A database that replaces another one takes over its stream with a repair, which needs the tables.
-    let foreign = if request.without_stream { None } else { gap::other_clusters_events(relay).await };
+    let foreign = if request.without_stream { None } else { observe::other_databases_events(relay).await };
     let mut new_tables = Vec::new();
     // A template may use a column that the user has yet to add to a new table.
     if foreign.is_some() || relay.tables().any(|(table, _)| !table.columns.in_templates.is_empty()) {

@@ -14,7 +14,7 @@ use waljet_pipeline::Columns;
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::installation::{Installation, UnsentCount};
 use waljet_postgres::timers::TimerOptions;
-use waljet_relay::{RelayOptions, gap};
+use waljet_relay::{RelayOptions, observe};
 
 use super::backfill::{backfill, warn_of_superuser};
 use super::{InitRequest, StepReporter};
@@ -50,7 +50,7 @@ pub async fn is_due(relay: &RelayOptions) -> Result<bool, Fault> {
     let client = waljet_jetstream::connect(&relay.nats).await?;
     // A missing stream has no events, and `init` reports any other fault.
     Ok(waljet_jetstream::has_all_messages(&client, &relay.nats, &relay.stream.stream).await?
-        && !matches!(gap::last_stored(relay).await, Ok(Some(_)))
+        && !matches!(observe::last_stored(relay).await, Ok(Some(_)))
         && Installation::inspect(&relay.source).await?.awaits_first_start(relay.has_own_broker).await?)
 }
 

@@ -13,7 +13,7 @@ use waljet_postgres::{ExistingRows, ProvisionOptions, SharedControlConnection, S
 use waljet_relay::checkpoint::RelayCheckpointStore;
 use waljet_relay::dead_letters::RelayDeadLetters;
 use waljet_relay::new_slot::BeforeNewSlot;
-use waljet_relay::{RelayOptions, gap, journal};
+use waljet_relay::{RelayOptions, journal, observe};
 
 use super::warnings::warn_of;
 use super::{InitRequest, InitStep, StepReporter, can_start};
@@ -114,7 +114,7 @@ pub(super) async fn create(
     }
 
     // The tables, the publication and the slot.
-    let last_stored = if relay.polls() && !without_stream { gap::last_stored(relay).await? } else { None };
+    let last_stored = if relay.polls() && !without_stream { observe::last_stored(relay).await? } else { None };
     let options = &ProvisionOptions { last_stored, ..options.clone() };
     let (mut is_new_slot, mut new_tables) = (false, Vec::new());
     if request.is_command {

@@ -6,10 +6,12 @@
 use waljet_fault::hint::command;
 use waljet_fault::{Check, Fault, Finding, Hint, hint};
 use waljet_job::{Failure, Reporter};
+use waljet_pipeline::diagnosis::{Diagnosis, diagnose};
 use waljet_pipeline::error::{DROP_SLOT_WARNING, own_stream};
 use waljet_postgres::risks::{self, Risks};
 use waljet_postgres::{ExistingRows, Failover, MANY_ROWS, ProvisionOptions, SourceOptions, slot};
-use waljet_relay::{RelayOptions, gap};
+use waljet_relay::observe::Depth;
+use waljet_relay::{RelayOptions, observe};
 
 use super::{InitRequest, can_start};
 
@@ -68,7 +70,7 @@ pub(super) async fn of_slot(
         return Ok(slot.and_then(|slot| slot.failover_remedy()).map(warn).into_iter().collect());
     };
     // A new slot for a stream that has events: an earlier slot may have been lost, with the events that it still had.
-    if let Ok(Some(last)) = gap::last_stored(relay).await {
+    if let Ok(Some(last)) = observe::last_stored(relay).await {
         let stream = &relay.stream.stream;
         return Ok(vec![
             hint!(
@@ -108,9 +110,13 @@ pub(super) async fn of_polling(
     if request.is_command && unsent.is_some() && !faults.is_empty() {
         return Err(can_start::failure(faults));
     }
-    let gap = if options.create_slot { gap::find(relay).await } else { None };
+    let mut gap = None;
+    if options.create_slot {
+        let Diagnosis { database, source, .. } = diagnose(&observe::observe(relay, Depth::Positions).await);
+        gap = source.into_fault().or(database.into_fault());
+    }
     let is_stream_used =
-        unsent.is_some() && !relay.has_own_broker && matches!(gap::last_stored(relay).await, Ok(Some(_)));
+        unsent.is_some() && !relay.has_own_broker && matches!(observe::last_stored(relay).await, Ok(Some(_)));
     // With a gap, the relay does not start at all, so the gap is reported instead of the unsent rows.
     let unsent = if gap.is_none() { unsent.unwrap_or_default() } else { Vec::new() };
     faults.iter().chain(&gap).for_each(|fault| can_start::warn(fault, reporter));

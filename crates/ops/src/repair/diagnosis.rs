@@ -1,8 +1,5 @@
-//! The first half of `waljet repair`: finds out what keeps the relay from continuing, and plans the steps. It changes
-//! nothing.
-//!
-//! `diagnose` looks for a lost slot, publication or stream, and for gaps (events may be missing). It checks that the
-//! database is not a copy, and examines the stream for holes (messages lost from its middle).
+//! The first half of `waljet repair`: puts the [diagnosis and the plan](waljet_pipeline::diagnosis) into words, and
+//! counts what the steps will publish or lose. It changes nothing.
 //!
 //! Most repairs end with a run of the relay, which has two ways to bring events back. A *refill* stores lost events at
 //! their old sequences, from the journal (the relay's index of published events). A *catch-up* reads the outbox table,
@@ -18,19 +15,17 @@ use waljet_fault::{Action, Fault, Finding, counted, hint};
 use waljet_jetstream::Copier;
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_job::{Exit, Failure, Job};
-use waljet_pipeline::Checkpoint;
-use waljet_pipeline::diagnosis::other_cluster;
-use waljet_pipeline::error::{OTHER_CLUSTER, PUBLICATION_CHANGED};
+use waljet_pipeline::diagnosis::{Authority, Cause, Diagnosis, Fact, Flags, Plan, Step, Verdict, plan};
+use waljet_pipeline::error::PUBLICATION_CHANGED;
 use waljet_pipeline::journal::Holes;
-use waljet_pipeline::recovery::CatchUps;
+use waljet_postgres::SharedControlConnection;
 use waljet_postgres::error::{PUBLICATION_MISSING, SLOT_ACTIVE, SLOT_INVALIDATED, SLOT_MISSING};
 use waljet_postgres::timers::Timers;
-use waljet_postgres::{SharedControlConnection, identify, slot};
 use waljet_relay::catch_up::{StreamFound, forecast};
-use waljet_relay::gap::Unconfirmed;
 use waljet_relay::journal::Restore;
+use waljet_relay::observe::{Depth, add_holes, observe};
 use waljet_relay::preflight::Preflight;
-use waljet_relay::{RelayOptions, checkpoint, gap, journal, takeover};
+use waljet_relay::{RelayOptions, journal};
 
 use super::servers::running_relay;
 use super::{Repair, RepairRequest, StepKind, names};
@@ -49,39 +44,48 @@ pub fn diagnose(config: &Config, request: RepairRequest) -> Job<'_, Repair> {
     Box::pin(async move {
         let relay = &config.relay;
         let mut repair = Repair::default();
-        takeover::unfinished_backfill(relay).await.map_or(Ok(()), Err)?;
+        let mut facts = observe(relay, Depth::Losses).await;
+        let holes = add_holes(relay, &mut facts).await;
+        let mut diagnosis = waljet_pipeline::diagnosis::diagnose(&facts);
+        if let Fact::Known(backfill) = facts.backfill {
+            return Err(backfill.into());
+        }
         // The checks below report a missing checkpoint table or bucket.
-        let stored = checkpoint::load(relay).await.or_else(|fault| match fault.action {
+        let stored = facts.checkpoint.into_result().or_else(|fault| match fault.action {
             Action::Retry => Err(fault),
             _ => Ok(None),
         })?;
-        let damage = Box::pin(damage(relay, stored.as_ref())).await?;
-        Box::pin(names::check(relay, stored.as_ref(), &damage)).await?;
+        // An installation that never existed has lost nothing. It needs `waljet init`.
+        let has_existed = facts.slot.into_result()?.is_some() || stored.is_some();
+        let lost = Box::pin(lost_objects(relay, has_existed)).await?;
+        Box::pin(names::check(relay, stored.as_ref(), &diagnosis.source, &lost)).await?;
+        // What could not be read may hide a gap.
+        facts.server.into_result()?;
+        facts.stream.into_result()?;
+        facts.holes.into_result()?;
         let running = running_relay(config).await?;
-        repair.check_is_original(config, stored.as_ref(), running.is_some()).await?;
-        // `check_is_original` has reported another cluster, and a running relay repairs a changed publication itself.
-        let is_relevant =
-            |fault: &Fault| fault.code != OTHER_CLUSTER && (running.is_none() || fault.code != PUBLICATION_CHANGED);
-        repair.found.extend(damage.into_iter().filter(is_relevant));
-        if repair.found.iter().any(|fault| fault.code == PUBLICATION_MISSING) {
+        repair.check_is_original(config, running.is_some()).await?;
+        let is_unproven = diagnosis.is_unproven() && running.is_none() && !relay.has_own_broker;
+        let is_stream_missing = lost.iter().any(|fault| fault.code == STREAM_MISSING);
+        if lost.iter().any(|fault| fault.code == PUBLICATION_MISSING) {
             repair.plan(StepKind::CreatePublication, format!("create publication {:?}", relay.source.publication));
         }
-        // Whether the checkpoint is too old to show that nothing is missing, as after a crash.
-        let mut is_unproven = false;
-        if repair.found.is_empty() && running.is_none() && !relay.has_own_broker {
-            match gap::unconfirmed(relay, stored.as_ref()).await? {
-                Unconfirmed::Nothing => {}
-                Unconfirmed::Unproven => is_unproven = true,
-                Unconfirmed::Gap(fault) => repair.found.push(fault),
-            }
-        }
-        // Any damage other than a loss in the stream needs a catch-up from the outbox table.
-        let needs_table = repair.found.iter().any(|fault| !is_loss_of_stream(fault));
+        repair.add_faults(&mut diagnosis, lost, running.is_some());
+        // The checks know better than the facts whether a missing stream had existed.
+        diagnosis.stream = if is_stream_missing { Verdict::StreamMissing } else { Verdict::Intact };
+        diagnosis.causes = repair.found.iter().map(cause).collect();
+        let needs_table = diagnosis.causes.iter().any(|cause| *cause != Cause::StreamWentBack);
         // The built-in server starts empty every time, so its stream needs no repair.
         if !relay.has_own_broker {
-            let checkpoint_sequence = stored.and_then(|stored| stored.stream).map_or(0, |mark| mark.last_sequence);
-            Box::pin(repair.examine_stream(config, request, needs_table.then_some(checkpoint_sequence))).await?;
+            let RepairRequest { replaces_stream, accepts_gap, .. } = request;
+            let flags = Flags { authority: Authority::Operator, replaces_stream, accepts_gap, ..Flags::default() };
+            let plan = plan(&diagnosis, flags);
+            let after_checkpoint = |holes: &Holes| needs_table && holes.last_sequence > diagnosis.confirmed_sequence;
+            let is_republished = holes.as_ref().is_some_and(after_checkpoint);
+            Box::pin(repair.describe_stream_steps(relay, &plan, holes, is_republished)).await?;
+            repair.awaits_refill = plan.has(Step::CreateStream) || diagnosis.has_lost_messages();
             if repair.awaits_refill {
+                Box::pin(repair.predict_refill(config, plan.has(Step::CreateStream))).await?;
                 Box::pin(repair.plan_durable_consumers(relay)).await?;
             }
         }
@@ -101,7 +105,7 @@ pub fn diagnose(config: &Config, request: RepairRequest) -> Job<'_, Repair> {
             repair.unchecked.push(why.into());
         }
         // A database that was restored from a backup has timers again that have fired since that backup.
-        let may_be_restored = needs_table || is_unproven || request.is_original;
+        let may_be_restored = needs_table || is_unproven && diagnosis.causes.is_empty() || request.is_original;
         // If the timers cannot be read, assume that there are some: a needless warning does no harm.
         repair.may_repeat_timers =
             may_be_restored && !relay.has_own_broker && Box::pin(has_timers(relay)).await.unwrap_or(true);
@@ -110,8 +114,8 @@ pub fn diagnose(config: &Config, request: RepairRequest) -> Job<'_, Repair> {
     })
 }
 
-/// Returns the lost objects and the gaps, each with its remedy.
-async fn damage(relay: &RelayOptions, stored: Option<&Checkpoint>) -> Result<Vec<Fault>, Failure> {
+/// Runs the relay's preflight checks, and returns the faults of a lost slot, publication or stream.
+async fn lost_objects(relay: &RelayOptions, has_existed: bool) -> Result<Vec<Fault>, Failure> {
     let control = SharedControlConnection::default();
     let checks = if relay.has_own_broker {
         waljet_postgres::check(&relay.source, &control).await
@@ -119,33 +123,25 @@ async fn damage(relay: &RelayOptions, stored: Option<&Checkpoint>) -> Result<Vec
         let Preflight { postgres, nats, .. } = Preflight::make(relay, &control).await;
         postgres.into_iter().chain(nats).collect()
     };
-    // An installation that never existed has lost nothing. It needs `waljet init`.
-    let has_existed = stored.is_some() || slot::show(&relay.source.connect, &relay.source.slot).await?.is_some();
-    // `found` gets the damage that a repair can fix, and `faults` all other faults.
-    let (mut found, mut faults) = (Vec::new(), Vec::new());
+    // `lost` gets the damage that a repair can fix, and `faults` all other faults.
+    let (mut lost, mut faults) = (Vec::new(), Vec::new());
     for check in checks {
         let Finding::Fault(fault) = check.finding else { continue };
         let is_lost = [SLOT_MISSING, SLOT_INVALIDATED, STREAM_MISSING, PUBLICATION_MISSING].contains(&fault.code);
         if is_lost && (has_existed || fault.action == Action::Gap) {
-            found.push(fault.asking_for(CatchUp));
+            lost.push(fault.asking_for(CatchUp));
         } else if fault.code != SLOT_ACTIVE {
             faults.push(fault);
         }
     }
     // Other faults stop the repair, except with `waljet serve`. Its setup works around some of them, for example by
     // polling, and reports the rest.
-    if !faults.is_empty() && !relay.has_own_broker {
-        return Err(Failure { exit: Exit::CheckFault, faults });
-    }
-    // Add the gap that the relay has recorded, or else the one that it would find, unless it is listed already.
-    let recorded = if relay.has_own_broker { None } else { gap::pending(relay).await };
-    let pending = if recorded.is_some() { recorded } else { gap::find(relay).await };
-    if let Some(gap) = pending
-        && found.iter().all(|known| known.code != gap.code)
-    {
-        found.push(if gap.remedy == Other { gap.asking_for(CatchUp) } else { gap });
-    }
-    Ok(found)
+    if faults.is_empty() || relay.has_own_broker { Ok(lost) } else { Err(Failure { exit: Exit::CheckFault, faults }) }
+}
+
+/// Returns the cause of what a repair has found. That includes missing objects, whose faults are no gaps.
+fn cause(fault: &Fault) -> Cause {
+    if fault.code == STREAM_MISSING { Cause::StreamWentBack } else { Cause::of(fault).unwrap_or(Cause::Other) }
 }
 
 async fn has_timers(relay: &RelayOptions) -> Result<bool, Fault> {
@@ -153,19 +149,9 @@ async fn has_timers(relay: &RelayOptions) -> Result<bool, Fault> {
     Timers::connect(&options).await?.are_used().await
 }
 
-/// Returns whether a fault only means that the stream has lost events, which a refill repairs.
-fn is_loss_of_stream(fault: &Fault) -> bool {
-    fault.code == STREAM_MISSING || CatchUps::is_closed_by_refill(std::slice::from_ref(fault))
-}
-
 impl Repair {
-    /// Adds a fault if the database may be a copy, or is in another cluster than the checkpoint.
-    async fn check_is_original(
-        &mut self,
-        config: &Config,
-        stored: Option<&Checkpoint>,
-        is_process_running: bool,
-    ) -> Result<(), Failure> {
+    /// Adds a fault if the database may be a copy.
+    async fn check_is_original(&mut self, config: &Config, is_process_running: bool) -> Result<(), Failure> {
         // Use the stricter check of `waljet serve` only if no process is running. A running one has passed that check
         // already, possibly with another database address than this command has.
         let is_served = !is_process_running && served::has_used(config).await.unwrap_or(false);
@@ -183,69 +169,67 @@ impl Repair {
             }
             admitted => drop(admitted?),
         }
-        let now = identify(&config.relay.source.connect).await?.system_id;
-        if let Some(before) = stored.map(|stored| stored.confirmed.history.system_id).filter(|before| *before != now) {
-            let mut fault = other_cluster(before, now);
-            copy::add_to_hint(&mut fault);
-            self.found.push(fault);
-        }
         Ok(())
     }
 
-    /// Plans the steps for a stream that is missing, has lost its newest messages, or has holes. `catches_up_after` is
-    /// set if a catch-up follows, which republishes the missing events after that sequence.
-    async fn examine_stream(
-        &mut self,
-        config: &Config,
-        request: RepairRequest,
-        catches_up_after: Option<u64>,
-    ) -> Result<(), Fault> {
-        let (relay, name) = (&config.relay, &config.relay.stream.stream);
-        let mut needs_new_stream = self.found.iter().any(|fault| fault.code == STREAM_MISSING);
-        if !self.found.iter().any(is_loss_of_stream) {
-            self.found.extend(gap::stream_loss(relay).await);
+    /// Lists the `lost` objects, and takes the gaps out of the diagnosis.
+    fn add_faults(&mut self, diagnosis: &mut Diagnosis, lost: Vec<Fault>, is_relay_running: bool) {
+        let [database, source, stream] = [&mut diagnosis.database, &mut diagnosis.source, &mut diagnosis.stream]
+            .map(|verdict| std::mem::take(verdict).into_fault());
+        if let Some(mut moved) = database {
+            copy::add_to_hint(&mut moved);
+            self.found.push(moved);
         }
-        // Holes after that sequence cannot simply be accepted, because the catch-up would publish their events anyway.
-        let would_repeat = |holes: &Holes| catches_up_after.is_some_and(|sequence| holes.last_sequence > sequence);
-        let holes = if needs_new_stream { None } else { journal::holes(relay).await? };
-        // A shared stream also has the subjects of other publishers. Repairing its lost tail covers its holes, too.
-        match holes.filter(|holes| !holes.is_in_shared_stream || !self.found.iter().any(is_loss_of_stream)) {
-            Some(holes) if holes.is_in_shared_stream => {
-                self.plan(StepKind::AcceptHoles, format!("give up the events that stream {name:?} lacks"));
-                self.losses.push_certain(hint!(
-                    "{}; the stream has other subjects, so it cannot be replaced and refilled",
-                    counted(holes.events, "event")
-                ));
-                self.found.push(holes.into_fault());
+        self.found.extend(lost);
+        // A running relay repairs a changed publication itself.
+        for gap in source.filter(|gap| !is_relay_running || gap.code != PUBLICATION_CHANGED).into_iter().chain(stream) {
+            let is_loss = |fault: &Fault| Cause::of(fault) == Some(Cause::StreamWentBack);
+            if !self.found.iter().any(|known| known.code == gap.code || is_loss(known) && is_loss(&gap)) {
+                self.found.push(if gap.remedy == Other { gap.asking_for(CatchUp) } else { gap });
             }
-            // The operator prefers to continue without the events.
-            Some(holes) if request.accepts_gap && !request.replaces_stream && !would_repeat(&holes) => {
+        }
+    }
+
+    /// Describes the steps for a stream that is missing or has holes. `is_republished` says that a catch-up would
+    /// publish the events of the holes, so that they cannot be given up.
+    async fn describe_stream_steps(
+        &mut self,
+        relay: &RelayOptions,
+        plan: &Plan,
+        holes: Option<Holes>,
+        is_republished: bool,
+    ) -> Result<(), Fault> {
+        let name = &relay.stream.stream;
+        match holes {
+            Some(holes) if plan.has(Step::AcceptHoles) => {
                 self.plan(StepKind::AcceptHoles, format!("give up the events that stream {name:?} lacks"));
-                self.losses
-                    .push_certain(hint!("{}, which --replace-stream could refill", counted(holes.events, "event")));
+                let why = if holes.is_in_shared_stream {
+                    "; the stream has other subjects, so it cannot be replaced and refilled"
+                } else {
+                    ", which --replace-stream could refill"
+                };
+                self.losses.push_certain(hint!("{}{why}", counted(holes.events, "event")));
                 self.found.push(holes.into_fault().asking_for(AcceptGap));
             }
-            // NATS cannot store a message at a used sequence, so filling a hole takes a new stream.
-            Some(holes) => {
-                needs_new_stream = true;
+            Some(holes) if plan.has(Step::DeleteStream) => {
                 self.plan(StepKind::DeleteStream, format!("delete stream {name:?}"));
-                self.found.push(if would_repeat(&holes) { holes.into_fault_of_catch_up() } else { holes.into_fault() });
+                self.found.push(if is_republished { holes.into_fault_of_catch_up() } else { holes.into_fault() });
                 self.losses
                     .all
                     .push("any messages of other publishers in the stream, and the copies of replays".into());
             }
-            None => {}
+            _ => {}
         }
-        if needs_new_stream {
+        if plan.has(Step::CreateStream) {
             self.plan(StepKind::CreateStream, format!("create stream {name:?} at {}", relay.nats.describe()));
         }
-        self.awaits_refill = needs_new_stream || self.found.iter().any(is_loss_of_stream);
-        if !self.awaits_refill {
-            return Ok(());
-        }
+        Ok(())
+    }
 
-        // The rest predicts what the refill cannot bring back, and who gets its events twice. `intact_to` is the last
-        // sequence that needs no restoring.
+    /// Predicts what the refill cannot bring back, and who gets its events twice.
+    async fn predict_refill(&mut self, config: &Config, needs_new_stream: bool) -> Result<(), Fault> {
+        let (relay, name) = (&config.relay, &config.relay.stream.stream);
+        // The last sequence that needs no restoring.
         let mut intact_to = if needs_new_stream { 0 } else { Streams::new(config).end(name).await? };
         match journal::how_to_restore(relay).await? {
             Restore::Refill => {}
@@ -261,6 +245,7 @@ impl Repair {
             }
         }
         Box::pin(self.count_foreign_messages(relay, intact_to)).await?;
+        self.keeps_sequences = !self.uses_new_sequences && journal::covers_stream(relay).await?;
         match journal::without_rows(relay, intact_to).await? {
             Some(0) => {}
             Some(count) => self.losses.push_certain(hint!(

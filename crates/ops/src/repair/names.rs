@@ -5,20 +5,23 @@ use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint};
 use waljet_job::halt;
 use waljet_pipeline::Checkpoint;
-use waljet_postgres::error::{PUBLICATION_MISSING, SLOT_MISSING};
+use waljet_pipeline::diagnosis::Verdict;
+use waljet_postgres::error::PUBLICATION_MISSING;
 use waljet_postgres::publication_of;
-use waljet_relay::{RelayOptions, gap};
+use waljet_relay::RelayOptions;
 
 /// Fails if the checkpoints show that this stream's relay never used an object that `damage` reports as missing.
-pub(super) async fn check(relay: &RelayOptions, stored: Option<&Checkpoint>, damage: &[Fault]) -> Result<(), Fault> {
+pub(super) async fn check(
+    relay: &RelayOptions,
+    stored: Option<&Checkpoint>,
+    source: &Verdict,
+    damage: &[Fault],
+) -> Result<(), Fault> {
     let slot = &relay.source.slot;
-    let lacks = |code| damage.iter().any(|fault| fault.code == code);
-    if lacks(SLOT_MISSING)
-        && let Some(fault) = gap::wrong_slot(relay).await
-    {
-        return Err(fault);
+    if let Verdict::WrongSlot(fault) = source {
+        return Err(halt(fault.code, &fault.message).with_advice(fault.advice.clone()));
     }
-    if lacks(PUBLICATION_MISSING)
+    if damage.iter().any(|fault| fault.code == PUBLICATION_MISSING)
         && let Some(fingerprint) = stored.and_then(|stored| stored.publication.as_ref())
         && let Some(other) = publication_of(&relay.source, fingerprint).await?
     {

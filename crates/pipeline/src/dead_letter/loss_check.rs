@@ -13,7 +13,7 @@ use waljet_event::{History, Lsn, Position, Timestamp};
 use waljet_fault::{Action, Fault};
 
 use super::{DeadLetter, DeadLetterOutcome, DeadLetters, KnownDeadLetters, OpenDeadLetter};
-use crate::diagnosis::stream_went_back;
+use crate::diagnosis::stream_mark::stream_went_back;
 use crate::{Checkpoint, Checkpoints, Confirmed, Replace, StreamMark};
 
 /// The placeholder for the stream's name in the copy of the count. No stream can have this name.

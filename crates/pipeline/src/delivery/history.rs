@@ -13,10 +13,9 @@
 //! confirmed it, so the transaction existed.
 
 use waljet_event::{Lsn, Timestamp, headers};
-use waljet_fault::Remedy::CatchUp;
-use waljet_fault::{Fault, hint};
+use waljet_fault::Fault;
 
-use crate::{LastCommit, error};
+use crate::{LastCommit, database_went_back};
 
 /// The last transaction that the relay read, and whether the current connection still has to verify it.
 #[derive(Debug, Default)]
@@ -98,22 +97,10 @@ fn went_back(last: LastCommit) -> Fault {
     ))
 }
 
-/// Creates the fault for a database that lost published transactions.
-#[must_use]
-pub fn database_went_back(what: &str) -> Fault {
-    let message = format!("the database went back to an earlier time: {what}");
-    Fault::new(error::DATABASE_CHANGED, message)
-        .hint(hint!(
-            "run {} to publish the events that are in the database but not in the stream; events that the database \
-             lost stay in the stream",
-            CatchUp
-        ))
-        .asking_for(CatchUp)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error;
 
     fn known(lsn: u64) -> KnownHistory {
         let mut history = KnownHistory::default();

@@ -10,7 +10,7 @@ use std::future::Future;
 use waljet_event::Position;
 use waljet_fault::Fault;
 
-use crate::diagnosis::stream_went_back;
+use super::gap::lost_dead_letters;
 use crate::{DeadLetters, StreamMark, StreamSample};
 
 /// The stream and the dead letters, as they are now.
@@ -43,45 +43,36 @@ pub(crate) struct BrokerComparison {
 impl BrokerComparison {
     /// Compares NATS with `seen`, the last known state of the stream.
     pub(crate) async fn of(broker: &impl BrokerView, seen: Option<&StreamMark>) -> Result<Self, Fault> {
-        let (now, mut loss) = compare_stream(broker, seen).await?;
+        let sample = sample_stream(broker, seen, true).await?;
         let letters_lost = broker.dead_letters().went_back().await?;
-        if letters_lost {
-            loss = Some(stream_went_back(format!("the dead letters of stream {:?} went back", now.stream)));
-        }
-        Ok(Self { now, letters_lost, loss })
+        let loss = letters_lost.then(|| lost_dead_letters(&sample.now.stream));
+        Ok(Self { loss: loss.or_else(|| seen?.check(&sample).err()), now: sample.now, letters_lost })
     }
 }
 
-/// Returns the current state of the stream, and the fault that describes what it has lost since its last known state
-/// (`seen`), if anything.
+/// Reads what is needed to [compare](StreamMark::check) the stream with its last known state, `seen`. With `waits`, a
+/// stream that is behind is read again, to give a newly elected leader time to catch up.
 ///
 /// # Errors
 ///
 /// NATS does not respond, or has no such stream.
-pub async fn compare_stream(
+pub async fn sample_stream(
     broker: &impl BrokerView,
     seen: Option<&StreamMark>,
-) -> Result<(StreamMark, Option<Fault>), Fault> {
-    let now = read_stream(broker, seen).await?;
-    // If the mark is of another stream, the configuration was changed, and there is nothing to compare.
-    let Some(seen) = seen.filter(|seen| seen.stream == now.stream) else { return Ok((now, None)) };
-    let found = match seen.event_to_verify(&now) {
-        Some(event) => broker.event_at(event.sequence).await?,
-        None => None,
-    };
-    let loss = seen.check(&StreamSample { now: now.clone(), found, has_removed: !broker.is_whole().await? }).err();
-    Ok((now, loss))
-}
-
-/// Reads the state of the stream. Retries if it is behind `seen`, to give a newly elected leader time to catch up.
-async fn read_stream(broker: &impl BrokerView, seen: Option<&StreamMark>) -> Result<StreamMark, Fault> {
+    waits: bool,
+) -> Result<StreamSample, Fault> {
     let mut now = broker.stream().await?;
+    let Some(seen) = seen else { return Ok(StreamSample { now, found: None, has_removed: false }) };
     for pause in StreamMark::PAUSES {
-        if !seen.is_some_and(|seen| seen.is_ahead_of(&now.created, now.last_sequence)) {
+        if !waits || !seen.is_ahead_of(&now.created, now.last_sequence) {
             break;
         }
         tokio::time::sleep(pause).await;
         now = broker.stream().await?;
     }
-    Ok(now)
+    let found = match seen.event_to_verify(&now) {
+        Some(event) => broker.event_at(event.sequence).await?,
+        None => None,
+    };
+    Ok(StreamSample { now, found, has_removed: !broker.is_whole().await? })
 }

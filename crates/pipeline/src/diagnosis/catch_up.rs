@@ -1,6 +1,6 @@
-//! Plans a recovery, without I/O: decides from slot, checkpoint (the relay's saved position) and stream whether events
-//! are missing, and whether the slot or the outbox tables have them. `Recovery::prepare` reads the inputs, and carries
-//! out the plan.
+//! Plans the catch-up step of a repair, without I/O: decides from slot, checkpoint (the relay's saved position) and
+//! stream whether events are missing, and whether the slot or the outbox tables have them. `Recovery::prepare` reads
+//! the inputs under the recovery lock, and carries out the plan.
 //!
 //! Four things can have gone wrong: the database has lost transactions, for example by a restore (`history_lost`); the
 //! stream has lost messages (`stream_lost`); the slot is gone or was moved; or the publication was changed, so that the
@@ -12,10 +12,10 @@
 
 use waljet_event::{Lsn, Position};
 use waljet_fault::Fault;
-use waljet_fault::Remedy::AcceptGap;
 
+use super::incidents::is_moved;
 use super::{Cause, StoredGap, gap, stream_went_back};
-use crate::error::{CATCH_UP, STREAM_AHEAD, other_databases_stream};
+use crate::error::CATCH_UP;
 use crate::{Checkpoint, Confirmed, Identity, LastCommit, StreamMark};
 
 /// Which gaps a recovery may close.
@@ -137,7 +137,7 @@ pub(crate) fn plan(
     // Step 1: check that the stream and the checkpoint belong to this cluster.
     let tail = stream.and_then(|stream| stream.event).map(|event| event.position);
     if let Some(tail) = tail.filter(|tail| tail.history.system_id != server.history.system_id) {
-        return Err(stream_of_another_cluster(stream.map_or("", |stream| &stream.stream), tail, server));
+        return Err(gap::stream_ahead(stream.map_or("", |stream| &stream.stream), tail, server));
     }
     let Some(StoredCheckpoint { checkpoint, own_wal, in_database, same_tables }) = stored else {
         let history = if tail.is_some() { DatabaseHistory::Unknown } else { DatabaseHistory::Whole };
@@ -177,7 +177,7 @@ pub(crate) fn plan(
     }
     // Step 4: if the slot, the publication and the stream are intact, and no earlier recovery is unfinished, the tables
     // are not needed.
-    let unmoved_slot = slot.filter(|position| is_unmoved(*position, &still_valid, server, own_wal));
+    let unmoved_slot = slot.filter(|position| !is_moved(*position, (still_valid.confirmed, own_wal), server, true));
     let same_publication = still_valid.publication.is_none() || still_valid.publication == server.publication;
     let cause = checkpoint.gap.as_ref().map(StoredGap::cause);
     let is_unfinished = matches!(cause, Some(Cause::UnfinishedCatchUp { .. }));
@@ -237,15 +237,6 @@ pub(crate) fn plan(
     Ok(RecoveryPlan::Tables { still_valid: Some(Box::new(still_valid)), kept, may_be_nothing, history })
 }
 
-/// Creates the fault for a stream whose last event is not from this server's cluster.
-fn stream_of_another_cluster(stream: &str, tail: Position, server: &Identity) -> Fault {
-    let what = format!(
-        "the last event in stream {stream:?} is at {tail}, which is from a different PostgreSQL cluster than {}",
-        server.history
-    );
-    Fault::new(STREAM_AHEAD, what).hint(other_databases_stream()).asking_for(AcceptGap)
-}
-
 /// Returns whether the database seems to lack transactions that the checkpoint or the stream has, as after a restore.
 fn has_lost_transactions(server_state: &ServerState, checkpoint: &Checkpoint, tail: Option<Position>) -> bool {
     let server = &server_state.server;
@@ -271,15 +262,6 @@ fn may_have_confirmed(position: Lsn, stored: &Checkpoint, server: &Identity, own
     position.bytes_since(lsn) <= own_wal
         && server.includes(Confirmed { history, lsn: position })
         && !stored.has_gap(Cause::SlotLost)
-}
-
-/// Returns whether a slot is still where its relay left it.
-fn is_unmoved(position: Lsn, stored: &Checkpoint, server: &Identity, own_wal: u64) -> bool {
-    let Confirmed { history, lsn } = stored.confirmed;
-    // After a promotion, the slot may be ahead of the checkpoint. A standby copies the two separately, and may have had
-    // only the newer slot at that moment.
-    let promoted = history.timeline != server.history.timeline && server.includes(Confirmed { history, lsn: position });
-    position.bytes_since(lsn) <= own_wal || promoted
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Detects a stream that was recreated, or has lost its latest messages.
+//! The evidence that a stream was recreated, or has lost its latest messages. The rule is [`StreamMark::check`].
 //!
 //! The relay saves a *mark* of the stream in its checkpoint, and compares the mark with the stream whenever it opens
 //! the stream. Sequences alone do not show a loss, because new messages reuse the sequences of lost ones. So a mark
@@ -101,38 +101,6 @@ impl StreamMark {
     #[must_use]
     pub fn event_to_verify(&self, now: &Self) -> Option<StoredEvent> {
         self.event.filter(|event| now.event != Some(*event))
-    }
-
-    /// Checks that the stream is still the same one, and has lost nothing. A message that a limit removed is not lost.
-    ///
-    /// Older servers report the time of a restart as the creation time of a stream that was edited. So another creation
-    /// time does not count if the event is still there, or if all events have expired.
-    ///
-    /// # Errors
-    ///
-    /// [`STREAM_WENT_BACK`]: the stream was recreated, or lost messages that it had acknowledged.
-    pub fn check(&self, sample: &StreamSample) -> Result<(), Fault> {
-        let Self { stream, created, last_sequence, event } = self;
-        let StreamSample { now, found, has_removed } = sample;
-        // All messages have expired. A new stream that was created to continue the sequences is also empty at the same
-        // sequence, but has removed nothing.
-        let has_expired = *has_removed && now.last_sequence == *last_sequence && now.event.is_none() && found.is_none();
-        if *last_sequence == 0 || has_expired {
-            return Ok(());
-        }
-        let has_event = event.is_some_and(|event| now.event == Some(event) || *found == Some(Some(event.position)));
-        let what = if now.created != *created && !has_event {
-            format!("was recreated: it was created at {created}, now at {}", now.created)
-        } else if now.last_sequence < *last_sequence {
-            format!("went back: its last sequence was {last_sequence}, now it is {}", now.last_sequence)
-        } else if let (Some(StoredEvent { sequence, position }), Some(found)) = (event, found)
-            && *found != Some(*position)
-        {
-            format!("lost messages: at sequence {sequence} it had the event at {position}, and has another message now")
-        } else {
-            return Ok(());
-        };
-        Err(stream_went_back(format!("stream {stream:?} {what}")))
     }
 }
 

@@ -15,9 +15,6 @@ use waljet_pgoutput::{Oid, Tuple};
 
 use crate::{Checkpoint, StreamMark, TableLayout, next_aligned_tick};
 
-/// A polling relay stores this marker in its checkpoint instead of the publication's settings.
-pub const POLLED: &str = "poll";
-
 /// How long after its last renewal another relay may take a lease.
 pub const LEASE: Duration = Duration::from_secs(10);
 
@@ -84,7 +81,7 @@ pub trait LeaseStore: Send + Sync + 'static {
     /// there is no such round, a gap is stored, or the lease was lost.
     fn confirm(&self, end: Lsn, stream: Option<&StreamMark>) -> impl Future<Output = Result<(), Fault>> + Send;
 
-    /// Stores a gap in a [`POLLED`] checkpoint that has none. Does nothing if the lease was lost.
+    /// Stores a gap in a polling checkpoint that has none. Does nothing if the lease was lost.
     fn note_gap(&self, gap: &str) -> impl Future<Output = Result<(), Fault>> + Send;
 
     /// Replaces the checkpoint and all rounds, or fails if the lease was lost.

@@ -8,14 +8,16 @@
 //! A `LeaseClaim` is what the relay found when it became the active one: the checkpoint, and the rounds recorded after
 //! it.
 
-use waljet_event::{History, Lsn, Timestamp};
-use waljet_fault::Remedy::{CatchUp, ConfirmOriginal, Init};
+use waljet_event::{Lsn, Timestamp};
+use waljet_fault::Remedy::Init;
 use waljet_fault::hint::command;
-use waljet_fault::{Action, Fault, Hint, hint};
+use waljet_fault::{Action, Fault, hint};
 
-use super::servers::{LeaseClaim, POLLED, Range, Round, Tables};
-use crate::error::{CHECKPOINT_MISSING, DATABASE_CHANGED, OTHER_CLUSTER, POLL_START};
-use crate::{Checkpoint, Confirmed, Identity, StreamMark, Visible, database_went_back, pending_gap};
+use super::servers::{LeaseClaim, Range, Round, Tables};
+use crate::diagnosis::{check_polling, polling_snapshot};
+use crate::error::CHECKPOINT_MISSING;
+use crate::identity::POLLED;
+use crate::{Checkpoint, Confirmed, Identity, StreamMark, Visible, database_went_back};
 
 /// Creates the fault for a relay without a checkpoint.
 #[must_use]
@@ -26,48 +28,6 @@ pub fn never_started(name: &str) -> Fault {
         Init,
         command("init --backfill")
     ))
-}
-
-/// Returns the snapshot of a checkpoint, if it shows exactly the stored rows on a server with this history.
-///
-/// # Errors
-///
-/// A gap: the checkpoint has one, or belongs to another cluster, timeline or source.
-pub fn compare_checkpoint(checkpoint: &Checkpoint, now: History) -> Result<&str, Fault> {
-    let before = checkpoint.confirmed.history;
-    if before.system_id != now.system_id {
-        let what = format!(
-            "expected the cluster of system identifier {}, found {}: transaction ids are not comparable between \
-             PostgreSQL clusters",
-            before.system_id, now.system_id
-        );
-        let hint =
-            hint!("correct postgres.url; if the database was restored into this cluster, run: {}", ConfirmOriginal);
-        return Err(Fault::new(OTHER_CLUSTER, what).hint(hint).asking_for(ConfirmOriginal));
-    }
-    if let Some(gap) = &checkpoint.gap {
-        return Err(pending_gap(gap));
-    }
-    let Some(snapshot) = polling_snapshot(checkpoint) else {
-        let what =
-            "the checkpoint was not stored by a polling relay, and does not show exactly which rows are published";
-        return Err(Fault::new(POLL_START, what).hint(catch_up()).asking_for(CatchUp));
-    };
-    if before.timeline != now.timeline {
-        let what = format!(
-            "expected timeline {}, found {}: after a failover or a restore, the database may have lost transactions \
-             whose events were published",
-            before.timeline, now.timeline
-        );
-        return Err(Fault::new(DATABASE_CHANGED, what).hint(catch_up()).asking_for(CatchUp));
-    }
-    Ok(snapshot)
-}
-
-/// Returns the snapshot of a checkpoint, if a polling relay has stored it.
-fn polling_snapshot(checkpoint: &Checkpoint) -> Option<&str> {
-    let visible = checkpoint.visible.as_ref().filter(|_| checkpoint.publication.as_deref() == Some(POLLED))?;
-    Some(&visible.snapshot)
 }
 
 impl LeaseClaim {
@@ -100,7 +60,7 @@ impl LeaseClaim {
 
     /// Represents the checkpoint as a round that precedes all others. Fails if polling cannot continue from it.
     pub(super) fn first(&self) -> Result<Round, Fault> {
-        let snapshot = compare_checkpoint(&self.checkpoint, self.history)?.to_owned();
+        let snapshot = check_polling(&self.checkpoint, self.history)?.to_owned();
         Ok(Round { end: self.checkpoint.confirmed.lsn, at: self.checkpoint.at, snapshot, counts: Vec::new() })
     }
 
@@ -180,8 +140,4 @@ async fn count_again(tables: &impl Tables, after: &str, round: &mut Round) -> Re
         round.counts = counts;
     }
     Ok(())
-}
-
-fn catch_up() -> Hint {
-    hint!("run {} to compare the ids in the outbox table with the stream, and publish the missing events", CatchUp)
 }

@@ -13,10 +13,10 @@ use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
 use waljet_pipeline::DeadLetterState::{Dead, Parked, Retry, Stored};
 use waljet_pipeline::clean_up::{ServerHistory, Snapshots, check_broker, check_history};
-use waljet_pipeline::diagnosis::gap::{self, SlotView};
+use waljet_pipeline::diagnosis::{Cause, Fact, Facts, ServerFacts, SlotFacts, diagnose};
 use waljet_pipeline::error::{CATCH_UP_BLIND, JOURNAL};
 use waljet_pipeline::journal::{Boundary, Holes, Recorder, Refill, RefillPolicy, accept_holes, find_holes, trim};
-use waljet_pipeline::recovery::{CatchUps, NextStep, Policy, after_lost_checkpoint};
+use waljet_pipeline::recovery::{Policy, after_lost_checkpoint, is_transient};
 use waljet_pipeline::testing::{
     Broker, BrokerFaults, Fence, MemoryCheckpoints, MemoryDeadLetters, MemoryJournal, Repair, SimulatedDatabase,
     SimulatedTransaction, SourceFaults, key, options, status_tracker,
@@ -90,7 +90,8 @@ struct HistoryWorld {
     forgotten: HashSet<String>,
     /// Whether a catch-up was rejected because the stream no longer has the messages that it would have to compare.
     is_blind: bool,
-    catch_ups: CatchUps,
+    /// The gap for which the last catch-up began.
+    last_gap: String,
     random: fastrand::Rng,
     log: Vec<String>,
 }
@@ -148,7 +149,7 @@ impl HistoryWorld {
             removed: HashSet::new(),
             forgotten: HashSet::new(),
             is_blind,
-            catch_ups: CatchUps::new(Policy::Any),
+            last_gap: String::new(),
             random,
             log,
         }
@@ -225,19 +226,24 @@ impl HistoryWorld {
 
     fn gap_at_slot(&self) -> Option<Fault> {
         let (stored, confirmed) = (self.servers.checkpoints.stored()?, Some(self.servers.database.slot_confirmed()));
-        let slot = SlotView { name: "waljet", history: stored.confirmed.history, confirmed, publication: None };
-        gap::at_slot(&stored, 0, slot)
+        let server = Fact::Known(ServerFacts { history: stored.confirmed.history, wal_end: None, switch_points: None });
+        let slot = Fact::Known(SlotFacts { confirmed, invalidated: None });
+        diagnose(&Facts { slot, checkpoint: Fact::Known(stored), server, ..Facts::default() }).source.into_fault()
     }
 
     /// Refills the stream. If that is not enough, runs a catch-up until one does not crash.
     async fn catch_up(&mut self, gap: Fault) {
         self.log.push(format!("{}: {}", gap.code, gap.message));
         self.reported.extend(self.without_row.drain());
-        let faults = [gap];
-        if Box::pin(self.refill()).await && CatchUps::is_closed_by_refill(&faults) {
+        if Box::pin(self.refill()).await && Cause::of(&gap) == Some(Cause::StreamWentBack) {
             return;
         }
-        assert!(self.catch_ups.begins(&faults), "no catch-up closes it:\n{}", self.log.join("\n"));
+        let is_new = std::mem::replace(&mut self.last_gap, gap.summary()) != self.last_gap;
+        assert!(
+            is_new && crate::recovery::is_closed(&gap, Policy::Any),
+            "no catch-up closes it:\n{}",
+            self.log.join("\n")
+        );
         for _ in 0..20 {
             let crash = Duration::from_millis(if self.random.bool() { self.random.u64(1..200) } else { 60_000 });
             self.servers.checkpoints = self.servers.checkpoints.of_another_process();
@@ -252,7 +258,7 @@ impl HistoryWorld {
                 }
                 Ok(Err(fault)) => {
                     self.log.push(format!("the catch-up failed: {fault:?}"));
-                    assert_eq!(self.catch_ups.failed(&[fault]), NextStep::Repeat, "{}", self.log.join("\n"));
+                    assert!(is_transient(&fault), "{}", self.log.join("\n"));
                 }
                 Err(_) => self.clean_up(false).await,
             }
@@ -349,7 +355,7 @@ impl HistoryWorld {
         let (what, index) = (self.random.u8(..6), self.random.usize(..self.backups.len()));
         let backup = self.backups.remove(index);
         // The relay is not running, so a new process finds the gap.
-        self.catch_ups = CatchUps::new(Policy::Any);
+        self.last_gap.clear();
         // Later backups belong to a history that ends here.
         self.backups.truncate(index);
         let Repair { database, broker, .. } = &self.servers;

@@ -6,9 +6,11 @@
 mod checkpoint;
 mod dead_letter_history;
 mod dead_letters;
+mod diagnosis;
 mod effort;
 mod history;
 mod installation;
+mod main_loop;
 mod modes;
 mod observer;
 mod pause;

@@ -11,8 +11,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use waljet_event::Lsn;
 use waljet_fault::Fault;
+use waljet_pipeline::diagnosis::{Authority, Cause, Diagnosis, Flags, plan};
 use waljet_pipeline::error::STREAM_WENT_BACK;
-use waljet_pipeline::recovery::{CatchUps, Policy, after_new_slot};
+use waljet_pipeline::recovery::{Policy, after_new_slot};
 use waljet_pipeline::testing::{
     Broker, BrokerFaults, Fence, Flaw, MemoryCheckpoints, MemoryDeadLetters, Repair, SimulatedDatabase,
     SimulatedTransaction, SourceFaults, key, options, status_tracker,
@@ -132,7 +133,7 @@ impl RecoveryWorld {
     /// Closes a gap, with crashes in between.
     async fn repair(&mut self, fault: Fault) {
         self.log.push(format!("{}: {}", fault.code, fault.message));
-        assert!(CatchUps::new(Policy::Any).begins(std::slice::from_ref(&fault)), "no recovery closes {fault:?}");
+        assert!(is_closed(&fault, Policy::Any), "no recovery closes {fault:?}");
         self.catch_up(Policy::Any).await;
     }
 
@@ -309,7 +310,7 @@ async fn one_gap(seed: u64, cause: GapCause, flaw: Option<Flaw>) -> RecoveryWorl
     if cause == GapCause::Backfill {
         world.catch_up(policy).await;
     } else if let Some(gap) = world.relay(Duration::from_secs(2), None).await {
-        assert!(CatchUps::new(policy).begins(std::slice::from_ref(&gap)), "{gap:?}");
+        assert!(is_closed(&gap, policy), "{gap:?}");
         world.catch_up(policy).await;
     }
     let gap = world.relay(Duration::from_secs(60), None).await;
@@ -462,4 +463,11 @@ fn another_creation_time_alone_is_no_gap() {
             assert_eq!(world.totals(), RecoveryViolations::default(), "seed {seed}");
         });
     }
+}
+
+/// Returns whether the plan for a gap allows a catch-up.
+pub(crate) fn is_closed(gap: &Fault, policy: Policy) -> bool {
+    let authority = if policy == Policy::Any { Authority::Operator } else { Authority::Nobody };
+    let diagnosis = Diagnosis { causes: vec![Cause::of(gap).unwrap_or(Cause::Other)], ..Diagnosis::default() };
+    plan(&diagnosis, Flags { authority, ..Flags::default() }).may_fall_back
 }

@@ -10,8 +10,8 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::{Action, Fault};
+use waljet_pipeline::diagnosis::Cause;
 use waljet_pipeline::journal::{Journal, Recorder, Refill, RefillBlockReason, RefillPolicy};
-use waljet_pipeline::recovery::CatchUps;
 use waljet_pipeline::testing::{
     Broker, BrokerFaults, Fence, MemoryCheckpoints, MemoryJournal, Repair, SimulatedDatabase, SimulatedTransaction,
     SourceFaults, key, options, status_tracker,
@@ -86,7 +86,7 @@ impl RefillWorld {
     async fn process(&self) -> RelayExit {
         loop {
             let faults = [self.publish().await];
-            if !CatchUps::is_closed_by_refill(&faults) {
+            if Cause::of(&faults[0]) != Some(Cause::StreamWentBack) {
                 return RelayExit::Fault(faults[0].summary());
             }
             loop {

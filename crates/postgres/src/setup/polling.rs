@@ -14,20 +14,17 @@ use waljet_fault::Remedy::{Grant, Init};
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Check, Fault, hint};
 use waljet_pipeline::error::{CHECKPOINT_MISSING, DROP_SLOT_WARNING};
-use waljet_pipeline::poll::{compare_checkpoint, never_started};
+use waljet_pipeline::poll::never_started;
 
 use crate::connect::control_connection::ControlConnection;
-use crate::connect::identify::identify;
 use crate::connect::row::{flag, text};
 use crate::connect::server_error::ServerError;
-use crate::connect::shared_connection::SharedControlConnection;
 use crate::error::{PRIVILEGE, STANDBY};
 use crate::options::{SourceOptions, TableName};
 use crate::setup::findings::fault_of;
 use crate::setup::init_lock::acquire_init_lock;
 use crate::setup::slot::DEFAULT_CREATE_TIMEOUT;
 use crate::sql::{quote_ident, quote_literal};
-use crate::store::checkpoint::CheckpointTable;
 
 /// Returns the fault for a standby.
 pub(crate) fn on_standby() -> Fault {
@@ -96,16 +93,6 @@ pub fn polling_faults<'a>(
         let control = ControlConnection::connect(&options.connect).await?;
         let checks = conditions::check_all(&control, options.polled_tables(), role).await?;
         Ok(checks.into_iter().filter_map(fault_of).collect())
-    })
-}
-
-/// Returns the gap (a reason why events may be missing) for which a polling relay would not start from its checkpoint.
-/// The checkpoint is read as its owner, since a superuser may ask.
-pub fn polling_gap(options: &SourceOptions) -> BoxFuture<'_, Result<Option<Fault>, Fault>> {
-    Box::pin(async move {
-        let table = CheckpointTable::new(options.connect.clone(), &options.slot, SharedControlConnection::default());
-        let Some(stored) = table.load_as_owner().await? else { return Ok(None) };
-        Ok(compare_checkpoint(&stored, identify(&options.connect).await?).err())
     })
 }
 

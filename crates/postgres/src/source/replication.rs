@@ -34,6 +34,7 @@ use tokio::sync::{mpsc, watch as channel};
 use tokio::time::timeout;
 use waljet_event::{History, Lsn};
 use waljet_fault::{Action, Fault};
+use waljet_pipeline::diagnosis::check_resume;
 use waljet_pipeline::{ChangeSource, Confirmed, FailureLog, Frame, Identity, Resume, binary};
 
 use crate::connect::commands::{self, Values};
@@ -180,7 +181,9 @@ impl ReplicationSource {
         };
         self.has_reported_skips = identity.skipped;
         // Check before streaming starts: the first status update moves the slot, even if this is the wrong server.
-        verify_resume(&options.slot, resume, &identity, options.connect.fence.is_none())?;
+        if let Some(resume) = resume {
+            check_resume(&options.slot, resume, &identity, options.connect.fence.is_none())?;
+        }
         // Choose the `pgoutput` options, and start the stream.
         let binary = self.binary && has_binary_forms(&control, &options).await?;
         // The fallback's LSN is meaningless on another cluster or timeline.
@@ -402,95 +405,4 @@ async fn confirm_final_position(
 
 fn unconfirmed(slot: &str, flushed: Lsn) -> Fault {
     Fault::new(UNCONFIRMED, format!("could not confirm {flushed} for slot {slot:?}"))
-}
-
-/// Checks that the relay can resume at its position without missing events. PostgreSQL itself accepts any start
-/// position, even one of another cluster or one that the slot has already passed.
-///
-/// `keeps_stream` is false for the built-in NATS server of `waljet serve`. After a failover, its stream is rebuilt from
-/// the database, and so lacks the events between the promoted server's checkpoint and its slot.
-fn verify_resume(name: &str, resume: Option<Resume>, server: &Identity, keeps_stream: bool) -> Result<(), Fault> {
-    let Some(Resume { confirmed: Confirmed { history, lsn }, own_wal, stored, .. }) = resume else { return Ok(()) };
-    if history.system_id != server.history.system_id {
-        return Err(error::other_cluster(history.system_id, server.history.system_id));
-    }
-    if !server.includes(Confirmed { history, lsn }) {
-        return Err(error::wal_behind(Confirmed { history, lsn }, server));
-    }
-    let slot = server.slot_confirmed;
-    // A slot that is ahead of the checkpoint has skipped events, with two exceptions: it is ahead only by the WAL that
-    // storing the checkpoint wrote, or the position was only in memory and another relay has read the slot since.
-    if slot.bytes_since(lsn) <= own_wal || (server.handed_over && !stored) {
-        return Ok(());
-    }
-    // A standby synchronizes the slot independently of the WAL, so it may have been promoted with a newer slot than
-    // checkpoint. If the slot's position is before the promotion, this relay confirmed it, so its events are stored.
-    if stored
-        && keeps_stream
-        && server.includes(Confirmed { history, lsn: slot })
-        && history.timeline != server.history.timeline
-    {
-        tracing::warn!(
-            slot = name, confirmed = %slot, checkpoint = %lsn,
-            "the promoted server did not receive the last checkpoint; continuing from the position of its slot"
-        );
-        return Ok(());
-    }
-    Err(error::slot_moved(name, slot, lsn))
-}
-
-#[cfg(test)]
-#[allow(clippy::unwrap_used, reason = "a missing value fails the test")]
-mod tests {
-    use waljet_pipeline::error::OTHER_CLUSTER;
-
-    use super::*;
-    use crate::error::{SLOT_MOVED, WAL_BEHIND};
-
-    #[test]
-    fn a_start_that_the_server_would_accept_silently_is_refused() {
-        let history = |system_id, timeline| History { system_id, timeline };
-        let server = |timeline, slot_confirmed, handed_over| Identity {
-            publication: None,
-            skipped: false,
-            history: history(1, timeline),
-            wal_end: Lsn(100),
-            switch_points: vec![(1, Lsn(60))],
-            slot_confirmed: Lsn(slot_confirmed),
-            handed_over,
-        };
-        // `resume` is (system identifier, timeline, LSN). The server is of cluster 1, its WAL ends at 100, and its
-        // timeline 1 ended at 60. The result is the code and action of the fault, if any.
-        let verify = |resume: Option<(u64, u32, u64)>, stored: bool, server: Identity| {
-            let resume = resume.map(|(id, timeline, lsn)| {
-                let confirmed = Confirmed { history: history(id, timeline), lsn: Lsn(lsn) };
-                Resume { confirmed, last_commit: None, own_wal: 0, from_slot: false, stored }
-            });
-            verify_resume("w", resume, &server, true).err().map(|fault| (fault.code, fault.action))
-        };
-        let why = |resume, server| verify(resume, false, server);
-        assert_eq!(why(None, server(1, 50, false)), None);
-        assert_eq!(why(Some((1, 1, 50)), server(1, 50, false)), None);
-        assert_eq!(why(Some((1, 1, 100)), server(1, 50, false)), None);
-        assert_eq!(why(Some((1, 1, 101)), server(1, 50, false)), Some((WAL_BEHIND, Action::Gap)));
-        assert_eq!(why(Some((1, 1, 49)), server(1, 50, false)), Some((SLOT_MOVED, Action::Gap)));
-        // Another relay had the slot in between, so its position is accepted.
-        assert_eq!(why(Some((1, 1, 49)), server(1, 50, true)), None);
-        assert_eq!(why(Some((2, 1, 50)), server(1, 50, false)), Some((OTHER_CLUSTER, Action::Gap)));
-        // A promoted server has the WAL up to its promotion, and no later WAL of the old timeline.
-        assert_eq!(why(Some((1, 1, 60)), server(2, 50, false)), None);
-        assert_eq!(why(Some((1, 1, 61)), server(2, 50, false)), Some((WAL_BEHIND, Action::Gap)));
-        assert_eq!(why(Some((1, 3, 50)), server(2, 50, false)), Some((WAL_BEHIND, Action::Gap)));
-        // The checkpoint may be older than the slot's position, if that is not after the promotion.
-        let moved = Some((SLOT_MOVED, Action::Gap));
-        assert_eq!(verify(Some((1, 1, 50)), true, server(2, 60, false)), None);
-        assert_eq!(verify(Some((1, 1, 50)), true, server(2, 61, false)), moved);
-        assert_eq!(verify(Some((1, 1, 50)), true, server(1, 60, false)), moved);
-        assert_eq!(verify(Some((1, 1, 50)), true, server(1, 60, true)), moved);
-        assert_eq!(why(Some((1, 1, 50)), server(2, 60, false)), moved);
-        // A rebuilt store lacks the events between the checkpoint and the slot.
-        let confirmed = Confirmed { history: server(1, 50, false).history, lsn: Lsn(50) };
-        let resume = Resume { confirmed, last_commit: None, own_wal: 0, from_slot: false, stored: true };
-        assert_eq!(verify_resume("w", Some(resume), &server(2, 60, false), false).unwrap_err().code, SLOT_MOVED);
-    }
 }

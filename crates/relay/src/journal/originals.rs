@@ -13,6 +13,7 @@ use waljet_pipeline::{OutboundMessage, Restorer};
 use waljet_postgres::RowLookup;
 use waljet_stream::Part;
 
+use super::retained::RetainedWal;
 use crate::RelayOptions;
 use crate::dead_letters::RelayDeadLetters;
 
@@ -32,6 +33,8 @@ pub(crate) struct OriginalMessages<'a> {
     dead_letters: RelayDeadLetters,
     /// The dead letters of the entries that the last `look_up` was given.
     letters: HashMap<EventIdentity, DeadLetterRecord>,
+    /// The WAL from which a repair takes the events that have no row.
+    wal: Option<RetainedWal<'a>>,
 }
 
 impl<'a> OriginalMessages<'a> {
@@ -45,7 +48,13 @@ impl<'a> OriginalMessages<'a> {
             opening: JoinSet::new(),
             dead_letters,
             letters: HashMap::new(),
+            wal: None,
         }
+    }
+
+    /// Like [`new`](Self::new), but also uses the retained WAL, so that a repair gives up no event that it still has.
+    pub(super) async fn for_repair(config: &'a RelayOptions) -> Result<Self, Fault> {
+        Ok(Self { wal: RetainedWal::find(config).await?, ..Self::new(config) })
     }
 
     /// Starts connecting in the background while the caller is still reading the journal.
@@ -98,7 +107,10 @@ impl Originals for OriginalMessages<'_> {
             restorer.use_ids(table, ids);
             return Ok(restorer.of_row(table, &row, entry));
         }
-        let Some(mut record) = record else { return Ok(None) };
+        let Some(mut record) = record else {
+            let Some(wal) = &mut self.wal else { return Ok(None) };
+            return Box::pin(wal.message(entry)).await;
+        };
         record.letter.event.payload = self.dead_letters.payload(record.number).await?;
         // A dead letter that had a payload, but no longer has it, cannot be rebuilt.
         let is_whole = record.letter.event.payload.is_some() || record.payload_bytes.is_none();

@@ -37,7 +37,7 @@ use crate::{RelayOptions, checkpoint, durables};
 /// A fault of a server, or [`SLOT_ACTIVE`] if another relay repairs the stream, or has done so.
 pub(crate) async fn refill(
     config: &RelayOptions,
-    policy: RefillPolicy,
+    (policy, may_republish): (RefillPolicy, bool),
     process: &ProcessState,
     on_progress: &mut (dyn FnMut(RefillProgress) + Send),
 ) -> Result<Result<(), RefillBlockReason>, Fault> {
@@ -57,7 +57,7 @@ pub(crate) async fn refill(
         let broker = NatsStreamView::new(config, owner.claim());
         let attempt = Attempt { config, policy, process, journal: &journal, broker: &broker, stored: &stored };
         let repaired = match Box::pin(attempt.at_old_sequences(&head, on_progress)).await? {
-            Err(block_reason) if block_reason.allows_new_sequences() => {
+            Err(block_reason) if may_republish && block_reason.allows_new_sequences() => {
                 Box::pin(attempt.at_new_sequences(block_reason, on_progress)).await?
             }
             repaired => repaired,
@@ -118,7 +118,7 @@ impl<B: BrokerView> Attempt<'_, B> {
         let sink = JetStreamSink::new(config.nats.clone(), config.stream.clone(), config.lane);
         let stream = sink.stream_of_journal();
         let stream = if config.has_own_broker { stream.of_built_in_server() } else { stream };
-        let (originals, cache) = (OriginalMessages::new(config), cache(config));
+        let (originals, cache) = (OriginalMessages::for_repair(config).await?, cache(config));
         let mut refill = Refill { journal, stream: &stream, sink, originals, cache };
         if let Some(consumers) = &consumers {
             Box::pin(consumers.fill_for_muted(&mut refill, on_progress)).await?;
@@ -185,8 +185,13 @@ impl<B: BrokerView> Attempt<'_, B> {
         let lane = PublisherOptions { mode: ModeChoice::Serial, ..config.lane };
         let sink = JetStreamSink::new(config.nats.clone(), config.stream.clone(), lane);
         let stream = StreamOfJournal::connect(&config.nats, &config.stream).await?;
-        let mut refill =
-            Refill { journal, stream: &stream, sink, originals: OriginalMessages::new(config), cache: None };
+        let mut refill = Refill {
+            journal,
+            stream: &stream,
+            sink,
+            originals: OriginalMessages::for_repair(config).await?,
+            cache: None,
+        };
         let servers = (self.broker, self.stored);
         let done = match Box::pin(refill.republish(servers, (block_reason, policy, now()), on_progress)).await {
             Ok(Ok(done)) => done,

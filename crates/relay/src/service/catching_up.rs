@@ -1,21 +1,19 @@
-//! Retries a catch-up until it completes, or until a fault needs an operator.
+//! Runs a catch-up for the main loop, and shows its progress.
 //!
-//! A catch-up closes a gap (events that may be missing from the stream) by publishing rows of the outbox table. Each
-//! retry is preceded by a refill, which restores the messages that NATS has lost. Only one relay may do either: it
-//! holds the recovery lock or, with polling, the lease.
+//! A catch-up closes a gap (events that may be missing from the stream) by publishing rows of the outbox table. Only
+//! one relay may do so: it holds the recovery lock or, with polling, the lease.
 
 use std::time::Duration;
 
 use tracing::warn;
 use waljet_fault::Fault;
-use waljet_job::{Exit, Failure, Reporter, Shutdown};
-use waljet_pipeline::recovery::{CatchUps, NextStep, RecoveryOptions};
-use waljet_pipeline::{RelayComponent, log_fault};
+use waljet_job::{Failure, Reporter, Shutdown};
+use waljet_pipeline::RelayComponent;
+use waljet_pipeline::recovery::RecoveryOptions;
+use waljet_postgres::CatchUpLock;
 use waljet_postgres::error::{CATCH_UP, SLOT_ACTIVE};
 use waljet_postgres::slot::waits;
-use waljet_postgres::{CatchUpLock, SharedControlConnection};
 
-use super::refilling::RefillOutcome;
 use super::{RelayService, with_heartbeat};
 use crate::assemble::{CatchingUp, Gap, StatusViews, assemble};
 use crate::catch_up::{self, NewSlot};
@@ -25,8 +23,6 @@ use crate::drive::RunOutcome;
 /// The reason that is shown while missing events are looked for.
 const PREPARING: &str = "finding out which events are missing";
 
-/// The pause between a failed catch-up and the next one.
-const CATCH_UP_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The minimum delay before retrying when another relay is already recovering.
 const STANDBY_DELAY: Duration = Duration::from_secs(1);
 /// How many times a polling relay tries to acquire the lease for its catch-up before it restarts and repeats the
@@ -34,75 +30,29 @@ const STANDBY_DELAY: Duration = Duration::from_secs(1);
 const LEASE_ATTEMPTS: u8 = 10;
 
 impl RelayService<'_> {
-    /// Publishes the events lost with the slot by reading the table, and retries as often as necessary. `gap_faults`
-    /// revealed the gap. `Done` is also returned if another process has taken over the repair.
-    pub(super) async fn catch_up(
-        &self,
-        mut gap_faults: Vec<Fault>,
-        catch_ups: &mut CatchUps,
-        shutdown: &mut Shutdown,
-        reporter: &dyn Reporter,
-    ) -> Result<RunOutcome, Failure> {
-        for fault in &gap_faults {
+    /// Logs the gap that a catch-up is about to close.
+    pub(super) fn announce_catch_up(&self, gap: &[Fault]) {
+        for fault in gap {
             let what = "publishing the missing events from the table";
             warn!(code = %fault.code, error = fault.summary(), "{what}");
             self.process.changes.note(RelayComponent::Relay, Some(fault.code.name()), what);
         }
-        let (mut last_warned_code, mut attempts) = (None, 0);
-        // A budget: each retry because of the lease takes one item.
-        let mut lease_attempts = 1..LEASE_ATTEMPTS;
+    }
+
+    /// Makes one attempt at a catch-up, once this relay has the lock or the lease.
+    pub(super) async fn catch_up(
+        &self,
+        shutdown: &mut Shutdown,
+        reporter: &dyn Reporter,
+    ) -> Result<RunOutcome, Failure> {
+        let mut attempts = 0;
         loop {
             attempts += 1;
-            let failure = match Box::pin(self.catch_up_once(shutdown, reporter)).await {
-                Ok(ended) => return Ok(ended),
-                Err(failure) => failure,
-            };
-            if Box::pin(self.competes_for_lease(&failure)).await && lease_attempts.next().is_some() {
-                tokio::time::sleep(STANDBY_DELAY).await;
-                continue;
-            }
-            match catch_ups.failed(&failure.faults) {
-                NextStep::Repeat if !self.gives_up(attempts) => {}
-                // Another relay is already catching up.
-                NextStep::StandBy => {
-                    let views = self.handle.views();
-                    let wait = self.stand_by(&views, failure.faults.first());
-                    return tokio::select! {
-                        () = shutdown.draining() => Ok(RunOutcome::Stopped),
-                        () = with_heartbeat(&views, wait) => Ok(RunOutcome::Done),
-                    };
+            match Box::pin(self.catch_up_once(shutdown, reporter)).await {
+                Err(failure) if attempts < LEASE_ATTEMPTS && Box::pin(self.competes_for_lease(&failure)).await => {
+                    tokio::time::sleep(STANDBY_DELAY).await;
                 }
-                NextStep::Repeat | NextStep::GiveUp => {
-                    // Report both the gap and why the catch-up could not close it.
-                    gap_faults.extend(failure.faults);
-                    return Err(Failure { exit: Exit::Gap, faults: gap_faults });
-                }
-            }
-            for fault in &failure.faults {
-                // Some faults last until an operator fixes them, so do not repeat the warning.
-                if last_warned_code.replace(fault.code) != Some(fault.code) {
-                    log_fault!(warn, fault, "the catch-up starts again");
-                }
-            }
-            tokio::select! {
-                () = shutdown.draining() => return Ok(RunOutcome::Stopped),
-                () = tokio::time::sleep(CATCH_UP_RETRY_DELAY) => {}
-            }
-            // A message that NATS has lost from the middle of the stream can block every attempt, until an operator
-            // runs `waljet repair`. If that command is running now, it replaces the stream, so leave the work to it.
-            if self.running_repair_fault(&SharedControlConnection::default()).await.is_some() {
-                return Ok(RunOutcome::Done);
-            }
-            // Refill first: the catch-up would give new sequences to messages that the stream has lost meanwhile.
-            if self.config.why_no_journal().is_none() {
-                match Box::pin(self.refill(shutdown, reporter)).await? {
-                    RefillOutcome::Stopped => return Ok(RunOutcome::Stopped),
-                    RefillOutcome::Undecidable(fault) => {
-                        gap_faults.push(fault);
-                        return Err(Failure { exit: Exit::Gap, faults: gap_faults });
-                    }
-                    RefillOutcome::Complete | RefillOutcome::ByAnotherRelay | RefillOutcome::Impossible(_) => {}
-                }
+                ended => return ended,
             }
         }
     }
@@ -140,10 +90,10 @@ impl RelayService<'_> {
         self.handle.set_current(&views);
         let options = RecoveryOptions {
             in_doubt: self.config.in_doubt,
-            accepts_move: self.accepts_move(),
+            accepts_move: self.flags().accepts_move,
             has_own_broker: self.config.has_own_broker,
             is_attended: self.repair_target.is_some(),
-            ..self.policy().into()
+            ..self.flags().policy().into()
         };
         let prepare = catch_up::prepare(self.config, NewSlot::default(), options, &self.process);
         let preparing = Fault::new(CATCH_UP, PREPARING);

@@ -14,7 +14,8 @@ use waljet_fault::{Action, Fault, Finding, Hint, counted};
 use waljet_jetstream::JetStreamSink;
 use waljet_job::error::ABORTED;
 use waljet_job::{Exit, Failure, Shutdown, halt};
-use waljet_pipeline::error::NOT_DRAINED;
+use waljet_pipeline::diagnosis::gap::with_new_slot;
+use waljet_pipeline::error::{NOT_DRAINED, SLOT_INVALIDATED, WAL_REMOVED};
 use waljet_pipeline::recovery::Policy;
 use waljet_pipeline::{Pipeline, Stopped};
 use waljet_postgres::installation::backfill;
@@ -24,11 +25,10 @@ use super::{RelayService, with_heartbeat};
 use crate::assemble::{Gap, StatusViews, assemble};
 use crate::checkpoint::RelayCheckpointStore;
 use crate::dead_letters::RelayDeadLetters;
-use crate::gap::hint_at_catch_up;
 use crate::preflight::Preflight;
 use crate::source::RelaySource;
 use crate::spans::Traces;
-use crate::{RelayOptions, boundary, durables, journal, retention, timers};
+use crate::{RelayOptions, boundary, durables, journal, observe, retention, timers};
 
 impl RelayService<'_> {
     /// Checks both servers, and publishes events.
@@ -56,7 +56,8 @@ impl RelayService<'_> {
         let control = relay.pipeline.source().control();
         // `--catch-up` acts like the setting: the checks then report a lost slot as a gap even if the stream has never
         // had an event.
-        let check_options = Box::new(RelayOptions { catches_up: self.policy() == Policy::Any, ..config.clone() });
+        let check_options =
+            Box::new(RelayOptions { catches_up: self.flags().policy() == Policy::Any, ..config.clone() });
         let checks = async {
             let preflight = Preflight::make(&check_options, &control).await;
             // The relay of a repair is never a standby.
@@ -79,7 +80,7 @@ impl RelayService<'_> {
             preflight_result = with_heartbeat(&relay.views, checks) => preflight_result?,
         }
         if gap == Gap::Accept
-            && let Err(fault) = Box::pin(journal::note_accepted(config, crate::gap::pending(config))).await
+            && let Err(fault) = Box::pin(journal::note_accepted(config, observe::gap(config))).await
         {
             warn!(code = %fault.code, error = fault.summary(), "could not record the accepted gap in the journal");
         }
@@ -168,10 +169,9 @@ async fn run_pipeline(
             // 3. The pipeline has ended.
             Some(ended) = running.join_next() => {
                 let ended = ended.unwrap_or_else(|error| resume_unwind(error.into_panic()));
-                return ended.map_err(|mut fault| {
-                    hint_at_catch_up(&mut fault);
-                    fault.into()
-                });
+                // The source only knows that the slot is unusable, and not how to repair that.
+                let is_slot_lost = |fault: &Fault| [SLOT_INVALIDATED, WAL_REMOVED].contains(&fault.code);
+                return ended.map_err(|fault| if is_slot_lost(&fault) { with_new_slot(fault) } else { fault }.into());
             }
         }
     }

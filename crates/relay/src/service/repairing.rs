@@ -30,7 +30,7 @@ pub(super) const LOCK_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a repair tolerates a fault without progress. A normal relay would wait indefinitely.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// How many times a repair attempts a refill or a catch-up.
-const MAX_ATTEMPTS: u32 = 10;
+pub(super) const MAX_ATTEMPTS: u32 = 10;
 
 /// The point that a repair must reach: everything that was committed when it started.
 pub(super) enum RepairTarget {
@@ -41,11 +41,18 @@ pub(super) enum RepairTarget {
 }
 
 /// Runs a relay, without timers and cleanup, until everything committed so far is stored. The caller must hold the
-/// [`RepairLock`]. If the job is dropped, a gap that is not closed yet stays pending.
-pub fn repair<'a>(config: &'a RelayOptions, on_gap: OnGap, reporter: &'a dyn Reporter) -> Job<'a, Restored> {
+/// [`RepairLock`]. If the job is dropped, a gap that is not closed yet stays pending. With `keeps_sequences`, it
+/// stops rather than give lost events new sequences.
+pub fn repair<'a>(
+    config: &'a RelayOptions,
+    on_gap: OnGap,
+    keeps_sequences: bool,
+    reporter: &'a dyn Reporter,
+) -> Job<'a, Restored> {
     Box::pin(async move {
         let service = RelayService {
             repair_target: Some(RepairTarget::read(config).await?),
+            keeps_sequences,
             ..RelayService::new(config, on_gap)?
         };
         // A shutdown signal that never fires: the caller stops a repair by dropping it.
@@ -97,11 +104,6 @@ async fn has_polled(config: &RelayOptions, snapshot: &str) -> Result<bool, Fault
 }
 
 impl RelayService<'_> {
-    /// Returns whether this is a repair that has used up its attempts.
-    pub(super) fn gives_up(&self, attempts: u32) -> bool {
-        self.repair_target.is_some() && attempts >= MAX_ATTEMPTS
-    }
-
     /// Waits until a fault has kept the pipeline from storing anything for too long.
     async fn until_stuck(&self) -> Fault {
         let (mut settled, mut progress_at) = (0, Instant::now());

@@ -36,7 +36,7 @@ use waljet_postgres::{RepairLock, SharedControlConnection};
 use waljet_relay::assemble::{Idle, StatusViews};
 use waljet_relay::journal::{self, Filled, StandbyStream};
 use waljet_relay::service::RelayService;
-use waljet_relay::{durables, gap};
+use waljet_relay::{durables, observe};
 
 use super::state::StatusPublisher;
 use super::{APPLICATION_NAME, Context};
@@ -463,7 +463,7 @@ impl<'a> ServeCycle<'a> {
     async fn create_missing_stream(&self) {
         // Ask NATS first whether the stream exists. Creating it needs the database connection, which a starting relay
         // needs too.
-        if gap::last_stored(&self.prepared.config.relay).await.is_ok() {
+        if observe::last_stored(&self.prepared.config.relay).await.is_ok() {
             return;
         }
         // The relay reports a stream that stays missing.

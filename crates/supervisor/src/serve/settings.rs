@@ -202,7 +202,7 @@ impl BaseSettings {
             config.dispatch.options.databases = vec![config.relay.source.connect.direct()];
         }
         // Catch-ups may also follow the database to another cluster, since the setup has made sure that it is no copy.
-        let on_gap = if config.relay.catches_up { OnGap::CatchUp } else { OnGap::AsConfigured };
+        let on_gap = if config.relay.catches_up { OnGap::CatchUpUnattended } else { OnGap::AsConfigured };
         Ok(CycleConfig::new(Arc::new(config), inputs, on_gap))
     }
 

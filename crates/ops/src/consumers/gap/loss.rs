@@ -231,12 +231,12 @@ impl<'a> LossSearch<'a> {
     }
 
     /// Returns whether the relay has a gap of its own. A relay that has not run since the loss has not recorded the
-    /// gap yet, so this also checks whether its checkpoint is ahead of the stream.
+    /// gap yet, so this also checks whether its checkpoint is ahead of the stream, which may be the built-in one.
     async fn relay_has_gap(&self) -> Result<bool, Fault> {
         let known = checkpoint::load(self.relay).await.ok().flatten().and_then(|checkpoint| checkpoint.stream);
         let last = self.streams.end(&self.consumer.stream).await?;
         let is_ahead = known.is_some_and(|known| known.stream == self.consumer.stream && known.last_sequence > last);
-        Ok(is_ahead || waljet_relay::gap::pending(self.relay).await.is_some())
+        Ok(is_ahead || waljet_relay::observe::gap(self.relay).await.is_some())
     }
 
     /// Returns the insert time from which rows count as unread: [`start`], or earlier if more events have expired than

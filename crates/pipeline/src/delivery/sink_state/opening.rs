@@ -11,16 +11,13 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 use waljet_event::{History, Lsn, Position};
-use waljet_fault::Remedy::CatchUp;
-use waljet_fault::{Fault, hint};
+use waljet_fault::Fault;
 
 use super::SinkState;
 use super::generation::Generation;
 use super::lost_commit::CommitCheck;
-use crate::diagnosis::other_cluster;
-use crate::{
-    Checkpoint, Confirmed, Identity, Opened, PublisherMode, StoredEvent, StreamMark, database_went_back, error,
-};
+use crate::diagnosis::{check_tail, other_cluster};
+use crate::{Checkpoint, Confirmed, Identity, Opened, PublisherMode, StoredEvent, StreamMark, database_went_back};
 
 /// How long to wait for the server's WAL to reach the stream's last event. The source polls the WAL's end every second.
 const TAIL_VISIBILITY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -241,25 +238,13 @@ impl SinkState {
         let was_checked = |seen: &StreamMark| seen.includes(&opened.created, *tail);
         let is_checked_by_source =
             self.source_checks_stream && tail.position.history.system_id == identity.history.system_id;
-        if is_checked_by_source || identity.covers(&tail.position) || self.stream.as_ref().is_some_and(was_checked) {
+        if is_checked_by_source || self.stream.as_ref().is_some_and(was_checked) {
             return Ok(());
         }
-        let tail = tail.position;
-        let Identity { history, wal_end, .. } = identity;
-        let stream = &opened.stream;
-        let message = format!(
-            "the last event in stream {stream:?} is at {tail}, which is not part of the database's history {history} \
-             up to {wal_end}"
-        );
-        if self.accept_gap {
-            warn!(code = %error::STREAM_AHEAD, error = message, "gap accepted by the operator");
-            return Ok(());
+        match check_tail(&opened.stream, tail.position, identity) {
+            Err(gap) if self.accept_gap => warn!(code = %gap.code, error = gap.message, "gap accepted by the operator"),
+            checked => checked?,
         }
-        let hint = if tail.history.system_id == history.system_id {
-            hint!("run {} to publish the events that are in this database but not in the stream", CatchUp)
-        } else {
-            error::other_databases_stream()
-        };
-        Err(Fault::new(error::STREAM_AHEAD, message).hint(hint))
+        Ok(())
     }
 }

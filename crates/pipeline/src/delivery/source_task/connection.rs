@@ -17,7 +17,7 @@ use super::SourceTask;
 use crate::delivery::checkpoint_writer;
 use crate::delivery::history::KnownHistory;
 use crate::delivery::sink_state::SourceItem;
-use crate::diagnosis::gap;
+use crate::diagnosis::{check_recorded, gap};
 use crate::{ChangeSource, Checkpoint, Checkpoints, Confirmed, ConnectionState, Identity, LastCommit, Resume};
 
 /// A connection at which no gap was found.
@@ -199,6 +199,6 @@ impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
 /// Returns a gap that the source itself does not report: one that was detected before, or rows that were skipped.
 fn find_gap(stored: Option<&Checkpoint>, identity: &Identity) -> Option<Fault> {
     let since = stored.map_or(identity.slot_confirmed, |stored| stored.confirmed.lsn);
-    let recorded_gap = stored.and_then(|stored| gap::in_checkpoint(stored, identity.publication.as_deref()));
+    let recorded_gap = stored.and_then(|stored| check_recorded(stored, identity.publication.as_deref()).err());
     recorded_gap.or_else(|| identity.skipped.then(|| gap::publication_changed(since)))
 }

@@ -6,25 +6,29 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use tokio::sync::watch;
-use tokio::time::sleep;
-use waljet_event::Timestamp;
+use tokio::time::{sleep, timeout};
+use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
 use waljet_pipeline::clean_up::check_broker;
-use waljet_pipeline::diagnosis::Cause;
+use waljet_pipeline::diagnosis::{
+    Authority, Cause, Fact, Facts, Flags, ServerFacts, Settings, SlotFacts, Step, diagnose, sample_stream,
+};
+use waljet_pipeline::error::SLOT_MISSING;
 use waljet_pipeline::journal::purge::Holds;
 use waljet_pipeline::journal::{
     Boundary, Journal, JournalEntry, Limit, Originals, Recorder, Refill, RefillPolicy, Survey, Surveyor, TableLimits,
     expire, find_holes, trim,
 };
 use waljet_pipeline::poll::{PollOptions, PollSource};
-use waljet_pipeline::recovery::{CatchUps, NextStep, Policy};
+use waljet_pipeline::recovery::{LoopOptions, Refilled, Relay, main_loop};
 use waljet_pipeline::testing::{SimulatedSink, options, status_tracker};
 use waljet_pipeline::{
-    ChangeSource, Checkpoint, Checkpoints, OutboundMessage, Pipeline, PipelineOptions, PipelineParts, WindowOptions,
+    ChangeSource, Checkpoint, Checkpoints, Identity, OutboundMessage, Pipeline, PipelineOptions, PipelineParts,
+    WindowOptions,
 };
 
 use super::catch_up::TABLE;
-use super::slot::{REQUEST_LATENCY, Slot};
+use super::slot::{REQUEST_LATENCY, Slot, identity};
 use super::{Installation, Mistake, OLD_ROWS};
 use crate::polling::PollingWorld;
 use crate::polling::client::{Client, SimulatedStream};
@@ -38,7 +42,7 @@ impl Installation {
             loop {
                 tokio::select! {
                     biased;
-                    Err(what) = Box::pin(self.relay(random.fork())) => return what,
+                    what = Box::pin(self.relay(random.fork())) => return what,
                     () = self.holes_are_reported() => self.world.broker.recreate_for_refill(),
                 }
             }
@@ -82,35 +86,45 @@ impl Installation {
         }
     }
 
-    async fn relay(&self, mut random: Rng) -> Result<Infallible, String> {
-        let mut catch_ups = CatchUps::new(Policy::Any).accepting_copy();
+    /// Runs the real main loop, as `waljet serve` does. Returns the faults at which it stops.
+    async fn relay(&self, random: Rng) -> String {
         if self.has_own_broker {
             let end = self.journal.head().await.unwrap().map_or(0, |head| head.end);
             // Like `waljet serve`, it leaves an obstacle to the relay.
             let _ = Box::pin(self.refill().fill_spare((end, Timestamp(0)), &mut |_| {})).await.unwrap();
         }
-        loop {
-            let faults = [Box::pin(self.publish(&mut random)).await];
-            self.note(format!("  {}", faults[0].summary()));
-            if catch_ups.needs_refill(&faults) {
-                Box::pin(self.repair()).await?;
-                if CatchUps::is_closed_by_refill(&faults) {
-                    continue;
-                }
-            }
-            if !catch_ups.begins(&faults) {
-                return Err("no catch-up begins".to_owned());
-            }
-            while let Err(fault) = Box::pin(self.catch_up()).await {
-                let what = format!("{}: {}", fault.code, fault.summary());
-                if catch_ups.failed(&[fault]) != NextStep::Repeat {
-                    return Err(what);
-                }
-                sleep(Duration::from_secs(2)).await;
-                Box::pin(self.repair()).await?;
-            }
-            self.note(format!("  caught up to {}", self.world.broker.mark().last_sequence));
+        let flags = Flags { authority: Authority::Setting, accepts_move: true, ..Flags::default() };
+        let options = LoopOptions { stream: "SIM".to_owned(), flags, has_journal: true, max_attempts: u32::MAX };
+        match main_loop(&mut Process { of: self, random }, &options).await {
+            Ok(faults) => Vec::from_iter(faults.iter().map(ToString::to_string)).join("; "),
+            Err(violation) => violation,
         }
+    }
+
+    /// Reads the facts of the models.
+    async fn facts(&self) -> Facts {
+        let settings = Settings {
+            slot: "waljet".to_owned(),
+            stream: "SIM".to_owned(),
+            polls: self.polls,
+            own_wal: self.world.own_wal(),
+            in_database: true,
+            has_own_broker: self.has_own_broker,
+            catches_up: true,
+        };
+        let slot = self
+            .world
+            .server
+            .lock()
+            .unwrap()
+            .slot
+            .map(|lsn| SlotFacts { confirmed: Some(Lsn(lsn)), invalidated: None });
+        let checkpoint = Fact::Known(self.world.own.lock().unwrap().checkpoint.clone());
+        let mut facts = Facts { settings, slot: Ok(slot).into(), checkpoint, ..Facts::default() };
+        facts.stream = sample_stream(&self.world, facts.last_known_stream().as_ref(), false).await.map(Some).into();
+        let Identity { history, wal_end, switch_points, .. } = identity(&self.world.server.lock().unwrap());
+        facts.server = Fact::Known(ServerFacts { history, wal_end: Some(wal_end), switch_points: Some(switch_points) });
+        facts
     }
 
     pub(super) fn client(&self) -> Client {
@@ -133,11 +147,7 @@ impl Installation {
             let source = PollSource::new(Arc::new(self.client()), SimulatedStream(self.world.broker.clone()), options);
             return self.publish_from(source.checkpoints(), source, random).await;
         }
-        let checked = Slot::check(&self.world.server.lock().unwrap());
-        match checked {
-            Ok(_) => self.publish_from(self.world.clone(), Slot::new(Arc::clone(&self.world.server)), random).await,
-            Err(gap) => gap,
-        }
+        self.publish_from(self.world.clone(), Slot::new(Arc::clone(&self.world.server)), random).await
     }
 
     async fn publish_from(&self, checkpoints: impl Checkpoints, source: impl ChangeSource, random: &mut Rng) -> Fault {
@@ -161,16 +171,18 @@ impl Installation {
         Refill { journal: &self.journal, stream, sink: stream.sink(), originals, cache: self.cache() }
     }
 
-    async fn repair(&self) -> Result<(), String> {
+    async fn repair(&self) -> Refilled {
         let policy = if self.has_own_broker { RefillPolicy::OwnBroker } else { RefillPolicy::Given };
         let stored = self.world.own.lock().unwrap().checkpoint.clone();
         let repaired = self.refill().repair((&self.world, &stored), (policy, Timestamp(0)), &mut |_| {}).await;
-        repaired.map_err(|fault| fault.summary())?.map_err(|block_reason| block_reason.to_string())?;
+        if let Err(block_reason) = repaired? {
+            return Ok(Err(block_reason));
+        }
         // The journal in memory does not know this checkpoint.
         let checkpoint = &mut self.world.own.lock().unwrap().checkpoint;
         checkpoint.stream.iter_mut().for_each(|stream| stream.created = self.world.broker.mark().created);
         checkpoint.gap.take_if(|_| stored.has_gap(Cause::StreamWentBack));
-        Ok(())
+        Ok(Ok(()))
     }
 
     async fn draw_boundary(&self) {
@@ -206,6 +218,58 @@ impl Installation {
             }
             trim(&self.journal, &mut self.world.clone(), Duration::ZERO, last).await.unwrap();
         }
+    }
+}
+
+/// The I/O of the main loop.
+struct Process<'a> {
+    of: &'a Installation,
+    random: Rng,
+}
+
+impl Relay for Process<'_> {
+    /// A violation.
+    type End = String;
+
+    /// Also checks that the relay stops whenever the commands report a gap.
+    async fn publish(&mut self) -> Result<Vec<Fault>, String> {
+        let diagnosed = diagnose(&self.of.facts().await).into_gap();
+        let gap = match diagnosed {
+            // The checks before a start find a lost slot, and the pipeline finds all other gaps.
+            Some(lost) if lost.code == SLOT_MISSING => lost,
+            Some(diagnosed) => timeout(Duration::from_secs(7), Box::pin(self.of.publish(&mut self.random)))
+                .await
+                .map_err(|_| format!("the relay runs, but the commands report: {diagnosed}"))?,
+            None => Box::pin(self.of.publish(&mut self.random)).await,
+        };
+        self.of.note(format!("  {}", gap.summary()));
+        Ok(vec![gap])
+    }
+
+    async fn observe(&mut self) -> Result<Facts, String> {
+        Ok(self.of.facts().await)
+    }
+
+    async fn refill(&mut self, _: bool) -> Result<Refilled, String> {
+        match Box::pin(self.of.repair()).await {
+            Ok(Ok(())) => Ok(Ok(Ok(()))),
+            failed => Err(format!("a refill must restore all that the stream loses: {failed:?}")),
+        }
+    }
+
+    async fn catch_up(&mut self, _: &[Fault]) -> Result<Result<(), Vec<Fault>>, String> {
+        let caught_up = Box::pin(self.of.catch_up()).await;
+        self.of.note(format!("  the catch-up ends at {}", self.of.world.broker.mark().last_sequence));
+        Ok(caught_up.map_err(|fault| vec![fault]))
+    }
+
+    async fn pause(&mut self, _: Step, _: &Fault) -> Result<bool, String> {
+        sleep(Duration::from_secs(2)).await;
+        Ok(false)
+    }
+
+    async fn stand_by(&mut self, _: Step, fault: &Fault) -> Result<(), String> {
+        Err(format!("there is no other relay: {fault}"))
     }
 }
 

@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use waljet_event::{Lsn, Timestamp};
-use waljet_fault::{Action, Fault};
+use waljet_fault::Fault;
 use waljet_pgoutput::Xid;
-use waljet_pipeline::diagnosis::slot_moved;
-use waljet_pipeline::error::SLOT_MISSING;
+use waljet_pipeline::diagnosis::check_resume;
 use waljet_pipeline::{
     ChangeSource, Checkpoint, Checkpoints, Confirmed, Frame, Identity, Replace, Resume, SnapshotAtLsn, SourceChange,
     Visible,
@@ -64,21 +63,14 @@ impl Slot {
     pub(super) fn new(server: SharedServer) -> Self {
         Self { server, read_to: 0, frames: VecDeque::new() }
     }
-
-    /// Finds a lost slot, as the checks before a start do.
-    pub(super) fn check(server: &PostgresModel) -> Result<u64, Fault> {
-        server.slot.ok_or_else(|| Fault::acting(SLOT_MISSING, Action::Gap, "the slot is gone"))
-    }
 }
 
 impl ChangeSource for Slot {
     async fn connect(&mut self, resume: Option<Resume>) -> Result<Identity, Fault> {
         sleep(REQUEST_LATENCY).await;
         let (server, resume) = (self.server.lock().unwrap(), resume.unwrap());
-        let slot = Self::check(&server)?;
-        if Lsn(slot).bytes_since(resume.confirmed.lsn) > resume.own_wal {
-            return Err(slot_moved("waljet", Lsn(slot), resume.confirmed.lsn));
-        }
+        let slot = server.slot.expect("the checks before a start find a lost slot");
+        check_resume("waljet", resume, &identity(&server), true)?;
         (self.read_to, self.frames) = (slot.max(resume.start().0), VecDeque::new());
         Ok(identity(&server))
     }

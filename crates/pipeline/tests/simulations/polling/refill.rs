@@ -2,8 +2,8 @@
 
 use waljet_event::{Position, Timestamp};
 use waljet_fault::{Action, Fault};
+use waljet_pipeline::diagnosis::Cause;
 use waljet_pipeline::journal::{JournalEntry, Originals, Refill, RefillPolicy};
-use waljet_pipeline::recovery::CatchUps;
 use waljet_pipeline::testing::options;
 use waljet_pipeline::{
     BrokerView, DeadLetters, MessageOptions, OutboundMessage, PipelineOptions, Restorer, StreamMark,
@@ -16,7 +16,7 @@ impl PollingWorld {
     /// Closes the gap that has ended a relay. After a fault of a server, the next relay finds the gap again.
     pub(super) async fn refill(&self, gap: Fault) {
         let faults = [gap];
-        assert!(self.journal.is_some() && CatchUps::is_closed_by_refill(&faults), "{faults:?}");
+        assert!(self.journal.is_some() && Cause::of(&faults[0]) == Some(Cause::StreamWentBack), "{faults:?}");
         let (journal, checkpoint) = (self.journal.as_ref().unwrap(), self.own.lock().unwrap().checkpoint.clone());
         let mut refill =
             Refill { journal, stream: &self.broker, sink: self.broker.sink(), originals: self.clone(), cache: None };
