@@ -18,8 +18,9 @@ use tokio::sync::watch;
 use waljet_event::{Timestamp, headers};
 use waljet_fault::{Fault, shell_word};
 use waljet_pipeline::error::REFILL;
-use waljet_pipeline::journal::upkeep::LISTED;
-use waljet_pipeline::journal::{Call, Copies, EntryOrigin, JournalEntry, JournaledStream, Messages, StreamState};
+use waljet_pipeline::journal::{
+    Call, Copies, EntryOrigin, JournalEntry, JournaledStream, LISTED, Messages, StreamState,
+};
 use waljet_stream::{Message, RefillNote, note_copies, stored_subjects};
 
 use crate::connect::api::{ClusterInfo, JetStreamApi, StreamInfo, nanos};

@@ -11,8 +11,8 @@
 //! ```
 //!
 //! - [`Recorder`] writes the journal while the relay publishes. A checkpoint is stored only after the journal has
-//!   reached its sequence.
-//! - [`upkeep`] tracks which messages the stream removes, and rebuilds missing pages from the stream.
+//!   reached its sequence. Its state machine is in `state`, and its decisions are in `attach` and `reconcile`.
+//! - `upkeep` tracks which messages the stream removes, and rebuilds missing pages from the stream.
 //! - [`expire`] removes old events from the journal and the stream, as far as [`purge`] allows.
 //! - [`Sweep`] lists the events whose rows the cleanup should delete.
 //! - [`trim`] drops the entries of rows that the database has removed.
@@ -21,7 +21,7 @@
 //! - [`JournalReader`] rebuilds the message at any retained sequence.
 //! - [`Cache`] bounds the size of a stream whose readers can fall back to the journal.
 //!
-//! If no refill is possible, the journal is [record-only](Head::is_record_only): it still lists the published events
+//! If the stream's retention allows no refill, the journal is [record-only](Head::is_record_only): it still lists the published events
 //! for catch-ups, repairs and replays, but without their exact sequences.
 //!
 //! All I/O goes through [`Journal`], [`JournaledStream`] and [`Originals`], which contain no logic. See
@@ -39,11 +39,13 @@ mod floor;
 mod id_rules;
 mod opening;
 pub(crate) mod page;
+mod pending_pages;
 mod pending_record;
 mod placement;
 mod publisher;
 pub mod purge;
 mod reader;
+mod reconcile;
 mod record;
 mod recorder;
 mod refill;
@@ -54,12 +56,14 @@ mod republish;
 mod room;
 pub(crate) mod sequences;
 mod servers;
+mod state;
+mod survey;
 mod sweep;
 mod trimming;
-pub mod upkeep;
+pub(crate) mod upkeep;
 
 pub(crate) use self::boundary::InheritedSnapshot;
-pub use self::boundary::{Boundary, Limit, Survey, Surveyor, TableLimits};
+pub use self::boundary::{Boundary, Limit, TableLimits};
 pub use self::cache::{
     Backing, Cache, Capacity, EvictionBlocker, LateReader, ReaderPosition, ReplayCreditSource, Shortfall,
 };
@@ -72,16 +76,18 @@ pub(crate) use self::page::PageWriter;
 pub use self::page::{EntryOrigin, JournalEntry, JournalPage, PageSource};
 pub use self::placement::{ConsumerFacts, Obstacle, Placement, Sequences, StreamLoss, place};
 pub use self::reader::JournalReader;
-pub(crate) use self::recorder::JournalStatus;
-pub use self::recorder::{JournalMode, ModeView, Recorder};
+pub use self::recorder::{JournalView, Recorder};
 pub use self::refill::{Refill, RefillBlockReason, RefillPolicy, RefillProgress, can_refill};
 pub use self::remains::{Remains, count_foreign, foreign_subjects};
-pub use self::removals::{Holes, accept_holes, find_holes};
+pub use self::removals::{Holes, LISTED, accept_holes, find_holes};
 pub use self::republish::{Republication, consumed_or_lost, lost_end};
 pub use self::room::count_evicted;
 pub use self::servers::{
     Call, Copies, Head, Journal, JournalChange, JournaledStream, Messages, Originals, OutboxRows, StreamState,
 };
+pub use self::state::JournalMode;
+pub(crate) use self::state::JournalStatus;
+pub use self::survey::{Survey, Surveyor};
 pub use self::sweep::Sweep;
 pub use self::trimming::trim;
 

@@ -32,7 +32,7 @@ use self::state::{GapState, State, StoreContent};
 pub(crate) use self::state::{SinkProgress, resume};
 use crate::diagnosis::StoredGap;
 use crate::error::{CHECKPOINT_UNSAVED, DATABASE_CHANGED, GAP_PENDING, OTHER_CLUSTER, STREAM_AHEAD};
-use crate::journal::Recorder;
+use crate::journal::{Recorder, upkeep};
 use crate::{
     Backoff, Checkpoint, Checkpoints, Confirmed, LastCommit, PipelineOptions, Replace, RetryOptions, SavedWatermark,
     SnapshotAtLsn, StatusTracker, checkpoint, log_fault,
@@ -161,7 +161,7 @@ impl<C: Checkpoints> CheckpointWriter<C> {
         tokio::select! {
             biased;
             never = write_pages => never,
-            never = recorder.run_upkeep(self.clock) => never,
+            never = upkeep::maintain(recorder, self.clock) => never,
         }
     }
 

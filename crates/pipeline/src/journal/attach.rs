@@ -1,234 +1,259 @@
-//! Attaches a recorder to the stored *journal* (the index in PostgreSQL of which event has which stream sequence) when
-//! the stream is opened. It either continues that journal, or begins a new one of the right kind.
+//! Decides what becomes of the stored *journal* (the index in PostgreSQL of which event has which stream sequence) when
+//! the stream is opened: it continues, a new one begins, or the relay stops at a *gap* (a possible loss of events).
+//! Nothing here does I/O.
 //!
-//! A normal journal allows a *refill*: restoring lost messages at their old sequences. A *record-only* one, for streams
-//! that remove messages from their middle, only lists the events. The *head* is the journal's metadata: it covers the sequences
-//! from `floor` to `end`, in *pages*. A *gap* is the fault for events that may be missing from the stream.
+//! A normal journal allows a *refill*: restoring lost messages at their old sequences. A *record-only* one, or *record*,
+//! only lists the events. The *head* is the journal's metadata: it covers the sequences from `floor` to `end`.
 
-use tracing::{debug, info};
 use waljet_fault::Fault;
 
-use super::comparison::{Relation, compare};
-use super::pending_record::PendingRecord;
-use super::record::lost_last_event;
-use super::recorder::{Notes, PAGE, Written};
+use super::comparison::Relation;
+use super::pending_pages::PAGE;
+use super::record::covers;
 use super::republish::unfinished_repair;
-use super::{
-    Boundary, Head, JournalChange, JournalStatus, Mismatch, Opening, PageSource, PageWriter, Recorder, StreamState,
-};
+use super::{Head, JournalChange, JournalEntry, Mismatch, Opening, StreamState};
 use crate::diagnosis::stream_went_back;
 
 /// The maximum number of unjournaled messages that delay the first checkpoint. A longer backlog is left to the
 /// background [upkeep](super::upkeep).
 const READ_AT_START: u64 = 16 * PAGE;
 
-impl Recorder {
-    /// Returns whether the journal can continue without being attached again: it is of the right kind for the stream's
-    /// retention, or it is unavailable anyway.
-    pub(crate) fn is_attached(&self) -> bool {
-        let notes = self.notes();
-        match notes.status {
-            JournalStatus::Off => false,
-            JournalStatus::Unavailable => true,
-            status => (status == JournalStatus::RecordOnly) == notes.is_stream_unsuitable,
-        }
-    }
-
-    /// Like [`attach_to`](Self::attach_to), for a caller that has not opened the stream.
-    pub(crate) async fn attach(&self, mismatch: Mismatch) -> Result<(), Fault> {
-        self.attach_to(Opening::default(), mismatch).await
-    }
-
-    /// Compares the journal with the stream, and continues it, or begins a new one.
-    ///
-    /// # Errors
-    ///
-    /// A gap, or a transient fault of a server. An active journal then stays active: if it were switched off,
-    /// checkpoints would advance past events that it lacks.
-    pub(crate) async fn attach_to(&self, opening: Opening<'_>, mismatch: Mismatch) -> Result<(), Fault> {
-        let mut written = self.written.lock().await;
-        let attach = async {
-            let stored = self.journal.head().await?;
-            let state = self.stream.state().await?;
-            if let Some(head) = stored.as_ref().filter(|head| head.lost_from.is_some() && head.stream == state.name)
-                && mismatch == Mismatch::IsGap
-            {
-                return Err(unfinished_repair(head));
-            }
-            let keeps_record = opening.is_catch_up && stored.as_ref().is_some_and(|head| head.is_record_only);
-            let mut notes = Notes { is_stream_unsuitable: state.unsuitable.is_some(), ..Notes::default() };
-            // `up_to` is the sequence after which the recorder begins to write new pages.
-            let (head, up_to) = if keeps_record || notes.is_stream_unsuitable {
-                notes.status = JournalStatus::RecordOnly;
-                let had_journal = stored.is_some();
-                self.attach_record(stored, had_journal, &state, opening, &mut notes.record).await?
-            } else {
-                let head = self.continue_or_begin(stored, &state, opening, mismatch).await?;
-                notes.status = JournalStatus::On;
-                notes.planned_to = head.reach();
-                // The messages after the journal's end are normally read back before the next checkpoint. Leave them to
-                // the background upkeep if they are so many that the checkpoint would be delayed.
-                let is_left_to_upkeep = state.last > head.end + READ_AT_START;
-                let up_to = if is_left_to_upkeep { state.last } else { head.end };
-                (head, up_to)
-            };
-            // The current id settings apply from the next new event on.
-            let next = if notes.status == JournalStatus::On { state.last + 1 } else { up_to + 1 };
-            if let Some(rules) = self.id_rule.as_ref().and_then(|rule| rule.added_to(&head.id_rules, next)) {
-                self.journal.change(JournalChange::IdRules(rules)).await?;
-            }
-            *written = Written { created: state.created, up_to };
-            let previous_status = std::mem::replace(&mut *self.notes(), notes).status;
-            self.is_attached.notify_one();
-            Ok(previous_status)
-        };
-        let attached = attach.await;
-        drop(written);
-        let previous_status = match attached {
-            Ok(previous_status) => previous_status,
-            Err(fault) => return self.continue_without_journal(fault),
-        };
-        // Each kind of journal compares the stream in its own way, so discard the last result if the kind has changed.
-        if previous_status != self.status() && [previous_status, self.status()].contains(&JournalStatus::RecordOnly) {
-            *self.compared.lock().await = None;
-            self.holes.send_replace(None);
-        }
-        Ok(())
-    }
-
-    /// Attaches a record-only journal: continues the `stored` one if possible, or else begins a new one. Returns its
-    /// head, and the number after which new pages begin.
-    async fn attach_record(
-        &self,
-        stored: Option<Head>,
-        had_journal: bool,
-        state: &StreamState,
-        opening: Opening<'_>,
-        pending: &mut PendingRecord,
-    ) -> Result<(Head, u64), Fault> {
-        // Do not continue a journal that was unavailable: it lacks the events that were published meanwhile.
-        if let Some(head) = stored.filter(|_| self.status() != JournalStatus::Unavailable)
-            && let Some((head, last)) = self.continue_record(head, state, opening).await?
-        {
-            *pending = PendingRecord::after(last);
-            let end = head.end;
-            return Ok((head, end));
-        }
-        // The source resends the events after the checkpoint. The upkeep reads earlier ones from the stream, unless the
-        // stream removes messages from its middle.
-        let known = opening.known.filter(|known| known.created == state.created && !opening.is_takeover);
-        let up_to = known.map_or(state.last, |known| known.last_sequence.min(state.last));
-        let floor = if state.unsuitable.is_some() { up_to + 1 } else { state.first };
-        let head = Head { floor, is_record_only: true, ..Head::default() };
-        let head = self.begin(head, state, had_journal, opening.is_takeover).await?;
-        let up_to = up_to.max(head.end);
-        Ok((head, up_to))
-    }
-
-    /// Returns the stored head if it still describes the stream, or else that of a new journal. Fails if the stream has
-    /// lost journaled messages and `mismatch` makes that a gap.
-    async fn continue_or_begin(
-        &self,
-        stored: Option<Head>,
-        state: &StreamState,
-        opening: Opening<'_>,
-        mismatch: Mismatch,
-    ) -> Result<Head, Fault> {
-        let had_journal = stored.is_some();
-        if let Some(head) = stored {
-            if head.is_record_only {
-                return self.index_record(head, state, opening, mismatch).await;
-            }
-            let relation = compare(&*self.journal, &head, &*self.stream, state).await?;
-            if relation != Relation::Other && head.reach() > state.last && mismatch == Mismatch::IsGap {
-                let (name, last, reach) = (&state.name, state.last, head.reach());
-                return Err(stream_went_back(format!(
-                    "stream {name:?} has lost messages: it ends at {last}, but its journal of published events ends at \
-                     {reach}"
-                )));
-            }
-            // A recreated stream can continue the journal without a refill if it is marked as the successor of the old
-            // one, and lacks none of the journal's sequences.
-            let continues = relation == Relation::Same || relation == Relation::New && state.history == head.history;
-            if continues && head.end <= state.last {
-                if head.created != state.created {
-                    self.journal.change(JournalChange::Continue(state.created.clone(), 0)).await?;
-                }
-                return Ok(head);
-            }
-        }
-        self.begin(Head { floor: state.first, ..Head::default() }, state, had_journal, opening.is_takeover).await
-    }
-
-    /// Replaces a record-only journal by a normal one, whose pages are then built from the stream. What the record
-    /// knows about older events stays, because only that keeps a catch-up from publishing them again.
-    async fn index_record(
-        &self,
-        record: Head,
-        state: &StreamState,
-        opening: Opening<'_>,
-        mismatch: Mismatch,
-    ) -> Result<Head, Fault> {
-        let (journal, stream) = (&*self.journal, &*self.stream);
-        let last_event = opening.known.and_then(|known| known.event);
-        let is_of_stream = record.created == state.created && last_event.is_none_or(|last| last.sequence <= record.end);
-        // Afterwards, only the record could have shown this loss.
-        if is_of_stream
-            && mismatch == Mismatch::IsGap
-            && let Some(gap) = lost_last_event(journal, &record, (stream, state), last_event, opening.now).await?
-        {
-            return Err(gap);
-        }
-        if !is_of_stream || record.history != state.history || record.lost_from.is_some() {
-            return self.begin(Head { floor: state.first, ..Head::default() }, state, true, opening.is_takeover).await;
-        }
-        // The record's floor is above the stream's first message if the messages in between are other publishers'.
-        let below_floor = state.first.max(record.floor.saturating_sub(PAGE))..=record.floor - 1;
-        let keeps_floor = (state.first + 1..=state.last + 1).contains(&record.floor)
-            && stream.entries(below_floor).await?.iter().all(|(entry, _)| entry.id.is_empty());
-        let floor = if keeps_floor { record.floor } else { state.first };
-        // The new pages lack the events whose messages were deleted, so the boundary has to cover their rows.
-        if let Some((boundary, _)) = journal.boundary().await? {
-            journal.change(JournalChange::Boundary(Some(Boundary { is_outdated: true, ..boundary }))).await?;
-        }
-        journal.change(JournalChange::Index(floor)).await?;
-        info!(floor, "the journal only recorded the events so far, and now gets their sequences from the stream");
-        Ok(Head { floor, end: floor - 1, is_record_only: false, plan: None, ..record })
-    }
-
-    /// Replaces the journal with an empty one of this floor and kind. If the relay takes over another publisher's
-    /// stream, the journal begins at the end of the stream.
-    async fn begin(
-        &self,
+/// The stored journal, with what had to be read to judge it. [`wants_record`] says which variant applies.
+#[derive(Debug)]
+pub(super) enum Stored {
+    Nothing,
+    /// A normal journal, and a stream that allows one.
+    Normal(Head, Relation),
+    /// A record, and a stream that allows a normal journal.
+    OutgrownRecord {
         head: Head,
-        state: &StreamState,
-        had_journal: bool,
-        is_takeover: bool,
-    ) -> Result<Head, Fault> {
-        let mut history = state.history.clone();
-        // The stream is marked as the successor of a lost one, in preparation for a refill. Remove that mark: a new
-        // journal means that the old sequences will go to other events.
-        if had_journal && history != state.created {
-            match self.stream.announce(None).await {
-                Ok(()) => history.clone_from(&state.created),
-                Err(fault) => {
-                    debug!(error = fault.summary(), "the stream is still marked as the successor of a lost one");
-                }
-            }
+        /// Describes the loss if the stream has lost the relay's last event. Only the record can show that.
+        loss: Option<String>,
+        /// Whether the stream has events of this relay just below the record's floor.
+        has_events_below_floor: bool,
+    },
+    /// A journal of either kind where a record is wanted, with its last entry.
+    ForRecord(Head, Option<JournalEntry>),
+    /// A journal that lacks the events that were published while it was unavailable, where a record is wanted.
+    Interrupted(Head),
+}
+
+/// What becomes of the stored journal.
+#[derive(Debug)]
+pub(super) enum Attachment {
+    /// It continues with this head, after these changes.
+    Continue(Head, Vec<JournalChange>),
+    /// An empty journal with this head replaces it.
+    Begin(Head),
+    Gap(Fault),
+}
+
+impl Stored {
+    pub(super) fn head(&self) -> Option<&Head> {
+        match self {
+            Self::Nothing => None,
+            Self::Normal(head, _)
+            | Self::OutgrownRecord { head, .. }
+            | Self::ForRecord(head, _)
+            | Self::Interrupted(head) => Some(head),
         }
-        let skips_history = is_takeover && !state.is_empty() && self.cache.is_none();
-        let floor = if skips_history { state.last + 1 } else { head.floor };
-        let (stream, created) = (state.name.clone(), state.created.clone());
-        let head = Head { stream, created, history, floor, end: floor - 1, ..head };
-        self.journal.change(JournalChange::Begin(Box::new(head.clone()))).await?;
-        if skips_history {
-            // This empty page tells a catch-up that none of the earlier messages is an event of this relay.
-            let history = PageWriter::new(state.first, PageSource::ReadBack).finish(state.last);
-            self.journal.add(&history, &head.created).await?;
+    }
+}
+
+/// Returns whether the journal has to be record-only.
+pub(super) fn wants_record(head: Option<&Head>, stream: &StreamState, opening: Opening<'_>) -> bool {
+    stream.unsuitable.is_some() || opening.is_catch_up && head.is_some_and(|head| head.is_record_only)
+}
+
+/// Decides what becomes of the stored journal. `opening` has what the checkpoint knows about the stream.
+pub(super) fn attach(stored: &Stored, stream: &StreamState, opening: Opening<'_>, mismatch: Mismatch) -> Attachment {
+    let reports_gaps = mismatch == Mismatch::IsGap;
+    if let Some(head) = stored.head().filter(|head| head.lost_from.is_some() && head.stream == stream.name)
+        && reports_gaps
+    {
+        return Attachment::Gap(unfinished_repair(head));
+    }
+    let continued = match stored {
+        Stored::Normal(head, relation)
+            if *relation != Relation::Other && head.reach() > stream.last && reports_gaps =>
+        {
+            let (name, last, reach) = (&stream.name, stream.last, head.reach());
+            Some(Attachment::Gap(stream_went_back(format!(
+                "stream {name:?} has lost messages: it ends at {last}, but its journal of published events ends at {reach}"
+            ))))
         }
-        if had_journal {
-            info!(floor, "the journal of published events begins anew, with the messages that are in the stream");
+        Stored::Normal(head, relation) => continue_normal(head, *relation, stream),
+        Stored::OutgrownRecord { loss: Some(loss), .. } if reports_gaps => {
+            Some(Attachment::Gap(stream_went_back(loss.clone())))
         }
-        Ok(head)
+        Stored::OutgrownRecord { head, has_events_below_floor, .. } => {
+            index_record(head, *has_events_below_floor, stream, opening)
+        }
+        Stored::ForRecord(head, last) => continue_as_record(head, last.as_ref(), stream, opening),
+        Stored::Nothing | Stored::Interrupted(_) => None,
+    };
+    continued.unwrap_or_else(|| Attachment::Begin(begin(wants_record(stored.head(), stream, opening), stream, opening)))
+}
+
+/// Returns the sequence after which the recorder writes new pages. The upkeep builds the missing earlier ones.
+pub(super) fn written_up_to(attachment: &Attachment, stream: &StreamState, opening: Opening<'_>) -> u64 {
+    match attachment {
+        Attachment::Begin(head) if head.is_record_only => head.end.max(last_not_resent(stream, opening)),
+        Attachment::Continue(head, _) | Attachment::Begin(head) => {
+            if !head.is_record_only && stream.last > head.end + READ_AT_START { stream.last } else { head.end }
+        }
+        Attachment::Gap(_) => 0,
+    }
+}
+
+/// Continues a normal journal if it still describes the stream. A recreated stream needs no refill for that if it is
+/// marked as the successor of the old one, and lacks none of the journal's sequences.
+fn continue_normal(head: &Head, relation: Relation, stream: &StreamState) -> Option<Attachment> {
+    let continues = relation == Relation::Same || relation == Relation::New && stream.history == head.history;
+    let change = (head.created != stream.created).then(|| JournalChange::Continue(stream.created.clone(), 0));
+    (continues && head.end <= stream.last).then(|| Attachment::Continue(head.clone(), change.into_iter().collect()))
+}
+
+/// Makes a record of this stream a normal journal, whose pages are then built from the stream. What the record knows
+/// about older events stays, because only that keeps a catch-up from publishing them again.
+fn index_record(
+    record: &Head,
+    has_events_below_floor: bool,
+    stream: &StreamState,
+    opening: Opening<'_>,
+) -> Option<Attachment> {
+    if !is_record_of(record, stream, opening) || record.history != stream.history || record.lost_from.is_some() {
+        return None;
+    }
+    // The record's floor is above the stream's first message if the messages in between are other publishers'.
+    let keeps_floor = (stream.first..=stream.last + 1).contains(&record.floor) && !has_events_below_floor;
+    let floor = if keeps_floor { record.floor } else { stream.first };
+    let head = Head { floor, end: floor - 1, is_record_only: false, plan: None, ..record.clone() };
+    Some(Attachment::Continue(head, vec![JournalChange::Index(floor)]))
+}
+
+/// Returns whether a record belongs to this stream, and reaches the checkpoint's last event.
+pub(super) fn is_record_of(record: &Head, stream: &StreamState, opening: Opening<'_>) -> bool {
+    let last_event = opening.known.and_then(|known| known.event);
+    record.created == stream.created && last_event.is_none_or(|last| last.sequence <= record.end)
+}
+
+/// Continues a journal as a record, if it has all events of the stream in its last known state.
+fn continue_as_record(
+    head: &Head,
+    last: Option<&JournalEntry>,
+    stream: &StreamState,
+    Opening { known, confirmed, .. }: Opening<'_>,
+) -> Option<Attachment> {
+    // Accept both the known creation time and the current one. Older servers change it when a stream is edited, and the
+    // caller has already ruled out that the stream was lost.
+    let is_of_stream = head.stream == stream.name
+        && (head.created == stream.created || known.is_some_and(|known| known.created == head.created));
+    if !is_of_stream || !covers(head, last, known, confirmed) {
+        return None;
+    }
+    // The stream may remove its last event at any time now, so forget the run of NATS in which it was seen.
+    let has_seen_last_event = head.servers.is_some() && stream.unsuitable.is_some();
+    let is_outdated =
+        !head.is_record_only || head.created != stream.created || head.lost_from.is_some() || has_seen_last_event;
+    let (name, created) = (stream.name.clone(), stream.created.clone());
+    let change = is_outdated.then_some(JournalChange::RecordOnly { stream: name, created, lost_from: None });
+    Some(Attachment::Continue(Head { is_record_only: true, ..head.clone() }, change.into_iter().collect()))
+}
+
+/// Returns the head of a new journal.
+fn begin(is_record_only: bool, stream: &StreamState, opening: Opening<'_>) -> Head {
+    let floor = if opening.skips_history(stream) {
+        stream.last + 1
+    } else if stream.unsuitable.is_some() {
+        // Such a stream cannot show which events it has had.
+        last_not_resent(stream, opening) + 1
+    } else {
+        stream.first
+    };
+    let StreamState { name, created, history, .. } = stream.clone();
+    Head { stream: name, created, history, floor, end: floor - 1, is_record_only, ..Head::default() }
+}
+
+/// Returns the sequence after which the source sends the stream's events again.
+fn last_not_resent(stream: &StreamState, opening: Opening<'_>) -> u64 {
+    let known = opening.known.filter(|known| known.created == stream.created && !opening.is_takeover);
+    known.map_or(stream.last, |known| known.last_sequence.min(stream.last))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Relation::{New, Other, Same};
+    use super::*;
+    use crate::StreamMark;
+
+    /// Describes the decision, with the sequence after which new pages begin.
+    fn decide(stored: &Stored, stream: &StreamState, opening: Opening<'_>, mismatch: Mismatch) -> String {
+        let attachment = attach(stored, stream, opening, mismatch);
+        let (verb, head, changes) = match &attachment {
+            Attachment::Continue(head, changes) => ("continue", head, &changes[..]),
+            Attachment::Begin(head) => ("begin", head, &[][..]),
+            Attachment::Gap(_) => return "gap".to_owned(),
+        };
+        let kind = if head.is_record_only { "record" } else { "journal" };
+        let changes = changes.iter().map(|change| format!("{change:?}"));
+        let names: String =
+            changes.flat_map(|change| [", ".to_owned(), change.split(['(', ' ']).take(1).collect()]).collect();
+        format!("{verb} {kind} {}-{}{names}", head.floor, written_up_to(&attachment, stream, opening))
+    }
+
+    #[test]
+    fn each_stored_journal_continues_begins_anew_or_is_a_gap() {
+        // The journal has the sequences 5 to 9, the checkpoint is at 8, and the stream has the messages 3 to 10.
+        let (name, time) = (|| "S".to_owned(), || "a".to_owned());
+        let head = || Head { stream: name(), created: time(), history: time(), floor: 5, end: 9, ..Head::default() };
+        let record = || Head { is_record_only: true, ..head() };
+        let stream =
+            StreamState { name: name(), created: time(), history: time(), first: 3, last: 10, ..Default::default() };
+        let known: StreamMark = "S a 8 8 1:1:0/20:0".parse().unwrap();
+        let relay = Opening { known: Some(&known), ..Opening::default() };
+        let (catch_up, takeover) = (Opening { is_catch_up: true, ..relay }, Opening { is_takeover: true, ..relay });
+        let short = StreamState { last: 8, ..stream.clone() };
+        let long = StreamState { last: 10 + READ_AT_START, ..stream.clone() };
+        let edited = StreamState { created: "b".into(), ..stream.clone() };
+        let queue = StreamState { unsuitable: Some("the retention workqueue".into()), ..stream.clone() };
+        let outgrown =
+            |head, loss, has_events_below_floor| Stored::OutgrownRecord { head, loss, has_events_below_floor };
+        let loss = Some(String::new());
+        // The result is the same if the operator has accepted a gap, unless a second one is given.
+        let table = [
+            (Stored::Nothing, &stream, relay, "begin journal 3-2", None),
+            (Stored::Nothing, &stream, takeover, "begin journal 11-10", None),
+            (Stored::Nothing, &stream, Opening { is_cache: true, ..takeover }, "begin journal 3-2", None),
+            (Stored::Nothing, &queue, relay, "begin record 9-8", None),
+            (Stored::Normal(head(), Same), &stream, relay, "continue journal 5-9", None),
+            (Stored::Normal(head(), Same), &long, relay, "continue journal 5-65546", None),
+            (Stored::Normal(head(), Same), &edited, relay, "continue journal 5-9, Continue", None),
+            (Stored::Normal(head(), Same), &short, relay, "gap", Some("begin journal 3-2")),
+            (Stored::Normal(head(), New), &short, relay, "gap", Some("begin journal 3-2")),
+            (Stored::Normal(head(), Other), &short, relay, "begin journal 3-2", None),
+            (outgrown(record(), None, false), &stream, relay, "continue journal 5-4, Index", None),
+            (outgrown(record(), None, true), &stream, relay, "continue journal 3-2, Index", None),
+            (outgrown(record(), None, false), &edited, relay, "begin journal 3-2", None),
+            (outgrown(Head { end: 7, ..record() }, None, false), &stream, relay, "begin journal 3-2", None),
+            (outgrown(record(), loss, false), &stream, relay, "gap", Some("continue journal 5-4, Index")),
+            (
+                outgrown(Head { lost_from: Some(6), ..record() }, None, false),
+                &stream,
+                relay,
+                "gap",
+                Some("begin journal 3-2"),
+            ),
+            (Stored::ForRecord(record(), None), &queue, relay, "continue record 5-9", None),
+            (Stored::ForRecord(head(), None), &queue, relay, "continue record 5-9, RecordOnly", None),
+            (Stored::ForRecord(record(), None), &edited, catch_up, "continue record 5-9, RecordOnly", None),
+            (Stored::ForRecord(Head { end: 7, ..record() }, None), &queue, relay, "begin record 9-8", None),
+            (Stored::ForRecord(Head { end: 7, ..record() }, None), &stream, catch_up, "begin record 3-8", None),
+            (Stored::Interrupted(record()), &queue, relay, "begin record 9-8", None),
+        ];
+        for (row, (stored, stream, opening, expected, accepted)) in table.into_iter().enumerate() {
+            let decided = [Mismatch::IsGap, Mismatch::IsAccepted].map(|rule| decide(&stored, stream, opening, rule));
+            assert_eq!(decided, [expected, accepted.unwrap_or(expected)], "row {row}");
+        }
     }
 }

@@ -10,7 +10,7 @@
 //! - `fill` limits a refill (restoring lost messages from the journal) to the newest events.
 //! - `credits` limits how much the sink task publishes between two checks of the size.
 //! - `eviction` removes the oldest messages to free capacity for the sink task.
-//! - `late` finds readers that cannot read the journal and need events that were already evicted.
+//! - `late` is the cache's background task. It finds readers that need evicted events and cannot read the journal.
 //! - `read_back` tells the sink task which of the events that its source resends were stored and then evicted.
 //!
 //! An *embedded consumer* is a service that uses the Rust library without a dispatcher. It can read only the stream.
@@ -38,7 +38,8 @@ use waljet_fault::{Action, Fault, Hint, hint, shell_operand};
 
 pub use self::credits::{Capacity, ReplayCreditSource};
 pub(crate) use self::credits::{CreditSource, stored_size};
-use super::{Call, JournalEntry, StreamState};
+pub(super) use self::late::Observation;
+use super::{Call, JournalEntry};
 use crate::log_fault;
 
 /// The size limit of a stream that is a cache, and the state of its eviction.
@@ -227,15 +228,6 @@ impl Cache {
     /// up.
     pub(crate) fn is_crowded(&self) -> bool {
         self.is_crowded.load(Ordering::Relaxed)
-    }
-
-    /// Updates the cache's flags from the current state of the stream.
-    pub(super) fn observe(&self, state: &StreamState) {
-        let has_capacity = self.capacity.has_capacity(state);
-        self.is_crowded.store(!has_capacity, Ordering::Relaxed);
-        if has_capacity {
-            self.report(None);
-        }
     }
 
     /// Returns the first sequence that was not evicted, in a stream that began at `first` when it was last seen.

@@ -55,10 +55,10 @@ impl Recorder {
             return Ok(None);
         }
         self.attach(Mismatch::IsAccepted).await?;
-        if self.has_disk {
+        if self.cache.is_none() {
             self.reconcile_removals(now).await?;
         }
-        if let Some(holes) = self.holes.borrow().clone().filter(|holes| holes.last_sequence > head.end) {
+        if let Some(holes) = self.view().holes().filter(|holes| holes.last_sequence > head.end) {
             return Err(holes.into_fault_of_catch_up());
         }
         self.write_and_read_head(state.last).await

@@ -8,7 +8,7 @@
 use waljet_fault::Fault;
 
 use super::comparison::{Relation, compare};
-use super::recorder::PAGE;
+use super::pending_pages::PAGE;
 use super::{Journal, JournaledStream, OutboxRows, PageSource, PageWriter};
 
 /// Journals the stream's events after the end of the journal, up to the first one whose row the database has lost. The

@@ -2,6 +2,7 @@
 
 use waljet_event::{Lsn, Timestamp};
 
+use super::StreamState;
 use crate::StreamMark;
 
 /// What happens if the journal has events that the stream lacks.
@@ -25,6 +26,16 @@ pub(crate) struct Opening<'a> {
     pub(crate) confirmed: Lsn,
     /// Whether the relay has never stored an event in the stream.
     pub(crate) is_takeover: bool,
+    /// Whether the stream is a cache. The recorder sets this itself.
+    pub(crate) is_cache: bool,
     /// The current time, for the age of the events.
     pub(crate) now: Timestamp,
+}
+
+impl Opening<'_> {
+    /// Returns whether a new journal begins at the end of the stream, because all of its messages are another
+    /// publisher's.
+    pub(super) fn skips_history(self, stream: &StreamState) -> bool {
+        self.is_takeover && !stream.is_empty() && !self.is_cache
+    }
 }

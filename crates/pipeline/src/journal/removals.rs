@@ -27,6 +27,9 @@ use crate::StoredEvent;
 use crate::diagnosis::stream_went_back;
 use crate::error::JOURNAL;
 
+/// The maximum number of deleted messages that NATS lists in one response. For more, the whole stream must be scanned.
+pub const LISTED: u64 = 50_000;
+
 /// How far the NATS clock may be ahead of the relay's.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
 
@@ -152,8 +155,8 @@ pub async fn find_holes(
         state = verified(stream, &state).await?;
         deleted = list_deleted(stream, &state, head.floor).await?;
     }
-    let absent = unrecorded(&head, &state, deleted);
-    Ok(Holes::of(&state, &unexplained(journal, (&head, &state), &absent, now).await?))
+    let absences = Absences::examine(journal, (&head, &state), unrecorded(&head, &state, deleted), now).await?;
+    Ok(Holes::of(&state, &absences.holes(&head, &state)))
 }
 
 /// Records that the operator accepts the loss of the events in the holes that [`find_holes`] has returned.
@@ -247,28 +250,46 @@ pub(super) fn unrecorded(
     sequences::without(&sequences::after(&absent, head.floor - 1), &head.deleted)
 }
 
-/// Returns the holes among the [`unrecorded`] sequences.
-pub(super) async fn unexplained(
-    journal: &dyn Journal,
-    (head, state): (&Head, &StreamState),
-    absent: &[RangeInclusive<u64>],
-    now: Timestamp,
-) -> Result<Vec<RangeInclusive<u64>>, Fault> {
-    if absent.is_empty() || head.holes.is_empty() && !has_restarted(head, state) {
-        return Ok(Vec::new());
-    }
-    let absent = sequences::after(absent, first_within_limits(journal, head, state, now).await? - 1);
-    let new = sequences::without(&absent, &head.holes);
-    // Known holes that are still absent remain holes. New absences count only after a restart.
-    let mut holes = sequences::without(&absent, &new);
-    if has_restarted(head, state) {
-        holes.extend(sequences_with_own_events(journal, &new).await?);
-        // Absences after the journal's end count, too: the relay may have lost power before it journaled those events.
-        if head.servers.is_some() && !state.is_shared {
-            holes.extend(sequences::after(&new, head.end));
+/// The [`unrecorded`] sequences of a stream, and the evidence about them.
+#[derive(Debug, Default)]
+pub(super) struct Absences {
+    pub(super) all: Vec<RangeInclusive<u64>>,
+    /// Those that no limit of the stream explains. They are listed only if the stream can have holes.
+    pub(super) beyond_limits: Vec<RangeInclusive<u64>>,
+    /// The new ones among those at which the journal has an event of this relay. They are listed only after a restart.
+    pub(super) with_own_events: Vec<RangeInclusive<u64>>,
+}
+
+impl Absences {
+    pub(super) async fn examine(
+        journal: &dyn Journal,
+        (head, state): (&Head, &StreamState),
+        all: Vec<RangeInclusive<u64>>,
+        now: Timestamp,
+    ) -> Result<Self, Fault> {
+        if all.is_empty() || head.holes.is_empty() && !has_restarted(head, state) {
+            return Ok(Self { all, ..Self::default() });
         }
+        let beyond_limits = sequences::after(&all, first_within_limits(journal, head, state, now).await? - 1);
+        let new = if has_restarted(head, state) { sequences::without(&beyond_limits, &head.holes) } else { Vec::new() };
+        Ok(Self { all, beyond_limits, with_own_events: sequences_with_own_events(journal, &new).await? })
     }
-    Ok(sequences::union(holes))
+
+    /// Returns those that are holes.
+    pub(super) fn holes(&self, head: &Head, state: &StreamState) -> Vec<RangeInclusive<u64>> {
+        let new = sequences::without(&self.beyond_limits, &head.holes);
+        // Known holes that are still absent remain holes. New absences count only after a restart.
+        let mut holes = sequences::without(&self.beyond_limits, &new);
+        if has_restarted(head, state) {
+            holes.extend(self.with_own_events.iter().cloned());
+            // Absences after the journal's end count, too: the relay may have lost power before it journaled those
+            // events.
+            if head.servers.is_some() && !state.is_shared {
+                holes.extend(sequences::after(&new, head.end));
+            }
+        }
+        sequences::union(holes)
+    }
 }
 
 /// Returns the first sequence whose absence the stream's limits of age, size and count do not explain.

@@ -16,7 +16,7 @@ use waljet_event::{History, Lsn, Position, Timestamp};
 use waljet_fault::{Code, Fault};
 
 use super::comparison::{Relation, compare, valid_plan};
-use super::recorder::PAGE;
+use super::pending_pages::PAGE;
 use super::*;
 use crate::log::tests::TestLog;
 use crate::testing::{Broker, BrokerFaults, Fence, MemoryCheckpoints, MemoryJournal, message};
@@ -117,9 +117,9 @@ impl TestServers {
 async fn a_long_transaction_fills_pages_and_a_written_page_does_not_grow() {
     let servers = TestServers::with(0).await;
     let full_page = async || timeout(Duration::from_secs(1), servers.recorder.full_page()).await.ok();
-    assert!(!servers.recorder.has_notes());
+    assert!(servers.recorder.end_of_notes().is_none());
     servers.note(1..=PAGE - 1);
-    assert_eq!((full_page().await, servers.recorder.has_notes()), (None, true));
+    assert_eq!((full_page().await, servers.recorder.end_of_notes()), (None, Some(PAGE - 1)));
     let (full, ()) = tokio::join!(biased; full_page(), async { servers.note(PAGE..=PAGE + 2) });
     assert_eq!(full, Some(PAGE));
     servers.recorder.write_up_to(PAGE).await.unwrap();
@@ -130,7 +130,7 @@ async fn a_long_transaction_fills_pages_and_a_written_page_does_not_grow() {
         servers.pages().await,
         [1..=PAGE, PAGE + 1..=PAGE + 2, PAGE + 3..=PAGE + 3].map(|range| (range, PageSource::Sent))
     );
-    assert!(!servers.recorder.has_notes());
+    assert!(servers.recorder.end_of_notes().is_none());
 }
 
 #[tokio::test(start_paused = true)]
@@ -165,7 +165,7 @@ async fn the_journal_ends_before_a_lost_message_unless_the_checkpoint_has_passed
 
 #[tokio::test(start_paused = true)]
 async fn the_recorder_follows_another_writer_only_for_the_same_stream() {
-    for (created, expected) in [(None, (JournalStatus::On, 3)), (Some("later"), (JournalStatus::Unavailable, 0))] {
+    for (created, expected) in [(None, (JournalStatus::Indexed, 3)), (Some("later"), (JournalStatus::Unavailable, 0))] {
         let servers = TestServers::with(0).await;
         servers.journal.add(&page(1..=3), &servers.head().await.created).await.unwrap();
         if let Some(created) = created {
@@ -203,7 +203,7 @@ async fn a_journal_continues_after_another_creation_time_and_begins_anew_after_a
     }
     assert_eq!(servers.recorder.status(), JournalStatus::Unavailable);
     servers.recorder.stop();
-    assert_eq!(servers.recorder.status(), JournalStatus::Off);
+    assert_eq!(servers.recorder.status(), JournalStatus::Detached);
 }
 
 #[tokio::test(start_paused = true)]

@@ -16,7 +16,9 @@ use tokio::sync::watch;
 use waljet_fault::{Code, Fault, Hint, hint};
 use waljet_jetstream::SinkWatch;
 use waljet_job::now;
-use waljet_pipeline::journal::{EvictionBlocker, Holes, JournalMode, LateReader, ModeView, RefillProgress, Shortfall};
+use waljet_pipeline::journal::{
+    EvictionBlocker, Holes, JournalMode, JournalView, LateReader, RefillProgress, Shortfall,
+};
 use waljet_pipeline::status::CheckpointStatus;
 use waljet_pipeline::{ConnectionState, EventCounts, PipelineStatus, RelayComponent, StatusTracker};
 use waljet_postgres::SourceState;
@@ -50,9 +52,7 @@ pub struct StatusViews {
     /// Why the last round of the cleanup has failed.
     pub(super) clean_up_fault: Mutex<Option<FaultSummary>>,
     /// `None` if the configuration allows no journal.
-    pub(super) journal: Option<ModeView>,
-    /// The events that are missing from the middle of the stream. `None` without a journal.
-    pub(super) holes: Option<watch::Receiver<Option<Holes>>>,
+    pub(super) journal: Option<JournalView>,
     /// The reader that keeps the built-in store above its size limit.
     pub(super) holder: Option<watch::Receiver<Option<EvictionBlocker>>>,
     /// The value of `late_reader` in the status. `None` unless the stream is in the built-in store.
@@ -170,7 +170,7 @@ impl StatusViews {
 
     /// Returns the holes: events that are missing from the stream for no known reason.
     pub(crate) fn holes(&self) -> Option<Holes> {
-        self.holes.as_ref()?.borrow().clone()
+        self.journal.as_ref()?.holes()
     }
 
     /// Returns the events that the built-in store has evicted although a consumer can read them only from the store.
@@ -359,7 +359,7 @@ impl StatusViews {
             can_take_over,
             clean_up_fault: self.clean_up_fault.lock().unwrap_or_else(PoisonError::into_inner).clone(),
             holes,
-            journal: self.journal.as_ref().map_or(Some(JournalMode::Off), ModeView::get),
+            journal: self.journal.as_ref().map_or(Some(JournalMode::Off), JournalView::mode),
             late_reader: self.late_reader.as_ref().and_then(|reader| reader.borrow().clone()),
             store_is_held_by: self.holder.as_ref().and_then(|holder| holder.borrow().clone()),
             clean_up_waits_for: self.cleanup_blocker.lock().unwrap_or_else(PoisonError::into_inner).clone(),

@@ -52,10 +52,11 @@ impl SinkState {
                     recorder.write_notes().await.ok();
                 }
                 // A record-only journal can continue only from a journal that has all earlier events.
-                if may_have_buffered_entries && recorder.status() == JournalStatus::RecordOnly {
+                if may_have_buffered_entries && recorder.status() == JournalStatus::Recording {
                     recorder.write_up_to(last_stored_sequence).await?;
                 }
-                let opening = Opening { is_catch_up, known: known.as_ref(), confirmed, is_takeover, now };
+                let opening =
+                    Opening { is_catch_up, known: known.as_ref(), confirmed, is_takeover, now, ..Opening::default() };
                 recorder.attach_to(opening, mismatch).await?;
             }
             recorder.check_holes(resume, lacks_last_event, now).await?;
@@ -90,7 +91,7 @@ impl SinkState {
 
     /// If the journal is record-only, adds the stored events that leave the window once entry `number` is done.
     pub(super) fn add_to_record_only_journal(&self, number: u64) {
-        let recorder = self.recorder.as_ref().filter(|recorder| recorder.status() == JournalStatus::RecordOnly);
+        let recorder = self.recorder.as_ref().filter(|recorder| recorder.status() == JournalStatus::Recording);
         let (Some(recorder), Some(stream)) = (recorder, &self.stream) else { return };
         let now = (self.clock)();
         let leaving =
@@ -105,7 +106,7 @@ impl SinkState {
     /// If the journal is record-only, adds a dead letter that was found in the stream. An earlier attempt has stored
     /// it, so it does not pass through the window, where events are normally recorded.
     pub(super) fn record_dead_letter(&mut self, dead_letter: &DeadLetter) {
-        let recorder = self.recorder.clone().filter(|recorder| recorder.status() == JournalStatus::RecordOnly);
+        let recorder = self.recorder.clone().filter(|recorder| recorder.status() == JournalStatus::Recording);
         if let Some(recorder) = recorder
             && let Ok(message) = self.message_of(dead_letter)
             && let Some(stream) = &self.stream
@@ -148,7 +149,7 @@ impl SinkState {
         if self.generation.is_in_group {
             return false;
         }
-        if recorder.status() == JournalStatus::RecordOnly {
+        if recorder.status() == JournalStatus::Recording {
             return recorder.is_backlogged();
         }
         if let Some(planned) = self.generation.planned.front() {
@@ -160,7 +161,7 @@ impl SinkState {
         }
         // An old plan has to be removed before other events get its sequences.
         let next = self.last_sequence() + self.generation.in_flight.len() as u64 + 1;
-        recorder.status() == JournalStatus::On && (is_unrepeatable || next <= recorder.planned_to())
+        recorder.status() == JournalStatus::Indexed && (is_unrepeatable || next <= recorder.planned_to())
     }
 
     /// Writes a plan for the entries from `first` on, up to the first one that needs no plan or may not be sent.
@@ -171,7 +172,7 @@ impl SinkState {
         let last = self.last_sequence();
         let now = Instant::now();
         let time = (self.clock)();
-        if recorder.status() == JournalStatus::RecordOnly {
+        if recorder.status() == JournalStatus::Recording {
             return self.run_while_receiving(recorder.write_up_to(last)).await;
         }
         let mut plan = PageWriter::new(last + 1, PageSource::Sent);
@@ -219,7 +220,7 @@ impl SinkState {
     pub(super) fn has_journal(&self) -> bool {
         self.recorder
             .as_ref()
-            .is_some_and(|recorder| matches!(recorder.status(), JournalStatus::On | JournalStatus::RecordOnly))
+            .is_some_and(|recorder| matches!(recorder.status(), JournalStatus::Indexed | JournalStatus::Recording))
     }
 
     fn last_sequence(&self) -> u64 {

@@ -43,7 +43,7 @@ impl Recorder {
     /// Evicts until the cache has capacity. Returns whether it evicted anything and now has enough.
     async fn evict_until_capacity(&self, cache: &Cache, now: Timestamp) -> Result<bool, Fault> {
         let mut has_evicted = false;
-        while self.status() == JournalStatus::On {
+        while self.status() == JournalStatus::Indexed {
             // Record deletions first. After the eviction, readers would get a deleted message back from the journal.
             let state = self.reconcile_removals(now).await?;
             if cache.capacity.has_capacity(&state) {

@@ -2,11 +2,13 @@
 //!
 //! Most readers get such events from the *journal*, the index of published events in PostgreSQL. But *embedded
 //! consumers* (services that use the Rust library without a dispatcher) and other NATS clients read only the stream.
-//! The journal's background upkeep runs these checks.
+//! These checks run in a task of their own, after each poll of the journal's upkeep.
 
+use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 
-use tracing::warn;
+use tokio::sync::watch;
+use tracing::{debug, warn};
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint, shell_operand};
 
@@ -17,13 +19,52 @@ use crate::journal::{Journal, JournalReader, JournaledStream, StreamState, remov
 const KEEP_ALL: &str =
     "to keep all events available to such consumers, set serve.max_store = \"all\", and restart waljet serve";
 
+/// Once in this many polls, the positions of the readers are compared with the cache's first sequence.
+const POLLS_PER_READER_CHECK: u32 = 4;
+
+/// What a poll of the journal's upkeep has found.
+#[derive(Clone, Debug, Default)]
+pub(in crate::journal) struct Observation {
+    pub(in crate::journal) stream: StreamState,
+    /// The journal's first sequence.
+    pub(in crate::journal) floor: u64,
+}
+
 impl Cache {
-    /// Looks for an embedded consumer that needs evicted events, because it is new or was rewound.
-    pub(in crate::journal) async fn check_embedded_consumers(
+    /// Follows the size of the stream, and checks its readers once it has evicted events.
+    pub(in crate::journal) async fn watch(
         &self,
-        journal: &dyn Journal,
-        state: &StreamState,
-    ) -> Result<(), Fault> {
+        (journal, stream): (&dyn Journal, &dyn JournaledStream),
+        mut observations: watch::Receiver<Observation>,
+    ) -> Infallible {
+        let mut polls = 0_u32;
+        while observations.changed().await.is_ok() {
+            let Observation { stream: state, floor } = observations.borrow_and_update().clone();
+            let has_capacity = self.capacity.has_capacity(&state);
+            self.is_crowded.store(!has_capacity, Ordering::Relaxed);
+            if has_capacity {
+                self.report(None);
+            }
+            if state.first <= floor {
+                continue;
+            }
+            let check = async {
+                if polls.is_multiple_of(POLLS_PER_READER_CHECK) {
+                    self.check_embedded_consumers(journal, &state).await?;
+                }
+                polls += 1;
+                self.check_nats_clients((journal, stream), &state).await
+            };
+            // The journal's upkeep reports a fault of either server.
+            if let Err(fault) = check.await {
+                debug!(error = fault.summary(), "the readers of the built-in store were not checked; retrying");
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Looks for an embedded consumer that needs evicted events, because it is new or was rewound.
+    async fn check_embedded_consumers(&self, journal: &dyn Journal, state: &StreamState) -> Result<(), Fault> {
         let mut embedded = self.tolerate_permanent_fault(self.readers().await)?.unwrap_or_default();
         embedded.retain(|reader| reader.reads_only_stream);
         // Warn about a new consumer that has started within the cache. It cannot see the journal, so it may have
@@ -49,7 +90,7 @@ impl Cache {
     }
 
     /// Looks for new consumers of other NATS clients. An ephemeral one may exist for only a few seconds.
-    pub(in crate::journal) async fn check_nats_clients(
+    async fn check_nats_clients(
         &self,
         (journal, stream): (&dyn Journal, &dyn JournaledStream),
         state: &StreamState,

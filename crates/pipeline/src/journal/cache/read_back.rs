@@ -19,7 +19,9 @@ impl Recorder {
     /// Adds the evicted events at or past `from` to those that `opened` lists as stored. `by_id` is set for a catch-up,
     /// which publishes from the tables. It knows its events only by id, so it needs all since its first read-back.
     pub(crate) async fn add_evicted(&self, opened: &mut Opened, from: Position, by_id: bool) -> Result<(), Fault> {
-        let Some(cache) = self.cache.as_ref().filter(|_| self.status() == JournalStatus::On) else { return Ok(()) };
+        let Some(cache) = self.cache.as_ref().filter(|_| self.status() == JournalStatus::Indexed) else {
+            return Ok(());
+        };
         let from = if by_id { *cache.first_read_back_from.get_or_init(|| from) } else { from };
         if opened.read_back.missing.is_none() || opened.read_back.first_sequence <= 1 {
             return Ok(());
@@ -61,7 +63,7 @@ impl Recorder {
         after: u64,
     ) -> Result<HashMap<IdDigest, u64>, Fault> {
         let mut found = HashMap::new();
-        if self.cache.is_some() && self.status() == JournalStatus::On {
+        if self.cache.is_some() && self.status() == JournalStatus::Indexed {
             let mut reader = JournalReader::new(&*self.journal, None, after + 1..=self.stream.state().await?.first - 1);
             while let Some(entries) = reader.next_entries().await? {
                 let all = entries.iter().map(|entry| (IdDigest::of(&entry.id), entry.sequence));
