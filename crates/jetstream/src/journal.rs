@@ -17,6 +17,7 @@ use serde_json::{Map, Value};
 use tokio::sync::watch;
 use waljet_event::{Timestamp, headers};
 use waljet_fault::{Fault, shell_word};
+use waljet_pipeline::Sharing;
 use waljet_pipeline::error::REFILL;
 use waljet_pipeline::journal::{
     Call, Copies, EntryOrigin, JournalEntry, JournaledStream, LISTED, Messages, StreamState,
@@ -32,7 +33,7 @@ use crate::read::durable::ConsumerInfo;
 use crate::read::scan::{HeaderScan, ScannedMessage};
 use crate::setup::edits;
 use crate::setup::provision::planned;
-use crate::{Client, JetStreamSink, error, subject};
+use crate::{Client, JetStreamSink, error, sharing, subject};
 
 /// The maximum number of fillers in the stream at any time.
 const MAX_FILLERS: u64 = 64;
@@ -179,10 +180,9 @@ impl StreamOfJournal {
         stored_subjects(&self.options.subject_space, info.config.subject_transform.as_ref())
     }
 
-    /// Returns whether the stream also stores messages outside the relay's subjects.
-    fn is_shared(&self, StreamInfo { config, .. }: &StreamInfo) -> bool {
-        let has_other_subjects = config.subjects.iter().any(|filter| !self.options.subject_space.covers(filter));
-        !self.is_built_in && (has_other_subjects || config.sources.is_some())
+    /// Returns what the stream's settings show about other publishers. The built-in server has none.
+    fn sharing(&self, info: &StreamInfo) -> Sharing {
+        if self.is_built_in { Sharing::default() } else { sharing::of(info, &self.options.subject_space) }
     }
 
     /// Deletes fillers, and the one with the highest sequence after all others. If this is interrupted, the stream
@@ -230,7 +230,7 @@ impl JournaledStream for StreamOfJournal {
                 settings: accepts_events.then(|| find_edits(settings, &planned(&api, &self.options))),
                 unsuitable,
                 removes_consumed: info.removes_consumed(),
-                is_shared: self.is_shared(&info),
+                sharing: self.sharing(&info),
             })
         })
     }
@@ -358,7 +358,7 @@ impl JournaledStream for StreamOfJournal {
             // that another publisher has just stored, so the sequences are used up with fillers instead.
             if !self.is_built_in {
                 let info = api.state(self.name()).await?;
-                if self.is_shared(&info) {
+                if self.sharing(&info).stores_foreign_messages {
                     return self.leave_empty(info.state.last_seq + 1..=last).await;
                 }
             }

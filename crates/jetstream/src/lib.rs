@@ -28,6 +28,7 @@ mod options;
 mod publish;
 mod read;
 mod setup;
+mod sharing;
 mod store;
 mod subject;
 pub mod test_stream;

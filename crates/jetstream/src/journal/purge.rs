@@ -41,7 +41,7 @@ impl PurgeableStream for StreamOfJournal {
             let api = self.api()?;
             let info = api.state(self.name()).await?;
             let event_subjects = self.own_subjects(&info);
-            let own_subjects = match self.is_shared(&info) {
+            let own_subjects = match self.sharing(&info).stores_foreign_messages {
                 // A subject transform may store others' messages under the same subjects as ours.
                 true => self.options.subject_space.filters().to_vec(),
                 false if self.is_built_in => vec![">".to_owned()],

@@ -19,10 +19,10 @@ use waljet_stream::stored_subjects;
 
 use crate::connect::api::{JetStreamApi, StreamInfo};
 use crate::options::StreamOptions;
-use crate::publish::open::has_foreign_subjects;
 use crate::publish::sink_state::JetStreamSink;
 use crate::read::scan::HeaderScan;
 use crate::read::tail::Tail;
+use crate::sharing;
 
 impl JetStreamSink {
     /// Returns the id digests of the events at or after the WAL position `from` that are stored under former subjects.
@@ -61,7 +61,7 @@ async fn read(
     let has_grown_since_checkpoint = last > seen.last_sequence;
     let end = if have_subjects_changed {
         last
-    } else if has_grown_since_checkpoint && (tail.other_publisher || has_foreign_subjects(info, space)) {
+    } else if has_grown_since_checkpoint && (tail.other_publisher || sharing::of(info, space).has_foreign_subjects) {
         let last_known_event = seen.last_sequence.max(tail.sequence);
         last.min(last_known_event + FOREIGN_SEARCH_LIMIT)
     } else {

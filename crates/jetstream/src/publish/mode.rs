@@ -70,8 +70,8 @@ pub(crate) struct ModeChooser {
 /// The properties of the stream that determine the modes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct StreamTraits {
-    /// Whether it is declared as shared or stores subjects of others, so that it is meant to have other publishers.
-    pub(crate) shared: bool,
+    /// See [`Sharing::expects_other_publishers`](waljet_pipeline::Sharing::expects_other_publishers).
+    pub(crate) expects_other_publishers: bool,
     /// Whether it accepts batches.
     pub(crate) batches: bool,
 }
@@ -108,7 +108,7 @@ impl ModeChooser {
                 self.batches_failed_at = None;
                 PublisherMode::Fast
             }
-            ModeChoice::Auto if stream.shared => self.shared_fallback.unwrap_or(PublisherMode::Lanes),
+            ModeChoice::Auto if stream.expects_other_publishers => self.shared_fallback.unwrap_or(PublisherMode::Lanes),
             ModeChoice::Auto => {
                 self.follow_replays(now);
                 if self.is_sole_publisher(now) {
@@ -205,7 +205,7 @@ impl ModeChooser {
         }
         let can_return_to_chain = current_mode == PublisherMode::Serial
             && self.fallen_back
-            && !self.stream.shared
+            && !self.stream.expects_other_publishers
             && self.is_sole_publisher(now);
         can_return_to_chain.then_some(PublisherMode::Chain)
     }
@@ -235,8 +235,8 @@ impl ModeChooser {
 mod tests {
     use super::*;
 
-    const OWN: StreamTraits = StreamTraits { shared: false, batches: false };
-    const SHARED: StreamTraits = StreamTraits { shared: true, batches: false };
+    const OWN: StreamTraits = StreamTraits { expects_other_publishers: false, batches: false };
+    const SHARED: StreamTraits = StreamTraits { expects_other_publishers: true, batches: false };
 
     #[test]
     fn three_refused_generations_lead_to_serial_and_later_acks_back_to_chain() {
@@ -332,10 +332,10 @@ mod tests {
     #[test]
     fn batches_are_used_if_supported_also_with_other_publishers() {
         let now = Instant::now();
-        for shared in [false, true] {
+        for expects_other_publishers in [false, true] {
             let mut modes = ModeChooser::new(ModeChoice::Auto);
             modes.note_other_publisher(now);
-            assert_eq!(modes.next(StreamTraits { shared, batches: true }, now), PublisherMode::Fast);
+            assert_eq!(modes.next(StreamTraits { expects_other_publishers, batches: true }, now), PublisherMode::Fast);
         }
     }
 
@@ -366,7 +366,7 @@ mod tests {
         assert_eq!(modes.next(with, now), PublisherMode::Fast);
         modes.batches_ended(error::STREAM_NO_BATCHES, 0, now);
         assert_eq!(modes.next(with, now), PublisherMode::Chain);
-        assert_eq!(modes.next(StreamTraits { shared: true, ..with }, now), PublisherMode::Lanes);
+        assert_eq!(modes.next(StreamTraits { expects_other_publishers: true, ..with }, now), PublisherMode::Lanes);
         assert_eq!(modes.next(with, now + COOLDOWN_PERIOD), PublisherMode::Fast);
     }
 }

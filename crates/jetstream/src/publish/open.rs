@@ -13,15 +13,14 @@ use std::time::Duration;
 use async_nats::Client;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout};
-use waljet_event::{Position, SubjectSpace};
+use waljet_event::Position;
 use waljet_fault::{Action, Fault};
 use waljet_pipeline::read_back::{ReadBackScope, read_back, read_copies};
-use waljet_pipeline::{LowWatermark, Missing, Opened, PublisherMode, ReadBack, StreamMark, StreamSample};
+use waljet_pipeline::{LowWatermark, Missing, Opened, PublisherMode, ReadBack, Sharing, StreamMark, StreamSample};
 
 use crate::connect::api::{JetStreamApi, StreamInfo, nanos};
 use crate::connect::client::{ApiConnection, Reconnect, addresses};
 use crate::connect::raw_connection::{self, RawConnection};
-use crate::error;
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, Matching, ModeChoice, NatsOptions, StreamOptions, without_credentials};
 use crate::publish::atomic::AtomicUnits;
 use crate::publish::fast::{FastBatchOptions, FastBatches, Verification};
@@ -36,6 +35,7 @@ use crate::publish::{atomic, fast};
 use crate::read::scan::front_removed;
 use crate::read::tail;
 use crate::read::tail::Tail;
+use crate::{error, sharing};
 
 /// How long connecting to the stream's leader may delay a generation. Any other server works too, only more slowly.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(250);
@@ -71,8 +71,13 @@ impl JetStreamSink {
             self.modes.note_replay_copies(Instant::now());
         }
         let started_at = *self.first_sequence.get_or_insert(info.state.last_seq);
-        let shared = is_replay || self.publisher.shared || has_foreign_subjects(&info, &self.stream.subject_space);
-        let mode = self.choose_mode(&info, shared)?;
+        let sharing = Sharing {
+            is_declared: self.publisher.shared,
+            has_seen_publisher: tail.copies || self.watch.borrow().foreign_publisher,
+            ..sharing::of(&info, &self.stream.subject_space)
+        };
+        // For a replay, the relay is another publisher.
+        let mode = self.choose_mode(&info, is_replay || sharing.expects_other_publishers())?;
         let StreamOptions { stream, subject_space, .. } = &self.stream;
         let seen = seen.filter(|seen| seen.stream == *stream);
         let matching = self.publisher.matching;
@@ -121,7 +126,7 @@ impl JetStreamSink {
         stored.ids.extend(self.recognized.iter().map(|(id, _)| *id));
         // The random part of the inbox makes the batch ids unique among all clients.
         let id = inbox.rsplit('.').next().unwrap_or_default();
-        let may_have_other_publishers = shared || tail.copies || self.watch.borrow().foreign_publisher;
+        let may_have_other_publishers = is_replay || sharing.may_have_other_publishers();
         let removes_at_once = info.removes_consumed() || info.config.max_msgs_per_subject > 0;
         let batches = (mode == PublisherMode::Fast).then(|| {
             FastBatches::new(FastBatchOptions {
@@ -325,10 +330,10 @@ impl JetStreamSink {
     }
 
     /// Chooses the publisher mode. Fails if the configured mode needs batches that the stream does not accept.
-    fn choose_mode(&mut self, info: &StreamInfo, shared: bool) -> Result<PublisherMode, Fault> {
+    fn choose_mode(&mut self, info: &StreamInfo, expects_other_publishers: bool) -> Result<PublisherMode, Fault> {
         let version = self.watch.borrow().server_version.clone().unwrap_or_default();
         let unsupported = fast::unsupported(&version, info, &self.stream.stream);
-        let traits = StreamTraits { shared, batches: unsupported.is_none() };
+        let traits = StreamTraits { expects_other_publishers, batches: unsupported.is_none() };
         let rejection = match self.publisher.mode {
             ModeChoice::Fast => unsupported.map(|why| (error::STREAM_NO_BATCHES, "fast", why)),
             ModeChoice::Atomic => {
@@ -364,17 +369,10 @@ pub async fn works_with_other_publishers(
             let api = JetStreamApi::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
             let info = api.state(stream).await?;
             fast::unsupported(&client.server_info().version, &info, stream).is_none()
-                || has_foreign_subjects(&info, subject_space)
+                || sharing::of(&info, subject_space).has_foreign_subjects
         }
     };
     Ok(keeps_order)
-}
-
-/// Returns whether the stream captures the relay's subjects and others too. A stream that lacks the relay's subjects
-/// does not count: it may be corrected while it is being opened, and the mode that it will need then is unknown.
-pub(super) fn has_foreign_subjects(info: &StreamInfo, space: &SubjectSpace) -> bool {
-    let filters = &info.config.subjects;
-    space.is_within(filters) && filters.iter().any(|filter| !space.covers(filter))
 }
 
 /// Updates the snapshot for a new generation.

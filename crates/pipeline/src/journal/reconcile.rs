@@ -87,6 +87,7 @@ mod tests {
 
     use super::JournalChange::{Deleted, RaiseFloor};
     use super::*;
+    use crate::Sharing;
 
     #[test]
     fn each_absent_message_is_a_hole_was_deleted_or_has_expired() {
@@ -96,7 +97,8 @@ mod tests {
         let (with_hole, unsearched) =
             (Head { holes: vec![5..=6], ..head.clone() }, Head { servers: None, ..head.clone() });
         let run = |servers: &str, first| StreamState { servers: servers.into(), first, last: 12, ..Default::default() };
-        let shared = StreamState { is_shared: true, ..run("2", 1) };
+        let shared =
+            StreamState { sharing: Sharing { stores_foreign_messages: true, ..Sharing::default() }, ..run("2", 1) };
         let absent = |all: Set<'_>, beyond_limits: Set<'_>, own: Set<'_>| Absences {
             all: all.to_vec(),
             beyond_limits: beyond_limits.to_vec(),

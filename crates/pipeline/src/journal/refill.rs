@@ -440,7 +440,7 @@ async fn obstacle_of_sharing(
     (stream, state): (&dyn JournaledStream, &StreamState),
     now: Timestamp,
 ) -> Result<Option<RefillBlockReason>, Fault> {
-    if !state.is_shared {
+    if !state.sharing.stores_foreign_messages {
         return Ok(None);
     }
     let is_replaced = head.created != state.created;

@@ -57,7 +57,7 @@ pub struct Holes {
 impl Holes {
     pub(super) fn of(state: &StreamState, ranges: &[RangeInclusive<u64>]) -> Option<Self> {
         let (first_sequence, last_sequence) = (*ranges.first()?.start(), *ranges.last()?.end());
-        let (stream, is_in_shared_stream) = (state.name.clone(), state.is_shared);
+        let (stream, is_in_shared_stream) = (state.name.clone(), state.sharing.stores_foreign_messages);
         let hint = if is_in_shared_stream {
             hint!(
                 "run {} to see whether the events can be restored; if they cannot and consumers need them, publish \
@@ -186,7 +186,7 @@ pub(super) async fn check_explained(
         return Ok(());
     }
     // In a shared stream, a missing message without an entry may have been anybody's.
-    let head = if state.is_shared { None } else { head_of(journal, state).await? };
+    let head = if state.sharing.stores_foreign_messages { None } else { head_of(journal, state).await? };
     let Some(head) = head.filter(|head| head.servers.is_some()) else { return Ok(()) };
     let is_in_range = |set: &[_]| sequences::next(set, *range.start()).is_some_and(|first| range.contains(&first));
     if has_restarted(&head, state)
@@ -284,7 +284,7 @@ impl Absences {
             holes.extend(self.with_own_events.iter().cloned());
             // Absences after the journal's end count, too: the relay may have lost power before it journaled those
             // events.
-            if head.servers.is_some() && !state.is_shared {
+            if head.servers.is_some() && !state.sharing.stores_foreign_messages {
                 holes.extend(sequences::after(&new, head.end));
             }
         }

@@ -361,7 +361,7 @@ pub async fn lost_end(
         Some(head) if head.is_record_only => {
             lost_last_event(journal, &head, (stream, &state), last_known.and_then(|mark| mark.event), now).await
         }
-        Some(_) if state.is_shared => {
+        Some(_) if state.sharing.stores_foreign_messages => {
             Ok(find_holes(journal, stream, now).await?.and_then(|holes| holes.as_lost_end(tail)))
         }
         _ => Ok(None),

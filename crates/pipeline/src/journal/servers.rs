@@ -16,7 +16,7 @@ use waljet_fault::Fault;
 
 use super::purge::PurgeableStream;
 use super::{Boundary, IdRule, JournalEntry, JournalPage, sequences};
-use crate::{OutboundMessage, StreamMark};
+use crate::{OutboundMessage, Sharing, StreamMark};
 
 /// The future of a request to a server. Requests are never per event, so boxing is cheap, and avoids monomorphization.
 pub type Call<'a, T> = Pin<Box<dyn Future<Output = Result<T, Fault>> + Send + 'a>>;
@@ -55,8 +55,8 @@ pub struct Head {
     pub refilled_to: u64,
     /// Entries that were written before their messages were sent. They count only after the end of the pages.
     pub plan: Option<JournalPage>,
-    /// Whether the database has the checkpoint of another relay that publishes to this stream.
-    pub is_shared: bool,
+    /// What the database shows about other publishers of the stream.
+    pub sharing: Sharing,
     /// Whether the journal only records the published events, and allows no refill. The numbers of its entries are then
     /// not the sequences of their messages.
     pub is_record_only: bool,
@@ -209,8 +209,8 @@ pub struct StreamState {
     pub unsuitable: Option<String>,
     /// Whether it removes messages once they are consumed.
     pub removes_consumed: bool,
-    /// Whether it also stores messages outside the relay's subjects.
-    pub is_shared: bool,
+    /// What its settings show about other publishers.
+    pub sharing: Sharing,
 }
 
 impl StreamState {

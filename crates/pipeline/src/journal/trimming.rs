@@ -29,7 +29,7 @@ pub async fn trim(journal: &dyn Journal, rows: &mut dyn OutboxRows, keep: Durati
     }
     match drop_leading_rowless(journal, rows, head.floor, last).await? {
         // Do not compact a journal that has another relay's entries: their rows are not here, but a refill needs them.
-        Some(first_with_row) if !head.is_shared => compact(journal, rows, first_with_row, last).await,
+        Some(first_with_row) if !head.sharing.has_other_relay => compact(journal, rows, first_with_row, last).await,
         _ => Ok(()),
     }
 }

@@ -23,6 +23,7 @@ use tokio_postgres::SimpleQueryRow;
 use waljet_event::Timestamp;
 use waljet_fault::Remedy::Init;
 use waljet_fault::{Action, Fault};
+use waljet_pipeline::Sharing;
 use waljet_pipeline::error::{DROP_SLOT_WARNING, JOURNAL};
 use waljet_pipeline::journal::{Boundary, Call, Copies, Head, Journal, JournalChange, JournalPage, PageSource};
 
@@ -279,13 +280,13 @@ impl Journal for JournalTable {
                 "SELECT stream, stream_created, history, floor, deleted, refilled_to, plan, servers, holes, copies, \
                  stream_settings, id_rules, {END} AS last, \
                  (extract(epoch FROM below_floor_at) * 1000000)::bigint AS below_floor_at, \
-                 EXISTS (SELECT FROM waljet.checkpoint WHERE slot <> j.slot AND stream = j.stream) AS is_shared \
+                 EXISTS (SELECT FROM waljet.checkpoint WHERE slot <> j.slot AND stream = j.stream) AS has_other_relay \
                  FROM waljet.journal j WHERE slot = {}",
                 self.slot
             );
             let columns = "stream text, stream_created text, history text, floor text, deleted text, \
-                refilled_to text, plan text, last text, below_floor_at text, is_shared boolean, servers text, \
-                holes text, copies text, stream_settings text, id_rules text";
+                refilled_to text, plan text, last text, below_floor_at text, has_other_relay boolean, \
+                servers text, holes text, copies text, stream_settings text, id_rules text";
             self.read_row(&sql, columns).await?.as_ref().map(head).transpose()
         })
     }
@@ -420,7 +421,7 @@ fn head(row: &SimpleQueryRow) -> Result<Head, Fault> {
         id_rules: json(row, "id_rules")?,
         refilled_to: if is_record_only { 0 } else { refilled_to },
         plan: JournalPage::from_plan(&read_bytea(row, "plan")?),
-        is_shared: flag(row, "is_shared"),
+        sharing: Sharing { has_other_relay: flag(row, "has_other_relay"), ..Sharing::default() },
     })
 }
 

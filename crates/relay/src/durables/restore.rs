@@ -119,7 +119,8 @@ impl<'a> ConsumerRestore<'a> {
             Ok(Step::Moved)
         };
         // The refill of a shared stream stores a placeholder for each message of another publisher.
-        let hides_placeholders = state.is_shared && loss.sequences == Sequences::Old && facts.immovable.is_none();
+        let hides_placeholders =
+            state.sharing.stores_foreign_messages && loss.sequences == Sequences::Old && facts.immovable.is_none();
         match place(&facts, loss) {
             Placement::AsItIs => {
                 if hides_placeholders && move_after(PARKED + facts.reached).await.is_ok() {

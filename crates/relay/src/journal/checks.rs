@@ -189,7 +189,7 @@ async fn newest_entries(config: &RelayOptions, state: &StreamState) -> Result<Ve
     let kept_since = config.retention.mode.map(|_| Timestamp(waljet_job::now().0.saturating_sub(keep)));
     let recent_pages = pages.iter().filter(|page| page.oldest_row_at >= kept_since);
     // If the stream has other publishers, only the pages of what this relay has sent count.
-    let own_pages = recent_pages.filter(|page| !head.is_shared || page.source() == PageSource::Sent);
+    let own_pages = recent_pages.filter(|page| !head.sharing.has_other_relay || page.source() == PageSource::Sent);
     let needs_row = |entry: &JournalEntry| {
         entry.origin == EntryOrigin::Row && !entry.id.is_empty() && !head.is_deleted(entry.sequence)
     };

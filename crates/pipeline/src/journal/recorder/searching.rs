@@ -52,7 +52,7 @@ impl Recorder {
         // Search now if this run of NATS was not checked yet. If that needs a full scan, leave it to the next poll,
         // unless a shared stream lacks its last event: that must be repaired before anything newer is published.
         let state = self.stream.state().await?;
-        let may_search_now = state.deleted <= LISTED || (state.is_shared && lacks_last_event);
+        let may_search_now = state.deleted <= LISTED || (state.sharing.stores_foreign_messages && lacks_last_event);
         if may_search_now && !self.has_searched_in_run(&state).await {
             self.reconcile_removals(now).await.map(drop).or_else(|fault| self.continue_without_journal(fault))?;
         }
@@ -122,7 +122,7 @@ impl Recorder {
         if !is_list_current {
             let began = Instant::now();
             deleted = removals::list_deleted(&*self.stream, &state, head.floor).await?;
-            if state.is_shared && state.deleted > LISTED {
+            if state.sharing.stores_foreign_messages && state.deleted > LISTED {
                 next_scan = began + began.elapsed() * SCAN_PAUSE_FACTOR;
             }
         }

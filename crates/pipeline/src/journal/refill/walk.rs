@@ -220,8 +220,8 @@ impl<'a> Walk<'a> {
     /// a sign of another relay: its checkpoint, or an entry without an id. The page alone is no evidence, since every
     /// crash and every upgrade leaves such pages.
     fn may_be_of_another_relay(&self, entry: &JournalEntry, source: PageSource) -> bool {
-        let is_shared = self.head.is_shared || entry.id.is_empty();
-        is_shared && source == PageSource::ReadBack && self.attempt.options.policy != RefillPolicy::OwnBroker
+        let has_sign = self.head.sharing.has_other_relay || entry.id.is_empty();
+        has_sign && source == PageSource::ReadBack && self.attempt.options.policy != RefillPolicy::OwnBroker
     }
 
     /// Returns whether the relay's source sends the event of a sequence again.

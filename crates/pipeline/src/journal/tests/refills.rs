@@ -166,7 +166,8 @@ async fn in_a_shared_stream_a_message_without_a_row_may_be_that_of_another_relay
         (3, RefillPolicy::Given, Ok((1, 0))),
     ] {
         let servers = TestServers::with(0).await;
-        servers.change(JournalChange::Begin(Box::new(Head { is_shared: true, ..servers.head().await }))).await;
+        let sharing = crate::Sharing { has_other_relay: true, ..crate::Sharing::default() };
+        servers.change(JournalChange::Begin(Box::new(Head { sharing, ..servers.head().await }))).await;
         servers.publish(1..=6).await;
         servers.recorder.write_up_to(6).await.unwrap();
         servers.broker.go_back(4, 0);

@@ -13,6 +13,7 @@ use waljet_event::Timestamp;
 use waljet_fault::Fault;
 
 use super::{Broker, State, fault};
+use crate::Sharing;
 use crate::journal::purge::{ConsumerList, ListedConsumer, PurgeFacts, PurgeableStream, Removal};
 use crate::journal::{Call, Copies, EntryOrigin, JournalEntry, JournaledStream, Messages, StreamState};
 
@@ -158,7 +159,7 @@ impl JournaledStream for Broker {
                 servers: state.restarts.to_string(),
                 unsuitable: state.removes_consumed.then(|| "retention".to_owned()),
                 removes_consumed: state.removes_consumed,
-                is_shared: state.is_shared,
+                sharing: Sharing { stores_foreign_messages: state.is_shared, ..Sharing::default() },
                 ..StreamState::default()
             })
         })
