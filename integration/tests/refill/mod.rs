@@ -12,6 +12,7 @@ mod lanes;
 mod last_second;
 mod losses;
 mod messages;
+mod mirror;
 mod new_sequences;
 mod own_subjects;
 mod power_cuts;

@@ -110,8 +110,12 @@ pub(super) fn written_up_to(attachment: &Attachment, stream: &StreamState, openi
 /// marked as the successor of the old one, and lacks none of the journal's sequences.
 fn continue_normal(head: &Head, relation: Relation, stream: &StreamState) -> Option<Attachment> {
     let continues = relation == Relation::Same || relation == Relation::New && stream.history == head.history;
-    let change = (head.created != stream.created).then(|| JournalChange::Continue(stream.created.clone(), 0));
-    (continues && head.end <= stream.last).then(|| Attachment::Continue(head.clone(), change.into_iter().collect()))
+    let changes = [
+        (head.stream != stream.name).then(|| JournalChange::Rename(stream.name.clone())),
+        (head.created != stream.created).then(|| JournalChange::Continue(stream.created.clone(), 0)),
+    ];
+    (continues && head.end <= stream.last)
+        .then(|| Attachment::Continue(head.clone(), changes.into_iter().flatten().collect()))
 }
 
 /// Makes a record of this stream a normal journal, whose pages are then built from the stream. What the record knows
@@ -216,6 +220,7 @@ mod tests {
         let short = StreamState { last: 8, ..stream.clone() };
         let long = StreamState { last: 10 + READ_AT_START, ..stream.clone() };
         let edited = StreamState { created: "b".into(), ..stream.clone() };
+        let mirror = StreamState { name: "M".into(), ..edited.clone() };
         let queue = StreamState { unsuitable: Some("the retention workqueue".into()), ..stream.clone() };
         let outgrown =
             |head, loss, has_events_below_floor| Stored::OutgrownRecord { head, loss, has_events_below_floor };
@@ -229,6 +234,7 @@ mod tests {
             (Stored::Normal(head(), Same), &stream, relay, "continue journal 5-9", None),
             (Stored::Normal(head(), Same), &long, relay, "continue journal 5-65546", None),
             (Stored::Normal(head(), Same), &edited, relay, "continue journal 5-9, Continue", None),
+            (Stored::Normal(head(), Same), &mirror, relay, "continue journal 5-9, Rename, Continue", None),
             (Stored::Normal(head(), Same), &short, relay, "gap", Some("begin journal 3-2")),
             (Stored::Normal(head(), New), &short, relay, "gap", Some("begin journal 3-2")),
             (Stored::Normal(head(), Other), &short, relay, "begin journal 3-2", None),

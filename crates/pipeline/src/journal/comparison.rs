@@ -21,21 +21,18 @@ pub(super) enum Relation {
     Same,
     /// The stream was recreated, and has not used any sequence at or above the floor.
     New,
-    /// The stream has used journaled sequences for other messages.
+    /// The stream has used journaled sequences for other messages, or has nothing to do with the journal.
     Other,
 }
 
 /// Determines how a stream relates to the journal. Events are stored in order, so if the last event that both should
-/// have matches, the earlier ones do, too.
+/// have matches, the earlier ones do, too. That also holds under another name, as for a promoted mirror.
 pub(super) async fn compare(
     journal: &dyn Journal,
     head: &Head,
     stream: &dyn JournaledStream,
     state: &StreamState,
 ) -> Result<Relation, Fault> {
-    if head.stream != state.name {
-        return Ok(Relation::Other);
-    }
     if let Some(entry) = last_entry(journal, head, state.last.min(head.end)).await? {
         match entry_at(stream, state, entry.sequence).await? {
             // A matching event outweighs the creation time, which older servers change when a stream is edited.
@@ -45,6 +42,10 @@ pub(super) async fn compare(
             // The message was removed, so only the creation times can decide.
             None => {}
         }
+    }
+    // Without a common event, another name means that the relay was moved to another stream on purpose.
+    if head.stream != state.name {
+        return Ok(Relation::Other);
     }
     Ok(match state.created == head.created {
         true => Relation::Same,

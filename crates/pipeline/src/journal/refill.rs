@@ -186,6 +186,9 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
                 Ok(is_new) => is_new,
                 Err(block_reason) => return Ok(Err(block_reason)),
             };
+            if head.stream != state.name && !options.stands_by {
+                self.journal.change(JournalChange::Rename(state.name.clone())).await?;
+            }
             if let Some(reason) = obstacle_of_sharing((self.journal, &head), (self.stream, &state), options.now).await?
             {
                 return Ok(Err(reason));
@@ -254,17 +257,15 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         state: &StreamState,
         options: RefillOptions,
     ) -> Result<Result<bool, RefillBlockReason>, Fault> {
-        if head.stream != state.name {
-            return Ok(Err(RefillBlockReason::NoJournal));
-        }
+        let or_no_journal = |reason| if head.stream == state.name { reason } else { RefillBlockReason::NoJournal };
         if head.is_record_only || state.unsuitable.is_some() {
-            return Ok(Err(RefillBlockReason::RecordOnly));
+            return Ok(Err(or_no_journal(RefillBlockReason::RecordOnly)));
         }
         Ok(match compare(self.journal, head, self.stream, state).await? {
             Relation::Same => Ok(false),
             Relation::New if options.policy != RefillPolicy::None => Ok(true),
             Relation::New => Err(RefillBlockReason::NewStream),
-            Relation::Other => Err(RefillBlockReason::SequencesAreUsed),
+            Relation::Other => Err(or_no_journal(RefillBlockReason::SequencesAreUsed)),
         })
     }
 

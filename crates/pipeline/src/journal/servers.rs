@@ -116,6 +116,8 @@ pub enum JournalChange {
     Compact(JournalPage),
     /// Says that the journal now describes the stream that was created at this time, and raises [`Head::refilled_to`].
     Continue(String, u64),
+    /// Says that the journal now describes the stream of this name, which has the same events at the same sequences.
+    Rename(String),
     /// Removes the pages that end after this sequence and the deletions after it, and replaces the plan.
     CutAfter(u64, Option<JournalPage>),
     /// Lets the relay's checkpoint, which is in the same database, continue with a stream that was refilled.

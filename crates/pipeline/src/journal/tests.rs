@@ -269,6 +269,17 @@ async fn the_last_common_event_says_more_about_a_stream_than_its_creation_time()
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_stream_of_another_name_continues_a_journal_only_if_it_has_its_events() {
+    let servers = TestServers::with(4).await;
+    servers.change(JournalChange::Rename("ORIGIN".into())).await;
+    servers.broker.change_creation_time();
+    servers.broker.go_back(1, 0);
+    assert_eq!(servers.recorder.attach(Mismatch::IsGap).await.unwrap_err().code, error::STREAM_WENT_BACK);
+    servers.broker.recreate(0);
+    assert_eq!(servers.relation().await, Relation::Other);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_plan_counts_while_the_stream_follows_it_or_has_a_hole_in_its_place() {
     let servers = TestServers::with(1).await;
     // Checks a plan for these sequences. `restarts` and `holes` are what the last search for holes has stored.

@@ -178,6 +178,7 @@ impl State {
                 }
                 head.holes.clear();
             }
+            (JournalChange::Rename(stream), Some(head)) => head.stream = stream,
             (JournalChange::Index(floor), Some(head)) => {
                 let Head { stream, created, history, settings, id_rules, .. } = std::mem::take(head);
                 *head = Head { stream, created, history, floor, settings, id_rules, ..Head::default() };

@@ -77,6 +77,7 @@ pub(super) fn statements(slot: &str, change: &JournalChange) -> Vec<String> {
             let created = quote_literal(created);
             vec![set(format!("stream_created = {created}, refilled_to = greatest(refilled_to, {refilled_to})"))]
         }
+        JournalChange::Rename(stream) => vec![set(format!("stream = {}", quote_literal(stream)))],
         JournalChange::CutAfter(last, plan) => {
             let cut = set(format!("deleted = deleted * '{{(,{last}]}}'"));
             let cut_copies = keep_copies(slot, &format!("int8range(NULL, {last}, '(]')"));
