@@ -108,14 +108,19 @@ impl Holes {
     /// Returns whether a source that resumes at `from` will resend one of the missing events. Only the holes at the end
     /// are searched, as far back as events can overtake each other.
     pub(super) async fn are_sent_again(&self, journal: &dyn Journal, from: &Position) -> Result<bool, Fault> {
-        let first = sequences::next(&self.sequences, self.last_sequence.saturating_sub(MAX_OVERTAKEN as u64));
-        let pages = journal.pages(first.unwrap_or(self.last_sequence), READ_BYTES).await?;
-        Ok(pages.iter().filter_map(JournalPage::entries).flatten().any(
-            |JournalEntry { sequence, position, .. }| {
-                let follows = position.history == from.history && from.at_or_before(&position);
-                follows && !position.is_from_table() && sequences::contains(&self.sequences, sequence)
-            },
-        ))
+        let is_sent_again = |JournalEntry { sequence, position, .. }| {
+            let follows = position.history == from.history && from.at_or_before(&position);
+            follows && !position.is_from_table() && sequences::contains(&self.sequences, sequence)
+        };
+        let mut next = self.last_sequence.saturating_sub(MAX_OVERTAKEN as u64);
+        while let Some(first) = sequences::next(&self.sequences, next) {
+            let pages = journal.pages(first, READ_BYTES).await?;
+            if pages.iter().filter_map(JournalPage::entries).flatten().any(is_sent_again) {
+                return Ok(true);
+            }
+            next = pages.last().map_or(u64::MAX, |page| page.last() + 1);
+        }
+        Ok(false)
     }
 
     /// Says what is missing.
