@@ -199,7 +199,8 @@ async fn the_record_only_journal_of_lanes_mode_of_format_15_gets_its_sequences_a
     let before = stored_ids(&rig.nats.url(), STREAM).await?;
     broker(&rig).await?.delete_stream(STREAM).await?;
     let repaired = run_cli(&rig, &["repair", "--yes"]).await?;
-    ensure!(repaired.err.contains("3 events have their sequences again"), "{}{}", repaired.out, repaired.err);
+    let refilled_to = texts(&shop, "SELECT stream || ' ' || refilled_to FROM waljet.journal").await?;
+    assert_eq!(refilled_to, ["OUTBOX 3"], "{}{}", repaired.out, repaired.err);
     assert_eq!(stored_ids(&rig.nats.url(), STREAM).await?, before);
     Ok(())
 }

@@ -44,6 +44,8 @@ async fn a_lost_stream_is_refilled_in_the_order_that_it_had() -> Result<()> {
 async fn a_replay_from_the_journal_has_the_order_of_the_commits() -> Result<()> {
     let mut rig = team_stream(Mode::Lanes, |_| {}).await?;
     let committed = publish_out_of_order(&mut rig).await?;
+    // Otherwise the copies would overtake each other, too.
+    rig.set("publisher.mode", "serial")?;
     let replay = run_cli(&rig, &["replay", "--from", "journal", "--from-lsn", "0/1", "--yes"]).await?;
     assert_eq!(content(&rig).await?.copies, committed, "{}{}", replay.out, replay.err);
     Ok(())

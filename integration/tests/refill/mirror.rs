@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
-use waljet_integration::{LIMIT, broker, newest, run_cli};
+use waljet_integration::{LIMIT, broker, newest, run_cli, until_true};
 use waljet_testbed::{STREAM, stored_ids, wait_for};
 
 use super::team_stream::{commit, until_confirmed};
@@ -29,7 +29,8 @@ async fn a_promoted_mirror_that_lacks_the_newest_events_gets_them_at_their_seque
 
     rig.set("nats.stream", "COPY")?;
     let repaired = run_cli(&rig, &["repair", "--yes"]).await?;
-    ensure!(repaired.err.contains("3 events have their sequences again"), "{}{}", repaired.out, repaired.err);
+    assert_eq!(stored_ids(&url, "COPY").await?, committed, "{}{}", repaired.out, repaired.err);
+    until_true(&rig, "SELECT stream = 'COPY' AND refilled_to = 8 FROM waljet.journal").await?;
     rig.start_relay()?;
     committed.extend(commit(&rig, 2).await?);
     until_confirmed(&rig).await?;

@@ -83,13 +83,7 @@ async fn a_lost_slot_is_repaired_after_the_events_have_expired() -> Result<()> {
     until_without_events(&rig).await?;
     edit_stream(&rig.nats.url(), |config| config.max_age = Duration::ZERO).await?;
     let missed = commit(&rig, 5).await?;
-    let repaired = run_cli(&rig, &["repair", "--yes"]).await?;
-    ensure!(
-        repaired.code == 0 && repaired.out.contains("since its last checkpoint"),
-        "{}{}",
-        repaired.out,
-        repaired.err
-    );
+    repair(&rig, &[]).await?;
     check_events(&rig, &content(&rig).await?.events, &missed).await
 }
 

@@ -45,7 +45,7 @@ impl Backing for NoReaders {
 }
 
 /// Creates a cache so small that a refill stores two events in it.
-fn cache() -> Cache {
+pub(crate) fn cache() -> Cache {
     Cache::new(Capacity(16 * stored_size(&event(1))), NoReaders)
 }
 

@@ -258,10 +258,22 @@ async fn a_plan_has_a_dead_letter_and_later_events_only_while_their_store_lacks_
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_journal_is_written_before_a_dead_letter_is_added_or_closed() {
+async fn the_journal_is_written_before_a_new_dead_letter_and_for_a_cache_or_in_lanes_mode_before_a_closed_one() {
     let (put, settle) = (StoreRequest::Put(Vec::new(), Vec::new()), StoreRequest::Settle(Vec::new(), None));
-    for (job, end) in [(&put, 1), (&settle, 1), (&StoreRequest::Decisions, 0)] {
+    // Each case has the request, the mode, whether the stream is a cache, and where the journal ends afterwards.
+    for (job, mode, is_cache, end) in [
+        (&put, Chain, false, 1),
+        (&settle, Chain, false, 0),
+        (&settle, Lanes, false, 1),
+        (&settle, Chain, true, 1),
+        (&StoreRequest::Decisions, Lanes, true, 0),
+    ] {
         let (mut state, journal, _sender) = journaled(&[10]).await;
+        state.generation.mode = mode;
+        if is_cache {
+            let recorder = Arc::into_inner(state.recorder.take().unwrap()).unwrap();
+            state.recorder = Some(Arc::new(recorder.with_cache(crate::journal::tests::cache())));
+        }
         state.send_all();
         state.store(0, 1);
         state.write_journal_before(job).await.unwrap();
