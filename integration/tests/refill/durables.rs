@@ -1,6 +1,6 @@
 //! Durable consumers of ordinary NATS clients after the loss of the store, and what `waljet repair` says at its end.
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use async_nats::jetstream::consumer::{Config, DeliverPolicy, PullConsumer};
 use async_nats::jetstream::stream;
 use futures_util::{StreamExt, TryStreamExt};
@@ -276,6 +276,11 @@ async fn the_final_line_says_repaired_only_if_nothing_is_left_to_do() -> Result<
             }
             _ => {}
         }
+        // A consumer that has acknowledged nothing needs no position.
+        if matches!(complication, Complication::ResetDenied | Complication::NoRefill) {
+            let [sequence] = receive(&rig, "billing", 1, None).await?[..] else { bail!("billing has no message") };
+            until_recorded(&rig, &format!("$.consumers.billing.ack_floor >= {sequence}")).await?;
+        }
         let last = if matches!(complication, Complication::DeliverPolicyNew) { "ticker" } else { "billing" };
         until_recorded(&rig, &format!("exists($.consumers.{last})")).await?;
         stop(&mut rig).await?;
@@ -304,7 +309,8 @@ async fn the_final_line_says_repaired_only_if_nothing_is_left_to_do() -> Result<
 
         // A second look must not find a clean slate while a listed consumer or event is still waiting.
         let again: Value = serde_json::from_str(&run_cli(&rig, &["repair", "--json"]).await?.out)?;
-        assert_eq!(again["durable_consumers"].is_array(), final_line == NEEDS_CHANGE, "{again}");
+        let is_still_recorded = matches!(complication, Complication::DeliverPolicyNew | Complication::ResetDenied);
+        assert_eq!(again["durable_consumers"].is_array(), is_still_recorded, "{again}");
         if final_line == NEEDS_CHANGE {
             let stream = broker(&rig).await?.get_stream(STREAM).await?;
             ensure!(stream.consumer_info(last).await.is_err(), "the repair has created {last}");

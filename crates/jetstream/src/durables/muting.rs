@@ -14,12 +14,20 @@ use waljet_pipeline::error::REFILL;
 use super::{ConsumerAdmin, RecordedConsumer};
 use crate::read::durable::ConsumerInfo;
 
-/// Replaces the wildcards of one of the stream's subjects. nats-server 2.9 rejects a filter outside them.
+/// A token that no event has in its subject.
 const MUTED: &str = "_muted";
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_POLLS: u32 = 1000;
 /// Recent servers do not show how far they have advanced a consumer. There, a client has to wait for this many polls.
 const POLLS_WITH_CLIENT: u32 = 20;
+
+/// Returns a filter within one of the stream's subjects, as nats-server 2.9 demands. It keeps a wildcard if it can.
+fn muted_filter(subject: &str) -> String {
+    match subject.strip_suffix('>') {
+        Some(prefix) => format!("{prefix}{MUTED}.>"),
+        None => subject.replacen('*', MUTED, 1),
+    }
+}
 
 impl RecordedConsumer {
     /// Returns whether it is muted.
@@ -33,9 +41,21 @@ impl ConsumerAdmin {
     /// Creates or updates a consumer so that it delivers nothing.
     pub async fn mute(&self, name: &str, consumer: &RecordedConsumer) -> Result<(), Fault> {
         let subjects = self.api.state(&self.stream).await?.config.subjects;
-        let wildcard = subjects.iter().find(|subject| subject.contains(['*', '>'])).map_or(">", String::as_str);
+        let with_wildcard = subjects.iter().filter(|subject| subject.contains(['*', '>']));
+        let subject = with_wildcard.max_by_key(|subject| (subject.ends_with('>'), subject.matches('*').count()));
+        let filter = muted_filter(subject.map_or(">", String::as_str));
+        // nats-server 2.9, the only version without metadata, does not notice that an update has added a wildcard.
+        let has_wildcard = |filter: &String| filter.contains(['*', '>']);
+        let loses_wildcard =
+            !self.api.has_metadata() && !has_wildcard(&filter) && consumer.filters().iter().any(has_wildcard);
+        if loses_wildcard {
+            return Err(Fault::new(
+                REFILL,
+                "the stream's subjects leave no filter that would keep the consumer waiting",
+            ));
+        }
         let mut settings = consumer.settings();
-        settings["filter_subject"] = wildcard.replace(['*', '>'], MUTED).into();
+        settings["filter_subject"] = filter.into();
         settings["filter_subjects"] = Value::Null;
         self.update(name, &settings).await
     }

@@ -208,6 +208,9 @@ impl<B: BrokerView> Attempt<'_, B> {
             Box::pin(consumers.move_to_new_sequences(&done)).await?;
         }
         let finished = Box::pin(refill.finish_republishing(servers, &done)).await?;
+        if let Err(fault) = durables::record_once(config).await {
+            log_fault!(debug, fault, "the durable consumers have no record until a relay runs");
+        }
         let Republication { not_stored, evicted, out_of_order, .. } = done;
         *self.process.restored() =
             Restored { not_stored, evicted, out_of_order, consumers: consumers.map(ConsumerRestore::finish) };

@@ -117,7 +117,9 @@ pub(super) fn statements(slot: &str, change: &JournalChange) -> Vec<String> {
                 mark.last_sequence,
                 quote_literal(closed_gap.as_deref().unwrap_or_default())
             );
-            vec![set(format!("refilled_to = 0, plan = NULL, servers = {}", quote_literal(servers))), checkpoint]
+            // The recorded ack floors are old sequences.
+            let columns = "refilled_to = 0, plan = NULL, durable_consumers = NULL";
+            vec![set(format!("{columns}, servers = {}", quote_literal(servers))), checkpoint]
         }
         JournalChange::Holes(servers, holes) => {
             vec![set(format!("servers = {}, holes = {}", quote_literal(servers), multirange(holes)))]
