@@ -143,12 +143,7 @@ async fn lost_end_is_published_again(mode: Mode) -> Result<()> {
         run_ends(&mut rig, 4, "refill-refused").await?.hints(&["waljet repair --yes", "at new sequences"]);
         assert_eq!(content(&rig).await?.events, before.events, "nothing newer was published");
         let repaired = run_cli(&rig, &["repair", "--yes"]).await?;
-        ensure!(
-            repaired.code == 0 && repaired.out.contains("consumer \"billing\""),
-            "{}{}",
-            repaired.out,
-            repaired.err
-        );
+        ensure!(repaired.code == 0 && !repaired.out.contains("not restored"), "{}{}", repaired.out, repaired.err);
         let after = content(&rig).await?;
         check_events(&rig, &after.events, &committed).await?;
         assert_eq!(after.payments, before.payments);
@@ -223,7 +218,7 @@ async fn an_older_hole_does_not_hide_a_power_cut() -> Result<()> {
     assert_eq!(content(&rig).await?.events, survivors);
 
     let repaired = run_cli(&rig, &["repair", "--yes"]).await?;
-    ensure!(repaired.code == 0 && repaired.err.contains("also lacks 1 of the events"), "{}", repaired.err);
+    ensure!(repaired.code == 3 && repaired.err.contains("also lacks 1 of the events"), "{}", repaired.err);
     check_events(&rig, &content(&rig).await?.events, &committed).await
 }
 

@@ -85,6 +85,7 @@ async fn a_connected_subscriber_continues_with_its_first_unacknowledged_event() 
     check_rows(&rows, async |(loss, payments)| {
         let mut rig = team_stream(Mode::Fast, |_| {}).await?;
         rig.start_relay()?;
+        rig.ready().await?;
         let mut committed = publish(&rig, 4).await?;
         receive(&declare(&rig, "billing", "outbox.>").await?, 1).await?;
         let backup = keep_streams(&rig).await?;
