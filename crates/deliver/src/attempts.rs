@@ -19,7 +19,6 @@
 mod page;
 mod unsaved;
 
-use std::borrow::Cow;
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
@@ -27,15 +26,13 @@ use std::time::Duration;
 use async_nats::jetstream::Context;
 use async_nats::jetstream::stream::{Config, RawMessageErrorKind, Stream};
 use futures_util::future::try_join_all;
-use serde::{Deserialize, Serialize};
-use waljet_event::headers;
 use waljet_fault::Fault;
 
 pub use self::page::{AttemptQuery, Cursor};
 pub(crate) use self::unsaved::{Logged, RING, Unsaved};
+use crate::attempt::Attempt;
 use crate::error::ATTEMPTS;
-use crate::message::is_named;
-use crate::rules::{FailureReason, TargetId, Time};
+use crate::rules::{TargetId, Time};
 use crate::store::{TargetRow, TargetStore};
 use crate::stream::EventSource;
 
@@ -60,46 +57,6 @@ const MARKERS_ONLY_STREAM_BYTES: i64 = 256 << 10;
 /// With this many bytes buffered, attempts are published early. With four times as many, a new attempt replaces an old
 /// one.
 const UNPUBLISHED_BYTES: usize = 2 << 20;
-
-/// One request and its result.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Attempt {
-    /// When the request began.
-    pub at: Time,
-    /// The id of the event.
-    pub event_id: Box<str>,
-    /// The type of the event.
-    pub event_type: Box<str>,
-    /// The event's sequence in the stream, if it is known.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub sequence: Option<u64>,
-    /// The attempt number, starting at 1.
-    pub attempt: u32,
-    /// The HTTP status of the response, if there was one.
-    pub status: Option<u16>,
-    /// Why the attempt failed; `None` for a success.
-    pub reason: Option<FailureReason>,
-    /// How long the request took.
-    pub latency_ms: f64,
-    /// The beginning of the response body, or why there was no response.
-    pub response: Option<Box<str>>,
-}
-
-impl Attempt {
-    /// Returns whether the attempt's event has this id, either in full or in the log's shortened form.
-    pub fn is_of(&self, event_id: &str) -> bool {
-        is_named(&self.event_id, event_id)
-    }
-
-    /// Returns the event's id and type, decoded for display. The fields hold the stored ASCII encoding.
-    pub fn id_and_type(&self) -> [Cow<'_, str>; 2] {
-        [&self.event_id, &self.event_type].map(|stored| headers::decoded_start(stored))
-    }
-
-    fn bytes(&self) -> usize {
-        size_of::<Self>() + self.event_id.len() + self.event_type.len() + self.response.as_deref().map_or(0, str::len)
-    }
-}
 
 /// Attempts that are not published yet.
 #[derive(Debug, Default)]
@@ -256,6 +213,7 @@ fn failed(verb: &str) -> Fault {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::rules::Time;
 
     pub(super) fn attempt(number: u32, response: &str) -> Attempt {
         Attempt {

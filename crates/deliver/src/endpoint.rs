@@ -15,7 +15,7 @@ use serde_json::json;
 use url::Url;
 use waljet_stream::StoredHead;
 
-use crate::attempts::Attempt;
+use crate::attempt::Attempt;
 use crate::credentials::Credentials;
 use crate::error::CLOCK;
 use crate::http::{Client, Header, HttpRequest, HttpResponse, check_url, replaced, without_blanks};

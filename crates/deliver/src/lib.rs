@@ -14,6 +14,7 @@
 
 #![forbid(unsafe_code)]
 
+mod attempt;
 mod attempts;
 mod credentials;
 mod endpoint;
@@ -21,6 +22,7 @@ pub mod error;
 mod http;
 mod mask;
 mod message;
+mod mismatch;
 mod options;
 mod registry;
 mod resend;
@@ -30,13 +32,13 @@ mod signing;
 mod store;
 mod stream;
 
-pub use attempts::{
-    ATTEMPTS_AGE, ATTEMPTS_PREFIX, ATTEMPTS_STREAM, Attempt, AttemptLog, AttemptQuery, Cursor, KEPT_ATTEMPTS,
-};
+pub use attempt::Attempt;
+pub use attempts::{ATTEMPTS_AGE, ATTEMPTS_PREFIX, ATTEMPTS_STREAM, AttemptLog, AttemptQuery, Cursor, KEPT_ATTEMPTS};
 pub use credentials::{CredentialStatus, NewCredentials};
 pub use ipnet::IpNet;
+pub use mismatch::Mismatch;
 pub use options::{BodyForm, ConfiguredTarget, DelivererOptions, HeaderSource, NetworkAccess, Rate, TargetOptions};
-pub use registry::{Mismatch, PreparedSettings};
+pub use registry::PreparedSettings;
 pub use resend::EventResend;
 pub use rules::{AfterDeadLetter, DeliveryLimits, FailureReason, Ordering, PauseCause, Time};
 pub use service::{ColocatedComponents, Deliverer, DelivererState, EndedRequest, Observer, OnGap, WebhookRepair};

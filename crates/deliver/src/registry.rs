@@ -22,7 +22,6 @@ use waljet_stream::Event;
 
 use self::audience::Audience;
 use self::filter::Commit;
-pub use self::filter::Mismatch;
 use crate::credentials::{CredentialStatus, Credentials, NewCredentials, SealedCredentials};
 use crate::endpoint::Endpoint;
 use crate::error::CREDENTIALS;

@@ -14,7 +14,7 @@ use waljet_pipeline::dead_letter::{Decision, HistoryEntry};
 use waljet_stream::reader::{Position, Stream};
 
 use self::search::EventSearch;
-use crate::attempts::Attempt;
+use crate::attempt::Attempt;
 use crate::options::DelivererOptions;
 use crate::rules::Summary;
 use crate::store::{TargetRow, TargetStore};

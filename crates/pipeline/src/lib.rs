@@ -90,13 +90,13 @@ pub use id_digest::{IdDigest, KnownRows};
 pub use identity::{Confirmed, Identity, LastCommit, Resume};
 pub use message::column_template::{ColumnTemplate, ColumnTemplateError, HeaderTemplate};
 pub use message::compose::{MessageOptions, preview, samples};
+pub(crate) use message::event::OutboxEvent;
 pub use message::event_id::EventIds;
 pub use message::header_lines::Headers;
 pub use message::options::{
     CloudEventMode, CloudEventOptions, Columns, FromColumn, HeaderOptions, OutboxOptions, OutboxTable, constant,
 };
 pub use message::outbound::OutboundMessage;
-pub(crate) use message::outbox::OutboxEvent;
 pub use message::outbox::{EventError, PackedRow, RawEvent};
 pub use message::restorer::Restorer;
 pub(crate) use message::route::RouteError;

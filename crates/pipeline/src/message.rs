@@ -5,6 +5,7 @@ pub mod binary;
 pub mod cloud_event;
 pub(crate) mod column_template;
 pub(crate) mod compose;
+pub(crate) mod event;
 pub(crate) mod event_id;
 pub mod foreign_json;
 pub(crate) mod header_lines;

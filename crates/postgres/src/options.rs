@@ -184,6 +184,11 @@ pub struct TableName {
 }
 
 impl TableName {
+    /// Returns the name of the table of timers.
+    pub(crate) fn timers() -> Self {
+        Self::new("waljet", "timer")
+    }
+
     /// Creates a name of its parts.
     #[must_use]
     pub fn new(schema: impl Into<String>, name: impl Into<String>) -> Self {

@@ -233,18 +233,13 @@ impl Timers {
     }
 }
 
-/// Returns the name of the table.
-pub(crate) fn table() -> TableName {
-    TableName::new("waljet", "timer")
-}
-
 /// Returns whether a timer was ever set. Vacuum never shortens this table, so its size stays above 0. Reading the size
 /// takes a lock on the table, so the wait is limited to 100 ms: other components may share this connection.
 async fn are_used(control: &ControlConnection) -> Result<bool, Fault> {
     // `CASE` forces the timeout to be set before the size is read.
     let is_used = format!(
         "CASE WHEN set_config('lock_timeout', '100ms', true) <> '' THEN pg_relation_size({}) > 0 END",
-        table().oid()
+        TableName::timers().oid()
     );
     control.holds("look for timers", "", &is_used).await
 }

@@ -8,25 +8,13 @@ use waljet_event::{Position, headers};
 use waljet_stream::{Event, WrittenRow};
 
 use crate::message::version_of;
+use crate::mismatch::Mismatch;
 use crate::rules::Time;
 use crate::store::TargetRow;
 
 /// A pattern with several wildcards is matched only against this many bytes at each end of the type, which bounds the
 /// time.
 const MATCHED_END_BYTES: usize = 256;
-
-/// Why an event does not match a target.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mismatch {
-    /// The event belongs to another tenant.
-    Tenant,
-    /// None of the target's patterns matches the event's type.
-    Type,
-    /// The target accepts only other schema versions.
-    Version,
-    /// The target was created after the event.
-    Age,
-}
 
 impl TargetRow {
     /// Returns whether the target's tenant, types and versions match an event.

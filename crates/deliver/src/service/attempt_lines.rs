@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 use waljet_fault::hint::command;
 
-use crate::attempts::Attempt;
+use crate::attempt::Attempt;
 use crate::rules::TargetId;
 use crate::store::TargetRow;
 

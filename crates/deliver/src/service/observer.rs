@@ -2,7 +2,7 @@
 
 use waljet_fault::{Action, Code, Fault, Hint};
 
-use crate::attempts::Attempt;
+use crate::attempt::Attempt;
 use crate::store::TargetRow;
 
 /// What the deliverer is currently doing.

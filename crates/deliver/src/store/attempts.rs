@@ -9,7 +9,8 @@ use waljet_fault::Fault;
 
 use super::database::{WebhookDatabase, decoded, json};
 use super::{TargetRow, TargetStore};
-use crate::attempts::{Attempt, Cursor, Logged, RING};
+use crate::attempt::Attempt;
+use crate::attempts::{Cursor, Logged, RING};
 use crate::rules::TargetId;
 
 /// The columns that map directly to fields of an [`Attempt`].

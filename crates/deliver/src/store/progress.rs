@@ -13,8 +13,8 @@ use waljet_stream::{Event, StoredHead, StreamPosition};
 use super::database::decoded;
 use super::{TargetRow, TargetStatus, TargetStore};
 use crate::message::{MAX_STORED_TEXT_BYTES, short};
+use crate::mismatch::Mismatch;
 use crate::options::DelivererOptions;
-use crate::registry::Mismatch;
 use crate::rules::{AfterDeadLetter, FailureReason, Ordering, Time};
 
 /// The sums over all targets.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use crate::attempts::Attempt;
+use crate::attempt::Attempt;
 use crate::rules::{TargetId, Time};
 
 /// How many deliveries of a target the table has.

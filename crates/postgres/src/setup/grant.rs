@@ -139,7 +139,7 @@ pub fn producer_grants(options: &ProvisionOptions, ids: &[(TableName, String)]) 
 #[must_use]
 pub fn timer_grants() -> Vec<Grant> {
     let mut all = Grants::default();
-    all.table(crate::timers::table(), &["SELECT", "INSERT", "UPDATE", "DELETE"]);
+    all.table(TableName::timers(), &["SELECT", "INSERT", "UPDATE", "DELETE"]);
     all.0
 }
 
@@ -147,7 +147,7 @@ pub fn timer_grants() -> Vec<Grant> {
 #[must_use]
 pub fn mover_grants(outbox: &TableName) -> Vec<Grant> {
     let mut all = Grants::default();
-    all.table(crate::timers::table(), &["SELECT", "UPDATE", "DELETE"]);
+    all.table(TableName::timers(), &["SELECT", "UPDATE", "DELETE"]);
     all.table(outbox.clone(), &["INSERT"]);
     all.add(GrantObject::Sequences(Sequences::InDefaults(outbox.clone())), &["USAGE"]);
     all.0

@@ -14,7 +14,6 @@ use crate::options::TableName;
 use crate::setup::install::StepResult;
 use crate::setup::part::init_part;
 use crate::sql::quote_literal;
-use crate::timers;
 
 /// The objects of the schema part, for messages.
 const WHAT: &str = "table waljet.timer, functions waljet.schedule and waljet.cancel";
@@ -39,7 +38,7 @@ pub async fn producers_without_timers(connect: &ConnectOptions, outbox: &TableNa
          WHERE c.oid = {} AND privilege_type = 'INSERT' AND rolcanlogin \
          AND NOT has_table_privilege(r.oid, {}, 'DELETE') ORDER BY 1",
         outbox.oid(),
-        timers::table().oid()
+        TableName::timers().oid()
     );
     let rows = connect.rows(&format!("read the privileges on {outbox}"), &sql).await?;
     Ok(rows.iter().map(|row| text(row, "rolname").to_owned()).collect())
@@ -64,7 +63,7 @@ pub(crate) async fn check_policies(control: &ControlConnection, outbox: &TableNa
         "SELECT DISTINCT quote_ident(rolname) AS role FROM pg_class t, aclexplode(t.relacl) a \
          JOIN pg_roles r ON r.oid = a.grantee \
          WHERE t.oid = {} AND privilege_type = 'INSERT' AND r.oid <> t.relowner AND {} ORDER BY 1",
-        timers::table().oid(),
+        TableName::timers().oid(),
         is_limited_by_policy(outbox)
     );
     let rows = control.rows(&format!("read the policies of {outbox}"), &sql).await?;

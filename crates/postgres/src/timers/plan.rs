@@ -10,7 +10,7 @@ use waljet_fault::{Check, Fault, Hint, hint, shell_option};
 use waljet_pipeline::error::DROP_SLOT_WARNING;
 
 use super::statement::{Column, MoveStatement};
-use super::{TimerOptions, Timers, table};
+use super::{TimerOptions, Timers};
 use crate::connect::primary;
 use crate::connect::row::{flag, optional, text};
 use crate::error::{PRIVILEGE, TIMERS};
@@ -85,7 +85,7 @@ impl Timers {
                 return blocked(format!("timers cannot be moved into table {outbox}: {why}"), hint.into());
             }
         };
-        if self.columns(&table()).await?.is_empty() {
+        if self.columns(&TableName::timers()).await?.is_empty() {
             return blocked(format!("database {database:?} has no table for timers"), init);
         }
         let (control, grants) = (self.acquire().await?, mover_grants(outbox));
