@@ -121,7 +121,7 @@ mod long {
         rig.init().await?;
         rig.start_relay_with(&["run", "--catch-up"])?;
         until_journaled(&rig, 70_003).await?;
-        ensure!(rig.log().contains("70003 events have their sequences again"), "{}", rig.log());
+        ensure!(rig.log().contains("it has 70003 events again, at the old sequences"), "{}", rig.log());
         rig.compare().await?.check()
     }
 }

@@ -39,7 +39,7 @@ async fn beside_another_relay_their_sequences_are_not_given_up() -> Result<()> {
         SELECT 'other', system_id, timeline, confirmed_lsn, stream FROM waljet.checkpoint";
     sql_on(&rig, other).await?;
     refill_new_stream(&mut rig, 6).await?;
-    ensure!(rig.log().contains("6 lost events were published again, at new sequences"), "{}", rig.log());
+    ensure!(rig.log().contains("published 6 lost events again, at new sequences"), "{}", rig.log());
     Ok(())
 }
 

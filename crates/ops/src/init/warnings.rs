@@ -4,7 +4,7 @@
 //! polling relay its checkpoint (the record of its progress). A gap means that events may be missing from the stream.
 
 use waljet_fault::hint::command;
-use waljet_fault::{Check, Fault, Finding, Hint, hint};
+use waljet_fault::{Check, Fault, Finding, Hint, counted, hint};
 use waljet_job::{Failure, Reporter};
 use waljet_pipeline::diagnosis::{Diagnosis, diagnose};
 use waljet_pipeline::error::{DROP_SLOT_WARNING, own_stream};
@@ -83,7 +83,7 @@ pub(super) async fn of_slot(
     let flags = if failover { "--backfill --failover" } else { "--backfill" };
     let warn = |ExistingRows { table, count }| {
         let (rows, why) = match count {
-            Ok(rows) if rows < MANY_ROWS => (format!("had {rows} rows"), String::new()),
+            Ok(rows) if rows < MANY_ROWS => (format!("had {}", counted(rows, "row")), String::new()),
             Ok(rows) => (format!("had {rows} or more rows"), String::new()),
             Err(fault) => ("may have rows from".to_owned(), format!(" ({})", fault.summary())),
         };

@@ -4,7 +4,7 @@
 
 use tracing::{info, warn};
 use waljet_event::Timestamp;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, counted};
 
 use super::refill::{RefillOptions, Refilled};
 use super::{JournalChange, Originals, Refill, RefillBlockReason, RefillPolicy, RefillProgress};
@@ -69,7 +69,12 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
 fn report(refilled: &Refilled) {
     let Refilled { ref stream, events, missing, different, .. } = *refilled;
     if events > 0 {
-        info!(stream, events, "the stream is refilled: {events} events have their sequences again");
+        info!(
+            stream,
+            events,
+            "the stream is refilled: it has {} again, at the old sequences",
+            counted(events, "event")
+        );
     } else if refilled.has_changed && missing == 0 {
         // For example, the journal had planned a sequence for an event, and the stream has rejected that event.
         info!(stream, "the stream was compared with its journal: no event has to be restored");
@@ -77,8 +82,8 @@ fn report(refilled: &Refilled) {
     if missing > 0 {
         warn!(
             code = %STREAM_WENT_BACK, stream, not_restored = missing,
-            "{missing} lost messages cannot be restored, and their sequences stay empty: their rows were deleted, or \
-             they never had one. Readers that had not passed them stop"
+            "{} cannot be restored, and their sequences stay empty: their rows were deleted, or \
+             they never had one. Readers that had not passed them stop", counted(missing, "lost message")
         );
     }
     if different > 0 {

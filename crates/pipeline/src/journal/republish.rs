@@ -25,7 +25,7 @@ use tracing::{debug, info, warn};
 use waljet_event::Timestamp;
 use waljet_fault::Remedy::AcceptGap;
 use waljet_fault::hint::command;
-use waljet_fault::{Action, Fault, hint};
+use waljet_fault::{Action, Fault, counted, hint};
 
 use self::present::PresentEvents;
 use super::publisher::open;
@@ -304,17 +304,19 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
 impl Republication {
     fn report(&self, stream: &str) {
         let Self { published, without_row, not_stored, .. } = *self;
-        info!(stream, events = published, "{published} lost events were published again, at new sequences");
+        info!(stream, events = published, "published {} again, at new sequences", counted(published, "lost event"));
         if without_row > 0 {
             warn!(
                 code = %STREAM_WENT_BACK, stream, not_restored = without_row,
-                "{without_row} lost events cannot be restored: their rows were deleted, or they never had one"
+                "{} cannot be restored: their rows were deleted, or they never had one",
+                counted(without_row, "lost event")
             );
         }
         if not_stored > 0 {
             warn!(
                 code = %STREAM_WENT_BACK, stream, not_stored,
-                "the stream still lacks {not_stored} events; if consumers lack them, publish copies with waljet replay"
+                "the stream still lacks {}; if consumers lack them, publish copies with waljet replay",
+                counted(not_stored, "event")
             );
         }
     }

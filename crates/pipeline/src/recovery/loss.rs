@@ -5,7 +5,7 @@ use std::collections::HashSet;
 
 use tracing::{info, warn};
 use waljet_event::{Lsn, Position};
-use waljet_fault::Fault;
+use waljet_fault::{Fault, counted};
 
 use super::{KeptSlot, Rows, ServerState};
 use crate::error::STREAM_WENT_BACK;
@@ -54,8 +54,8 @@ impl StreamLoss<'_> {
             ),
             None => warn!(
                 %code, stream, lost,
-                "the stream lost {lost} messages; those whose rows were deleted cannot be restored, and their number \
-                 is not known"
+                "the stream lost {}; those whose rows were deleted cannot be restored, and their number \
+                 is not known", counted(lost, "message")
             ),
         }
     }
