@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use waljet_integration::{LIMIT, PrintedFault, newest, slot_free, sql_on};
 use waljet_testbed::wait_for;
 
-const EVENTS: u64 = 10_000;
+const EVENTS: u64 = 4000;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopped_relay_finishes_its_transaction_or_says_that_it_has_not() -> Result<()> {
@@ -12,14 +12,15 @@ async fn a_stopped_relay_finishes_its_transaction_or_says_that_it_has_not() -> R
     // One message at a time, so that the signal arrives long before the end of the transaction.
     rig.set("publisher.mode", "serial")?;
     rig.init().await?;
-    let transaction = format!(
-        "INSERT INTO outbox (aggregate_type, aggregate_id, event_type)
-         SELECT 'order', '1', 'changed' FROM generate_series(1, {EVENTS})"
-    );
     for (before, drain_timeout, finishes) in [(0, "100s", true), (EVENTS, "50ms", false)] {
         rig.set("shutdown.drain_timeout", drain_timeout)?;
         rig.start_relay()?;
         rig.ready().await?;
+        let transaction = format!(
+            "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
+             SELECT 'order', '1', 'changed', jsonb_build_object('version', {before} + n)
+             FROM generate_series(1, {EVENTS}) n"
+        );
         sql_on(&rig, &transaction).await?;
         wait_for("the first event", LIMIT, async || anyhow::Ok(rig.stored().await? > before)).await?;
         let (exit, _) = rig.relay()?.terminate(LIMIT)?;

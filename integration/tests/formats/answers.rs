@@ -9,10 +9,8 @@ use waljet_integration::{all_metrics, newest, program};
 
 /// Reads a file of the recorded interface.
 fn recorded(name: &str) -> Result<String> {
-    // The recorded installations have dead letters, for which these commands now fail. The changelog lists this break.
-    let changed = ["waljet status --json: exit", "waljet verify --json: exit"];
-    let recorded = Format::INTERFACE.recorded(name)?;
-    Ok(changed.iter().fold(recorded, |text, line| text.replace(&format!("{line} 0"), &format!("{line} 3"))))
+    // The recorded installations have dead letters, for which `status` fails now. The changelog lists this break.
+    Ok(Format::INTERFACE.recorded(name)?.replace("waljet status --json: exit 0", "waljet status --json: exit 3"))
 }
 
 /// Fails with the lines that have no match.

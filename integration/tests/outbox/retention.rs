@@ -330,7 +330,7 @@ async fn a_detached_partition_keeps_its_rows_and_the_relay_continues() -> Result
         .await?;
     assert_eq!((rows(&client, "outbox_old").await?, rows(&client, "outbox").await?), (50, 12));
     let verified = run_cli(&rig, &["verify"]).await?;
-    ensure!(verified.code == 0 && verified.out.contains("12: 11 stored, 1 dead"), "{}{}", verified.out, verified.err);
+    ensure!(verified.code == 3 && verified.out.contains("12: 11 stored, 1 dead"), "{}{}", verified.out, verified.err);
     Ok(())
 }
 

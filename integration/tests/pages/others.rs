@@ -146,7 +146,10 @@ impl Examples {
         } else {
             let (code, output) = self.terminal.try_run(command)?;
             let is_preview = code == Some(2) && output.contains("[confirmation-missing]");
-            ensure!(code == Some(0) || is_preview, "it ended with {code:?}:\n{output}");
+            // The pages declare consumers, whose workers do not run here.
+            let lacks_workers =
+                code == Some(3) && command == "waljet status" && output.contains("no dispatcher serves");
+            ensure!(code == Some(0) || is_preview || lacks_workers, "it ended with {code:?}:\n{output}");
         }
         Ok(())
     }

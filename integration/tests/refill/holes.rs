@@ -53,6 +53,7 @@ async fn a_loss_that_nats_shows_as_deletions_is_reported_and_the_printed_repair_
     rig.start_relay()?;
     until_journaled(&rig, 10).await?;
     assert_eq!(by_sequence(&rig.nats.url()).await?, before);
+    rig.ready().await?;
     assert_eq!(run_cli(&rig, &["status"]).await?.code, 0);
     Ok(())
 }
@@ -79,6 +80,7 @@ async fn removals_that_no_relay_has_seen_are_reported_until_they_are_accepted() 
     rig.relay()?.terminate(LIMIT)?;
     rig.start_relay_with(&["run", "--accept-gap"])?;
     until_true(&rig, "SELECT floor = 3 AND deleted = '{[5,5]}' FROM waljet.journal").await?;
+    rig.ready().await?;
     let status = run_cli(&rig, &["status"]).await?;
     ensure!(status.code == 0 && status.out.contains("without up to 3 events"), "{}", status.out);
     Ok(())
@@ -95,6 +97,7 @@ async fn a_repair_that_accepts_holes_still_publishes_what_a_lost_slot_has_missed
     repair(&rig, &["--accept-gap"]).await?;
     rig.start_relay()?;
     until_journaled(&rig, 11).await?;
+    rig.ready().await?;
     assert_eq!((rig.stored().await?, run_cli(&rig, &["status"]).await?.code), (10, 0));
     Ok(())
 }

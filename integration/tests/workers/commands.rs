@@ -183,6 +183,7 @@ async fn one_process_runs_all_parts_and_continues_without_one_that_has_to_stop()
     shop.rig.start_relay_with(&["run", "--with", "dispatch,deliver"])?;
     wait_for("the deliverer to stop", LIMIT, async || shop.rig.log().contains("the deliverer has stopped")).await?;
     parts(&shop, [true, false]).await?;
+    wait_for("the relay", LIMIT, async || anyhow::Ok(status(&shop.rig).await?["ready"] == true)).await?;
     let printed = shop.run(&["status"]).await?;
     ensure!(printed.contains("STUCK") && printed.contains("the deliverer beside the relay"), "{printed}");
     let mut worker = Puppet::new(&shop, "billing", json!({ "types": ["order.*"] })).await?;
